@@ -5,7 +5,10 @@
 //! default `target/release/isobar`.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::disallowed_methods, reason = "a benchmark sleeps and reads its environment")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark sleeps and reads its environment"
+)]
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -27,7 +30,10 @@ const MEMORY_POLLS: (Duration, usize) = (Duration::from_secs(30), 40);
 
 /// Returns the number of active series, queried from the node's own metrics.
 fn query_active_series(node: &Server) -> Result<u64> {
-    let path = format!("/api/v1/query?query={}", percent_encode("isobar_storage_series"));
+    let path = format!(
+        "/api/v1/query?query={}",
+        percent_encode("isobar_storage_series")
+    );
     let response: Value = serde_json::from_slice(&Client::new(&node.address).get(&path)?)?;
     let value = response["data"]["result"][0]["value"][1].as_str();
     Ok(value.context("the node does not scrape itself")?.parse()?)
@@ -45,7 +51,11 @@ fn run_benchmark(binary: &str, series_count: usize) -> Result<()> {
 
     let report_memory = |when: &str| -> Result<u64> {
         let bytes = node.memory_bytes("VmRSS")?;
-        println!("| {when} | {} | {} |", query_active_series(&node)?, bytes >> 20);
+        println!(
+            "| {when} | {} | {} |",
+            query_active_series(&node)?,
+            bytes >> 20
+        );
         Ok(bytes)
     };
 
@@ -72,14 +82,21 @@ fn run_benchmark(binary: &str, series_count: usize) -> Result<()> {
     std::thread::sleep(MEMORY_POLLS.0);
     let loaded_bytes = report_memory("with a few samples each")?;
 
-    send_write_requests(&address, "/api/v1/write", &[generator.next_stale_marker_requests()], 4)?;
+    send_write_requests(
+        &address,
+        "/api/v1/write",
+        &[generator.next_stale_marker_requests()],
+        4,
+    )?;
     for poll in 1..=MEMORY_POLLS.1 {
         std::thread::sleep(MEMORY_POLLS.0);
         let current_bytes = report_memory(&format!(
             "{:.1} min after their end",
             poll as f64 * MEMORY_POLLS.0.as_secs_f64() / 60.0
         ))?;
-        if current_bytes.saturating_sub(baseline_bytes) < loaded_bytes.saturating_sub(baseline_bytes) / 4 {
+        if current_bytes.saturating_sub(baseline_bytes)
+            < loaded_bytes.saturating_sub(baseline_bytes) / 4
+        {
             break;
         }
     }
@@ -88,7 +105,10 @@ fn run_benchmark(binary: &str, series_count: usize) -> Result<()> {
 }
 
 fn main() -> Result<()> {
-    let series_count = std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(300_000);
+    let series_count = std::env::args()
+        .skip(1)
+        .find_map(|argument| argument.parse().ok())
+        .unwrap_or(300_000);
     let binary = std::env::var("ISOBAR_BIN").unwrap_or_else(|_| {
         let default_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/release/isobar");
         default_path.display().to_string()

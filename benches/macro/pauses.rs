@@ -7,7 +7,10 @@
 //! `cargo bench -p benches --bench pauses [-- SERIES]`
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
-#![allow(clippy::disallowed_methods, reason = "the probes sleep between requests")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the probes sleep between requests"
+)]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,8 +18,12 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use model::seam::{Clock as _, QueryBudget, SelectRequest, SeriesData, ShardBatch, ShardSeries, SystemClock};
-use model::{Labels, LogIndex, Matcher, ReplicaId, STALE_NAN_BITS, Sample, ShardId, TenantId, TimeRange};
+use model::seam::{
+    Clock as _, QueryBudget, SelectRequest, SeriesData, ShardBatch, ShardSeries, SystemClock,
+};
+use model::{
+    Labels, LogIndex, Matcher, ReplicaId, STALE_NAN_BITS, Sample, ShardId, TenantId, TimeRange,
+};
 use prometheus_client::registry::Registry;
 use storage::{PlannedBatch, Shard, Store, StoreConfig};
 
@@ -43,8 +50,14 @@ fn synthetic_series_labels(i: usize) -> Labels {
     let target = i / SERIES_PER_TARGET;
     let series = i % SERIES_PER_TARGET;
     Labels::from_pairs([
-        ("__name__", format!("http_request_duration_seconds_bucket_{}", series / 10)),
-        ("instance", format!("10.0.{}.{}:9100", target / 250, target % 250)),
+        (
+            "__name__",
+            format!("http_request_duration_seconds_bucket_{}", series / 10),
+        ),
+        (
+            "instance",
+            format!("10.0.{}.{}:9100", target / 250, target % 250),
+        ),
         ("job", format!("job-{}", target % 20)),
         ("le", (series % 10).to_string()),
         ("path", format!("/api/v1/thing/{i}")),
@@ -62,16 +75,28 @@ impl Fixture {
     }
 
     fn build_select_request(&self, matchers: Vec<Matcher>, range: TimeRange) -> SelectRequest {
-        SelectRequest { tenant: TenantId::anonymous(), matchers, range, budget: QueryBudget::unlimited() }
+        SelectRequest {
+            tenant: TenantId::anonymous(),
+            matchers,
+            range,
+            budget: QueryBudget::unlimited(),
+        }
     }
 
     /// Builds a log entry with `plan` and applies it to the shard. Returns `false` if the entry is
     /// empty, so that there is nothing to apply.
-    fn plan_and_apply_log_entry(&self, plan: impl FnOnce(&Shard) -> Result<Vec<u8>>) -> Result<bool> {
-        let mut next_index = self.next_index.lock().unwrap_or_else(PoisonError::into_inner);
+    fn plan_and_apply_log_entry(
+        &self,
+        plan: impl FnOnce(&Shard) -> Result<Vec<u8>>,
+    ) -> Result<bool> {
+        let mut next_index = self
+            .next_index
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let entry = plan(&self.shard)?;
         if !entry.is_empty() {
-            self.shard.apply_entry(LogIndex(*next_index), &entry, b"mark")?;
+            self.shard
+                .apply_entry(LogIndex(*next_index), &entry, b"mark")?;
             *next_index += 1;
         }
         Ok(!entry.is_empty())
@@ -99,7 +124,10 @@ impl Fixture {
         let batch = Arc::new(batch);
         self.plan_and_apply_log_entry(|shard| {
             let plan = shard.plan_raft_write_entry(&[Arc::clone(&batch)], timestamp);
-            ensure!(!matches!(plan.verdicts[..], [PlannedBatch::Rejected(_)]), "the write was rejected");
+            ensure!(
+                !matches!(plan.verdicts[..], [PlannedBatch::Rejected(_)]),
+                "the write was rejected"
+            );
             Ok(plan.entry)
         })?;
         Ok(())
@@ -107,7 +135,8 @@ impl Fixture {
 
     fn count_matching_samples(&self, matcher: Matcher) -> Result<usize> {
         let reader = self.shard.series_reader();
-        let mut series = reader.select(&self.build_select_request(vec![matcher], TimeRange::ALL))?;
+        let mut series =
+            reader.select(&self.build_select_request(vec![matcher], TimeRange::ALL))?;
         let mut data = SeriesData::default();
         let mut samples = 0;
         while series.next_series(&mut data)? {
@@ -117,7 +146,11 @@ impl Fixture {
     }
 
     /// Runs `work`, and prints its duration and the highest read and write latency during it.
-    fn measure_read_and_write_stalls(&self, title: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
+    fn measure_read_and_write_stalls(
+        &self,
+        title: &str,
+        work: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         let is_finished = AtomicBool::new(false);
         let probe = |operation: &(dyn Fn(u64) -> Result<()> + Sync)| -> Result<Duration> {
             let mut longest = Duration::ZERO;
@@ -136,7 +169,10 @@ impl Fixture {
         let started = self.clock.monotonic_time();
         let (reads, writes) = std::thread::scope(|scope| -> Result<(Duration, Duration)> {
             let reads = scope.spawn(|| {
-                probe(&|_| self.count_matching_samples(Matcher::equal("path", "/probe")).map(|_| ()))
+                probe(&|_| {
+                    self.count_matching_samples(Matcher::equal("path", "/probe"))
+                        .map(|_| ())
+                })
             });
             let writes = scope.spawn(|| {
                 probe(&|n| {
@@ -156,19 +192,31 @@ impl Fixture {
             Ok(latencies)
         })?;
 
-        let elapsed_s = self.clock.monotonic_time().saturating_sub(started).as_secs_f64();
+        let elapsed_s = self
+            .clock
+            .monotonic_time()
+            .saturating_sub(started)
+            .as_secs_f64();
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
         let mib = self.shard.memory_bytes() >> 20;
-        println!("| {title} | {elapsed_s:.2} | {:.0} | {:.0} | {mib} |", ms(reads), ms(writes));
+        println!(
+            "| {title} | {elapsed_s:.2} | {:.0} | {:.0} | {mib} |",
+            ms(reads),
+            ms(writes)
+        );
         Ok(())
     }
 
     fn write_latency_probe_sample(&self, value: f64) -> Result<()> {
         let timestamp = self.simulated_now_ms();
-        let probe = Labels::from_pairs([("__name__", "probe"), ("job", "probe"), ("path", "/probe")])?;
+        let probe =
+            Labels::from_pairs([("__name__", "probe"), ("job", "probe"), ("path", "/probe")])?;
         let batch = Arc::new(ShardBatch {
             tenant: Some(TenantId::anonymous()),
-            series: vec![ShardSeries::New { labels: probe, key: 0 }],
+            series: vec![ShardSeries::New {
+                labels: probe,
+                key: 0,
+            }],
             ends: vec![(1, 0)],
             samples: vec![Sample { timestamp, value }],
             min_timestamp: i64::MIN,
@@ -176,7 +224,9 @@ impl Fixture {
             ..ShardBatch::default()
         });
         self.plan_and_apply_log_entry(|shard| {
-            Ok(shard.plan_raft_write_entry(&[Arc::clone(&batch)], timestamp).entry)
+            Ok(shard
+                .plan_raft_write_entry(&[Arc::clone(&batch)], timestamp)
+                .entry)
         })?;
         Ok(())
     }
@@ -190,7 +240,11 @@ impl Fixture {
 
 fn run_shard_stall_benchmark(series: usize) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let store = Store::open(&dir.path().join("db"), StoreConfig::default(), &mut Registry::default())?;
+    let store = Store::open(
+        &dir.path().join("db"),
+        StoreConfig::default(),
+        &mut Registry::default(),
+    )?;
     let shard = store.get_or_open_shard(ShardId(1), ReplicaId(1))?;
     shard.begin_term(1);
 
@@ -198,8 +252,13 @@ fn run_shard_stall_benchmark(series: usize) -> Result<()> {
     // Start the simulated clock two hours after midnight UTC, so that the previous day has already
     // ended.
     let start = clock.now_ms() / DAY * DAY + 2 * 60 * MINUTE;
-    let fixture =
-        Fixture { store, shard, next_index: Mutex::new(0), now_ms: AtomicU64::new(start as u64), clock };
+    let fixture = Fixture {
+        store,
+        shard,
+        next_index: Mutex::new(0),
+        now_ms: AtomicU64::new(start as u64),
+        clock,
+    };
 
     let write_all_series = |value: f64| -> Result<()> {
         for first in (0..series).step_by(SERIES_PER_ENTRY) {
@@ -218,34 +277,45 @@ fn run_shard_stall_benchmark(series: usize) -> Result<()> {
     })?;
 
     fixture.measure_read_and_write_stalls("new series", || write_all_series(1.0))?;
-    fixture
-        .measure_read_and_write_stalls("flush of new series", || Ok(fixture.shard.flush().map(|_| ())?))?;
+    fixture.measure_read_and_write_stalls("flush of new series", || {
+        Ok(fixture.shard.flush().map(|_| ())?)
+    })?;
     fixture.advance_simulated_time(MINUTE);
     fixture.measure_read_and_write_stalls("a sample to each", || write_all_series(2.0))?;
     fixture.advance_simulated_time(61 * MINUTE);
-    fixture.measure_read_and_write_stalls("tiles of an hour ago are closed", || write_all_series(3.0))?;
+    fixture.measure_read_and_write_stalls("tiles of an hour ago are closed", || {
+        write_all_series(3.0)
+    })?;
     fixture.measure_read_and_write_stalls("flush", || Ok(fixture.shard.flush().map(|_| ())?))?;
 
     fixture.measure_read_and_write_stalls("query of all", || {
         let job = Matcher::new("job", model::MatchOp::NotEqual, "probe")?;
-        ensure!(fixture.count_matching_samples(job)? == 3 * series, "the query must return every sample");
-        Ok(())
-    })?;
-    fixture.measure_read_and_write_stalls("query that tries an expression on each value", || {
         ensure!(
-            fixture.count_matching_samples(Matcher::new(
-                "path",
-                model::MatchOp::Regex,
-                "/api/.*/thing/.*7.*7"
-            )?)? > 0,
-            "the regex must match some series"
+            fixture.count_matching_samples(job)? == 3 * series,
+            "the query must return every sample"
         );
         Ok(())
     })?;
+    fixture.measure_read_and_write_stalls(
+        "query that tries an expression on each value",
+        || {
+            ensure!(
+                fixture.count_matching_samples(Matcher::new(
+                    "path",
+                    model::MatchOp::Regex,
+                    "/api/.*/thing/.*7.*7"
+                )?)? > 0,
+                "the regex must match some series"
+            );
+            Ok(())
+        },
+    )?;
 
     fixture.measure_read_and_write_stalls("values of a label of all, in an hour", || {
-        let range =
-            TimeRange { after: fixture.simulated_now_ms() - 60 * MINUTE, until: fixture.simulated_now_ms() };
+        let range = TimeRange {
+            after: fixture.simulated_now_ms() - 60 * MINUTE,
+            until: fixture.simulated_now_ms(),
+        };
         let found = fixture.shard.series_reader().label_values(
             &fixture.build_select_request(Vec::new(), range),
             "path",
@@ -256,11 +326,20 @@ fn run_shard_stall_benchmark(series: usize) -> Result<()> {
     })?;
 
     fixture.measure_read_and_write_stalls("status", || {
-        ensure!(fixture.store.tsdb_status(&TenantId::anonymous(), 10)?.series as usize > series, "series");
+        ensure!(
+            fixture
+                .store
+                .tsdb_status(&TenantId::anonymous(), 10)?
+                .series as usize
+                > series,
+            "series"
+        );
         Ok(())
     })?;
     fixture.measure_read_and_write_stalls("snapshot", || {
-        Ok(fixture.store.create_database_checkpoint(&dir.path().join("copy"))?)
+        Ok(fixture
+            .store
+            .create_database_checkpoint(&dir.path().join("copy"))?)
     })?;
 
     // The series of a third of the scrape targets go stale and are then deleted.
@@ -276,9 +355,11 @@ fn run_shard_stall_benchmark(series: usize) -> Result<()> {
         Ok(())
     })?;
 
-    let targets = (0..stale_series / SERIES_PER_TARGET).map(|t| format!("10.0.{}.{}:9100", t / 250, t % 250));
-    let selectors: Vec<Vec<Matcher>> =
-        targets.map(|target| vec![Matcher::equal("instance", target)]).collect();
+    let targets =
+        (0..stale_series / SERIES_PER_TARGET).map(|t| format!("10.0.{}.{}:9100", t / 250, t % 250));
+    let selectors: Vec<Vec<Matcher>> = targets
+        .map(|target| vec![Matcher::equal("instance", target)])
+        .collect();
     fixture.measure_read_and_write_stalls("they are deleted", || {
         let delete = |shard: &Shard| {
             Ok(shard.build_delete_samples_entry(
@@ -288,7 +369,10 @@ fn run_shard_stall_benchmark(series: usize) -> Result<()> {
                 fixture.simulated_now_ms(),
             )?)
         };
-        ensure!(fixture.plan_and_apply_log_entry(delete)?, "the deletion must match some series");
+        ensure!(
+            fixture.plan_and_apply_log_entry(delete)?,
+            "the deletion must match some series"
+        );
         Ok(())
     })?;
     fixture.measure_read_and_write_stalls("they leave the disk", || {
@@ -302,21 +386,32 @@ fn run_shard_stall_benchmark(series: usize) -> Result<()> {
         fixture.write_samples(first..(first + SERIES_PER_ENTRY).min(series), 4.0)?;
     }
 
-    let evict = || {
-        let idle_cutoff = fixture.simulated_now_ms() - 30 * MINUTE;
-        while fixture.plan_and_apply_log_entry(|shard| {
-            Ok(shard.build_evict_idle_series_entry(idle_cutoff, 10_000, fixture.simulated_now_ms()))
-        })? {}
-        Ok(())
-    };
+    let evict =
+        || {
+            let idle_cutoff = fixture.simulated_now_ms() - 30 * MINUTE;
+            while fixture.plan_and_apply_log_entry(|shard| {
+                Ok(shard.build_evict_idle_series_entry(
+                    idle_cutoff,
+                    10_000,
+                    fixture.simulated_now_ms(),
+                ))
+            })? {}
+            Ok(())
+        };
     fixture.measure_read_and_write_stalls("they are evicted", evict)?;
     fixture.advance_simulated_time(MINUTE);
     fixture.measure_read_and_write_stalls("they leave memory", || {
         evict()?;
         fixture.shard.flush()?;
         fixture.compact_fully()?;
-        let remaining = fixture.store.tsdb_status(&TenantId::anonymous(), 10)?.series as usize;
-        ensure!(remaining == series - stale_series + 1, "{remaining} series are in memory");
+        let remaining = fixture
+            .store
+            .tsdb_status(&TenantId::anonymous(), 10)?
+            .series as usize;
+        ensure!(
+            remaining == series - stale_series + 1,
+            "{remaining} series are in memory"
+        );
         Ok(())
     })?;
 
@@ -332,6 +427,9 @@ fn run_shard_stall_benchmark(series: usize) -> Result<()> {
 
 fn main() -> Result<()> {
     run_shard_stall_benchmark(
-        std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(1_000_000),
+        std::env::args()
+            .skip(1)
+            .find_map(|argument| argument.parse().ok())
+            .unwrap_or(1_000_000),
     )
 }

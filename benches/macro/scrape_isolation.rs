@@ -1,6 +1,6 @@
-//! Measures whether hostile targets slow other scrapes: a node scrapes 200 healthy targets, alternately with
-//! and without 20 hostile ones, switched by configuration reloads. Durations are read from its own
-//! `scrape_duration_seconds`.
+//! Measures whether hostile targets slow other scrapes: a node scrapes 200 healthy targets,
+//! alternately with and without 20 hostile ones, switched by configuration reloads. Durations are
+//! read from its own `scrape_duration_seconds`.
 //!
 //! The hostile targets are split evenly into four kinds: an endless body, a slowly dripping body, a
 //! gzip bomb and an endless line. This process serves the targets on the same machine, so serving
@@ -57,7 +57,11 @@ fn build_mock_target_responses() -> Result<Responses> {
     };
     Ok(Responses {
         healthy: [head(body.len(), "").into_bytes(), body.into_bytes()].concat(),
-        gzip_bomb: [head(compressed.len(), "content-encoding: gzip\r\n").into_bytes(), compressed].concat(),
+        gzip_bomb: [
+            head(compressed.len(), "content-encoding: gzip\r\n").into_bytes(),
+            compressed,
+        ]
+        .concat(),
     })
 }
 
@@ -65,7 +69,9 @@ async fn accept_mock_target_connections(listener: TcpListener, responses: Arc<Re
     while let Ok((stream, _)) = listener.accept().await {
         let responses = Arc::clone(&responses);
         // Ignore connection errors: the scraper is expected to disconnect from a hostile target.
-        tokio::spawn(async move { drop(serve_mock_scrape_target_connection(stream, &responses).await) });
+        tokio::spawn(
+            async move { drop(serve_mock_scrape_target_connection(stream, &responses).await) },
+        );
     }
 }
 
@@ -73,7 +79,8 @@ async fn serve_mock_scrape_target_connection(
     mut stream: TcpStream,
     responses: &Responses,
 ) -> std::io::Result<()> {
-    const ENDLESS_BODY_HEAD: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\n\r\n";
+    const ENDLESS_BODY_HEAD: &[u8] =
+        b"HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\n\r\n";
     let mut request = Vec::new();
     loop {
         request.clear();
@@ -108,13 +115,22 @@ async fn serve_mock_scrape_target_connection(
         }
 
         let is_bomb = request.starts_with(b"GET /bomb ");
-        stream.write_all(if is_bomb { &responses.gzip_bomb } else { &responses.healthy }).await?;
+        stream
+            .write_all(if is_bomb {
+                &responses.gzip_bomb
+            } else {
+                &responses.healthy
+            })
+            .await?;
     }
 }
 
 /// Returns the YAML of a `scrape_configs` entry.
 fn scrape_config_yaml(name: &str, path: &str, targets: &[SocketAddr]) -> String {
-    let targets: Vec<String> = targets.iter().map(|address| format!("'{address}'")).collect();
+    let targets: Vec<String> = targets
+        .iter()
+        .map(|address| format!("'{address}'"))
+        .collect();
     let targets = targets.join(", ");
     format!(
         "  - job_name: {name}\n    metrics_path: {path}\n    static_configs: [{{targets: [{targets}]}}]\n"
@@ -131,8 +147,18 @@ fn query_sample_values(node: &Server, selector: &str) -> Result<Vec<f64>> {
     let path = format!("/api/v1/query?query={}", percent_encode(selector));
     let response: Value = serde_json::from_slice(&Client::new(&node.address).get(&path)?)?;
     let series = response["data"]["result"].as_array().context("a matrix")?;
-    let values = series.iter().flat_map(|s| s["values"].as_array().into_iter().flatten());
-    values.map(|pair| pair[1].as_str().context("a value")?.parse().context("a number")).collect()
+    let values = series
+        .iter()
+        .flat_map(|s| s["values"].as_array().into_iter().flatten());
+    values
+        .map(|pair| {
+            pair[1]
+                .as_str()
+                .context("a value")?
+                .parse()
+                .context("a number")
+        })
+        .collect()
 }
 
 async fn run_scrape_isolation_benchmark(binary: &str, round_s: u64) -> Result<()> {
@@ -141,7 +167,10 @@ async fn run_scrape_isolation_benchmark(binary: &str, round_s: u64) -> Result<()
     for _ in 0..HEALTHY_TARGETS + HOSTILE_TARGETS {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         addresses.push(listener.local_addr()?);
-        tokio::spawn(accept_mock_target_connections(listener, Arc::clone(&responses)));
+        tokio::spawn(accept_mock_target_connections(
+            listener,
+            Arc::clone(&responses),
+        ));
     }
     let (healthy, hostile) = addresses.split_at(HEALTHY_TARGETS);
 
@@ -152,7 +181,10 @@ async fn run_scrape_isolation_benchmark(binary: &str, round_s: u64) -> Result<()
     );
     let healthy_config = head + &scrape_config_yaml("good", "/metrics", healthy);
     let mut hostile_config = healthy_config.clone();
-    for (targets, path) in hostile.chunks(HOSTILE_TARGETS / 4).zip(["/endless", "/drip", "/bomb", "/line"]) {
+    for (targets, path) in hostile
+        .chunks(HOSTILE_TARGETS / 4)
+        .zip(["/endless", "/drip", "/bomb", "/line"])
+    {
         hostile_config.push_str(&scrape_config_yaml(&path[1..], path, targets));
     }
     std::fs::write(&config, &healthy_config)?;
@@ -170,14 +202,23 @@ async fn run_scrape_isolation_benchmark(binary: &str, round_s: u64) -> Result<()
     ];
     let binary = binary.to_owned();
     let log = dir.path().join("log");
-    let node = tokio::task::spawn_blocking(move || Server::start(&binary, &args, &address, "/-/ready", &log));
+    let node = tokio::task::spawn_blocking(move || {
+        Server::start(&binary, &args, &address, "/-/ready", &log)
+    });
     let node = node.await??;
 
     let mut durations: [Vec<f64>; 2] = Default::default();
     let mut failed = [0; 2];
     for number in 0..2 * ROUNDS {
         let variant = number % 2;
-        std::fs::write(&config, if variant == 1 { &hostile_config } else { &healthy_config })?;
+        std::fs::write(
+            &config,
+            if variant == 1 {
+                &hostile_config
+            } else {
+                &healthy_config
+            },
+        )?;
         let (status, body) =
             Client::new(&node.address).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
         if status != 200 {
@@ -205,13 +246,20 @@ async fn run_scrape_isolation_benchmark(binary: &str, round_s: u64) -> Result<()
     }
 
     println!("CPU of the node: {:.1} s", node.cpu_seconds()?);
-    println!("its memory at most: {} MiB", node.memory_bytes("VmHWM")? >> 20);
+    println!(
+        "its memory at most: {} MiB",
+        node.memory_bytes("VmHWM")? >> 20
+    );
     node.stop()?;
 
     let mut p99 = [0.0; 2];
     for (variant, name) in ["alone", "with 20 hostile targets"].into_iter().enumerate() {
         let values = &mut durations[variant];
-        ensure!(values.len() >= HEALTHY_TARGETS, "{} scrapes of good targets {name}", values.len());
+        ensure!(
+            values.len() >= HEALTHY_TARGETS,
+            "{} scrapes of good targets {name}",
+            values.len()
+        );
         values.sort_by(f64::total_cmp);
         p99[variant] = quantile_of_sorted(values, 0.99);
         println!(
@@ -228,13 +276,21 @@ async fn run_scrape_isolation_benchmark(binary: &str, round_s: u64) -> Result<()
     Ok(())
 }
 
-#[allow(clippy::disallowed_methods, reason = "the environment names the binary")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the environment names the binary"
+)]
 fn main() -> Result<()> {
-    let seconds = std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(30);
+    let seconds = std::env::args()
+        .skip(1)
+        .find_map(|argument| argument.parse().ok())
+        .unwrap_or(30);
     let binary = std::env::var("ISOBAR_BIN").unwrap_or_else(|_| {
         let default_path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/release/isobar");
         default_path.display().to_string()
     });
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(run_scrape_isolation_benchmark(&binary, seconds))
 }

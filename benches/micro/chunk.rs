@@ -1,7 +1,10 @@
 //! Benchmarks encoding and decoding columns, and reading and compacting pages. The values come from
 //! a fixed seed and follow patterns that are typical of exporters. The throughput of `columns/*` is
 //! in samples per second.
-#![allow(clippy::print_stdout, reason = "the benchmark also prints encoded sizes")]
+#![allow(
+    clippy::print_stdout,
+    reason = "the benchmark also prints encoded sizes"
+)]
 
 use std::hint::black_box;
 
@@ -58,15 +61,23 @@ fn generate_sample_values_with_pattern(kind: &str, rows: usize, rng: &mut SplitM
         .collect()
 }
 
-const KINDS: [&str; 6] = ["constant", "counter", "rare counter", "bytes", "seconds", "ratio"];
+const KINDS: [&str; 6] = [
+    "constant",
+    "counter",
+    "rare counter",
+    "bytes",
+    "seconds",
+    "ratio",
+];
 
 fn bench_float_column_encoding(c: &mut Criterion) {
     let mut group = c.benchmark_group("columns");
     for rows in [32, 480] {
         for kind in KINDS {
             let mut rng = SplitMix64(1);
-            let values: Vec<Vec<f64>> =
-                (0..64).map(|_| generate_sample_values_with_pattern(kind, rows, &mut rng)).collect();
+            let values: Vec<Vec<f64>> = (0..64)
+                .map(|_| generate_sample_values_with_pattern(kind, rows, &mut rng))
+                .collect();
             group.throughput(Throughput::Elements(64 * rows as u64));
 
             let mut encoder = Encoder::new();
@@ -79,7 +90,10 @@ fn bench_float_column_encoding(c: &mut Criterion) {
                     }
                 });
             });
-            println!("{kind} {rows}: {:.3} bytes a sample", bytes.len() as f64 / (64 * rows) as f64);
+            println!(
+                "{kind} {rows}: {:.3} bytes a sample",
+                bytes.len() as f64 / (64 * rows) as f64
+            );
 
             let encoded: Vec<Vec<u8>> = values
                 .iter()
@@ -107,12 +121,17 @@ fn bench_float_column_encoding(c: &mut Criterion) {
 /// Builds a page of 64 series with mixed value patterns, starting at row `first_row`.
 fn build_storage_page(first_row: i64, rows: usize, builder: &mut PageBuilder) -> Vec<u8> {
     let mut rng = SplitMix64(first_row.unsigned_abs());
-    let timestamps: Vec<i64> =
-        (first_row..).take(rows).map(|row| 1_700_000_000_000 + 15_000 * row + row % 7).collect();
+    let timestamps: Vec<i64> = (first_row..)
+        .take(rows)
+        .map(|row| 1_700_000_000_000 + 15_000 * row + row % 7)
+        .collect();
 
-    builder.begin_page(PageMeta::for_in_order_samples(LogIndex(first_row.unsigned_abs())));
+    builder.begin_page(PageMeta::for_in_order_samples(LogIndex(
+        first_row.unsigned_abs(),
+    )));
     for slot in 0..64 {
-        let values = generate_sample_values_with_pattern(KINDS[slot as usize % KINDS.len()], rows, &mut rng);
+        let values =
+            generate_sample_values_with_pattern(KINDS[slot as usize % KINDS.len()], rows, &mut rng);
         builder
             .add_series(&SeriesInput {
                 slot,
@@ -142,7 +161,9 @@ fn bench_storage_pages(c: &mut Criterion) {
             scratch.discard_decoded_columns();
             for index in 0..64 {
                 out.clear();
-                reader.read_series(index, TimeRange::ALL, &mut scratch, &mut out).expect("a page just built");
+                reader
+                    .read_series(index, TimeRange::ALL, &mut scratch, &mut out)
+                    .expect("a page just built");
             }
         });
     });
@@ -153,12 +174,16 @@ fn bench_storage_pages(c: &mut Criterion) {
             let reader = PageReader::open(black_box(&bytes)).expect("a page just built");
             scratch.discard_decoded_columns();
             out.clear();
-            reader.read_series(31, TimeRange::ALL, &mut scratch, &mut out).expect("a page just built")
+            reader
+                .read_series(31, TimeRange::ALL, &mut scratch, &mut out)
+                .expect("a page just built")
         });
     });
 
     group.throughput(Throughput::Elements(480 * 64));
-    let small_pages: Vec<Vec<u8>> = (0..15).map(|n| build_storage_page(32 * n, 32, &mut builder)).collect();
+    let small_pages: Vec<Vec<u8>> = (0..15)
+        .map(|n| build_storage_page(32 * n, 32, &mut builder))
+        .collect();
     group.bench_function("merge 15 pages of 32 rows", |b| {
         b.iter_batched(
             || {
@@ -168,7 +193,10 @@ fn bench_storage_pages(c: &mut Criterion) {
                     .collect::<Vec<_>>()
             },
             |readers| {
-                let inputs: Vec<_> = readers.iter().map(|page| MergeInput { page, masks: &[] }).collect();
+                let inputs: Vec<_> = readers
+                    .iter()
+                    .map(|page| MergeInput { page, masks: &[] })
+                    .collect();
                 let mut size = 0;
                 compact_storage_pages(&inputs, 480, |bytes, _| size += bytes.len())
                     .expect("pages just built");

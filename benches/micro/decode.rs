@@ -17,7 +17,9 @@ fn bench_remote_write(c: &mut Criterion) {
         batch_size: 2_000,
         seed: 7,
     };
-    let requests = Generator::new(&shape).next_scrape_requests().unwrap_or_default();
+    let requests = Generator::new(&shape)
+        .next_scrape_requests()
+        .unwrap_or_default();
     let bodies: Vec<Vec<u8>> = requests
         .iter()
         .map(|r| formats::snappy::decompress_snappy_block(&r.body, 0).unwrap_or_default())
@@ -29,13 +31,21 @@ fn bench_remote_write(c: &mut Criterion) {
     group.bench_function("snappy", |b| {
         b.iter(|| {
             for request in &requests {
-                let _ = black_box(formats::snappy::decompress_snappy_block(&request.body, 32 << 20));
+                let _ = black_box(formats::snappy::decompress_snappy_block(
+                    &request.body,
+                    32 << 20,
+                ));
             }
         });
     });
 
     group.bench_function("copy", |b| {
-        b.iter(|| bodies.iter().map(|body| black_box(body.clone()).len()).sum::<usize>())
+        b.iter(|| {
+            bodies
+                .iter()
+                .map(|body| black_box(body.clone()).len())
+                .sum::<usize>()
+        })
     });
 
     group.bench_function("copy_and_decode", |b| {

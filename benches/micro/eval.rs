@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use engine::{EvalContext, distribute, evaluate_promql_query};
-use model::seam::{QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource};
+use model::seam::{
+    QueryBudget, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
+};
 use model::{Failure, Labels, MetricMetadata, StepGrid, TenantId, TimeRange};
 use promql::{ParseOptions, parse};
 
@@ -22,7 +24,9 @@ struct InMemoryIter<'a>(std::slice::Iter<'a, SeriesData>, TimeRange);
 impl SeriesIter for InMemoryIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         out.clear();
-        let Some(data) = self.0.next() else { return Ok(false) };
+        let Some(data) = self.0.next() else {
+            return Ok(false);
+        };
         let from = data.timestamps.partition_point(|t| *t <= self.1.after);
         let to = data.timestamps.partition_point(|t| *t <= self.1.until);
         out.labels = data.labels.clone();
@@ -69,7 +73,9 @@ fn generate_in_memory_counter_series() -> InMemorySource {
         state
     };
 
-    let bounds = ["0.1", "0.5", "1", "2.5", "5", "10", "30", "60", "120", "+Inf"];
+    let bounds = [
+        "0.1", "0.5", "1", "2.5", "5", "10", "30", "60", "120", "+Inf",
+    ];
     let generate_series = |i: usize| {
         let pairs = [
             ("__name__", "requests_total".to_owned()),
@@ -79,12 +85,15 @@ fn generate_in_memory_counter_series() -> InMemorySource {
             ("le", bounds[i % 10].to_owned()),
         ];
 
-        let mut data =
-            SeriesData { labels: Labels::from_pairs(pairs).expect("valid labels"), ..SeriesData::default() };
+        let mut data = SeriesData {
+            labels: Labels::from_pairs(pairs).expect("valid labels"),
+            ..SeriesData::default()
+        };
         let mut value = 0.0;
         for sample in 0..SAMPLES {
             value += (next_random() % 1000) as f64 * 0.25;
-            data.timestamps.push(sample * 15_000 + (i as i64 % 15) * 1000);
+            data.timestamps
+                .push(sample * 15_000 + (i as i64 % 15) * 1000);
             data.values.push(value);
         }
         data
@@ -112,7 +121,9 @@ fn bench_promql_evaluation(c: &mut Criterion) {
 
     for (kind, grid) in [("range", range), ("instant", instant)] {
         let mut group = c.benchmark_group(format!("eval/{kind}"));
-        group.sample_size(10).measurement_time(Duration::from_secs(2));
+        group
+            .sample_size(10)
+            .measurement_time(Duration::from_secs(2));
         group.throughput(Throughput::Elements((SERIES * grid.count) as u64));
         for query in queries {
             let expr = parse(query, &ParseOptions::ALL).expect("a valid query");
@@ -121,9 +132,16 @@ fn bench_promql_evaluation(c: &mut Criterion) {
                     let budget = QueryBudget::unlimited();
                     let ctx = EvalContext {
                         is_instant: kind == "instant",
-                        ..EvalContext::for_range_query(TenantId::anonymous(), grid.last_step_time(), budget)
+                        ..EvalContext::for_range_query(
+                            TenantId::anonymous(),
+                            grid.last_step_time(),
+                            budget,
+                        )
                     };
-                    black_box(evaluate_promql_query(&expr, grid, &source, &ctx).expect("the query evaluates"))
+                    black_box(
+                        evaluate_promql_query(&expr, grid, &source, &ctx)
+                            .expect("the query evaluates"),
+                    )
                 });
             });
         }
@@ -136,12 +154,15 @@ fn bench_promql_evaluation(c: &mut Criterion) {
 /// coordinating node.
 fn bench_distributed_evaluation(c: &mut Criterion) {
     let source = generate_in_memory_counter_series();
-    let nodes: Vec<InMemorySource> =
-        (0..4).map(|node| InMemorySource(source.0.iter().skip(node).step_by(4).cloned().collect())).collect();
+    let nodes: Vec<InMemorySource> = (0..4)
+        .map(|node| InMemorySource(source.0.iter().skip(node).step_by(4).cloned().collect()))
+        .collect();
     let grid = StepGrid::for_range_query(600_000, (SAMPLES - 1) * 15_000, 60_000);
 
     let mut group = c.benchmark_group("eval/parts");
-    group.sample_size(10).measurement_time(Duration::from_secs(2));
+    group
+        .sample_size(10)
+        .measurement_time(Duration::from_secs(2));
     group.throughput(Throughput::Elements((SERIES * grid.count) as u64));
 
     for query in [
@@ -159,9 +180,13 @@ fn bench_distributed_evaluation(c: &mut Criterion) {
 
         group.bench_function(query, |b| {
             b.iter(|| {
-                let plan =
-                    distribute::plan_distributed_query(&expr, grid, &ctx, distribute::Pushdown::Everything)
-                        .expect("a plan");
+                let plan = distribute::plan_distributed_query(
+                    &expr,
+                    grid,
+                    &ctx,
+                    distribute::Pushdown::Everything,
+                )
+                .expect("a plan");
                 let mut merged = plan.empty_partial_result(&ctx.budget);
                 for node in &nodes {
                     let bytes = distribute::evaluate_pushed_down_subexpressions(
@@ -172,12 +197,18 @@ fn bench_distributed_evaluation(c: &mut Criterion) {
                     )
                     .expect("a partial")
                     .encode();
-                    let partial =
-                        distribute::Partial::decode(&bytes, plan.pushed_down_subexpressions(), &ctx.budget);
-                    merged.merge(partial.expect("the partial decodes")).expect("the partial results merge");
+                    let partial = distribute::Partial::decode(
+                        &bytes,
+                        plan.pushed_down_subexpressions(),
+                        &ctx.budget,
+                    );
+                    merged
+                        .merge(partial.expect("the partial decodes"))
+                        .expect("the partial results merge");
                 }
                 black_box(
-                    plan.evaluate_query_from_merged_partials(merged, &ctx).expect("the query evaluates"),
+                    plan.evaluate_query_from_merged_partials(merged, &ctx)
+                        .expect("the query evaluates"),
                 )
             });
         });
@@ -185,5 +216,9 @@ fn bench_distributed_evaluation(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, bench_promql_evaluation, bench_distributed_evaluation);
+criterion_group!(
+    benches,
+    bench_promql_evaluation,
+    bench_distributed_evaluation
+);
 criterion_main!(benches);

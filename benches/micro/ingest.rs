@@ -10,7 +10,8 @@ use formats::remote_write::decode_remote_write_v1;
 use ingest::{Ingest, Limits};
 use model::seam::fake::ManualClock;
 use model::seam::{
-    BoxFuture, Counts, SampleSink, ShardBatch, ShardReport, ShardSeries, ShardWriteError, ShardWriter,
+    BoxFuture, Counts, SampleSink, ShardBatch, ShardReport, ShardSeries, ShardWriteError,
+    ShardWriter,
 };
 use model::{SeriesRef, ShardId, TenantId};
 use prometheus_client::registry::Registry;
@@ -34,7 +35,10 @@ impl ShardWriter for DiscardingWriter {
         let report = ShardReport {
             incarnation: 1,
             refs: batch.series.iter().map(assign_ref).collect(),
-            written: Counts { samples: batch.samples.len() as u64, ..Counts::default() },
+            written: Counts {
+                samples: batch.samples.len() as u64,
+                ..Counts::default()
+            },
             ..ShardReport::default()
         };
         Box::pin(async move { Ok(report) })
@@ -42,7 +46,9 @@ impl ShardWriter for DiscardingWriter {
 }
 
 fn new_benchmark_ingest_router() -> Ingest {
-    let map = Arc::new(ArcSwap::from_pointee(ShardMap::new_with_equal_key_ranges(8)));
+    let map = Arc::new(ArcSwap::from_pointee(ShardMap::new_with_equal_key_ranges(
+        8,
+    )));
     Ingest::new(
         Arc::new(DiscardingWriter),
         map,
@@ -53,7 +59,12 @@ fn new_benchmark_ingest_router() -> Ingest {
 }
 
 fn bench_routing_to_shards(c: &mut Criterion) {
-    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_time().build() else { return };
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+    else {
+        return;
+    };
     for series in [10_000, 100_000] {
         let shape = WorkloadShape {
             series,
@@ -63,7 +74,9 @@ fn bench_routing_to_shards(c: &mut Criterion) {
             batch_size: 2_000,
             seed: 7,
         };
-        let requests = Generator::new(&shape).next_scrape_requests().unwrap_or_default();
+        let requests = Generator::new(&shape)
+            .next_scrape_requests()
+            .unwrap_or_default();
         let bodies: Vec<Vec<u8>> = requests
             .iter()
             .map(|r| formats::snappy::decompress_snappy_block(&r.body, 0).unwrap_or_default())
@@ -76,7 +89,9 @@ fn bench_routing_to_shards(c: &mut Criterion) {
         };
 
         let mut group = c.benchmark_group(format!("ingest_{series}"));
-        group.throughput(Throughput::Elements(requests.iter().map(|r| r.samples).sum()));
+        group.throughput(Throughput::Elements(
+            requests.iter().map(|r| r.samples).sum(),
+        ));
         group.sample_size(20);
 
         let warm_router = new_benchmark_ingest_router();
@@ -100,7 +115,8 @@ fn bench_routing_to_shards(c: &mut Criterion) {
             b.iter(|| {
                 for request in &requests {
                     let body = formats::snappy::decompress_snappy_block(&request.body, 32 << 20);
-                    let batch = body.and_then(|body| decode_remote_write_v1(body, TenantId::anonymous()));
+                    let batch =
+                        body.and_then(|body| decode_remote_write_v1(body, TenantId::anonymous()));
                     if let Ok(batch) = batch {
                         let _ = runtime.block_on(warm_router.write(batch));
                     }

@@ -21,7 +21,11 @@ const STACK_BYTES: usize = 4 << 30;
 const RETAINED_TREES: usize = 8;
 
 const UNLIMITED: ParseOptions = ParseOptions {
-    limits: Limits { max_length: usize::MAX, max_depth: usize::MAX, max_operators: usize::MAX },
+    limits: Limits {
+        max_length: usize::MAX,
+        max_depth: usize::MAX,
+        max_operators: usize::MAX,
+    },
     ..ParseOptions::ALL
 };
 
@@ -32,14 +36,25 @@ fn generate_long_promql_queries(terms: usize) -> [(&'static str, String); 4] {
         ("operators", format!("x{}", " + x".repeat(terms - 1))),
         (
             "matchers",
-            format!("x{{{}}}", names.iter().map(|n| format!("{n}=\"v\"")).collect::<Vec<_>>().join(",")),
+            format!(
+                "x{{{}}}",
+                names
+                    .iter()
+                    .map(|n| format!("{n}=\"v\""))
+                    .collect::<Vec<_>>()
+                    .join(",")
+            ),
         ),
         ("grouping", format!("sum by ({}) (x)", names.join(","))),
         (
             "arguments",
             format!(
                 "label_join(x, \"a\", \",\", {})",
-                names.iter().map(|n| format!("{n:?}")).collect::<Vec<_>>().join(", ")
+                names
+                    .iter()
+                    .map(|n| format!("{n:?}"))
+                    .collect::<Vec<_>>()
+                    .join(", ")
             ),
         ),
     ]
@@ -48,13 +63,23 @@ fn generate_long_promql_queries(terms: usize) -> [(&'static str, String); 4] {
 /// Returns the resident memory of this process in bytes.
 fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    statm.split_whitespace().nth(1).and_then(|pages| pages.parse::<usize>().ok()).unwrap_or(0) * 4096
+    statm
+        .split_whitespace()
+        .nth(1)
+        .and_then(|pages| pages.parse::<usize>().ok())
+        .unwrap_or(0)
+        * 4096
 }
 
 fn run_on_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work);
-        thread.expect("a thread with a large stack").join().expect("the thread does not panic")
+        let thread = std::thread::Builder::new()
+            .stack_size(STACK_BYTES)
+            .spawn_scoped(scope, work);
+        thread
+            .expect("a thread with a large stack")
+            .join()
+            .expect("the thread does not panic")
     })
 }
 
@@ -66,13 +91,17 @@ fn report_tree_memory() {
                 black_box(parse(&text, &UNLIMITED).expect("a valid query"));
 
                 let before = resident_bytes();
-                let trees: Vec<_> =
-                    (0..RETAINED_TREES).map(|_| parse(&text, &UNLIMITED).expect("a valid query")).collect();
+                let trees: Vec<_> = (0..RETAINED_TREES)
+                    .map(|_| parse(&text, &UNLIMITED).expect("a valid query"))
+                    .collect();
                 let bytes_per_tree = resident_bytes().saturating_sub(before) / RETAINED_TREES;
                 black_box(trees);
                 bytes_per_tree
             });
-            println!("parse/{kind}/{terms}: {} bytes of text, a tree takes {bytes} bytes", text.len());
+            println!(
+                "parse/{kind}/{terms}: {} bytes of text, a tree takes {bytes} bytes",
+                text.len()
+            );
         }
     }
 }
@@ -81,7 +110,10 @@ fn bench_promql_parsing(c: &mut Criterion) {
     report_tree_memory();
 
     let mut group = c.benchmark_group("parse");
-    group.sample_size(10).measurement_time(Duration::from_secs(2)).warm_up_time(Duration::from_millis(500));
+    group
+        .sample_size(10)
+        .measurement_time(Duration::from_secs(2))
+        .warm_up_time(Duration::from_millis(500));
 
     for terms in [1_000, 10_000, 100_000] {
         for (kind, text) in generate_long_promql_queries(terms) {

@@ -16,8 +16,10 @@ const PACED_SAMPLES_PER_S: f64 = 250_000.0;
 
 /// The JSON key and report title of each way of sending writes: at a fixed rate, or as fast as the
 /// server responds.
-pub const SENDER_MODES: [(&str, &str); 2] =
-    [("paced", "250,000 samples/s"), ("busy", "senders without a pause")];
+pub const SENDER_MODES: [(&str, &str); 2] = [
+    ("paced", "250,000 samples/s"),
+    ("busy", "senders without a pause"),
+];
 
 /// The JSON key and report title of each background load under which writes are measured. The
 /// unloaded case appears twice, to show the random variation. The busy loops show how any CPU load
@@ -36,7 +38,11 @@ pub const BACKGROUND_LOADS: [(&str, &str); 6] = [
 ///
 /// Each round runs every load briefly, because a machine's speed drifts. Each round starts with a
 /// different load, because flushes happen at regular intervals.
-pub fn measure_write_latency(server: &Server, shape: &WorkloadShape, rounds: usize) -> Result<Value> {
+pub fn measure_write_latency(
+    server: &Server,
+    shape: &WorkloadShape,
+    rounds: usize,
+) -> Result<Value> {
     let start_ms = shape.start_ms + shape.steps as i64 * shape.interval_ms;
     let write_shape = WorkloadShape {
         series: 4 * shape.batch_size,
@@ -54,10 +60,12 @@ pub fn measure_write_latency(server: &Server, shape: &WorkloadShape, rounds: usi
             let steps: Vec<_> = std::iter::from_fn(|| generator.next_scrape_requests())
                 .take(BACKGROUND_LOADS.len() * load_steps)
                 .collect();
-            for (load, steps) in
-                (round..).map(|load| load % BACKGROUND_LOADS.len()).zip(steps.chunks(load_steps))
+            for (load, steps) in (round..)
+                .map(|load| load % BACKGROUND_LOADS.len())
+                .zip(steps.chunks(load_steps))
             {
-                let write = || send_write_requests_paced(&server.address, "/api/v1/write", steps, 4, pace);
+                let write =
+                    || send_write_requests_paced(&server.address, "/api/v1/write", steps, 4, pace);
                 let steal_s = read_steal_seconds()?;
                 let (sent, query_count) = match BACKGROUND_LOADS[load].0 {
                     "beside_queries" => heavy.run_as_background_load(server, write)?,
@@ -80,7 +88,11 @@ pub fn measure_write_latency(server: &Server, shape: &WorkloadShape, rounds: usi
                 "max_ms": sent.latency_quantile(1.0), "p99_rise_percent": (sent.latency_quantile(0.99) / baseline.latency_quantile(0.99) - 1.0) * 100.0,
                 "queries_per_s": *query_count as f64 / sent.seconds, "steal_percent": steal_s / sent.seconds * 100.0})
         };
-        Ok(BACKGROUND_LOADS.iter().map(|(key, _)| *key).zip(totals.iter().map(to_stats)).collect())
+        Ok(BACKGROUND_LOADS
+            .iter()
+            .map(|(key, _)| *key)
+            .zip(totals.iter().map(to_stats))
+            .collect())
     };
 
     let pace = Duration::from_secs_f64(shape.batch_size as f64 / PACED_SAMPLES_PER_S);
@@ -93,13 +105,20 @@ pub fn measure_write_latency(server: &Server, shape: &WorkloadShape, rounds: usi
 /// kept this virtual machine waiting.
 fn read_steal_seconds() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/stat")?;
-    let hundredths: f64 = stat.split_whitespace().nth(8).context("/proc/stat has no steal time")?.parse()?;
+    let hundredths: f64 = stat
+        .split_whitespace()
+        .nth(8)
+        .context("/proc/stat has no steal time")?
+        .parse()?;
     Ok(hundredths / 100.0)
 }
 
 /// Runs `work` alongside two busy threads per core. These have the same niceness as Isobar's query
 /// threads, yield as often, and touch no memory.
-#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
 fn run_with_busy_loops(work: impl FnOnce() -> Result<SendStats>) -> Result<SendStats> {
     let threads = 2 * std::thread::available_parallelism()?.get();
     let done = AtomicBool::new(false);

@@ -97,7 +97,12 @@ impl Generator {
                 series.push(generate_series(target, number, None, external, &mut rng));
             }
         }
-        Self { shape: shape.clone(), series, rng, step: 0 }
+        Self {
+            shape: shape.clone(),
+            series,
+            rng,
+            step: 0,
+        }
     }
 
     /// Returns the remote write requests for the next scrape of all targets, or `None` after the
@@ -126,15 +131,26 @@ impl Generator {
             let target = (i / SERIES_PER_TARGET) as i64;
             // Half of the targets are scraped exactly on time, the others with up to 3 ms of
             // jitter.
-            let jitter = if target % 2 == 0 { 0 } else { (target * 7 + self.step as i64 * 3) % 7 - 3 };
+            let jitter = if target % 2 == 0 {
+                0
+            } else {
+                (target * 7 + self.step as i64 * 3) % 7 - 3
+            };
             let timestamp = step_ms + target % 1000 * 10 + jitter;
 
             series.generate_next_sample_value(load, &mut self.rng);
-            encode_time_series(&mut raw, &series.labels, value_override.unwrap_or(series.value), timestamp);
+            encode_time_series(
+                &mut raw,
+                &series.labels,
+                value_override.unwrap_or(series.value),
+                timestamp,
+            );
             samples += 1;
 
             if samples as usize >= self.shape.batch_size || i + 1 == n_series {
-                let body = encoder.compress_vec(&raw).expect("a body is far below snappy's 4 GiB");
+                let body = encoder
+                    .compress_vec(&raw)
+                    .expect("a body is far below snappy's 4 GiB");
                 requests.push(Request { body, samples });
                 raw.clear();
                 samples = 0;
@@ -153,7 +169,8 @@ impl Series {
                 self.value += (rate * load * (0.5 + rng.random_fraction())).round()
             }
             ValuePattern::Seconds { rate } => {
-                self.value = ((self.value + rate * load * rng.random_fraction()) * 1000.0).round() / 1000.0;
+                self.value =
+                    ((self.value + rate * load * rng.random_fraction()) * 1000.0).round() / 1000.0;
             }
             ValuePattern::Gauge { mean } => {
                 let drift = (rng.random_fraction() - 0.5) * mean * 0.1;
@@ -205,23 +222,38 @@ fn generate_series(
         }
         _ => {
             let bucket = (number - 70) % 10;
-            let le = ["0.005", "0.01", "0.025", "0.05", "0.1", "0.25", "0.5", "1", "2.5", "+Inf"][bucket];
+            let le = [
+                "0.005", "0.01", "0.025", "0.05", "0.1", "0.25", "0.5", "1", "2.5", "+Inf",
+            ][bucket];
             let handler = ["/api", "/login", "/static"][(number - 70) / 10];
             let labels = vec![("handler", handler.to_owned()), ("le", le.to_owned())];
             (
                 "http_request_duration_seconds_bucket",
                 labels,
-                ValuePattern::Bucket { share: (bucket + 1) as f64 / 10.0 },
+                ValuePattern::Bucket {
+                    share: (bucket + 1) as f64 / 10.0,
+                },
             )
         }
     };
 
-    let namespace =
-        if target.is_multiple_of(20) { "payments".to_owned() } else { format!("shop-{}", target % 13) };
+    let namespace = if target.is_multiple_of(20) {
+        "payments".to_owned()
+    } else {
+        format!("shop-{}", target % 13)
+    };
     let mut pairs: Vec<(&str, String)> = vec![
         ("__name__", name_override.unwrap_or(name).to_owned()),
         ("cluster", "bench".to_owned()),
-        ("instance", format!("10.{}.{}.{}:8080", target / 65536, target / 256 % 256, target % 256)),
+        (
+            "instance",
+            format!(
+                "10.{}.{}.{}:8080",
+                target / 65536,
+                target / 256 % 256,
+                target % 256
+            ),
+        ),
         ("job", format!("service-{}", target % 15)),
         ("namespace", namespace),
         ("node", format!("node-{:04}", target / 10)),
@@ -236,7 +268,11 @@ fn generate_series(
         ("region", ["eu-west-1", "us-east-1"][target % 2].to_owned()),
     ];
     pairs.extend(extra);
-    pairs.extend(external.iter().map(|(name, value)| (*name, (*value).to_owned())));
+    pairs.extend(
+        external
+            .iter()
+            .map(|(name, value)| (*name, (*value).to_owned())),
+    );
     pairs.sort();
 
     let mut labels = Vec::new();
@@ -248,7 +284,11 @@ fn generate_series(
         labels.extend_from_slice(value.as_bytes());
     }
 
-    Series { labels, kind, value: (1000.0 * rng.random_fraction()).round() }
+    Series {
+        labels,
+        kind,
+        value: (1000.0 * rng.random_fraction()).round(),
+    }
 }
 
 fn put_varint(out: &mut Vec<u8>, mut value: u64) {

@@ -1,5 +1,5 @@
-//! A minimal blocking HTTP/1.1 client over one keep-alive connection, for writing to and querying a server on
-//! loopback.
+//! A minimal blocking HTTP/1.1 client over one keep-alive connection, for writing to and querying a
+//! server on loopback.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -30,14 +30,20 @@ pub struct HttpResponse {
 impl HttpResponse {
     /// Returns the lowercased value of a header. `name` must be in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
-        self.headers.iter().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
+        self.headers
+            .iter()
+            .find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
     }
 }
 
 impl Client {
     /// Creates a client for `address` (`host:port`).
     pub fn new(address: &str) -> Self {
-        Self { address: address.to_owned(), read_timeout: Duration::from_secs(120), stream: None }
+        Self {
+            address: address.to_owned(),
+            read_timeout: Duration::from_secs(120),
+            stream: None,
+        }
     }
 
     /// Sets the timeout of each read of a response. The default is 120 s.
@@ -55,7 +61,8 @@ impl Client {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> Result<(u16, Vec<u8>)> {
-        self.send_request(method, path, headers, body).map(|response| (response.status, response.body))
+        self.send_request(method, path, headers, body)
+            .map(|response| (response.status, response.body))
     }
 
     /// Sends a request and returns the full response, including its headers.
@@ -74,7 +81,10 @@ impl Client {
             self.stream = None;
             response = self.send_request_once(method, path, headers, body);
         }
-        if !response.as_ref().is_ok_and(|response| response.header("connection") != Some("close")) {
+        if !response
+            .as_ref()
+            .is_ok_and(|response| response.header("connection") != Some("close"))
+        {
             self.stream = None;
         }
         response
@@ -107,8 +117,10 @@ impl Client {
             head.push_str(&format!("{name}: {value}\r\n"));
         }
         head.push_str("\r\n");
-        let send_result =
-            reader.get_mut().write_all(head.as_bytes()).and_then(|()| reader.get_mut().write_all(body));
+        let send_result = reader
+            .get_mut()
+            .write_all(head.as_bytes())
+            .and_then(|()| reader.get_mut().write_all(body));
 
         // Read the response even if sending failed: a server may respond and disconnect before it
         // has read a body that it rejects.
@@ -119,8 +131,11 @@ impl Client {
             (_, Err(error)) | (Err(error), _) => return Err(error.into()),
             (Ok(_), Ok(())) => bail!("the connection was closed without a response"),
         }
-        let status: u16 =
-            line.split(' ').nth(1).and_then(|s| s.parse().ok()).context("the response has no status line")?;
+        let status: u16 = line
+            .split(' ')
+            .nth(1)
+            .and_then(|s| s.parse().ok())
+            .context("the response has no status line")?;
 
         let mut length = 0usize;
         let mut is_chunked = false;
@@ -144,7 +159,8 @@ impl Client {
             loop {
                 line.clear();
                 reader.read_line(&mut line)?;
-                let size = usize::from_str_radix(line.trim_end(), 16).context("a chunk has no size")?;
+                let size =
+                    usize::from_str_radix(line.trim_end(), 16).context("a chunk has no size")?;
                 let start = response_body.len();
                 response_body.resize(start + size, 0);
                 reader.read_exact(&mut response_body[start..])?;
@@ -157,7 +173,11 @@ impl Client {
         } else {
             reader.read_exact(&mut response_body)?;
         }
-        Ok(HttpResponse { status, headers, body: response_body })
+        Ok(HttpResponse {
+            status,
+            headers,
+            body: response_body,
+        })
     }
 
     /// Sends a GET request and returns the body. Fails unless the status is 200.
@@ -165,7 +185,10 @@ impl Client {
         match self.fetch_status_and_body("GET", path, &[], &[])? {
             (200, body) => Ok(body),
             (status, body) => {
-                bail!("{path}: {status} {}", String::from_utf8_lossy(&body[..body.len().min(300)]))
+                bail!(
+                    "{path}: {status} {}",
+                    String::from_utf8_lossy(&body[..body.len().min(300)])
+                )
             }
         }
     }
@@ -174,7 +197,9 @@ impl Client {
 /// Returns whether `error` means that the peer closed the connection.
 fn is_connection_closed(error: &anyhow::Error) -> bool {
     use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset};
-    let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
+    let kind = error
+        .downcast_ref::<std::io::Error>()
+        .map(std::io::Error::kind);
     matches!(kind, Some(BrokenPipe | ConnectionAborted | ConnectionReset))
 }
 

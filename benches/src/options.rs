@@ -24,13 +24,18 @@ impl Options {
     ///
     /// # Errors
     /// Fails if a flag is unknown, or its value is missing or invalid.
-    #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "a benchmark needs the system clock"
+    )]
     pub fn from_args(
         steps: usize,
         out: &str,
         mut parse_extra_flag: impl FnMut(&str, &str) -> bool,
     ) -> Result<Self> {
-        let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as i64;
+        let now_ms = std::time::SystemTime::now()
+            .duration_since(std::time::UNIX_EPOCH)?
+            .as_millis() as i64;
         let shape = WorkloadShape {
             series: 100_000,
             steps,
@@ -39,11 +44,17 @@ impl Options {
             batch_size: 2000,
             seed: 42,
         };
-        let mut options = Self { shape, runs: 2, out: PathBuf::from(out) };
+        let mut options = Self {
+            shape,
+            runs: 2,
+            out: PathBuf::from(out),
+        };
 
         let mut args = std::env::args().skip(1);
         while let Some(flag) = args.next() {
-            let value = args.next().with_context(|| format!("{flag} needs a value"))?;
+            let value = args
+                .next()
+                .with_context(|| format!("{flag} needs a value"))?;
             match flag.as_str() {
                 "--series" => options.shape.series = value.parse()?,
                 "--steps" => options.shape.steps = value.parse()?,

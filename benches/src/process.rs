@@ -26,8 +26,15 @@ impl Server {
         clippy::disallowed_methods,
         reason = "a benchmark needs the system clock and waits for a process"
     )]
-    pub fn start(binary: &str, args: &[String], address: &str, ready_path: &str, log: &Path) -> Result<Self> {
-        let output = std::fs::File::create(log).with_context(|| format!("creating {}", log.display()))?;
+    pub fn start(
+        binary: &str,
+        args: &[String],
+        address: &str,
+        ready_path: &str,
+        log: &Path,
+    ) -> Result<Self> {
+        let output =
+            std::fs::File::create(log).with_context(|| format!("creating {}", log.display()))?;
         let child = Command::new(binary)
             .args(args)
             .stdout(output.try_clone()?)
@@ -35,8 +42,11 @@ impl Server {
             .stdin(Stdio::null())
             .spawn()
             .with_context(|| format!("starting {binary}"))?;
-        let mut server =
-            Self { child, address: address.to_owned(), command: format!("{binary} {}", args.join(" ")) };
+        let mut server = Self {
+            child,
+            address: address.to_owned(),
+            command: format!("{binary} {}", args.join(" ")),
+        };
 
         let started = Instant::now();
         while started.elapsed() < Duration::from_secs(60) {
@@ -44,11 +54,17 @@ impl Server {
                 return Ok(server);
             }
             if let Some(status) = server.child.try_wait()? {
-                bail!("{binary} ended with {status}; its output is in {}", log.display());
+                bail!(
+                    "{binary} ended with {status}; its output is in {}",
+                    log.display()
+                );
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        bail!("{binary} was not ready within 60 s; its output is in {}", log.display())
+        bail!(
+            "{binary} was not ready within 60 s; its output is in {}",
+            log.display()
+        )
     }
 
     /// Returns the CPU seconds (user and system) that the process has used so far.
@@ -65,7 +81,12 @@ impl Server {
     /// Returns the user and system CPU time in hundredths of a second.
     fn cpu_ticks(&self) -> Result<(u64, u64)> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
+        let fields: Vec<&str> = stat
+            .rsplit(')')
+            .next()
+            .unwrap_or("")
+            .split_whitespace()
+            .collect();
         Ok((fields[11].parse()?, fields[12].parse()?))
     }
 
@@ -76,8 +97,12 @@ impl Server {
             // Ignore a read error, because the thread may have exited since the directory was
             // listed.
             let status = std::fs::read_to_string(thread?.path().join("status")).unwrap_or_default();
-            let counts = status.lines().filter_map(|line| line.split_once("voluntary_ctxt_switches:"));
-            switches += counts.filter_map(|(_, count)| count.trim().parse::<u64>().ok()).sum::<u64>();
+            let counts = status
+                .lines()
+                .filter_map(|line| line.split_once("voluntary_ctxt_switches:"));
+            switches += counts
+                .filter_map(|(_, count)| count.trim().parse::<u64>().ok())
+                .sum::<u64>();
         }
         Ok(switches)
     }
@@ -86,9 +111,15 @@ impl Server {
     /// `RssAnon`.
     pub fn memory_bytes(&self, field: &str) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
-        let line =
-            status.lines().find(|l| l.starts_with(field)).with_context(|| format!("no {field} in status"))?;
-        let kib: u64 = line.split_whitespace().nth(1).context("a number")?.parse()?;
+        let line = status
+            .lines()
+            .find(|l| l.starts_with(field))
+            .with_context(|| format!("no {field} in status"))?;
+        let kib: u64 = line
+            .split_whitespace()
+            .nth(1)
+            .context("a number")?
+            .parse()?;
         Ok(kib * 1024)
     }
 
@@ -104,7 +135,10 @@ impl Server {
 
     /// Waits until the process has used less than 2 % of a core for `seconds`, or until two minutes
     /// have passed.
-    #[allow(clippy::disallowed_methods, reason = "a benchmark waits for a process to become idle")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "a benchmark waits for a process to become idle"
+    )]
     pub fn wait_until_idle(&self, seconds: f64) -> Result<()> {
         let started = Instant::now();
         let mut idle_s = 0.0;
@@ -112,7 +146,11 @@ impl Server {
         while idle_s < seconds && started.elapsed() < Duration::from_secs(120) {
             std::thread::sleep(Duration::from_millis(500));
             let now = self.cpu_seconds()?;
-            idle_s = if now - before <= 0.01 { idle_s + 0.5 } else { 0.0 };
+            idle_s = if now - before <= 0.01 {
+                idle_s + 0.5
+            } else {
+                0.0
+            };
             before = now;
         }
         Ok(())
@@ -120,7 +158,9 @@ impl Server {
 
     /// Sends SIGTERM and waits for the process to exit.
     pub fn stop(mut self) -> Result<()> {
-        Command::new("kill").arg(self.child.id().to_string()).status()?;
+        Command::new("kill")
+            .arg(self.child.id().to_string())
+            .status()?;
         self.child.wait()?;
         Ok(())
     }
@@ -148,7 +188,11 @@ pub fn disk_usage_bytes(dir: &Path) -> Result<u64> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
-        total += if metadata.is_dir() { disk_usage_bytes(&entry.path())? } else { metadata.blocks() * 512 };
+        total += if metadata.is_dir() {
+            disk_usage_bytes(&entry.path())?
+        } else {
+            metadata.blocks() * 512
+        };
     }
     Ok(total)
 }

@@ -34,7 +34,10 @@ impl SendStats {
     /// Returns the `quantile` (0 to 1) of the latencies in ms.
     pub fn latency_quantile(&self, quantile: f64) -> f64 {
         let last = self.latencies_ms.len().saturating_sub(1);
-        self.latencies_ms.get((last as f64 * quantile) as usize).copied().unwrap_or(0.0)
+        self.latencies_ms
+            .get((last as f64 * quantile) as usize)
+            .copied()
+            .unwrap_or(0.0)
     }
 }
 
@@ -52,7 +55,10 @@ pub fn send_write_requests(
 
 /// Like `send_write_requests`, but schedules one request every `pace`, rotating over the
 /// connections. An overdue request is sent immediately.
-#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
 pub fn send_write_requests_paced(
     address: &str,
     path: &str,
@@ -67,10 +73,12 @@ pub fn send_write_requests_paced(
         for connection in 0..connections {
             let sender = sender.clone();
             scope.spawn(move || {
-                let requests =
-                    steps.iter().flat_map(|step| step.iter().skip(connection).step_by(connections));
-                let scheduled_times =
-                    (connection as u32..).step_by(connections).map(|turn| started + pace * turn);
+                let requests = steps
+                    .iter()
+                    .flat_map(|step| step.iter().skip(connection).step_by(connections));
+                let scheduled_times = (connection as u32..)
+                    .step_by(connections)
+                    .map(|turn| started + pace * turn);
                 let requests = requests.zip(scheduled_times).map(|(request, due)| {
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
                     request
@@ -91,7 +99,10 @@ pub fn send_write_requests_paced(
     Ok(total)
 }
 
-#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
 fn send_writes_on_one_connection<'a>(
     address: &str,
     path: &str,
@@ -109,8 +120,11 @@ fn send_writes_on_one_connection<'a>(
         let mut retries = 0;
         loop {
             let started = Instant::now();
-            let (status, body) = client.fetch_status_and_body("POST", path, &headers, &request.body)?;
-            stats.latencies_ms.push(started.elapsed().as_secs_f64() * 1e3);
+            let (status, body) =
+                client.fetch_status_and_body("POST", path, &headers, &request.body)?;
+            stats
+                .latencies_ms
+                .push(started.elapsed().as_secs_f64() * 1e3);
             match status {
                 200..300 => break,
                 429 | 500.. if retries < 100 => {
@@ -118,7 +132,10 @@ fn send_writes_on_one_connection<'a>(
                     stats.retries += 1;
                     std::thread::sleep(Duration::from_millis(100));
                 }
-                _ => bail!("{path}: {status} {}", String::from_utf8_lossy(&body[..body.len().min(300)])),
+                _ => bail!(
+                    "{path}: {status} {}",
+                    String::from_utf8_lossy(&body[..body.len().min(300)])
+                ),
             }
         }
         stats.samples += request.samples;

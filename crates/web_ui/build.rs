@@ -22,9 +22,15 @@ fn collect_manual_pages(directory: &str) -> io::Result<Vec<String>> {
     Ok(entries)
 }
 
-#[allow(clippy::disallowed_methods, reason = "cargo passes the directory in the environment")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "cargo passes the directory in the environment"
+)]
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed={DOCS}");
     let out = std::env::var("OUT_DIR").map_err(io::Error::other)?;
-    std::fs::write(Path::new(&out).join("manual.rs"), format!("&[{}]", collect_manual_pages("")?.join(",\n")))
+    std::fs::write(
+        Path::new(&out).join("manual.rs"),
+        format!("&[{}]", collect_manual_pages("")?.join(",\n")),
+    )
 }

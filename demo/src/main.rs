@@ -1,8 +1,10 @@
-//! Three small services to monitor: `teleprompter` (8000), `task-worker` (8001), `edge-gateway` (8002).
+//! Three small services to monitor: `teleprompter` (8000), `task-worker` (8001), `edge-gateway`
+//! (8002).
 //!
-//! Each serves `/metrics` in text format 0.0.4 with counters, gauges and classic histograms. Their load is a function
-//! of time and a fixed seed: slow waves, noise, and at the gateway a burst of errors in every fifth minute. Used by `make demo` and by
-//! the end-to-end test; nothing here is part of the product.
+//! Each serves `/metrics` in text format 0.0.4 with counters, gauges and classic histograms. Their
+//! load is a function of time and a fixed seed: slow waves, noise, and at the gateway a burst of
+//! errors in every fifth minute. Used by `make demo` and by the end-to-end test; nothing here is
+//! part of the product.
 //!
 //! Usage: `example-services [PORT [PORT [PORT]]]`. Port 0 picks a free port. The addresses are
 //! printed, one per line. `example-services --history` prints a remote write request with the last
@@ -38,9 +40,16 @@ impl Histogram {
     fn write_exposition(&self, out: &mut String, name: &str, labels: &str) {
         let comma = if labels.is_empty() { "" } else { "," };
         for (count, bound) in self.buckets.iter().zip(BUCKETS) {
-            let _ = writeln!(out, "{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {count}");
+            let _ = writeln!(
+                out,
+                "{name}_bucket{{{labels}{comma}le=\"{bound}\"}} {count}"
+            );
         }
-        let _ = writeln!(out, "{name}_bucket{{{labels}{comma}le=\"+Inf\"}} {}", self.count);
+        let _ = writeln!(
+            out,
+            "{name}_bucket{{{labels}{comma}le=\"+Inf\"}} {}",
+            self.count
+        );
         let _ = writeln!(out, "{name}_sum{{{labels}}} {}", self.sum);
         let _ = writeln!(out, "{name}_count{{{labels}}} {}", self.count);
     }
@@ -117,7 +126,8 @@ impl State {
     fn simulate_until(&mut self, service: &Service, now: f64) {
         while self.simulated_until + 0.1 <= now {
             self.simulated_until += 0.1;
-            let wave = 1.0 + 0.3 * (self.simulated_until / 400.0 + service.requests_per_second).sin();
+            let wave =
+                1.0 + 0.3 * (self.simulated_until / 400.0 + service.requests_per_second).sin();
             let error_ratio = match self.simulated_until.rem_euclid(300.0) {
                 _ if self.simulated_until < service.errors_rise_at => 0.0002,
                 60.0..120.0 => 0.2,
@@ -134,7 +144,11 @@ impl State {
                 let seconds = service.base_latency * wave * (0.3 - (1.0 - self.next_random()).ln());
                 self.latency[endpoint].observe(seconds);
                 self.in_flight += seconds / 10.0;
-                if self.next_random() < 0.85 { self.cache_hits += 1 } else { self.cache_misses += 1 }
+                if self.next_random() < 0.85 {
+                    self.cache_hits += 1
+                } else {
+                    self.cache_misses += 1
+                }
             }
 
             self.queue = (self.queue + (self.next_random() - 0.48) * 4.0 * wave).clamp(0.0, 500.0);
@@ -145,8 +159,14 @@ impl State {
         let mut out = String::with_capacity(8 << 10);
         out.push_str("# HELP http_requests_total Requests by endpoint and status.\n# TYPE http_requests_total counter\n");
         for (endpoint, [ok, errors]) in service.endpoints.iter().zip(&self.requests) {
-            let _ = writeln!(out, "http_requests_total{{endpoint=\"{endpoint}\",status=\"200\"}} {ok}");
-            let _ = writeln!(out, "http_requests_total{{endpoint=\"{endpoint}\",status=\"500\"}} {errors}");
+            let _ = writeln!(
+                out,
+                "http_requests_total{{endpoint=\"{endpoint}\",status=\"200\"}} {ok}"
+            );
+            let _ = writeln!(
+                out,
+                "http_requests_total{{endpoint=\"{endpoint}\",status=\"500\"}} {errors}"
+            );
         }
 
         out.push_str("# HELP http_request_duration_seconds Time to answer.\n# TYPE http_request_duration_seconds histogram\n");
@@ -162,14 +182,26 @@ impl State {
         let _ = writeln!(out, "http_requests_in_flight {}", self.in_flight);
 
         let ratio = self.cache_hits as f64 / (self.cache_hits + self.cache_misses).max(1) as f64;
-        let _ =
-            writeln!(out, "# HELP rabbitmq_queue_size Messages waiting.\n# TYPE rabbitmq_queue_size gauge");
-        let _ = writeln!(out, "rabbitmq_queue_size{{queue=\"{}\"}} {}", service.job, self.queue.round());
+        let _ = writeln!(
+            out,
+            "# HELP rabbitmq_queue_size Messages waiting.\n# TYPE rabbitmq_queue_size gauge"
+        );
+        let _ = writeln!(
+            out,
+            "rabbitmq_queue_size{{queue=\"{}\"}} {}",
+            service.job,
+            self.queue.round()
+        );
 
-        let _ =
-            writeln!(out, "# HELP cache_hit_ratio Share of look-ups that hit.\n# TYPE cache_hit_ratio gauge");
+        let _ = writeln!(
+            out,
+            "# HELP cache_hit_ratio Share of look-ups that hit.\n# TYPE cache_hit_ratio gauge"
+        );
         let _ = writeln!(out, "cache_hit_ratio {ratio}");
-        let _ = writeln!(out, "# HELP cache_hits_total Look-ups that hit.\n# TYPE cache_hits_total counter");
+        let _ = writeln!(
+            out,
+            "# HELP cache_hits_total Look-ups that hit.\n# TYPE cache_hits_total counter"
+        );
         let _ = writeln!(out, "cache_hits_total {}", self.cache_hits);
         let _ = writeln!(
             out,
@@ -213,11 +245,17 @@ fn serve_metrics_request(stream: &TcpStream, body: &str) -> std::io::Result<()> 
 )]
 fn main() -> std::io::Result<()> {
     if std::env::args().any(|argument| argument == "--history") {
-        let now = std::time::UNIX_EPOCH.elapsed().map_err(std::io::Error::other)?;
-        return std::io::stdout().write_all(&history::build_demo_history_write_request(now.as_secs())?);
+        let now = std::time::UNIX_EPOCH
+            .elapsed()
+            .map_err(std::io::Error::other)?;
+        return std::io::stdout()
+            .write_all(&history::build_demo_history_write_request(now.as_secs())?);
     }
 
-    let mut ports: Vec<u16> = std::env::args().skip(1).filter_map(|a| a.parse().ok()).collect();
+    let mut ports: Vec<u16> = std::env::args()
+        .skip(1)
+        .filter_map(|a| a.parse().ok())
+        .collect();
     for default in [8000, 8001, 8002].into_iter().skip(ports.len()) {
         ports.push(default);
     }

@@ -7,7 +7,12 @@ use libfuzzer_sys::fuzz_target;
 
 static TARGET: LazyLock<&'static targets::Target> = LazyLock::new(|| {
     let name = std::env::var("FUZZ_TARGET").unwrap_or_default();
-    let known = || targets::targets().map(|target| target.name).collect::<Vec<_>>().join(" ");
+    let known = || {
+        targets::targets()
+            .map(|target| target.name)
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
     targets::find(&name).unwrap_or_else(|| panic!("FUZZ_TARGET={name:?} is none of: {}", known()))
 });
 

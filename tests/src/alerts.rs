@@ -1,8 +1,9 @@
-//! Alerts that fire and resolve on schedule in a cluster under faults, and the check of their notifications.
+//! Alerts that fire and resolve on schedule in a cluster under faults, and the check of their
+//! notifications.
 //!
-//! Each alert is active for most of each minute, as a function of time alone. This determines the evaluation
-//! times that must have samples (I22), when each alert fires and resolves on any node (I23), and the
-//! receivers that must be notified, once (I24).
+//! Each alert is active for most of each minute, as a function of time alone. This determines the
+//! evaluation times that must have samples (I22), when each alert fires and resolves on any node
+//! (I23), and the receivers that must be notified, once (I24).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -71,11 +72,17 @@ struct Episode {
 impl Episode {
     /// Returns the cycle of `alert` that contains `time`: the last one that began at or before it.
     fn alert_cycle_containing_time(alert: i64, time: i64) -> Self {
-        Self { alert, begin: time - (time + alert * PERIOD_MS / ALERT_COUNT).rem_euclid(PERIOD_MS) }
+        Self {
+            alert,
+            begin: time - (time + alert * PERIOD_MS / ALERT_COUNT).rem_euclid(PERIOD_MS),
+        }
     }
 
     fn next(self) -> Self {
-        Self { begin: self.begin + PERIOD_MS, ..self }
+        Self {
+            begin: self.begin + PERIOD_MS,
+            ..self
+        }
     }
 }
 
@@ -128,7 +135,10 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
 ",
             self.receivers.address
         );
-        Ok(std::fs::write(self.dir.path().join("alertmanager.yml"), text)?)
+        Ok(std::fs::write(
+            self.dir.path().join("alertmanager.yml"),
+            text,
+        )?)
     }
 
     /// Returns the part of a node's configuration file that loads these alerts.
@@ -150,8 +160,14 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
     pub fn write_alternative_node_config(&self) -> Result<String> {
         let file = |name: &str| self.dir.path().join(name);
         let receivers = std::fs::read_to_string(file("alertmanager.yml"))?;
-        std::fs::write(file("changed.yml"), receivers.replace("receivers: [", "receivers: [{name: new}, "))?;
-        std::fs::write(file("more.yml"), "groups: [{name: more, rules: [{record: more, expr: vector(1)}]}]")?;
+        std::fs::write(
+            file("changed.yml"),
+            receivers.replace("receivers: [", "receivers: [{name: new}, "),
+        )?;
+        std::fs::write(
+            file("more.yml"),
+            "groups: [{name: more, rules: [{record: more, expr: vector(1)}]}]",
+        )?;
 
         let [rules, more, changed] =
             ["./rules.yml", "more.yml", "changed.yml"].map(|name| file(name).display().to_string());
@@ -164,7 +180,10 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
     /// every alert has fired in a cycle that was observed from its start, and some alert has fired
     /// since the last outage.
     pub fn earliest_notification_check_time_ms(&self) -> i64 {
-        let after_outages = self.outages.iter().map(|(_, end)| end + INTERVAL_MS + PERIOD_MS / ALERT_COUNT);
+        let after_outages = self
+            .outages
+            .iter()
+            .map(|(_, end)| end + INTERVAL_MS + PERIOD_MS / ALERT_COUNT);
         after_outages.fold(self.created_ms + PERIOD_MS, i64::max) + FOR_MS + 2 * MAX_DELAY_MS
     }
 
@@ -182,13 +201,21 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
     ///
     /// # Errors
     /// An invariant is violated, or an expected result has not arrived yet.
-    pub fn check_rules_and_notifications(&self, address: &str, until: i64) -> Result<NotificationStats> {
+    pub fn check_rules_and_notifications(
+        &self,
+        address: &str,
+        until: i64,
+    ) -> Result<NotificationStats> {
         let received = self.receivers.notifications_at(PATH);
         let mut stats = NotificationStats::default();
 
         for alert in 0..ALERT_COUNT {
-            let evaluations = query_last_hour_of_samples(address, &format!("plan{{n=\"{alert}\"}}"), until)?;
-            let first_eval_time = evaluations.first().context("I22: a group was never evaluated")?.0;
+            let evaluations =
+                query_last_hour_of_samples(address, &format!("plan{{n=\"{alert}\"}}"), until)?;
+            let first_eval_time = evaluations
+                .first()
+                .context("I22: a group was never evaluated")?
+                .0;
             self.assert_recorded_at_every_eval_time(alert, &evaluations)?;
 
             let firing = query_last_hour_of_samples(
@@ -225,14 +252,21 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
     }
 
     fn overlaps_outage(&self, from: i64, to: i64) -> bool {
-        self.outages.iter().any(|(begin, end)| *begin <= to && from <= *end)
+        self.outages
+            .iter()
+            .any(|(begin, end)| *begin <= to && from <= *end)
     }
 
     /// Checks that the recording rule stored the correct value at every evaluation time, except
     /// during outages.
-    fn assert_recorded_at_every_eval_time(&self, alert: i64, evaluations: &[(i64, f64)]) -> Result<()> {
+    fn assert_recorded_at_every_eval_time(
+        &self,
+        alert: i64,
+        evaluations: &[(i64, f64)],
+    ) -> Result<()> {
         for (time, value) in evaluations {
-            let expected = (time - Episode::alert_cycle_containing_time(alert, *time).begin) as f64 / 1000.0;
+            let expected =
+                (time - Episode::alert_cycle_containing_time(alert, *time).begin) as f64 / 1000.0;
             ensure!(
                 (value - expected).abs() < 1e-6,
                 "I22: group {alert} gave {value} at {time}, not {expected}"
@@ -260,22 +294,23 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
         stats: &mut NotificationStats,
     ) -> Result<()> {
         let Episode { alert, begin } = episode;
-        for (status, field, expected_ms) in
-            [("firing", "startsAt", begin + FOR_MS), ("resolved", "endsAt", begin + ACTIVE_MS)]
-        {
+        for (status, field, expected_ms) in [
+            ("firing", "startsAt", begin + FOR_MS),
+            ("resolved", "endsAt", begin + ACTIVE_MS),
+        ] {
             if expected_ms + MAX_DELAY_MS > until {
                 continue;
             }
 
             let mut by_key: BTreeMap<&str, Vec<&Received>> = BTreeMap::new();
-            for notification in notifications
-                .iter()
-                .copied()
-                .filter(|notification| notification.body["status"] == status && notification.status == 200)
-            {
+            for notification in notifications.iter().copied().filter(|notification| {
+                notification.body["status"] == status && notification.status == 200
+            }) {
                 let changed_ms = parse_time_ms(&notification.body["alerts"][0][field])?;
                 if (expected_ms..=expected_ms + MAX_DELAY_MS).contains(&changed_ms) {
-                    stats.max_delay_ms = stats.max_delay_ms.max(notification.received_ms - changed_ms);
+                    stats.max_delay_ms = stats
+                        .max_delay_ms
+                        .max(notification.received_ms - changed_ms);
                     by_key
                         .entry(notification.headers["idempotency-key"].as_str())
                         .or_default()
@@ -309,9 +344,9 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
 
             let deliveries = by_key.into_values().next().unwrap_or_default();
             let may_be_repeated = |first: &Received| {
-                self.node_faults
-                    .iter()
-                    .any(|(from, to)| *from <= first.received_ms + LOG_DELAY_MS && first.received_ms <= *to)
+                self.node_faults.iter().any(|(from, to)| {
+                    *from <= first.received_ms + LOG_DELAY_MS && first.received_ms <= *to
+                })
             };
             ensure!(
                 deliveries.windows(2).all(|pair| may_be_repeated(pair[0])),
@@ -354,17 +389,25 @@ fn assert_alert_fires_on_schedule(
 
 /// Parses an RFC 3339 time of a notification into Unix milliseconds.
 fn parse_time_ms(text: &Value) -> Result<i64> {
-    text.as_str().and_then(parse_rfc3339).with_context(|| format!("a time: {text}"))
+    text.as_str()
+        .and_then(parse_rfc3339)
+        .with_context(|| format!("a time: {text}"))
 }
 
 /// Queries the samples of a series in the hour before `until`. Timestamps are in milliseconds.
 fn query_last_hour_of_samples(address: &str, series: &str, until: i64) -> Result<Vec<(i64, f64)>> {
     let query = format!("{series}[1h]");
-    let path = format!("/api/v1/query?query={}&time={}", percent_encode(&query), until as f64 / 1000.0);
+    let path = format!(
+        "/api/v1/query?query={}&time={}",
+        percent_encode(&query),
+        until as f64 / 1000.0
+    );
     let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
     ensure!(response["status"] == "success", "{query}: {response}");
 
-    let Some(values) = response["data"]["result"][0]["values"].as_array() else { return Ok(Vec::new()) };
+    let Some(values) = response["data"]["result"][0]["values"].as_array() else {
+        return Ok(Vec::new());
+    };
     let parse_sample = |pair: &Value| {
         let timestamp = (pair[0].as_f64().context("a time")? * 1000.0).round() as i64;
         Ok((timestamp, pair[1].as_str().context("a value")?.parse()?))
@@ -378,8 +421,9 @@ mod tests {
 
     #[test]
     fn test_alerts_become_active_every_minute_at_different_offsets() {
-        let times: BTreeSet<i64> =
-            (0..ALERT_COUNT).map(|n| Episode::alert_cycle_containing_time(n, 600_000).begin).collect();
+        let times: BTreeSet<i64> = (0..ALERT_COUNT)
+            .map(|n| Episode::alert_cycle_containing_time(n, 600_000).begin)
+            .collect();
         assert_eq!(times.len(), ALERT_COUNT as usize);
         for n in 0..ALERT_COUNT {
             let episode = Episode::alert_cycle_containing_time(n, 600_000);
@@ -393,8 +437,12 @@ mod tests {
 
     #[test]
     fn alert_schedule_check_rejects_firing_at_the_wrong_times() {
-        let episode = Episode { alert: 1, begin: 100_500 };
-        let evaluations: Vec<(i64, f64)> = (0..30).map(|n| (101_000 + n * INTERVAL_MS, 0.0)).collect();
+        let episode = Episode {
+            alert: 1,
+            begin: 100_500,
+        };
+        let evaluations: Vec<(i64, f64)> =
+            (0..30).map(|n| (101_000 + n * INTERVAL_MS, 0.0)).collect();
         let check_firing_between = |from: i64, to: i64| {
             let firing = evaluations
                 .iter()

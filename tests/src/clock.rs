@@ -1,8 +1,8 @@
 //! Wrong wall clocks for nodes. libfaketime is preloaded into each process and rereads the clock
 //! setting from a file whenever the time is read.
 //!
-//! Monotonic time stays correct, as on a machine whose clock is set: durations that the binary measures must
-//! not depend on the wall clock.
+//! Monotonic time stays correct, as on a machine whose clock is set: durations that the binary
+//! measures must not depend on the wall clock.
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +28,9 @@ pub struct Clocks {
 impl Clocks {
     /// Creates a fake clock for each of `nodes` nodes, initially set to the correct time.
     pub fn new(nodes: usize) -> Result<Self> {
-        let clocks = Self { dir: tempfile::tempdir()? };
+        let clocks = Self {
+            dir: tempfile::tempdir()?,
+        };
         (0..nodes).try_for_each(|node| clocks.set_clock(node, "+0"))?;
         Ok(clocks)
     }
@@ -42,7 +44,11 @@ impl Clocks {
     /// is correct.
     pub fn set_clock(&self, node: usize, setting: &str) -> Result<()> {
         // libfaketime keeps the previous rate unless a new one is set.
-        let rate = if setting.starts_with(['+', '-']) && !setting.contains('x') { " x1" } else { "" };
+        let rate = if setting.starts_with(['+', '-']) && !setting.contains('x') {
+            " x1"
+        } else {
+            ""
+        };
         // Replace the file atomically, because the node may read it at any time.
         let temp_path = self.dir.path().join(format!("{node}.new"));
         std::fs::write(&temp_path, format!("{setting}{rate}\n")).context("writing a clock")?;
@@ -53,13 +59,22 @@ impl Clocks {
     pub fn launch_options(&self, node: usize) -> LaunchOptions {
         let variables = [
             ("LD_PRELOAD", LIBRARY.to_owned()),
-            ("FAKETIME_TIMESTAMP_FILE", self.faketime_file_path(node).display().to_string()),
+            (
+                "FAKETIME_TIMESTAMP_FILE",
+                self.faketime_file_path(node).display().to_string(),
+            ),
             ("FAKETIME_NO_CACHE", "1".to_owned()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
             ("NO_FAKE_STAT", "1".to_owned()),
             ("TZ", "UTC".to_owned()),
         ];
-        let environment = variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        LaunchOptions { environment, ..LaunchOptions::default() }
+        let environment = variables
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect();
+        LaunchOptions {
+            environment,
+            ..LaunchOptions::default()
+        }
     }
 }

@@ -58,8 +58,16 @@ fn spawn_cluster_node_with_options(
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let mut node = Node::spawn_with_options(data, &flags, options)?;
     let line = node.wait_for_log("listening for other nodes")?;
-    let address = line.split("address=").nth(1).context("the line names no address")?;
-    let address = address.split_whitespace().next().unwrap_or(address).trim_matches('"').to_owned();
+    let address = line
+        .split("address=")
+        .nth(1)
+        .context("the line names no address")?;
+    let address = address
+        .split_whitespace()
+        .next()
+        .unwrap_or(address)
+        .trim_matches('"')
+        .to_owned();
     Ok((node, address))
 }
 
@@ -73,7 +81,10 @@ pub fn fetch_status(node: &Node) -> Result<Value> {
 pub fn shard_leaders(node: &Node) -> Result<Option<Vec<String>>> {
     let status = fetch_status(node)?;
     let shards = status["shards"].as_array().context("shards")?;
-    Ok(shards.iter().map(|shard| shard["leader"].as_str().map(str::to_owned)).collect())
+    Ok(shards
+        .iter()
+        .map(|shard| shard["leader"].as_str().map(str::to_owned))
+        .collect())
 }
 
 /// Returns whether a cluster status shows `nodes` reachable members, and a leader and all replicas
@@ -81,9 +92,9 @@ pub fn shard_leaders(node: &Node) -> Result<Option<Vec<String>>> {
 pub fn is_healthy_status(status: &Value, nodes: usize) -> bool {
     status["shardsWithoutLeader"] == 0
         && status["underReplicatedShards"] == 0
-        && status["members"]
-            .as_array()
-            .is_some_and(|members| members.len() == nodes && members.iter().all(|m| m["answers"] == true))
+        && status["members"].as_array().is_some_and(|members| {
+            members.len() == nodes && members.iter().all(|m| m["answers"] == true)
+        })
 }
 
 /// Returns `Some` if `node` sees a healthy cluster of three nodes.
@@ -100,7 +111,11 @@ pub fn run_cluster_command(node: &Node, args: &[&str]) -> Result<String> {
         .arg(format!("--server=http://{}", node.address))
         .output()
         .context("running isobar cluster")?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
@@ -188,25 +203,42 @@ pub struct Cluster {
 impl Cluster {
     /// Starts the nodes, and waits until they have bootstrapped and all report a healthy cluster.
     pub fn start(options: Options) -> Result<Self> {
-        ensure!((3..=NAMES.len()).contains(&options.nodes), "{} nodes", options.nodes);
+        ensure!(
+            (3..=NAMES.len()).contains(&options.nodes),
+            "{} nodes",
+            options.nodes
+        );
         let proxy = Proxy::new(options.seed)?;
         let count = options.nodes;
-        let packets = options.namespaces.then(|| PacketNetwork::new(count)).transpose()?;
+        let packets = options
+            .namespaces
+            .then(|| PacketNetwork::new(count))
+            .transpose()?;
 
         let mut https_addresses = Vec::new();
         let (addresses, advertised) = match (&packets, &options.security) {
-            (Some(packets), _) => (0..count).map(|index| packets.client_and_peer_addresses(index)).unzip(),
+            (Some(packets), _) => (0..count)
+                .map(|index| packets.client_and_peer_addresses(index))
+                .unzip(),
             (None, Some(security)) => {
-                let free_addresses =
-                    || (0..count).map(|_| free_loopback_address()).collect::<Result<Vec<_>>>();
+                let free_addresses = || {
+                    (0..count)
+                        .map(|_| free_loopback_address())
+                        .collect::<Result<Vec<_>>>()
+                };
                 https_addresses = free_addresses()?;
-                let gateways = https_addresses.iter().map(|address| security.start_gateway(address));
+                let gateways = https_addresses
+                    .iter()
+                    .map(|address| security.start_gateway(address));
                 (gateways.collect::<Result<_>>()?, free_addresses()?)
             }
             (None, None) => {
                 let clients = (0..count).map(|index| proxy.listen_for_clients(index));
                 let peers = (0..count).map(|index| proxy.listen_for_peers(index));
-                (clients.collect::<Result<_>>()?, peers.collect::<Result<_>>()?)
+                (
+                    clients.collect::<Result<_>>()?,
+                    peers.collect::<Result<_>>()?,
+                )
             }
         };
 
@@ -218,7 +250,9 @@ impl Cluster {
             packets,
             alerts: options.alerts.then(Alerts::new).transpose()?,
             disks: match options.disk_megabytes {
-                Some(megabytes) => (0..count).map(|_| Disk::new(megabytes)).collect::<Result<_>>()?,
+                Some(megabytes) => (0..count)
+                    .map(|_| Disk::new(megabytes))
+                    .collect::<Result<_>>()?,
                 None => Vec::new(),
             },
             dir: tempfile::tempdir()?,
@@ -241,8 +275,14 @@ impl Cluster {
     }
 
     fn record_node_id(&mut self, index: usize) -> Result<()> {
-        let id = fetch_status(self.running_node(index)?)?["node"].as_str().context("a node id")?.to_owned();
-        self.proxy.register_node(u64::from_str_radix(&id, 16).context("a node id in hex")?, index);
+        let id = fetch_status(self.running_node(index)?)?["node"]
+            .as_str()
+            .context("a node id")?
+            .to_owned();
+        self.proxy.register_node(
+            u64::from_str_radix(&id, 16).context("a node id in hex")?,
+            index,
+        );
         self.ids[index] = id;
         Ok(())
     }
@@ -259,7 +299,11 @@ impl Cluster {
 
     /// Deletes the data of a stopped node, starts a replacement node and waits until it is ready.
     pub fn replace_stopped_node(&mut self, index: usize) -> Result<()> {
-        ensure!(self.nodes[index].is_none(), "node {} is still running", NAMES[index]);
+        ensure!(
+            self.nodes[index].is_none(),
+            "node {} is still running",
+            NAMES[index]
+        );
         std::fs::remove_dir_all(self.data_dir(index))?;
 
         self.options.flags.push("--cluster.replace".to_owned());
@@ -274,7 +318,11 @@ impl Cluster {
     /// Returns the time that a test allows for an operation that is guaranteed within `limit`: that
     /// limit if [`Options::timed`] is set, otherwise a timeout that only detects a hang.
     pub fn timeout_for_latency_limit(&self, limit: Duration) -> Duration {
-        if self.options.timed { limit } else { CLUSTER_TIMEOUT }
+        if self.options.timed {
+            limit
+        } else {
+            CLUSTER_TIMEOUT
+        }
     }
 
     /// Returns the number of nodes, running or not.
@@ -297,12 +345,16 @@ impl Cluster {
 
     /// Returns the node with this index. Fails if it is not running.
     pub fn running_node(&self, index: usize) -> Result<&Node> {
-        self.nodes[index].as_ref().with_context(|| format!("node {} is not running", NAMES[index]))
+        self.nodes[index]
+            .as_ref()
+            .with_context(|| format!("node {} is not running", NAMES[index]))
     }
 
     /// Returns the indexes of the running nodes.
     pub fn running_node_indexes(&self) -> Vec<usize> {
-        (0..self.len()).filter(|index| self.nodes[*index].is_some()).collect()
+        (0..self.len())
+            .filter(|index| self.nodes[*index].is_some())
+            .collect()
     }
 
     fn spawn_node(&mut self, index: usize) -> Result<()> {
@@ -320,7 +372,10 @@ impl Cluster {
 
     /// Returns the configuration that every node's file starts with.
     fn config_shared_by_all_nodes(&self) -> String {
-        self.alerts.as_ref().map(Alerts::node_config).unwrap_or_default()
+        self.alerts
+            .as_ref()
+            .map(Alerts::node_config)
+            .unwrap_or_default()
     }
 
     /// Writes a node's configuration file, as the common configuration followed by `text`, and
@@ -329,10 +384,21 @@ impl Cluster {
     /// # Errors
     /// The node is not running, or rejects the file.
     pub fn write_and_reload_config(&self, index: usize, text: &str) -> Result<()> {
-        std::fs::write(self.config_path(index), self.config_shared_by_all_nodes() + text)?;
-        let (status, body) =
-            self.running_node(index)?.client().fetch_status_and_body("POST", "/-/reload", &[], &[])?;
-        ensure!(status == 200, "{text}: {status} {}", String::from_utf8_lossy(&body));
+        std::fs::write(
+            self.config_path(index),
+            self.config_shared_by_all_nodes() + text,
+        )?;
+        let (status, body) = self.running_node(index)?.client().fetch_status_and_body(
+            "POST",
+            "/-/reload",
+            &[],
+            &[],
+        )?;
+        ensure!(
+            status == 200,
+            "{text}: {status} {}",
+            String::from_utf8_lossy(&body)
+        );
         Ok(())
     }
 
@@ -351,7 +417,10 @@ impl Cluster {
     /// The node exits or times out before it serves HTTP.
     pub fn spawn_node_with_options(&mut self, index: usize, launch: &LaunchOptions) -> Result<()> {
         let mut extra_flags = vec![
-            format!("--cluster.advertise-address={}", self.advertised_addresses[index]),
+            format!(
+                "--cluster.advertise-address={}",
+                self.advertised_addresses[index]
+            ),
             format!("--cluster.join={}", self.advertised_addresses.join(",")),
             "--web.enable-lifecycle".to_owned(),
         ];
@@ -363,26 +432,40 @@ impl Cluster {
             // particular debug line appears.
             extra_flags.push("--log.level=debug".to_owned());
         }
-        extra_flags.extend(self.node_zone(index).map(|zone| format!("--node.zone=zone-{zone}")));
+        extra_flags.extend(
+            self.node_zone(index)
+                .map(|zone| format!("--node.zone=zone-{zone}")),
+        );
 
         let mut launch = launch.clone();
         if let Some(security) = &self.options.security {
             extra_flags.extend(security.node_flags());
-            launch.listen =
-                Some((self.https_addresses[index].clone(), self.advertised_addresses[index].clone()));
+            launch.listen = Some((
+                self.https_addresses[index].clone(),
+                self.advertised_addresses[index].clone(),
+            ));
         }
         extra_flags.extend_from_slice(&self.options.flags);
 
         let mut flags = node_flags(NAMES[index], self.len(), &extra_flags);
         let config = self.config_path(index);
         if !config.try_exists()? {
-            std::fs::write(&config, self.config_shared_by_all_nodes() + &self.options.config)?;
+            std::fs::write(
+                &config,
+                self.config_shared_by_all_nodes() + &self.options.config,
+            )?;
         }
 
-        for flag in flags.iter_mut().filter(|flag| *flag == "--config.file=/dev/null") {
+        for flag in flags
+            .iter_mut()
+            .filter(|flag| *flag == "--config.file=/dev/null")
+        {
             *flag = format!("--config.file={}", config.display());
         }
-        if let Some(flag) = flags.iter_mut().find(|flag| flag.starts_with("--cluster.shards=")) {
+        if let Some(flag) = flags
+            .iter_mut()
+            .find(|flag| flag.starts_with("--cluster.shards="))
+        {
             *flag = format!("--cluster.shards={}", self.options.shards);
         }
 
@@ -392,7 +475,8 @@ impl Cluster {
         if self.options.security.is_some() {
             node.address.clone_from(&self.addresses[index]);
         } else if self.packets.is_none() {
-            self.proxy.set_upstream(index, &peer_address, &node.address)?;
+            self.proxy
+                .set_upstream(index, &peer_address, &node.address)?;
         }
         self.nodes[index] = Some(node);
         Ok(())
@@ -428,7 +512,9 @@ impl Cluster {
 
     /// Kills a node with SIGKILL and keeps its log.
     pub fn kill_node(&mut self, index: usize) -> Result<()> {
-        let node = self.nodes[index].take().context("the node is not running")?;
+        let node = self.nodes[index]
+            .take()
+            .context("the node is not running")?;
         self.exited_logs.push((index, node.kill_and_take_log()?));
         Ok(())
     }
@@ -440,7 +526,10 @@ impl Cluster {
 
     /// Returns whether a node's process is still running.
     pub fn is_running(&mut self, index: usize) -> Result<bool> {
-        self.nodes[index].as_mut().context("the node was not started")?.is_running()
+        self.nodes[index]
+            .as_mut()
+            .context("the node was not started")?
+            .is_running()
     }
 
     /// Sends SIGKILL to all given nodes before waiting for any of them to exit.
@@ -453,11 +542,17 @@ impl Cluster {
 
     /// Stops a node with SIGTERM. Fails if it does not exit successfully.
     pub fn stop_node(&mut self, index: usize) -> Result<()> {
-        let node = self.nodes[index].take().context("the node is not running")?;
+        let node = self.nodes[index]
+            .take()
+            .context("the node is not running")?;
         let (exit_status, log) = node.stop()?;
         let text = log.join("\n");
         self.exited_logs.push((index, log));
-        ensure!(exit_status.success(), "node {} ended with {exit_status} on SIGTERM:\n{text}", NAMES[index]);
+        ensure!(
+            exit_status.success(),
+            "node {} ended with {exit_status} on SIGTERM:\n{text}",
+            NAMES[index]
+        );
         Ok(())
     }
 
@@ -470,7 +565,10 @@ impl Cluster {
         }
         for &index in indexes {
             let pid = self.running_node(index)?.pid();
-            self.disks.get(index).context("the node has no disk of its own")?.cut_power(pid)?;
+            self.disks
+                .get(index)
+                .context("the node has no disk of its own")?
+                .cut_power(pid)?;
         }
         for &index in indexes {
             self.kill_node(index)?;
@@ -506,7 +604,10 @@ impl Cluster {
             .iter()
             .map(|shard| {
                 let id = shard["leader"].as_str().context("a shard has no leader")?;
-                self.ids.iter().position(|node_id| node_id == id).context("the leader is an unknown node")
+                self.ids
+                    .iter()
+                    .position(|node_id| node_id == id)
+                    .context("the leader is an unknown node")
             })
             .collect()
     }
@@ -514,12 +615,18 @@ impl Cluster {
     /// Returns the node that leads the most shards, and the one among the others that leads the
     /// fewest, which may still lead some.
     pub fn nodes_leading_most_and_fewest_shards(&self) -> Result<(usize, usize)> {
-        let leaders =
-            self.shard_leaders(*self.running_node_indexes().first().context("no node is running")?)?;
+        let leaders = self.shard_leaders(
+            *self
+                .running_node_indexes()
+                .first()
+                .context("no node is running")?,
+        )?;
         let led_shards = |index: &usize| leaders.iter().filter(|leader| *leader == index).count();
         let most_leading = (0..self.len()).max_by_key(led_shards).context("nodes")?;
-        let least_leading =
-            (0..self.len()).filter(|index| *index != most_leading).min_by_key(led_shards).context("nodes")?;
+        let least_leading = (0..self.len())
+            .filter(|index| *index != most_leading)
+            .min_by_key(led_shards)
+            .context("nodes")?;
         Ok((most_leading, least_leading))
     }
 
@@ -530,12 +637,14 @@ impl Cluster {
         let count = self.len();
         for index in self.running_node_indexes() {
             let remaining = timeout.saturating_sub(clock.monotonic_time());
-            let (address, Some(node)) = (self.addresses[index].clone(), &mut self.nodes[index]) else {
+            let (address, Some(node)) = (self.addresses[index].clone(), &mut self.nodes[index])
+            else {
                 continue;
             };
             node.poll_until_some(remaining, "the cluster is healthy", |_| {
                 let mut client = Client::new(&address).with_read_timeout(STATUS_TIMEOUT);
-                let response: Value = serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
+                let response: Value =
+                    serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
                 if is_healthy_status(&response["data"], count) {
                     return Ok(Some(()));
                 }
@@ -550,7 +659,10 @@ impl Cluster {
         let others = (0..self.len()).filter(|other| *other != index);
         others
             .flat_map(|other| {
-                [(LinkEnd::Node(index), LinkEnd::Node(other)), (LinkEnd::Node(other), LinkEnd::Node(index))]
+                [
+                    (LinkEnd::Node(index), LinkEnd::Node(other)),
+                    (LinkEnd::Node(other), LinkEnd::Node(index)),
+                ]
             })
             .collect()
     }
@@ -559,17 +671,24 @@ impl Cluster {
     /// index.
     fn log_lines_containing(&mut self, text: &str) -> Vec<(usize, String)> {
         let running = self.nodes.iter_mut().enumerate();
-        let running: Vec<(usize, Vec<String>)> =
-            running.filter_map(|(index, node)| Some((index, node.as_mut()?.read_log().to_vec()))).collect();
+        let running: Vec<(usize, Vec<String>)> = running
+            .filter_map(|(index, node)| Some((index, node.as_mut()?.read_log().to_vec())))
+            .collect();
         let logs = self.exited_logs.iter().chain(&running);
         let lines = logs.flat_map(|(index, log)| log.iter().map(move |line| (*index, line)));
-        lines.filter(|(_, line)| line.contains(text)).map(|(index, line)| (index, line.clone())).collect()
+        lines
+            .filter(|(_, line)| line.contains(text))
+            .map(|(index, line)| (index, line.clone()))
+            .collect()
     }
 
     /// Returns the number of lines that each node's process has logged so far, for
     /// [`Cluster::find_log_line_after`].
     pub fn log_line_counts(&mut self) -> Vec<usize> {
-        self.nodes.iter_mut().map(|node| node.as_mut().map_or(0, |node| node.read_log().len())).collect()
+        self.nodes
+            .iter_mut()
+            .map(|node| node.as_mut().map_or(0, |node| node.read_log().len()))
+            .collect()
     }
 
     /// Returns the first log line of a running process after `positions` that satisfies
@@ -581,7 +700,10 @@ impl Cluster {
     ) -> Option<(usize, String)> {
         self.nodes.iter_mut().enumerate().find_map(|(index, node)| {
             let log = node.as_mut()?.read_log();
-            let line = log.get(positions[index]..)?.iter().find(|line| predicate(line))?;
+            let line = log
+                .get(positions[index]..)?
+                .iter()
+                .find(|line| predicate(line))?;
             Some((index, line.clone()))
         })
     }
@@ -589,19 +711,28 @@ impl Cluster {
     /// Returns the log lines that report a panic, prefixed with the node's name.
     pub fn logged_panics(&mut self) -> Vec<String> {
         let lines = self.log_lines_containing("panicked at").into_iter();
-        lines.map(|(index, line)| format!("{}: {line}", NAMES[index])).collect()
+        lines
+            .map(|(index, line)| format!("{}: {line}", NAMES[index]))
+            .collect()
     }
 
     /// Counts the log lines of a node that contain `text`, across all its restarts.
     pub fn count_log_lines(&mut self, index: usize, text: &str) -> u64 {
-        self.log_lines_containing(text).iter().filter(|(node, _)| *node == index).count() as u64
+        self.log_lines_containing(text)
+            .iter()
+            .filter(|(node, _)| *node == index)
+            .count() as u64
     }
 
     /// Returns the logs of all running and exited processes, for diagnosing a failure.
     pub fn all_node_logs(&mut self) -> String {
         let mut text = String::new();
         for (index, log) in &self.exited_logs {
-            text.push_str(&format!("---- node {} (exited)\n{}\n", NAMES[*index], log.join("\n")));
+            text.push_str(&format!(
+                "---- node {} (exited)\n{}\n",
+                NAMES[*index],
+                log.join("\n")
+            ));
         }
         for (index, node) in self.nodes.iter_mut().enumerate() {
             if let Some(node) = node {

@@ -1,5 +1,5 @@
-//! The faults: how each is injected, the evidence that it occurred, and the service that must continue
-//! meanwhile.
+//! The faults: how each is injected, the evidence that it occurred, and the service that must
+//! continue meanwhile.
 //!
 //! Each fault is over when its function returns: processes run again, links are healthy and disks
 //! have space. The function returns an evidence count, such as killed processes or held bytes,
@@ -57,7 +57,9 @@ const SLOW_FSYNC: &str = "fdatasync:delay_enter=300000";
 /// Injects `fault` and then ends it. Returns a count of its observed effects, such as killed
 /// processes, which shows that the fault occurred.
 pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
-    s.cluster.wait_until_healthy(RECOVERY_TIMEOUT).context("before the fault")?;
+    s.cluster
+        .wait_until_healthy(RECOVERY_TIMEOUT)
+        .context("before the fault")?;
     let (leader, other) = pick_nodes_leading_most_and_fewest_shards(s)?;
     let all_nodes: Vec<usize> = (0..s.cluster.len()).collect();
 
@@ -76,7 +78,10 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::PowerCutAll => cut_power_and_restart(s, &all_nodes),
         Fault::PowerCutSlowDisks => {
             let traced = all_nodes.iter().map(|node| {
-                SyscallInjector::attach_strace_to_process(s.cluster.running_node(*node)?.pid(), SLOW_FSYNC)
+                SyscallInjector::attach_strace_to_process(
+                    s.cluster.running_node(*node)?.pid(),
+                    SLOW_FSYNC,
+                )
             });
             let injectors = traced.collect::<Result<Vec<SyscallInjector>>>()?;
             for injector in &injectors {
@@ -100,16 +105,24 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::Flapping => links::isolate_random_nodes(s),
         Fault::BrokenLink => links::break_peer_link_and_check_writes(s, leader, other),
         Fault::SlowNetwork => {
-            let condition = LinkCondition::with_delay(Duration::from_millis(75), Duration::from_millis(50));
-            let links: Vec<(LinkEnd, LinkEnd)> =
-                all_nodes.iter().flat_map(|node| s.cluster.peer_links(*node)).collect();
+            let condition =
+                LinkCondition::with_delay(Duration::from_millis(75), Duration::from_millis(50));
+            let links: Vec<(LinkEnd, LinkEnd)> = all_nodes
+                .iter()
+                .flat_map(|node| s.cluster.peer_links(*node))
+                .collect();
             links::degrade_network_links(s, &links, &condition, |counters| counters.delayed_bytes)
         }
         Fault::NarrowLinks => {
             let slow = LinkCondition::with_delay(Duration::from_millis(300), Duration::ZERO);
-            let condition = LinkCondition { bytes_per_second: Some(125_000), ..slow };
+            let condition = LinkCondition {
+                bytes_per_second: Some(125_000),
+                ..slow
+            };
             let links = s.cluster.peer_links(other);
-            links::degrade_network_links(s, &links, &condition, |counters| counters.rate_limited_bytes)
+            links::degrade_network_links(s, &links, &condition, |counters| {
+                counters.rate_limited_bytes
+            })
         }
         Fault::Resets => links::reset_peer_connections(s),
         Fault::TruncatedBodies => links::cut_client_connections(s),
@@ -117,14 +130,18 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::FullDiskQuorum => disks::fill_disks_and_check_leader_handover(s, &[leader, other]),
         Fault::FullDiskAll => disks::fill_all_disks(s, &all_nodes),
         Fault::FsyncFails => disks::inject_fsync_errors(s, leader, "fdatasync:error=EIO"),
-        Fault::FsyncFailsOnce => disks::inject_fsync_errors(s, leader, "fdatasync:error=EIO:when=1"),
+        Fault::FsyncFailsOnce => {
+            disks::inject_fsync_errors(s, leader, "fdatasync:error=EIO:when=1")
+        }
         Fault::ReadsFail => disks::inject_disk_read_errors(s, leader),
         Fault::RenamesFail => disks::inject_file_rename_errors(s, other),
         Fault::ReadOnlyDisk => disks::make_disk_read_only(s, leader),
         Fault::StaleDirectory => stale_directory::roll_back_data_dir(s, leader, other),
         Fault::SlowFsync => {
-            let injector =
-                SyscallInjector::attach_strace_to_process(s.cluster.running_node(leader)?.pid(), SLOW_FSYNC)?;
+            let injector = SyscallInjector::attach_strace_to_process(
+                s.cluster.running_node(leader)?.pid(),
+                SLOW_FSYNC,
+            )?;
             wait_for_injected_syscalls(s, &injector, 3)?;
             wait_for_load_progress(s)?;
             Ok(injector.injected_fault_count()? as u64)
@@ -164,10 +181,13 @@ pub(crate) fn inject_fault(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::KillNotifierAfter => alerting::kill_notifying_node(s, true),
         Fault::FreezeNotifier => alerting::freeze_notifying_node(s),
         Fault::WrongClockNotifier => alerting::skew_notifying_node_clock(s),
-        Fault::SlowReceiver => {
-            alerting::inject_alert_receiver_fault(s, ReceiverBehavior::Delayed(Duration::from_secs(3)))
+        Fault::SlowReceiver => alerting::inject_alert_receiver_fault(
+            s,
+            ReceiverBehavior::Delayed(Duration::from_secs(3)),
+        ),
+        Fault::FailingReceiver => {
+            alerting::inject_alert_receiver_fault(s, ReceiverBehavior::Status(500))
         }
-        Fault::FailingReceiver => alerting::inject_alert_receiver_fault(s, ReceiverBehavior::Status(500)),
         Fault::BusyReceiver => alerting::inject_alert_receiver_fault(s, ReceiverBehavior::Busy(3)),
         Fault::CuttingReceiver => alerting::inject_alert_receiver_fault(s, ReceiverBehavior::Cut),
         Fault::BrokenTlsReceiver => alerting::break_receiver_tls(s),
@@ -198,7 +218,12 @@ fn run_workload_for_jittered_duration(s: &mut Scenario, min_ms: u64, jitter_ms: 
 /// Waits until every writer has had more writes acknowledged and more reads have succeeded, which
 /// must happen despite the current fault.
 fn wait_for_load_progress(s: &Scenario) -> Result<()> {
-    s.load.wait_for_progress(&s.load.progress_snapshot(), REQUIRED_ROUNDS, 2, RESUME_TIMEOUT)
+    s.load.wait_for_progress(
+        &s.load.progress_snapshot(),
+        REQUIRED_ROUNDS,
+        2,
+        RESUME_TIMEOUT,
+    )
 }
 
 fn kill_and_restart_node(s: &mut Scenario, node: usize) -> Result<u64> {
@@ -213,12 +238,15 @@ fn kill_and_restart_node(s: &mut Scenario, node: usize) -> Result<u64> {
 fn assert_write_rejected_without_quorum(s: &mut Scenario, node: usize) -> Result<()> {
     let mut probe = s.new_probe_writer(None)?;
     let started = s.clock.monotonic_time();
-    let reply =
-        probe.send_next_write(&s.cluster.addresses[node]).context("a node without a quorum must respond")?;
+    let reply = probe
+        .send_next_write(&s.cluster.addresses[node])
+        .context("a node without a quorum must respond")?;
     let elapsed = s.clock.monotonic_time() - started;
 
     ensure!(
-        reply.status == 503 && reply.headers.contains("retry-after:") && reply.body.contains("shard "),
+        reply.status == 503
+            && reply.headers.contains("retry-after:")
+            && reply.body.contains("shard "),
         "I13: a write without a quorum must be rejected with 503 and Retry-After, naming the shard: {reply:?}"
     );
     ensure!(
@@ -232,13 +260,19 @@ fn kill_two_nodes(s: &mut Scenario, first: usize, second: usize) -> Result<u64> 
     run_workload_for_jittered_duration(s, 0, 300);
     s.cluster.kill_nodes_simultaneously(&[first, second])?;
     let survivors = s.cluster.running_node_indexes();
-    ensure!(survivors.len() == 1, "one of three nodes is left, not {survivors:?}");
+    ensure!(
+        survivors.len() == 1,
+        "one of three nodes is left, not {survivors:?}"
+    );
 
     // Let responses that were in flight arrive.
     run_workload_for_jittered_duration(s, 1_000, 1);
     let mark = s.load.progress_snapshot();
     assert_write_rejected_without_quorum(s, survivors[0])?;
-    ensure!(s.load.writes_acked_since(&mark) == 0, "rounds were acknowledged without a quorum");
+    ensure!(
+        s.load.writes_acked_since(&mark) == 0,
+        "rounds were acknowledged without a quorum"
+    );
 
     s.cluster.restart_stopped_nodes()?;
     wait_for_load_progress(s)?;
@@ -270,7 +304,8 @@ fn freeze_leader(s: &mut Scenario, node: usize) -> Result<u64> {
         .iter()
         .enumerate()
         .map(|(number, spec)| {
-            let mut reader = Reader::new(100 + number, s.clock.clone()).with_timeout(RECOVERY_TIMEOUT);
+            let mut reader =
+                Reader::new(100 + number, s.clock.clone()).with_timeout(RECOVERY_TIMEOUT);
             let spec = *spec;
             let address = address.clone();
             std::thread::spawn(move || {
@@ -291,7 +326,9 @@ fn freeze_leader(s: &mut Scenario, node: usize) -> Result<u64> {
 
     let mut successful_reads = 0;
     for thread in reader_threads {
-        let reader = thread.join().map_err(|_| anyhow::anyhow!("a reader panicked"))?;
+        let reader = thread
+            .join()
+            .map_err(|_| anyhow::anyhow!("a reader panicked"))?;
         successful_reads += reader.reads.len() as u64;
         s.reads.extend(reader.reads);
     }
@@ -315,7 +352,9 @@ fn starve_node_of_cpu(s: &mut Scenario, node: usize) -> Result<u64> {
         freezes += 1;
         run_workload_for_jittered_duration(s, 20, 1);
 
-        let progress = s.load.wait_for_progress(&mark, REQUIRED_ROUNDS, 2, Duration::ZERO);
+        let progress = s
+            .load
+            .wait_for_progress(&mark, REQUIRED_ROUNDS, 2, Duration::ZERO);
         if freezes >= 60 && progress.is_ok() {
             return Ok(freezes);
         }
@@ -326,15 +365,23 @@ fn starve_node_of_cpu(s: &mut Scenario, node: usize) -> Result<u64> {
 /// Sends SIGTERM to a leader while all other nodes are frozen, so that its writes, leadership
 /// transfers and maintenance cannot complete.
 fn sigterm_leader_while_peers_are_frozen(s: &mut Scenario, node: usize) -> Result<u64> {
-    let others: Vec<usize> =
-        s.cluster.running_node_indexes().into_iter().filter(|other| *other != node).collect();
-    others.iter().try_for_each(|other| s.cluster.running_node(*other)?.send_signal("STOP"))?;
+    let others: Vec<usize> = s
+        .cluster
+        .running_node_indexes()
+        .into_iter()
+        .filter(|other| *other != node)
+        .collect();
+    others
+        .iter()
+        .try_for_each(|other| s.cluster.running_node(*other)?.send_signal("STOP"))?;
     run_workload_for_jittered_duration(s, 500, 500);
 
     let started = s.clock.monotonic_time();
     let stopped = s.cluster.stop_node(node);
     let elapsed = s.clock.monotonic_time() - started;
-    others.iter().try_for_each(|other| s.cluster.running_node(*other)?.send_signal("CONT"))?;
+    others
+        .iter()
+        .try_for_each(|other| s.cluster.running_node(*other)?.send_signal("CONT"))?;
     stopped?;
     ensure!(
         elapsed < s.cluster.timeout_for_latency_limit(SHUTDOWN_TIMEOUT),
@@ -349,8 +396,13 @@ fn sigterm_leader_while_peers_are_frozen(s: &mut Scenario, node: usize) -> Resul
 /// Returns the value of one of a node's own metrics, which must have no labels.
 fn fetch_node_metric_value(s: &Scenario, node: usize, metric: &str) -> Result<u64> {
     let (_, text) = s.cluster.running_node(node)?.http_get("/metrics")?;
-    let value = text.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
-    Ok(value.with_context(|| format!("{metric} is missing"))?.trim().parse::<f64>()? as u64)
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
+    Ok(value
+        .with_context(|| format!("{metric} is missing"))?
+        .trim()
+        .parse::<f64>()? as u64)
 }
 
 /// Lets the load run until `condition` is true. Fails with `description` on timeout.
@@ -361,7 +413,10 @@ fn run_workload_until_condition(
 ) -> Result<()> {
     let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
     while !condition(s)? {
-        ensure!(s.clock.monotonic_time() < deadline, "not within {RECOVERY_TIMEOUT:?}: {description}");
+        ensure!(
+            s.clock.monotonic_time() < deadline,
+            "not within {RECOVERY_TIMEOUT:?}: {description}"
+        );
         s.load.run_for(Duration::from_millis(50));
     }
     Ok(())
@@ -369,7 +424,11 @@ fn run_workload_until_condition(
 
 /// Waits until strace has affected `count` system calls. Attaching takes a moment, during which
 /// writes continue.
-fn wait_for_injected_syscalls(s: &Scenario, injector: &SyscallInjector, count: usize) -> Result<()> {
+fn wait_for_injected_syscalls(
+    s: &Scenario,
+    injector: &SyscallInjector,
+    count: usize,
+) -> Result<()> {
     run_workload_until_condition(s, "strace affects system calls", |_| {
         Ok(injector.injected_fault_count()? >= count)
     })
@@ -389,11 +448,17 @@ impl BackgroundFault {
     /// # Errors
     /// `fault` is none of these, or cannot be injected.
     pub(crate) fn start_background_fault(s: &Scenario, fault: Fault) -> Result<Self> {
-        let mut background = Self { fault, syscall_injectors: Vec::new(), delayed_bytes_at_start: 0 };
+        let mut background = Self {
+            fault,
+            syscall_injectors: Vec::new(),
+            delayed_bytes_at_start: 0,
+        };
         match fault {
             Fault::SlowNetwork => {
-                background.delayed_bytes_at_start = s.cluster.proxy.total_traffic_counters().delayed_bytes;
-                let slow = LinkCondition::with_delay(Duration::from_millis(40), Duration::from_millis(30));
+                background.delayed_bytes_at_start =
+                    s.cluster.proxy.total_traffic_counters().delayed_bytes;
+                let slow =
+                    LinkCondition::with_delay(Duration::from_millis(40), Duration::from_millis(30));
                 s.cluster.proxy.set_baseline_link_faults(&slow);
             }
             Fault::SlowFsync => {
@@ -401,7 +466,10 @@ impl BackgroundFault {
                     let pid = s.cluster.running_node(node)?.pid();
                     background
                         .syscall_injectors
-                        .push(SyscallInjector::attach_strace_to_process(pid, "fdatasync:delay_enter=30000")?);
+                        .push(SyscallInjector::attach_strace_to_process(
+                            pid,
+                            "fdatasync:delay_enter=30000",
+                        )?);
                 }
                 background
                     .syscall_injectors
@@ -418,7 +486,9 @@ impl BackgroundFault {
     pub(crate) fn end_background_fault(self, s: &Scenario) -> Result<(Fault, u64)> {
         let evidence = match self.fault {
             Fault::SlowNetwork => {
-                s.cluster.proxy.set_baseline_link_faults(&LinkCondition::default());
+                s.cluster
+                    .proxy
+                    .set_baseline_link_faults(&LinkCondition::default());
                 s.cluster.proxy.total_traffic_counters().delayed_bytes - self.delayed_bytes_at_start
             }
             Fault::ClockSteps => clocks::correct_all_clocks(s)?,

@@ -52,7 +52,9 @@ impl WriterSpec {
 
     /// Returns the number of series that carry histograms.
     pub fn histogram_series_count(&self) -> u64 {
-        (0..self.series).filter(|series| self.is_histogram_series(*series)).count() as u64
+        (0..self.series)
+            .filter(|series| self.is_histogram_series(*series))
+            .count() as u64
     }
 
     /// Returns the value of a sample, or the sum of its histogram. It is unique among the samples
@@ -73,7 +75,9 @@ impl WriterSpec {
 
     /// Returns the sum of all sample values in write request number `round`.
     pub(crate) fn sum_of_round_values(&self, round: u64) -> f64 {
-        (0..self.series).map(|series| self.sample_value(round, series)).sum()
+        (0..self.series)
+            .map(|series| self.sample_value(round, series))
+            .sum()
     }
 }
 
@@ -195,32 +199,54 @@ pub enum Violation {
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Lost { sample: (writer, round, series), read } => {
+            Self::Lost {
+                sample: (writer, round, series),
+                read,
+            } => {
                 write!(
                     f,
                     "I1 lost: round {round} series {series} of writer {writer} was acknowledged; {read}"
                 )
             }
-            Self::Stale { sample: (writer, round, series), read } => write!(
+            Self::Stale {
+                sample: (writer, round, series),
+                read,
+            } => write!(
                 f,
                 "I5 stale read: round {round} series {series} of writer {writer} was acknowledged before; {read}"
             ),
-            Self::Shrunk { sample: (writer, round, series), read } => {
+            Self::Shrunk {
+                sample: (writer, round, series),
+                read,
+            } => {
                 write!(
                     f,
                     "I6 shrunk: round {round} series {series} of writer {writer} was seen before; {read}"
                 )
             }
-            Self::Duplicate { series: (writer, series), timestamp } => {
-                write!(f, "I2 doubled: series {series} of writer {writer} has two samples at {timestamp}")
+            Self::Duplicate {
+                series: (writer, series),
+                timestamp,
+            } => {
+                write!(
+                    f,
+                    "I2 doubled: series {series} of writer {writer} has two samples at {timestamp}"
+                )
             }
-            Self::Phantom { series: (writer, series), timestamp, value } => write!(
+            Self::Phantom {
+                series: (writer, series),
+                timestamp,
+                value,
+            } => write!(
                 f,
                 "I3 phantom: series {series} of writer {writer} has {value} at {timestamp}, which was never sent"
             ),
             Self::Sums { writer, details } => write!(f, "I9 sums of writer {writer}: {details}"),
             Self::Rejected { writer, response } => {
-                write!(f, "I4 a valid request of writer {writer} was rejected permanently: {response}")
+                write!(
+                    f,
+                    "I4 a valid request of writer {writer} was rejected permanently: {response}"
+                )
             }
         }
     }
@@ -237,23 +263,34 @@ pub fn parse_query_result_into_sample_bitmasks(
     let mut violations = Vec::new();
 
     for series in result.as_array().context("a matrix")? {
-        let n: u64 = series["metric"]["n"].as_str().context("a label n")?.parse()?;
+        let n: u64 = series["metric"]["n"]
+            .as_str()
+            .context("a label n")?
+            .parse()?;
         ensure!(n < MAX_SERIES, "a series with n={n}");
         let samples_of_kind = |kind: &str| series[kind].as_array().cloned().unwrap_or_default();
         let floats = samples_of_kind("values");
         let histograms = samples_of_kind("histograms");
-        ensure!(!floats.is_empty() || !histograms.is_empty(), "a series without samples");
+        ensure!(
+            !floats.is_empty() || !histograms.is_empty(),
+            "a series without samples"
+        );
 
         let mut previous = None;
-        for (pair, is_native) in
-            floats.iter().map(|pair| (pair, false)).chain(histograms.iter().map(|pair| (pair, true)))
+        for (pair, is_native) in floats
+            .iter()
+            .map(|pair| (pair, false))
+            .chain(histograms.iter().map(|pair| (pair, true)))
         {
             let timestamp = (pair[0].as_f64().context("a timestamp")? * 1000.0).round() as i64;
             let value = if is_native { &pair[1]["sum"] } else { &pair[1] };
             let value: f64 = value.as_str().context("a value")?.parse()?;
 
             if previous.is_some_and(|previous| previous >= timestamp) {
-                violations.push(Violation::Duplicate { series: (spec.id, n), timestamp });
+                violations.push(Violation::Duplicate {
+                    series: (spec.id, n),
+                    timestamp,
+                });
             }
             previous = Some(timestamp);
 
@@ -269,7 +306,11 @@ pub fn parse_query_result_into_sample_bitmasks(
                         &pair[1],
                     )?);
             if !is_valid {
-                violations.push(Violation::Phantom { series: (spec.id, n), timestamp, value });
+                violations.push(Violation::Phantom {
+                    series: (spec.id, n),
+                    timestamp,
+                    value,
+                });
                 continue;
             }
 
@@ -278,7 +319,10 @@ pub fn parse_query_result_into_sample_bitmasks(
                 bits.resize(index + 1, 0);
             }
             if bits[index] >> n & 1 == 1 {
-                violations.push(Violation::Duplicate { series: (spec.id, n), timestamp });
+                violations.push(Violation::Duplicate {
+                    series: (spec.id, n),
+                    timestamp,
+                });
             }
             bits[index] |= 1 << n;
         }
@@ -305,7 +349,10 @@ pub fn find_consistency_violations(log: &WriterLog, reads: &[Read]) -> Vec<Viola
     let mut violations: Vec<Violation> = log
         .rejections
         .iter()
-        .map(|response| Violation::Rejected { writer: spec.id, response: response.clone() })
+        .map(|response| Violation::Rejected {
+            writer: spec.id,
+            response: response.clone(),
+        })
         .collect();
     let mut reads: Vec<&Read> = reads.iter().filter(|read| read.writer == spec.id).collect();
     reads.sort_by_key(|read| read.completed);
@@ -318,7 +365,10 @@ pub fn find_consistency_violations(log: &WriterLog, reads: &[Read]) -> Vec<Viola
         seen_later[index].clone_from(&union);
         if let ReadResult::Samples(bits) = &read.result {
             union.resize(union.len().max(bits.len()), 0);
-            union.iter_mut().zip(bits).for_each(|(merged, mask)| *merged |= mask);
+            union
+                .iter_mut()
+                .zip(bits)
+                .for_each(|(merged, mask)| *merged |= mask);
         }
     }
 
@@ -340,20 +390,27 @@ pub fn find_consistency_violations(log: &WriterLog, reads: &[Read]) -> Vec<Viola
                     let gone = seen & !bits.get(round).copied().unwrap_or(0);
                     if gone != 0 {
                         let sample = (spec.id, round as u64, lowest_set_bit(gone));
-                        violations
-                            .push(Violation::Shrunk { sample, read: read.format_reader_node_and_time() });
+                        violations.push(Violation::Shrunk {
+                            sample,
+                            read: read.format_reader_node_and_time(),
+                        });
                     }
                 }
             }
             ReadResult::Sums { count, sum } => {
                 check_read_totals_against_write_history(log, read, *count, *sum, &mut violations);
-                let previous = last_sums.insert(read.reader, (*count, *sum)).unwrap_or((0.0, 0.0));
+                let previous = last_sums
+                    .insert(read.reader, (*count, *sum))
+                    .unwrap_or((0.0, 0.0));
                 if *count < previous.0 || *sum < previous.1 {
                     let details = format!(
                         "count {count} and sum {sum} after {previous:?}; {}",
                         read.format_reader_node_and_time()
                     );
-                    violations.push(Violation::Sums { writer: spec.id, details });
+                    violations.push(Violation::Sums {
+                        writer: spec.id,
+                        details,
+                    });
                 }
             }
         }
@@ -431,7 +488,10 @@ fn check_read_totals_against_write_history(
             "count {count} and sum {sum}, at least {min:?} was acknowledged and at most {max:?} sent; {}",
             read.format_reader_node_and_time()
         );
-        violations.push(Violation::Sums { writer: spec.id, details });
+        violations.push(Violation::Sums {
+            writer: spec.id,
+            details,
+        });
     }
 }
 
@@ -452,8 +512,17 @@ mod tests {
             acked: acked.map(duration_from_ms),
             attempts: 1,
         });
-        let spec = WriterSpec { id: 1, series: 2, start_ms: 10_000, histograms: false };
-        WriterLog { spec, rounds: rounds.collect(), rejections: Vec::new() }
+        let spec = WriterSpec {
+            id: 1,
+            series: 2,
+            start_ms: 10_000,
+            histograms: false,
+        };
+        WriterLog {
+            spec,
+            rounds: rounds.collect(),
+            rejections: Vec::new(),
+        }
     }
 
     fn mock_read_with_samples(from: u64, to: u64, bits: &[u128]) -> Read {
@@ -469,7 +538,10 @@ mod tests {
     }
 
     fn mock_read_with_count_and_sum(from: u64, to: u64, count: f64, sum: f64) -> Read {
-        Read { result: ReadResult::Sums { count, sum }, ..mock_read_with_samples(from, to, &[]) }
+        Read {
+            result: ReadResult::Sums { count, sum },
+            ..mock_read_with_samples(from, to, &[])
+        }
     }
 
     fn format_consistency_violations(violations: &[Violation]) -> String {
@@ -493,7 +565,10 @@ mod tests {
             mock_read_with_count_and_sum(15, 25, 2.0, first_round_sum),
             mock_read_with_count_and_sum(80, 90, 4.0, acked_sum),
         ];
-        assert_eq!(format_consistency_violations(&find_consistency_violations(&log, &reads)), "");
+        assert_eq!(
+            format_consistency_violations(&find_consistency_violations(&log, &reads)),
+            ""
+        );
     }
 
     #[test]
@@ -501,10 +576,19 @@ mod tests {
         let log = build_write_history(&[(0, Some(10)), (20, Some(30))]);
         let violations = find_consistency_violations(
             &log,
-            &[mock_read_with_samples(12, 15, &[0b11]), mock_read_with_samples(40, 50, &[0b11, 0b01])],
+            &[
+                mock_read_with_samples(12, 15, &[0b11]),
+                mock_read_with_samples(40, 50, &[0b11, 0b01]),
+            ],
         );
         assert!(
-            matches!(violations[..], [Violation::Lost { sample: (1, 1, 1), .. }]),
+            matches!(
+                violations[..],
+                [Violation::Lost {
+                    sample: (1, 1, 1),
+                    ..
+                }]
+            ),
             "{}",
             format_consistency_violations(&violations)
         );
@@ -515,9 +599,16 @@ mod tests {
         let log = build_write_history(&[(0, Some(10)), (20, Some(30))]);
         let mut other = mock_read_with_samples(60, 70, &[0b11, 0b11]);
         other.reader = 1;
-        let violations = find_consistency_violations(&log, &[mock_read_with_samples(40, 50, &[0b11]), other]);
+        let violations =
+            find_consistency_violations(&log, &[mock_read_with_samples(40, 50, &[0b11]), other]);
         assert!(
-            matches!(violations[..], [Violation::Stale { sample: (1, 1, 0), .. }]),
+            matches!(
+                violations[..],
+                [Violation::Stale {
+                    sample: (1, 1, 0),
+                    ..
+                }]
+            ),
             "{}",
             format_consistency_violations(&violations)
         );
@@ -528,10 +619,19 @@ mod tests {
         let log = build_write_history(&[(0, None)]);
         let violations = find_consistency_violations(
             &log,
-            &[mock_read_with_samples(5, 8, &[0b11]), mock_read_with_samples(9, 12, &[0b01])],
+            &[
+                mock_read_with_samples(5, 8, &[0b11]),
+                mock_read_with_samples(9, 12, &[0b01]),
+            ],
         );
         assert!(
-            matches!(violations[..], [Violation::Shrunk { sample: (1, 0, 1), .. }]),
+            matches!(
+                violations[..],
+                [Violation::Shrunk {
+                    sample: (1, 0, 1),
+                    ..
+                }]
+            ),
             "{}",
             format_consistency_violations(&violations)
         );
@@ -551,13 +651,17 @@ mod tests {
     #[test]
     fn consistency_checker_detects_samples_that_were_never_sent() {
         let log = build_write_history(&[(0, Some(10)), (50, Some(60))]);
-        let early = find_consistency_violations(&log, &[mock_read_with_samples(20, 30, &[0b11, 0b01])]);
+        let early =
+            find_consistency_violations(&log, &[mock_read_with_samples(20, 30, &[0b11, 0b01])]);
         assert!(
             matches!(early[..], [Violation::Phantom { .. }]),
             "sent later: {}",
             format_consistency_violations(&early)
         );
-        let never = find_consistency_violations(&log, &[mock_read_with_samples(70, 80, &[0b11, 0b11, 0b10])]);
+        let never = find_consistency_violations(
+            &log,
+            &[mock_read_with_samples(70, 80, &[0b11, 0b11, 0b10])],
+        );
         assert!(
             matches!(never[..], [Violation::Phantom { series: (1, 1), .. }]),
             "{}",
@@ -567,7 +671,12 @@ mod tests {
 
     #[test]
     fn duplicate_and_altered_samples_are_detected_in_a_result() {
-        let spec = WriterSpec { id: 1, series: 2, start_ms: 10_000, histograms: false };
+        let spec = WriterSpec {
+            id: 1,
+            series: 2,
+            start_ms: 10_000,
+            histograms: false,
+        };
         let value = |round| spec.sample_value(round, 0).to_string();
         let result = |values: Value| json!([{"metric": {"n": "0"}, "values": values}]);
 
@@ -576,7 +685,10 @@ mod tests {
             &result(json!([[10.0, value(0)], [11.0, value(1)]])),
         )
         .unwrap();
-        assert_eq!((bits, format_consistency_violations(&violations)), (vec![1, 1], String::new()));
+        assert_eq!(
+            (bits, format_consistency_violations(&violations)),
+            (vec![1, 1], String::new())
+        );
 
         let (_, violations) = parse_query_result_into_sample_bitmasks(
             spec,
@@ -584,20 +696,28 @@ mod tests {
         )
         .unwrap();
         assert!(
-            matches!(violations[0], Violation::Duplicate { series: (1, 0), timestamp: 10_000 }),
+            matches!(
+                violations[0],
+                Violation::Duplicate {
+                    series: (1, 0),
+                    timestamp: 10_000
+                }
+            ),
             "{}",
             format_consistency_violations(&violations)
         );
 
         let (_, violations) =
-            parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.0, value(1)]]))).unwrap();
+            parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.0, value(1)]])))
+                .unwrap();
         assert!(
             matches!(violations[..], [Violation::Phantom { .. }]),
             "another value: {}",
             format_consistency_violations(&violations)
         );
         let (_, violations) =
-            parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.5, value(0)]]))).unwrap();
+            parse_query_result_into_sample_bitmasks(spec, &result(json!([[10.5, value(0)]])))
+                .unwrap();
         assert!(
             matches!(violations[..], [Violation::Phantom { .. }]),
             "another time: {}",
@@ -616,7 +736,12 @@ mod tests {
 
     #[test]
     fn consistency_checker_detects_a_float_in_place_of_a_histogram() {
-        let spec = WriterSpec { id: 1, series: 3, start_ms: 10_000, histograms: true };
+        let spec = WriterSpec {
+            id: 1,
+            series: 3,
+            start_ms: 10_000,
+            histograms: true,
+        };
         let value = spec.sample_value(0, 2).to_string();
         let result = json!([{"metric": {"n": "2"}, "values": [[10.0, value]]}]);
         let (_, violations) = parse_query_result_into_sample_bitmasks(spec, &result).unwrap();
@@ -640,14 +765,17 @@ mod tests {
     fn consistency_checker_detects_out_of_bounds_and_decreasing_sums() {
         let log = build_write_history(&[(0, Some(10)), (20, Some(30))]);
         let total = log.spec.sum_of_round_values(0) + log.spec.sum_of_round_values(1);
-        let partial = find_consistency_violations(&log, &[mock_read_with_count_and_sum(40, 50, 3.0, total)]);
+        let partial =
+            find_consistency_violations(&log, &[mock_read_with_count_and_sum(40, 50, 3.0, total)]);
         assert!(
             matches!(partial[..], [Violation::Sums { .. }]),
             "{}",
             format_consistency_violations(&partial)
         );
-        let too_much =
-            find_consistency_violations(&log, &[mock_read_with_count_and_sum(40, 50, 4.0, total + 1.0)]);
+        let too_much = find_consistency_violations(
+            &log,
+            &[mock_read_with_count_and_sum(40, 50, 4.0, total + 1.0)],
+        );
         assert!(
             matches!(too_much[..], [Violation::Sums { .. }]),
             "{}",

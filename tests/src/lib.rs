@@ -1,24 +1,25 @@
 //! The harness of the scenario tests. It runs real processes of the binary, sends them input, and
 //! checks that acknowledged data survives.
 //!
-//! - Processes: `node` starts and stops one node, `three_nodes` a plain cluster of three, and `cluster` a
-//!   cluster behind the fault-injecting `proxy`. `peer` starts third-party binaries.
-//! - Mocks: `receivers` records notifications, `scrape_targets` serves scrape targets, `mock_kubernetes` is a
-//!   Kubernetes API server that lists them, and `sink` is a remote write endpoint.
+//! - Processes: `node` starts and stops one node, `three_nodes` a plain cluster of three, and
+//!   `cluster` a cluster behind the fault-injecting `proxy`. `peer` starts third-party binaries.
+//! - Mocks: `receivers` records notifications, `scrape_targets` serves scrape targets,
+//!   `mock_kubernetes` is a Kubernetes API server that lists them, and `sink` is a remote write
+//!   endpoint.
 //! - Workloads: `oracle` writes samples and reads them back (`native` builds the histograms among
 //!   them), `load` does so continuously, and `history` checks the reads. `alerts` defines alerts
 //!   whose notifications are predictable.
 //! - Faults: `faults` injects faults into a cluster, and `scenario` drives a whole run and verifies
 //!   it. They use `power` (power cuts), `clock` (wrong wall clocks), `packets` (packet loss),
 //!   `limits` (memory and CPU limits) and `trace` (failing system calls).
-//! - PromQL: `promqltest` runs test scripts, `simulated_cluster` evaluates queries by parts, `random_query`
-//!   generates queries and series, and `naive` is a slow reference evaluator.
+//! - PromQL: `promqltest` runs test scripts, `simulated_cluster` evaluates queries by parts,
+//!   `random_query` generates queries and series, and `naive` is a slow reference evaluator.
 //! - Protocols: `remote_write` encodes and sends requests of both versions, and `wire` encodes
 //!   bodies as third-party clients do.
 //! - `production` runs six nodes with all features enabled, secured by `tls`.
 //!
-//! Tests that need root or a tool declare it through [`has_test_prerequisites`]. They print why they are
-//! skipped, or fail if `REQUIRE_TIERS` names their tier.
+//! Tests that need root or a tool declare it through [`has_test_prerequisites`]. They print why
+//! they are skipped, or fail if `REQUIRE_TIERS` names their tier.
 
 pub mod alerts;
 pub mod clock;
@@ -55,7 +56,8 @@ pub mod wire;
 /// `scripts/summary.py` counts as a skipped test.
 ///
 /// # Panics
-/// If a prerequisite is missing and `REQUIRE_TIERS` (names separated by commas) contains `tier` or `all`.
+/// If a prerequisite is missing and `REQUIRE_TIERS` (names separated by commas) contains `tier` or
+/// `all`.
 #[allow(
     clippy::disallowed_methods,
     clippy::print_stdout,
@@ -64,7 +66,10 @@ pub mod wire;
 pub fn has_test_prerequisites(tier: &str, missing: Option<String>) -> bool {
     let Some(missing) = missing else { return true };
     let required = std::env::var("REQUIRE_TIERS").unwrap_or_default();
-    assert!(!required.split(',').any(|t| t == tier || t == "all"), "tier {tier} is required, but {missing}");
+    assert!(
+        !required.split(',').any(|t| t == tier || t == "all"),
+        "tier {tier} is required, but {missing}"
+    );
     println!("skipped: tier {tier}: {missing}");
     false
 }
@@ -73,10 +78,21 @@ pub fn has_test_prerequisites(tier: &str, missing: Option<String>) -> bool {
 ///
 /// # Errors
 /// The file cannot be read, or lacks some of the lines, which the error lists.
-pub fn check_docs_page_contains(page: &str, lines: impl Iterator<Item = String>) -> anyhow::Result<()> {
-    let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page);
+pub fn check_docs_page_contains(
+    page: &str,
+    lines: impl Iterator<Item = String>,
+) -> anyhow::Result<()> {
+    let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../docs")
+        .join(page);
     let text = std::fs::read_to_string(file)?;
-    let missing: Vec<String> = lines.filter(|line| !text.lines().any(|present| present == line)).collect();
-    anyhow::ensure!(missing.is_empty(), "docs/{page} lacks:\n{}", missing.join("\n"));
+    let missing: Vec<String> = lines
+        .filter(|line| !text.lines().any(|present| present == line))
+        .collect();
+    anyhow::ensure!(
+        missing.is_empty(),
+        "docs/{page} lacks:\n{}",
+        missing.join("\n")
+    );
     Ok(())
 }

@@ -20,7 +20,9 @@ pub fn missing_cgroup_prerequisite() -> Option<String> {
     if !memory || !cpu {
         return Some("it needs control groups of version 1 for memory and CPU".to_owned());
     }
-    Cgroup::new(0).err().map(|error| format!("it needs to make control groups: {error:#}"))
+    Cgroup::new(0)
+        .err()
+        .map(|error| format!("it needs to make control groups: {error:#}"))
 }
 
 /// A control group. Dropping it moves its remaining processes back to the root group.
@@ -74,7 +76,10 @@ impl Cgroup {
 
     /// Returns the launch options that start a process in the cgroup.
     pub fn launch_options(&self) -> LaunchOptions {
-        let script = format!("echo $$ > {}/cgroup.procs && exec \"$@\"", self.dir.display());
+        let script = format!(
+            "echo $$ > {}/cgroup.procs && exec \"$@\"",
+            self.dir.display()
+        );
         LaunchOptions {
             wrapper: ["sh", "-c", &script, "sh"].map(str::to_owned).to_vec(),
             ..LaunchOptions::default()
@@ -94,7 +99,10 @@ impl Cgroup {
     fn read_cgroup_counter(&self, file: &str, name: &str) -> Result<u64> {
         let text = std::fs::read_to_string(self.dir.join(file))?;
         let line = text.lines().find_map(|line| line.strip_prefix(name));
-        Ok(line.with_context(|| format!("{file} has {name}"))?.trim().parse()?)
+        Ok(line
+            .with_context(|| format!("{file} has {name}"))?
+            .trim()
+            .parse()?)
     }
 }
 
@@ -112,17 +120,27 @@ impl Drop for Cgroup {
 /// Returns the CPU time that a process has used so far, with all its threads, to a hundredth of a
 /// second.
 pub fn process_cpu_time(pid: u32) -> Result<Duration> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("the process is gone")?;
+    let stat =
+        std::fs::read_to_string(format!("/proc/{pid}/stat")).context("the process is gone")?;
     // The process name may contain spaces. It is followed by the state, ten more fields, and the
     // ticks in user and kernel mode.
     let (_, fields) = stat.rsplit_once(')').context("a name in parentheses")?;
-    let ticks: Result<Vec<u64>, _> = fields.split_whitespace().skip(11).take(2).map(str::parse).collect();
+    let ticks: Result<Vec<u64>, _> = fields
+        .split_whitespace()
+        .skip(11)
+        .take(2)
+        .map(str::parse)
+        .collect();
     Ok(Duration::from_millis(ticks?.iter().sum::<u64>() * 10))
 }
 
 /// Returns the anonymous resident memory of a process in bytes.
 pub fn process_memory_bytes(pid: u32) -> Result<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).context("the process is gone")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).context("RssAnon")?;
+    let status =
+        std::fs::read_to_string(format!("/proc/{pid}/status")).context("the process is gone")?;
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))
+        .context("RssAnon")?;
     Ok(line.trim().trim_end_matches(" kB").parse::<u64>()? << 10)
 }

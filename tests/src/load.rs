@@ -1,4 +1,5 @@
-//! Clients that write and read while faults happen: threads that run until stopped, and record everything.
+//! Clients that write and read while faults happen: threads that run until stopped, and record
+//! everything.
 //!
 //! A writer stays with a node until a write is not acknowledged, then moves to the next one, and
 //! retries writes with an unknown outcome before new ones. A reader queries a random node each
@@ -120,7 +121,11 @@ impl Load {
         first_id: u64,
         readers: usize,
     ) -> Result<Self> {
-        let intensity = Intensity { writers: addresses.len(), readers, slowdown: 1 };
+        let intensity = Intensity {
+            writers: addresses.len(),
+            readers,
+            slowdown: 1,
+        };
         Self::start_with_intensity(addresses, clock, seed, first_id, intensity)
     }
 
@@ -133,26 +138,37 @@ impl Load {
         first_id: u64,
         intensity: Intensity,
     ) -> Result<Self> {
-        let Intensity { writers: count, readers, slowdown } = intensity;
+        let Intensity {
+            writers: count,
+            readers,
+            slowdown,
+        } = intensity;
         let shared = Arc::new(Shared {
             slowdown,
             clock: Arc::clone(clock),
             addresses: addresses.to_vec(),
-            progress: Mutex::new(Progress { acked: vec![0; count], ..Progress::default() }),
+            progress: Mutex::new(Progress {
+                acked: vec![0; count],
+                ..Progress::default()
+            }),
             changed: Condvar::new(),
         });
 
-        let instances: Vec<String> = (0..SERIES_PER_WRITER).map(|n| format!("host-{n}")).collect();
+        let instances: Vec<String> = (0..SERIES_PER_WRITER)
+            .map(|n| format!("host-{n}"))
+            .collect();
         let mut writers = Vec::new();
         let mut specs = Vec::new();
         for index in 0..count {
             let id = first_id + index as u64;
-            let writer = Writer::with_instances(id, SERIES_PER_WRITER, instances.clone(), Arc::clone(clock));
+            let writer =
+                Writer::with_instances(id, SERIES_PER_WRITER, instances.clone(), Arc::clone(clock));
             let writer = writer.with_timeout(WRITE_TIMEOUT).with_histograms();
             specs.push(writer.sample_generation_spec());
             let shared = Arc::clone(&shared);
             writers.push(
-                std::thread::Builder::new().spawn(move || run_write_client_loop(&shared, writer, index))?,
+                std::thread::Builder::new()
+                    .spawn(move || run_write_client_loop(&shared, writer, index))?,
             );
         }
 
@@ -161,13 +177,20 @@ impl Load {
             let shared = Arc::clone(&shared);
             let specs = specs.clone();
             let random = Random::new(seed ^ 0xbeef ^ (number as u64) << 20);
-            std::thread::Builder::new().spawn(move || run_query_client_loop(&shared, reader, &specs, random))
+            std::thread::Builder::new()
+                .spawn(move || run_query_client_loop(&shared, reader, &specs, random))
         });
         let readers = readers.collect::<std::io::Result<_>>()?;
 
         let watching = Arc::clone(&shared);
         let watcher = std::thread::Builder::new().spawn(move || watch_leaders(&watching))?;
-        Ok(Self { shared, specs, writers, readers, watcher })
+        Ok(Self {
+            shared,
+            specs,
+            writers,
+            readers,
+            watcher,
+        })
     }
 
     /// Returns the parameters that determine the samples of each writer.
@@ -178,7 +201,10 @@ impl Load {
     /// Returns a snapshot of the numbers of acknowledged writes and successful reads so far.
     pub fn progress_snapshot(&self) -> ProgressMark {
         let progress = self.shared.progress.lock();
-        ProgressMark { acked: progress.acked.clone(), reads: progress.reads }
+        ProgressMark {
+            acked: progress.acked.clone(),
+            reads: progress.reads,
+        }
     }
 
     /// Returns the number of write requests, over all writers, that were acknowledged since `mark`.
@@ -203,7 +229,11 @@ impl Load {
         let deadline = self.shared.clock.monotonic_time() + timeout;
         let mut progress = self.shared.progress.lock();
         loop {
-            let written = progress.acked.iter().zip(&mark.acked).all(|(now, then)| *now >= then + rounds);
+            let written = progress
+                .acked
+                .iter()
+                .zip(&mark.acked)
+                .all(|(now, then)| *now >= then + rounds);
             if written && progress.reads >= mark.reads + reads {
                 return Ok(());
             }
@@ -229,9 +259,15 @@ impl Load {
         self.shared.changed.notify_all();
 
         let panicked = |_| anyhow::anyhow!("a client panicked");
-        let writers = self.writers.into_iter().map(|thread| thread.join().map_err(panicked));
+        let writers = self
+            .writers
+            .into_iter()
+            .map(|thread| thread.join().map_err(panicked));
         let writers = writers.collect::<Result<_>>()?;
-        let readers = self.readers.into_iter().map(|thread| thread.join().map_err(panicked));
+        let readers = self
+            .readers
+            .into_iter()
+            .map(|thread| thread.join().map_err(panicked));
         let readers = readers.collect::<Result<_>>()?;
         self.watcher.join().map_err(panicked)?;
 
@@ -239,7 +275,12 @@ impl Load {
         let failed_writes = progress.failed_writes;
         let leader_changes = progress.leader_changes;
         drop(progress);
-        Ok(FinishedLoad { writers, readers, failed_writes, leader_changes })
+        Ok(FinishedLoad {
+            writers,
+            readers,
+            failed_writes,
+            leader_changes,
+        })
     }
 }
 
@@ -248,8 +289,9 @@ fn run_write_client_loop(shared: &Shared, mut writer: Writer, index: usize) -> W
     loop {
         // The writer records an error as an unknown outcome or as a rejection, which the history
         // check reports.
-        let acked =
-            writer.retry_or_send_next_write(&shared.addresses[node]).is_ok_and(|reply| reply.status < 300);
+        let acked = writer
+            .retry_or_send_next_write(&shared.addresses[node])
+            .is_ok_and(|reply| reply.status < 300);
 
         let mut progress = shared.progress.lock();
         if acked {
@@ -261,7 +303,8 @@ fn run_write_client_loop(shared: &Shared, mut writer: Writer, index: usize) -> W
         drop(progress);
         shared.changed.notify_all();
 
-        let is_exhausted = writer.request_history().rounds.len() as u64 >= crate::history::MAX_ROUNDS;
+        let is_exhausted =
+            writer.request_history().rounds.len() as u64 >= crate::history::MAX_ROUNDS;
         if !writer.request_history().rejections.is_empty()
             || is_exhausted
             || shared.sleep_unless_stopped(WRITE_INTERVAL * shared.slowdown)
@@ -315,7 +358,9 @@ fn watch_leaders(shared: &Shared) {
     while !shared.sleep_unless_stopped(LEADER_POLL_INTERVAL * shared.slowdown) {
         node = (node + 1) % shared.addresses.len();
         // A node that does not respond is polled again in the next cycle.
-        let Ok(leaders) = fetch_leaders(&shared.addresses[node]) else { continue };
+        let Ok(leaders) = fetch_leaders(&shared.addresses[node]) else {
+            continue;
+        };
         for (shard, leader) in leaders {
             let previous = last_leaders.insert((node, shard), leader.clone());
             if previous.is_some_and(|previous| previous != leader) {
@@ -334,9 +379,17 @@ fn watch_leaders(shared: &Shared) {
 fn fetch_leaders(address: &str) -> Result<Vec<(u64, String)>> {
     let mut client = Client::new(address).with_read_timeout(Duration::from_secs(2));
     let status: Value = serde_json::from_slice(&client.get("/api/v1/cluster/status")?)?;
-    let shards = status["data"]["shards"].as_array().cloned().unwrap_or_default();
+    let shards = status["data"]["shards"]
+        .as_array()
+        .cloned()
+        .unwrap_or_default();
     Ok(shards
         .iter()
-        .filter_map(|shard| Some((shard["shard"].as_u64()?, shard["leader"].as_str()?.to_owned())))
+        .filter_map(|shard| {
+            Some((
+                shard["shard"].as_u64()?,
+                shard["leader"].as_str()?.to_owned(),
+            ))
+        })
         .collect())
 }

@@ -67,7 +67,10 @@ impl MockKubernetes {
     /// No port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.2:0")?;
-        let server = Self { address: listener.local_addr()?.to_string(), state: Arc::default() };
+        let server = Self {
+            address: listener.local_addr()?.to_string(),
+            state: Arc::default(),
+        };
         let handle = server.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
@@ -105,7 +108,11 @@ impl MockKubernetes {
 
     /// Deletes a Kubernetes object, and sends a `DELETED` event to the watches of its kind.
     pub fn delete_object(&self, kind: &str, namespace: &str, name: &str) {
-        self.record_watch_event(kind, "DELETED", json!({"metadata": {"namespace": namespace, "name": name}}));
+        self.record_watch_event(
+            kind,
+            "DELETED",
+            json!({"metadata": {"namespace": namespace, "name": name}}),
+        );
     }
 
     fn record_watch_event(&self, kind: &str, change: &'static str, mut object: Value) {
@@ -145,24 +152,28 @@ impl MockKubernetes {
             loop {
                 let mut header = String::new();
                 reader.read_line(&mut header)?;
-                let Some((name, value)) = header.trim().split_once(':') else { break };
+                let Some((name, value)) = header.trim().split_once(':') else {
+                    break;
+                };
                 if name.eq_ignore_ascii_case("x-process") {
                     process = value.split_whitespace().next().context("an id")?.parse()?;
                 } else if name.eq_ignore_ascii_case("content-length") {
                     length = value.trim().parse()?;
                 }
             }
-            self.state
-                .0
-                .lock()
-                .requests
-                .push(RecordedRequest { at_ms: SystemClock::new().now_ms(), process });
+            self.state.0.lock().requests.push(RecordedRequest {
+                at_ms: SystemClock::new().now_ms(),
+                process,
+            });
 
             let path = line.split([' ', '?']).nth(1).context("a path")?;
             let mut parts: Vec<&str> = path.split('/').skip(2).collect();
             if parts.contains(&"namespaces") {
                 // Ignore the namespace in a path such as `v1/namespaces/NAMESPACE/secrets/NAME`.
-                let position = parts.iter().position(|part| *part == "namespaces").context("a namespace")?;
+                let position = parts
+                    .iter()
+                    .position(|part| *part == "namespaces")
+                    .context("a namespace")?;
                 parts.drain(position..position + 2);
             }
 
@@ -179,20 +190,30 @@ impl MockKubernetes {
                 write!(
                     stream,
                     "HTTP/1.1 {}\r\ncontent-length: 0\r\n\r\n",
-                    if exists { "409 Conflict" } else { "201 Created" }
+                    if exists {
+                        "409 Conflict"
+                    } else {
+                        "201 Created"
+                    }
                 )?;
                 continue;
             }
 
             if line.contains("watch=true") {
                 let resource_version = line.split_once("resourceVersion=").context("a version")?.1;
-                let resource_version =
-                    resource_version.split(['&', ' ']).next().context("a version")?.parse()?;
+                let resource_version = resource_version
+                    .split(['&', ' '])
+                    .next()
+                    .context("a version")?
+                    .parse()?;
                 return self.serve_watch(&mut stream, &parts.join("/"), resource_version);
             }
 
             let Some(resource) = self.find_resource(&parts) else {
-                write!(stream, "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n")?;
+                write!(
+                    stream,
+                    "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n"
+                )?;
                 continue;
             };
             let body = resource.to_string();
@@ -210,31 +231,44 @@ impl MockKubernetes {
         let state = self.state.0.lock();
         let path = parts.join("/");
         let list_kind = |kind: &str| {
-            state
-                .kinds
-                .get(kind)
-                .map(|changes| (kubernetes_objects_after_watch_events(changes), changes.len()))
+            state.kinds.get(kind).map(|changes| {
+                (
+                    kubernetes_objects_after_watch_events(changes),
+                    changes.len(),
+                )
+            })
         };
         if let Some((items, version)) =
             list_kind(&path).or_else(|| (path == "v1/pods").then(Default::default))
         {
-            return Some(json!({"metadata": {"resourceVersion": version.to_string()}, "items": items}));
+            return Some(
+                json!({"metadata": {"resourceVersion": version.to_string()}, "items": items}),
+            );
         }
 
-        let names = state.kinds.keys().filter_map(|kind| kind.strip_prefix(&path)?.strip_prefix('/'));
+        let names = state
+            .kinds
+            .keys()
+            .filter_map(|kind| kind.strip_prefix(&path)?.strip_prefix('/'));
         let names: Vec<Value> = names.map(|name| json!({"name": name})).collect();
         if !names.is_empty() {
             return Some(json!({"resources": names}));
         }
 
         let (name, kind) = parts.split_last()?;
-        list_kind(&kind.join("/"))?.0.into_iter().find(|object| object["metadata"]["name"] == *name)
+        list_kind(&kind.join("/"))?
+            .0
+            .into_iter()
+            .find(|object| object["metadata"]["name"] == *name)
     }
 
     /// Streams the watch events of a kind, skipping the first `sent` events, until the client
     /// disconnects.
     fn serve_watch(&self, stream: &mut TcpStream, kind: &str, mut sent: usize) -> Result<()> {
-        write!(stream, "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n")?;
+        write!(
+            stream,
+            "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close\r\n\r\n"
+        )?;
         loop {
             let new_changes = {
                 let mut state = self.state.0.lock();
@@ -242,7 +276,11 @@ impl MockKubernetes {
                 if count(&state) == sent {
                     self.state.1.wait_for(&mut state, HEARTBEAT_INTERVAL);
                 }
-                state.kinds.get(kind).map(|changes| changes[sent..].to_vec()).unwrap_or_default()
+                state
+                    .kinds
+                    .get(kind)
+                    .map(|changes| changes[sent..].to_vec())
+                    .unwrap_or_default()
             };
 
             sent += new_changes.len();

@@ -15,8 +15,8 @@ use model::seam::fake::MemorySource;
 use model::seam::{QueryBudget, SelectRequest, SeriesData, SeriesSource};
 use model::{TenantId, TimeRange, is_stale};
 use promql::ast::{
-    Aggregate, AggregateOp, At, Binary, BinaryOp, Call, Cardinality, Expr, ExprKind, Modifiers, Selector,
-    VectorMatching,
+    Aggregate, AggregateOp, At, Binary, BinaryOp, Call, Cardinality, Expr, ExprKind, Modifiers,
+    Selector, VectorMatching,
 };
 
 use window::{eval_range_function, interpolated_quantile};
@@ -58,10 +58,24 @@ impl NaiveEvaluator {
         let mut series = Vec::new();
         let mut data = SeriesData::default();
         while iter.next_series(&mut data).expect("memory can be read") {
-            let labels = data.labels.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect();
-            series.push((labels, data.timestamps.iter().copied().zip(data.values.iter().copied()).collect()));
+            let labels = data
+                .labels
+                .iter()
+                .map(|(n, v)| (n.to_owned(), v.to_owned()))
+                .collect();
+            series.push((
+                labels,
+                data.timestamps
+                    .iter()
+                    .copied()
+                    .zip(data.values.iter().copied())
+                    .collect(),
+            ));
         }
-        Self { series, lookback_ms }
+        Self {
+            series,
+            lookback_ms,
+        }
     }
 
     /// Evaluates `expr` at each of `times`, and returns the points of each resulting series.
@@ -89,12 +103,16 @@ impl NaiveEvaluator {
     fn eval_expr_at(&self, expr: &Expr, time: i64) -> Result<Value, String> {
         Ok(match &expr.kind {
             ExprKind::Number { value, .. } => Value::Scalar(*value),
-            ExprKind::Paren(inner) | ExprKind::Unary(false, inner) => self.eval_expr_at(inner, time)?,
+            ExprKind::Paren(inner) | ExprKind::Unary(false, inner) => {
+                self.eval_expr_at(inner, time)?
+            }
             ExprKind::Unary(true, inner) => match self.eval_expr_at(inner, time)? {
                 Value::Scalar(value) => Value::Scalar(-value),
                 Value::Vector(vector) => {
-                    let negated =
-                        vector.into_iter().map(|(labels, v)| (drop_metric_name(&labels), -v)).collect();
+                    let negated = vector
+                        .into_iter()
+                        .map(|(labels, v)| (drop_metric_name(&labels), -v))
+                        .collect();
                     Value::Vector(ensure_unique_label_sets(negated)?)
                 }
             },
@@ -112,7 +130,9 @@ impl NaiveEvaluator {
                 }
                 Value::Vector(vector)
             }
-            ExprKind::Call(call) => Value::Vector(ensure_unique_label_sets(self.eval_call(call, time)?)?),
+            ExprKind::Call(call) => {
+                Value::Vector(ensure_unique_label_sets(self.eval_call(call, time)?)?)
+            }
             ExprKind::Aggregate(aggregate) => {
                 let Value::Vector(vector) = self.eval_expr_at(&aggregate.expr, time)? else {
                     return Err("no vector".into());
@@ -141,9 +161,14 @@ impl NaiveEvaluator {
 
     fn eval_call(&self, call: &Call, time: i64) -> Result<Vec<(LabelMap, f64)>, String> {
         let name = call.function.name;
-        let is_range = |arg: &&Expr| matches!(arg.kind, ExprKind::Matrix(_) | ExprKind::Subquery(_));
+        let is_range =
+            |arg: &&Expr| matches!(arg.kind, ExprKind::Matrix(_) | ExprKind::Subquery(_));
         let mut params = Vec::new();
-        for arg in call.args.iter().filter(|arg| matches!(arg.kind, ExprKind::Number { .. })) {
+        for arg in call
+            .args
+            .iter()
+            .filter(|arg| matches!(arg.kind, ExprKind::Number { .. }))
+        {
             params.push(self.eval_scalar(arg, time)?);
         }
 
@@ -153,7 +178,14 @@ impl NaiveEvaluator {
             let keeps_name = matches!(name, "last_over_time" | "first_over_time");
             for (labels, window) in windows {
                 if let Some(value) = eval_range_function(name, &params, &window, start, end)? {
-                    vector.push((if keeps_name { labels } else { drop_metric_name(&labels) }, value));
+                    vector.push((
+                        if keeps_name {
+                            labels
+                        } else {
+                            drop_metric_name(&labels)
+                        },
+                        value,
+                    ));
                 }
             }
             return Ok(vector);
@@ -186,26 +218,35 @@ impl NaiveEvaluator {
                 let end = apply_at_and_offset_modifiers(&matrix.selector.modifiers, time);
                 let start = end - matrix.range_ms;
                 let samples_in_window = |samples: &[(i64, f64)]| -> Vec<(i64, f64)> {
-                    let window = samples.iter().filter(|(t, v)| *t > start && *t <= end && !is_stale(*v));
+                    let window = samples
+                        .iter()
+                        .filter(|(t, v)| *t > start && *t <= end && !is_stale(*v));
                     window.copied().collect()
                 };
                 let series = self.matching_series(&matrix.selector);
                 Ok((
                     start,
                     end,
-                    series.map(|(labels, samples)| (labels.clone(), samples_in_window(samples))).collect(),
+                    series
+                        .map(|(labels, samples)| (labels.clone(), samples_in_window(samples)))
+                        .collect(),
                 ))
             }
             ExprKind::Subquery(subquery) => {
                 let end = apply_at_and_offset_modifiers(&subquery.modifiers, time);
                 let start = end - subquery.range_ms;
-                let step = if subquery.step_ms == 0 { DEFAULT_SUBQUERY_STEP_MS } else { subquery.step_ms };
+                let step = if subquery.step_ms == 0 {
+                    DEFAULT_SUBQUERY_STEP_MS
+                } else {
+                    subquery.step_ms
+                };
                 let first = (start.div_euclid(step) + 1) * step;
                 let times = (0..).map(|n| first + n * step).take_while(|t| *t <= end);
 
                 let mut series: BTreeMap<LabelMap, Vec<(i64, f64)>> = BTreeMap::new();
                 for step_time in times {
-                    let Value::Vector(vector) = self.eval_expr_at(&subquery.expr, step_time)? else {
+                    let Value::Vector(vector) = self.eval_expr_at(&subquery.expr, step_time)?
+                    else {
                         return Err("no vector".into());
                     };
                     for (labels, value) in ensure_unique_label_sets(vector)? {
@@ -220,7 +261,10 @@ impl NaiveEvaluator {
 
     fn matching_series<'s>(&'s self, selector: &'s Selector) -> impl Iterator<Item = &'s Samples> {
         self.series.iter().filter(|(labels, _)| {
-            selector.matchers.iter().all(|m| m.matches(labels.get(m.name()).map_or("", String::as_str)))
+            selector
+                .matchers
+                .iter()
+                .all(|m| m.matches(labels.get(m.name()).map_or("", String::as_str)))
         })
     }
 }
@@ -235,7 +279,9 @@ fn apply_at_and_offset_modifiers(modifiers: &Modifiers, time: i64) -> i64 {
 
 fn drop_metric_name(labels: &LabelMap) -> LabelMap {
     let mut labels = labels.clone();
-    ["__name__", "__type__", "__unit__"].into_iter().for_each(|name| drop(labels.remove(name)));
+    ["__name__", "__type__", "__unit__"]
+        .into_iter()
+        .for_each(|name| drop(labels.remove(name)));
     labels
 }
 
@@ -247,14 +293,25 @@ fn ensure_unique_label_sets(vector: Vec<(LabelMap, f64)>) -> Result<Vec<(LabelMa
     Err("two series with the same labels".into())
 }
 
-fn eval_aggregation(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f64)>) -> Vec<(LabelMap, f64)> {
+fn eval_aggregation(
+    aggregate: &Aggregate,
+    param: f64,
+    vector: Vec<(LabelMap, f64)>,
+) -> Vec<(LabelMap, f64)> {
     let mut groups: BTreeMap<LabelMap, Vec<(LabelMap, f64)>> = BTreeMap::new();
     for (labels, value) in vector {
         let is_listed = |name: &String| aggregate.grouping.contains(name);
         let key = if aggregate.without {
-            drop_metric_name(&labels).into_iter().filter(|(name, _)| !is_listed(name)).collect()
+            drop_metric_name(&labels)
+                .into_iter()
+                .filter(|(name, _)| !is_listed(name))
+                .collect()
         } else {
-            labels.clone().into_iter().filter(|(name, _)| is_listed(name)).collect()
+            labels
+                .clone()
+                .into_iter()
+                .filter(|(name, _)| is_listed(name))
+                .collect()
         };
         groups.entry(key).or_default().push((labels, value));
     }
@@ -264,8 +321,11 @@ fn eval_aggregation(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f6
         for mut group in groups.into_values() {
             // NaN sorts last for both `topk` and `bottomk`. Ties are broken by labels.
             group.sort_by(|(a_labels, a), (b_labels, b)| {
-                let order =
-                    if aggregate.op == AggregateOp::Topk { b.partial_cmp(a) } else { a.partial_cmp(b) };
+                let order = if aggregate.op == AggregateOp::Topk {
+                    b.partial_cmp(a)
+                } else {
+                    a.partial_cmp(b)
+                };
                 let order = order.unwrap_or_else(|| a.is_nan().cmp(&b.is_nan()));
                 order.then_with(|| a_labels.cmp(b_labels))
             });
@@ -282,8 +342,12 @@ fn eval_aggregation(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f6
         match aggregate.op {
             AggregateOp::Sum => window::compensated_sum(values.iter().copied()),
             AggregateOp::Avg => mean,
-            AggregateOp::Min => window::min_or_max_value(values.iter().copied(), |v, best| v < best),
-            AggregateOp::Max => window::min_or_max_value(values.iter().copied(), |v, best| v > best),
+            AggregateOp::Min => {
+                window::min_or_max_value(values.iter().copied(), |v, best| v < best)
+            }
+            AggregateOp::Max => {
+                window::min_or_max_value(values.iter().copied(), |v, best| v > best)
+            }
             AggregateOp::Count => count,
             AggregateOp::Stddev => window::population_variance(&values).sqrt(),
             AggregateOp::Stdvar => window::population_variance(&values),
@@ -291,7 +355,10 @@ fn eval_aggregation(aggregate: &Aggregate, param: f64, vector: Vec<(LabelMap, f6
             _ => 1.0,
         }
     };
-    groups.into_iter().map(|(labels, values)| (labels, reduce(values))).collect()
+    groups
+        .into_iter()
+        .map(|(labels, values)| (labels, reduce(values)))
+        .collect()
 }
 
 /// Applies a binary operator. Returns the value and whether the comparison holds, which is always
@@ -334,7 +401,11 @@ fn eval_promql_binary_expr(binary: &Binary, lhs: Value, rhs: Value) -> Result<Va
     match (lhs, rhs) {
         (Value::Scalar(l), Value::Scalar(r)) => {
             let (result, holds) = apply_binary_operator(binary.op, l, r);
-            Ok(Value::Scalar(if binary.op.is_comparison() { bool_to_float(holds) } else { result }))
+            Ok(Value::Scalar(if binary.op.is_comparison() {
+                bool_to_float(holds)
+            } else {
+                result
+            }))
         }
         (Value::Vector(vector), Value::Scalar(r)) => {
             with_scalar(vector, &|l| apply_binary_operator(binary.op, l, r))
@@ -345,7 +416,9 @@ fn eval_promql_binary_expr(binary: &Binary, lhs: Value, rhs: Value) -> Result<Va
         (Value::Vector(lhs), Value::Vector(rhs)) => {
             let matching = binary.matching.as_ref().ok_or("no matching")?;
             if binary.op.is_set_operator() {
-                return Ok(Value::Vector(eval_promql_set_operator(binary.op, matching, lhs, rhs)));
+                return Ok(Value::Vector(eval_promql_set_operator(
+                    binary.op, matching, lhs, rhs,
+                )));
             }
             eval_vector_binary(binary, matching, lhs, rhs).map(Value::Vector)
         }
@@ -355,9 +428,16 @@ fn eval_promql_binary_expr(binary: &Binary, lhs: Value, rhs: Value) -> Result<Va
 fn vector_matching_labels(labels: &LabelMap, matching: &VectorMatching) -> LabelMap {
     let is_listed = |name: &String| matching.labels.contains(name);
     if matching.on {
-        labels.clone().into_iter().filter(|(name, _)| is_listed(name)).collect()
+        labels
+            .clone()
+            .into_iter()
+            .filter(|(name, _)| is_listed(name))
+            .collect()
     } else {
-        drop_metric_name(labels).into_iter().filter(|(name, _)| !is_listed(name)).collect()
+        drop_metric_name(labels)
+            .into_iter()
+            .filter(|(name, _)| !is_listed(name))
+            .collect()
     }
 }
 
@@ -368,18 +448,24 @@ fn eval_promql_set_operator(
     rhs: Vec<(LabelMap, f64)>,
 ) -> Vec<(LabelMap, f64)> {
     let signatures = |vector: &[(LabelMap, f64)]| -> BTreeSet<LabelMap> {
-        vector.iter().map(|(labels, _)| vector_matching_labels(labels, matching)).collect()
+        vector
+            .iter()
+            .map(|(labels, _)| vector_matching_labels(labels, matching))
+            .collect()
     };
     let left = signatures(&lhs);
     let right = signatures(&rhs);
     if op == BinaryOp::Or {
-        let right_only =
-            rhs.into_iter().filter(|(labels, _)| !left.contains(&vector_matching_labels(labels, matching)));
+        let right_only = rhs
+            .into_iter()
+            .filter(|(labels, _)| !left.contains(&vector_matching_labels(labels, matching)));
         return lhs.into_iter().chain(right_only).collect();
     }
     let keep_matches = op == BinaryOp::And;
     lhs.into_iter()
-        .filter(|(labels, _)| right.contains(&vector_matching_labels(labels, matching)) == keep_matches)
+        .filter(|(labels, _)| {
+            right.contains(&vector_matching_labels(labels, matching)) == keep_matches
+        })
         .collect()
 }
 
@@ -397,7 +483,10 @@ fn eval_vector_binary(
     let (many, one) = if swapped { (rhs, lhs) } else { (lhs, rhs) };
     let mut one_side = BTreeMap::new();
     for (labels, value) in one {
-        if one_side.insert(vector_matching_labels(&labels, matching), (labels, value)).is_some() {
+        if one_side
+            .insert(vector_matching_labels(&labels, matching), (labels, value))
+            .is_some()
+        {
             return Err("duplicate series on the one side".into());
         }
     }
@@ -407,8 +496,14 @@ fn eval_vector_binary(
     let mut out = Vec::new();
     for (labels, value) in many {
         let key = vector_matching_labels(&labels, matching);
-        let Some((other, other_value)) = one_side.get(&key) else { continue };
-        let (l, r) = if swapped { (*other_value, value) } else { (value, *other_value) };
+        let Some((other, other_value)) = one_side.get(&key) else {
+            continue;
+        };
+        let (l, r) = if swapped {
+            (*other_value, value)
+        } else {
+            (value, *other_value)
+        };
         let (result, holds) = apply_binary_operator(binary.op, l, r);
 
         let mut result_labels = labels.clone();
@@ -428,7 +523,9 @@ fn eval_vector_binary(
                 None => drop(result_labels.remove(name)),
             }
         }
-        if matching.cardinality != Cardinality::OneToOne && !output_labels.insert(result_labels.clone()) {
+        if matching.cardinality != Cardinality::OneToOne
+            && !output_labels.insert(result_labels.clone())
+        {
             return Err("grouping labels are not unique".into());
         }
 

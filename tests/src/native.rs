@@ -32,15 +32,30 @@ pub fn is_histogram_series(series: u64) -> bool {
 
 /// Builds the histogram that a writer sends for `series` in write request number `round`.
 pub fn build_test_writer_histogram(spec: &WriterSpec, round: u64, series: u64) -> Histogram {
-    let counts =
-        |from: u64, step: f64| (0..4).map(|n| (round % ROUNDS_PER_RESET + from + n) as f64 + step).collect();
+    let counts = |from: u64, step: f64| {
+        (0..4)
+            .map(|n| (round % ROUNDS_PER_RESET + from + n) as f64 + step)
+            .collect()
+    };
     // `shift` moves the histogram's first bucket, and varies the gap after its second bucket.
     let shift = (round / ROUNDS_PER_LAYOUT % 3) as i32;
     let spans = |first: i32| {
-        vec![Span { offset: first + shift, length: 2 }, Span { offset: 1 + shift % 2, length: 2 }]
+        vec![
+            Span {
+                offset: first + shift,
+                length: 2,
+            },
+            Span {
+                offset: 1 + shift % 2,
+                length: 2,
+            },
+        ]
     };
 
-    let mut histogram = Histogram { sum: spec.sample_value(round, series), ..Histogram::default() };
+    let mut histogram = Histogram {
+        sum: spec.sample_value(round, series),
+        ..Histogram::default()
+    };
     match (spec.id + series) % 3 {
         0 => {
             histogram.integer = true;
@@ -60,8 +75,13 @@ pub fn build_test_writer_histogram(spec: &WriterSpec, round: u64, series: u64) -
             histogram.schema = CUSTOM_BUCKETS_SCHEMA;
             histogram.custom_values = Some(Arc::new(CUSTOM_BOUNDS));
             let first = (round / ROUNDS_PER_LAYOUT % 2) as i32;
-            (histogram.positive_spans, histogram.positive_buckets) =
-                (vec![Span { offset: first, length: 4 }], counts(1, 0.0));
+            (histogram.positive_spans, histogram.positive_buckets) = (
+                vec![Span {
+                    offset: first,
+                    length: 4,
+                }],
+                counts(1, 0.0),
+            );
         }
     }
 
@@ -101,7 +121,10 @@ fn histogram_buckets_in_api_format(h: &Histogram) -> Vec<Bucket> {
     };
 
     let mut buckets = Vec::new();
-    for (_, low, high, count) in expand_spans(&h.negative_spans, &h.negative_buckets).into_iter().rev() {
+    for (_, low, high, count) in expand_spans(&h.negative_spans, &h.negative_buckets)
+        .into_iter()
+        .rev()
+    {
         buckets.push((1, -high, -low, count));
     }
     if h.zero_count > 0.0 {
@@ -126,13 +149,19 @@ fn histogram_buckets_in_api_format(h: &Histogram) -> Vec<Bucket> {
 pub fn histogram_matches_response(sent: &Histogram, returned: &Value) -> Result<bool> {
     let parse_bits = |value: &Value| -> Result<u64> {
         let text = value.as_str().context("a number in quotes")?;
-        Ok(text.parse::<f64>().with_context(|| format!("not a number: {text}"))?.to_bits())
+        Ok(text
+            .parse::<f64>()
+            .with_context(|| format!("not a number: {text}"))?
+            .to_bits())
     };
 
     let mut returned_buckets = Vec::new();
     for bucket in returned["buckets"].as_array().into_iter().flatten() {
         let rule = bucket[0].as_u64().context("a boundary rule")?;
-        ensure!(bucket.as_array().is_some_and(|parts| parts.len() == 4), "a bucket of four parts: {bucket}");
+        ensure!(
+            bucket.as_array().is_some_and(|parts| parts.len() == 4),
+            "a bucket of four parts: {bucket}"
+        );
         returned_buckets.push((
             rule,
             parse_bits(&bucket[1])?,
@@ -153,7 +182,12 @@ mod tests {
     use super::*;
 
     fn example_histogram_writer_spec() -> WriterSpec {
-        WriterSpec { id: 1, series: 14, start_ms: 10_000, histograms: true }
+        WriterSpec {
+            id: 1,
+            series: 14,
+            start_ms: 10_000,
+            histograms: true,
+        }
     }
 
     #[test]
@@ -167,15 +201,21 @@ mod tests {
         let returned = json!({"count": "15", "sum": sum, "buckets": [
             [3, "-0.0009765625", "0.0009765625", "1"],
             [0, "0.125", "0.25", "2"], [0, "0.25", "0.5", "3"], [0, "1", "2", "4"], [0, "2", "4", "5"]]});
-        assert!(histogram_matches_response(&build_test_writer_histogram(&spec, 1, 2), &returned)?);
+        assert!(histogram_matches_response(
+            &build_test_writer_histogram(&spec, 1, 2),
+            &returned
+        )?);
         assert!(
             !histogram_matches_response(&build_test_writer_histogram(&spec, 2, 2), &returned)?,
             "the histogram of another round must not match"
         );
 
-        for (pointer, value) in
-            [("/count", "14"), ("/sum", "1"), ("/buckets/4/3", "6"), ("/buckets/4/2", "5")]
-        {
+        for (pointer, value) in [
+            ("/count", "14"),
+            ("/sum", "1"),
+            ("/buckets/4/3", "6"),
+            ("/buckets/4/2", "5"),
+        ] {
             let mut other = returned.clone();
             *other.pointer_mut(pointer).context("no such field")? = json!(value);
             assert!(
@@ -187,17 +227,26 @@ mod tests {
         let custom = WriterSpec { id: 3, ..spec };
         let returned = json!({"count": "10", "sum": custom.sample_value(0, 2).to_string(), "buckets": [
             [3, "-Inf", "0.25", "1"], [0, "0.25", "0.5", "2"], [0, "0.5", "1", "3"], [0, "1", "10", "4"]]});
-        assert!(histogram_matches_response(&build_test_writer_histogram(&custom, 0, 2), &returned)?);
+        assert!(histogram_matches_response(
+            &build_test_writer_histogram(&custom, 0, 2),
+            &returned
+        )?);
         Ok(())
     }
 
     #[test]
     fn test_writers_send_every_histogram_kind_and_change_bucket_layouts() {
-        let kinds =
-            (1..4).flat_map(|id| (0..14).filter(|n| is_histogram_series(*n)).map(move |n| (id + n) % 3));
+        let kinds = (1..4).flat_map(|id| {
+            (0..14)
+                .filter(|n| is_histogram_series(*n))
+                .map(move |n| (id + n) % 3)
+        });
         assert_eq!(kinds.collect::<std::collections::BTreeSet<_>>().len(), 3);
         for id in 1..4 {
-            let spec = WriterSpec { id, ..example_histogram_writer_spec() };
+            let spec = WriterSpec {
+                id,
+                ..example_histogram_writer_spec()
+            };
             let layout = |round| {
                 let histogram = build_test_writer_histogram(&spec, round, 2);
                 (histogram.positive_spans, histogram.negative_spans)

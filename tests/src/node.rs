@@ -22,7 +22,10 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the path of the binary under test: `ISOBAR_BIN`, or the one that cargo built next to
 /// this test.
-#[allow(clippy::disallowed_methods, reason = "tests find the program through the environment")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "tests find the program through the environment"
+)]
 pub fn binary_path() -> PathBuf {
     if let Ok(path) = std::env::var("ISOBAR_BIN") {
         return path.into();
@@ -124,8 +127,16 @@ impl Node {
 
     fn wait_for_logged_address(&mut self, text: &str) -> Result<()> {
         let line = self.wait_for_log(text)?;
-        let address = line.split("address=").nth(1).context("the line names no address")?;
-        self.address = address.split_whitespace().next().unwrap_or(address).trim_matches('"').to_owned();
+        let address = line
+            .split("address=")
+            .nth(1)
+            .context("the line names no address")?;
+        self.address = address
+            .split_whitespace()
+            .next()
+            .unwrap_or(address)
+            .trim_matches('"')
+            .to_owned();
         Ok(())
     }
 
@@ -135,17 +146,29 @@ impl Node {
     }
 
     /// Starts the binary with the given launch options, without waiting until it is ready.
-    pub fn spawn_with_options(data: &Path, flags: &[&str], options: &LaunchOptions) -> Result<Self> {
+    pub fn spawn_with_options(
+        data: &Path,
+        flags: &[&str],
+        options: &LaunchOptions,
+    ) -> Result<Self> {
         let binary = binary_path();
         let free_ports = || ("127.0.0.1:0".to_owned(), "127.0.0.1:0".to_owned());
         let (client_address, peer_address) = options.listen.clone().unwrap_or_else(free_ports);
-        let mut command_line =
-            options.wrapper.iter().map(std::ffi::OsString::from).chain([binary.clone().into()]);
+        let mut command_line = options
+            .wrapper
+            .iter()
+            .map(std::ffi::OsString::from)
+            .chain([binary.clone().into()]);
         let program = command_line.next().context("a program")?;
 
         let mut child = Command::new(program)
             .args(command_line)
-            .envs(options.environment.iter().map(|(name, value)| (name, value)))
+            .envs(
+                options
+                    .environment
+                    .iter()
+                    .map(|(name, value)| (name, value)),
+            )
             .arg(format!("--storage.tsdb.path={}", data.display()))
             .arg(format!("--web.listen-address={client_address}"))
             .arg(format!("--cluster.listen-address={peer_address}"))
@@ -155,7 +178,12 @@ impl Node {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
-            .with_context(|| format!("starting {} (built by `cargo build -p isobar`)", binary.display()))?;
+            .with_context(|| {
+                format!(
+                    "starting {} (built by `cargo build -p isobar`)",
+                    binary.display()
+                )
+            })?;
 
         let stderr = child.stderr.take().context("standard error is piped")?;
         let (sender, lines) = channel();
@@ -166,7 +194,12 @@ impl Node {
                 }
             }
         });
-        Ok(Self { child, lines, log: Vec::new(), address: String::new() })
+        Ok(Self {
+            child,
+            lines,
+            log: Vec::new(),
+            address: String::new(),
+        })
     }
 
     /// Waits for a log line that contains `text`, and returns it. Fails with the log if the process
@@ -181,7 +214,10 @@ impl Node {
                         return Ok(line);
                     }
                 }
-                Err(error) => bail!("no line with {text:?} ({error}); the log:\n{}", self.log.join("\n")),
+                Err(error) => bail!(
+                    "no line with {text:?} ({error}); the log:\n{}",
+                    self.log.join("\n")
+                ),
             }
         }
     }
@@ -202,7 +238,9 @@ impl Node {
     /// The process has exited, or the field does not exist.
     pub fn memory_kb(&self, name: &str) -> Result<u64> {
         let text = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         let value = line.and_then(|line| line.split_whitespace().next());
         Ok(value.with_context(|| format!("no {name}"))?.parse()?)
     }
@@ -212,7 +250,10 @@ impl Node {
     /// # Errors
     /// The process has exited.
     pub fn reset_peak_memory(&self) -> Result<()> {
-        Ok(std::fs::write(format!("/proc/{}/clear_refs", self.pid()), "5")?)
+        Ok(std::fs::write(
+            format!("/proc/{}/clear_refs", self.pid()),
+            "5",
+        )?)
     }
 
     /// Returns a new HTTP client for the node.
@@ -241,7 +282,10 @@ impl Node {
     /// Returns the result of an instant query at `time` in seconds, or at the current time.
     pub fn instant_query(&self, expression: &str, time: Option<f64>) -> Result<Value> {
         let time = time.map_or(String::new(), |t| format!("&time={t}"));
-        Ok(self.get_api_data(&format!("/api/v1/query?query={}{time}", percent_encode(expression)))?["result"]
+        Ok(self.get_api_data(&format!(
+            "/api/v1/query?query={}{time}",
+            percent_encode(expression)
+        ))?["result"]
             .clone())
     }
 
@@ -253,7 +297,13 @@ impl Node {
             bail!("{expression} returns {} series", list.len());
         }
         list.first()
-            .map(|s| s["value"][1].as_str().context("a value")?.parse().context("a number"))
+            .map(|s| {
+                s["value"][1]
+                    .as_str()
+                    .context("a value")?
+                    .parse()
+                    .context("a number")
+            })
             .transpose()
     }
 
@@ -278,7 +328,10 @@ impl Node {
                 Ok(line) => self.log.push(line),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => {
-                    bail!("{description}: the process ended; the log:\n{}", self.log.join("\n"))
+                    bail!(
+                        "{description}: the process ended; the log:\n{}",
+                        self.log.join("\n")
+                    )
                 }
             }
             while let Ok(line) = self.lines.try_recv() {
@@ -287,12 +340,18 @@ impl Node {
         }
 
         let last_error = last_error.map_or("not yet".to_owned(), |e| format!("{e:#}"));
-        bail!("{description}: {last_error} after {timeout:?}; the log:\n{}", self.log.join("\n"))
+        bail!(
+            "{description}: {last_error} after {timeout:?}; the log:\n{}",
+            self.log.join("\n")
+        )
     }
 
     /// Sends a signal to the node's process, by its name (`TERM`, `STOP`, `CONT`, `HUP`).
     pub fn send_signal(&self, name: &str) -> Result<()> {
-        let status = Command::new("kill").arg(format!("-{name}")).arg(self.pid().to_string()).status()?;
+        let status = Command::new("kill")
+            .arg(format!("-{name}"))
+            .arg(self.pid().to_string())
+            .status()?;
         if !status.success() {
             bail!("kill -{name} {} failed", self.pid());
         }
@@ -338,7 +397,10 @@ impl Node {
                 Ok(line) => self.log.push(line),
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
-                    bail!("the process does not exit; the log:\n{}", self.log.join("\n"))
+                    bail!(
+                        "the process does not exit; the log:\n{}",
+                        self.log.join("\n")
+                    )
                 }
             }
         }

@@ -19,7 +19,9 @@ use model::Labels;
 use model::seam::{Clock, SystemClock};
 use serde_json::Value;
 
-use crate::history::{self, MAX_ROUNDS, MAX_SERIES, Read, ReadResult, Round, WriterLog, WriterSpec};
+use crate::history::{
+    self, MAX_ROUNDS, MAX_SERIES, Read, ReadResult, Round, WriterLog, WriterSpec,
+};
 use crate::native;
 use crate::node::Node;
 use crate::remote_write::{Series, Version, encode_remote_write_v1, encode_remote_write_v2};
@@ -89,11 +91,28 @@ impl Writer {
 
     /// Creates a writer whose series are assigned to `instances` in turn, and which timestamps its
     /// history with `clock`. See [`Writer::new`].
-    pub fn with_instances(id: u64, series: u64, instances: Vec<String>, clock: Arc<dyn Clock>) -> Self {
-        assert!(series <= MAX_SERIES && !instances.is_empty(), "a writer of {series} series");
-        let spec = WriterSpec { id, series, start_ms: clock.now_ms() - 9_000_000, histograms: false };
+    pub fn with_instances(
+        id: u64,
+        series: u64,
+        instances: Vec<String>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        assert!(
+            series <= MAX_SERIES && !instances.is_empty(),
+            "a writer of {series} series"
+        );
+        let spec = WriterSpec {
+            id,
+            series,
+            start_ms: clock.now_ms() - 9_000_000,
+            histograms: false,
+        };
         Self {
-            log: WriterLog { spec, rounds: Vec::new(), rejections: Vec::new() },
+            log: WriterLog {
+                spec,
+                rounds: Vec::new(),
+                rejections: Vec::new(),
+            },
             instances,
             unknown_rounds: BTreeSet::new(),
             clock,
@@ -130,10 +149,17 @@ impl Writer {
 
     /// Returns the sorted labels of series number `n`.
     fn series_labels(&self, n: u64) -> Vec<(&'static str, String)> {
-        let name = if self.log.spec.is_histogram_series(n) { HISTOGRAM_METRIC } else { FLOAT_METRIC };
+        let name = if self.log.spec.is_histogram_series(n) {
+            HISTOGRAM_METRIC
+        } else {
+            FLOAT_METRIC
+        };
         vec![
             ("__name__", name.to_owned()),
-            ("instance", self.instances[n as usize % self.instances.len()].clone()),
+            (
+                "instance",
+                self.instances[n as usize % self.instances.len()].clone(),
+            ),
             ("job", "oracle".to_owned()),
             ("n", n.to_string()),
             ("writer", self.log.spec.id.to_string()),
@@ -145,16 +171,26 @@ impl Writer {
         let spec = self.log.spec;
         let timestamp = spec.round_timestamp_ms(round);
         if !spec.histograms {
-            let series = (0..spec.series)
-                .map(|n| (self.series_labels(n), vec![(timestamp, spec.sample_value(round, n))]));
+            let series = (0..spec.series).map(|n| {
+                (
+                    self.series_labels(n),
+                    vec![(timestamp, spec.sample_value(round, n))],
+                )
+            });
             return Ok((Version::V1, encode_remote_write_v1_request(series)));
         }
 
         let series = |n: u64| -> Result<Series> {
             let labels = Labels::from_pairs(self.series_labels(n))?;
-            let series = Series { labels, ..Series::default() };
+            let series = Series {
+                labels,
+                ..Series::default()
+            };
             Ok(if spec.is_histogram_series(n) {
-                series.with_histogram(timestamp, native::build_test_writer_histogram(&spec, round, n))
+                series.with_histogram(
+                    timestamp,
+                    native::build_test_writer_histogram(&spec, round, n),
+                )
             } else {
                 series.with_float(timestamp, spec.sample_value(round, n))
             })
@@ -172,8 +208,16 @@ impl Writer {
     /// breaks or the request is rejected permanently.
     pub fn send_next_write(&mut self, address: &str) -> Result<Reply> {
         let round = self.log.rounds.len() as u64;
-        ensure!(round < MAX_ROUNDS, "writer {} has reached its round limit", self.log.spec.id);
-        self.log.rounds.push(Round { invoked: self.clock.monotonic_time(), acked: None, attempts: 0 });
+        ensure!(
+            round < MAX_ROUNDS,
+            "writer {} has reached its round limit",
+            self.log.spec.id
+        );
+        self.log.rounds.push(Round {
+            invoked: self.clock.monotonic_time(),
+            acked: None,
+            attempts: 0,
+        });
         self.send_write_for_round(address, round)
     }
 
@@ -214,7 +258,11 @@ impl Writer {
         } else if (400..500).contains(&reply.status) {
             let rejection = format!("round {round}: {} {}", reply.status, reply.body);
             self.log.rejections.push(rejection);
-            bail!("a valid request was rejected permanently: {} {}", reply.status, reply.body);
+            bail!(
+                "a valid request was rejected permanently: {} {}",
+                reply.status,
+                reply.body
+            );
         }
         Ok(reply)
     }
@@ -224,7 +272,9 @@ impl Writer {
     fn check_written_headers(&mut self, round: u64, version: Version, reply: &Reply) {
         let spec = self.log.spec;
         let reports_count = |kind: &str, count: u64| {
-            reply.headers.contains(&format!("x-prometheus-remote-write-{kind}-written: {count}\r\n"))
+            reply.headers.contains(&format!(
+                "x-prometheus-remote-write-{kind}-written: {count}\r\n"
+            ))
         };
         let is_complete = reports_count("samples", spec.series - spec.histogram_series_count())
             && reports_count("histograms", spec.histogram_series_count());
@@ -237,14 +287,22 @@ impl Writer {
         }
     }
 
-    fn post_write_request(&mut self, address: &str, version: Version, body: &[u8]) -> Result<Reply> {
+    fn post_write_request(
+        &mut self,
+        address: &str,
+        version: Version,
+        body: &[u8],
+    ) -> Result<Reply> {
         if self.connection.as_ref().is_none_or(|(to, _)| to != address) {
-            let stream = TcpStream::connect(address).with_context(|| format!("connecting to {address}"))?;
+            let stream =
+                TcpStream::connect(address).with_context(|| format!("connecting to {address}"))?;
             stream.set_nodelay(true)?;
             stream.set_read_timeout(Some(self.timeout))?;
             self.connection = Some((address.to_owned(), BufReader::new(stream)));
         }
-        let Some((_, reader)) = &mut self.connection else { bail!("no connection") };
+        let Some((_, reader)) = &mut self.connection else {
+            bail!("no connection")
+        };
 
         let (content_type, version_header) = version.header_values();
         let head = format!(
@@ -257,8 +315,11 @@ impl Writer {
 
         let mut line = String::new();
         reader.read_line(&mut line)?;
-        let status =
-            line.split(' ').nth(1).and_then(|s| s.parse().ok()).context("the response has no status line")?;
+        let status = line
+            .split(' ')
+            .nth(1)
+            .and_then(|s| s.parse().ok())
+            .context("the response has no status line")?;
 
         let mut headers = String::new();
         let mut length = 0;
@@ -276,12 +337,20 @@ impl Writer {
 
         let mut body = vec![0; length];
         reader.read_exact(&mut body)?;
-        Ok(Reply { status, headers, body: String::from_utf8_lossy(&body).into_owned() })
+        Ok(Reply {
+            status,
+            headers,
+            body: String::from_utf8_lossy(&body).into_owned(),
+        })
     }
 
     /// Returns the number of acknowledged write requests.
     pub fn acked_write_count(&self) -> usize {
-        self.log.rounds.iter().filter(|round| round.acked.is_some()).count()
+        self.log
+            .rounds
+            .iter()
+            .filter(|round| round.acked.is_some())
+            .count()
     }
 
     /// Returns the number of write requests with an unknown outcome.
@@ -303,7 +372,11 @@ impl Writer {
         let violations = history::find_consistency_violations(&self.log, &reader.reads);
         if !violations.is_empty() {
             let first: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
-            bail!("writer {}: {} wrong samples, the first: {first:#?}", self.log.spec.id, violations.len());
+            bail!(
+                "writer {}: {} wrong samples, the first: {first:#?}",
+                self.log.spec.id,
+                violations.len()
+            );
         }
 
         let Some(ReadResult::Samples(bits)) = reader.reads.first().map(|read| &read.result) else {
@@ -329,7 +402,14 @@ impl Reader {
     /// Creates a reader that is identified by `number` and timestamps its history with `clock`.
     pub fn new(number: usize, clock: Arc<dyn Clock>) -> Self {
         let timeout = Duration::from_secs(60);
-        Self { number, clock, timeout, reads: Vec::new(), failed: 0, client: None }
+        Self {
+            number,
+            clock,
+            timeout,
+            reads: Vec::new(),
+            failed: 0,
+            client: None,
+        }
     }
 
     /// Sets the response timeout, which is 60 s by default.
@@ -341,12 +421,20 @@ impl Reader {
 
     fn instant_query(&mut self, address: &str, expression: &str, time_ms: i64) -> Result<Value> {
         if self.client.as_ref().is_none_or(|(to, _)| to != address) {
-            self.client = Some((address.to_owned(), Client::new(address).with_read_timeout(self.timeout)));
+            self.client = Some((
+                address.to_owned(),
+                Client::new(address).with_read_timeout(self.timeout),
+            ));
         }
-        let Some((_, client)) = &mut self.client else { bail!("no client") };
+        let Some((_, client)) = &mut self.client else {
+            bail!("no client")
+        };
 
         let time = time_ms as f64 / 1000.0;
-        let path = format!("/api/v1/query?query={}&time={time}", percent_encode(expression));
+        let path = format!(
+            "/api/v1/query?query={}&time={time}",
+            percent_encode(expression)
+        );
         let response: Value = serde_json::from_slice(&client.get(&path)?)?;
         ensure!(response["status"] == "success", "{expression}: {response}");
         Ok(response["data"]["result"].clone())
@@ -364,7 +452,15 @@ impl Reader {
                 let reader = self.number;
                 let writer = spec.id;
                 let completed = self.clock.monotonic_time();
-                self.reads.push(Read { reader, node, writer, invoked, completed, result, violations });
+                self.reads.push(Read {
+                    reader,
+                    node,
+                    writer,
+                    invoked,
+                    completed,
+                    result,
+                    violations,
+                });
                 Ok(())
             }
             Err(error) => {
@@ -378,17 +474,25 @@ impl Reader {
     /// failed read violates no invariant.
     pub fn read_samples(&mut self, spec: WriterSpec, node: usize, address: &str) -> Result<()> {
         self.record_read(spec, node, |this| {
-            let expression =
-                format!("{{__name__=~\"{FLOAT_METRIC}|{HISTOGRAM_METRIC}\",writer=\"{}\"}}[3h]", spec.id);
+            let expression = format!(
+                "{{__name__=~\"{FLOAT_METRIC}|{HISTOGRAM_METRIC}\",writer=\"{}\"}}[3h]",
+                spec.id
+            );
             let result = this.instant_query(address, &expression, spec.start_ms + 2 * 3_600_000)?;
-            let (bits, violations) = history::parse_query_result_into_sample_bitmasks(spec, &result)?;
+            let (bits, violations) =
+                history::parse_query_result_into_sample_bitmasks(spec, &result)?;
             Ok((ReadResult::Samples(bits), violations))
         })
     }
 
     /// Queries the count and the sum of a writer's samples from node `node` at `address`, and
     /// records the result.
-    pub fn read_count_and_sum(&mut self, spec: WriterSpec, node: usize, address: &str) -> Result<()> {
+    pub fn read_count_and_sum(
+        &mut self,
+        spec: WriterSpec,
+        node: usize,
+        address: &str,
+    ) -> Result<()> {
         self.record_read(spec, node, |this| {
             let writer = format!("writer=\"{}\"", spec.id);
             let with_label =

@@ -19,11 +19,16 @@ const FIRST_NODE_OCTET: u8 = 10;
 
 /// Returns the prerequisite for network namespaces that this machine lacks, if any.
 pub fn missing_network_namespace_prerequisite() -> Option<String> {
-    if let Some(tool) = ["ip", "nft"].iter().find(|tool| run_command(&[tool, "-V"], None).is_err()) {
+    if let Some(tool) = ["ip", "nft"]
+        .iter()
+        .find(|tool| run_command(&[tool, "-V"], None).is_err())
+    {
         return Some(format!("it needs {tool}"));
     }
     let tried = PacketNetwork::new(1).and_then(|packets| packets.set_packet_loss(0, 50));
-    tried.err().map(|error| format!("it needs network namespaces with nftables: {error:#}"))
+    tried
+        .err()
+        .map(|error| format!("it needs network namespaces with nftables: {error:#}"))
 }
 
 /// The network namespaces of a cluster's nodes and the bridge between them. They are removed on
@@ -78,22 +83,40 @@ impl PacketNetwork {
             nodes,
             dir: tempfile::tempdir()?,
         };
-        std::fs::write(network.dir.path().join("secret"), "a secret of the tests, long enough")?;
+        std::fs::write(
+            network.dir.path().join("secret"),
+            "a secret of the tests, long enough",
+        )?;
 
         let bridge = &network.name;
-        let ip =
-            |line: &str| run_command(&["ip"].into_iter().chain(line.split(' ')).collect::<Vec<_>>(), None);
+        let ip = |line: &str| {
+            run_command(
+                &["ip"]
+                    .into_iter()
+                    .chain(line.split(' '))
+                    .collect::<Vec<_>>(),
+                None,
+            )
+        };
         ip(&format!("link add {bridge} type bridge"))?;
-        ip(&format!("addr add {}/24 dev {bridge}", network.host_address(1)))?;
+        ip(&format!(
+            "addr add {}/24 dev {bridge}",
+            network.host_address(1)
+        ))?;
         ip(&format!("link set {bridge} up"))?;
 
         for index in 0..nodes {
             let namespace = network.namespace_name(index);
             let link = format!("{bridge}{}", (b'a' + index as u8) as char);
             ip(&format!("netns add {namespace}"))?;
-            ip(&format!("link add {link} type veth peer name eth0 netns {namespace}"))?;
+            ip(&format!(
+                "link add {link} type veth peer name eth0 netns {namespace}"
+            ))?;
             ip(&format!("link set {link} master {bridge} up"))?;
-            ip(&format!("-n {namespace} addr add {}/24 dev eth0", network.node_ip(index)))?;
+            ip(&format!(
+                "-n {namespace} addr add {}/24 dev eth0",
+                network.node_ip(index)
+            ))?;
             ip(&format!("-n {namespace} link set eth0 up"))?;
             ip(&format!("-n {namespace} link set lo up"))?;
         }
@@ -122,12 +145,17 @@ impl PacketNetwork {
     /// Returns the flags that nodes need to listen on non-loopback addresses.
     pub(crate) fn node_flags(&self) -> Vec<String> {
         let secret = self.dir.path().join("secret");
-        vec!["--cluster.insecure".to_owned(), format!("--cluster.secret-file={}", secret.display())]
+        vec![
+            "--cluster.insecure".to_owned(),
+            format!("--cluster.secret-file={}", secret.display()),
+        ]
     }
 
     /// Returns the launch options that start a node in its namespace.
     pub fn launch_options(&self, index: usize) -> LaunchOptions {
-        let wrapper = ["ip", "netns", "exec", &self.namespace_name(index)].map(str::to_owned).to_vec();
+        let wrapper = ["ip", "netns", "exec", &self.namespace_name(index)]
+            .map(str::to_owned)
+            .to_vec();
         LaunchOptions {
             wrapper,
             listen: Some(self.client_and_peer_addresses(index)),
@@ -139,7 +167,10 @@ impl PacketNetwork {
     pub fn set_packet_loss(&self, index: usize, percent: u8) -> Result<()> {
         self.install_drop_rules(
             index,
-            &format!("ip saddr {} numgen random mod 100 < {percent}", self.node_address_range()),
+            &format!(
+                "ip saddr {} numgen random mod 100 < {percent}",
+                self.node_address_range()
+            ),
             "",
         )
     }
@@ -147,12 +178,20 @@ impl PacketNetwork {
     /// Drops all packets between a node and the others, in both directions.
     pub fn isolate_node(&self, index: usize) -> Result<()> {
         let others = self.node_address_range();
-        self.install_drop_rules(index, &format!("ip saddr {others}"), &format!("ip daddr {others} drop;"))
+        self.install_drop_rules(
+            index,
+            &format!("ip saddr {others}"),
+            &format!("ip daddr {others} drop;"),
+        )
     }
 
     /// Returns the address range of all nodes, in nftables syntax.
     fn node_address_range(&self) -> String {
-        format!("{}-{}", self.node_ip(0), self.node_ip(self.nodes.max(2) - 1))
+        format!(
+            "{}-{}",
+            self.node_ip(0),
+            self.node_ip(self.nodes.max(2) - 1)
+        )
     }
 
     fn install_drop_rules(&self, index: usize, input_match: &str, output_rule: &str) -> Result<()> {
@@ -161,24 +200,57 @@ impl PacketNetwork {
              chain arriving {{ type filter hook input priority 0; iif \"eth0\" {input_match} counter drop; }}\n\
              chain leaving {{ type filter hook output priority 0; {output_rule} }}\n}}\n"
         );
-        run_command(&["ip", "netns", "exec", &self.namespace_name(index), "nft", "-f", "-"], Some(&rules))
-            .map(|_| ())
+        run_command(
+            &[
+                "ip",
+                "netns",
+                "exec",
+                &self.namespace_name(index),
+                "nft",
+                "-f",
+                "-",
+            ],
+            Some(&rules),
+        )
+        .map(|_| ())
     }
 
     /// Returns the number of incoming packets that a node's rules have dropped.
     pub fn dropped_packets(&self, index: usize) -> Result<u64> {
         let text = run_command(
-            &["ip", "netns", "exec", &self.namespace_name(index), "nft", "list", "table", "inet", "faults"],
+            &[
+                "ip",
+                "netns",
+                "exec",
+                &self.namespace_name(index),
+                "nft",
+                "list",
+                "table",
+                "inet",
+                "faults",
+            ],
             None,
         )?;
-        let count = text.split("counter packets ").nth(1).and_then(|rest| rest.split(' ').next());
+        let count = text
+            .split("counter packets ")
+            .nth(1)
+            .and_then(|rest| rest.split(' ').next());
         Ok(count.context("a rule that counts")?.parse()?)
     }
 
     /// Removes the rules that drop a node's packets.
     pub fn remove_drop_rules(&self, index: usize) -> Result<()> {
-        let line =
-            ["ip", "netns", "exec", &self.namespace_name(index), "nft", "delete", "table", "inet", "faults"];
+        let line = [
+            "ip",
+            "netns",
+            "exec",
+            &self.namespace_name(index),
+            "nft",
+            "delete",
+            "table",
+            "inet",
+            "faults",
+        ];
         run_command(&line, None).map(|_| ())
     }
 }

@@ -22,7 +22,11 @@ impl Drop for ChildGuard {
 
 /// Returns the path of the script `name` in the repository's `scripts` directory.
 pub fn script_path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace").join("scripts").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the workspace")
+        .join("scripts")
+        .join(name)
 }
 
 /// Returns the path of Debian's Prometheus, unpacked, or the reason why it is unavailable.
@@ -76,8 +80,15 @@ pub fn start_prometheus(binary: &str, dir: &Path, features: &str) -> Result<(Chi
 
     let mut child = Command::new(binary)
         .arg(format!("--config.file={}", config.display()))
-        .arg(format!("--storage.tsdb.path={}", dir.join("data").display()))
-        .args(["--web.listen-address=127.0.0.1:0", "--web.enable-remote-write-receiver", features])
+        .arg(format!(
+            "--storage.tsdb.path={}",
+            dir.join("data").display()
+        ))
+        .args([
+            "--web.listen-address=127.0.0.1:0",
+            "--web.enable-remote-write-receiver",
+            features,
+        ])
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()?;
@@ -91,7 +102,10 @@ pub fn start_prometheus(binary: &str, dir: &Path, features: &str) -> Result<(Chi
         let mut ready = false;
         for line in log.lines().map_while(Result::ok) {
             if line.contains("msg=\"Listening on\"") {
-                listening = line.split("address=").nth(1).map(|address| address.trim().to_owned());
+                listening = line
+                    .split("address=")
+                    .nth(1)
+                    .map(|address| address.trim().to_owned());
             }
             ready |= line.contains("Server is ready to receive web requests");
             if ready && let Some(address) = listening.take() {

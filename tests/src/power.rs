@@ -1,4 +1,5 @@
-//! A disk whose power can be cut: ext4 on a loop file, shut down without writing its journal, then mounted again.
+//! A disk whose power can be cut: ext4 on a loop file, shut down without writing its journal, then
+//! mounted again.
 //!
 //! Data that was not fsynced before the cut is lost, as after a real power loss, and later writes
 //! fail with EIO. Writes that the device has accepted are neither torn nor reordered. Needs root
@@ -17,22 +18,28 @@ const FILLER: &str = "filler";
 
 /// Returns the prerequisite for loop-mounted disks that this machine lacks, if any.
 pub fn missing_loop_mount_prerequisite() -> Option<String> {
-    let is_root = std::fs::read_to_string("/proc/self/status")
-        .is_ok_and(|status| status.lines().any(|line| line.starts_with("Uid:") && line.contains("\t0\t0")));
+    let is_root = std::fs::read_to_string("/proc/self/status").is_ok_and(|status| {
+        status
+            .lines()
+            .any(|line| line.starts_with("Uid:") && line.contains("\t0\t0"))
+    });
     if !is_root {
         return Some("it needs root".to_owned());
     }
 
     for tool in ["mkfs.ext4", "mount", "umount"] {
-        let found =
-            ["/usr/sbin", "/usr/bin", "/sbin", "/bin"].iter().any(|dir| Path::new(dir).join(tool).is_file());
+        let found = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"]
+            .iter()
+            .any(|dir| Path::new(dir).join(tool).is_file());
         if !found {
             return Some(format!("it needs {tool}"));
         }
     }
 
     // Root in a container may still not be allowed to mount, so try it.
-    Disk::new(8).err().map(|error| format!("it needs loop mounts: {error:#}"))
+    Disk::new(8)
+        .err()
+        .map(|error| format!("it needs loop mounts: {error:#}"))
 }
 
 /// A file system on a loop file. It is unmounted and removed on drop.
@@ -43,10 +50,16 @@ pub struct Disk {
 }
 
 fn run_command(program: &str, arguments: &[&str]) -> Result<()> {
-    let output =
-        Command::new(program).args(arguments).output().with_context(|| format!("running {program}"))?;
+    let output = Command::new(program)
+        .args(arguments)
+        .output()
+        .with_context(|| format!("running {program}"))?;
     if !output.status.success() {
-        bail!("{program} {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim());
+        bail!(
+            "{program} {}: {}",
+            arguments.join(" "),
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
     }
     Ok(())
 }
@@ -55,7 +68,10 @@ impl Disk {
     /// Creates and mounts an empty disk of `megabytes`.
     pub fn new(megabytes: u64) -> Result<Self> {
         let dir = tempfile::tempdir()?;
-        let mut disk = Self { dir, mounted: false };
+        let mut disk = Self {
+            dir,
+            mounted: false,
+        };
         let image = disk.image_path();
         std::fs::File::create(&image)?.set_len(megabytes << 20)?;
         let path = image.to_str().context("a path in UTF-8")?;
@@ -78,7 +94,9 @@ impl Disk {
     pub fn mount(&mut self) -> Result<()> {
         let image = self.image_path();
         let root = self.mount_point();
-        let (Some(image), Some(root)) = (image.to_str(), root.to_str()) else { bail!("a path is not UTF-8") };
+        let (Some(image), Some(root)) = (image.to_str(), root.to_str()) else {
+            bail!("a path is not UTF-8")
+        };
         run_command("mount", &["-o", "loop", image, root])?;
         self.mounted = true;
         Ok(())
@@ -113,30 +131,48 @@ impl Disk {
 
     /// Allocates all free space but `remaining` bytes.
     pub fn fill_disk_leaving_free_bytes(&self, remaining: u64) -> Result<()> {
-        let output =
-            Command::new("df").args(["--block-size=1", "--output=avail"]).arg(self.mount_point()).output()?;
+        let output = Command::new("df")
+            .args(["--block-size=1", "--output=avail"])
+            .arg(self.mount_point())
+            .output()?;
         let output = String::from_utf8(output.stdout)?;
-        let free: u64 = output.split_whitespace().last().context("df printed nothing")?.parse()?;
+        let free: u64 = output
+            .split_whitespace()
+            .last()
+            .context("df printed nothing")?
+            .parse()?;
 
         let bytes = free.saturating_sub(remaining);
         let filler = self.mount_point().join(FILLER);
         run_command(
             "fallocate",
-            &["--length", &bytes.to_string(), filler.to_str().context("a path in UTF-8")?],
+            &[
+                "--length",
+                &bytes.to_string(),
+                filler.to_str().context("a path in UTF-8")?,
+            ],
         )
     }
 
-    /// Releases the disk space that [`Disk::fill_disk_completely`] or [`Disk::fill_disk_leaving_free_bytes`]
-    /// took.
+    /// Releases the disk space that [`Disk::fill_disk_completely`] or
+    /// [`Disk::fill_disk_leaving_free_bytes`] took.
     pub fn remove_filler_file(&self) -> Result<()> {
-        std::fs::remove_file(self.mount_point().join(FILLER)).context("removing what filled the disk")
+        std::fs::remove_file(self.mount_point().join(FILLER))
+            .context("removing what filled the disk")
     }
 
     /// Makes the file system read-only while it is in use, as the kernel does after I/O errors.
     /// Further writes fail.
     pub fn force_read_only(&self) -> Result<()> {
         let root = self.mount_point();
-        run_command("mount", &["-o", "remount,abort", root.to_str().context("a path in UTF-8")?])?;
+        run_command(
+            "mount",
+            &[
+                "-o",
+                "remount,abort",
+                root.to_str().context("a path in UTF-8")?,
+            ],
+        )?;
         if std::fs::write(self.mount_point().join("after-the-abort"), "x").is_ok() {
             bail!("the disk still accepts writes");
         }
@@ -166,7 +202,10 @@ impl Disk {
 fn all_threads_stopped(pid: &str) -> Result<bool> {
     for thread in std::fs::read_dir(format!("/proc/{pid}/task")).context("the process is gone")? {
         let status = std::fs::read_to_string(thread?.path().join("status")).unwrap_or_default();
-        let state = status.lines().find_map(|line| line.strip_prefix("State:")).map(str::trim_start);
+        let state = status
+            .lines()
+            .find_map(|line| line.strip_prefix("State:"))
+            .map(str::trim_start);
         if state.is_some_and(|state| !state.starts_with(['T', 't', 'Z', 'X'])) {
             return Ok(false);
         }

@@ -1,4 +1,5 @@
-//! The production scenario: six nodes in three zones with all features enabled, under faults and operator actions.
+//! The production scenario: six nodes in three zones with all features enabled, under faults and
+//! operator actions.
 //!
 //! Each feature is covered by a [`workloads::Workload`], which configures it, sends its input and
 //! checks its results. Each fault or operator procedure is an entry of [`ACTIONS`]. Every workload
@@ -70,15 +71,22 @@ struct Production {
 /// Runs the production scenario and prints its progress. An error includes the seed and the path of
 /// the nodes' logs.
 pub fn run_production_like_fault_test(plan: &Plan) -> Result<()> {
-    let mut production = Production::start_production_cluster(plan).context("starting the cluster")?;
-    let Err(error) = production.run_workloads_with_random_faults(plan) else { return Ok(()) };
+    let mut production =
+        Production::start_production_cluster(plan).context("starting the cluster")?;
+    let Err(error) = production.run_workloads_with_random_faults(plan) else {
+        return Ok(());
+    };
 
     let logs = crate::scenario::save_failed_scenario_logs(
         "production",
         plan.seed,
         &production.cluster.all_node_logs(),
     )?;
-    Err(error.context(format!("production with seed {}; the logs are in {}", plan.seed, logs.display())))
+    Err(error.context(format!(
+        "production with seed {}; the logs are in {}",
+        plan.seed,
+        logs.display()
+    )))
 }
 
 impl Production {
@@ -99,8 +107,14 @@ impl Production {
             shards: SHARDS,
             security: Some(Arc::clone(&security)),
             config: config.document.to_string(),
-            disk_megabytes: plan.actions.iter().any(|action| action.needs_disks).then_some(1_000),
-            flags: ["--cluster.repair-after=10s", "--cluster.round-trip=500ms"].map(str::to_owned).into(),
+            disk_megabytes: plan
+                .actions
+                .iter()
+                .any(|action| action.needs_disks)
+                .then_some(1_000),
+            flags: ["--cluster.repair-after=10s", "--cluster.round-trip=500ms"]
+                .map(str::to_owned)
+                .into(),
             ..Options::new(plan.seed)
         })?;
         Ok(Self {
@@ -116,7 +130,8 @@ impl Production {
 
     fn run_workloads_with_random_faults(&mut self, plan: &Plan) -> Result<()> {
         self.print_progress(&format!("starting the workloads with seed {}", plan.seed));
-        self.size_limit.raise_retention_size_to_default(&self.cluster)?;
+        self.size_limit
+            .raise_retention_size_to_default(&self.cluster)?;
         for workload in &mut self.workloads {
             workload.start_sending_workload(&self.cluster)?;
         }
@@ -144,13 +159,15 @@ impl Production {
     fn run_action_and_verify_recovery(&mut self, action: Action) -> Result<()> {
         self.print_progress(action.name);
         (action.run)(self).with_context(|| format!("during {}", action.name))?;
-        self.verify_cluster_recovered().with_context(|| format!("after {}", action.name))
+        self.verify_cluster_recovered()
+            .with_context(|| format!("after {}", action.name))
     }
 
     fn verify_cluster_recovered(&mut self) -> Result<()> {
         placement::rebalance_cluster_and_wait(&self.random_node_api())?;
         self.ensure_past_days_in_day_files()?;
-        self.size_limit.lower_retention_size_to_fit_data(&self.cluster)?;
+        self.size_limit
+            .lower_retention_size_to_fit_data(&self.cluster)?;
 
         self.await_progress_and_verify_workloads()?;
         backups::check_newest_backup_is_restorable(&self.config)
@@ -171,7 +188,9 @@ impl Production {
         self.print_progress("restarting the nodes to seal the history of new replicas");
         (actions::ROLLING_RESTART.run)(self)?;
         placement::rebalance_cluster_and_wait(&self.random_node_api())?;
-        retry_until_ok("the history is sealed", || workloads::history::check_days_are_sealed(&self.cluster))
+        retry_until_ok("the history is sealed", || {
+            workloads::history::check_days_are_sealed(&self.cluster)
+        })
     }
 
     /// Checks that all workloads make progress and that their results are correct. The scenario's
@@ -187,7 +206,9 @@ impl Production {
     fn verify_workload_data(&mut self, api: &Api, as_of_ms: i64) -> Result<()> {
         let panics = self.cluster.logged_panics();
         ensure!(panics.is_empty(), "panics: {panics:#?}");
-        self.workloads.iter().try_for_each(|workload| workload.verify_acked_data_is_stored(api, as_of_ms))
+        self.workloads
+            .iter()
+            .try_for_each(|workload| workload.verify_acked_data_is_stored(api, as_of_ms))
     }
 
     fn finish_and_verify_workloads(&mut self) -> Result<()> {
@@ -199,7 +220,12 @@ impl Production {
 
         for node in 0..NODES {
             self.verify_workload_data(&Api::for_node(&self.cluster, node), now_ms())
-                .with_context(|| format!("in the final check of node {}", self.cluster.node_name(node)))?;
+                .with_context(|| {
+                    format!(
+                        "in the final check of node {}",
+                        self.cluster.node_name(node)
+                    )
+                })?;
         }
         Ok(())
     }
@@ -207,7 +233,10 @@ impl Production {
     /// Returns the API of a random running node.
     fn random_node_api(&mut self) -> Api {
         let running = self.cluster.running_node_indexes();
-        Api::for_node(&self.cluster, running[self.random.next_random_below(running.len())])
+        Api::for_node(
+            &self.cluster,
+            running[self.random.next_random_below(running.len())],
+        )
     }
 
     #[allow(clippy::print_stdout, reason = "a long run shows its progress")]

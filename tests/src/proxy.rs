@@ -67,17 +67,27 @@ pub struct LinkCondition {
 impl LinkCondition {
     /// Returns a link condition that holds back all bytes.
     pub fn fully_blocked() -> Self {
-        Self { is_blocked: true, ..Self::default() }
+        Self {
+            is_blocked: true,
+            ..Self::default()
+        }
     }
 
     /// Returns a link condition that delays all bytes by `delay` ± `jitter`.
     pub fn with_delay(delay: Duration, jitter: Duration) -> Self {
-        Self { delay: delay.saturating_sub(jitter), jitter: jitter * 2, ..Self::default() }
+        Self {
+            delay: delay.saturating_sub(jitter),
+            jitter: jitter * 2,
+            ..Self::default()
+        }
     }
 
     /// Returns a link condition that limits the bandwidth to `bytes_per_second`.
     pub fn rate_limited(bytes_per_second: u64) -> Self {
-        Self { bytes_per_second: Some(bytes_per_second), ..Self::default() }
+        Self {
+            bytes_per_second: Some(bytes_per_second),
+            ..Self::default()
+        }
     }
 }
 
@@ -180,7 +190,10 @@ impl Proxy {
             random: Random::new(seed),
             baseline: LinkCondition::default(),
         };
-        let shared = Arc::new(Shared { state: Mutex::new(state), changed: watch::channel(0).0 });
+        let shared = Arc::new(Shared {
+            state: Mutex::new(state),
+            changed: watch::channel(0).0,
+        });
         Ok(Self { shared, runtime })
     }
 
@@ -195,26 +208,44 @@ impl Proxy {
     }
 
     fn open_listener(&self, callee: usize, is_peer_port: bool) -> Result<String> {
-        let listener = self.runtime.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
+        let listener = self
+            .runtime
+            .block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
         let address = listener.local_addr()?;
         let shared = Arc::clone(&self.shared);
         self.runtime.spawn(async move {
             while let Ok((downstream, _)) = listener.accept().await {
-                tokio::spawn(proxy_connection(Arc::clone(&shared), downstream, callee, is_peer_port));
+                tokio::spawn(proxy_connection(
+                    Arc::clone(&shared),
+                    downstream,
+                    callee,
+                    is_peer_port,
+                ));
             }
         });
         Ok(address.to_string())
     }
 
     /// Sets the real peer and client addresses of `node`. Until then, connections to it are reset.
-    pub fn set_upstream(&self, node: usize, peer_address: &str, client_address: &str) -> Result<()> {
+    pub fn set_upstream(
+        &self,
+        node: usize,
+        peer_address: &str,
+        client_address: &str,
+    ) -> Result<()> {
         let mut state = self.shared.state.lock();
-        state
-            .peer_addresses
-            .insert(node, peer_address.parse().with_context(|| format!("an address: {peer_address:?}"))?);
-        state
-            .client_addresses
-            .insert(node, client_address.parse().with_context(|| format!("an address: {client_address:?}"))?);
+        state.peer_addresses.insert(
+            node,
+            peer_address
+                .parse()
+                .with_context(|| format!("an address: {peer_address:?}"))?,
+        );
+        state.client_addresses.insert(
+            node,
+            client_address
+                .parse()
+                .with_context(|| format!("an address: {client_address:?}"))?,
+        );
         Ok(())
     }
 
@@ -241,7 +272,12 @@ impl Proxy {
     }
 
     /// Sets the network faults of the links between `a` and `b`, in both directions.
-    pub fn set_link_faults_in_both_directions(&self, a: LinkEnd, b: LinkEnd, condition: &LinkCondition) {
+    pub fn set_link_faults_in_both_directions(
+        &self,
+        a: LinkEnd,
+        b: LinkEnd,
+        condition: &LinkCondition,
+    ) {
         self.set_link_faults(a, b, condition.clone());
         self.set_link_faults(b, a, condition.clone());
     }
@@ -253,7 +289,11 @@ impl Proxy {
         let baseline = state.baseline.clone();
         for ((from, to), link) in &mut state.links {
             let is_client_link = [*from, *to].contains(&LinkEnd::Client);
-            link.condition = if is_client_link { LinkCondition::default() } else { baseline.clone() };
+            link.condition = if is_client_link {
+                LinkCondition::default()
+            } else {
+                baseline.clone()
+            };
             link.free_at = None;
             link.cut_after = None;
         }
@@ -264,14 +304,21 @@ impl Proxy {
     /// Lets `bytes` more bytes pass from `from` to `to`, then resets the connection that carries
     /// the next byte.
     pub fn reset_connection_after_bytes(&self, from: LinkEnd, to: LinkEnd, bytes: u64) {
-        self.shared.state.lock().links.entry((from, to)).or_default().cut_after = Some(bytes);
+        self.shared
+            .state
+            .lock()
+            .links
+            .entry((from, to))
+            .or_default()
+            .cut_after = Some(bytes);
     }
 
     /// Resets all connections between `a` and `b`, whichever side opened them. Returns the number
     /// of connections reset.
     pub fn reset_connections(&self, a: LinkEnd, b: LinkEnd) -> u64 {
         let mut state = self.shared.state.lock();
-        let open: Vec<Arc<Connection>> = state.connections.iter().filter_map(Weak::upgrade).collect();
+        let open: Vec<Arc<Connection>> =
+            state.connections.iter().filter_map(Weak::upgrade).collect();
         let mut count = 0;
 
         for connection in open {
@@ -288,7 +335,13 @@ impl Proxy {
 
     /// Returns the traffic counters of the link from `from` to `to`.
     pub fn link_traffic_counters(&self, from: LinkEnd, to: LinkEnd) -> Counters {
-        self.shared.state.lock().links.get(&(from, to)).map(|link| link.counters).unwrap_or_default()
+        self.shared
+            .state
+            .lock()
+            .links
+            .get(&(from, to))
+            .map(|link| link.counters)
+            .unwrap_or_default()
     }
 
     /// Returns the sum of the counters of all links.
@@ -313,9 +366,10 @@ impl State {
     fn identify_connecting_node_or_client(&self, caller: Caller) -> LinkEnd {
         match caller {
             Caller::Client => LinkEnd::Client,
-            Caller::Node(id) => {
-                self.node_index_by_id.get(&id).map_or(LinkEnd::Unknown, |index| LinkEnd::Node(*index))
-            }
+            Caller::Node(id) => self
+                .node_index_by_id
+                .get(&id)
+                .map_or(LinkEnd::Unknown, |index| LinkEnd::Node(*index)),
         }
     }
 }
@@ -330,7 +384,11 @@ impl Shared {
     ) -> (LinkEnd, LinkEnd) {
         let caller = state.identify_connecting_node_or_client(connection.caller);
         let callee = LinkEnd::Node(connection.callee);
-        if is_reverse { (callee, caller) } else { (caller, callee) }
+        if is_reverse {
+            (callee, caller)
+        } else {
+            (caller, callee)
+        }
     }
 
     /// Applies the link's condition to `len` bytes that were just read, and updates its counters.
@@ -367,13 +425,25 @@ impl Shared {
                 let forward_len = *remaining as usize;
                 link.cut_after = None;
                 link.counters.cuts += 1;
-                Delivery { deliver_at, forward_len, reset_after: true }
+                Delivery {
+                    deliver_at,
+                    forward_len,
+                    reset_after: true,
+                }
             }
             Some(remaining) => {
                 *remaining -= bytes;
-                Delivery { deliver_at, forward_len: len, reset_after: false }
+                Delivery {
+                    deliver_at,
+                    forward_len: len,
+                    reset_after: false,
+                }
             }
-            None => Delivery { deliver_at, forward_len: len, reset_after: false },
+            None => Delivery {
+                deliver_at,
+                forward_len: len,
+                reset_after: false,
+            },
         }
     }
 
@@ -406,7 +476,12 @@ fn enable_tcp_reset_on_close(stream: &TcpStream) {
     let _ = stream.set_zero_linger();
 }
 
-async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee: usize, is_peer_port: bool) {
+async fn proxy_connection(
+    shared: Arc<Shared>,
+    mut downstream: TcpStream,
+    callee: usize,
+    is_peer_port: bool,
+) {
     let mut hello_bytes = Vec::new();
     let caller = if is_peer_port {
         match read_node_id_from_handshake(&mut downstream, &mut hello_bytes).await {
@@ -425,7 +500,9 @@ async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee
             state.client_addresses.get(&callee).copied()
         }
     };
-    let Some(upstream_address) = upstream_address else { return enable_tcp_reset_on_close(&downstream) };
+    let Some(upstream_address) = upstream_address else {
+        return enable_tcp_reset_on_close(&downstream);
+    };
     let Ok(mut upstream) = TcpStream::connect(upstream_address).await else {
         return enable_tcp_reset_on_close(&downstream);
     };
@@ -434,7 +511,11 @@ async fn proxy_connection(shared: Arc<Shared>, mut downstream: TcpStream, callee
     let (_, _) = (downstream.set_nodelay(true), upstream.set_nodelay(true));
 
     let (sender, mut resets) = watch::channel(false);
-    let connection = Arc::new(Connection { caller, callee, reset: sender });
+    let connection = Arc::new(Connection {
+        caller,
+        callee,
+        reset: sender,
+    });
     {
         let mut state = shared.state.lock();
         state.connections.retain(|weak| weak.strong_count() > 0);
@@ -504,9 +585,16 @@ async fn forward_tcp_stream_with_faults<R: AsyncRead + Unpin, W: AsyncWrite + Un
         let mut bytes = initial_bytes;
         loop {
             if !bytes.is_empty() {
-                let delivery =
-                    shared.schedule_delivery_under_network_faults(connection, is_reverse, bytes.len());
-                if sender.send((delivery, std::mem::take(&mut bytes))).await.is_err() {
+                let delivery = shared.schedule_delivery_under_network_faults(
+                    connection,
+                    is_reverse,
+                    bytes.len(),
+                );
+                if sender
+                    .send((delivery, std::mem::take(&mut bytes)))
+                    .await
+                    .is_err()
+                {
                     return Ok(());
                 }
             }
@@ -522,12 +610,21 @@ async fn forward_tcp_stream_with_faults<R: AsyncRead + Unpin, W: AsyncWrite + Un
 
     let write = async move {
         let mut last_delivery = Instant::now();
-        while let Some((Delivery { deliver_at, forward_len, reset_after: cut }, bytes)) = chunks.recv().await
+        while let Some((
+            Delivery {
+                deliver_at,
+                forward_len,
+                reset_after: cut,
+            },
+            bytes,
+        )) = chunks.recv().await
         {
             // Never deliver a chunk before the previous one: jitter must not reorder a TCP stream.
             last_delivery = last_delivery.max(deliver_at);
             tokio::time::sleep_until(last_delivery).await;
-            shared.wait_until_unblocked(connection, is_reverse, bytes.len()).await;
+            shared
+                .wait_until_unblocked(connection, is_reverse, bytes.len())
+                .await;
             writer.write_all(&bytes[..forward_len]).await?;
             if cut {
                 return Err(std::io::ErrorKind::ConnectionReset.into());
@@ -602,8 +699,16 @@ mod tests {
         assert_eq!(send_and_read_echo(&mut stream, &hello), hello);
         let link = proxy.link_traffic_counters(LinkEnd::Node(0), LinkEnd::Node(1));
         assert_eq!((link.relayed_bytes, link.connections), (42, 1));
-        assert_eq!(proxy.link_traffic_counters(LinkEnd::Node(1), LinkEnd::Node(0)).relayed_bytes, 42);
-        assert_eq!(proxy.link_traffic_counters(LinkEnd::Unknown, LinkEnd::Node(1)), Counters::default());
+        assert_eq!(
+            proxy
+                .link_traffic_counters(LinkEnd::Node(1), LinkEnd::Node(0))
+                .relayed_bytes,
+            42
+        );
+        assert_eq!(
+            proxy.link_traffic_counters(LinkEnd::Unknown, LinkEnd::Node(1)),
+            Counters::default()
+        );
     }
 
     #[test]
@@ -612,14 +717,30 @@ mod tests {
         send_and_read_echo(&mut stream, &build_peer_handshake_message(5));
         proxy.register_node(5, 0);
 
-        proxy.set_link_faults(LinkEnd::Node(1), LinkEnd::Node(0), LinkCondition::fully_blocked());
+        proxy.set_link_faults(
+            LinkEnd::Node(1),
+            LinkEnd::Node(0),
+            LinkCondition::fully_blocked(),
+        );
         stream.write_all(b"ping").unwrap();
-        stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        stream
+            .set_read_timeout(Some(Duration::from_millis(200)))
+            .unwrap();
         let mut echoed = [0; 4];
-        assert!(stream.read_exact(&mut echoed).is_err(), "the blocked link delivers no echo");
-        assert_eq!(proxy.link_traffic_counters(LinkEnd::Node(1), LinkEnd::Node(0)).held_bytes, 4);
+        assert!(
+            stream.read_exact(&mut echoed).is_err(),
+            "the blocked link delivers no echo"
+        );
         assert_eq!(
-            proxy.link_traffic_counters(LinkEnd::Node(0), LinkEnd::Node(1)).held_bytes,
+            proxy
+                .link_traffic_counters(LinkEnd::Node(1), LinkEnd::Node(0))
+                .held_bytes,
+            4
+        );
+        assert_eq!(
+            proxy
+                .link_traffic_counters(LinkEnd::Node(0), LinkEnd::Node(1))
+                .held_bytes,
             0,
             "the other direction is open"
         );
@@ -645,13 +766,24 @@ mod tests {
         send_and_read_echo(&mut stream, b"ping");
         assert!(started.elapsed() >= Duration::from_millis(50));
 
-        proxy.set_link_faults(LinkEnd::Node(0), LinkEnd::Node(1), LinkCondition::rate_limited(100_000));
+        proxy.set_link_faults(
+            LinkEnd::Node(0),
+            LinkEnd::Node(1),
+            LinkCondition::rate_limited(100_000),
+        );
         let started = Instant::now();
         send_and_read_echo(&mut stream, &vec![1; 20_000]);
-        assert!(started.elapsed() >= Duration::from_millis(190), "{:?}", started.elapsed());
+        assert!(
+            started.elapsed() >= Duration::from_millis(190),
+            "{:?}",
+            started.elapsed()
+        );
 
         let totals = proxy.total_traffic_counters();
-        assert_eq!((totals.delayed_bytes, totals.rate_limited_bytes), (4, 20_000));
+        assert_eq!(
+            (totals.delayed_bytes, totals.rate_limited_bytes),
+            (4, 20_000)
+        );
     }
 
     #[test]
@@ -672,7 +804,10 @@ mod tests {
         let mut stream = std::net::TcpStream::connect(clients).unwrap();
         stream.set_read_timeout(Some(READ_TIMEOUT)).unwrap();
         send_and_read_echo(&mut stream, b"ping");
-        assert_eq!(proxy.reset_connections(LinkEnd::Client, LinkEnd::Node(1)), 1);
+        assert_eq!(
+            proxy.reset_connections(LinkEnd::Client, LinkEnd::Node(1)),
+            1
+        );
         assert!(stream.read_to_end(&mut rest).is_err());
         assert_eq!(proxy.total_traffic_counters().resets, 1);
     }

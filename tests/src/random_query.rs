@@ -22,7 +22,10 @@ impl Random {
     }
 
     /// Returns the next random number, which has 53 bits.
-    #[allow(clippy::should_implement_trait, reason = "the generator is endless and not an iterator")]
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "the generator is endless and not an iterator"
+    )]
     pub fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -57,20 +60,33 @@ fn random_float(random: &mut Random) -> f64 {
         3 => 1e300,
         4 => -0.0,
         5 => 1e-9,
-        _ => random.next_random_below(2000) as f64 / 8.0 - 100.0 + random.next_random_below(3) as f64 * 0.1,
+        _ => {
+            random.next_random_below(2000) as f64 / 8.0 - 100.0
+                + random.next_random_below(3) as f64 * 0.1
+        }
     }
 }
 
 fn random_exponential_histogram(random: &mut Random, base_count: f64) -> Histogram {
     let schema = [0, 0, 1, 3][random.next_random_below(4)];
     let zero_threshold = [0.0, 0.001, 0.001, 1.5][random.next_random_below(4)];
-    let first_bucket = if zero_threshold > 1.0 { 9 } else { random.next_random_below(3) as i32 - 1 };
+    let first_bucket = if zero_threshold > 1.0 {
+        9
+    } else {
+        random.next_random_below(3) as i32 - 1
+    };
     let buckets: Vec<f64> = (0..1 + random.next_random_below(4))
         .map(|_| (random.next_random_below(5) as f64 + base_count).floor())
         .collect();
-    let spans = vec![Span { offset: first_bucket, length: buckets.len() as u32 }];
-    let negative: Vec<f64> =
-        if random.chance_one_in(3) { vec![base_count.floor() + 1.0] } else { Vec::new() };
+    let spans = vec![Span {
+        offset: first_bucket,
+        length: buckets.len() as u32,
+    }];
+    let negative: Vec<f64> = if random.chance_one_in(3) {
+        vec![base_count.floor() + 1.0]
+    } else {
+        Vec::new()
+    };
     let zero_count = random.next_random_below(4) as f64;
     let count = zero_count + buckets.iter().chain(&negative).sum::<f64>();
 
@@ -90,22 +106,33 @@ fn random_exponential_histogram(random: &mut Random, base_count: f64) -> Histogr
         sum: random_float(random),
         positive_spans: spans,
         positive_buckets: buckets,
-        negative_spans: vec![Span { offset: 20, length: negative.len() as u32 }],
+        negative_spans: vec![Span {
+            offset: 20,
+            length: negative.len() as u32,
+        }],
         negative_buckets: negative,
         ..Histogram::default()
     }
 }
 
 fn random_custom_histogram(random: &mut Random, base_count: f64) -> Histogram {
-    let bounds: &[f64] =
-        random.pick_random_element(&[&[1.0, 2.0, 5.0][..], &[1.0, 2.0, 5.0], &[1.0, 5.0], &[2.0, 5.0, 10.0]]);
-    let buckets: Vec<f64> =
-        (0..=bounds.len()).map(|_| (random.next_random_below(4) as f64 + base_count).floor()).collect();
+    let bounds: &[f64] = random.pick_random_element(&[
+        &[1.0, 2.0, 5.0][..],
+        &[1.0, 2.0, 5.0],
+        &[1.0, 5.0],
+        &[2.0, 5.0, 10.0],
+    ]);
+    let buckets: Vec<f64> = (0..=bounds.len())
+        .map(|_| (random.next_random_below(4) as f64 + base_count).floor())
+        .collect();
     Histogram {
         schema: CUSTOM_BUCKETS_SCHEMA,
         count: buckets.iter().sum(),
         sum: random.next_random_below(100) as f64 / 4.0,
-        positive_spans: vec![Span { offset: 0, length: buckets.len() as u32 }],
+        positive_spans: vec![Span {
+            offset: 0,
+            length: buckets.len() as u32,
+        }],
         positive_buckets: buckets,
         custom_values: Some(Arc::from(bounds)),
         ..Histogram::default()
@@ -128,7 +155,11 @@ fn add_random_samples(source: &mut MemorySource, labels: &Labels, kind: Kind, ra
     let mut level = random.next_random_below(50) as f64;
     let started = time;
     let has_start_timestamps = random.chance_one_in(3);
-    let end_time = if random.chance_one_in(5) { TIME_RANGE_MS.1 / 2 } else { TIME_RANGE_MS.1 };
+    let end_time = if random.chance_one_in(5) {
+        TIME_RANGE_MS.1 / 2
+    } else {
+        TIME_RANGE_MS.1
+    };
     let mut start = started;
 
     while time < end_time {
@@ -187,9 +218,17 @@ pub fn random_series(random: &mut Random) -> MemorySource {
 
     for instance in 0..5 {
         let job = format!("j{}", instance % 2);
-        let instance = if instance == 4 { String::new() } else { format!("i{instance}") };
+        let instance = if instance == 4 {
+            String::new()
+        } else {
+            format!("i{instance}")
+        };
         let build_labels = |name: &str, extra: &[(&str, &str)]| {
-            let common = [("__name__", name), ("job", job.as_str()), ("instance", instance.as_str())];
+            let common = [
+                ("__name__", name),
+                ("job", job.as_str()),
+                ("instance", instance.as_str()),
+            ];
             Labels::from_pairs(common.iter().chain(extra).copied()).expect("labels that form a set")
         };
 
@@ -199,8 +238,13 @@ pub fn random_series(random: &mut Random) -> MemorySource {
                     continue;
                 }
                 let zone = ["", "z0", "z1"][random.next_random_below(3)];
-                let typed = if random.chance_one_in(6) { "counter" } else { "" };
-                let labels = build_labels(name, &[("code", code), ("zone", zone), ("__type__", typed)]);
+                let typed = if random.chance_one_in(6) {
+                    "counter"
+                } else {
+                    ""
+                };
+                let labels =
+                    build_labels(name, &[("code", code), ("zone", zone), ("__type__", typed)]);
                 add_random_samples(&mut source, &labels, kind, random);
             }
         }
@@ -213,14 +257,22 @@ pub fn random_series(random: &mut Random) -> MemorySource {
             // All `le` series of the classic histogram use the same random sequence, so that they
             // have the same timestamps.
             let labels = build_labels("b_bucket", &[("le", le), ("code", "200")]);
-            add_random_samples(&mut source, &labels, Kind::Counter, &mut bucket_random.clone());
+            add_random_samples(
+                &mut source,
+                &labels,
+                Kind::Counter,
+                &mut bucket_random.clone(),
+            );
         }
         bucket_random.next();
         *random = bucket_random;
 
         add_random_samples(
             &mut source,
-            &build_labels("target_info", &[("version", ["1", "2"][random.next_random_below(2)])]),
+            &build_labels(
+                "target_info",
+                &[("version", ["1", "2"][random.next_random_below(2)])],
+            ),
             Kind::Info,
             random,
         );
@@ -241,12 +293,19 @@ impl QueryGenerator {
     /// Creates a generator from `seed`, for all of PromQL or for the subset that the naive
     /// evaluator supports.
     pub fn new(seed: u64, whole_language: bool) -> Self {
-        Self { random: Random::new(seed), whole_language }
+        Self {
+            random: Random::new(seed),
+            whole_language,
+        }
     }
 
     /// Generates the next random PromQL query.
     pub fn next_query(&mut self) -> String {
-        if self.random.chance_one_in(20) { self.random_scalar(2) } else { self.random_vector_expr(4) }
+        if self.random.chance_one_in(20) {
+            self.random_scalar(2)
+        } else {
+            self.random_vector_expr(4)
+        }
     }
 
     fn random_metric_name(&mut self) -> &'static str {
@@ -255,7 +314,8 @@ impl QueryGenerator {
                 "c_total", "d_total", "g", "k", "h", "u", "m", "b_bucket", "c_total", "g",
             ])
         } else {
-            self.random.pick_random_element(&["c_total", "d_total", "g", "k", "b_bucket"])
+            self.random
+                .pick_random_element(&["c_total", "d_total", "g", "k", "b_bucket"])
         }
     }
 
@@ -272,7 +332,13 @@ impl QueryGenerator {
     fn random_offset_or_at_modifier(&mut self) -> String {
         if self.random.chance_one_in(6) {
             let choices: &[&str] = if self.whole_language {
-                &[" offset 1m", " offset -30s", " @ 600", " @ end()", " @ start() offset 15s"]
+                &[
+                    " offset 1m",
+                    " offset -30s",
+                    " @ 600",
+                    " @ end()",
+                    " @ start() offset 15s",
+                ]
             } else {
                 &[" offset 1m", " offset -30s", " @ 600"]
             };
@@ -283,8 +349,11 @@ impl QueryGenerator {
 
     fn random_selector(&mut self) -> String {
         if self.whole_language && self.random.chance_one_in(15) {
-            let choices =
-                [r#"{__name__=~"g|k",code="200"}"#, r#"{__name__=~"c_total|d_total"}"#, "c_total smoothed"];
+            let choices = [
+                r#"{__name__=~"g|k",code="200"}"#,
+                r#"{__name__=~"c_total|d_total"}"#,
+                "c_total smoothed",
+            ];
             return self.random.pick_random_element(&choices).to_owned();
         }
         format!(
@@ -297,14 +366,24 @@ impl QueryGenerator {
 
     fn random_range_vector(&mut self, depth: usize) -> String {
         let range = self.random.pick_random_element(&["1m", "2m", "5m", "90s"]);
-        if depth > 1 && self.random.chance_one_in(if self.whole_language { 5 } else { 8 }) {
+        if depth > 1
+            && self
+                .random
+                .chance_one_in(if self.whole_language { 5 } else { 8 })
+        {
             let inner = self.random_vector_expr(depth - 2);
             let step = self.random.pick_random_element(&["30s", "", "1m"]);
-            return format!("({inner})[{range}:{step}]{}", self.random_offset_or_at_modifier());
+            return format!(
+                "({inner})[{range}:{step}]{}",
+                self.random_offset_or_at_modifier()
+            );
         }
         let name = self.random_metric_name();
         let matchers = self.random_matchers();
-        format!("{name}{matchers}[{range}]{}", self.random_offset_or_at_modifier())
+        format!(
+            "{name}{matchers}[{range}]{}",
+            self.random_offset_or_at_modifier()
+        )
     }
 
     fn random_scalar(&mut self, depth: usize) -> String {
@@ -339,7 +418,9 @@ impl QueryGenerator {
         let grouping = self.random_by_or_without_clause();
         let inner = self.random_vector_expr(depth - 1);
         let choice_count = if self.whole_language { 20 } else { 11 };
-        let plain = ["sum", "avg", "count", "min", "max", "group", "stddev", "stdvar"];
+        let plain = [
+            "sum", "avg", "count", "min", "max", "group", "stddev", "stdvar",
+        ];
 
         match self.random.next_random_below(choice_count) {
             choice @ 0..=7 => format!("{}{grouping} ({inner})", plain[choice]),
@@ -361,8 +442,14 @@ impl QueryGenerator {
             }
             8 | 9 => format!("sum{grouping} ({inner})"),
             10 => format!("avg{grouping} ({inner})"),
-            11 => format!("topk{grouping} ({}, {inner})", 1 + self.random.next_random_below(3)),
-            12 => format!("bottomk{grouping} ({}, {inner})", 1 + self.random.next_random_below(3)),
+            11 => format!(
+                "topk{grouping} ({}, {inner})",
+                1 + self.random.next_random_below(3)
+            ),
+            12 => format!(
+                "bottomk{grouping} ({}, {inner})",
+                1 + self.random.next_random_below(3)
+            ),
             13 => {
                 format!(
                     "quantile{grouping} ({}, {inner})",
@@ -370,12 +457,18 @@ impl QueryGenerator {
                 )
             }
             14 => format!("count_values{grouping} (\"v\", {inner})"),
-            15 => format!("limitk{grouping} ({}, {inner})", 1 + self.random.next_random_below(3)),
+            15 => format!(
+                "limitk{grouping} ({}, {inner})",
+                1 + self.random.next_random_below(3)
+            ),
             16 => format!(
                 "limit_ratio{grouping} ({}, {inner})",
                 self.random.pick_random_element(&["0.5", "-0.4", "1.3"])
             ),
-            17 => format!("topk{grouping} ({}, {inner})", self.random_scalar(depth - 1)),
+            17 => format!(
+                "topk{grouping} ({}, {inner})",
+                self.random_scalar(depth - 1)
+            ),
             _ => format!("sum{grouping} ({inner})"),
         }
     }
@@ -418,7 +511,11 @@ impl QueryGenerator {
             1 => {
                 let op = self.random.pick_random_element(&comparison);
                 let scalar = self.random_scalar(depth - 1);
-                let bool_modifier = if self.random.chance_one_in(3) { " bool" } else { "" };
+                let bool_modifier = if self.random.chance_one_in(3) {
+                    " bool"
+                } else {
+                    ""
+                };
                 format!("({lhs}) {op}{bool_modifier} {scalar}")
             }
             2 => {
@@ -427,8 +524,15 @@ impl QueryGenerator {
             }
             3 => {
                 let op = self.random.pick_random_element(&comparison);
-                let bool_modifier = if self.random.chance_one_in(3) { " bool" } else { "" };
-                format!("({lhs}) {op}{bool_modifier}{} ({rhs})", self.random_vector_matching(false))
+                let bool_modifier = if self.random.chance_one_in(3) {
+                    " bool"
+                } else {
+                    ""
+                };
+                format!(
+                    "({lhs}) {op}{bool_modifier}{} ({rhs})",
+                    self.random_vector_matching(false)
+                )
             }
             _ => {
                 let op = self.random.pick_random_element(&arithmetic);
@@ -514,7 +618,10 @@ impl QueryGenerator {
             return self.random_selector();
         }
 
-        match self.random.next_random_below(if self.whole_language { 13 } else { 11 }) {
+        match self
+            .random
+            .next_random_below(if self.whole_language { 13 } else { 11 })
+        {
             0 => self.random_selector(),
             1..=3 => self.random_range_function(depth),
             4 | 5 => self.random_aggregation(depth),

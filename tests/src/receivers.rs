@@ -1,4 +1,5 @@
-//! A mock receiver that records notifications and responds as configured, and a rule that triggers them.
+//! A mock receiver that records notifications and responds as configured, and a rule that triggers
+//! them.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -72,7 +73,10 @@ impl Receivers {
     /// Fails if no port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let receivers = Self { address: listener.local_addr()?.to_string(), state: Arc::default() };
+        let receivers = Self {
+            address: listener.local_addr()?.to_string(),
+            state: Arc::default(),
+        };
         let state = Arc::clone(&receivers.state);
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
@@ -91,7 +95,11 @@ impl Receivers {
 
     /// Sets how the mock receiver responds at `path`, also for requests that it is holding.
     pub fn set_mock_receiver_behavior(&self, path: &str, behavior: ReceiverBehavior) {
-        self.state.0.lock().behaviors.insert(path.to_owned(), behavior);
+        self.state
+            .0
+            .lock()
+            .behaviors
+            .insert(path.to_owned(), behavior);
         self.state.1.notify_all();
     }
 
@@ -102,12 +110,26 @@ impl Receivers {
 
     /// Returns the notifications that `path` has received, in arrival order.
     pub fn notifications_at(&self, path: &str) -> Vec<Received> {
-        self.state.0.lock().received.iter().filter(|received| received.path == path).cloned().collect()
+        self.state
+            .0
+            .lock()
+            .received
+            .iter()
+            .filter(|received| received.path == path)
+            .cloned()
+            .collect()
     }
 
     /// Returns the first body received at `path` that satisfies `predicate`.
-    pub fn find_notification_body(&self, path: &str, predicate: impl Fn(&Value) -> bool) -> Option<Value> {
-        self.notifications_at(path).into_iter().map(|received| received.body).find(|body| predicate(body))
+    pub fn find_notification_body(
+        &self,
+        path: &str,
+        predicate: impl Fn(&Value) -> bool,
+    ) -> Option<Value> {
+        self.notifications_at(path)
+            .into_iter()
+            .map(|received| received.body)
+            .find(|body| predicate(body))
     }
 }
 
@@ -125,15 +147,25 @@ fn serve_webhook_connection(mut stream: TcpStream, (state, changed): &Shared) ->
         }
 
         let path = line.split(' ').nth(1).context("a path")?.to_owned();
-        let mut received = Received { path: path.clone(), ..Received::default() };
+        let mut received = Received {
+            path: path.clone(),
+            ..Received::default()
+        };
         loop {
             let mut header = String::new();
             reader.read_line(&mut header)?;
-            let Some((name, value)) = header.trim().split_once(':') else { break };
-            received.headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
+            let Some((name, value)) = header.trim().split_once(':') else {
+                break;
+            };
+            received
+                .headers
+                .insert(name.to_ascii_lowercase(), value.trim().to_owned());
         }
 
-        let length = received.headers.get("content-length").map_or(Ok(0), |length| length.parse())?;
+        let length = received
+            .headers
+            .get("content-length")
+            .map_or(Ok(0), |length| length.parse())?;
         let mut body = vec![0; length];
         reader.read_exact(&mut body)?;
         received.body = serde_json::from_slice(&body)?;
@@ -143,9 +175,17 @@ fn serve_webhook_connection(mut stream: TcpStream, (state, changed): &Shared) ->
             let mut state = state.lock();
             let index = state.received.len();
             state.received.push(received);
-            let is_held = |state: &mut State| state.behaviors.get(&path) == Some(&ReceiverBehavior::Held);
+            let is_held =
+                |state: &mut State| state.behaviors.get(&path) == Some(&ReceiverBehavior::Held);
             changed.wait_while(&mut state, is_held);
-            (index, state.behaviors.get(&path).copied().unwrap_or(ReceiverBehavior::Status(200)))
+            (
+                index,
+                state
+                    .behaviors
+                    .get(&path)
+                    .copied()
+                    .unwrap_or(ReceiverBehavior::Status(200)),
+            )
         };
 
         if path.starts_with("/hang") {
@@ -154,7 +194,9 @@ fn serve_webhook_connection(mut stream: TcpStream, (state, changed): &Shared) ->
             return Ok(());
         }
         if path.starts_with("/endless") {
-            stream.write_all(b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 99999999999\r\n\r\n")?;
+            stream.write_all(
+                b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 99999999999\r\n\r\n",
+            )?;
             loop {
                 stream.write_all(&[b'x'; 65536])?;
             }

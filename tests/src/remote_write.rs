@@ -30,7 +30,10 @@ impl Series {
     /// Creates a series without samples. Panics if `pairs` is not a valid label set.
     pub fn from_labels(pairs: &[(&str, &str)]) -> Self {
         let labels = Labels::from_pairs(pairs.iter().copied()).expect("a test names valid labels");
-        Self { labels, ..Self::default() }
+        Self {
+            labels,
+            ..Self::default()
+        }
     }
 
     /// Appends a float sample.
@@ -51,7 +54,11 @@ impl Series {
     #[must_use]
     pub fn with_exemplar(mut self, timestamp: i64, value: f64, labels: &[(&str, &str)]) -> Self {
         let labels = Labels::from_pairs(labels.iter().copied()).expect("a test names valid labels");
-        self.exemplars.push(Exemplar { labels, value, timestamp });
+        self.exemplars.push(Exemplar {
+            labels,
+            value,
+            timestamp,
+        });
         self
     }
 }
@@ -72,12 +79,19 @@ pub fn memory_source_to_remote_write_series(source: &MemorySource) -> Result<Vec
     let mut data = SeriesData::default();
     let mut all_series = Vec::new();
     while iter.next_series(&mut data)? {
-        let mut series = Series { labels: data.labels.clone(), ..Series::default() };
+        let mut series = Series {
+            labels: data.labels.clone(),
+            ..Series::default()
+        };
         let mut histograms = data.histograms.iter().peekable();
         for (row, timestamp) in data.timestamps.iter().enumerate() {
             let start = data.starts.get(row).copied().unwrap_or(0);
             match histograms.next_if(|(histogram_row, _)| *histogram_row as usize == row) {
-                Some((_, histogram)) => series.histograms.push((*timestamp, Arc::clone(histogram), start)),
+                Some((_, histogram)) => {
+                    series
+                        .histograms
+                        .push((*timestamp, Arc::clone(histogram), start))
+                }
                 None => series.samples.push((*timestamp, data.values[row], start)),
             }
         }
@@ -127,9 +141,15 @@ impl ProtoWriter {
     }
 
     /// Appends packed varints as field `number`.
-    pub fn put_packed_varints(&mut self, number: u64, values: impl IntoIterator<Item = u64>) -> &mut Self {
+    pub fn put_packed_varints(
+        &mut self,
+        number: u64,
+        values: impl IntoIterator<Item = u64>,
+    ) -> &mut Self {
         let mut inner = Self::default();
-        values.into_iter().for_each(|value| inner.put_raw_varint(value));
+        values
+            .into_iter()
+            .for_each(|value| inner.put_raw_varint(value));
         self.put_bytes(number, &inner.0)
     }
 }
@@ -164,7 +184,10 @@ impl Symbols {
 
 /// Encodes series as an uncompressed `io.prometheus.write.v2.Request`.
 pub fn encode_remote_write_v2(all_series: &[Series]) -> Vec<u8> {
-    let mut symbols = Symbols { strings: vec![String::new()], indexes: HashMap::from([(String::new(), 0)]) };
+    let mut symbols = Symbols {
+        strings: vec![String::new()],
+        indexes: HashMap::from([(String::new(), 0)]),
+    };
     let mut encoded_series = ProtoWriter::default();
 
     for series in all_series {
@@ -172,7 +195,9 @@ pub fn encode_remote_write_v2(all_series: &[Series]) -> Vec<u8> {
         out.put_packed_varints(1, symbols.label_refs(&series.labels));
         for (timestamp, value, start) in &series.samples {
             let mut sample = ProtoWriter::default();
-            sample.put_double(1, *value).put_varint(2, *timestamp as u64);
+            sample
+                .put_double(1, *value)
+                .put_varint(2, *timestamp as u64);
             if *start != 0 {
                 sample.put_varint(3, *start as u64);
             }
@@ -186,7 +211,9 @@ pub fn encode_remote_write_v2(all_series: &[Series]) -> Vec<u8> {
         for exemplar in &series.exemplars {
             let mut message = ProtoWriter::default();
             message.put_packed_varints(1, symbols.label_refs(&exemplar.labels));
-            message.put_double(2, exemplar.value).put_varint(3, exemplar.timestamp as u64);
+            message
+                .put_double(2, exemplar.value)
+                .put_varint(3, exemplar.timestamp as u64);
             out.put_bytes(4, &message.0);
         }
 
@@ -195,7 +222,11 @@ pub fn encode_remote_write_v2(all_series: &[Series]) -> Vec<u8> {
             let unit = symbols.intern_symbol(unit);
             out.put_bytes(
                 5,
-                &ProtoWriter::default().put_varint(1, *kind as u64).put_varint(3, help).put_varint(4, unit).0,
+                &ProtoWriter::default()
+                    .put_varint(1, *kind as u64)
+                    .put_varint(3, help)
+                    .put_varint(4, unit)
+                    .0,
             );
         }
         encoded_series.put_bytes(5, &out.0);
@@ -215,7 +246,10 @@ pub fn encode_remote_write_v1(all_series: &[Series]) -> Vec<u8> {
         for (name, value) in put_labels {
             out.put_bytes(
                 1,
-                &ProtoWriter::default().put_bytes(1, name.as_bytes()).put_bytes(2, value.as_bytes()).0,
+                &ProtoWriter::default()
+                    .put_bytes(1, name.as_bytes())
+                    .put_bytes(2, value.as_bytes())
+                    .0,
             );
         }
     };
@@ -227,14 +261,19 @@ pub fn encode_remote_write_v1(all_series: &[Series]) -> Vec<u8> {
         for (timestamp, value, _) in &series.samples {
             out.put_bytes(
                 2,
-                &ProtoWriter::default().put_double(1, *value).put_varint(2, *timestamp as u64).0,
+                &ProtoWriter::default()
+                    .put_double(1, *value)
+                    .put_varint(2, *timestamp as u64)
+                    .0,
             );
         }
 
         for exemplar in &series.exemplars {
             let mut message = ProtoWriter::default();
             put_labels(&mut message, &exemplar.labels);
-            message.put_double(2, exemplar.value).put_varint(3, exemplar.timestamp as u64);
+            message
+                .put_double(2, exemplar.value)
+                .put_varint(3, exemplar.timestamp as u64);
             out.put_bytes(3, &message.0);
         }
 
@@ -250,18 +289,23 @@ pub fn encode_remote_write_v1(all_series: &[Series]) -> Vec<u8> {
 pub fn encode_histogram(h: &Histogram, timestamp: i64, start: i64) -> ProtoWriter {
     let mut out = ProtoWriter::default();
     if h.integer {
-        out.put_varint(1, h.count as u64).put_varint(6, h.zero_count as u64);
+        out.put_varint(1, h.count as u64)
+            .put_varint(6, h.zero_count as u64);
     } else {
         out.put_double(2, h.count).put_double(7, h.zero_count);
     }
-    out.put_double(3, h.sum).put_signed_varint(4, i64::from(h.schema)).put_double(5, h.zero_threshold);
+    out.put_double(3, h.sum)
+        .put_signed_varint(4, i64::from(h.schema))
+        .put_double(5, h.zero_threshold);
 
-    for (spans_field, spans, buckets) in
-        [(8, &h.negative_spans, &h.negative_buckets), (11, &h.positive_spans, &h.positive_buckets)]
-    {
+    for (spans_field, spans, buckets) in [
+        (8, &h.negative_spans, &h.negative_buckets),
+        (11, &h.positive_spans, &h.positive_buckets),
+    ] {
         for Span { offset, length } in spans {
             let mut span = ProtoWriter::default();
-            span.put_signed_varint(1, i64::from(*offset)).put_varint(2, u64::from(*length));
+            span.put_signed_varint(1, i64::from(*offset))
+                .put_varint(2, u64::from(*length));
             out.put_bytes(spans_field, &span.0);
         }
 
@@ -273,14 +317,21 @@ pub fn encode_histogram(h: &Histogram, timestamp: i64, start: i64) -> ProtoWrite
             });
             out.put_packed_varints(spans_field + 1, deltas.collect::<Vec<_>>());
         } else {
-            let counts: Vec<u8> = buckets.iter().flat_map(|count| count.to_bits().to_le_bytes()).collect();
+            let counts: Vec<u8> = buckets
+                .iter()
+                .flat_map(|count| count.to_bits().to_le_bytes())
+                .collect();
             out.put_bytes(spans_field + 2, &counts);
         }
     }
 
-    out.put_varint(14, h.reset_hint as u64).put_varint(15, timestamp as u64);
+    out.put_varint(14, h.reset_hint as u64)
+        .put_varint(15, timestamp as u64);
     if let Some(bounds) = &h.custom_values {
-        let bytes: Vec<u8> = bounds.iter().flat_map(|bound| bound.to_bits().to_le_bytes()).collect();
+        let bytes: Vec<u8> = bounds
+            .iter()
+            .flat_map(|bound| bound.to_bits().to_le_bytes())
+            .collect();
         out.put_bytes(16, &bytes);
     }
     if start != 0 {
@@ -303,7 +354,10 @@ impl Version {
     pub fn header_values(self) -> (&'static str, &'static str) {
         match self {
             Self::V1 => ("application/x-protobuf", "0.1.0"),
-            Self::V2 => ("application/x-protobuf;proto=io.prometheus.write.v2.Request", "2.0.0"),
+            Self::V2 => (
+                "application/x-protobuf;proto=io.prometheus.write.v2.Request",
+                "2.0.0",
+            ),
         }
     }
 }
@@ -327,7 +381,9 @@ pub fn send_write_request(
     tenant: Option<&str>,
     body: &[u8],
 ) -> Result<WriteResponse> {
-    let compressed = snap::raw::Encoder::new().compress_vec(body).context("compressing")?;
+    let compressed = snap::raw::Encoder::new()
+        .compress_vec(body)
+        .context("compressing")?;
     let (content_type, version_header) = version.header_values();
     let mut headers = vec![
         ("Content-Type", content_type),
@@ -342,13 +398,17 @@ pub fn send_write_request(
         response.header(&name).and_then(|value| value.parse().ok())
     };
     let written = match (count("samples"), count("histograms"), count("exemplars")) {
-        (Some(samples), Some(histograms), Some(exemplars)) => Some([samples, histograms, exemplars]),
+        (Some(samples), Some(histograms), Some(exemplars)) => {
+            Some([samples, histograms, exemplars])
+        }
         _ => None,
     };
 
     Ok(WriteResponse {
         status: response.status,
-        text: String::from_utf8_lossy(&response.body).trim_end().to_owned(),
+        text: String::from_utf8_lossy(&response.body)
+            .trim_end()
+            .to_owned(),
         written,
     })
 }

@@ -1,11 +1,12 @@
 //! Runs a cluster under load through a list of faults, and checks that all reads were correct, that
 //! every fault really happened, and that the cluster recovers fully after healing.
 //!
-//! The steps of [`run_fault_scenario`] are: bootstrap, start the load, inject the faults in sequence
-//! (each waits until writes resume, or are rejected if they must be), heal, retry writes with an
-//! unknown outcome, write to each shard, read everything back from each node, restart all nodes,
-//! read everything back again, check the histories. The seed determines the targets and timing of
-//! the faults but not thread or socket scheduling, so it does not determine their outcome.
+//! The steps of [`run_fault_scenario`] are: bootstrap, start the load, inject the faults in
+//! sequence (each waits until writes resume, or are rejected if they must be), heal, retry writes
+//! with an unknown outcome, write to each shard, read everything back from each node, restart all
+//! nodes, read everything back again, check the histories. The seed determines the targets and
+//! timing of the faults but not thread or socket scheduling, so it does not determine their
+//! outcome.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -108,7 +109,12 @@ impl std::fmt::Display for Report {
             self.recovery_time
         )?;
 
-        if let Some(NotificationStats { notified, repeated, max_delay_ms }) = self.alerts {
+        if let Some(NotificationStats {
+            notified,
+            repeated,
+            max_delay_ms,
+        }) = self.alerts
+        {
             write!(
                 f,
                 "\n  {notified} firing and resolved alerts notified, {repeated} of them twice with the same key, longest delay {:.1} s",
@@ -117,8 +123,15 @@ impl std::fmt::Display for Report {
         }
 
         for (fault, effects) in &self.fault_effects {
-            let pause = self.longest_write_gaps.get(fault).copied().unwrap_or_default();
-            write!(f, "\n  {fault:?}: seen {effects}, longest pause of a writer {pause:.1?}")?;
+            let pause = self
+                .longest_write_gaps
+                .get(fault)
+                .copied()
+                .unwrap_or_default();
+            write!(
+                f,
+                "\n  {fault:?}: seen {effects}, longest pause of a writer {pause:.1?}"
+            )?;
         }
         Ok(())
     }
@@ -132,8 +145,8 @@ pub fn run_fault_scenario(name: &str, options: Options, faults: &[Fault]) -> Res
     run_fault_scenario_on_cluster(name, seed, cluster, 1, faults).map(|(report, _)| report)
 }
 
-/// Like [`run_fault_scenario`], but with `background` faults active throughout. [`BackgroundFault`] must support
-/// each of them.
+/// Like [`run_fault_scenario`], but with `background` faults active throughout. [`BackgroundFault`]
+/// must support each of them.
 pub fn run_scenario_with_background_faults(
     name: &str,
     options: Options,
@@ -155,7 +168,14 @@ pub fn run_fault_scenario_on_cluster(
     first_writer_id: u64,
     faults: &[Fault],
 ) -> Result<(Report, Cluster)> {
-    run_scenario_on_cluster_with_background_faults(name, seed, cluster, first_writer_id, &[], faults)
+    run_scenario_on_cluster_with_background_faults(
+        name,
+        seed,
+        cluster,
+        first_writer_id,
+        &[],
+        faults,
+    )
 }
 
 /// Like [`run_fault_scenario_on_cluster`], but with `background` faults active throughout.
@@ -171,12 +191,26 @@ pub fn run_scenario_on_cluster_with_background_faults(
     let injected = scenario.inject_faults(background, faults);
 
     let Scenario {
-        mut cluster, load, reads, fault_effects, fault_windows, next_writer_id, clock, name, ..
+        mut cluster,
+        load,
+        reads,
+        fault_effects,
+        fault_windows,
+        next_writer_id,
+        clock,
+        name,
+        ..
     } = scenario;
     let outcome = match injected {
         Ok(()) => {
-            let checks =
-                FinalChecks { name: &name, reads, fault_effects, fault_windows, next_writer_id, clock };
+            let checks = FinalChecks {
+                name: &name,
+                reads,
+                fault_effects,
+                fault_windows,
+                next_writer_id,
+                clock,
+            };
             checks.heal_cluster_and_verify_data(&mut cluster, load, faults)
         }
         Err(error) => Err(add_consistency_violations_to_error(error, load, reads)),
@@ -186,7 +220,10 @@ pub fn run_scenario_on_cluster_with_background_faults(
         Ok(report) => Ok((report, cluster)),
         Err(error) => {
             let log_path = save_failed_scenario_logs(&name, seed, &cluster.all_node_logs())?;
-            Err(error.context(format!("{name} with seed {seed}; the logs are in {}", log_path.display())))
+            Err(error.context(format!(
+                "{name} with seed {seed}; the logs are in {}",
+                log_path.display()
+            )))
         }
     }
 }
@@ -202,7 +239,12 @@ fn add_consistency_violations_to_error(
         Ok(done) => done,
         Err(load_error) => return error.context(load_error),
     };
-    reads.extend(finished_load.readers.into_iter().flat_map(|reader| reader.reads));
+    reads.extend(
+        finished_load
+            .readers
+            .into_iter()
+            .flat_map(|reader| reader.reads),
+    );
     match check_reads_against_write_histories(&finished_load.writers, &reads) {
         Ok(()) => error,
         Err(violations) => error.context(violations),
@@ -210,7 +252,10 @@ fn add_consistency_violations_to_error(
 }
 
 /// Checks `reads` against the writers' histories. The error lists the first ten violations.
-pub(crate) fn check_reads_against_write_histories(writers: &[Writer], reads: &[Read]) -> Result<()> {
+pub(crate) fn check_reads_against_write_histories(
+    writers: &[Writer],
+    reads: &[Read],
+) -> Result<()> {
     let violations: Vec<String> = writers
         .iter()
         .flat_map(|writer| history::find_consistency_violations(writer.request_history(), reads))
@@ -234,7 +279,11 @@ pub(crate) fn save_failed_scenario_logs(name: &str, seed: u64, logs: &str) -> Re
 
 /// Returns the shard of the series that a [`Writer`] sends for `instance`.
 pub fn shard_for_instance_label(instance: &str) -> Result<ShardId> {
-    let labels = Labels::from_pairs([("__name__", "oracle"), ("instance", instance), ("job", "oracle")])?;
+    let labels = Labels::from_pairs([
+        ("__name__", "oracle"),
+        ("instance", instance),
+        ("job", "oracle"),
+    ])?;
     Ok(ShardMap::new_with_equal_key_ranges(SHARDS)
         .route_sample(placement_key(&TenantId::anonymous(), &labels), 0))
 }
@@ -320,13 +369,17 @@ impl Scenario {
         let from = self.clock.now_ms();
         let effects = crate::faults::inject_fault(self, fault)?;
 
-        let (from, to) = self.disruption_window.take().unwrap_or((from, self.clock.now_ms()));
+        let (from, to) = self
+            .disruption_window
+            .take()
+            .unwrap_or((from, self.clock.now_ms()));
         if let Some(alerts) = &mut self.cluster.alerts
             && fault.disrupts_nodes_or_network()
         {
             alerts.record_fault(from, to, fault.causes_outage());
         }
-        self.fault_windows.push((started_at, self.clock.monotonic_time(), fault));
+        self.fault_windows
+            .push((started_at, self.clock.monotonic_time(), fault));
         *self.fault_effects.entry(fault).or_default() += effects;
         Ok(())
     }
@@ -362,7 +415,9 @@ impl FinalChecks<'_> {
     ) -> Result<Report> {
         cluster.proxy.heal_links();
         cluster.restart_stopped_nodes()?;
-        let recovery_time = cluster.wait_until_healthy(RECOVERY_TIMEOUT).context("after healing")?;
+        let recovery_time = cluster
+            .wait_until_healthy(RECOVERY_TIMEOUT)
+            .context("after healing")?;
         let alerts = wait_for_and_verify_alert_notifications(cluster, &load, &*self.clock)?;
 
         let finished_load = load.stop_clients()?;
@@ -372,15 +427,20 @@ impl FinalChecks<'_> {
         }
 
         for (i, shard) in all_test_cluster_shard_ids().into_iter().enumerate() {
-            let mut writer = create_probe_writer(self.next_writer_id + i as u64, Some(shard), &self.clock)?;
+            let mut writer =
+                create_probe_writer(self.next_writer_id + i as u64, Some(shard), &self.clock)?;
             for address in &cluster.addresses {
                 let reply = writer.send_next_write(address)?;
-                ensure!(reply.status < 300, "a fresh write to shard {shard} after healing: {reply:?}");
+                ensure!(
+                    reply.status < 300,
+                    "a fresh write to shard {shard} after healing: {reply:?}"
+                );
             }
             writers.push(writer);
         }
 
-        let writer_specs: Vec<WriterSpec> = writers.iter().map(Writer::sample_generation_spec).collect();
+        let writer_specs: Vec<WriterSpec> =
+            writers.iter().map(Writer::sample_generation_spec).collect();
         let mut final_reader =
             Reader::new(FINAL_READER_ID, Arc::clone(&self.clock)).with_timeout(RECOVERY_TIMEOUT);
         read_written_samples_from_all_nodes(&mut final_reader, &writer_specs, cluster)?;
@@ -395,8 +455,17 @@ impl FinalChecks<'_> {
         }
         read_written_samples_from_all_nodes(&mut final_reader, &writer_specs, cluster)?;
 
-        let failed_reads = finished_load.readers.iter().map(|reader| reader.failed).sum();
-        self.reads.extend(finished_load.readers.into_iter().flat_map(|reader| reader.reads));
+        let failed_reads = finished_load
+            .readers
+            .iter()
+            .map(|reader| reader.failed)
+            .sum();
+        self.reads.extend(
+            finished_load
+                .readers
+                .into_iter()
+                .flat_map(|reader| reader.reads),
+        );
         self.reads.append(&mut final_reader.reads);
         check_reads_against_write_histories(&writers, &self.reads)?;
         let panics = cluster.logged_panics();
@@ -416,7 +485,10 @@ impl FinalChecks<'_> {
             ensure!(effects > 0, "{fault:?} had no observed effect");
         }
         let needs_leaders = faults.iter().any(|fault| fault.causes_leader_change());
-        ensure!(!needs_leaders || report.leader_changes > 0, "no leader was ever replaced");
+        ensure!(
+            !needs_leaders || report.leader_changes > 0,
+            "no leader was ever replaced"
+        );
         ensure!(report.histograms > 0, "no histogram was acknowledged");
         ensure!(
             faults.is_empty() || report.acked_during_faults >= MIN_ACKED_DURING_FAULTS,
@@ -429,7 +501,9 @@ impl FinalChecks<'_> {
     /// Retries the write rounds whose outcome is unknown until all are acknowledged.
     fn retry_unacknowledged_writes(&self, writer: &mut Writer, cluster: &Cluster) -> Result<()> {
         let deadline = self.clock.monotonic_time() + RECOVERY_TIMEOUT;
-        while writer.unknown_outcome_write_count() > 0 && writer.request_history().rejections.is_empty() {
+        while writer.unknown_outcome_write_count() > 0
+            && writer.request_history().rejections.is_empty()
+        {
             // If the retry fails, the outcome of the write stays unknown, and the loop tries again
             // until the deadline.
             let _ = writer.retry_unacknowledged_writes(&cluster.addresses[0]);
@@ -462,19 +536,28 @@ impl FinalChecks<'_> {
 
         for writer in writers {
             let log = writer.request_history();
-            let mut acked: Vec<Duration> = log.rounds.iter().filter_map(|round| round.acked).collect();
+            let mut acked: Vec<Duration> =
+                log.rounds.iter().filter_map(|round| round.acked).collect();
             acked.sort_unstable();
             report.acked_rounds += acked.len() as u64;
             report.samples += acked.len() as u64 * log.spec.series;
             report.histograms += acked.len() as u64 * log.spec.histogram_series_count();
 
-            let is_during_fault =
-                |at: &&Duration| self.fault_windows.iter().any(|(from, to, _)| (from..=to).contains(at));
+            let is_during_fault = |at: &&Duration| {
+                self.fault_windows
+                    .iter()
+                    .any(|(from, to, _)| (from..=to).contains(at))
+            };
             report.acked_during_faults += acked.iter().filter(is_during_fault).count() as u64;
 
             for (from, to, fault) in &self.fault_windows {
-                let pairs = acked.windows(2).filter(|pair| pair[1] > *from && pair[0] < *to);
-                let longest = pairs.map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+                let pairs = acked
+                    .windows(2)
+                    .filter(|pair| pair[1] > *from && pair[0] < *to);
+                let longest = pairs
+                    .map(|pair| pair[1] - pair[0])
+                    .max()
+                    .unwrap_or_default();
                 let gap = report.longest_write_gaps.entry(*fault).or_default();
                 *gap = (*gap).max(longest);
             }
@@ -490,7 +573,9 @@ fn wait_for_and_verify_alert_notifications(
     load: &Load,
     clock: &dyn Clock,
 ) -> Result<Option<NotificationStats>> {
-    let Some(alerts) = &cluster.alerts else { return Ok(None) };
+    let Some(alerts) = &cluster.alerts else {
+        return Ok(None);
+    };
     while clock.now_ms() < alerts.earliest_notification_check_time_ms() {
         load.run_for(Duration::from_millis(200));
     }
@@ -536,7 +621,10 @@ mod tests {
     #[test]
     fn instance_labels_of_test_writers_map_to_every_shard() -> Result<()> {
         for shard in all_test_cluster_shard_ids() {
-            assert_eq!(shard_for_instance_label(&find_instance_label_routed_to_shard(shard)?)?, shard);
+            assert_eq!(
+                shard_for_instance_label(&find_instance_label_routed_to_shard(shard)?)?,
+                shard
+            );
         }
 
         let reached = (0..14)

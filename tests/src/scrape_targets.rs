@@ -1,5 +1,5 @@
-//! Scrape targets that record their scrapers and scrape times. Each response has a unique number as its only
-//! sample, so that every stored sample can be traced to its scrape.
+//! Scrape targets that record their scrapers and scrape times. Each response has a unique number as
+//! its only sample, so that every stored sample can be traced to its scrape.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -43,7 +43,10 @@ impl Stubs {
     /// Fails if no port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.2:0")?;
-        let stubs = Self { address: listener.local_addr()?.to_string(), scrapes: Arc::default() };
+        let stubs = Self {
+            address: listener.local_addr()?.to_string(),
+            scrapes: Arc::default(),
+        };
 
         let scrapes = Arc::clone(&stubs.scrapes);
         std::thread::spawn(move || {
@@ -76,7 +79,9 @@ fn serve_scrape_connection(mut stream: TcpStream, scrapes: &Mutex<Vec<Scrape>>) 
         loop {
             let mut header = String::new();
             reader.read_line(&mut header)?;
-            let Some((name, value)) = header.trim().split_once(':') else { break };
+            let Some((name, value)) = header.trim().split_once(':') else {
+                break;
+            };
             if name.eq_ignore_ascii_case("x-process") {
                 pid = value.split_whitespace().next().context("an id")?.parse()?;
             }
@@ -84,7 +89,11 @@ fn serve_scrape_connection(mut stream: TcpStream, scrapes: &Mutex<Vec<Scrape>>) 
 
         let number = {
             let mut scrapes = scrapes.lock();
-            scrapes.push(Scrape { at_ms: clock.now_ms(), path, pid });
+            scrapes.push(Scrape {
+                at_ms: clock.now_ms(),
+                path,
+                pid,
+            });
             scrapes.len() - 1
         };
         let body = format!("{METRIC} {number}\n");

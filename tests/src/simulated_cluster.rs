@@ -8,10 +8,12 @@ use engine::distribute::{
 use engine::{Annotation, EvalContext, EvalResult, SampleValue, Value, evaluate_promql_query};
 use model::seam::fake::MemorySource;
 use model::seam::{
-    Projection, QueryBudget, ReadLevel, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
-    ShardWork,
+    Projection, QueryBudget, ReadLevel, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
+    SeriesSource, ShardWork,
 };
-use model::{Epoch, Failure, Histogram, Labels, MetricMetadata, ShardId, StepGrid, TenantId, TimeRange};
+use model::{
+    Epoch, Failure, Histogram, Labels, MetricMetadata, ShardId, StepGrid, TenantId, TimeRange,
+};
 use promql::ast::Expr;
 
 /// Series distributed over the shards and nodes of a simulated cluster.
@@ -42,7 +44,10 @@ impl SimulatedCluster {
             let key = topology::placement_key(&request.tenant, &data.labels);
             let shard = ((u128::from(key) * shards as u128) >> 64) as usize;
             for (i, timestamp) in data.timestamps.iter().enumerate() {
-                let histogram = data.histograms.iter().find(|(position, _)| *position as usize == i);
+                let histogram = data
+                    .histograms
+                    .iter()
+                    .find(|(position, _)| *position as usize == i);
                 let histogram = histogram.map(|(_, h)| h.clone());
                 let start = data.starts.get(i).copied().unwrap_or(0);
                 shard_sources[shard].push_with_start(
@@ -59,7 +64,9 @@ impl SimulatedCluster {
         for (i, shard) in shard_sources.into_iter().enumerate() {
             shards_by_node[i % nodes].push(shard);
         }
-        Self { nodes: shards_by_node }
+        Self {
+            nodes: shards_by_node,
+        }
     }
 
     /// Returns text such as `4 shards in 2 nodes`, for failure messages.
@@ -78,11 +85,19 @@ impl SimulatedCluster {
     ///
     /// # Errors
     /// Returns the message of the evaluation error.
-    pub fn evaluate(&self, expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<EvalResult, String> {
+    pub fn evaluate(
+        &self,
+        expr: &Expr,
+        grid: StepGrid,
+        ctx: &EvalContext,
+    ) -> Result<EvalResult, String> {
         // A cluster of exactly three nodes simulates regions, which also push down joins. Any other
         // number of nodes simulates a single cluster.
         let pushdowns = [Pushdown::Joins, Pushdown::Everything, Pushdown::Nothing];
-        for pushdown in pushdowns.into_iter().skip(usize::from(self.nodes.len() != 3)) {
+        for pushdown in pushdowns
+            .into_iter()
+            .skip(usize::from(self.nodes.len() != 3))
+        {
             if let Some(result) = self.evaluate_with_pushdown(expr, grid, ctx, pushdown)? {
                 return Ok(result);
             }
@@ -135,7 +150,11 @@ impl SimulatedCluster {
         .encode()
     }
 
-    fn evaluate_query_fragment_on_node(&self, node: usize, fragment: &[u8]) -> Result<Vec<u8>, String> {
+    fn evaluate_query_fragment_on_node(
+        &self,
+        node: usize,
+        fragment: &[u8],
+    ) -> Result<Vec<u8>, String> {
         let fragment = Fragment::decode(fragment).map_err(|e| e.to_string())?;
         let ctx = fragment.eval_context(QueryBudget::unlimited());
         let partial = evaluate_pushed_down_subexpressions(
@@ -159,13 +178,17 @@ impl SimulatedCluster {
         ctx: &EvalContext,
         pushdown: Pushdown,
     ) -> Result<Option<EvalResult>, String> {
-        let mut plan = plan_distributed_query(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
+        let mut plan =
+            plan_distributed_query(expr, grid, ctx, pushdown).map_err(|e| e.to_string())?;
         let sides: Vec<_> = plan
             .broadcast_join_operand_plans()
             .map(|side| self.gather_partial_query_results(expr, side, ctx))
             .collect();
         for side in sides {
-            if !plan.evaluate_broadcast_join_operand(side?, ctx).map_err(|e| e.to_string())? {
+            if !plan
+                .evaluate_broadcast_join_operand(side?, ctx)
+                .map_err(|e| e.to_string())?
+            {
                 return Ok(None);
             }
         }
@@ -174,7 +197,9 @@ impl SimulatedCluster {
         if merged.error().is_some() && pushdown != Pushdown::Nothing {
             return Ok(None);
         }
-        plan.evaluate_query_from_merged_partials(merged, ctx).map(Some).map_err(|e| e.to_string())
+        plan.evaluate_query_from_merged_partials(merged, ctx)
+            .map(Some)
+            .map_err(|e| e.to_string())
     }
 
     /// Runs the pushed-down parts of `plan` on all nodes and merges their partial results.
@@ -193,13 +218,16 @@ impl SimulatedCluster {
             let partial = Partial::decode(&bytes, plan.pushed_down_subexpressions(), &ctx.budget)
                 .map_err(|e| e.to_string())?;
             if partial.encode() != bytes {
-                return Err(format!("a partial of {expr} changes in an encoding round trip"));
+                return Err(format!(
+                    "a partial of {expr} changes in an encoding round trip"
+                ));
             }
             partials.push(partial);
         }
 
         let decode = |bytes: &[u8]| {
-            Partial::decode(bytes, plan.pushed_down_subexpressions(), &ctx.budget).map_err(|e| e.to_string())
+            Partial::decode(bytes, plan.pushed_down_subexpressions(), &ctx.budget)
+                .map_err(|e| e.to_string())
         };
         let bytes: Vec<Vec<u8>> = partials.iter().map(Partial::encode).collect();
 
@@ -220,7 +248,9 @@ impl SimulatedCluster {
         }
 
         if forwards.encode() != backwards.encode() {
-            return Err(format!("the partials of {expr} depend on the order in which they are merged"));
+            return Err(format!(
+                "the partials of {expr} depend on the order in which they are merged"
+            ));
         }
         Ok(backwards)
     }
@@ -249,10 +279,17 @@ pub fn check_query_results_and_annotations_match(
             };
             let a = render_annotations(a);
             let b = render_annotations(b);
-            if a == b { Ok(()) } else { Err(format!("annotations differ:\n  {a:?}\n  {b:?}")) }
+            if a == b {
+                Ok(())
+            } else {
+                Err(format!("annotations differ:\n  {a:?}\n  {b:?}"))
+            }
         }
         (a, b) => {
-            let show = |o: &Outcome| o.as_ref().map_or_else(Clone::clone, |a| format!("{:?}", a.value));
+            let show = |o: &Outcome| {
+                o.as_ref()
+                    .map_or_else(Clone::clone, |a| format!("{:?}", a.value))
+            };
             Err(format!("outcomes differ:\n  {}\n  {}", show(a), show(b)))
         }
     }
@@ -267,7 +304,11 @@ pub fn check_query_values_match_or_both_fail(a: &Outcome, b: &Outcome) -> Result
     match (a, b) {
         (Err(_), Err(_)) => Ok(()),
         (Ok(a), Ok(b)) => check_promql_values_are_identical(&a.value, &b.value),
-        (a, b) => Err(format!("only one query fails: {:?}, {:?}", a.as_ref().err(), b.as_ref().err())),
+        (a, b) => Err(format!(
+            "only one query fails: {:?}, {:?}",
+            a.as_ref().err(),
+            b.as_ref().err()
+        )),
     }
 }
 
@@ -313,7 +354,9 @@ fn check_promql_values_are_identical(a: &Value, b: &Value) -> Result<(), String>
                     a.labels == b.labels
                         && a.timestamp == b.timestamp
                         && match (&a.value, &b.value) {
-                            (SampleValue::Float(a), SampleValue::Float(b)) => floats_are_identical(*a, *b),
+                            (SampleValue::Float(a), SampleValue::Float(b)) => {
+                                floats_are_identical(*a, *b)
+                            }
                             (SampleValue::Histogram(a), SampleValue::Histogram(b)) => {
                                 histograms_are_identical(a, b)
                             }
@@ -331,14 +374,19 @@ fn check_promql_values_are_identical(a: &Value, b: &Value) -> Result<(), String>
                             a.timestamp == b.timestamp && floats_are_identical(a.value, b.value)
                         })
                         && a.histograms.iter().zip(&b.histograms).all(|(a, b)| {
-                            a.timestamp == b.timestamp && histograms_are_identical(&a.histogram, &b.histogram)
+                            a.timestamp == b.timestamp
+                                && histograms_are_identical(&a.histogram, &b.histogram)
                         })
                 })
         }
         _ => false,
     };
 
-    if equal { Ok(()) } else { Err(format!("values differ:\n  {a:?}\n  {b:?}")) }
+    if equal {
+        Ok(())
+    } else {
+        Err(format!("values differ:\n  {a:?}\n  {b:?}"))
+    }
 }
 
 /// A series source that combines several shards and reads them in reverse order. It returns only
@@ -359,8 +407,9 @@ impl SeriesIter for MultiShardIter<'_> {
                 && current.next_series(out)?
             {
                 if let Some(names) = &self.projection.labels {
-                    out.labels =
-                        out.labels.filter_labels_by_name(|name| names.iter().any(|wanted| wanted == name));
+                    out.labels = out
+                        .labels
+                        .filter_labels_by_name(|name| names.iter().any(|wanted| wanted == name));
                 }
                 if self.projection.newest && out.histograms.is_empty() && out.starts.is_empty() {
                     let older = out.timestamps.len().saturating_sub(1);

@@ -41,7 +41,10 @@ impl Sink {
     /// Fails if no port is free.
     pub fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let sink = Self { address: listener.local_addr()?.to_string(), state: Arc::default() };
+        let sink = Self {
+            address: listener.local_addr()?.to_string(),
+            state: Arc::default(),
+        };
         sink.set_response_status(204);
 
         let state = Arc::clone(&sink.state);
@@ -70,12 +73,15 @@ impl Sink {
 
     /// Returns the samples of the first series that has this name and at least these labels.
     pub fn accepted_samples(&self, name: &str, labels: &[(&str, &str)]) -> Vec<(i64, f64)> {
-        let has_label =
-            |series: &Labels, label: &str, value: &str| series.get(label).is_some_and(|found| found == value);
+        let has_label = |series: &Labels, label: &str, value: &str| {
+            series.get(label).is_some_and(|found| found == value)
+        };
         let state = self.state.lock();
         let found = state.0.accepted.iter().find(|(series, _)| {
             has_label(series, "__name__", name)
-                && labels.iter().all(|(label, value)| has_label(series, label, value))
+                && labels
+                    .iter()
+                    .all(|(label, value)| has_label(series, label, value))
         });
         found.map_or(Vec::new(), |(_, samples)| samples.clone())
     }
@@ -96,7 +102,9 @@ fn serve_mock_remote_write_connection(
         loop {
             let mut header = String::new();
             reader.read_line(&mut header)?;
-            let Some((name, value)) = header.trim().split_once(':') else { break };
+            let Some((name, value)) = header.trim().split_once(':') else {
+                break;
+            };
             headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
         }
 
@@ -121,7 +129,10 @@ fn serve_mock_remote_write_connection(
             status
         };
 
-        write!(stream, "HTTP/1.1 {status} Said\r\ncontent-length: 0\r\n\r\n")?;
+        write!(
+            stream,
+            "HTTP/1.1 {status} Said\r\ncontent-length: 0\r\n\r\n"
+        )?;
     }
 }
 
@@ -139,24 +150,37 @@ fn decode_write_request(
         ("content-type", "application/x-protobuf"),
         ("x-prometheus-remote-write-version", "0.1.0"),
     ] {
-        ensure!(headers.get(name).is_some_and(|found| found == value), "{name} in {headers:?}");
+        ensure!(
+            headers.get(name).is_some_and(|found| found == value),
+            "{name} in {headers:?}"
+        );
     }
     ensure!(headers.contains_key("user-agent"), "no user agent");
 
     let body = snap::raw::Decoder::new().decompress_vec(body)?;
     let mut decoded = Vec::new();
-    for (_, series) in decode_protobuf_fields(&body)?.into_iter().filter(|(number, _)| *number == 1) {
+    for (_, series) in decode_protobuf_fields(&body)?
+        .into_iter()
+        .filter(|(number, _)| *number == 1)
+    {
         let mut labels = Labels::new();
         let mut samples = Vec::new();
         let mut previous_name = String::new();
         for (number, field) in decode_protobuf_fields(series.require_bytes()?)? {
             let inner = decode_protobuf_fields(field.require_bytes()?)?;
-            let find_field =
-                |number| inner.iter().find(|(found, _)| *found == number).map(|(_, field)| field);
+            let find_field = |number| {
+                inner
+                    .iter()
+                    .find(|(found, _)| *found == number)
+                    .map(|(_, field)| field)
+            };
             if number == 1 {
                 let text = |number| {
                     anyhow::Ok(String::from_utf8(
-                        find_field(number).context("a string")?.require_bytes()?.to_vec(),
+                        find_field(number)
+                            .context("a string")?
+                            .require_bytes()?
+                            .to_vec(),
                     )?)
                 };
                 let name = text(1)?;
@@ -254,15 +278,21 @@ pub fn start_mock_server(
                 while reader.read_line(&mut head)? > 2 {}
 
                 let lower = head.to_ascii_lowercase();
-                let length = lower.lines().find_map(|line| line.strip_prefix("content-length: "));
+                let length = lower
+                    .lines()
+                    .find_map(|line| line.strip_prefix("content-length: "));
                 let mut body = vec![0; length.map_or(Ok(0), str::parse)?];
                 reader.read_exact(&mut body)?;
 
                 let (status, text) = respond(&head, &body);
                 let length = text.len();
-                let headers =
-                    format!("connection: close\r\ncontent-type: text/plain\r\ncontent-length: {length}");
-                Ok(write!(stream, "HTTP/1.1 {status} Said\r\n{headers}\r\n\r\n{text}")?)
+                let headers = format!(
+                    "connection: close\r\ncontent-type: text/plain\r\ncontent-length: {length}"
+                );
+                Ok(write!(
+                    stream,
+                    "HTTP/1.1 {status} Said\r\n{headers}\r\n\r\n{text}"
+                )?)
             });
         }
     });

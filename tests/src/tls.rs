@@ -1,4 +1,5 @@
-//! Certificates and users of a secured cluster, and a gateway through which plain HTTP clients reach it.
+//! Certificates and users of a secured cluster, and a gateway through which plain HTTP clients
+//! reach it.
 
 use std::io::{BufRead, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -51,7 +52,9 @@ impl Security {
     pub fn new() -> Result<Self> {
         let mut authority = CertificateParams::new(Vec::new())?;
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        authority.distinguished_name.push(DnType::CommonName, "test CA");
+        authority
+            .distinguished_name
+            .push(DnType::CommonName, "test CA");
         let authority_key = KeyPair::generate()?;
         let root = authority.self_signed(&authority_key)?;
 
@@ -83,7 +86,10 @@ impl Security {
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Self { directory, client: Arc::new(client) })
+        Ok(Self {
+            directory,
+            client: Arc::new(client),
+        })
     }
 
     /// Returns the path of the CA certificate.
@@ -101,11 +107,13 @@ impl Security {
             ("cluster.tls.cert-file", "node.pem"),
             ("cluster.tls.key-file", "node.key"),
         ];
-        files.map(|(flag, name)| format!("--{flag}={}", self.directory.path().join(name).display())).into()
+        files
+            .map(|(flag, name)| format!("--{flag}={}", self.directory.path().join(name).display()))
+            .into()
     }
 
-    /// Returns a loopback address that forwards HTTP requests to `upstream` over TLS. Requests without credentials get
-    /// those of [`User::Operator`].
+    /// Returns a loopback address that forwards HTTP requests to `upstream` over TLS. Requests
+    /// without credentials get those of [`User::Operator`].
     pub fn start_gateway(&self, upstream: &str) -> Result<String> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = listener.local_addr()?.to_string();
@@ -117,7 +125,9 @@ impl Security {
                 let upstream = upstream.clone();
                 let config = Arc::clone(&config);
                 // If forwarding fails, the client only sees a closed connection.
-                std::thread::spawn(move || forward_http_requests_over_tls(client, &upstream, config));
+                std::thread::spawn(move || {
+                    forward_http_requests_over_tls(client, &upstream, config)
+                });
             }
         });
         Ok(address)
@@ -140,12 +150,17 @@ fn forward_http_requests_over_tls(
     loop {
         let mut request = Message::read(&mut client)?;
         if request.header_value("authorization").is_none() {
-            request.head += &format!("Authorization: {}\r\n", User::Operator.authorization_header());
+            request.head += &format!(
+                "Authorization: {}\r\n",
+                User::Operator.authorization_header()
+            );
         }
         server.get_mut().write_all(&request.encode())?;
         server.get_mut().flush()?;
 
-        client.get_mut().write_all(&Message::read(&mut server)?.encode())?;
+        client
+            .get_mut()
+            .write_all(&Message::read(&mut server)?.encode())?;
     }
 }
 
@@ -169,7 +184,9 @@ impl Message {
         }
 
         if message.header_value("transfer-encoding") != Some("chunked") {
-            let length = message.header_value("content-length").map_or(Ok(0), str::parse)?;
+            let length = message
+                .header_value("content-length")
+                .map_or(Ok(0), str::parse)?;
             message.read_body(stream, length)?;
             return Ok(message);
         }
@@ -194,7 +211,9 @@ impl Message {
 
     fn header_value(&self, name: &str) -> Option<&str> {
         let mut headers = self.head.lines().filter_map(|line| line.split_once(':'));
-        headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+        headers
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value.trim())
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -204,6 +223,9 @@ impl Message {
 
 fn read_line(stream: &mut impl BufRead) -> Result<String> {
     let mut line = String::new();
-    ensure!(stream.read_line(&mut line)? > 0, "the connection was closed");
+    ensure!(
+        stream.read_line(&mut line)? > 0,
+        "the connection was closed"
+    );
     Ok(line)
 }

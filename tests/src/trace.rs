@@ -8,7 +8,9 @@ use tempfile::TempDir;
 
 /// Returns the reason why this machine cannot inject system call faults, or `None` if it can.
 pub fn reason_fault_injection_is_unavailable() -> Option<String> {
-    let found = ["/usr/bin/strace", "/bin/strace"].iter().any(|path| Path::new(path).is_file());
+    let found = ["/usr/bin/strace", "/bin/strace"]
+        .iter()
+        .any(|path| Path::new(path).is_file());
     (!found).then(|| "it needs strace".to_owned())
 }
 
@@ -59,7 +61,9 @@ impl SyscallInjector {
 impl Drop for SyscallInjector {
     fn drop(&mut self) {
         // SIGTERM lets strace detach; a process that stays traced would stay faulty.
-        let _ = Command::new("kill").arg(self.child.id().to_string()).status();
+        let _ = Command::new("kill")
+            .arg(self.child.id().to_string())
+            .status();
         let _ = self.child.wait();
     }
 }
@@ -72,5 +76,8 @@ pub fn count_faults_in_strace_output(file: &Path) -> Result<usize> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),
         Err(error) => return Err(error).with_context(|| format!("reading {}", file.display())),
     };
-    Ok(trace.lines().filter(|line| line.contains("INJECTED") || line.contains("DELAYED")).count())
+    Ok(trace
+        .lines()
+        .filter(|line| line.contains("INJECTED") || line.contains("DELAYED"))
+        .count())
 }

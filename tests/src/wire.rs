@@ -30,7 +30,10 @@ impl WriteRequest {
     /// Adds gauge metadata with the text `help` for the metric family `family`.
     pub fn with_metadata(mut self, family: &str, help: &str) -> Self {
         let mut entry = ProtoWriter::default();
-        entry.put_varint(1, 2).put_bytes(2, family.as_bytes()).put_bytes(4, help.as_bytes());
+        entry
+            .put_varint(1, 2)
+            .put_bytes(2, family.as_bytes())
+            .put_bytes(4, help.as_bytes());
         let mut request = ProtoWriter(self.0);
         request.put_bytes(3, &entry.0);
         self.0 = request.0;
@@ -45,11 +48,23 @@ impl WriteRequest {
 
 /// Returns the body of a remote read request for the series whose label `name` matches the regular
 /// expression `value`.
-pub fn encode_read_request(start: i64, end: i64, name: &str, value: &str, streamed: bool) -> Vec<u8> {
+pub fn encode_read_request(
+    start: i64,
+    end: i64,
+    name: &str,
+    value: &str,
+    streamed: bool,
+) -> Vec<u8> {
     let mut matcher = ProtoWriter::default();
-    matcher.put_varint(1, 2).put_bytes(2, name.as_bytes()).put_bytes(3, value.as_bytes());
+    matcher
+        .put_varint(1, 2)
+        .put_bytes(2, name.as_bytes())
+        .put_bytes(3, value.as_bytes());
     let mut query = ProtoWriter::default();
-    query.put_varint(1, start as u64).put_varint(2, end as u64).put_bytes(3, &matcher.0);
+    query
+        .put_varint(1, start as u64)
+        .put_varint(2, end as u64)
+        .put_bytes(3, &matcher.0);
     let mut request = ProtoWriter::default();
     request.put_bytes(1, &query.0);
     if streamed {
@@ -60,5 +75,7 @@ pub fn encode_read_request(start: i64, end: i64, name: &str, value: &str, stream
 
 /// Compresses `bytes` into a snappy block. Panics on more than 4 GiB.
 pub fn compress_snappy(bytes: &[u8]) -> Vec<u8> {
-    snap::raw::Encoder::new().compress_vec(bytes).expect("a block of less than 4 GiB")
+    snap::raw::Encoder::new()
+        .compress_vec(bytes)
+        .expect("a block of less than 4 GiB")
 }

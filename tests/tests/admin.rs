@@ -22,7 +22,9 @@ fn sst_bytes(data: &Path) -> Result<u64> {
 }
 
 fn post_without_body(node: &Node, path: &str) -> Result<(u16, Value)> {
-    let (status, body) = node.client().fetch_status_and_body("POST", path, &[], &[])?;
+    let (status, body) = node
+        .client()
+        .fetch_status_and_body("POST", path, &[], &[])?;
     Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
 }
 
@@ -38,14 +40,20 @@ fn write_samples_for_two_jobs(node: &Node, base: i64) -> Result<()> {
                 ("instance", &format!("i{instance}")),
             ]);
             for step in 0..200 {
-                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                state = state
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1_442_695_040_888_963_407);
                 series = series.with_float(base - 3_000_000 + step * 15_000, (state >> 11) as f64);
             }
             batch.push(series);
         }
 
-        let response =
-            send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&batch))?;
+        let response = send_write_request(
+            &mut node.client(),
+            Version::V2,
+            None,
+            &encode_remote_write_v2(&batch),
+        )?;
         ensure!(response.status == 204, "{response:?}");
     }
     Ok(())
@@ -67,30 +75,55 @@ fn deletion_frees_disk_space_and_a_node_starts_from_a_snapshot() -> Result<()> {
     );
     let before = sst_bytes(&data)?;
     let kept = node.instant_query("sum_over_time(m{job=\"kept\"}[1h])", eval_time)?;
-    ensure!(kept.as_array().map(Vec::len) == Some(100) && before > 100_000, "{before}");
+    ensure!(
+        kept.as_array().map(Vec::len) == Some(100) && before > 100_000,
+        "{before}"
+    );
 
     ensure!(
-        post_without_body(&node, "/api/v1/admin/tsdb/delete_series?match[]=m%7Bjob%3D%22gone%22%7D")?.0
-            == 204
+        post_without_body(
+            &node,
+            "/api/v1/admin/tsdb/delete_series?match[]=m%7Bjob%3D%22gone%22%7D"
+        )?
+        .0 == 204
     );
     ensure!(node.query_value("count(count_over_time(m[1h]))", eval_time)? == Some(100.0));
     let status = node.get_api_data("/api/v1/status/tsdb?limit=50")?;
-    ensure!(status["headStats"]["numSeries"] == 100, "deleted series are not counted: {status}");
+    ensure!(
+        status["headStats"]["numSeries"] == 100,
+        "deleted series are not counted: {status}"
+    );
     ensure!(!status.to_string().contains("gone"), "{status}");
 
     ensure!(post_without_body(&node, "/api/v1/admin/tsdb/clean_tombstones")?.0 == 204);
     let after = sst_bytes(&data)?;
-    ensure!(after < before * 2 / 3, "{before} bytes before, {after} after");
+    ensure!(
+        after < before * 2 / 3,
+        "{before} bytes before, {after} after"
+    );
     ensure!(node.instant_query("sum_over_time(m{job=\"kept\"}[1h])", eval_time)? == kept);
 
     // A snapshot does not contain samples written after it was taken.
-    let (status, response) = post_without_body(&node, "/api/v1/admin/tsdb/snapshot?skip_head=false")?;
-    let name = response["data"]["name"].as_str().context("a name")?.to_owned();
-    ensure!(status == 200 && name.len() == "20060102T150405Z-0123456789abcdef".len(), "{status} {response}");
+    let (status, response) =
+        post_without_body(&node, "/api/v1/admin/tsdb/snapshot?skip_head=false")?;
+    let name = response["data"]["name"]
+        .as_str()
+        .context("a name")?
+        .to_owned();
+    ensure!(
+        status == 200 && name.len() == "20060102T150405Z-0123456789abcdef".len(),
+        "{status} {response}"
+    );
     let later = Series::from_labels(&[("__name__", "later"), ("job", "kept"), ("instance", "x")])
         .with_float(base, 1.0);
     ensure!(
-        send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&[later]))?.status
+        send_write_request(
+            &mut node.client(),
+            Version::V2,
+            None,
+            &encode_remote_write_v2(&[later])
+        )?
+        .status
             == 204
     );
 
@@ -106,8 +139,9 @@ fn deletion_frees_disk_space_and_a_node_starts_from_a_snapshot() -> Result<()> {
             && node.query_value("later", eval_time)? == Some(1.0)
     );
 
-    let restored_only = Series::from_labels(&[("__name__", "own"), ("job", "kept"), ("instance", "i1")])
-        .with_float(base, 2.0);
+    let restored_only =
+        Series::from_labels(&[("__name__", "own"), ("job", "kept"), ("instance", "i1")])
+            .with_float(base, 2.0);
     ensure!(
         send_write_request(
             &mut restored.client(),

@@ -25,9 +25,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes a configuration that scrapes the paths `targets` of `stubs` five times a second and
 /// forwards to `url`. Returns the flag that loads it.
-fn write_scrape_and_forward_config(dir: &Path, stubs: &Stubs, targets: &[&str], url: &str) -> Result<String> {
+fn write_scrape_and_forward_config(
+    dir: &Path,
+    stubs: &Stubs,
+    targets: &[&str],
+    url: &str,
+) -> Result<String> {
     let mut text =
-        "global: {scrape_interval: 200ms, external_labels: {site: north}}\nscrape_configs:\n".to_owned();
+        "global: {scrape_interval: 200ms, external_labels: {site: north}}\nscrape_configs:\n"
+            .to_owned();
     for path in targets {
         text.push_str(&format!(
             "  - job_name: {path}\n    metrics_path: /{path}\n    static_configs: [{{targets: ['{}']}}]\n",
@@ -48,7 +54,11 @@ fn write_scrape_and_forward_config(dir: &Path, stubs: &Stubs, targets: &[&str], 
 fn sequence_numbers_of_forwarded_scrapes(sink: &Sink, path: &str) -> Vec<i64> {
     let mut seen = std::collections::BTreeSet::new();
     let samples = sink.accepted_samples(METRIC, &[("job", path), ("site", "north")]);
-    samples.iter().map(|(_, value)| *value as i64).filter(|number| seen.insert(*number)).collect()
+    samples
+        .iter()
+        .map(|(_, value)| *value as i64)
+        .filter(|number| seen.insert(*number))
+        .collect()
 }
 
 #[test]
@@ -62,7 +72,10 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
         &["a", "b"],
         &format!("http://{}/write", sink.address),
     )?;
-    let queue_flag = format!("--storage.agent.path={}", dir.path().join("agent").display());
+    let queue_flag = format!(
+        "--storage.agent.path={}",
+        dir.path().join("agent").display()
+    );
     let flags = ["--agent", &config, &queue_flag];
     let data = dir.path().join("none");
 
@@ -72,7 +85,10 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
     })?;
     ensure!(!data.try_exists()?, "an agent has no store");
     let (status, response) = agent.http_get("/api/v1/query?query=up")?;
-    ensure!(status == 422 && response.contains("agent"), "{status} {response}");
+    ensure!(
+        status == 422 && response.contains("agent"),
+        "{status} {response}"
+    );
 
     // During an endpoint outage, samples are queued on disk and survive a kill.
     sink.set_response_status(503);
@@ -106,13 +122,16 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
     for path in ["a", "b"] {
         let arrived = sequence_numbers_of_forwarded_scrapes(&sink, path);
         ensure!(arrived.is_sorted(), "out of order: {arrived:?}");
-        let scraped = (0..scrape_count).filter(|number| scrapes[*number as usize].path.ends_with(path));
+        let scraped =
+            (0..scrape_count).filter(|number| scrapes[*number as usize].path.ends_with(path));
         let lost: Vec<i64> = scraped.filter(|number| !arrived.contains(number)).collect();
         // The kill may lose a scrape that the target had served but the agent had not persisted
         // yet.
         ensure!(
             lost.len() <= 1
-                && lost.iter().all(|number| (scrapes_at_kill - 4..scrapes_at_kill).contains(number)),
+                && lost
+                    .iter()
+                    .all(|number| (scrapes_at_kill - 4..scrapes_at_kill).contains(number)),
             "{lost:?}, killed {scrapes_at_kill}"
         );
     }
@@ -134,7 +153,10 @@ fn query_prometheus(address: &str, expression: &str) -> Result<Value> {
 
 fn query_prometheus_value(address: &str, expression: &str) -> Result<Option<f64>> {
     let result = query_prometheus(address, expression)?;
-    result[0]["value"][1].as_str().map(|text| text.parse().context("a number")).transpose()
+    result[0]["value"][1]
+        .as_str()
+        .map(|text| text.parse().context("a number"))
+        .transpose()
 }
 
 #[test]
@@ -143,7 +165,9 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
     if !has_test_prerequisites("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
-    let Ok(prometheus) = prometheus else { return Ok(()) };
+    let Ok(prometheus) = prometheus else {
+        return Ok(());
+    };
 
     let dir = tempfile::tempdir()?;
     let (_peer, prometheus_address) =
@@ -157,8 +181,10 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
     let config = write_scrape_and_forward_config(dir.path(), &stubs, &["a", "b"], &url)?;
     let mut node = Node::start(&dir.path().join("data"), &[&config])?;
     node.poll_until_some(TIMEOUT, "samples arrive", |_| {
-        Ok(query_prometheus_value(&prometheus_address, "count(up{site=\"north\"} == 1)")?
-            .filter(|count| *count == 2.0))
+        Ok(
+            query_prometheus_value(&prometheus_address, "count(up{site=\"north\"} == 1)")?
+                .filter(|count| *count == 2.0),
+        )
     })?;
 
     proxy.set_link_faults_in_both_directions(
@@ -175,14 +201,20 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
     let scrape_count = stubs.recorded_scrapes().len() as f64;
     let newest = format!("min({METRIC})");
     node.poll_until_some(TIMEOUT, "samples from the outage arrive", |_| {
-        Ok(query_prometheus_value(&prometheus_address, &newest)?.filter(|number| *number >= scrape_count))
+        Ok(query_prometheus_value(&prometheus_address, &newest)?
+            .filter(|number| *number >= scrape_count))
     })?;
 
-    let range_selector = |job: &str, labels: &str| format!("{METRIC}{{job=\"{job}\"{labels}}}[10m]");
+    let range_selector =
+        |job: &str, labels: &str| format!("{METRIC}{{job=\"{job}\"{labels}}}[10m]");
     for job in ["a", "b"] {
-        let values =
-            |result: &Value| -> Vec<Value> { result[0]["values"].as_array().cloned().unwrap_or_default() };
-        let sent = values(&query_prometheus(&prometheus_address, &range_selector(job, ",site=\"north\""))?);
+        let values = |result: &Value| -> Vec<Value> {
+            result[0]["values"].as_array().cloned().unwrap_or_default()
+        };
+        let sent = values(&query_prometheus(
+            &prometheus_address,
+            &range_selector(job, ",site=\"north\""),
+        )?);
         let stored = values(&node.instant_query(&range_selector(job, ""), None)?);
         ensure!(
             sent.len() > 10 && stored.starts_with(&sent),
@@ -193,9 +225,14 @@ fn prometheus_receives_all_stored_samples_despite_an_outage() -> Result<()> {
     let url = format!("http://{proxy_address}/api/v1/write");
     write_scrape_and_forward_config(dir.path(), &stubs, &["b"], &url)?;
     node.send_signal("HUP")?;
-    node.poll_until_some(TIMEOUT, "the series of a removed target become stale in Prometheus", |_| {
-        Ok(query_prometheus_value(&prometheus_address, "count(up)")?.filter(|count| *count == 1.0))
-    })?;
+    node.poll_until_some(
+        TIMEOUT,
+        "the series of a removed target become stale in Prometheus",
+        |_| {
+            Ok(query_prometheus_value(&prometheus_address, "count(up)")?
+                .filter(|count| *count == 1.0))
+        },
+    )?;
     Ok(())
 }
 
@@ -219,7 +256,11 @@ fn an_agent_rejects_unsupported_configurations() -> Result<()> {
         std::fs::write(&file, text)?;
         let mut agent = Node::spawn(&dir.path().join("none"), &["--agent", &config])?;
         let (status, log) = agent.wait_for_exit()?;
-        ensure!(!status.success() && log.join("\n").contains(expected_error), "{text}: {}", log.join("\n"));
+        ensure!(
+            !status.success() && log.join("\n").contains(expected_error),
+            "{text}: {}",
+            log.join("\n")
+        );
     }
     Ok(())
 }
@@ -241,7 +282,10 @@ fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
         &format!("http://{}/write", sink.address),
     )?;
     let mut disk = Disk::new(256)?;
-    let queue = format!("--storage.agent.path={}", disk.mount_point().join("agent").display());
+    let queue = format!(
+        "--storage.agent.path={}",
+        disk.mount_point().join("agent").display()
+    );
     let flags = ["--agent", &config, &queue];
 
     let mut acked = Vec::new();
@@ -249,7 +293,9 @@ fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
     for writes in [3, 20, 57] {
         let mut agent = Node::start(&dir.path().join("none"), &flags)?;
         for _ in 0..writes {
-            let timestamp = SystemClock::new().now_ms().max(acked.last().map_or(0, |last| last + 1));
+            let timestamp = SystemClock::new()
+                .now_ms()
+                .max(acked.last().map_or(0, |last| last + 1));
             let body = encode_remote_write_v1(&[
                 Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, 1.0)
             ]);
@@ -266,11 +312,18 @@ fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
     let mut agent = Node::start(&dir.path().join("none"), &flags)?;
     sink.set_response_status(204);
     agent.poll_until_some(TIMEOUT, "everything arrives", |_| {
-        let mut arrived: Vec<i64> =
-            sink.accepted_samples("taken", &[("site", "north")]).into_iter().map(|(at, _)| at).collect();
+        let mut arrived: Vec<i64> = sink
+            .accepted_samples("taken", &[("site", "north")])
+            .into_iter()
+            .map(|(at, _)| at)
+            .collect();
         arrived.dedup();
         Ok((arrived == acked).then_some(()))
     })?;
-    ensure!(sink.recorded_requests().errors.is_empty(), "{:?}", sink.recorded_requests().errors);
+    ensure!(
+        sink.recorded_requests().errors.is_empty(),
+        "{:?}",
+        sink.recorded_requests().errors
+    );
     Ok(())
 }

@@ -52,8 +52,11 @@ receivers:
   slack_configs: [{{channel: '#ops', text: '{{{{ range .Alerts }}}}{{{{ .Annotations.summary }}}}{{{{ end }}}}'}}]
 "
     );
-    let mut node =
-        start_node_with_alerting_config(dir.path(), &rule_file_with_threshold_alert(41), &alertmanager)?;
+    let mut node = start_node_with_alerting_config(
+        dir.path(),
+        &rule_file_with_threshold_alert(41),
+        &alertmanager,
+    )?;
 
     let hook = node.poll_until_some(TIMEOUT, "the webhook", |_| {
         Ok(receivers.find_notification_body("/hook", |body| body["status"] == "firing"))
@@ -64,29 +67,42 @@ receivers:
             == serde_json::json!({"alertname": "High", "job": "deep", "region": "eu", "severity": "page"}),
         "{hook}"
     );
-    ensure!(alert["annotations"]["summary"] == "answer of deep is 42 <!channel>", "{hook}");
+    ensure!(
+        alert["annotations"]["summary"] == "answer of deep is 42 <!channel>",
+        "{hook}"
+    );
     ensure!(
         alert["generatorURL"] == "http://isobar.example:9090/graph?g0.expr=answer+%3E+41&g0.tab=1",
         "{hook}"
     );
-    ensure!(hook["version"] == "4" && hook["groupKey"] == "{}:{alertname=\"High\"}", "{hook}");
+    ensure!(
+        hook["version"] == "4" && hook["groupKey"] == "{}:{alertname=\"High\"}",
+        "{hook}"
+    );
 
     let slack = node.poll_until_some(TIMEOUT, "slack", |_| {
         Ok(receivers.find_notification_body("/slack/canary", |_| true))
     })?;
     // Text from an alert is escaped, so it cannot mention a Slack channel.
     ensure!(
-        slack["channel"] == "#ops" && slack["attachments"][0]["text"] == "answer of deep is 42 &lt;!channel>",
+        slack["channel"] == "#ops"
+            && slack["attachments"][0]["text"] == "answer of deep is 42 &lt;!channel>",
         "{slack}"
     );
 
     node.poll_until_some(TIMEOUT, "ALERTS", |node| {
         Ok(node
-            .query_value("ALERTS{alertname=\"High\", alertstate=\"firing\", job=\"deep\"}", None)?
+            .query_value(
+                "ALERTS{alertname=\"High\", alertstate=\"firing\", job=\"deep\"}",
+                None,
+            )?
             .filter(|value| *value == 1.0))
     })?;
 
-    std::fs::write(dir.path().join("rules.yml"), rule_file_with_threshold_alert(50))?;
+    std::fs::write(
+        dir.path().join("rules.yml"),
+        rule_file_with_threshold_alert(50),
+    )?;
     node.send_signal("HUP")?;
     node.poll_until_some(TIMEOUT, "the resolved notification", |_| {
         Ok(receivers.find_notification_body("/hook", |body| body["status"] == "resolved"))
@@ -96,13 +112,19 @@ receivers:
     })?;
 
     // Reloading an invalid rule file keeps the previous rules.
-    std::fs::write(dir.path().join("rules.yml"), "groups: [{name: a, rules: [{record: a}]}]")?;
+    std::fs::write(
+        dir.path().join("rules.yml"),
+        "groups: [{name: a, rules: [{record: a}]}]",
+    )?;
     node.send_signal("HUP")?;
     node.wait_for_log("rule 1, \\\"a\\\": field 'expr' must be set in rule")?;
     ensure!(node.query_value("answer", None)? == Some(42.0));
 
     let (status, log) = node.stop()?;
-    ensure!(status.success() && !log.join("\n").contains("canary"), "{log:?}");
+    ensure!(
+        status.success() && !log.join("\n").contains("canary"),
+        "{log:?}"
+    );
     Ok(())
 }
 
@@ -123,24 +145,32 @@ receivers:
 "
     );
 
-    let mut node =
-        start_node_with_alerting_config(dir.path(), &rule_file_with_threshold_alert(41), &alertmanager)?;
-    node.poll_until_some(
-        TIMEOUT,
-        "the webhook",
-        |_| Ok(receivers.find_notification_body("/hook", |_| true)),
+    let mut node = start_node_with_alerting_config(
+        dir.path(),
+        &rule_file_with_threshold_alert(41),
+        &alertmanager,
     )?;
+    node.poll_until_some(TIMEOUT, "the webhook", |_| {
+        Ok(receivers.find_notification_body("/hook", |_| true))
+    })?;
 
     // The webhook that never responds and the one whose response never ends are both retried.
     let attempts = |path: &str| receivers.notifications_at(path).len();
     node.poll_until_some(TIMEOUT, "retries", |_| {
         Ok((attempts("/hang/canary") > 1 && attempts("/endless/canary") > 1).then_some(()))
     })?;
-    ensure!(attempts("/hook") == 1, "the notification was repeated without a reason");
+    ensure!(
+        attempts("/hook") == 1,
+        "the notification was repeated without a reason"
+    );
 
     let (status, log) = node.stop()?;
     ensure!(status.success());
-    ensure!(log.iter().all(|line| line.len() < 1000 && !line.contains("canary")), "{log:?}");
+    ensure!(
+        log.iter()
+            .all(|line| line.len() < 1000 && !line.contains("canary")),
+        "{log:?}"
+    );
     Ok(())
 }
 
@@ -184,7 +214,8 @@ const NO_RULES: &str = "groups: []";
 fn post_json(node: &Node, path: &str, body: &Value) -> Result<Value> {
     let headers = [("content-type", "application/json")];
     let (status, response) =
-        node.client().fetch_status_and_body("POST", path, &headers, body.to_string().as_bytes())?;
+        node.client()
+            .fetch_status_and_body("POST", path, &headers, body.to_string().as_bytes())?;
     let response = String::from_utf8_lossy(&response).into_owned();
     ensure!(status == 200, "{path}: {status} {response}");
     Ok(serde_json::from_str(&response).unwrap_or_default())
@@ -203,11 +234,20 @@ fn a_malformed_alert_does_not_block_valid_ones() -> Result<()> {
     })?;
 
     let alerts = json!([{"labels": {"alertname": "Bad"}, "generatorURL": "no-scheme"}, {"labels": {"alertname": "Good"}}]);
-    let error = post_json(&node, "/api/v2/alerts", &alerts).err().context("an error")?.to_string();
-    ensure!(error.contains("422") && error.contains("0.generatorURL"), "{error}");
+    let error = post_json(&node, "/api/v2/alerts", &alerts)
+        .err()
+        .context("an error")?
+        .to_string();
+    ensure!(
+        error.contains("422") && error.contains("0.generatorURL"),
+        "{error}"
+    );
 
     let listed = node.http_get("/api/v2/alerts")?.1;
-    ensure!(listed.contains("Good") && !listed.contains("Bad"), "{listed}");
+    ensure!(
+        listed.contains("Good") && !listed.contains("Bad"),
+        "{listed}"
+    );
     node.wait_for_log("alerts were dropped").map(drop)
 }
 
@@ -227,14 +267,18 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     };
 
     post_json(&node, "/api/v2/alerts", &build_alert("Known", json!({}))?)?;
-    node.poll_until_some(TIMEOUT, "the first alert", |_| Ok(receivers.notifications_at("/pager").pop()))?;
+    node.poll_until_some(TIMEOUT, "the first alert", |_| {
+        Ok(receivers.notifications_at("/pager").pop())
+    })?;
 
     let silence = json!({
         "matchers": [{"name": "alertname", "value": "Known|Quiet", "isRegex": true}],
         "startsAt": "2020-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z", "createdBy": "me", "comment": "work",
     });
-    let id =
-        post_json(&node, "/api/v2/silences", &silence)?["silenceID"].as_str().context("an id")?.to_owned();
+    let id = post_json(&node, "/api/v2/silences", &silence)?["silenceID"]
+        .as_str()
+        .context("an id")?
+        .to_owned();
 
     // The notification log entry is written only after the delivery has finished.
     node.poll_until_some(TIMEOUT, "the notification log entry", |node| {
@@ -250,24 +294,45 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
     let restored_alert = restarted.poll_until_some(TIMEOUT, "the alert", |node| {
         let (status, body) = node.http_get("/api/v2/alerts")?;
         ensure!(status == 200, "{body}");
-        Ok(serde_json::from_str::<Value>(&body)?.as_array().and_then(|all| all.first().cloned()))
+        Ok(serde_json::from_str::<Value>(&body)?
+            .as_array()
+            .and_then(|all| all.first().cloned()))
     })?;
-    ensure!(restored_alert["status"]["silencedBy"] == json!([id]), "{restored_alert}");
+    ensure!(
+        restored_alert["status"]["silencedBy"] == json!([id]),
+        "{restored_alert}"
+    );
     ensure!(restarted.get_api_data("/api/v1/notification_log")?[0]["receiver"] == "pager");
 
-    post_json(&restarted, "/api/v2/alerts", &build_alert("Quiet", json!({}))?)?;
-    post_json(&restarted, "/api/v2/alerts", &build_alert("New", json!({}))?)?;
+    post_json(
+        &restarted,
+        "/api/v2/alerts",
+        &build_alert("Quiet", json!({}))?,
+    )?;
+    post_json(
+        &restarted,
+        "/api/v2/alerts",
+        &build_alert("New", json!({}))?,
+    )?;
     restarted.poll_until_some(TIMEOUT, "the new alert", |_| {
-        Ok(receivers.find_notification_body("/pager", |body| body["groupLabels"]["alertname"] == "New"))
+        Ok(receivers
+            .find_notification_body("/pager", |body| body["groupLabels"]["alertname"] == "New"))
     })?;
 
-    let (status, _) =
-        restarted.client().fetch_status_and_body("DELETE", &format!("/api/v2/silence/{id}"), &[], &[])?;
+    let (status, _) = restarted.client().fetch_status_and_body(
+        "DELETE",
+        &format!("/api/v2/silence/{id}"),
+        &[],
+        &[],
+    )?;
     ensure!(status == 200);
     post_json(
         &restarted,
         "/api/v2/alerts",
-        &build_alert("Known", json!({"endsAt": "2020-01-01T00:00:00Z", "startsAt": "2020-01-01T00:00:00Z"}))?,
+        &build_alert(
+            "Known",
+            json!({"endsAt": "2020-01-01T00:00:00Z", "startsAt": "2020-01-01T00:00:00Z"}),
+        )?,
     )?;
     restarted.poll_until_some(TIMEOUT, "the first alert is resolved", |_| {
         Ok(receivers.find_notification_body("/pager", |body| {
@@ -279,7 +344,9 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
         let requests = receivers.notifications_at("/pager");
         requests
             .iter()
-            .filter(|got| got.body["groupLabels"]["alertname"] == name && got.body["status"] == "firing")
+            .filter(|got| {
+                got.body["groupLabels"]["alertname"] == name && got.body["status"] == "firing"
+            })
             .count()
     };
     ensure!(
@@ -294,7 +361,11 @@ fn a_crash_repeats_no_notification_and_loses_no_silence() -> Result<()> {
 /// Runs `command` against the Alertmanager API at `address` and returns its standard output.
 fn run_alert_cli(mut command: Command, address: &str, args: &[&str]) -> Result<String> {
     let url = format!("--alertmanager.url=http://{address}");
-    let output = command.arg(url).args(args).env("HOME", "/nonexistent").output()?;
+    let output = command
+        .arg(url)
+        .args(args)
+        .env("HOME", "/nonexistent")
+        .output()?;
     if !output.status.success() {
         bail!("{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
@@ -303,14 +374,37 @@ fn run_alert_cli(mut command: Command, address: &str, args: &[&str]) -> Result<S
 
 /// Runs the common amtool commands through `run` and checks their output.
 fn run_and_verify_amtool_commands(run: impl Fn(&[&str]) -> Result<String>) -> Result<()> {
-    run(&["alert", "add", "Full", "disk=sda", "severity=critical", "--annotation=summary=it is full"])?;
+    run(&[
+        "alert",
+        "add",
+        "Full",
+        "disk=sda",
+        "severity=critical",
+        "--annotation=summary=it is full",
+    ])?;
     let alerts = run(&["alert", "query", "disk=sda"])?;
-    ensure!(alerts.contains("Full") && alerts.contains("it is full"), "{alerts}");
+    ensure!(
+        alerts.contains("Full") && alerts.contains("it is full"),
+        "{alerts}"
+    );
 
-    let id = run(&["silence", "add", "disk=~sd.", "alertname!=Other", "--comment=new disk", "--author=me"])?;
+    let id = run(&[
+        "silence",
+        "add",
+        "disk=~sd.",
+        "alertname!=Other",
+        "--comment=new disk",
+        "--author=me",
+    ])?;
     let silences = run(&["silence", "query", "-o", "extended"])?;
-    ensure!(silences.contains(id.trim()) && silences.contains("new disk"), "{silences}");
-    ensure!(!run(&["alert", "query"])?.contains("Full"), "the alert is silenced");
+    ensure!(
+        silences.contains(id.trim()) && silences.contains("new disk"),
+        "{silences}"
+    );
+    ensure!(
+        !run(&["alert", "query"])?.contains("Full"),
+        "the alert is silenced"
+    );
     ensure!(run(&["alert", "query", "--silenced"])?.contains("Full"));
 
     run(&["silence", "update", "--duration=3h", id.trim()])?;
@@ -344,13 +438,16 @@ fn amtool_works_unchanged() -> Result<()> {
 
     for prefix in ["", "/alertmanager"] {
         let address = format!("{}{prefix}", node.address);
-        run_and_verify_amtool_commands(|args| run_alert_cli(Command::new(&amtool), &address, args))?;
+        run_and_verify_amtool_commands(|args| {
+            run_alert_cli(Command::new(&amtool), &address, args)
+        })?;
         run_alert_cli(Command::new(&amtool), &address, &["cluster", "show"])?;
     }
 
     node.poll_until_some(TIMEOUT, "the alert", |_| {
-        Ok(receivers
-            .find_notification_body("/pager", |body| body["commonAnnotations"]["summary"] == "it is full"))
+        Ok(receivers.find_notification_body("/pager", |body| {
+            body["commonAnnotations"]["summary"] == "it is full"
+        }))
     })?;
     node.stop()?;
     Ok(())
@@ -360,8 +457,11 @@ fn amtool_works_unchanged() -> Result<()> {
 fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let mut node =
-        start_node_with_alerting_config(dir.path(), NO_RULES, &two_webhooks_config(&receivers.address))?;
+    let mut node = start_node_with_alerting_config(
+        dir.path(),
+        NO_RULES,
+        &two_webhooks_config(&receivers.address),
+    )?;
     let address = node.address.clone();
     let isobar = |args: &[&str]| {
         let args = if args[0] == "alert" { &args[1..] } else { args };
@@ -377,29 +477,77 @@ fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
     ensure!(!isobar(&["log", "--failed"])?.contains("Full"));
 
     // A recurring silence that covers all hours of every day.
-    let id = isobar(&["silence", "add", "-c", "night", "-d", "52w", "--times", "00:00-24:00", "disk=sda"])?;
-    ensure!(!isobar(&["query"])?.contains("Full"), "the alert is silenced");
+    let id = isobar(&[
+        "silence",
+        "add",
+        "-c",
+        "night",
+        "-d",
+        "52w",
+        "--times",
+        "00:00-24:00",
+        "disk=sda",
+    ])?;
+    ensure!(
+        !isobar(&["query"])?.contains("Full"),
+        "the alert is silenced"
+    );
     let (_, silence) = node.http_get(&format!("/api/v2/silence/{}", id.trim()))?;
     let silence: Value = serde_json::from_str(&silence)?;
     let hours = json!([{"times": [{"start_time": "00:00", "end_time": "24:00"}]}]);
     ensure!(silence["timeIntervals"] == hours, "{silence}");
 
-    let weekly = ["--times=02:00-04:00", "--weekdays=sunday", "--location=Europe/Berlin", "disk=sdb"];
-    isobar(&[["silence", "add", "-c", "backup", "-d", "52w"].as_slice(), &weekly].concat())?;
+    let weekly = [
+        "--times=02:00-04:00",
+        "--weekdays=sunday",
+        "--location=Europe/Berlin",
+        "disk=sdb",
+    ];
+    isobar(
+        &[
+            ["silence", "add", "-c", "backup", "-d", "52w"].as_slice(),
+            &weekly,
+        ]
+        .concat(),
+    )?;
     let shown = isobar(&["silence", "query", "disk=sdb"])?;
-    ensure!(shown.contains("backup (only sunday 02:00-04:00 Europe/Berlin)"), "{shown}");
+    ensure!(
+        shown.contains("backup (only sunday 02:00-04:00 Europe/Berlin)"),
+        "{shown}"
+    );
 
     // A bare name matches `alertname`. An invalid matcher is rejected instead of being treated as a
     // name.
     isobar(&["silence", "add", "-c", "by name", "Full"])?;
     ensure!(isobar(&["silence", "query", "Full"])?.contains("alertname=\"Full\""));
-    let invalid = isobar(&["silence", "add", "-c", "x", "disk=~("]).map_err(|error| error.to_string());
-    ensure!(invalid.as_ref().is_err_and(|error| error.contains("disk=~(")), "{invalid:?}");
+    let invalid =
+        isobar(&["silence", "add", "-c", "x", "disk=~("]).map_err(|error| error.to_string());
+    ensure!(
+        invalid
+            .as_ref()
+            .is_err_and(|error| error.contains("disk=~(")),
+        "{invalid:?}"
+    );
 
     let file = dir.path().join("alertmanager.yml").display().to_string();
     ensure!(isobar(&["check-config", &file])?.contains("SUCCESS"));
-    isobar(&["routes", "test", "--config.file", &file, "--verify.receivers=team", "severity=warning"])?;
-    ensure!(isobar(&["routes", "test", "--verify.receivers=team", "severity=critical"]).is_err());
+    isobar(&[
+        "routes",
+        "test",
+        "--config.file",
+        &file,
+        "--verify.receivers=team",
+        "severity=warning",
+    ])?;
+    ensure!(
+        isobar(&[
+            "routes",
+            "test",
+            "--verify.receivers=team",
+            "severity=critical"
+        ])
+        .is_err()
+    );
     node.stop()?;
     Ok(())
 }
@@ -407,7 +555,8 @@ fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
 #[test]
 fn self_monitoring_alerts_have_runbooks_and_use_documented_metrics() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let read = |path: &str| std::fs::read_to_string(root.join(path)).with_context(|| path.to_owned());
+    let read =
+        |path: &str| std::fs::read_to_string(root.join(path)).with_context(|| path.to_owned());
     let rules = read("deploy/rules/isobar.yml")?;
     let runbooks = read("docs/operate/runbooks.md")?;
     let metrics = read("docs/reference/metrics.md")?;
@@ -424,11 +573,14 @@ fn self_monitoring_alerts_have_runbooks_and_use_documented_metrics() -> Result<(
             ensure!(rules.contains(&link), "{name} has no link");
         }
 
-        let Some(expr) = line.trim().strip_prefix("expr: ") else { continue };
+        let Some(expr) = line.trim().strip_prefix("expr: ") else {
+            continue;
+        };
         for word in expr.split(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
             let name = word.trim_end_matches("_bucket");
-            let is_isobar_metric =
-                ["isobar_", "prometheus_", "alertmanager_"].iter().any(|prefix| name.starts_with(prefix));
+            let is_isobar_metric = ["isobar_", "prometheus_", "alertmanager_"]
+                .iter()
+                .any(|prefix| name.starts_with(prefix));
             ensure!(
                 !is_isobar_metric || metrics.contains(&format!("| `{name}` |")),
                 "there is no metric {name}"
@@ -441,7 +593,11 @@ fn self_monitoring_alerts_have_runbooks_and_use_documented_metrics() -> Result<(
         .args(["test", "rules", "deploy/rules/isobar_test.yml"])
         .current_dir(&root)
         .output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(())
 }
 
@@ -453,31 +609,53 @@ const GROUPS: usize = 20;
 #[test]
 fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let alertmanager = "route: {receiver: z, group_by: [alertname]}\nreceivers: [{name: z}, {name: a}]";
+    let alertmanager =
+        "route: {receiver: z, group_by: [alertname]}\nreceivers: [{name: z}, {name: a}]";
     write_config_files(directory.path(), NO_RULES, alertmanager)?;
-    let config = format!("--config.file={}", directory.path().join("prometheus.yml").display());
+    let config = format!(
+        "--config.file={}",
+        directory.path().join("prometheus.yml").display()
+    );
     let (nodes, _) = three_nodes::start_cluster(directory.path(), &[&config])?;
-    let node = &nodes[(poll_until_some_or_timeout("a node holds the lease", || find_lease_holder(&nodes))?
-        + 1)
+    let node = &nodes[(poll_until_some_or_timeout("a node holds the lease", || {
+        find_lease_holder(&nodes)
+    })? + 1)
         % nodes.len()];
 
-    let get = |path: &str| -> Result<Value> { Ok(serde_json::from_slice(&node.client().get(path)?)?) };
+    let get =
+        |path: &str| -> Result<Value> { Ok(serde_json::from_slice(&node.client().get(path)?)?) };
     let send_as_karma = |method: &str, path: &str, body: &Value| -> Result<Value> {
         let headers = [
             ("content-type", "application/json"),
             ("origin", "http://karma.example"),
             ("x-forwarded-for", "192.0.2.1"),
         ];
-        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
         let (status, response) =
-            node.client().fetch_status_and_body(method, path, &headers, body.as_bytes())?;
-        ensure!(status == 200, "{method} {path}: {status} {}", String::from_utf8_lossy(&response));
+            node.client()
+                .fetch_status_and_body(method, path, &headers, body.as_bytes())?;
+        ensure!(
+            status == 200,
+            "{method} {path}: {status} {}",
+            String::from_utf8_lossy(&response)
+        );
         Ok(serde_json::from_slice(&response).unwrap_or_default())
     };
 
     // The karma dashboard requires Alertmanager 0.22.0 or later.
-    ensure!(node.http_get("/metrics")?.1.contains("\nalertmanager_build_info{version=\"0.35.0\"} 1\n"));
-    ensure!(get("/api/v2/receivers")?[0]["name"] == "z", "receivers are in the order of the file");
+    ensure!(
+        node.http_get("/metrics")?
+            .1
+            .contains("\nalertmanager_build_info{version=\"0.35.0\"} 1\n")
+    );
+    ensure!(
+        get("/api/v2/receivers")?[0]["name"] == "z",
+        "receivers are in the order of the file"
+    );
 
     post_json(
         node,
@@ -495,22 +673,41 @@ fn karma_dashboard_works_through_a_node_without_the_alerting_lease() -> Result<(
 
     let group = &get("/api/v2/alerts/groups")?[0];
     let alert = &group["alerts"][0];
-    ensure!(group["receiver"]["name"] == "z" && group["labels"] == json!({"alertname": "A"}), "{group}");
-    ensure!(alert["annotations"] == json!({"log": ""}) && alert["fingerprint"].is_string(), "{alert}");
+    ensure!(
+        group["receiver"]["name"] == "z" && group["labels"] == json!({"alertname": "A"}),
+        "{group}"
+    );
+    ensure!(
+        alert["annotations"] == json!({"log": ""}) && alert["fingerprint"].is_string(),
+        "{alert}"
+    );
     ensure!(
         alert["status"]
             == json!({"state": "suppressed", "silencedBy": [id], "inhibitedBy": [], "mutedBy": []})
     );
 
     let listed = &get("/api/v2/silences")?[0];
-    ensure!(listed["id"] == id && listed["matchers"] == silence["matchers"], "{listed}");
+    ensure!(
+        listed["id"] == id && listed["matchers"] == silence["matchers"],
+        "{listed}"
+    );
     (silence["id"], silence["startsAt"], silence["comment"]) =
         (id.clone(), listed["startsAt"].clone(), "edited".into());
-    ensure!(send_as_karma("POST", "/api/v2/silences", &silence)?["silenceID"] == id, "an edit keeps the ID");
+    ensure!(
+        send_as_karma("POST", "/api/v2/silences", &silence)?["silenceID"] == id,
+        "an edit keeps the ID"
+    );
 
-    send_as_karma("DELETE", &format!("/api/v2/silence/{}", id.as_str().context("an ID")?), &Value::Null)?;
+    send_as_karma(
+        "DELETE",
+        &format!("/api/v2/silence/{}", id.as_str().context("an ID")?),
+        &Value::Null,
+    )?;
     poll_until_some_or_timeout("the alert is active", || {
-        Ok((get("/api/v2/alerts/groups")?[0]["alerts"][0]["status"]["state"] == "active").then_some(()))
+        Ok(
+            (get("/api/v2/alerts/groups")?[0]["alerts"][0]["status"]["state"] == "active")
+                .then_some(()),
+        )
     })
 }
 
@@ -523,7 +720,12 @@ fn build_alert_burst(round: usize) -> Value {
 /// Returns the index of the node that holds the alerting lease.
 fn find_lease_holder(nodes: &[Node]) -> Result<Option<usize>> {
     for (i, node) in nodes.iter().enumerate() {
-        if node.http_get("/metrics")?.1.lines().any(|line| line == "isobar_alerting_here 1") {
+        if node
+            .http_get("/metrics")?
+            .1
+            .lines()
+            .any(|line| line == "isobar_alerting_here 1")
+        {
             return Ok(Some(i));
         }
     }
@@ -550,14 +752,22 @@ fn poll_until_some_or_timeout<T>(
 fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Result<()> {
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    write_config_files(dir.path(), NO_RULES, &two_webhooks_config(&receivers.address))?;
-    let config = format!("--config.file={}", dir.path().join("prometheus.yml").display());
+    write_config_files(
+        dir.path(),
+        NO_RULES,
+        &two_webhooks_config(&receivers.address),
+    )?;
+    let config = format!(
+        "--config.file={}",
+        dir.path().join("prometheus.yml").display()
+    );
     let (mut nodes, address) = three_nodes::start_cluster(dir.path(), &[&config])?;
 
     let mut names = vec!["a", "b", "c"];
     for round in 0..3 {
-        let holder =
-            poll_until_some_or_timeout("a node holds the alerting lease", || find_lease_holder(&nodes))?;
+        let holder = poll_until_some_or_timeout("a node holds the alerting lease", || {
+            find_lease_holder(&nodes)
+        })?;
         // Every node accepts alerts, whether or not it holds the alerting lease.
         let other = (holder + 1) % 3;
         post_json(&nodes[other], "/api/v2/alerts", &build_alert_burst(round))?;
@@ -578,8 +788,12 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         let silences = nodes[1].http_get("/api/v2/silences")?;
         ensure!(silences.0 == 200, "{silences:?}");
 
-        let (mut restarted, _) =
-            three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &[&config])?;
+        let (mut restarted, _) = three_nodes::spawn_node_of_three_node_cluster(
+            dir.path(),
+            name,
+            Some(&address),
+            &[&config],
+        )?;
         restarted.wait_until_ready()?;
         names.push(name);
         nodes.push(restarted);
@@ -590,23 +804,33 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
             .notifications_at("/pager")
             .into_iter()
             .filter(|request| alertname_of_notification(&request.body) == name);
-        requests.map(|got| got.headers["idempotency-key"].clone()).collect::<Vec<String>>()
+        requests
+            .map(|got| got.headers["idempotency-key"].clone())
+            .collect::<Vec<String>>()
     };
 
     let mut repeats = 0;
-    for name in (0..3).flat_map(|round| (0..GROUPS).map(move |group| format!("Burst{round}x{group}"))) {
+    for name in
+        (0..3).flat_map(|round| (0..GROUPS).map(move |group| format!("Burst{round}x{group}")))
+    {
         let mut keys = poll_until_some_or_timeout(&name, || {
             Ok(Some(idempotency_keys(&name)).filter(|keys| !keys.is_empty()))
         })?;
         repeats += keys.len() - 1;
         keys.dedup();
-        ensure!(keys.len() == 1, "{name} was notified with different keys: {keys:?}");
+        ensure!(
+            keys.len() == 1,
+            "{name} was notified with different keys: {keys:?}"
+        );
     }
 
     // Only notifications in flight when a node died may be repeated, and their idempotency key lets
     // the receiver detect that.
     ensure!(repeats <= 3 * GROUPS, "{repeats} repeats");
-    println!("{repeats} of {} notifications came twice, with the same key", 3 * GROUPS);
+    println!(
+        "{repeats} of {} notifications came twice, with the same key",
+        3 * GROUPS
+    );
     for node in nodes {
         node.stop()?;
     }
@@ -614,7 +838,10 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
 }
 
 fn alertname_of_notification(body: &Value) -> String {
-    body["groupLabels"]["alertname"].as_str().unwrap_or_default().to_owned()
+    body["groupLabels"]["alertname"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// Returns a configuration that uses many routing features, for both Isobar and Alertmanager.
@@ -663,7 +890,11 @@ time_intervals:
 fn normalized_notifications(receivers: &Receivers) -> Vec<String> {
     let mut notifications = Vec::new();
     for path in ["/rest", "/pager", "/db"] {
-        for mut body in receivers.notifications_at(path).into_iter().map(|got| got.body) {
+        for mut body in receivers
+            .notifications_at(path)
+            .into_iter()
+            .map(|got| got.body)
+        {
             if let Some(fields) = body.as_object_mut() {
                 for name in ["externalURL", "notification_reason", "routeLabels"] {
                     fields.remove(name);
@@ -679,7 +910,8 @@ fn normalized_notifications(receivers: &Receivers) -> Vec<String> {
 
 #[test]
 fn notifications_match_debians_alertmanager() -> Result<()> {
-    let binary_lookup = peer::debian_package_binary("prometheus-alertmanager", "prometheus-alertmanager");
+    let binary_lookup =
+        peer::debian_package_binary("prometheus-alertmanager", "prometheus-alertmanager");
     if !tests::has_test_prerequisites("peers", binary_lookup.clone().err()) {
         return Ok(());
     }
@@ -695,17 +927,31 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
     )?;
 
     let config = dir.path().join("theirs.yml");
-    std::fs::write(&config, complex_routing_config(&alertmanager_received.address))?;
+    std::fs::write(
+        &config,
+        complex_routing_config(&alertmanager_received.address),
+    )?;
     let address = tests::node::free_loopback_address()?;
     // Debian's Alertmanager loads its templates from /usr/share, so mount the unpacked package's
     // directory there.
-    let share = Path::new(&binary).parent().context("a directory")?.with_file_name("share");
+    let share = Path::new(&binary)
+        .parent()
+        .context("a directory")?
+        .with_file_name("share");
     let _peer = peer::ChildGuard(
         Command::new("unshare")
-            .args(["--mount", "sh", "-c", "mount --bind \"$0\" /usr/share && exec \"$@\""])
+            .args([
+                "--mount",
+                "sh",
+                "-c",
+                "mount --bind \"$0\" /usr/share && exec \"$@\"",
+            ])
             .args([share.as_os_str(), binary.as_ref()])
             .arg(format!("--config.file={}", config.display()))
-            .arg(format!("--storage.path={}", dir.path().join("theirs").display()))
+            .arg(format!(
+                "--storage.path={}",
+                dir.path().join("theirs").display()
+            ))
             .arg(format!("--web.listen-address={address}"))
             .arg("--cluster.listen-address=")
             .stderr(std::process::Stdio::null())
@@ -716,15 +962,24 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
         for address in [&node.address, &address] {
             let mut client = benches::http::Client::new(address);
             let headers = [("content-type", "application/json")];
-            let (status, response) =
-                client.fetch_status_and_body("POST", path, &headers, body.to_string().as_bytes())?;
-            ensure!(status == 200, "{address}{path}: {status} {}", String::from_utf8_lossy(&response));
+            let (status, response) = client.fetch_status_and_body(
+                "POST",
+                path,
+                &headers,
+                body.to_string().as_bytes(),
+            )?;
+            ensure!(
+                status == 200,
+                "{address}{path}: {status} {}",
+                String::from_utf8_lossy(&response)
+            );
         }
         Ok(())
     };
 
     poll_until_some_or_timeout("Debian's Alertmanager is ready", || {
-        let ready = benches::http::Client::new(&address).fetch_status_and_body("GET", "/-/ready", &[], &[]);
+        let ready =
+            benches::http::Client::new(&address).fetch_status_and_body("GET", "/-/ready", &[], &[]);
         Ok(ready.ok().filter(|(status, _)| *status == 200))
     })?;
     let silence = json!({
@@ -736,8 +991,9 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
     let now = || model::time::format_rfc3339(SystemClock::new().now_ms());
     let alert = |labels: &str, starts: &str, ends: &str| {
         let pairs = labels.split(' ').filter_map(|pair| pair.split_once('='));
-        let labels: serde_json::Map<String, Value> =
-            pairs.map(|(name, value)| (name.to_owned(), value.into())).collect();
+        let labels: serde_json::Map<String, Value> = pairs
+            .map(|(name, value)| (name.to_owned(), value.into()))
+            .collect();
         json!({"labels": labels, "annotations": {"summary": "<b>it \"is\"</b>"}, "startsAt": starts,
             "endsAt": ends, "generatorURL": "http://prom/graph?g0.expr=up"})
     };
@@ -779,7 +1035,10 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
     let starts = now();
     post_to_both(
         "/api/v2/alerts",
-        &label_sets.iter().map(|labels| alert(labels, &starts, far_future)).collect(),
+        &label_sets
+            .iter()
+            .map(|labels| alert(labels, &starts, far_future))
+            .collect(),
     )?;
 
     let check_same_notifications = |description: &str, count: usize| -> Result<()> {

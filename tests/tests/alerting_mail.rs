@@ -29,7 +29,8 @@ fn write_certificates(dir: &Path) -> Result<()> {
     let issuer = Issuer::new(params, key);
     for name in ["server", "client"] {
         let key = KeyPair::generate()?;
-        let signed = CertificateParams::new(vec!["localhost".to_owned()])?.signed_by(&key, &issuer)?;
+        let signed =
+            CertificateParams::new(vec!["localhost".to_owned()])?.signed_by(&key, &issuer)?;
         std::fs::write(dir.join(format!("{name}.pem")), signed.pem())?;
         std::fs::write(dir.join(format!("{name}-key.pem")), key.serialize_pem())?;
     }
@@ -43,7 +44,8 @@ fn server_tls_config(dir: &Path) -> Result<Arc<ServerConfig>> {
 
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let client_verifier =
-        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build()?;
+        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
+            .build()?;
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(client_verifier)
@@ -150,9 +152,15 @@ receivers:
         "global: {evaluation_interval: 1s}\nrule_files: [rules.yml]\nisobar: {alertmanager_file: alertmanager.yml}\n",
     )?;
 
-    let mut node = Node::start(&path.join("data"), &[&format!("--config.file={}", file("prometheus.yml"))])?;
+    let mut node = Node::start(
+        &path.join("data"),
+        &[&format!("--config.file={}", file("prometheus.yml"))],
+    )?;
     node.wait_for_log("notification was not taken by the receiver; will retry")?;
-    ensure!(mails.lock().is_empty(), "no email is accepted without a client certificate");
+    ensure!(
+        mails.lock().is_empty(),
+        "no email is accepted without a client certificate"
+    );
 
     write_alertmanager_config(&format!(
         ", cert_file: '{}', key_file: '{}'",
@@ -161,9 +169,15 @@ receivers:
     ))?;
     node.send_signal("HUP")?;
     let mail = node.poll_until_some(TIMEOUT, "a mail", |_| Ok(mails.lock().first().cloned()))?;
-    ensure!(mail.contains("To: ops@example.org") && mail.contains("answer of deep is 42"), "{mail}");
+    ensure!(
+        mail.contains("To: ops@example.org") && mail.contains("answer of deep is 42"),
+        "{mail}"
+    );
 
     let (status, log) = node.stop()?;
-    ensure!(status.success() && !log.join("\n").contains("canary"), "{log:?}");
+    ensure!(
+        status.success() && !log.join("\n").contains("canary"),
+        "{log:?}"
+    );
     mails.lock().first().context("one mail").map(|_| ())
 }

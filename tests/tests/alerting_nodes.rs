@@ -45,23 +45,40 @@ receivers: [{{name: team, webhook_configs: [{{url: 'http://{address}/team'}}]}}]
 "
         ),
     )?;
-    Ok(format!("--config.file={}", dir.join("prometheus.yml").display()))
+    Ok(format!(
+        "--config.file={}",
+        dir.join("prometheus.yml").display()
+    ))
 }
 
 /// Returns the idempotency keys of the notifications with `status`, by alert name.
-fn notification_idempotency_keys(receivers: &Receivers, status: &str) -> BTreeMap<String, Vec<String>> {
+fn notification_idempotency_keys(
+    receivers: &Receivers,
+    status: &str,
+) -> BTreeMap<String, Vec<String>> {
     let mut keys: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for request in
-        receivers.notifications_at("/team").into_iter().filter(|request| request.body["status"] == status)
+    for request in receivers
+        .notifications_at("/team")
+        .into_iter()
+        .filter(|request| request.body["status"] == status)
     {
-        let name = request.body["groupLabels"]["alertname"].as_str().unwrap_or_default().to_owned();
-        keys.entry(name).or_default().push(request.headers["idempotency-key"].clone());
+        let name = request.body["groupLabels"]["alertname"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
+        keys.entry(name)
+            .or_default()
+            .push(request.headers["idempotency-key"].clone());
     }
     keys
 }
 
 fn holds_alerting_lease(node: &Node) -> Result<bool> {
-    Ok(node.http_get("/metrics")?.1.lines().any(|line| line == "isobar_alerting_here 1"))
+    Ok(node
+        .http_get("/metrics")?
+        .1
+        .lines()
+        .any(|line| line == "isobar_alerting_here 1"))
 }
 
 /// Returns the `activeAt` time of each alert by name, or `None` until the node lists all alerts.
@@ -69,10 +86,17 @@ fn alert_active_times(node: &Node) -> Result<Option<BTreeMap<String, String>>> {
     let alerts = node.get_api_data("/api/v1/alerts")?;
     let pair = |alert: &Value| {
         let text = |value: &Value| value.as_str().map(str::to_owned);
-        Some((text(&alert["labels"]["alertname"])?, text(&alert["activeAt"])?))
+        Some((
+            text(&alert["labels"]["alertname"])?,
+            text(&alert["activeAt"])?,
+        ))
     };
-    let found: BTreeMap<String, String> =
-        alerts["alerts"].as_array().context("alerts")?.iter().filter_map(pair).collect();
+    let found: BTreeMap<String, String> = alerts["alerts"]
+        .as_array()
+        .context("alerts")?
+        .iter()
+        .filter_map(pair)
+        .collect();
     Ok((found.len() == GROUPS).then_some(found))
 }
 
@@ -92,17 +116,24 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     // survives a node failure.
     nodes[0].poll_until_some(TIMEOUT, "all alerts are stored", |node| {
         let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 1", None)?;
-        Ok(stored.as_array().filter(|all| all.len() == GROUPS).map(drop))
+        Ok(stored
+            .as_array()
+            .filter(|all| all.len() == GROUPS)
+            .map(drop))
     })?;
-    let active_at = nodes[0].poll_until_some(TIMEOUT, "all alerts are pending", alert_active_times)?;
+    let active_at =
+        nodes[0].poll_until_some(TIMEOUT, "all alerts are pending", alert_active_times)?;
 
     // While the alerts are pending, kill the node that holds the alerting lease, which also
     // evaluates some of the rules.
     let mut names = vec!["a", "b", "c"];
     let (first, others) = nodes.split_first_mut().context("a node")?;
     let holder = first.poll_until_some(TIMEOUT, "a node holds the alerting lease", |first| {
-        let holds_lease =
-            [first].into_iter().chain(&*others).map(holds_alerting_lease).collect::<Result<Vec<_>>>()?;
+        let holds_lease = [first]
+            .into_iter()
+            .chain(&*others)
+            .map(holds_alerting_lease)
+            .collect::<Result<Vec<_>>>()?;
         Ok(holds_lease.iter().position(|holds| *holds))
     })?;
     let killed = names.remove(holder);
@@ -117,7 +148,10 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
         let fired = parse_unix_seconds(alert["startsAt"].as_str().context("a time")?)?;
         let waited = fired - parse_unix_seconds(&active_at[name])?;
         let in_time = FOR_SECONDS..=FOR_SECONDS + 2.0 * INTERVAL_SECONDS;
-        ensure!(in_time.contains(&waited), "I23: {name} fired after {waited} s");
+        ensure!(
+            in_time.contains(&waited),
+            "I23: {name} fired after {waited} s"
+        );
     }
 
     // Kill the other two nodes as well, then restart all three at new addresses.
@@ -130,7 +164,13 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     nodes.push(first);
     for name in names {
         nodes.push(
-            three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &[&config])?.0,
+            three_nodes::spawn_node_of_three_node_cluster(
+                dir.path(),
+                name,
+                Some(&address),
+                &[&config],
+            )?
+            .0,
         );
     }
     for node in &mut nodes {
@@ -140,7 +180,10 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     nodes[0].poll_until_some(TIMEOUT, "all alerts keep firing", |node| {
         let alerts = node.get_api_data("/api/v1/alerts")?;
         let alerts = alerts["alerts"].as_array().context("alerts")?;
-        Ok((alerts.len() == GROUPS && alerts.iter().all(|alert| alert["state"] == "firing")).then_some(()))
+        Ok(
+            (alerts.len() == GROUPS && alerts.iter().all(|alert| alert["state"] == "firing"))
+                .then_some(()),
+        )
     })?;
 
     std::fs::write(dir.path().join("rules.yml"), alert_rules(0))?;
@@ -159,15 +202,24 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     })?;
 
     ensure!(
-        notification_idempotency_keys(&receivers, "resolved").values().all(|keys| keys.len() == 1),
+        notification_idempotency_keys(&receivers, "resolved")
+            .values()
+            .all(|keys| keys.len() == 1),
         "I24: each resolved notification is sent once"
     );
     for (name, mut keys) in notification_idempotency_keys(&receivers, "firing") {
         // All nodes were killed at once, so a notification whose outcome was not recorded is
         // repeated with the same key.
-        ensure!(keys.len() <= 2, "I24: {name} was notified {} times", keys.len());
+        ensure!(
+            keys.len() <= 2,
+            "I24: {name} was notified {} times",
+            keys.len()
+        );
         keys.dedup();
-        ensure!(keys.len() == 1, "I24: {name} was notified with several keys");
+        ensure!(
+            keys.len() == 1,
+            "I24: {name} was notified with several keys"
+        );
     }
 
     for node in nodes {
@@ -209,9 +261,17 @@ receivers:
     let post_alert = |node: &Node, name: &str, i: &str| -> Result<()> {
         let body = json!([{"labels": {"alertname": name, "i": i}}]).to_string();
         let headers = [("content-type", "application/json")];
-        let (status, response) =
-            node.client().fetch_status_and_body("POST", "/api/v2/alerts", &headers, body.as_bytes())?;
-        ensure!(status == 200, "{status} {}", String::from_utf8_lossy(&response));
+        let (status, response) = node.client().fetch_status_and_body(
+            "POST",
+            "/api/v2/alerts",
+            &headers,
+            body.as_bytes(),
+        )?;
+        ensure!(
+            status == 200,
+            "{status} {}",
+            String::from_utf8_lossy(&response)
+        );
         Ok(())
     };
 
@@ -223,7 +283,8 @@ receivers:
         Ok(receivers.notifications_at("/mail").pop())
     })?;
     ensure!(
-        receivers.notifications_at("/pager").len() > 1 && receivers.notifications_at("/broken").len() == 1,
+        receivers.notifications_at("/pager").len() > 1
+            && receivers.notifications_at("/broken").len() == 1,
         "receivers are tried in order"
     );
 
@@ -233,13 +294,17 @@ receivers:
     let before = receivers.notifications_at("/pager").len();
     post_alert(&node, "Second", "1")?;
     node.poll_until_some(TIMEOUT, "the pager", |_| {
-        Ok(receivers.find_notification_body("/pager", |body| body["groupLabels"]["alertname"] == "Second"))
+        Ok(receivers.find_notification_body("/pager", |body| {
+            body["groupLabels"]["alertname"] == "Second"
+        }))
     })?;
 
     post_alert(&node, "First", "2")?;
     node.poll_until_some(TIMEOUT, "an update of the first group", |_| {
         Ok(receivers.find_notification_body("/pager", |body| {
-            body["alerts"].as_array().is_some_and(|alerts| alerts.len() == 2)
+            body["alerts"]
+                .as_array()
+                .is_some_and(|alerts| alerts.len() == 2)
         }))
     })?;
     ensure!(
@@ -248,12 +313,16 @@ receivers:
         receivers.notifications_at("/pager")
     );
     ensure!(
-        receivers.notifications_at("/mail").len() == 1 && receivers.notifications_at("/never").is_empty()
+        receivers.notifications_at("/mail").len() == 1
+            && receivers.notifications_at("/never").is_empty()
     );
 
     let notification_log = node.get_api_data("/api/v1/notification_log")?;
-    let fallback_entry =
-        notification_log.as_array().context("a list")?.iter().find(|line| line["receiver"] == "mail");
+    let fallback_entry = notification_log
+        .as_array()
+        .context("a list")?
+        .iter()
+        .find(|line| line["receiver"] == "mail");
     ensure!(
         fallback_entry.is_some_and(|line| line["insteadOf"] == "pager" && line["error"] == ""),
         "{notification_log}"
@@ -267,7 +336,11 @@ const EXTERNAL_ALERTS_PATH: &str = "/api/v2/alerts";
 
 /// Like [`write_config_files`], but with the given rules, an external label and an external
 /// Alertmanager.
-fn write_config_with_external_alertmanager(dir: &Path, address: &str, rules: &str) -> Result<String> {
+fn write_config_with_external_alertmanager(
+    dir: &Path,
+    address: &str,
+    rules: &str,
+) -> Result<String> {
     let flag = write_config_files(dir, address)?;
     std::fs::write(dir.join("rules.yml"), rules)?;
     let config = format!(
@@ -283,7 +356,12 @@ isobar: {{alertmanager_file: alertmanager.yml}}
 
 fn alert_names(alerts: &Value) -> BTreeSet<String> {
     let name = |alert: &Value| alert["labels"]["alertname"].as_str().map(str::to_owned);
-    alerts.as_array().into_iter().flatten().filter_map(name).collect()
+    alerts
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(name)
+        .collect()
 }
 
 /// Returns the names of the alerts that the external Alertmanager has accepted, starting at request
@@ -298,7 +376,9 @@ fn externally_accepted_alerts(receivers: &Receivers, first_request: usize) -> BT
 }
 
 fn fetch_alert_names(node: &Node) -> Result<BTreeSet<String>> {
-    Ok(alert_names(&serde_json::from_str(&node.http_get("/api/v2/alerts")?.1)?))
+    Ok(alert_names(&serde_json::from_str(
+        &node.http_get("/api/v2/alerts")?.1,
+    )?))
 }
 
 fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
@@ -312,50 +392,84 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
     )?;
     // With a resend delay of 1 s, an alert that is not resent expires after 4 s, long before the
     // built-in `IsobarQuorumLost` alert fires.
-    let flags = [config.as_str(), "--rules.alert.resend-delay=1s", "--cluster.shards=2"];
+    let flags = [
+        config.as_str(),
+        "--rules.alert.resend-delay=1s",
+        "--cluster.shards=2",
+    ];
 
-    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
+    let (first, address) =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
     let mut nodes = vec![("a", first, address.clone())];
     for name in ["b", "c"] {
-        let (node, address) =
-            three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &flags)?;
+        let (node, address) = three_nodes::spawn_node_of_three_node_cluster(
+            dir.path(),
+            name,
+            Some(&address),
+            &flags,
+        )?;
         nodes.push((name, node, address));
     }
-    nodes.iter_mut().try_for_each(|(_, node, _)| node.wait_until_ready())?;
+    nodes
+        .iter_mut()
+        .try_for_each(|(_, node, _)| node.wait_until_ready())?;
 
-    nodes[0].1.poll_until_some(TIMEOUT, "all alerts fire and are stored", |node| {
-        let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 2", None)?;
-        Ok((stored.as_array().map(Vec::len) == Some(GROUPS)
-            && notification_idempotency_keys(&receivers, "firing").len() == GROUPS)
-            .then_some(()))
-    })?;
+    nodes[0]
+        .1
+        .poll_until_some(TIMEOUT, "all alerts fire and are stored", |node| {
+            let stored = node.instant_query("count_over_time(ALERTS_FOR_STATE[5m]) > 2", None)?;
+            Ok((stored.as_array().map(Vec::len) == Some(GROUPS)
+                && notification_idempotency_keys(&receivers, "firing").len() == GROUPS)
+                .then_some(()))
+        })?;
 
-    let survivor_index =
-        nodes.iter().position(|(_, node, _)| holds_alerting_lease(node).ok() == Some(holder_survives));
+    let survivor_index = nodes
+        .iter()
+        .position(|(_, node, _)| holds_alerting_lease(node).ok() == Some(holder_survives));
     let (name, mut survivor, address) = nodes.remove(survivor_index.context("a survivor")?);
     let killed: Vec<&str> = nodes.iter().map(|(name, ..)| *name).collect();
     nodes.into_iter().try_for_each(|(_, node, _)| node.kill())?;
     let before = receivers.notifications_at(EXTERNAL_ALERTS_PATH).len();
 
     let notification = survivor.poll_until_some(TIMEOUT, "the built-in alert", |_| {
-        Ok(receivers.find_notification_body("/team", |body| body["groupLabels"]["alertname"] == QUORUM_LOST))
+        Ok(receivers.find_notification_body("/team", |body| {
+            body["groupLabels"]["alertname"] == QUORUM_LOST
+        }))
     })?;
     ensure!(
         notification["commonLabels"]
             == json!({"alertname": QUORUM_LOST, "region": "eu", "severity": "critical"}),
         "{notification}"
     );
-    let summary = notification["commonAnnotations"]["summary"].as_str().context("a summary")?;
-    ensure!(summary.contains(&format!("node {name} cannot reach")), "{summary}");
+    let summary = notification["commonAnnotations"]["summary"]
+        .as_str()
+        .context("a summary")?;
+    ensure!(
+        summary.contains(&format!("node {name} cannot reach")),
+        "{summary}"
+    );
 
-    ensure!(fetch_alert_names(&survivor)?.len() == GROUPS + 1, "{:?}", fetch_alert_names(&survivor)?);
-    survivor.poll_until_some(TIMEOUT, "all alerts are renewed in the external Alertmanager", |_| {
-        Ok((externally_accepted_alerts(&receivers, before).len() == GROUPS + 1).then_some(()))
-    })?;
+    ensure!(
+        fetch_alert_names(&survivor)?.len() == GROUPS + 1,
+        "{:?}",
+        fetch_alert_names(&survivor)?
+    );
+    survivor.poll_until_some(
+        TIMEOUT,
+        "all alerts are renewed in the external Alertmanager",
+        |_| Ok((externally_accepted_alerts(&receivers, before).len() == GROUPS + 1).then_some(())),
+    )?;
 
-    let restart = |name: &&str| {
-        Ok(three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &flags)?.0)
-    };
+    let restart =
+        |name: &&str| {
+            Ok(three_nodes::spawn_node_of_three_node_cluster(
+                dir.path(),
+                name,
+                Some(&address),
+                &flags,
+            )?
+            .0)
+        };
     let _others = killed.iter().map(restart).collect::<Result<Vec<Node>>>()?;
     survivor.poll_until_some(TIMEOUT, "the built-in alert is resolved", |_| {
         Ok(notification_idempotency_keys(&receivers, "resolved").remove(QUORUM_LOST))
@@ -366,7 +480,8 @@ fn check_alerting_after_quorum_loss(holder_survives: bool) -> Result<()> {
 
     let resolved = notification_idempotency_keys(&receivers, "resolved");
     ensure!(
-        resolved.len() == 1 && notification_idempotency_keys(&receivers, "firing")[QUORUM_LOST].len() == 1,
+        resolved.len() == 1
+            && notification_idempotency_keys(&receivers, "firing")[QUORUM_LOST].len() == 1,
         "{resolved:?}"
     );
     Ok(())
@@ -386,7 +501,8 @@ fn node_without_the_lease_reports_quorum_loss_without_resolving_alerts() -> Resu
 fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    receivers.set_mock_receiver_behavior(EXTERNAL_ALERTS_PATH, ReceiverBehavior::Rejects("Rejected"));
+    receivers
+        .set_mock_receiver_behavior(EXTERNAL_ALERTS_PATH, ReceiverBehavior::Rejects("Rejected"));
     // Each rule group has an alert that is too large for any receiver, one that the external
     // Alertmanager rejects, and a valid one. The groups are spread over the nodes, so nodes that do
     // not hold the alerting lease also produce all three kinds.
@@ -403,18 +519,27 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
 
     let rules = format!("groups:\n{}", (0..GROUPS).map(group).collect::<String>());
     let config = write_config_with_external_alertmanager(dir.path(), &receivers.address, &rules)?;
-    let flags = [config.as_str(), "--web.external-url=isobar.example", "--cluster.shards=2"];
+    let flags = [
+        config.as_str(),
+        "--web.external-url=isobar.example",
+        "--cluster.shards=2",
+    ];
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
 
     nodes[0].poll_until_some(TIMEOUT, "all other alerts arrive", |_| {
-        let accepted_externally =
-            externally_accepted_alerts(&receivers, 0).iter().filter(|name| name.starts_with("Good")).count();
+        let accepted_externally = externally_accepted_alerts(&receivers, 0)
+            .iter()
+            .filter(|name| name.starts_with("Good"))
+            .count();
         Ok((accepted_externally == GROUPS
             && notification_idempotency_keys(&receivers, "firing").len() == 2 * GROUPS)
             .then_some(()))
     })?;
     ensure!(
-        receivers.notifications_at(EXTERNAL_ALERTS_PATH).iter().any(|got| got.status == 422),
+        receivers
+            .notifications_at(EXTERNAL_ALERTS_PATH)
+            .iter()
+            .any(|got| got.status == 422),
         "nothing was rejected"
     );
     let link = receivers.notifications_at("/team")[0].body["alerts"][0]["generatorURL"].to_string();
@@ -424,8 +549,11 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     for node in &nodes {
         let metrics = node.http_get("/metrics")?.1;
         let counter = "isobar_alerting_dropped_alerts_total{reason=\"invalid\"} ";
-        dropped +=
-            metrics.lines().find_map(|line| line.strip_prefix(counter)).context(counter)?.parse::<usize>()?;
+        dropped += metrics
+            .lines()
+            .find_map(|line| line.strip_prefix(counter))
+            .context(counter)?
+            .parse::<usize>()?;
     }
     ensure!(dropped >= GROUPS, "{dropped}");
     Ok(())
@@ -435,17 +563,25 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
 fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
-    let config = write_config_with_external_alertmanager(dir.path(), &receivers.address, "groups: []")?;
+    let config =
+        write_config_with_external_alertmanager(dir.path(), &receivers.address, "groups: []")?;
     let flags = [config.as_str(), "--cluster.shards=1"];
-    three_nodes::start_cluster(dir.path(), &flags)?.0.into_iter().try_for_each(Node::kill)?;
+    three_nodes::start_cluster(dir.path(), &flags)?
+        .0
+        .into_iter()
+        .try_for_each(Node::kill)?;
 
-    let (mut node, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
+    let (mut node, _) =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
     // The timeout is doubled, because a restarted node waits a minute for the other nodes before it
     // reports the lost quorum.
     let notification = node.poll_until_some(2 * TIMEOUT, "the built-in alert", |_| {
         Ok(receivers.find_notification_body("/team", |_| true))
     })?;
     let summary = notification["commonAnnotations"]["summary"].to_string();
-    ensure!(summary.contains("has lost its quorum: node a cannot reach"), "{notification}");
+    ensure!(
+        summary.contains("has lost its quorum: node a cannot reach"),
+        "{notification}"
+    );
     Ok(())
 }

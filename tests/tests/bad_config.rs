@@ -24,24 +24,57 @@ fn config_with_job(line: &str) -> String {
 fn invalid_config_cases() -> Vec<ConfigCase> {
     let bomb: String = ('b'..'j')
         .zip('a'..)
-        .map(|(name, previous)| format!("{name}: &{name} [{}]\n", vec![format!("*{previous}"); 9].join(", ")))
+        .map(|(name, previous)| {
+            format!(
+                "{name}: &{name} [{}]\n",
+                vec![format!("*{previous}"); 9].join(", ")
+            )
+        })
         .collect();
     let bomb = format!("a: &a [x, x, x, x, x, x, x, x, x]\n{bomb}");
 
     let case = |name, text: &str, expected| ConfigCase(name, text.as_bytes().to_vec(), expected);
     vec![
-        case("file: aliases that become 9^9 values", &bomb, "excessive aliasing"),
-        case("file: 10,000 nested lists", &("[".repeat(10_000) + &"]".repeat(10_000)), "exceeded max depth"),
-        case("file: a key twice", "global: {}\nglobal: {}\n", "f.yml:2:1: duplicate mapping key"),
-        case("file: an unknown key", "nothing: 1\n", "f.yml:1:1: field nothing not found"),
-        case("file: a tab", "global:\n\tscrape_interval: 5s\n", "f.yml:2:2: tabs disallowed"),
-        case("file: a value of the wrong type", "global: 5\n", "f.yml:1:9: global must be a mapping"),
+        case(
+            "file: aliases that become 9^9 values",
+            &bomb,
+            "excessive aliasing",
+        ),
+        case(
+            "file: 10,000 nested lists",
+            &("[".repeat(10_000) + &"]".repeat(10_000)),
+            "exceeded max depth",
+        ),
+        case(
+            "file: a key twice",
+            "global: {}\nglobal: {}\n",
+            "f.yml:2:1: duplicate mapping key",
+        ),
+        case(
+            "file: an unknown key",
+            "nothing: 1\n",
+            "f.yml:1:1: field nothing not found",
+        ),
+        case(
+            "file: a tab",
+            "global:\n\tscrape_interval: 5s\n",
+            "f.yml:2:2: tabs disallowed",
+        ),
+        case(
+            "file: a value of the wrong type",
+            "global: 5\n",
+            "f.yml:1:9: global must be a mapping",
+        ),
         case(
             "file: a duration out of range",
             "global: {scrape_interval: 300000000y}\n",
             "duration out of range",
         ),
-        case("file: a negative duration", "global: {scrape_interval: -5s}\n", "not a valid duration"),
+        case(
+            "file: a negative duration",
+            "global: {scrape_interval: -5s}\n",
+            "not a valid duration",
+        ),
         case(
             "file: a regular expression with a huge repetition",
             &config_with_job("relabel_configs: [{target_label: a, regex: '(a{1000}){1000}'}]"),
@@ -57,8 +90,16 @@ fn invalid_config_cases() -> Vec<ConfigCase> {
             "scrape_configs: [{job_name: x}, {job_name: x}]\n",
             "multiple scrape configs with job name",
         ),
-        case("file: an alias of itself", "a: &a\n  <<: *a\n", "f.yml:2:7: anchor value contains itself"),
-        case("file: a bracket left open", "global: {a\n", "f.yml:1:9: unclosed bracket"),
+        case(
+            "file: an alias of itself",
+            "a: &a\n  <<: *a\n",
+            "f.yml:2:7: anchor value contains itself",
+        ),
+        case(
+            "file: a bracket left open",
+            "global: {a\n",
+            "f.yml:1:9: unclosed bracket",
+        ),
         case(
             "file: a number beyond 64 bits",
             &config_with_job("sample_limit: 99999999999999999999"),
@@ -74,8 +115,16 @@ fn invalid_config_cases() -> Vec<ConfigCase> {
             &config_with_job("static_configs: [{targets: ['u:p@h:1']}]"),
             "use basic_auth in the job",
         ),
-        ConfigCase("file: not UTF-8", b"global: {}\n# M\xfcnchen\n".to_vec(), "line 2 is not UTF-8"),
-        ConfigCase("file: more than 16 MiB", vec![b'#'; 17 << 20], "more than 16777216"),
+        ConfigCase(
+            "file: not UTF-8",
+            b"global: {}\n# M\xfcnchen\n".to_vec(),
+            "line 2 is not UTF-8",
+        ),
+        ConfigCase(
+            "file: more than 16 MiB",
+            vec![b'#'; 17 << 20],
+            "more than 16777216",
+        ),
     ]
 }
 
@@ -86,7 +135,10 @@ fn failed_reload_keeps_the_config_and_reports_the_error_position() -> Result<()>
     std::fs::write(&file, VALID_CONFIG)?;
     let flag = format!("--config.file={}", file.display());
     let node = Node::start(&dir.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
-    let reload = || node.client().fetch_status_and_body("POST", "/-/reload", &[], &[]);
+    let reload = || {
+        node.client()
+            .fetch_status_and_body("POST", "/-/reload", &[], &[])
+    };
     let reload_metric = "prometheus_config_last_reload_successful";
     let config_before = node.http_get("/api/v1/status/config")?;
 
@@ -100,7 +152,10 @@ fn failed_reload_keeps_the_config_and_reports_the_error_position() -> Result<()>
         let growth_kb = node.memory_kb("VmHWM")?.saturating_sub(resident);
 
         if code != 500 || !response.contains(expected) || response.len() > 1_000 {
-            failures.push(format!("{name}: {code} {}", response.chars().take(300).collect::<String>()));
+            failures.push(format!(
+                "{name}: {code} {}",
+                response.chars().take(300).collect::<String>()
+            ));
         }
         if growth_kb > MAX_GROWTH_KB {
             failures.push(format!("{name}: {growth_kb} kB more memory"));
@@ -110,14 +165,27 @@ fn failed_reload_keeps_the_config_and_reports_the_error_position() -> Result<()>
             "{name}: the active configuration changed"
         );
         ensure!(
-            node.http_get("/metrics")?.1.contains(&format!("\n{reload_metric} 0")),
+            node.http_get("/metrics")?
+                .1
+                .contains(&format!("\n{reload_metric} 0")),
             "{name}: the failed reload is not in the metrics"
         );
     }
-    ensure!(failures.is_empty(), "{} cases failed:\n{}", failures.len(), failures.join("\n"));
+    ensure!(
+        failures.is_empty(),
+        "{} cases failed:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
 
     std::fs::write(&file, VALID_CONFIG)?;
-    ensure!(reload()?.0 == 200 && node.http_get("/metrics")?.1.contains(&format!("\n{reload_metric} 1")));
+    ensure!(
+        reload()?.0 == 200
+            && node
+                .http_get("/metrics")?
+                .1
+                .contains(&format!("\n{reload_metric} 1"))
+    );
     node.stop()?;
     Ok(())
 }
@@ -127,9 +195,24 @@ fn failed_reload_keeps_the_config_and_reports_the_error_position() -> Result<()>
 struct FileCase(&'static str, &'static str, &'static [u8], &'static str);
 
 const TARGET_FILE_CASES: [FileCase; 9] = [
-    FileCase("targets: a null target group", "t.json", b"[null]", "nil target group item found"),
-    FileCase("targets: an unknown key", "t.json", br#"[{"target": ["a:1"]}]"#, "unknown field"),
-    FileCase("targets: a truncated list", "t.json", br#"[{"targets": ["a:1"]}"#, "EOF while parsing a list"),
+    FileCase(
+        "targets: a null target group",
+        "t.json",
+        b"[null]",
+        "nil target group item found",
+    ),
+    FileCase(
+        "targets: an unknown key",
+        "t.json",
+        br#"[{"target": ["a:1"]}]"#,
+        "unknown field",
+    ),
+    FileCase(
+        "targets: a truncated list",
+        "t.json",
+        br#"[{"targets": ["a:1"]}"#,
+        "EOF while parsing a list",
+    ),
     FileCase(
         "targets: not UTF-8",
         "t.yml",
@@ -142,7 +225,12 @@ const TARGET_FILE_CASES: [FileCase; 9] = [
         b"[\0]\0",
         "UTF-16 without a byte-order mark",
     ),
-    FileCase("targets: neither JSON nor YAML", "t.txt", b"a:1", "is not valid for file discovery"),
+    FileCase(
+        "targets: neither JSON nor YAML",
+        "t.txt",
+        b"a:1",
+        "is not valid for file discovery",
+    ),
     FileCase(
         "targets: a URL instead of an address",
         "t.yml",
@@ -206,18 +294,33 @@ const WEB_CONFIG_CASES: [FileCase; 6] = [
 fn check_command_reports_invalid_target_files_and_web_configs() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut failures = Vec::new();
-    for (FileCase(name, file, text, expected), is_target_file) in
-        TARGET_FILE_CASES.iter().map(|row| (row, true)).chain(WEB_CONFIG_CASES.iter().map(|row| (row, false)))
+    for (FileCase(name, file, text, expected), is_target_file) in TARGET_FILE_CASES
+        .iter()
+        .map(|row| (row, true))
+        .chain(WEB_CONFIG_CASES.iter().map(|row| (row, false)))
     {
         let path = dir.path().join(file);
         std::fs::write(&path, text)?;
         let config = dir.path().join("prometheus.yml");
-        std::fs::write(&config, config_with_job(&format!("file_sd_configs: [{{files: [{file}]}}]")))?;
+        std::fs::write(
+            &config,
+            config_with_job(&format!("file_sd_configs: [{{files: [{file}]}}]")),
+        )?;
 
-        let (check, path) = if is_target_file { ("config", &config) } else { ("web-config", &path) };
-        let output = Command::new(binary_path()).args(["check", check]).arg(path).output()?;
+        let (check, path) = if is_target_file {
+            ("config", &config)
+        } else {
+            ("web-config", &path)
+        };
+        let output = Command::new(binary_path())
+            .args(["check", check])
+            .arg(path)
+            .output()?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        if output.status.code() != Some(1) || !stderr.contains(expected) || stderr.contains("secret") {
+        if output.status.code() != Some(1)
+            || !stderr.contains(expected)
+            || stderr.contains("secret")
+        {
             failures.push(format!("{name}: {} {stderr}", output.status));
         }
     }
@@ -232,20 +335,32 @@ fn auto_reload_loads_a_changed_file() -> Result<()> {
     let file = dir.path().join("f.yml");
     std::fs::write(&file, VALID_CONFIG)?;
     let flag = format!("--config.file={}", file.display());
-    let flags = [&flag, "--config.auto-reload", "--config.auto-reload-interval=200ms"];
+    let flags = [
+        &flag,
+        "--config.auto-reload",
+        "--config.auto-reload-interval=200ms",
+    ];
     let mut node = Node::start(&dir.path().join("data"), &flags)?;
     let config_contains = |n: &Node, text: &str| -> Result<Option<()>> {
         let config = n.get_api_data("/api/v1/status/config")?;
-        Ok(config["yaml"].as_str().is_some_and(|yaml| yaml.contains(text)).then_some(()))
+        Ok(config["yaml"]
+            .as_str()
+            .is_some_and(|yaml| yaml.contains(text))
+            .then_some(()))
     };
     let timeout = std::time::Duration::from_secs(30);
 
     std::fs::write(&file, "scrape_configs: [{job_name: better}]\n")?;
-    node.poll_until_some(timeout, "the new file", |n| config_contains(n, "job_name: better"))?;
+    node.poll_until_some(timeout, "the new file", |n| {
+        config_contains(n, "job_name: better")
+    })?;
 
     std::fs::write(&file, "scrape_configs: [{job_nam: worse}]\n")?;
     node.wait_for_log("did you mean job_name")?;
-    ensure!(config_contains(&node, "job_name: better")?.is_some(), "a broken file changes nothing");
+    ensure!(
+        config_contains(&node, "job_name: better")?.is_some(),
+        "a broken file changes nothing"
+    );
     node.stop()?;
     Ok(())
 }
@@ -254,7 +369,8 @@ fn auto_reload_loads_a_changed_file() -> Result<()> {
 fn docs_list_every_invalid_config_case() -> Result<()> {
     let line = |ConfigCase(name, _, expected): &ConfigCase| format!("| {name} | `{expected}` |");
     let file_cases = TARGET_FILE_CASES.iter().chain(&WEB_CONFIG_CASES);
-    let file_cases = file_cases.map(|FileCase(name, _, _, expected)| format!("| {name} | `{expected}` |"));
+    let file_cases =
+        file_cases.map(|FileCase(name, _, _, expected)| format!("| {name} | `{expected}` |"));
     tests::check_docs_page_contains(
         "internals/bad-input.md",
         invalid_config_cases().iter().map(line).chain(file_cases),

@@ -52,7 +52,10 @@ fn instant_query_request(text: &str) -> Request {
 }
 
 fn range_query_request(text: &str, parameters: &str) -> Request {
-    Request::Form("/api/v1/query_range", format!("query={}&{parameters}", percent_encode(text)))
+    Request::Form(
+        "/api/v1/query_range",
+        format!("query={}&{parameters}", percent_encode(text)),
+    )
 }
 
 /// Returns a test case whose query fails during evaluation, with status 422.
@@ -95,7 +98,11 @@ fn bad_promql_cases() -> Vec<Case> {
             "x+".repeat(20_000).trim_end_matches('+'),
             "more operators than the limit of 1000",
         ),
-        invalid_query_case("PromQL: text over 1 MiB", &"a".repeat(1_100_000), "the limit is 1048576"),
+        invalid_query_case(
+            "PromQL: text over 1 MiB",
+            &"a".repeat(1_100_000),
+            "the limit is 1048576",
+        ),
         invalid_query_case(
             "PromQL: regular expression with a huge repetition",
             "{a=~\"(a{1000}){1000}\"}",
@@ -113,7 +120,12 @@ fn bad_promql_cases() -> Vec<Case> {
             400,
             "exceeded maximum resolution of 11,000 points",
         ),
-        Case("PromQL: range of 100 years", instant_query_request("count_over_time(up[100y])"), 200, ""),
+        Case(
+            "PromQL: range of 100 years",
+            instant_query_request("count_over_time(up[100y])"),
+            200,
+            "",
+        ),
         evaluation_error_case(
             "PromQL: a subquery of 10^11 steps",
             "max_over_time(up[100y:30ms])",
@@ -128,11 +140,33 @@ fn bad_promql_cases() -> Vec<Case> {
             200,
             "",
         ),
-        invalid_query_case("PromQL: offset out of range", "up offset 300000000y", "duration out of range"),
-        invalid_query_case("PromQL: @ out of range", "up @ 1e300", "timestamp out of bounds"),
-        invalid_query_case("PromQL: offset by an expression that overflows", "up offset (1e300)", "duration"),
-        Case("PromQL: topk of 10^18", instant_query_request("topk(1e18, up)"), 200, ""),
-        Case("PromQL: quantile of NaN", instant_query_request("quantile(NaN, up)"), 200, ""),
+        invalid_query_case(
+            "PromQL: offset out of range",
+            "up offset 300000000y",
+            "duration out of range",
+        ),
+        invalid_query_case(
+            "PromQL: @ out of range",
+            "up @ 1e300",
+            "timestamp out of bounds",
+        ),
+        invalid_query_case(
+            "PromQL: offset by an expression that overflows",
+            "up offset (1e300)",
+            "duration",
+        ),
+        Case(
+            "PromQL: topk of 10^18",
+            instant_query_request("topk(1e18, up)"),
+            200,
+            "",
+        ),
+        Case(
+            "PromQL: quantile of NaN",
+            instant_query_request("quantile(NaN, up)"),
+            200,
+            "",
+        ),
         evaluation_error_case(
             "PromQL: label_replace with a bad regular expression",
             "label_replace(up, \"a\", \"$1\", \"b\", \"(\")",
@@ -159,17 +193,26 @@ fn bad_promql_cases() -> Vec<Case> {
 }
 
 /// A multipart form with the boundary `x`.
-const MULTIPART_FORM: &str = "--x\r\nContent-Disposition: form-data; name=\"query\"\r\n\r\ngood\r\n--x--\r\n";
+const MULTIPART_FORM: &str =
+    "--x\r\nContent-Disposition: form-data; name=\"query\"\r\n\r\ngood\r\n--x--\r\n";
 
 fn multipart_query_request(content_type: &'static str, body: &str) -> Request {
-    Request::PostWithHeaders("/api/v1/query", vec![("Content-Type", content_type)], body.as_bytes().to_vec())
+    Request::PostWithHeaders(
+        "/api/v1/query",
+        vec![("Content-Type", content_type)],
+        body.as_bytes().to_vec(),
+    )
 }
 
 fn bad_http_cases() -> Vec<Case> {
     let many_matchers = "match[]=up&".repeat(50_000);
     let long_url = format!("/api/v1/query?query=1&x={}", "y".repeat(1 << 20));
     let tenant = |name: &str| {
-        Request::WithHeader("X-Scope-OrgID", name.to_owned(), "/api/v1/query?query=1".to_owned())
+        Request::WithHeader(
+            "X-Scope-OrgID",
+            name.to_owned(),
+            "/api/v1/query?query=1".to_owned(),
+        )
     };
 
     vec![
@@ -368,10 +411,22 @@ fn bad_http_cases() -> Vec<Case> {
 fn encode_write_request(pairs: &[(&[u8], &[u8])], samples: &[(i64, f64)]) -> Vec<u8> {
     let mut series = ProtoWriter::default();
     for (name, value) in pairs {
-        series.put_bytes(1, &ProtoWriter::default().put_bytes(1, name).put_bytes(2, value).0);
+        series.put_bytes(
+            1,
+            &ProtoWriter::default()
+                .put_bytes(1, name)
+                .put_bytes(2, value)
+                .0,
+        );
     }
     for (timestamp, value) in samples {
-        series.put_bytes(2, &ProtoWriter::default().put_double(1, *value).put_varint(2, *timestamp as u64).0);
+        series.put_bytes(
+            2,
+            &ProtoWriter::default()
+                .put_double(1, *value)
+                .put_varint(2, *timestamp as u64)
+                .0,
+        );
     }
     let mut out = ProtoWriter::default();
     out.put_bytes(1, &series.0);
@@ -391,12 +446,18 @@ fn remote_write_and_read_cases(now: i64) -> Vec<Case> {
     let empty_series = [0x0a, 0x00].repeat(1_000_000);
     let long_value = "v".repeat(1 << 20);
     let names: Vec<String> = (0..100_000).map(|n| format!("l{n:06}")).collect();
-    let many_labels: Vec<(&[u8], &[u8])> =
-        std::iter::once(name).chain(names.iter().map(|n| (n.as_bytes(), b"v".as_slice()))).collect();
+    let many_labels: Vec<(&[u8], &[u8])> = std::iter::once(name)
+        .chain(names.iter().map(|n| (n.as_bytes(), b"v".as_slice())))
+        .collect();
     let queries: Vec<u8> = [0x0a, 0x00].repeat(500_000);
 
     vec![
-        Case("write: snappy that declares 4 GiB", write(bomb.clone()), 413, "limit of 33554432 bytes"),
+        Case(
+            "write: snappy that declares 4 GiB",
+            write(bomb.clone()),
+            413,
+            "limit of 33554432 bytes",
+        ),
         Case("write: not snappy", write(vec![0xff; 1_000]), 400, "snappy"),
         Case(
             "write: snappy frames instead of a block",
@@ -404,9 +465,24 @@ fn remote_write_and_read_cases(now: i64) -> Vec<Case> {
             400,
             "frame format",
         ),
-        Case("write: a body over 32 MiB", write(vec![0; 33 << 20]), 413, "limit of 33554432 bytes"),
-        Case("write: a million empty series", write(compress_snappy(&empty_series)), 204, ""),
-        Case("write: no metric name", write_series(&[(b"a", b"b")], &samples), 400, "invalid_labels"),
+        Case(
+            "write: a body over 32 MiB",
+            write(vec![0; 33 << 20]),
+            413,
+            "limit of 33554432 bytes",
+        ),
+        Case(
+            "write: a million empty series",
+            write(compress_snappy(&empty_series)),
+            204,
+            "",
+        ),
+        Case(
+            "write: no metric name",
+            write_series(&[(b"a", b"b")], &samples),
+            400,
+            "invalid_labels",
+        ),
         Case(
             "write: an empty label name",
             write_series(&[name, (b"", b"b")], &samples),
@@ -419,15 +495,30 @@ fn remote_write_and_read_cases(now: i64) -> Vec<Case> {
             400,
             "invalid_labels",
         ),
-        Case("write: invalid UTF-8", write_series(&[name, (b"a", b"\xff")], &samples), 400, "invalid_labels"),
+        Case(
+            "write: invalid UTF-8",
+            write_series(&[name, (b"a", b"\xff")], &samples),
+            400,
+            "invalid_labels",
+        ),
         Case(
             "write: a label value of 1 MiB",
             write_series(&[name, (b"a", long_value.as_bytes())], &samples),
             400,
             "label_limit",
         ),
-        Case("write: 100,000 labels", write_series(&many_labels, &samples), 400, "label_limit"),
-        Case("write: the minimum timestamp", write_series(&[name], &[(i64::MIN, 1.0)]), 400, "too_old"),
+        Case(
+            "write: 100,000 labels",
+            write_series(&many_labels, &samples),
+            400,
+            "label_limit",
+        ),
+        Case(
+            "write: the minimum timestamp",
+            write_series(&[name], &[(i64::MIN, 1.0)]),
+            400,
+            "too_old",
+        ),
         Case(
             "write: the maximum timestamp",
             write_series(&[name], &[(i64::MAX, 1.0)]),
@@ -442,7 +533,11 @@ fn remote_write_and_read_cases(now: i64) -> Vec<Case> {
         ),
         Case(
             "write: JSON",
-            Request::WithHeader("Content-Type", "application/json".into(), "POST /api/v1/write".into()),
+            Request::WithHeader(
+                "Content-Type",
+                "application/json".into(),
+                "POST /api/v1/write".into(),
+            ),
             415,
             "application/x-protobuf",
         ),
@@ -458,7 +553,11 @@ fn remote_write_and_read_cases(now: i64) -> Vec<Case> {
         ),
         Case(
             "write: gzip",
-            Request::WithHeader("Content-Encoding", "gzip".into(), "POST /api/v1/write".into()),
+            Request::WithHeader(
+                "Content-Encoding",
+                "gzip".into(),
+                "POST /api/v1/write".into(),
+            ),
             415,
             "only snappy is acceptable",
         ),
@@ -501,13 +600,21 @@ fn encode_request_v2(symbols: &[&str], series: &ProtoWriter) -> Vec<u8> {
 
 fn remote_write_v2_cases(now: i64) -> Vec<Case> {
     let send = |body: &[u8]| {
-        let headers = vec![("Content-Type", V2_CONTENT_TYPE), ("Content-Encoding", "snappy")];
+        let headers = vec![
+            ("Content-Type", V2_CONTENT_TYPE),
+            ("Content-Encoding", "snappy"),
+        ];
         Request::PostWithHeaders("/api/v1/write", headers, compress_snappy(body))
     };
-    let sample = ProtoWriter::default().put_double(1, 1.0).put_varint(2, now as u64).clone();
+    let sample = ProtoWriter::default()
+        .put_double(1, 1.0)
+        .put_varint(2, now as u64)
+        .clone();
     let series_with_refs = |refs: &[u64]| {
         let mut series = ProtoWriter::default();
-        series.put_packed_varints(1, refs.iter().copied()).put_bytes(2, &sample.0);
+        series
+            .put_packed_varints(1, refs.iter().copied())
+            .put_bytes(2, &sample.0);
         series
     };
 
@@ -522,17 +629,28 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
         let mut histogram = Histogram {
             integer: true,
             count: 2.0,
-            positive_spans: vec![Span { offset: 0, length: 2 }],
+            positive_spans: vec![Span {
+                offset: 0,
+                length: 2,
+            }],
             positive_buckets: vec![1.0, 1.0],
             ..Histogram::default()
         };
         change(&mut histogram);
         let series = Series::from_labels(&[("__name__", "bad")]).with_histogram(now, histogram);
-        Case(name, send(&encode_remote_write_v2(&[series])), 400, "invalid_histogram")
+        Case(
+            name,
+            send(&encode_remote_write_v2(&[series])),
+            400,
+            "invalid_histogram",
+        )
     };
 
     let metadata = series_with_refs(&[1, 2])
-        .put_bytes(5, &ProtoWriter::default().put_varint(1, 1).put_varint(4, 9).0)
+        .put_bytes(
+            5,
+            &ProtoWriter::default().put_varint(1, 1).put_varint(4, 9).0,
+        )
         .clone();
     let mut empty_symbols = ProtoWriter::default();
     for _ in 0..1_000_000 {
@@ -541,14 +659,19 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
     empty_symbols.put_bytes(5, &series_with_refs(&[1, 2]).0);
 
     let long_value = "v".repeat(60_000);
-    let mut fan_out =
-        ProtoWriter(encode_request_v2(&["", "__name__", &long_value], &series_with_refs(&[1, 2])));
+    let mut fan_out = ProtoWriter(encode_request_v2(
+        &["", "__name__", &long_value],
+        &series_with_refs(&[1, 2]),
+    ));
     for _ in 0..9_000 {
         fan_out.put_bytes(5, &series_with_refs(&[1, 2]).0);
     }
 
     let mut histogram = ProtoWriter::default();
-    histogram.put_varint(1, 5).put_varint(15, now as u64).put_packed_varints(12, vec![0; 20_000_000]);
+    histogram
+        .put_varint(1, 5)
+        .put_varint(15, now as u64)
+        .put_packed_varints(12, vec![0; 20_000_000]);
     let mut buckets = series_with_refs(&[1, 2]);
     buckets.put_bytes(3, &histogram.0);
 
@@ -585,7 +708,10 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
         ),
         Case(
             "write 2.0: no metric name",
-            send(&encode_request_v2(&["", "a", "b"], &series_with_refs(&[1, 2]))),
+            send(&encode_request_v2(
+                &["", "a", "b"],
+                &series_with_refs(&[1, 2]),
+            )),
             400,
             "no metric name",
         ),
@@ -595,34 +721,61 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
             413,
             "limit of 262144",
         ),
-        Case("write 2.0: a million symbols with two used", send(&empty_symbols.0), 400, "no metric name"),
+        Case(
+            "write 2.0: a million symbols with two used",
+            send(&empty_symbols.0),
+            400,
+            "no metric name",
+        ),
         Case(
             "write 2.0: symbols that become 540 MB of labels",
             send(&fan_out.0),
             413,
             "8 times --web.max-write-request-size",
         ),
-        Case("write 2.0: a histogram of 20 million buckets", send_series(&buckets), 413, "limit of 65536"),
+        Case(
+            "write 2.0: a histogram of 20 million buckets",
+            send_series(&buckets),
+            413,
+            "limit of 65536",
+        ),
         Case(
             "write 2.0: a symbol that is not UTF-8",
             send_series(&series_with_refs(&[1, 3])),
             400,
             "label that is not UTF-8",
         ),
-        invalid_histogram_case("write 2.0: a span of 2^31 buckets", |h| h.positive_spans[0].length = 1 << 31),
+        invalid_histogram_case("write 2.0: a span of 2^31 buckets", |h| {
+            h.positive_spans[0].length = 1 << 31
+        }),
         invalid_histogram_case("write 2.0: spans that overlap", |h| {
-            h.positive_spans = vec![Span { offset: 0, length: 1 }, Span { offset: -1, length: 1 }];
+            h.positive_spans = vec![
+                Span {
+                    offset: 0,
+                    length: 1,
+                },
+                Span {
+                    offset: -1,
+                    length: 1,
+                },
+            ];
         }),
-        invalid_histogram_case("write 2.0: a negative count", |h| h.positive_buckets = vec![1.0, -1.0]),
-        invalid_histogram_case("write 2.0: a count that differs from the sum of the buckets", |h| {
-            h.count = 9.0
+        invalid_histogram_case("write 2.0: a negative count", |h| {
+            h.positive_buckets = vec![1.0, -1.0]
         }),
+        invalid_histogram_case(
+            "write 2.0: a count that differs from the sum of the buckets",
+            |h| h.count = 9.0,
+        ),
         invalid_histogram_case("write 2.0: an unknown schema", |h| h.schema = -10),
         Case(
             "write 2.0: an unknown message",
             Request::PostWithHeaders(
                 "/api/v1/write",
-                vec![("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v3.Request")],
+                vec![(
+                    "Content-Type",
+                    "application/x-protobuf;proto=io.prometheus.write.v3.Request",
+                )],
                 Vec::new(),
             ),
             415,
@@ -633,18 +786,24 @@ fn remote_write_v2_cases(now: i64) -> Vec<Case> {
 
 /// Returns an OTLP request in JSON with one metric.
 fn otlp_json_request(metric: &str) -> Vec<u8> {
-    format!(r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{{"name":"bad",{metric}}}]}}]}}]}}"#)
-        .into_bytes()
+    format!(
+        r#"{{"resourceMetrics":[{{"scopeMetrics":[{{"metrics":[{{"name":"bad",{metric}}}]}}]}}]}}"#
+    )
+    .into_bytes()
 }
 
 fn bad_otlp_cases(now: i64) -> Vec<Case> {
     const PATH: &str = "/api/v1/otlp/v1/metrics";
-    let json =
-        |body: Vec<u8>| Request::PostWithHeaders(PATH, vec![("Content-Type", "application/json")], body);
+    let json = |body: Vec<u8>| {
+        Request::PostWithHeaders(PATH, vec![("Content-Type", "application/json")], body)
+    };
     let compressed = |encoding, body| {
         Request::PostWithHeaders(
             PATH,
-            vec![("Content-Type", "application/json"), ("Content-Encoding", encoding)],
+            vec![
+                ("Content-Type", "application/json"),
+                ("Content-Encoding", encoding),
+            ],
             body,
         )
     };
@@ -659,15 +818,23 @@ fn bad_otlp_cases(now: i64) -> Vec<Case> {
     let mut deep = Vec::new();
     for _ in 0..5_000 {
         // Wrap the value in one more level of the OTLP message `array_value { values { … } }`.
-        deep = ProtoWriter::default().put_bytes(5, &ProtoWriter::default().put_bytes(1, &deep).0).0.clone();
+        deep = ProtoWriter::default()
+            .put_bytes(5, &ProtoWriter::default().put_bytes(1, &deep).0)
+            .0
+            .clone();
     }
-    let attribute = ProtoWriter::default().put_bytes(1, b"a").put_bytes(2, &deep).clone();
-    let resource =
-        ProtoWriter::default().put_bytes(1, &ProtoWriter::default().put_bytes(1, &attribute.0).0).clone();
+    let attribute = ProtoWriter::default()
+        .put_bytes(1, b"a")
+        .put_bytes(2, &deep)
+        .clone();
+    let resource = ProtoWriter::default()
+        .put_bytes(1, &ProtoWriter::default().put_bytes(1, &attribute.0).0)
+        .clone();
     let deep = ProtoWriter::default().put_bytes(1, &resource.0).clone();
 
-    let attributes: Vec<String> =
-        (0..5_000).map(|n| format!(r#"{{"key":"k{n}","value":{{"stringValue":"v"}}}}"#)).collect();
+    let attributes: Vec<String> = (0..5_000)
+        .map(|n| format!(r#"{{"key":"k{n}","value":{{"stringValue":"v"}}}}"#))
+        .collect();
     let many_attributes = otlp_json_request(&format!(
         r#""gauge":{{"dataPoints":[{{{time_field},"asDouble":1,"attributes":[{}]}}]}}"#,
         attributes.join(",")
@@ -684,21 +851,54 @@ fn bad_otlp_cases(now: i64) -> Vec<Case> {
     let mut cases = vec![
         Case(
             "OTLP: not protobuf",
-            Request::PostWithHeaders(PATH, vec![("Content-Type", "application/x-protobuf")], vec![0xff; 40]),
+            Request::PostWithHeaders(
+                PATH,
+                vec![("Content-Type", "application/x-protobuf")],
+                vec![0xff; 40],
+            ),
             400,
             "protobuf",
         ),
-        Case("OTLP: truncated JSON", json(br#"{"resourceMetrics":["#.to_vec()), 400, "json"),
+        Case(
+            "OTLP: truncated JSON",
+            json(br#"{"resourceMetrics":["#.to_vec()),
+            400,
+            "json",
+        ),
         Case(
             "OTLP: text",
-            Request::PostWithHeaders(PATH, vec![("Content-Type", "text/plain")], b"a 1\n".to_vec()),
+            Request::PostWithHeaders(
+                PATH,
+                vec![("Content-Type", "text/plain")],
+                b"a 1\n".to_vec(),
+            ),
             415,
             "unsupported content type",
         ),
-        Case("OTLP: zstd", compressed("zstd", vec![0; 40]), 415, "unsupported compression: zstd"),
-        Case("OTLP: not gzip", compressed("gzip", vec![0xff; 40]), 400, "gzip"),
-        Case("OTLP: gzip that becomes 40 MiB", compressed("gzip", bomb), 413, "limit of 33554432"),
-        Case("OTLP: a body over 32 MiB", json(vec![b' '; 33 << 20]), 413, "33554432"),
+        Case(
+            "OTLP: zstd",
+            compressed("zstd", vec![0; 40]),
+            415,
+            "unsupported compression: zstd",
+        ),
+        Case(
+            "OTLP: not gzip",
+            compressed("gzip", vec![0xff; 40]),
+            400,
+            "gzip",
+        ),
+        Case(
+            "OTLP: gzip that becomes 40 MiB",
+            compressed("gzip", bomb),
+            413,
+            "limit of 33554432",
+        ),
+        Case(
+            "OTLP: a body over 32 MiB",
+            json(vec![b' '; 33 << 20]),
+            413,
+            "33554432",
+        ),
         Case(
             "OTLP: an attribute in 10,000 lists, in JSON",
             json(nested.into_bytes()),
@@ -707,14 +907,25 @@ fn bad_otlp_cases(now: i64) -> Vec<Case> {
         ),
         Case(
             "OTLP: an attribute in 5,000 lists",
-            Request::PostWithHeaders(PATH, vec![("Content-Type", "application/x-protobuf")], deep.0),
+            Request::PostWithHeaders(
+                PATH,
+                vec![("Content-Type", "application/x-protobuf")],
+                deep.0,
+            ),
             400,
             "more than 64 levels",
         ),
-        Case("OTLP: 5,000 attributes", json(many_attributes), 413, "limit of 4096"),
+        Case(
+            "OTLP: 5,000 attributes",
+            json(many_attributes),
+            413,
+            "limit of 4096",
+        ),
         Case(
             "OTLP: 100,001 points without a value",
-            json(otlp_json_request(&format!(r#""gauge":{{"dataPoints":[{points}]}}"#))),
+            json(otlp_json_request(&format!(
+                r#""gauge":{{"dataPoints":[{points}]}}"#
+            ))),
             200,
             "\"rejectedDataPoints\":\"100001\"",
         ),
@@ -733,7 +944,10 @@ fn bad_otlp_cases(now: i64) -> Vec<Case> {
             "OTLP: an exponential scale of -2^31",
             r#""exponentialHistogram":{"aggregationTemporality":2,"dataPoints":[{AT,"count":"1","sum":1,"scale":-2147483648,"positive":{"bucketCounts":["1"]}}]}"#,
         ),
-        ("OTLP: a point without a timestamp", r#""gauge":{"dataPoints":[{"asDouble":1}]}"#),
+        (
+            "OTLP: a point without a timestamp",
+            r#""gauge":{"dataPoints":[{"asDouble":1}]}"#,
+        ),
     ];
     for (name, metric) in rejected_points {
         let body = otlp_json_request(&metric.replace("AT", &time_field));
@@ -761,16 +975,24 @@ fn send_bad_input_request(node: &Node, request: &Request) -> Result<(u16, String
         Request::Get(path) => node.client().fetch_status_and_body("GET", path, &[], &[])?,
         Request::WithHeader(name, value, path) => {
             let (method, path) = path.split_once(' ').unwrap_or(("GET", path));
-            node.client().fetch_status_and_body(method, path, &[(name, value)], &[])?
+            node.client()
+                .fetch_status_and_body(method, path, &[(name, value)], &[])?
         }
-        Request::Post(path, body) => node.client().fetch_status_and_body("POST", path, &[], body)?,
-        Request::PostWithHeaders(path, headers, body) => {
-            node.client().fetch_status_and_body("POST", path, headers, body)?
+        Request::Post(path, body) => {
+            node.client()
+                .fetch_status_and_body("POST", path, &[], body)?
         }
+        Request::PostWithHeaders(path, headers, body) => node
+            .client()
+            .fetch_status_and_body("POST", path, headers, body)?,
         Request::Form(path, form_body) => {
-            node.client().fetch_status_and_body("POST", path, &form, form_body.as_bytes())?
+            node.client()
+                .fetch_status_and_body("POST", path, &form, form_body.as_bytes())?
         }
-        Request::Method(method, path) => node.client().fetch_status_and_body(method, path, &[], &[])?,
+        Request::Method(method, path) => {
+            node.client()
+                .fetch_status_and_body(method, path, &[], &[])?
+        }
         Request::Bytes(bytes) => {
             let mut stream = TcpStream::connect(&node.address)?;
             stream.set_read_timeout(Some(Duration::from_secs(30)))?;
@@ -805,7 +1027,11 @@ fn send_bad_input_request(node: &Node, request: &Request) -> Result<(u16, String
 #[test]
 fn bad_requests_get_the_expected_error_within_the_memory_limit() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let flags = ["--tenancy.enabled", "--web.enable-admin-api", "--web.enable-lifecycle"];
+    let flags = [
+        "--tenancy.enabled",
+        "--web.enable-admin-api",
+        "--web.enable-lifecycle",
+    ];
     let node = Node::start(&dir.path().join("data"), &flags)?;
 
     let now = SystemClock::new().now_ms();
@@ -813,16 +1039,26 @@ fn bad_requests_get_the_expected_error_within_the_memory_limit() -> Result<()> {
         .with_series(&[("__name__", "good")], &[(now, 1.0)], None)
         .with_series(&[("__name__", "other")], &[(now, 1.0)], None)
         .compressed_body();
-    ensure!(node.client().fetch_status_and_body("POST", "/api/v1/write", &[], &good)?.0 == 204);
-    let count_series =
-        |node: &Node| node.query_value("count({__name__=~\".+\"}) + 0 * sum(good)", Some(now as f64 / 1e3));
+    ensure!(
+        node.client()
+            .fetch_status_and_body("POST", "/api/v1/write", &[], &good)?
+            .0
+            == 204
+    );
+    let count_series = |node: &Node| {
+        node.query_value(
+            "count({__name__=~\".+\"}) + 0 * sum(good)",
+            Some(now as f64 / 1e3),
+        )
+    };
     ensure!(count_series(&node)? == Some(2.0));
 
     let mut failures = Vec::new();
     for Case(name, request, expected_status, expected) in all_bad_input_cases(now) {
         node.reset_peak_memory()?;
         let before = node.memory_kb("VmRSS")?;
-        let (status, text) = send_bad_input_request(&node, &request).with_context(|| name.to_owned())?;
+        let (status, text) =
+            send_bad_input_request(&node, &request).with_context(|| name.to_owned())?;
         let growth_kb = node.memory_kb("VmHWM")?.saturating_sub(before);
 
         // Unescape the quotes of a JSON response, so that the expected text can match.
@@ -846,7 +1082,12 @@ fn bad_requests_get_the_expected_error_within_the_memory_limit() -> Result<()> {
     for panics in ["isobar_http_panics_total 0", "isobar_query_panics_total 0"] {
         ensure!(metrics.contains(panics), "no {panics} in the metrics");
     }
-    ensure!(failures.is_empty(), "{} cases failed:\n{}", failures.len(), failures.join("\n"));
+    ensure!(
+        failures.is_empty(),
+        "{} cases failed:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
     node.stop()?;
     Ok(())
 }
@@ -854,9 +1095,20 @@ fn bad_requests_get_the_expected_error_within_the_memory_limit() -> Result<()> {
 #[test]
 fn docs_list_every_bad_request_case() -> Result<()> {
     let line = |Case(name, _, code, expected): &Case| {
-        let code = if *code == 0 { "closed".to_owned() } else { code.to_string() };
-        let expected = if expected.is_empty() { String::new() } else { format!("`{expected}`") };
+        let code = if *code == 0 {
+            "closed".to_owned()
+        } else {
+            code.to_string()
+        };
+        let expected = if expected.is_empty() {
+            String::new()
+        } else {
+            format!("`{expected}`")
+        };
         format!("| {name} | {code} | {expected} |")
     };
-    tests::check_docs_page_contains("internals/bad-input.md", all_bad_input_cases(0).iter().map(line))
+    tests::check_docs_page_contains(
+        "internals/bad-input.md",
+        all_bad_input_cases(0).iter().map(line),
+    )
 }

@@ -37,12 +37,20 @@ fn hostile_targets() -> Vec<Target> {
         }
         encoder.finish().unwrap_or_default()
     };
-    let text_target =
-        |name, body: &[u8], error| Target { name, headers: TEXT, body: body.to_vec(), repetitions: 1, error };
+    let text_target = |name, body: &[u8], error| Target {
+        name,
+        headers: TEXT,
+        body: body.to_vec(),
+        repetitions: 1,
+        error,
+    };
 
     let mut bad_histogram = ProtoWriter::default();
     // Make the histogram invalid: its span declares nine buckets, but only one bucket follows.
-    let span = ProtoWriter::default().put_signed_varint(1, 0).put_varint(2, 9).clone();
+    let span = ProtoWriter::default()
+        .put_signed_varint(1, 0)
+        .put_varint(2, 9)
+        .clone();
     let histogram = ProtoWriter::default()
         .put_varint(1, 3)
         .put_double(2, 1.0)
@@ -59,11 +67,19 @@ fn hostile_targets() -> Vec<Target> {
     vec![
         Target {
             repetitions: 0,
-            ..text_target("scrape: an endless body", &b"bad 1\n".repeat(10_000), "body size limit exceeded")
+            ..text_target(
+                "scrape: an endless body",
+                &b"bad 1\n".repeat(10_000),
+                "body size limit exceeded",
+            )
         },
         Target {
             repetitions: 0,
-            ..text_target("scrape: an endless line", &[b'a'; 65_536], "body size limit exceeded")
+            ..text_target(
+                "scrape: an endless line",
+                &[b'a'; 65_536],
+                "body size limit exceeded",
+            )
         },
         Target {
             name: "scrape: gzip that becomes 64 MiB",
@@ -73,22 +89,45 @@ fn hostile_targets() -> Vec<Target> {
             error: "body size limit exceeded",
         },
         text_target("scrape: braces without a name", b"bad 1\n{} 1\n", "line 2"),
-        text_target("scrape: a label without a value", b"bad 1\nbad{a} 2\n", "line 2"),
-        text_target("scrape: a value that is not a number", b"bad 1\nbad x\n", "line 2"),
-        text_target("scrape: text that is not UTF-8", b"bad{a=\"\xff\"} 1\n", "line 1"),
+        text_target(
+            "scrape: a label without a value",
+            b"bad 1\nbad{a} 2\n",
+            "line 2",
+        ),
+        text_target(
+            "scrape: a value that is not a number",
+            b"bad 1\nbad x\n",
+            "line 2",
+        ),
+        text_target(
+            "scrape: text that is not UTF-8",
+            b"bad{a=\"\xff\"} 1\n",
+            "line 1",
+        ),
         Target {
             headers: OPEN_METRICS,
             ..text_target("scrape: OpenMetrics without an end", b"bad 1\n", "# EOF")
         },
         Target {
             headers: "content-type: text/html\r\n",
-            ..text_target("scrape: an HTML page", b"<html></html>", "unsupported Content-Type")
+            ..text_target(
+                "scrape: an HTML page",
+                b"<html></html>",
+                "unsupported Content-Type",
+            )
         },
-        Target { headers: PROTOBUF, ..text_target("scrape: invalid protobuf", &[0xff; 40], "protobuf") },
+        Target {
+            headers: PROTOBUF,
+            ..text_target("scrape: invalid protobuf", &[0xff; 40], "protobuf")
+        },
         Target {
             headers: PROTOBUF,
             body: delimited,
-            ..text_target("scrape: a native histogram that contradicts itself", b"", "histogram")
+            ..text_target(
+                "scrape: a native histogram that contradicts itself",
+                b"",
+                "histogram",
+            )
         },
         text_target(
             "scrape: more labels than the limit",
@@ -97,7 +136,11 @@ fn hostile_targets() -> Vec<Target> {
         ),
         Target {
             repetitions: 200,
-            ..text_target("scrape: more samples than the limit", b"bad 1\n", "sample limit exceeded")
+            ..text_target(
+                "scrape: more samples than the limit",
+                b"bad 1\n",
+                "sample limit exceeded",
+            )
         },
     ]
 }
@@ -107,7 +150,10 @@ fn hostile_targets() -> Vec<Target> {
 fn start_mock_target(target: &Target) -> Result<String> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?.to_string();
-    let head = format!("HTTP/1.1 200 OK\r\n{}connection: close\r\n\r\n", target.headers);
+    let head = format!(
+        "HTTP/1.1 200 OK\r\n{}connection: close\r\n\r\n",
+        target.headers
+    );
     let body = target.body.clone();
     let repetitions = target.repetitions;
     let is_numbered = target.repetitions > 1;
@@ -167,34 +213,59 @@ fn hostile_targets_fail_only_their_own_scrapes() -> Result<()> {
     let before = node.memory_kb("VmRSS")?;
     let timeout = Duration::from_secs(60);
     // After five scrapes of each target, any memory growth would be visible.
-    let all_scraped_query = format!("count(count_over_time(up[1m]) >= 5) == {}", hostile.len() + 1);
-    node.poll_until_some(timeout, "five scrapes of each", |n| n.query_value(&all_scraped_query, None))?;
+    let all_scraped_query = format!(
+        "count(count_over_time(up[1m]) >= 5) == {}",
+        hostile.len() + 1
+    );
+    node.poll_until_some(timeout, "five scrapes of each", |n| {
+        n.query_value(&all_scraped_query, None)
+    })?;
     let growth_kb = node.memory_kb("VmHWM")?.saturating_sub(before);
-    ensure!(growth_kb < MAX_GROWTH_KB, "{growth_kb} kB more memory with {} hostile targets", hostile.len());
+    ensure!(
+        growth_kb < MAX_GROWTH_KB,
+        "{growth_kb} kB more memory with {} hostile targets",
+        hostile.len()
+    );
     ensure!(
         node.query_value("good", None)? == Some(1.0)
-            && node.query_value("count_over_time(good[1m]) >= 5", None)?.is_some()
+            && node
+                .query_value("count_over_time(good[1m]) >= 5", None)?
+                .is_some()
     );
 
     let response = node.get_api_data("/api/v1/targets?state=active")?;
     let mut failures = Vec::new();
     for (number, target) in std::iter::once(&good).chain(&hostile).enumerate() {
         let pool = format!("j{number}");
-        let active_target =
-            response["activeTargets"].as_array().into_iter().flatten().find(|t| t["scrapePool"] == *pool);
+        let active_target = response["activeTargets"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .find(|t| t["scrapePool"] == *pool);
         let active_target = active_target.with_context(|| format!("no target of {pool}"))?;
         let error = active_target["lastError"].as_str().unwrap_or("");
         let health = active_target["health"].as_str();
-        let is_expected =
-            if target.error.is_empty() { error.is_empty() } else { error.contains(target.error) };
-        if !is_expected || health != Some(if target.error.is_empty() { "up" } else { "down" }) {
+        let is_expected = if target.error.is_empty() {
+            error.is_empty()
+        } else {
+            error.contains(target.error)
+        };
+        if !is_expected
+            || health
+                != Some(if target.error.is_empty() {
+                    "up"
+                } else {
+                    "down"
+                })
+        {
             failures.push(format!("{}: {health:?} {error}", target.name));
         }
     }
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
 
     ensure!(
-        node.query_value("count({__name__=~\"bad.*|a+\"})", None)?.is_none(),
+        node.query_value("count({__name__=~\"bad.*|a+\"})", None)?
+            .is_none(),
         "a sample of a failed scrape was stored"
     );
     node.stop()?;
@@ -258,7 +329,10 @@ fn common_quirks_of_targets_do_not_fail_scrapes() -> Result<()> {
         node.query_value("kube_node_labels{label_79=\"x\"}", None)? == Some(1.0),
         "82 labels and a long value"
     );
-    ensure!(node.query_value("typed{__type__=\"counter\"}", None)? == Some(3.0), "types are labels");
+    ensure!(
+        node.query_value("typed{__type__=\"counter\"}", None)? == Some(3.0),
+        "types are labels"
+    );
     ensure!(
         node.query_value("up{job=\"broken\"}", None)? == Some(0.0),
         "a misconfigured job fails only its own scrapes"
@@ -273,7 +347,10 @@ fn common_quirks_of_targets_do_not_fail_scrapes() -> Result<()> {
             .unwrap_or("")
             .to_owned()
     };
-    ensure!(target_field("broken", "lastError").contains("missing.pem"), "{response}");
+    ensure!(
+        target_field("broken", "lastError").contains("missing.pem"),
+        "{response}"
+    );
     ensure!(
         target_field("good", "health") == "up" && target_field("good", "lastError").is_empty(),
         "{response}"

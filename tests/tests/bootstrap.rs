@@ -16,7 +16,9 @@ fn relay_with_delay(listener: &TcpListener, target: &str, delay: Duration) -> Re
         let client = client?;
         let server = TcpStream::connect(target)?;
         for (mut from, mut to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
-            std::thread::spawn(move || std::io::copy(&mut from, &mut to).and(to.shutdown(Shutdown::Write)));
+            std::thread::spawn(move || {
+                std::io::copy(&mut from, &mut to).and(to.shutdown(Shutdown::Write))
+            });
         }
     }
     Ok(())
@@ -32,7 +34,10 @@ fn a_node_that_has_agreed_to_bootstrap_does_not_also_join() -> Result<()> {
         // The relays listen on 127.0.0.2, which sorts after the nodes' own addresses. A node
         // therefore processes the relay's delayed handshake response last, and that response
         // decides whether it bootstraps or joins a cluster.
-        let relays = [TcpListener::bind("127.0.0.2:0")?, TcpListener::bind("127.0.0.2:0")?];
+        let relays = [
+            TcpListener::bind("127.0.0.2:0")?,
+            TcpListener::bind("127.0.0.2:0")?,
+        ];
         let joins = [relays[1].local_addr()?, relays[0].local_addr()?];
         for ((listener, join), relay_delay_ms) in relays.into_iter().zip(joins).zip([delay, 800]) {
             let flags = [
@@ -55,7 +60,10 @@ fn a_node_that_has_agreed_to_bootstrap_does_not_also_join() -> Result<()> {
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     for node in &mut nodes {
         ensure!(
-            !node.read_log().iter().any(|line| line.contains("a node is joining")),
+            !node
+                .read_log()
+                .iter()
+                .any(|line| line.contains("a node is joining")),
             "{:#?}",
             node.read_log()
         );

@@ -23,14 +23,28 @@ fn start_node_with_data(dir: &Path, flags: &[&str]) -> Result<(Node, i64)> {
     let node = Node::start(&dir.join("data"), flags)?;
     let end = SystemClock::new().now_ms() / 10_000 * 10_000;
     let samples = |factor: f64| -> Vec<(i64, f64)> {
-        (0..60).map(|n| (end - 600_000 + n * 10_000 + 10_000, factor * n as f64 / 3.0)).collect()
+        (0..60)
+            .map(|n| (end - 600_000 + n * 10_000 + 10_000, factor * n as f64 / 3.0))
+            .collect()
     };
     let request = WriteRequest::default()
-        .with_series(&[("__name__", "seen"), ("job", "client"), ("instance", "a")], &samples(1.0), None)
-        .with_series(&[("__name__", "seen"), ("job", "client"), ("instance", "b")], &samples(-1e9), None)
+        .with_series(
+            &[("__name__", "seen"), ("job", "client"), ("instance", "a")],
+            &samples(1.0),
+            None,
+        )
+        .with_series(
+            &[("__name__", "seen"), ("job", "client"), ("instance", "b")],
+            &samples(-1e9),
+            None,
+        )
         .with_metadata("seen", "What clients see.");
-    let (status, body) =
-        node.client().fetch_status_and_body("POST", "/api/v1/write", &[], &request.compressed_body())?;
+    let (status, body) = node.client().fetch_status_and_body(
+        "POST",
+        "/api/v1/write",
+        &[],
+        &request.compressed_body(),
+    )?;
     ensure!(status == 204, "{status} {}", String::from_utf8_lossy(&body));
     Ok((node, end / 1_000))
 }
@@ -39,7 +53,11 @@ fn run_binary_and_capture_stdout(binary: &str, dir: &Path, args: &[&str]) -> Res
     let output = Command::new(binary).args(args).current_dir(dir).output()?;
     let out = String::from_utf8_lossy(&output.stdout);
     let err = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{args:?}: {}: {out}{err}", output.status);
+    ensure!(
+        output.status.success(),
+        "{args:?}: {}: {out}{err}",
+        output.status
+    );
     Ok(out.into_owned())
 }
 
@@ -49,7 +67,9 @@ fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
     if !has_test_prerequisites("peers", promtool.as_ref().err().cloned()) {
         return Ok(());
     }
-    let Ok(promtool) = promtool else { return Ok(()) };
+    let Ok(promtool) = promtool else {
+        return Ok(());
+    };
 
     let dir = tempfile::tempdir()?;
     let (node, end) = start_node_with_data(dir.path(), &["--config.file=/dev/null"])?;
@@ -59,27 +79,60 @@ fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
     let instant = run_binary_and_capture_stdout(
         &promtool,
         dir.path(),
-        &["query", "instant", &time_flag, &server, "seen{instance=\"a\"}"],
+        &[
+            "query",
+            "instant",
+            &time_flag,
+            &server,
+            "seen{instance=\"a\"}",
+        ],
     )?;
-    ensure!(instant.starts_with("seen{instance=\"a\", job=\"client\"} => 19.66"), "{instant}");
+    ensure!(
+        instant.starts_with("seen{instance=\"a\", job=\"client\"} => 19.66"),
+        "{instant}"
+    );
     let start = format!("--start={}", end - 60);
     let stop = format!("--end={end}");
     let range = run_binary_and_capture_stdout(
         &promtool,
         dir.path(),
-        &["query", "range", &start, &stop, "--step=30s", &server, "sum by (job) (seen)"],
+        &[
+            "query",
+            "range",
+            &start,
+            &stop,
+            "--step=30s",
+            &server,
+            "sum by (job) (seen)",
+        ],
     )?;
     ensure!(range.lines().count() == 4, "{range}");
 
-    let series =
-        run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "series", "--match=seen", &server])?;
-    ensure!(series.lines().count() == 2 && series.contains("instance=\"b\""), "{series}");
-    let labels =
-        run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "labels", &server, "instance"])?;
-    ensure!(labels.split_whitespace().collect::<Vec<_>>() == ["a", "b"], "{labels}");
-    let error = run_binary_and_capture_stdout(&promtool, dir.path(), &["query", "instant", &server, "sum("])
-        .unwrap_err()
-        .to_string();
+    let series = run_binary_and_capture_stdout(
+        &promtool,
+        dir.path(),
+        &["query", "series", "--match=seen", &server],
+    )?;
+    ensure!(
+        series.lines().count() == 2 && series.contains("instance=\"b\""),
+        "{series}"
+    );
+    let labels = run_binary_and_capture_stdout(
+        &promtool,
+        dir.path(),
+        &["query", "labels", &server, "instance"],
+    )?;
+    ensure!(
+        labels.split_whitespace().collect::<Vec<_>>() == ["a", "b"],
+        "{labels}"
+    );
+    let error = run_binary_and_capture_stdout(
+        &promtool,
+        dir.path(),
+        &["query", "instant", &server, "sum("],
+    )
+    .unwrap_err()
+    .to_string();
     ensure!(error.contains("parse error"), "{error}");
 
     run_binary_and_capture_stdout(&promtool, dir.path(), &["debug", "all", &server])?;
@@ -89,7 +142,15 @@ fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
     // per sample with the given job and the current time, plus the metadata of the families.
     let now = SystemClock::new().now_ms();
     let pushed = WriteRequest::default()
-        .with_series(&[("__name__", "pushed_total"), ("job", "promtool"), ("a", "b")], &[(now, 4.0)], None)
+        .with_series(
+            &[
+                ("__name__", "pushed_total"),
+                ("job", "promtool"),
+                ("a", "b"),
+            ],
+            &[(now, 4.0)],
+            None,
+        )
         .with_metadata("pushed_total", "Pushed.");
     let headers = [
         ("Content-Type", "application/x-protobuf"),
@@ -97,10 +158,16 @@ fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
         ("User-Agent", "promtool/3.16.0"),
         ("X-Prometheus-Remote-Write-Version", "0.1.0"),
     ];
-    let (status, _) =
-        node.client().fetch_status_and_body("POST", "/api/v1/write", &headers, &pushed.compressed_body())?;
+    let (status, _) = node.client().fetch_status_and_body(
+        "POST",
+        "/api/v1/write",
+        &headers,
+        &pushed.compressed_body(),
+    )?;
     ensure!(status == 204, "{status}");
-    ensure!(node.query_value("pushed_total{job=\"promtool\"}", Some(now as f64 / 1e3))? == Some(4.0));
+    ensure!(
+        node.query_value("pushed_total{job=\"promtool\"}", Some(now as f64 / 1e3))? == Some(4.0)
+    );
 
     // promtool accepts the output of `/metrics` and `/federate`.
     let (_, metrics) = node.http_get("/metrics")?;
@@ -108,10 +175,16 @@ fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
     for (name, text) in [("metrics", metrics), ("federate", federated)] {
         let file = dir.path().join(name);
         std::fs::write(&file, text)?;
-        let output =
-            Command::new(&promtool).args(["check", "metrics"]).stdin(std::fs::File::open(&file)?).output()?;
+        let output = Command::new(&promtool)
+            .args(["check", "metrics"])
+            .stdin(std::fs::File::open(&file)?)
+            .output()?;
         // Only exit code 1 means a format error. Lint findings (exit code 3) are tolerated.
-        ensure!(output.status.code() != Some(1), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.code() != Some(1),
+            "{name}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
     Ok(())
 }
@@ -132,7 +205,8 @@ fn grafana_requests(end: i64) -> Vec<GrafanaRequest> {
             .join("&")
     };
     let range_params = [("start", start.to_string()), ("end", end.to_string())];
-    let range_params: Vec<(&str, &str)> = range_params.iter().map(|(n, v)| (*n, v.as_str())).collect();
+    let range_params: Vec<(&str, &str)> =
+        range_params.iter().map(|(n, v)| (*n, v.as_str())).collect();
     let form_with_range = |extra: &[(&str, &str)]| form(&[extra, &range_params].concat());
 
     vec![
@@ -143,10 +217,25 @@ fn grafana_requests(end: i64) -> Vec<GrafanaRequest> {
             form(&[("query", "1+1"), ("time", &end.to_string())]),
             "/data/result/1",
         ),
-        GrafanaRequest("GET", "/api/v1/status/buildinfo", String::new(), "/data/version"),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/status/buildinfo",
+            String::new(),
+            "/data/version",
+        ),
         // The requests of Grafana's label browser and autocompletion.
-        GrafanaRequest("GET", "/api/v1/label/__name__/values", form_with_range(&[]), "/data/0"),
-        GrafanaRequest("GET", "/api/v1/labels", form_with_range(&[("match[]", "seen")]), "/data/0"),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/label/__name__/values",
+            form_with_range(&[]),
+            "/data/0",
+        ),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/labels",
+            form_with_range(&[("match[]", "seen")]),
+            "/data/0",
+        ),
         GrafanaRequest("POST", "/api/v1/labels", form_with_range(&[]), "/data/0"),
         GrafanaRequest(
             "GET",
@@ -160,8 +249,18 @@ fn grafana_requests(end: i64) -> Vec<GrafanaRequest> {
             form_with_range(&[("match[]", "seen{job=\"client\"}")]),
             "/data/1/instance",
         ),
-        GrafanaRequest("GET", "/api/v1/metadata", String::new(), "/data/seen/0/help"),
-        GrafanaRequest("GET", "/api/v1/metadata", form(&[("limit_per_metric", "1")]), "/data/seen/0/type"),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/metadata",
+            String::new(),
+            "/data/seen/0/help",
+        ),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/metadata",
+            form(&[("limit_per_metric", "1")]),
+            "/data/seen/0/type",
+        ),
         // The requests of Grafana's Explore view and dashboard panels.
         GrafanaRequest(
             "POST",
@@ -175,11 +274,20 @@ fn grafana_requests(end: i64) -> Vec<GrafanaRequest> {
             form(&[("query", "seen"), ("time", &format!("{end}.5"))]),
             "/data/result/0/value/1",
         ),
-        GrafanaRequest("POST", "/api/v1/query_exemplars", form_with_range(&[("query", "seen")]), "/data"),
+        GrafanaRequest(
+            "POST",
+            "/api/v1/query_exemplars",
+            form_with_range(&[("query", "seen")]),
+            "/data",
+        ),
         GrafanaRequest(
             "POST",
             "/api/v1/query",
-            form(&[("query", "count({__name__=\"seen\"})"), ("time", &end.to_string()), ("limit", "1")]),
+            form(&[
+                ("query", "count({__name__=\"seen\"})"),
+                ("time", &end.to_string()),
+                ("limit", "1"),
+            ]),
             "/data/result",
         ),
         GrafanaRequest(
@@ -188,18 +296,48 @@ fn grafana_requests(end: i64) -> Vec<GrafanaRequest> {
             form(&[("query", "sum(rate(seen[5m])) by (job)")]),
             "/data/grouping/0",
         ),
-        GrafanaRequest("GET", "/api/v1/format_query", form(&[("query", "sum(seen)by(job)")]), "/data"),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/format_query",
+            form(&[("query", "sum(seen)by(job)")]),
+            "/data",
+        ),
         // The requests of Grafana's alert list and rule hints.
         GrafanaRequest("GET", "/api/v1/rules", String::new(), "/data/groups"),
-        GrafanaRequest("GET", "/api/v1/rules", form(&[("type", "alert")]), "/data/groups"),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/rules",
+            form(&[("type", "alert")]),
+            "/data/groups",
+        ),
         GrafanaRequest("GET", "/api/v1/alerts", String::new(), "/data/alerts"),
-        GrafanaRequest("GET", "/api/v1/alertmanagers", String::new(), "/data/activeAlertmanagers"),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/alertmanagers",
+            String::new(),
+            "/data/activeAlertmanagers",
+        ),
         // The requests of Grafana's data source health and cardinality panels.
-        GrafanaRequest("GET", "/api/v1/status/tsdb", form(&[("limit", "10")]), "/data/headStats/numSeries"),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/status/tsdb",
+            form(&[("limit", "10")]),
+            "/data/headStats/numSeries",
+        ),
         GrafanaRequest("GET", "/api/v1/status/config", String::new(), "/data/yaml"),
         GrafanaRequest("GET", "/api/v1/status/flags", String::new(), "/data"),
-        GrafanaRequest("GET", "/api/v1/status/runtimeinfo", String::new(), "/data/startTime"),
-        GrafanaRequest("GET", "/api/v1/targets", form(&[("state", "active")]), "/data/activeTargets"),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/status/runtimeinfo",
+            String::new(),
+            "/data/startTime",
+        ),
+        GrafanaRequest(
+            "GET",
+            "/api/v1/targets",
+            form(&[("state", "active")]),
+            "/data/activeTargets",
+        ),
     ]
 }
 
@@ -210,14 +348,22 @@ fn grafana_requests_and_the_client_golang_fallback_succeed() -> Result<()> {
     for GrafanaRequest(method, path, pairs, pointer) in grafana_requests(end) {
         let form = [("Content-Type", "application/x-www-form-urlencoded")];
         let (status, body) = match method {
-            "POST" => node.client().fetch_status_and_body("POST", path, &form, pairs.as_bytes())?,
-            _ => node.client().fetch_status_and_body("GET", &format!("{path}?{pairs}"), &[], &[])?,
+            "POST" => node
+                .client()
+                .fetch_status_and_body("POST", path, &form, pairs.as_bytes())?,
+            _ => {
+                node.client()
+                    .fetch_status_and_body("GET", &format!("{path}?{pairs}"), &[], &[])?
+            }
         };
         let text = String::from_utf8_lossy(&body).into_owned();
         ensure!(status == 200, "{method} {path}?{pairs}: {status} {text}");
         let json: Value = serde_json::from_str(&text)?;
         ensure!(json["status"] == "success", "{method} {path}: {text}");
-        ensure!(json.pointer(pointer).is_some(), "{method} {path}?{pairs}: {pointer} is missing in {text}");
+        ensure!(
+            json.pointer(pointer).is_some(),
+            "{method} {path}?{pairs}: {pointer} is missing in {text}"
+        );
     }
 
     // client_golang posts a form, and retries with GET after a 403, 405 or 501.
@@ -230,9 +376,14 @@ fn grafana_requests_and_the_client_golang_fallback_succeed() -> Result<()> {
         ("/api/v1/series", "match[]=seen"),
     ] {
         let form = [("Content-Type", "application/x-www-form-urlencoded")];
-        let (mut status, _) = node.client().fetch_status_and_body("POST", path, &form, pairs.as_bytes())?;
+        let (mut status, _) =
+            node.client()
+                .fetch_status_and_body("POST", path, &form, pairs.as_bytes())?;
         if [403, 405, 501].contains(&status) {
-            status = node.client().fetch_status_and_body("GET", &format!("{path}?{pairs}"), &[], &[])?.0;
+            status = node
+                .client()
+                .fetch_status_and_body("GET", &format!("{path}?{pairs}"), &[], &[])?
+                .0;
         }
         ensure!(status == 200, "{path}: {status}");
     }
@@ -246,7 +397,10 @@ fn start_prometheus(binary: &str, dir: &Path, config: &str) -> Result<(ChildGuar
     let address = tests::node::free_loopback_address()?;
     let child = Command::new(binary)
         .arg(format!("--config.file={}", file.display()))
-        .arg(format!("--storage.tsdb.path={}", dir.join("peer").display()))
+        .arg(format!(
+            "--storage.tsdb.path={}",
+            dir.join("peer").display()
+        ))
         .arg(format!("--web.listen-address={address}"))
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -254,9 +408,16 @@ fn start_prometheus(binary: &str, dir: &Path, config: &str) -> Result<(ChildGuar
     Ok((ChildGuard(child), address))
 }
 
-fn fetch_range_query_result(address: &str, expression: &str, start: i64, end: i64) -> Result<Value> {
-    let path =
-        format!("/api/v1/query_range?query={}&start={start}&end={end}&step=10", percent_encode(expression));
+fn fetch_range_query_result(
+    address: &str,
+    expression: &str,
+    start: i64,
+    end: i64,
+) -> Result<Value> {
+    let path = format!(
+        "/api/v1/query_range?query={}&start={start}&end={end}&step=10",
+        percent_encode(expression)
+    );
     let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
     Ok(response["data"]["result"].clone())
 }
@@ -292,7 +453,8 @@ fn prometheus_can_use_remote_read_and_federation() -> Result<()> {
         Ok((found.as_array().map(Vec::len) == Some(2)).then_some(found))
     })?;
     for series in isobar_result.as_array().context("a matrix")? {
-        let is_same_series = |other: &&Value| other["metric"]["instance"] == series["metric"]["instance"];
+        let is_same_series =
+            |other: &&Value| other["metric"]["instance"] == series["metric"]["instance"];
         let other = prometheus_result
             .as_array()
             .context("a matrix")?
@@ -308,15 +470,24 @@ fn prometheus_can_use_remote_read_and_federation() -> Result<()> {
     // Prometheus scrapes the federation endpoint successfully, and its series have the external
     // label.
     node.poll_until_some(TIMEOUT, "federation", |_| {
-        let path = format!("/api/v1/query?query={}", percent_encode("up{job=\"federate\"} == 1"));
+        let path = format!(
+            "/api/v1/query?query={}",
+            percent_encode("up{job=\"federate\"} == 1")
+        );
         let response: Value = serde_json::from_slice(&Client::new(&address).get(&path)?)?;
         Ok((response["data"]["result"].as_array().map(Vec::len) == Some(1)).then_some(()))
     })?;
 
     let targets: Value = serde_json::from_slice(&Client::new(&address).get("/api/v1/targets")?)?;
-    ensure!(targets["data"]["activeTargets"][0]["lastError"] == "", "{targets}");
+    ensure!(
+        targets["data"]["activeTargets"][0]["lastError"] == "",
+        "{targets}"
+    );
     let (_, text) = node.http_get("/federate?match[]=seen")?;
-    ensure!(text.contains("instance=\"a\",job=\"client\",region=\"test\"} 19.66"), "{text}");
+    ensure!(
+        text.contains("instance=\"a\",job=\"client\",region=\"test\"} 19.66"),
+        "{text}"
+    );
     Ok(())
 }
 
@@ -337,26 +508,42 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
     let logged: Value = serde_json::from_str(&line)?;
     ensure!(logged["params"]["query"] == "sum(seen)", "{line}");
     ensure!(
-        logged["httpRequest"]["clientIP"] == "127.0.0.1" && logged["httpRequest"]["path"] == "/api/v1/query"
+        logged["httpRequest"]["clientIP"] == "127.0.0.1"
+            && logged["httpRequest"]["path"] == "/api/v1/query"
     );
-    ensure!(logged["stats"]["samples"]["totalQueryableSamples"].as_u64() > Some(0), "{line}");
+    ensure!(
+        logged["stats"]["samples"]["totalQueryableSamples"].as_u64() > Some(0),
+        "{line}"
+    );
 
     // A slow query is listed, can be cancelled by its ID, and is logged after a crash.
     let slow = "quantile_over_time(0.5, (vector(1))[100m:100ms])";
-    let path =
-        format!("/api/v1/query_range?query={}&start={}&end={end}&step=1", percent_encode(slow), end - 10_000);
+    let path = format!(
+        "/api/v1/query_range?query={}&start={}&end={end}&step=1",
+        percent_encode(slow),
+        end - 10_000
+    );
     let spawn_slow_query = |node: &Node| {
         let address = node.address.clone();
         let path = path.clone();
-        std::thread::spawn(move || Client::new(&address).fetch_status_and_body("GET", &path, &[], &[]))
+        std::thread::spawn(move || {
+            Client::new(&address).fetch_status_and_body("GET", &path, &[], &[])
+        })
     };
     // Wait until the query uses memory, which shows that its evaluation has begun. Only then is it
     // in the active query file that the next start reports after a crash; the API lists it as
     // active from its arrival.
     let running_query_id = |n: &Node| -> Result<Option<u64>> {
         let queries = n.get_api_data("/api/v1/status/active_queries")?;
-        let found = queries.as_array().context("a list")?.iter().find(|q| q["query"] == slow).cloned();
-        Ok(found.filter(|q| q["peakBytes"].as_u64() > Some(0)).and_then(|q| q["id"].as_u64()))
+        let found = queries
+            .as_array()
+            .context("a list")?
+            .iter()
+            .find(|q| q["query"] == slow)
+            .cloned();
+        Ok(found
+            .filter(|q| q["peakBytes"].as_u64() > Some(0))
+            .and_then(|q| q["id"].as_u64()))
     };
 
     let request = spawn_slow_query(&node);
@@ -368,11 +555,15 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
         &[],
     )?;
     ensure!(status == 204);
-    let Ok(response) = request.join() else { bail!("the query thread panicked") };
+    let Ok(response) = request.join() else {
+        bail!("the query thread panicked")
+    };
     let (status, body) = response?;
     ensure!(status == 499, "{status} {}", String::from_utf8_lossy(&body));
     ensure!(
-        node.client().fetch_status_and_body("DELETE", "/api/v1/status/active_queries/999999", &[], &[])?.0
+        node.client()
+            .fetch_status_and_body("DELETE", "/api/v1/status/active_queries/999999", &[], &[])?
+            .0
             == 404
     );
 
@@ -391,7 +582,10 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
     let mut node = Node::spawn(&data, &[&flag])?;
     node.wait_for_log("ready to serve")?;
     let (_, log) = node.stop()?;
-    ensure!(!log.join("\n").contains("did not finish"), "a clean shutdown leaves no unfinished queries");
+    ensure!(
+        !log.join("\n").contains("did not finish"),
+        "a clean shutdown leaves no unfinished queries"
+    );
     Ok(())
 }
 
@@ -418,10 +612,13 @@ fn configuration_secrets_appear_in_no_response_or_log() -> Result<()> {
     std::fs::write(&config, text)?;
 
     let flag = format!("--config.file={}", config.display());
-    let mut node =
-        Node::start(&dir.path().join("data"), &[&flag, "--log.level=debug", "--web.enable-lifecycle"])?;
+    let mut node = Node::start(
+        &dir.path().join("data"),
+        &[&flag, "--log.level=debug", "--web.enable-lifecycle"],
+    )?;
     node.poll_until_some(TIMEOUT, "every job has been scraped", |n| {
-        Ok(n.query_value("count(up == 0)", None)?.filter(|count| *count == jobs.len() as f64))
+        Ok(n.query_value("count(up == 0)", None)?
+            .filter(|count| *count == jobs.len() as f64))
     })?;
 
     let mut successful_requests = 0;
@@ -432,11 +629,19 @@ fn configuration_secrets_appear_in_no_response_or_log() -> Result<()> {
         let mut path = endpoint.path.replace("{*", "{");
         let mut query = Vec::new();
         for parameter in endpoint.parameters {
-            let example = if parameter.name == "scrapePool" { "job1" } else { parameter.example };
+            let example = if parameter.name == "scrapePool" {
+                "job1"
+            } else {
+                parameter.example
+            };
             if parameter.location == api::ParameterLocation::Path {
                 path = path.replace(&format!("{{{}}}", parameter.name), example);
             } else if parameter.required {
-                query.push(format!("{}={}", percent_encode(parameter.name), percent_encode(example)));
+                query.push(format!(
+                    "{}={}",
+                    percent_encode(parameter.name),
+                    percent_encode(example)
+                ));
             }
         }
 
@@ -447,15 +652,31 @@ fn configuration_secrets_appear_in_no_response_or_log() -> Result<()> {
     ensure!(successful_requests > 40, "{successful_requests}");
 
     let served_config = node.get_api_data("/api/v1/status/config")?;
-    ensure!(served_config["yaml"].as_str().is_some_and(|yaml| yaml.contains("<secret>")), "{served_config}");
+    ensure!(
+        served_config["yaml"]
+            .as_str()
+            .is_some_and(|yaml| yaml.contains("<secret>")),
+        "{served_config}"
+    );
 
     // The error message of a failed configuration reload must not reveal secrets.
-    std::fs::write(&config, "scrape_configs:\n- job_name: a\n  basic_auth: {passwort: canary-secret-11}\n")?;
-    let (status, body) = node.client().fetch_status_and_body("POST", "/-/reload", &[], &[])?;
+    std::fs::write(
+        &config,
+        "scrape_configs:\n- job_name: a\n  basic_auth: {passwort: canary-secret-11}\n",
+    )?;
+    let (status, body) = node
+        .client()
+        .fetch_status_and_body("POST", "/-/reload", &[], &[])?;
     let body = String::from_utf8_lossy(&body).into_owned();
-    ensure!(status == 500 && body.contains("passwort") && !body.contains(CANARY), "{body}");
+    ensure!(
+        status == 500 && body.contains("passwort") && !body.contains(CANARY),
+        "{body}"
+    );
     let notifications = node.get_api_data("/api/v1/notifications")?;
-    ensure!(notifications[0]["text"] == "Configuration reload has failed.", "{notifications}");
+    ensure!(
+        notifications[0]["text"] == "Configuration reload has failed.",
+        "{notifications}"
+    );
 
     let (_, log) = node.stop()?;
     let log = log.join("\n");
@@ -467,9 +688,16 @@ fn configuration_secrets_appear_in_no_response_or_log() -> Result<()> {
 /// that no other client can reach it.
 #[test]
 fn an_address_without_a_host_listens_on_ipv4_and_ipv6() -> Result<()> {
-    let probe_args = ["-n", "sh", "-c", "ip link set lo up && ip -6 addr show dev lo | grep ::1"];
-    let has_namespaces =
-        Command::new("unshare").args(probe_args).output().is_ok_and(|output| output.status.success());
+    let probe_args = [
+        "-n",
+        "sh",
+        "-c",
+        "ip link set lo up && ip -6 addr show dev lo | grep ::1",
+    ];
+    let has_namespaces = Command::new("unshare")
+        .args(probe_args)
+        .output()
+        .is_ok_and(|output| output.status.success());
     if !has_test_prerequisites(
         "root",
         (!has_namespaces).then(|| "cannot create a network namespace (unshare -n, ip)".to_owned()),
@@ -478,7 +706,13 @@ fn an_address_without_a_host_listens_on_ipv4_and_ipv6() -> Result<()> {
     }
 
     let dir = tempfile::tempdir()?;
-    let in_namespace = ["unshare", "-n", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""];
+    let in_namespace = [
+        "unshare",
+        "-n",
+        "sh",
+        "-c",
+        "ip link set lo up && exec \"$0\" \"$@\"",
+    ];
     let launch = LaunchOptions {
         wrapper: in_namespace.map(str::to_owned).to_vec(),
         listen: Some((":9090".into(), "127.0.0.1:0".into())),
@@ -510,31 +744,52 @@ fn unescaped_urls_and_multipart_forms_are_accepted() -> Result<()> {
     let (node, end) = start_node_with_data(dir.path(), &["--web.enable-admin-api"])?;
     let server = format!("http://{}", node.address);
     let curl = |args: &[&str]| {
-        run_binary_and_capture_stdout("curl", dir.path(), &[&["-s", "-S", "-g"][..], args].concat())
+        run_binary_and_capture_stdout(
+            "curl",
+            dir.path(),
+            &[&["-s", "-S", "-g"][..], args].concat(),
+        )
     };
     let time = end.to_string();
 
     for (path, expected) in [
-        (format!("/api/v1/query?query=seen{{instance=\"a\"}}<100&time={time}"), "19.66"),
+        (
+            format!("/api/v1/query?query=seen{{instance=\"a\"}}<100&time={time}"),
+            "19.66",
+        ),
         (
             "/api/v1/series?match[]=seen{job=\"client\"}&match[]=up{job=\"none\"}".to_owned(),
             "\"instance\":\"b\"",
         ),
-        ("/federate?match[]={job=\"client\"}".to_owned(), "# TYPE seen"),
+        (
+            "/federate?match[]={job=\"client\"}".to_owned(),
+            "# TYPE seen",
+        ),
     ] {
         let response = curl(&[&format!("{server}{path}")])?;
         ensure!(response.contains(expected), "{path}: {response}");
     }
 
     let query = format!("{server}/api/v1/query");
-    let response = curl(&[&query, "-F", "query=seen{instance=\"a\"}", "-F", &format!("time={time}")])?;
+    let response = curl(&[
+        &query,
+        "-F",
+        "query=seen{instance=\"a\"}",
+        "-F",
+        &format!("time={time}"),
+    ])?;
     ensure!(response.contains("19.66"), "{response}");
     let response = curl(&[&format!("{server}/api/v1/series"), "-F", "match[]=seen"])?;
     ensure!(response.contains("\"instance\":\"b\""), "{response}");
 
     let delete = format!("{server}/api/v1/admin/tsdb/delete_series?match[]={{instance=\"a\"}}");
     ensure!(curl(&["-X", "POST", "-w", "%{http_code}", &delete])? == "204");
-    ensure!(node.instant_query("seen", Some(end as f64))?.as_array().map(Vec::len) == Some(1));
+    ensure!(
+        node.instant_query("seen", Some(end as f64))?
+            .as_array()
+            .map(Vec::len)
+            == Some(1)
+    );
     node.stop()?;
     Ok(())
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
-use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders};
+use tests::cluster::{
+    CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders,
+};
 use tests::oracle::Writer;
 use tests::three_nodes;
 
@@ -57,9 +59,16 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
     let leader_ids = shard_leaders(&nodes[0])?.context("all shards have leaders")?;
     let ids: Vec<String> = nodes
         .iter()
-        .map(|node| Ok(fetch_status(node)?["node"].as_str().context("a node id")?.to_owned()))
+        .map(|node| {
+            Ok(fetch_status(node)?["node"]
+                .as_str()
+                .context("a node id")?
+                .to_owned())
+        })
         .collect::<Result<_>>()?;
-    let victim = (0..3).find(|i| leader_ids.contains(&ids[*i])).context("a node leads a shard")?;
+    let victim = (0..3)
+        .find(|i| leader_ids.contains(&ids[*i]))
+        .context("a node leads a shard")?;
 
     let killed = nodes.remove(victim);
     let addresses: Vec<String> = nodes.iter().map(|node| node.address.clone()).collect();
@@ -73,19 +82,28 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
             })
             .collect();
         killed.kill()?;
-        sending.into_iter().map(|thread| thread.join().expect("a writer ends")).collect::<Result<_>>()
+        sending
+            .into_iter()
+            .map(|thread| thread.join().expect("a writer ends"))
+            .collect::<Result<_>>()
     })?;
     println!("longest pauses of the writers after the kill: {write_gaps:?}");
 
     for writer in &writers {
-        ensure!(writer.unknown_outcome_write_count() == 0, "a round is still unknown: {writer:?}");
+        ensure!(
+            writer.unknown_outcome_write_count() == 0,
+            "a round is still unknown: {writer:?}"
+        );
         for node in &nodes {
             writer.check_stored_samples(node)?;
         }
     }
 
     let cluster_status = fetch_status(&nodes[0])?;
-    ensure!(cluster_status["underReplicatedShards"] == 3, "the lost replicas are shown: {cluster_status}");
+    ensure!(
+        cluster_status["underReplicatedShards"] == 3,
+        "the lost replicas are shown: {cluster_status}"
+    );
     let name = ["a", "b", "c"][victim];
     let mut lags = Vec::new();
     for shard in cluster_status["shards"].as_array().context("shards")? {
@@ -94,11 +112,20 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
             .iter()
             .find(|replica| replica["node"] == *ids[victim])
             .and_then(|replica| replica["lag"].as_u64());
-        let max_applied = replicas.iter().filter_map(|replica| replica["applied"].as_u64()).max();
-        ensure!(lag < max_applied, "the killed replica lacks only a part of the log: {shard}");
+        let max_applied = replicas
+            .iter()
+            .filter_map(|replica| replica["applied"].as_u64())
+            .max();
+        ensure!(
+            lag < max_applied,
+            "the killed replica lacks only a part of the log: {shard}"
+        );
         lags.extend(lag);
     }
-    ensure!(lags.iter().any(|lag| *lag > 0), "the lag of the killed replicas: {lags:?}");
+    ensure!(
+        lags.iter().any(|lag| *lag > 0),
+        "the lag of the killed replicas: {lags:?}"
+    );
 
     let output = run_cluster_command(&nodes[1], &["status"])?;
     ensure!(
@@ -118,17 +145,29 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
     let (mut restarted, _) =
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&peer), FLAGS)?;
     restarted.wait_until_ready()?;
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
-    restarted.poll_until_some(CLUSTER_TIMEOUT, "the restarted node sees a healthy cluster", |node| {
-        Ok(run_cluster_command(node, &["status"])?.contains("(healthy): 3 nodes").then_some(()))
-    })?;
+    nodes[0].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the cluster is healthy again",
+        poll_healthy,
+    )?;
+    restarted.poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the restarted node sees a healthy cluster",
+        |node| {
+            Ok(run_cluster_command(node, &["status"])?
+                .contains("(healthy): 3 nodes")
+                .then_some(()))
+        },
+    )?;
 
     // Manually transfer the leadership of a shard to the restarted node. Then check that changing
     // an immutable cluster setting is rejected.
     run_cluster_command(&nodes[0], &["transfer-leader", "1", name])?;
     let result = run_cluster_command(&nodes[0], &["settings", "shards=9"]);
     ensure!(
-        result.is_err_and(|e| e.to_string().contains("fixed when the cluster is bootstrapped")),
+        result.is_err_and(|e| e
+            .to_string()
+            .contains("fixed when the cluster is bootstrapped")),
         "shards are fixed"
     );
 
@@ -145,12 +184,20 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
 #[test]
 fn first_node_reports_that_bootstrap_waits_for_the_other_two() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut node, _) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, FLAGS)?;
+    let (mut node, _) =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, FLAGS)?;
     node.wait_for_http()?;
-    node.poll_until_some(CLUSTER_TIMEOUT, "the status reports the missing nodes", |node| {
-        let status = fetch_status(node)?;
-        Ok(status["waitsFor"].as_str().is_some_and(|text| text.contains("1 of 3 nodes")).then_some(()))
-    })?;
+    node.poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the status reports the missing nodes",
+        |node| {
+            let status = fetch_status(node)?;
+            Ok(status["waitsFor"]
+                .as_str()
+                .is_some_and(|text| text.contains("1 of 3 nodes"))
+                .then_some(()))
+        },
+    )?;
     let (ready, _) = node.http_get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");
     let (exit_status, log) = node.stop()?;

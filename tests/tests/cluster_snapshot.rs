@@ -22,16 +22,22 @@ const SNAPSHOT_PATH: &str = "/api/v1/admin/tsdb/snapshot";
 
 /// Requests a snapshot from `node` and returns its name.
 fn request_cluster_snapshot(node: &Node) -> Result<String> {
-    let (code, body) = node.client().fetch_status_and_body("POST", SNAPSHOT_PATH, &[], &[])?;
+    let (code, body) = node
+        .client()
+        .fetch_status_and_body("POST", SNAPSHOT_PATH, &[], &[])?;
     let text = String::from_utf8_lossy(&body).into_owned();
     ensure!(code == 200, "{code} {text}");
     let response: Value = serde_json::from_str(&text)?;
-    Ok(response["data"]["name"].as_str().context("a name")?.to_owned())
+    Ok(response["data"]["name"]
+        .as_str()
+        .context("a name")?
+        .to_owned())
 }
 
 /// Returns all samples of a writer's series up to `last` (Unix seconds), sorted by labels.
 fn query_samples_of_test_writer(node: &Node, writer: u64, last: f64) -> Result<Value> {
-    let mut series = node.instant_query(&format!("oracle{{writer=\"{writer}\"}}[3h]"), Some(last))?;
+    let mut series =
+        node.instant_query(&format!("oracle{{writer=\"{writer}\"}}[3h]"), Some(last))?;
     if let Some(list) = series.as_array_mut() {
         list.sort_by_key(|entry| entry["metric"].to_string());
     }
@@ -39,7 +45,11 @@ fn query_samples_of_test_writer(node: &Node, writer: u64, last: f64) -> Result<V
 }
 
 fn build_test_series_for_instance(n: u64) -> Series {
-    Series::from_labels(&[("__name__", "later"), ("job", "copy"), ("instance", &format!("i{n}"))])
+    Series::from_labels(&[
+        ("__name__", "later"),
+        ("job", "copy"),
+        ("instance", &format!("i{n}")),
+    ])
 }
 
 /// Takes a snapshot of a cluster with replication factor `factor` under load, and starts it
@@ -58,8 +68,10 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
 
     // Record each writer's last timestamp: the snapshot must contain all samples up to it. The
     // writers continue while the snapshot is taken.
-    let last_timestamps: Vec<(u64, f64)> =
-        writers.iter().map(|w| (w.sample_generation_spec().id, w.last_timestamp_seconds())).collect();
+    let last_timestamps: Vec<(u64, f64)> = writers
+        .iter()
+        .map(|w| (w.sample_generation_spec().id, w.last_timestamp_seconds()))
+        .collect();
     let is_done = AtomicBool::new(false);
     let addresses: Vec<String> = nodes.iter().map(|node| node.address.clone()).collect();
     let (name, concurrent_rounds) = std::thread::scope(|scope| {
@@ -79,17 +91,30 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
             .collect();
         let name = request_cluster_snapshot(&nodes[1]);
         is_done.store(true, Ordering::Relaxed);
-        let sent = sending.into_iter().map(|thread| thread.join().expect("a writer ends"));
+        let sent = sending
+            .into_iter()
+            .map(|thread| thread.join().expect("a writer ends"));
         Ok::<_, anyhow::Error>((name?, sent.sum::<Result<usize>>()?))
     })?;
-    ensure!(concurrent_rounds > 0, "nothing was written during the snapshot");
+    ensure!(
+        concurrent_rounds > 0,
+        "nothing was written during the snapshot"
+    );
 
     // A node started on the snapshot directory alone becomes a separate cluster.
     let data = dir.path().join("b");
     let snapshot_dir = dir.path().join("copy");
     std::fs::rename(data.join("snapshots").join(&name), &snapshot_dir)?;
-    ensure!(std::fs::read_dir(data.join("snapshots"))?.next().is_none(), "no incomplete snapshot is left");
-    let restored_flags = ["--config.file=/dev/null", "--cluster.name=eu", "--node.name=copy", ADMIN];
+    ensure!(
+        std::fs::read_dir(data.join("snapshots"))?.next().is_none(),
+        "no incomplete snapshot is left"
+    );
+    let restored_flags = [
+        "--config.file=/dev/null",
+        "--cluster.name=eu",
+        "--node.name=copy",
+        ADMIN,
+    ];
     let (mut restored, _) =
         tests::cluster::spawn_cluster_node(&snapshot_dir, &restored_flags.map(str::to_owned))?;
     restored.wait_until_ready()?;
@@ -100,7 +125,10 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
             && restored_status["node"] != original_status["members"][1]["node"],
         "the restored cluster has new IDs: {restored_status}"
     );
-    ensure!(restored_status["members"].as_array().map(Vec::len) == Some(1), "one member: {restored_status}");
+    ensure!(
+        restored_status["members"].as_array().map(Vec::len) == Some(1),
+        "one member: {restored_status}"
+    );
     ensure!(
         restored_status["underReplicatedShards"] == 0
             && restored_status["shards"].as_array().map(Vec::len) == Some(4),
@@ -113,9 +141,11 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
             let expected = query_samples_of_test_writer(original, *writer, *last)?;
             let series = found.as_array().map_or(0, Vec::len);
             let is_complete = found.as_array().is_some_and(|is_complete| {
-                is_complete
-                    .iter()
-                    .all(|entry| entry["values"].as_array().is_some_and(|values| values.len() == 150))
+                is_complete.iter().all(|entry| {
+                    entry["values"]
+                        .as_array()
+                        .is_some_and(|values| values.len() == 150)
+                })
             });
             ensure!(
                 series == 40 && is_complete && found == expected,
@@ -144,13 +174,18 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
     check_same_samples(&restored, &nodes[0])?;
     ensure!(restored.query_value("sum(later)", Some(eval_time))? == Some(1.0));
     ensure!(
-        nodes[0].query_value("sum(later)", Some(eval_time))?.is_none(),
+        nodes[0]
+            .query_value("sum(later)", Some(eval_time))?
+            .is_none(),
         "the original cluster has no samples written to the restored one"
     );
 
     let mut join_flags: Vec<String> = restored_flags.map(str::to_owned).to_vec();
     join_flags.retain(|flag| !flag.starts_with("--node.name"));
-    join_flags.extend(["--node.name=d".to_owned(), format!("--cluster.join={restored_address}")]);
+    join_flags.extend([
+        "--node.name=d".to_owned(),
+        format!("--cluster.join={restored_address}"),
+    ]);
     let (mut joined, _) = tests::cluster::spawn_cluster_node(&dir.path().join("d"), &join_flags)?;
     joined.wait_until_ready()?;
     check_same_samples(&joined, &nodes[0])?;
@@ -174,10 +209,14 @@ fn verify_snapshot_starts_as_separate_cluster(factor: usize) -> Result<()> {
         nodes.remove(0).kill()?;
     }
     let survivor = nodes.last().context("a node")?;
-    let response = survivor.client().send_request("POST", SNAPSHOT_PATH, &[], &[])?;
+    let response = survivor
+        .client()
+        .send_request("POST", SNAPSHOT_PATH, &[], &[])?;
     let text = String::from_utf8_lossy(&response.body).into_owned();
     ensure!(
-        response.status == 503 && text.contains("shard ") && response.header("retry-after").is_some(),
+        response.status == 503
+            && text.contains("shard ")
+            && response.header("retry-after").is_some(),
         "{} {text}",
         response.status
     );
@@ -196,8 +235,12 @@ fn snapshot_with_replication_factor_one_contains_the_shards_of_all_nodes() -> Re
 
 /// Returns the names of the entries in the snapshots directory.
 fn snapshot_names(data: &Path) -> Vec<String> {
-    let entries = std::fs::read_dir(data.join("snapshots")).into_iter().flatten();
-    entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect()
+    let entries = std::fs::read_dir(data.join("snapshots"))
+        .into_iter()
+        .flatten();
+    entries
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+        .collect()
 }
 
 #[test]
@@ -224,7 +267,13 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     let mut nodes = vec![first];
     for name in ["b", "c"] {
         nodes.push(
-            three_nodes::spawn_node_of_three_node_cluster(other_nodes_dir, name, Some(&address), &flags)?.0,
+            three_nodes::spawn_node_of_three_node_cluster(
+                other_nodes_dir,
+                name,
+                Some(&address),
+                &flags,
+            )?
+            .0,
         );
     }
     for node in &mut nodes {
@@ -240,17 +289,25 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
             .map(|n| {
                 let mut series = build_test_series_for_instance(n);
                 for step in 0..50 {
-                    state =
-                        state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-                    series =
-                        series.with_float(now - 3_000_000 + (part * 50 + step) * 1_000, (state >> 11) as f64);
+                    state = state
+                        .wrapping_mul(6_364_136_223_846_793_005)
+                        .wrapping_add(1_442_695_040_888_963_407);
+                    series = series.with_float(
+                        now - 3_000_000 + (part * 50 + step) * 1_000,
+                        (state >> 11) as f64,
+                    );
                 }
                 series
             })
             .collect();
         ensure!(
-            send_write_request(&mut nodes[0].client(), Version::V2, None, &encode_remote_write_v2(&series))?
-                .status
+            send_write_request(
+                &mut nodes[0].client(),
+                Version::V2,
+                None,
+                &encode_remote_write_v2(&series)
+            )?
+            .status
                 == 204
         );
     }
@@ -260,7 +317,9 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     let request = std::thread::spawn(move || {
         let mut client = client;
         // The power is cut before the request gets a response.
-        client.fetch_status_and_body("POST", SNAPSHOT_PATH, &[], &[]).is_ok()
+        client
+            .fetch_status_and_body("POST", SNAPSHOT_PATH, &[], &[])
+            .is_ok()
     });
     let is_fetching =
         |name: &str| std::fs::read_dir(data.join("snapshots").join(name).join("incoming")).is_ok();
@@ -274,10 +333,15 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     let victim = nodes.remove(0);
     disk.cut_power(victim.pid())?;
     drop(victim);
-    ensure!(!request.join().expect("the client ends"), "the snapshot request gets no response");
+    ensure!(
+        !request.join().expect("the client ends"),
+        "the snapshot request gets no response"
+    );
     disk.remount()?;
     ensure!(
-        snapshot_names(&data).iter().all(|name| name.ends_with(".part")),
+        snapshot_names(&data)
+            .iter()
+            .all(|name| name.ends_with(".part")),
         "{:?} looks complete",
         snapshot_names(&data)
     );
@@ -290,8 +354,12 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("an address")?
         .to_owned();
-    let (mut restarted, _) =
-        three_nodes::spawn_node_of_three_node_cluster(&disk.mount_point(), "a", Some(&peer), &flags)?;
+    let (mut restarted, _) = three_nodes::spawn_node_of_three_node_cluster(
+        &disk.mount_point(),
+        "a",
+        Some(&peer),
+        &flags,
+    )?;
     restarted.wait_until_ready()?;
     ensure!(
         snapshot_names(&data).is_empty(),
@@ -300,8 +368,10 @@ fn power_cut_during_a_snapshot_leaves_no_incomplete_snapshot() -> Result<()> {
     );
     let count_query = percent_encode("count(count_over_time(later[1h]))");
     restarted.poll_until_some(CLUSTER_TIMEOUT, "all series are readable", |node| {
-        let (code, text) =
-            node.http_get(&format!("/api/v1/query?query={count_query}&time={}", now / 1000))?;
+        let (code, text) = node.http_get(&format!(
+            "/api/v1/query?query={count_query}&time={}",
+            now / 1000
+        ))?;
         Ok((code == 200 && text.contains("\"100\"")).then_some(()))
     })?;
     restarted.kill()

@@ -14,7 +14,11 @@ use tests::three_nodes;
 
 /// Starts three nodes. Each has a separate configuration directory with `files` and its entry of
 /// `configs` as `prometheus.yml`.
-fn start_nodes_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str; 3]) -> Result<Vec<Node>> {
+fn start_nodes_with_configs(
+    root: &Path,
+    files: &[(&str, &str)],
+    configs: [&str; 3],
+) -> Result<Vec<Node>> {
     let mut nodes = Vec::new();
     let mut join = None;
     for (name, config) in ["a", "b", "c"].into_iter().zip(configs) {
@@ -36,12 +40,20 @@ fn start_nodes_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str;
 }
 
 fn node_metrics_contain_line(node: &Node, line: &str) -> Result<bool> {
-    Ok(node.http_get("/metrics")?.1.lines().any(|found| found == line))
+    Ok(node
+        .http_get("/metrics")?
+        .1
+        .lines()
+        .any(|found| found == line))
 }
 
 fn wait_for_ui_banner(node: &mut Node, text: &str) -> Result<()> {
     node.poll_until_some(CLUSTER_TIMEOUT, text, |node| {
-        Ok(node.get_api_data("/api/v1/notifications")?.to_string().contains(text).then_some(()))
+        Ok(node
+            .get_api_data("/api/v1/notifications")?
+            .to_string()
+            .contains(text)
+            .then_some(()))
     })
 }
 
@@ -55,7 +67,10 @@ fn node_with_an_alertmanager_config_gets_the_alerting_lease_and_drift_is_reporte
     );
     let files = [
         ("am.yml", &*alertmanager),
-        ("r.yml", "groups: [{name: g, interval: 1s, rules: [{alert: A, expr: vector(1)}]}]"),
+        (
+            "r.yml",
+            "groups: [{name: g, interval: 1s, rules: [{alert: A, expr: vector(1)}]}]",
+        ),
     ];
     let plain = "rule_files: [r.yml]\n";
 
@@ -70,13 +85,19 @@ fn node_with_an_alertmanager_config_gets_the_alerting_lease_and_drift_is_reporte
         .context("a node without the lease")?;
 
     let name = ["a", "b", "c"][other];
-    let config =
-        format!("{plain}global: {{external_labels: {{replica: x}}}}\nisobar: {{alertmanager_file: am.yml}}");
-    std::fs::write(root.path().join(format!("{name}-config/prometheus.yml")), config)?;
+    let config = format!(
+        "{plain}global: {{external_labels: {{replica: x}}}}\nisobar: {{alertmanager_file: am.yml}}"
+    );
+    std::fs::write(
+        root.path().join(format!("{name}-config/prometheus.yml")),
+        config,
+    )?;
     nodes[other].send_signal("HUP")?;
-    nodes[other].poll_until_some(CLUSTER_TIMEOUT, "the node with the file gets the lease", |node| {
-        Ok(holds_lease(node)?.then_some(()))
-    })?;
+    nodes[other].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the node with the file gets the lease",
+        |node| Ok(holds_lease(node)?.then_some(())),
+    )?;
     nodes[other].poll_until_some(CLUSTER_TIMEOUT, "the new lease holder notifies", |_| {
         Ok(receivers.find_notification_body("/r", |body| body["status"] == "firing"))
     })?;
@@ -88,21 +109,31 @@ fn node_with_an_alertmanager_config_gets_the_alerting_lease_and_drift_is_reporte
 
     let status = run_cluster_command(&nodes[0], &["status"])?;
     ensure!(
-        status.contains(&format!("DRIFT: {name} has external-labels={{replica=\"x\"}}, the cluster {{}}")),
+        status.contains(&format!(
+            "DRIFT: {name} has external-labels={{replica=\"x\"}}, the cluster {{}}"
+        )),
         "{status}"
     );
-    ensure!(!status.contains("rule-files"), "the same file in another directory is drift: {status}");
-    nodes[other].poll_until_some(CLUSTER_TIMEOUT, "the drift metric counts both settings", |node| {
-        Ok(node_metrics_contain_line(node, "isobar_cluster_settings_drift 2")?.then_some(()))
-    })
+    ensure!(
+        !status.contains("rule-files"),
+        "the same file in another directory is drift: {status}"
+    );
+    nodes[other].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the drift metric counts both settings",
+        |node| {
+            Ok(node_metrics_contain_line(node, "isobar_cluster_settings_drift 2")?.then_some(()))
+        },
+    )
 }
 
 #[test]
 fn node_with_a_mismatched_default_tenant_only_serves_explicit_tenants() -> Result<()> {
     let root = tempfile::tempdir()?;
     let config = |default: &str| {
-        let targets: Vec<String> =
-            (1..=20).map(|n| format!("{{targets: ['127.0.0.1:1'], labels: {{instance: i{n}}}}}")).collect();
+        let targets: Vec<String> = (1..=20)
+            .map(|n| format!("{{targets: ['127.0.0.1:1'], labels: {{instance: i{n}}}}}"))
+            .collect();
         format!(
             "global: {{scrape_interval: 1s}}\nscrape_configs: [{{job_name: j, static_configs: [{}]}}]\n\
              isobar: {{tenancy: {{enabled: true, default: {default}}}}}",
@@ -110,8 +141,11 @@ fn node_with_a_mismatched_default_tenant_only_serves_explicit_tenants() -> Resul
         )
     };
 
-    let mut nodes =
-        start_nodes_with_configs(root.path(), &[], [&config("house"), &config("house"), &config("team-b")])?;
+    let mut nodes = start_nodes_with_configs(
+        root.path(),
+        &[],
+        [&config("house"), &config("house"), &config("team-b")],
+    )?;
     wait_for_ui_banner(&mut nodes[2], "default-tenant differs on node c")?;
 
     let body = encode_remote_write_v1(&[
@@ -125,12 +159,21 @@ fn node_with_a_mismatched_default_tenant_only_serves_explicit_tenants() -> Resul
     );
 
     nodes[2].poll_until_some(CLUSTER_TIMEOUT, "a named tenant is served", |node| {
-        Ok((send_write_request(&mut node.client(), Version::V1, Some("house"), &body)?.status == 204)
-            .then_some(()))
+        Ok(
+            (send_write_request(&mut node.client(), Version::V1, Some("house"), &body)?.status
+                == 204)
+                .then_some(()),
+        )
     })?;
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the other nodes scrape all targets", |node| {
-        Ok(node.query_value("count(count_over_time(up[1m]) > 3)", None)?.filter(|count| *count == 20.0))
-    })?;
+    nodes[0].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the other nodes scrape all targets",
+        |node| {
+            Ok(node
+                .query_value("count(count_over_time(up[1m]) > 3)", None)?
+                .filter(|count| *count == 20.0))
+        },
+    )?;
 
     let (_, team_b_names) = nodes[0].client().fetch_status_and_body(
         "GET",
@@ -146,24 +189,44 @@ fn node_with_a_mismatched_default_tenant_only_serves_explicit_tenants() -> Resul
 #[test]
 fn an_unassigned_role_is_reported_until_a_node_with_that_role_joins() -> Result<()> {
     let root = tempfile::tempdir()?;
-    std::fs::write(root.path().join("r.yml"), "groups: [{name: g, rules: [{record: r, expr: vector(1)}]}]")?;
+    std::fs::write(
+        root.path().join("r.yml"),
+        "groups: [{name: g, rules: [{record: r, expr: vector(1)}]}]",
+    )?;
     std::fs::write(root.path().join("p.yml"), "rule_files: [r.yml]")?;
     let config = format!("--config.file={}", root.path().join("p.yml").display());
 
-    let (mut store, address) =
-        cluster::spawn_cluster_node(&root.path().join("a"), &[config.clone(), "--role=store".to_owned()])?;
+    let (mut store, address) = cluster::spawn_cluster_node(
+        &root.path().join("a"),
+        &[config.clone(), "--role=store".to_owned()],
+    )?;
     store.wait_until_ready()?;
 
     wait_for_ui_banner(&mut store, "No running node has both the role rule")?;
-    ensure!(cluster::fetch_status(&store)?["notes"].to_string().contains("the role rule"));
-    ensure!(node_metrics_contain_line(&store, r#"isobar_cluster_role_unassigned{role="rule"} 1"#)?);
+    ensure!(
+        cluster::fetch_status(&store)?["notes"]
+            .to_string()
+            .contains("the role rule")
+    );
+    ensure!(node_metrics_contain_line(
+        &store,
+        r#"isobar_cluster_role_unassigned{role="rule"} 1"#
+    )?);
 
     let _ruler = cluster::spawn_cluster_node(
         &root.path().join("b"),
-        &[config, "--role=rule".to_owned(), format!("--cluster.join={address}")],
+        &[
+            config,
+            "--role=rule".to_owned(),
+            format!("--cluster.join={address}"),
+        ],
     )?;
     store.poll_until_some(CLUSTER_TIMEOUT, "the banner is gone", |node| {
-        Ok(node.get_api_data("/api/v1/notifications")?.as_array().is_some_and(Vec::is_empty).then_some(()))
+        Ok(node
+            .get_api_data("/api/v1/notifications")?
+            .as_array()
+            .is_some_and(Vec::is_empty)
+            .then_some(()))
     })
 }
 
@@ -177,14 +240,30 @@ fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Resu
     )?;
     store.wait_until_ready()?;
 
-    let flags =
-        ["--role=rule", "--rules.alert.resend-delay=2s", &format!("--cluster.join={address}"), &config]
-            .map(str::to_owned);
+    let flags = [
+        "--role=rule",
+        "--rules.alert.resend-delay=2s",
+        &format!("--cluster.join={address}"),
+        &config,
+    ]
+    .map(str::to_owned);
     let (ruler, _) = cluster::spawn_cluster_node(&root.path().join("b"), &flags)?;
 
     let group = b"{name: g, interval: 1s, rules: [{alert: Incident, expr: vector(1)}]}";
-    ensure!(store.client().fetch_status_and_body("POST", "/config/v1/rules/n", &[], group)?.0 == 202);
-    let fires = |node: &Node| Ok(node.http_get("/api/v2/alerts")?.1.contains("Incident").then_some(()));
+    ensure!(
+        store
+            .client()
+            .fetch_status_and_body("POST", "/config/v1/rules/n", &[], group)?
+            .0
+            == 202
+    );
+    let fires = |node: &Node| {
+        Ok(node
+            .http_get("/api/v2/alerts")?
+            .1
+            .contains("Incident")
+            .then_some(()))
+    };
     store.poll_until_some(CLUSTER_TIMEOUT, "the alert fires", fires)?;
 
     ruler.kill()?;
@@ -199,15 +278,25 @@ fn alerts_stay_firing_while_the_only_node_that_evaluates_rules_is_down() -> Resu
 }
 
 #[test]
-fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_namespace() -> Result<()> {
+fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_namespace()
+-> Result<()> {
     let root = tempfile::tempdir()?;
-    let files = [("r.yml", "groups: [{name: g, interval: 1s, rules: [{record: of_file, expr: vector(1)}]}]")];
-    let configs =
-        ["rule_files: [r.yml]", "rule_files: [./r.yml, '*r.yml']", "rule_files: [../c-config/r.yml]"];
+    let files = [(
+        "r.yml",
+        "groups: [{name: g, interval: 1s, rules: [{record: of_file, expr: vector(1)}]}]",
+    )];
+    let configs = [
+        "rule_files: [r.yml]",
+        "rule_files: [./r.yml, '*r.yml']",
+        "rule_files: [../c-config/r.yml]",
+    ];
     let mut nodes = start_nodes_with_configs(root.path(), &files, configs)?;
     let count_groups = |node: &Node| {
         Ok::<_, anyhow::Error>(
-            node.get_api_data("/api/v1/rules")?["groups"].as_array().context("groups")?.len(),
+            node.get_api_data("/api/v1/rules")?["groups"]
+                .as_array()
+                .context("groups")?
+                .len(),
         )
     };
 
@@ -217,29 +306,67 @@ fn rule_file_with_several_paths_is_loaded_once_and_is_distinct_from_an_api_rule_
             .filter(|all| all.len() >= 6)
             .cloned())
     })?;
-    let phase = |sample: &serde_json::Value| sample[0].as_f64().map(|at| (at * 1e3).round() as i64 % 1_000);
-    ensure!(samples.iter().all(|sample| phase(sample) == phase(&samples[0])), "evaluated twice: {samples:?}");
-    ensure!(nodes.iter().all(|node| count_groups(node).is_ok_and(|count| count == 1)));
+    let phase = |sample: &serde_json::Value| {
+        sample[0]
+            .as_f64()
+            .map(|at| (at * 1e3).round() as i64 % 1_000)
+    };
+    ensure!(
+        samples
+            .iter()
+            .all(|sample| phase(sample) == phase(&samples[0])),
+        "evaluated twice: {samples:?}"
+    );
+    ensure!(
+        nodes
+            .iter()
+            .all(|node| count_groups(node).is_ok_and(|count| count == 1))
+    );
 
     // A rule namespace created through the API can have the same name as the relative path of a
     // rule file.
     let dir = root.path().join("a-config");
     let wrapper = ["env".to_owned(), format!("--chdir={}", dir.display())].into();
-    let launch = tests::node::LaunchOptions { wrapper, ..Default::default() };
-    let mut node =
-        Node::spawn_with_options(&root.path().join("alone"), &["--config.file=prometheus.yml"], &launch)?;
+    let launch = tests::node::LaunchOptions {
+        wrapper,
+        ..Default::default()
+    };
+    let mut node = Node::spawn_with_options(
+        &root.path().join("alone"),
+        &["--config.file=prometheus.yml"],
+        &launch,
+    )?;
     node.wait_until_ready()?;
 
     let stored = b"{name: g, interval: 1s, rules: [{record: of_api, expr: vector(1)}]}";
-    ensure!(node.client().fetch_status_and_body("POST", "/config/v1/rules/r.yml", &[], stored)?.0 == 202);
+    ensure!(
+        node.client()
+            .fetch_status_and_body("POST", "/config/v1/rules/r.yml", &[], stored)?
+            .0
+            == 202
+    );
     node.poll_until_some(CLUSTER_TIMEOUT, "both groups run", |node| {
-        Ok((count_groups(node)? == 2).then_some(()).and(node.query_value("of_api + of_file", None)?))
+        Ok((count_groups(node)? == 2)
+            .then_some(())
+            .and(node.query_value("of_api + of_file", None)?))
     })?;
 
-    ensure!(node.client().fetch_status_and_body("DELETE", "/config/v1/rules/r.yml", &[], &[])?.0 == 202);
-    node.poll_until_some(CLUSTER_TIMEOUT, "only the group from the file is left", |node| {
-        Ok((count_groups(node)? == 1 && node.query_value("of_api", None)?.is_none()).then_some(()))
-    })?;
+    ensure!(
+        node.client()
+            .fetch_status_and_body("DELETE", "/config/v1/rules/r.yml", &[], &[])?
+            .0
+            == 202
+    );
+    node.poll_until_some(
+        CLUSTER_TIMEOUT,
+        "only the group from the file is left",
+        |node| {
+            Ok(
+                (count_groups(node)? == 1 && node.query_value("of_api", None)?.is_none())
+                    .then_some(()),
+            )
+        },
+    )?;
     ensure!(node.get_api_data("/api/v1/rules")?["groups"][0]["rules"][0]["name"] == "of_file");
     Ok(())
 }
@@ -249,17 +376,26 @@ fn a_frozen_node_skips_missed_evaluations() -> Result<()> {
     let root = tempfile::tempdir()?;
     let mut node = Node::start(root.path(), &["--config.file=/dev/null"])?;
     let group = b"{name: g, interval: 1s, rules: [{record: r, expr: vector(time())}]}";
-    ensure!(node.client().fetch_status_and_body("POST", "/config/v1/rules/n", &[], group)?.0 == 202);
-    node.poll_until_some(CLUSTER_TIMEOUT, "the rule is evaluated", |node| node.query_value("r", None))?;
+    ensure!(
+        node.client()
+            .fetch_status_and_body("POST", "/config/v1/rules/n", &[], group)?
+            .0
+            == 202
+    );
+    node.poll_until_some(CLUSTER_TIMEOUT, "the rule is evaluated", |node| {
+        node.query_value("r", None)
+    })?;
 
     let clock = SystemClock::new();
     node.send_signal("STOP")?;
     let frozen_at = clock.now_ms() as f64 / 1e3;
     // Let 9 s pass while the node is frozen. Only the clock is polled, because a frozen node logs
     // nothing.
-    node.poll_until_some(CLUSTER_TIMEOUT, "the node has been frozen for a while", |_| {
-        Ok((clock.monotonic_time() > Duration::from_secs(9)).then_some(()))
-    })?;
+    node.poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the node has been frozen for a while",
+        |_| Ok((clock.monotonic_time() > Duration::from_secs(9)).then_some(())),
+    )?;
     let resumed_at = clock.now_ms() as f64 / 1e3;
     node.send_signal("CONT")?;
 
@@ -267,8 +403,15 @@ fn a_frozen_node_skips_missed_evaluations() -> Result<()> {
         node.query_value(&format!("r > {resumed_at}"), None)
     })?;
     let backfilled = node.query_value("count_over_time(r[6s])", Some(frozen_at + 7.0))?;
-    ensure!(backfilled.is_none(), "{backfilled:?} evaluations were backfilled");
-    ensure!(node.read_log().iter().any(|line| line.contains("evaluations were skipped")));
+    ensure!(
+        backfilled.is_none(),
+        "{backfilled:?} evaluations were backfilled"
+    );
+    ensure!(
+        node.read_log()
+            .iter()
+            .any(|line| line.contains("evaluations were skipped"))
+    );
     Ok(())
 }
 
@@ -287,12 +430,16 @@ fn all_nodes_exit_cleanly_when_they_get_sigterm_at_once() -> Result<()> {
 
     let mut nodes = start_nodes_with_configs(root.path(), &[("r.yml", &rules)], [config; 3])?;
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "all alerts fire", |node| {
-        Ok(node.query_value("count(ALERTS)", None)?.filter(|n| *n == 40.0))
+        Ok(node
+            .query_value("count(ALERTS)", None)?
+            .filter(|n| *n == 40.0))
     })?;
 
     // By the time the last node gets SIGTERM, it has taken over the other nodes' rule groups and
     // has lost the quorum.
-    nodes[..2].iter().try_for_each(|node| node.send_signal("TERM"))?;
+    nodes[..2]
+        .iter()
+        .try_for_each(|node| node.send_signal("TERM"))?;
     let mut exits = vec![nodes[0].wait_for_exit()?, nodes[1].wait_for_exit()?];
     nodes[2].send_signal("TERM")?;
     exits.push(nodes[2].wait_for_exit()?);

@@ -13,7 +13,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn query_throttled_seconds(node: &Node) -> Result<f64> {
     let (_, metrics) = node.http_get("/metrics")?;
-    let value = metrics.lines().find_map(|line| line.strip_prefix("isobar_query_throttled_seconds_total "));
+    let value = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix("isobar_query_throttled_seconds_total "));
     Ok(value.context("the metric")?.parse()?)
 }
 
@@ -26,7 +28,8 @@ fn cpu_limit_throttles_long_queries_without_changing_their_results() -> Result<(
     let dir = tempfile::tempdir()?;
     // Start with a CPU limit so high that no machine reaches it.
     let group = Cgroup::with_cpu_limit(1_000_000)?;
-    let mut node = Node::spawn_with_options(&dir.path().join("data"), &[], &group.launch_options())?;
+    let mut node =
+        Node::spawn_with_options(&dir.path().join("data"), &[], &group.launch_options())?;
     node.wait_until_ready()?;
 
     let run_long_query = |node: &Node| -> Result<f64> {
@@ -47,7 +50,11 @@ fn cpu_limit_throttles_long_queries_without_changing_their_results() -> Result<(
     // Waiting for the throttling may have consumed the log line already, so search the collected
     // log first.
     let text = "long queries are throttled to stay below the CPU limit";
-    let logged = node.read_log().iter().find(|line| line.contains(text)).cloned();
+    let logged = node
+        .read_log()
+        .iter()
+        .find(|line| line.contains(text))
+        .cloned();
     let line = logged.map_or_else(|| node.wait_for_log(text), Ok)?;
     ensure!(line.ends_with("cores=0.1"), "{line}");
     Ok(())

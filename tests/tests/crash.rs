@@ -19,7 +19,11 @@ const NO_CONFIG: &[&str] = &["--config.file=/dev/null"];
 
 /// Sends write requests from all `writers` concurrently, until a write fails or `should_stop`
 /// returns true for the number of acknowledged requests.
-fn run_write_load(writers: &mut [Writer], address: &str, should_stop: impl Fn(usize) -> bool + Sync) {
+fn run_write_load(
+    writers: &mut [Writer],
+    address: &str,
+    should_stop: impl Fn(usize) -> bool + Sync,
+) {
     let stop = AtomicBool::new(false);
     let acked = std::sync::atomic::AtomicUsize::new(0);
     std::thread::scope(|scope| {
@@ -45,14 +49,18 @@ fn start_node(data: &Path) -> Result<Node> {
 }
 
 fn verify_stored_samples_of_all_writers(node: &Node, writers: &[Writer]) -> Result<()> {
-    writers.iter().try_for_each(|writer| writer.check_stored_samples(node).map(|_| ()))
+    writers
+        .iter()
+        .try_for_each(|writer| writer.check_stored_samples(node).map(|_| ()))
 }
 
 #[test]
 fn kill_9_at_random_moments_loses_nothing_acknowledged() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");
-    let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 40).with_histograms()).collect();
+    let mut writers: Vec<Writer> = (1..4)
+        .map(|id| Writer::new(id, 40).with_histograms())
+        .collect();
     let mut interrupted = 0;
 
     for round in 0..6_usize {
@@ -71,10 +79,16 @@ fn kill_9_at_random_moments_loses_nothing_acknowledged() -> Result<()> {
                 && Command::new("kill").args(["-KILL", &pid]).status().is_ok()
                 && acked > kill_after + 50
         });
-        interrupted += writers.iter().map(Writer::unknown_outcome_write_count).sum::<usize>();
+        interrupted += writers
+            .iter()
+            .map(Writer::unknown_outcome_write_count)
+            .sum::<usize>();
         drop(node);
     }
-    assert!(interrupted > 0, "no request was in flight when the node was killed");
+    assert!(
+        interrupted > 0,
+        "no request was in flight when the node was killed"
+    );
 
     let node = start_node(&data)?;
     for writer in &mut writers {
@@ -90,7 +104,9 @@ fn kill_9_at_random_moments_loses_nothing_acknowledged() -> Result<()> {
 fn sigterm_under_load_finishes_accepted_writes_and_keeps_them() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");
-    let mut writers: Vec<Writer> = (1..5).map(|id| Writer::new(id, 100).with_histograms()).collect();
+    let mut writers: Vec<Writer> = (1..5)
+        .map(|id| Writer::new(id, 100).with_histograms())
+        .collect();
     let mut node = start_node(&data)?;
     let pid = node.pid().to_string();
 
@@ -99,7 +115,10 @@ fn sigterm_under_load_finishes_accepted_writes_and_keeps_them() -> Result<()> {
     });
     let (status, log) = node.wait_for_exit()?;
     assert!(status.success(), "{status}: {}", log.join("\n"));
-    assert!(writers.iter().map(Writer::acked_write_count).sum::<usize>() >= 60, "the load ran");
+    assert!(
+        writers.iter().map(Writer::acked_write_count).sum::<usize>() >= 60,
+        "the load ran"
+    );
 
     let node = start_node(&data)?;
     verify_stored_samples_of_all_writers(&node, &writers)?;
@@ -113,7 +132,9 @@ fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
     }
 
     let mut disk = Disk::new(1500)?;
-    let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 60).with_histograms()).collect();
+    let mut writers: Vec<Writer> = (1..4)
+        .map(|id| Writer::new(id, 60).with_histograms())
+        .collect();
     for cut_after in [30, 1, 200] {
         let data = disk.mount_point().join("data");
         let node = start_node(&data)?;
@@ -130,7 +151,9 @@ fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
         drop(node);
         disk.remount()?;
         assert!(
-            writers.iter().any(|writer| writer.unknown_outcome_write_count() > 0),
+            writers
+                .iter()
+                .any(|writer| writer.unknown_outcome_write_count() > 0),
             "the cut came under load"
         );
     }
@@ -155,10 +178,16 @@ fn a_full_disk_rejects_writes_serves_reads_and_recovers_automatically() -> Resul
     let mut node = start_node(&data)?;
     let mut writer = Writer::new(1, 50);
     for _ in 0..20 {
-        ensure!(writer.send_next_write(&node.address)?.status < 300, "writes succeed before the fault");
+        ensure!(
+            writer.send_next_write(&node.address)?.status < 300,
+            "writes succeed before the fault"
+        );
     }
 
-    assert!(disk.fill_disk_completely()? > 1 << 20, "the disk was not full before");
+    assert!(
+        disk.fill_disk_completely()? > 1 << 20,
+        "the disk was not full before"
+    );
     let timeout = Duration::from_secs(10);
     let address = node.address.clone();
     let rejection = node.poll_until_some(timeout, "a write is rejected", |_| {
@@ -196,7 +225,10 @@ fn a_failed_fsync_stops_acknowledgements_until_a_restart() -> Result<()> {
     let mut node = start_node(&data)?;
     let mut writer = Writer::new(1, 20);
     for _ in 0..5 {
-        ensure!(writer.send_next_write(&node.address)?.status < 300, "writes succeed before the fault");
+        ensure!(
+            writer.send_next_write(&node.address)?.status < 300,
+            "writes succeed before the fault"
+        );
     }
 
     let injector = SyscallInjector::attach_strace_to_process(node.pid(), "fdatasync:error=EIO")?;
@@ -233,7 +265,10 @@ fn a_second_process_on_the_data_directory_is_rejected() -> Result<()> {
     let node = start_node(&data)?;
     let mut second = Node::spawn(&data, NO_CONFIG)?;
     let (status, log) = second.wait_for_exit()?;
-    assert!(!status.success() && log.iter().any(|l| l.contains("another process uses it")), "{log:#?}");
+    assert!(
+        !status.success() && log.iter().any(|l| l.contains("another process uses it")),
+        "{log:#?}"
+    );
     node.kill()
 }
 
@@ -246,8 +281,18 @@ fn a_prometheus_data_directory_is_rejected_with_a_suggested_command() -> Result<
     std::fs::write(block.join("meta.json"), "{}")?;
     let mut node = Node::spawn(&data, NO_CONFIG)?;
     let (status, log) = node.wait_for_exit()?;
-    assert!(!status.success() && log.iter().any(|l| l.contains("--storage.tsdb.path=OTHER")), "{log:#?}");
-    let first = std::fs::read_dir(&data)?.next().context("the block still exists")??;
-    assert_eq!(first.path(), block, "nothing was changed ({})", binary_path().display());
+    assert!(
+        !status.success() && log.iter().any(|l| l.contains("--storage.tsdb.path=OTHER")),
+        "{log:#?}"
+    );
+    let first = std::fs::read_dir(&data)?
+        .next()
+        .context("the block still exists")??;
+    assert_eq!(
+        first.path(),
+        block,
+        "nothing was changed ({})",
+        binary_path().display()
+    );
     Ok(())
 }

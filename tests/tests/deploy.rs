@@ -11,7 +11,9 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::SystemClock;
 use parking_lot::{Condvar, Mutex};
 use serde_json::Value;
-use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status, poll_healthy, run_cluster_command};
+use tests::cluster::{
+    CLUSTER_TIMEOUT, fetch_status, is_healthy_status, poll_healthy, run_cluster_command,
+};
 use tests::has_test_prerequisites;
 use tests::history::WriterSpec;
 use tests::node::{LaunchOptions, Node, binary_path};
@@ -30,7 +32,9 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 
 fn run_command_and_capture_stdout(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("running {command:?}"))?;
+    let output = command
+        .output()
+        .with_context(|| format!("running {command:?}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     let stdout = text(&output.stdout);
     let stderr = text(&output.stderr);
@@ -39,38 +43,54 @@ fn run_command_and_capture_stdout(command: &mut Command) -> Result<String> {
 }
 
 fn helm_chart_file_path(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/helm").join(file)
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../deploy/helm")
+        .join(file)
 }
 
 /// Returns the command that checks and renders the chart, or `None` if Helm or the Python packages
 /// are unavailable.
 fn build_helm_chart_check_command(args: &[&str]) -> Result<Option<Command>> {
     let requirements = helm_chart_file_path("check/requirements.txt");
-    let found = run_command_and_capture_stdout(&mut Command::new(script_path("helm.sh"))).and_then(|helm| {
-        let python = run_command_and_capture_stdout(
-            Command::new(script_path("python.sh")).arg(requirements).arg("helm"),
-        )?;
-        Ok((helm, python))
-    });
+    let found = run_command_and_capture_stdout(&mut Command::new(script_path("helm.sh"))).and_then(
+        |helm| {
+            let python = run_command_and_capture_stdout(
+                Command::new(script_path("python.sh"))
+                    .arg(requirements)
+                    .arg("helm"),
+            )?;
+            Ok((helm, python))
+        },
+    );
 
-    if !has_test_prerequisites("peers", found.as_ref().err().map(|error| format!("{error:#}"))) {
+    if !has_test_prerequisites(
+        "peers",
+        found.as_ref().err().map(|error| format!("{error:#}")),
+    ) {
         return Ok(None);
     }
 
     let (helm, python) = found?;
     let mut command = Command::new(python);
-    command.arg(helm_chart_file_path("check/check.py")).arg(helm).args(args);
+    command
+        .arg(helm_chart_file_path("check/check.py"))
+        .arg(helm)
+        .args(args);
     Ok(Some(command))
 }
 
 #[test]
 fn the_chart_is_valid_for_kubernetes() -> Result<()> {
-    let Some(mut check) = build_helm_chart_check_command(&["check", &binary_path().display().to_string()])?
+    let Some(mut check) =
+        build_helm_chart_check_command(&["check", &binary_path().display().to_string()])?
     else {
         return Ok(());
     };
     let output = run_command_and_capture_stdout(&mut check)?;
-    ensure!(output.contains("upgrades keep secret and certificates"), "{output}");
+    ensure!(
+        output.contains("upgrades keep secret and certificates"),
+        "{output}"
+    );
     Ok(())
 }
 
@@ -79,8 +99,9 @@ fn debian_package_can_be_installed_upgraded_and_removed() -> Result<()> {
     if !has_test_prerequisites("root", packets::missing_network_namespace_prerequisite()) {
         return Ok(());
     }
-    let output =
-        run_command_and_capture_stdout(Command::new(script_path("package-check.sh")).arg(binary_path()))?;
+    let output = run_command_and_capture_stdout(
+        Command::new(script_path("package-check.sh")).arg(binary_path()),
+    )?;
     ensure!(output.ends_with("purged without"), "{output}");
     Ok(())
 }
@@ -98,21 +119,36 @@ struct Pods {
 impl Pods {
     /// Builds the image in `dir`, starts the `rendered` pods and waits until they are ready. The
     /// network supports up to `max_pods` pods.
-    fn install_chart(dir: &Path, rendered: Vec<Value>, max_pods: usize) -> Result<(Self, Vec<Node>)> {
+    fn install_chart(
+        dir: &Path,
+        rendered: Vec<Value>,
+        max_pods: usize,
+    ) -> Result<(Self, Vec<Node>)> {
         let archive = run_command_and_capture_stdout(
-            Command::new(script_path("image.sh")).arg(binary_path()).arg(dir),
+            Command::new(script_path("image.sh"))
+                .arg(binary_path())
+                .arg(dir),
         )?;
         run_command_and_capture_stdout(
-            Command::new(script_path("image-run.sh")).args(["unpack", &archive]).arg(dir.join("image")),
+            Command::new(script_path("image-run.sh"))
+                .args(["unpack", &archive])
+                .arg(dir.join("image")),
         )?;
 
         let count = rendered.len();
         let host_bytes = (FIRST_HOST_BYTE..).take(count).collect();
-        let pods = Self { dir: dir.to_owned(), network: PacketNetwork::new(max_pods)?, rendered, host_bytes };
+        let pods = Self {
+            dir: dir.to_owned(),
+            network: PacketNetwork::new(max_pods)?,
+            rendered,
+            host_bytes,
+        };
         (0..count).try_for_each(|index| pods.create_pod_files_and_volume(index))?;
         pods.write_hosts_files()?;
 
-        let mut nodes = (0..count).map(|index| pods.start_pod(index)).collect::<Result<Vec<_>>>()?;
+        let mut nodes = (0..count)
+            .map(|index| pods.start_pod(index))
+            .collect::<Result<Vec<_>>>()?;
         for (index, node) in nodes.iter_mut().enumerate() {
             pods.wait_until_ready(index, node)?;
         }
@@ -159,7 +195,10 @@ impl Pods {
         let volume = dir.join("volume");
         std::fs::create_dir_all(&volume)?;
         chown(&volume, Some(0), Some(65532))?;
-        Ok(std::fs::set_permissions(&volume, PermissionsExt::from_mode(0o2775))?)
+        Ok(std::fs::set_permissions(
+            &volume,
+            PermissionsExt::from_mode(0o2775),
+        )?)
     }
 
     /// Upgrades the Helm release to the newly `rendered` pod specs, which pods pick up when they
@@ -174,7 +213,11 @@ impl Pods {
         }
 
         self.rendered = rendered;
-        self.host_bytes.extend((FIRST_HOST_BYTE..).take(self.rendered.len()).skip(self.host_bytes.len()));
+        self.host_bytes.extend(
+            (FIRST_HOST_BYTE..)
+                .take(self.rendered.len())
+                .skip(self.host_bytes.len()),
+        );
         (0..self.rendered.len()).try_for_each(|index| self.create_pod_files_and_volume(index))?;
         self.write_hosts_files()
     }
@@ -199,7 +242,13 @@ impl Pods {
 
     /// Assigns a new IP address to a stopped pod.
     fn change_pod_ip(&mut self, index: usize) -> Result<()> {
-        let namespace = self.network.launch_options(index).wrapper.last().context("a namespace")?.clone();
+        let namespace = self
+            .network
+            .launch_options(index)
+            .wrapper
+            .last()
+            .context("a namespace")?
+            .clone();
         let change = |action: &str, ip: String| {
             run_command_and_capture_stdout(Command::new("ip").args([
                 "-n",
@@ -220,12 +269,21 @@ impl Pods {
     fn start_pod(&self, index: usize) -> Result<Node> {
         let dir = self.pod_dir(index)?;
         let mut launch = self.network.launch_options(index);
-        // The pod reads its arguments from its directory. The ones that `Node::spawn_with_options` appends are
-        // meant for a local binary and are ignored.
+        // The pod reads its arguments from its directory. The ones that `Node::spawn_with_options`
+        // appends are meant for a local binary and are ignored.
         let image = self.dir.join("image");
         let wrapper_args = [script_path("image-run.sh"), image, dir.clone()];
-        launch.wrapper.extend(wrapper_args.map(|arg| arg.display().to_string()));
-        Node::spawn_with_options(&dir.join("volume"), &[], &LaunchOptions { listen: None, ..launch })
+        launch
+            .wrapper
+            .extend(wrapper_args.map(|arg| arg.display().to_string()));
+        Node::spawn_with_options(
+            &dir.join("volume"),
+            &[],
+            &LaunchOptions {
+                listen: None,
+                ..launch
+            },
+        )
     }
 
     /// Waits until the pod is ready and checks its probes, as the kubelet does.
@@ -233,9 +291,15 @@ impl Pods {
         node.wait_until_ready()?;
         node.address = self.http_address(index);
         for probe in ["startup", "liveness", "readiness"] {
-            let path = self.rendered[index]["probes"][probe].as_str().context("a path")?;
+            let path = self.rendered[index]["probes"][probe]
+                .as_str()
+                .context("a path")?;
             let (status, body) = node.http_get(path)?;
-            ensure!(status == 200, "{probe} of {}: {status} {body}", self.pod_name(index)?);
+            ensure!(
+                status == 200,
+                "{probe} of {}: {status} {body}",
+                self.pod_name(index)?
+            );
         }
         Ok(())
     }
@@ -294,12 +358,15 @@ impl Service {
 /// Renders the chart's pods with these `helm template` flags. Returns `None` if Helm is
 /// unavailable.
 fn render_helm_chart_pod_specs(flags: &[&str]) -> Result<Option<Vec<Value>>> {
-    let Some(mut render) =
-        build_helm_chart_check_command(&[&["pods", &binary_path().display().to_string()], flags].concat())?
+    let Some(mut render) = build_helm_chart_check_command(
+        &[&["pods", &binary_path().display().to_string()], flags].concat(),
+    )?
     else {
         return Ok(None);
     };
-    Ok(Some(serde_json::from_str(&run_command_and_capture_stdout(&mut render)?)?))
+    Ok(Some(serde_json::from_str(
+        &run_command_and_capture_stdout(&mut render)?,
+    )?))
 }
 
 #[test]
@@ -307,44 +374,74 @@ fn scaling_the_chart_from_three_to_five_pods_and_back_fails_no_request() -> Resu
     if !has_test_prerequisites("root", packets::missing_network_namespace_prerequisite()) {
         return Ok(());
     }
-    let scale_out_flags = ["--set=replicas=5", "--set=extraArgs={--web.enable-admin-api}"];
-    let (Some(three), Some(five)) =
-        (render_helm_chart_pod_specs(&[])?, render_helm_chart_pod_specs(&scale_out_flags)?)
-    else {
+    let scale_out_flags = [
+        "--set=replicas=5",
+        "--set=extraArgs={--web.enable-admin-api}",
+    ];
+    let (Some(three), Some(five)) = (
+        render_helm_chart_pod_specs(&[])?,
+        render_helm_chart_pod_specs(&scale_out_flags)?,
+    ) else {
         return Ok(());
     };
-    ensure!((three.len(), five.len()) == (3, 5), "{} and {} pods", three.len(), five.len());
+    ensure!(
+        (three.len(), five.len()) == (3, 5),
+        "{} and {} pods",
+        three.len(),
+        five.len()
+    );
 
     let dir = tempfile::tempdir()?;
     let (mut pods, mut nodes) = Pods::install_chart(dir.path(), three, five.len())?;
     let service = Service::default();
-    service.ready_addresses.lock().extend((0..3).map(|index| pods.http_address(index)));
+    service
+        .ready_addresses
+        .lock()
+        .extend((0..3).map(|index| pods.http_address(index)));
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
 
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 30)).collect();
     let mut reader = Reader::new(0, Arc::new(SystemClock::new()));
     let writer_spec = writers[0].sample_generation_spec();
     let failed = std::thread::scope(|scope| {
-        let mut client_threads: Vec<_> =
-            writers.iter_mut().map(|writer| scope.spawn(|| service.write_until_stopped(writer))).collect();
+        let mut client_threads: Vec<_> = writers
+            .iter_mut()
+            .map(|writer| scope.spawn(|| service.write_until_stopped(writer)))
+            .collect();
         client_threads.push(scope.spawn(|| service.read_until_stopped(&mut reader, writer_spec)));
-        let updated =
-            pods.upgrade_release(five).and_then(|()| run_rolling_update(&mut pods, &mut nodes, &service));
+        let updated = pods
+            .upgrade_release(five)
+            .and_then(|()| run_rolling_update(&mut pods, &mut nodes, &service));
         let updated = updated.and_then(|()| scale_in_to_three_pods(&mut nodes, &service));
         service.stopped.store(true, Ordering::Relaxed);
-        let failed: Vec<String> =
-            client_threads.into_iter().flat_map(|thread| thread.join().expect("a client panicked")).collect();
+        let failed: Vec<String> = client_threads
+            .into_iter()
+            .flat_map(|thread| thread.join().expect("a client panicked"))
+            .collect();
         updated.map(|()| failed)
     })?;
 
-    ensure!(failed.is_empty(), "{} requests failed: {:#?}", failed.len(), &failed[..failed.len().min(5)]);
-    ensure!(reader.reads.len() > 20, "only {} queries succeeded", reader.reads.len());
+    ensure!(
+        failed.is_empty(),
+        "{} requests failed: {:#?}",
+        failed.len(),
+        &failed[..failed.len().min(5)]
+    );
+    ensure!(
+        reader.reads.len() > 20,
+        "only {} queries succeeded",
+        reader.reads.len()
+    );
     let error = run_cluster_command(&nodes[0], &["drain", "isobar-2"])
         .err()
         .context("two nodes cannot hold three replicas")?;
     ensure!(error.to_string().contains("cannot be drained"), "{error}");
     for writer in &writers {
-        ensure!(writer.acked_write_count() > 100, "only {} rounds were sent", writer.acked_write_count());
+        ensure!(
+            writer.acked_write_count() > 100,
+            "only {} rounds were sent",
+            writer.acked_write_count()
+        );
         for node in &nodes {
             writer.check_stored_samples(node)?;
         }
@@ -361,7 +458,10 @@ fn run_rolling_update(pods: &mut Pods, nodes: &mut Vec<Node>, service: &Service)
     }
     for (index, node) in nodes.iter_mut().enumerate().skip(old_count) {
         pods.wait_until_ready(index, node)?;
-        service.ready_addresses.lock().push(pods.http_address(index));
+        service
+            .ready_addresses
+            .lock()
+            .push(pods.http_address(index));
     }
 
     for index in (0..old_count).rev() {
@@ -370,16 +470,26 @@ fn run_rolling_update(pods: &mut Pods, nodes: &mut Vec<Node>, service: &Service)
         let mut node = pods.start_pod(index)?;
         pods.wait_until_ready(index, &mut node)?;
         nodes.insert(index, node);
-        service.ready_addresses.lock().push(pods.http_address(index));
+        service
+            .ready_addresses
+            .lock()
+            .push(pods.http_address(index));
     }
     Ok(())
 }
 
 fn terminate_pod(node: Node, service: &Service) -> Result<()> {
-    service.ready_addresses.lock().retain(|ready| *ready != node.address);
+    service
+        .ready_addresses
+        .lock()
+        .retain(|ready| *ready != node.address);
     service.sleep_for(PRE_STOP);
     let (status, log) = node.stop()?;
-    ensure!(status.success(), "a pod exits with {status}:\n{}", log.join("\n"));
+    ensure!(
+        status.success(),
+        "a pod exits with {status}:\n{}",
+        log.join("\n")
+    );
     Ok(())
 }
 
@@ -388,10 +498,21 @@ fn terminate_pod(node: Node, service: &Service) -> Result<()> {
 fn scale_in_to_three_pods(nodes: &mut Vec<Node>, service: &Service) -> Result<()> {
     let is_healthy_with =
         |count| move |node: &Node| Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()));
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "all five are one cluster", is_healthy_with(5))?;
+    nodes[0].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "all five are one cluster",
+        is_healthy_with(5),
+    )?;
     run_cluster_command(&nodes[0], &["rebalance"])?;
     let members = fetch_status(&nodes[0])?["members"].take();
-    ensure!(members.as_array().context("members")?.iter().all(|member| member["replicas"] != 0), "{members}");
+    ensure!(
+        members
+            .as_array()
+            .context("members")?
+            .iter()
+            .all(|member| member["replicas"] != 0),
+        "{members}"
+    );
 
     let run_on_surplus_pods = |node: &Node, verb| {
         ["isobar-3", "isobar-4"]
@@ -399,7 +520,9 @@ fn scale_in_to_three_pods(nodes: &mut Vec<Node>, service: &Service) -> Result<()
             .try_for_each(|pod| run_cluster_command(node, &[verb, pod]).map(drop))
     };
     run_on_surplus_pods(&nodes[0], "drain")?;
-    nodes.drain(3..).try_for_each(|node| terminate_pod(node, service))?;
+    nodes
+        .drain(3..)
+        .try_for_each(|node| terminate_pod(node, service))?;
     run_on_surplus_pods(&nodes[0], "remove")?;
     nodes[0].poll_until_some(
         CLUSTER_TIMEOUT,
@@ -434,16 +557,22 @@ files:
 ",
     )?;
 
-    let Some(pod_specs) = render_helm_chart_pod_specs(&[&format!("--values={}", values.display())])? else {
+    let Some(pod_specs) =
+        render_helm_chart_pod_specs(&[&format!("--values={}", values.display())])?
+    else {
         return Ok(());
     };
-    let frontend = pod_specs.iter().position(|pod| pod["name"] == "isobar-query-0").context("a frontend")?;
+    let frontend = pod_specs
+        .iter()
+        .position(|pod| pod["name"] == "isobar-query-0")
+        .context("a frontend")?;
     let (_pods, mut nodes) = Pods::install_chart(dir.path(), pod_specs, 5)?;
     nodes[frontend].poll_until_some(
         CLUSTER_TIMEOUT,
         "the frontend shows an alert that one pod raised on another pod's scrape",
         |node| {
-            let scraper = node.get_api_data("/api/v1/targets")?["activeTargets"][0]["node"].to_string();
+            let scraper =
+                node.get_api_data("/api/v1/targets")?["activeTargets"][0]["node"].to_string();
             let firing = node.query_value("ALERTS{alertname='Scraped', __region__='eu'}", None)?;
             let routed = node.http_get("/api/v2/alerts")?.1.contains("Scraped");
             Ok(firing.filter(|_| routed && scraper.contains("isobar-scrape-")))

@@ -1,5 +1,5 @@
-//! The scenario of `make demo` as a test: scraping three services, a Prometheus that remote-writes, PromQL
-//! over HTTP, reload, and a restart that keeps everything.
+//! The scenario of `make demo` as a test: scraping three services, a Prometheus that remote-writes,
+//! PromQL over HTTP, reload, and a restart that keeps everything.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -46,7 +46,10 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
     let (_services, targets) = start_example_services()?;
     let config = dir.path().join("prometheus.yml");
     std::fs::write(&config, build_scrape_config_yaml(&targets))?;
-    let flags = [format!("--config.file={}", config.display()), "--web.enable-lifecycle".to_owned()];
+    let flags = [
+        format!("--config.file={}", config.display()),
+        "--web.enable-lifecycle".to_owned(),
+    ];
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let data = dir.path().join("data");
     let mut node = Node::start(&data, &flags)?;
@@ -61,7 +64,10 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
             "error rate",
             "sum(rate(http_requests_total{status=\"500\"}[1m])) / sum(rate(http_requests_total[1m]))",
         ),
-        ("latency", "histogram_quantile(0.9, sum by (le) (rate(http_request_duration_seconds_bucket[1m])))"),
+        (
+            "latency",
+            "histogram_quantile(0.9, sum by (le) (rate(http_request_duration_seconds_bucket[1m])))",
+        ),
         ("queue", "max(rabbitmq_queue_size)"),
         ("cache hits", "min(cache_hit_ratio{job=\"teleprompter\"})"),
     ] {
@@ -73,29 +79,47 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
 
     let metadata = node.get_api_data("/api/v1/metadata?metric=cache_hit_ratio")?;
     assert_eq!(metadata["cache_hit_ratio"][0]["type"], "gauge");
-    assert_eq!(metadata["cache_hit_ratio"][0]["help"], "Share of look-ups that hit.");
+    assert_eq!(
+        metadata["cache_hit_ratio"][0]["help"],
+        "Share of look-ups that hit."
+    );
     let targets_page = node.get_api_data("/api/v1/targets?state=active")?;
-    assert_eq!(targets_page["activeTargets"].as_array().map(Vec::len), Some(3));
+    assert_eq!(
+        targets_page["activeTargets"].as_array().map(Vec::len),
+        Some(3)
+    );
 
     // Every metric that the node exposes is documented.
     let documented = std::fs::read_to_string(script_path("../docs/reference/metrics.md"))?;
     let (_, served) = node.http_get("/metrics")?;
-    let names: Vec<&str> =
-        served.lines().filter_map(|l| l.strip_prefix("# TYPE ")?.split(' ').next()).collect();
+    let names: Vec<&str> = served
+        .lines()
+        .filter_map(|l| l.strip_prefix("# TYPE ")?.split(' ').next())
+        .collect();
     assert!(names.len() > 50, "{names:?}");
-    let missing: Vec<_> =
-        names.iter().filter(|name| !documented.contains(&format!("| `{name}` |"))).collect();
-    assert!(missing.is_empty(), "not in docs/reference/metrics.md: {missing:?}");
+    let missing: Vec<_> = names
+        .iter()
+        .filter(|name| !documented.contains(&format!("| `{name}` |")))
+        .collect();
+    assert!(
+        missing.is_empty(),
+        "not in docs/reference/metrics.md: {missing:?}"
+    );
 
     // Reloading an invalid configuration file changes nothing. Removing a target marks its series
     // stale.
     std::fs::write(&config, "scrape_configs:\n  - job_nam: x\n")?;
     let (status, body) = {
-        let (s, b) = node.client().fetch_status_and_body("POST", "/-/reload", &[], &[])?;
+        let (s, b) = node
+            .client()
+            .fetch_status_and_body("POST", "/-/reload", &[], &[])?;
         (s, String::from_utf8_lossy(&b).into_owned())
     };
     assert_eq!(status, 500, "{body}");
-    assert!(body.contains("job_nam") && body.contains('2'), "names the key and the line: {body}");
+    assert!(
+        body.contains("job_nam") && body.contains('2'),
+        "names the key and the line: {body}"
+    );
     assert_eq!(node.query_value(up, None)?, Some(3.0));
 
     std::fs::write(&config, build_scrape_config_yaml(&targets[..2]))?;
@@ -105,12 +129,17 @@ fn services_are_scraped_and_golden_signal_queries_return_values() -> Result<()> 
     })?;
 
     // A restart keeps all samples.
-    let time = node.query_value("max(timestamp(up))", None)?.context("a timestamp")?;
+    let time = node
+        .query_value("max(timestamp(up))", None)?
+        .context("a timestamp")?;
     let before = node.instant_query("sum by (job, status) (http_requests_total)", Some(time))?;
     let (status, log) = node.stop()?;
     assert!(status.success(), "{status}: {}", log.join("\n"));
     let node = Node::start(&data, &flags)?;
-    assert_eq!(node.instant_query("sum by (job, status) (http_requests_total)", Some(time))?, before);
+    assert_eq!(
+        node.instant_query("sum by (job, status) (http_requests_total)", Some(time))?,
+        before
+    );
     Ok(())
 }
 
@@ -120,7 +149,9 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
     if !has_test_prerequisites("peers", prometheus.as_ref().err().cloned()) {
         return Ok(());
     }
-    let Ok(prometheus) = prometheus else { return Ok(()) };
+    let Ok(prometheus) = prometheus else {
+        return Ok(());
+    };
 
     let dir = tempfile::tempdir()?;
     let (_services, targets) = start_example_services()?;
@@ -129,8 +160,10 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
     let node_address = node.address.clone();
 
     let config = dir.path().join("peer.yml");
-    let text = build_scrape_config_yaml(&targets)
-        .replace("scrape_interval: 1s", "scrape_interval: 1s\n  external_labels: {via: prometheus}");
+    let text = build_scrape_config_yaml(&targets).replace(
+        "scrape_interval: 1s",
+        "scrape_interval: 1s\n  external_labels: {via: prometheus}",
+    );
     std::fs::write(
         &config,
         format!(
@@ -141,7 +174,10 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
     let prometheus_address = tests::node::free_loopback_address()?;
     let peer = Command::new(&prometheus)
         .arg(format!("--config.file={}", config.display()))
-        .arg(format!("--storage.tsdb.path={}", dir.path().join("peer").display()))
+        .arg(format!(
+            "--storage.tsdb.path={}",
+            dir.path().join("peer").display()
+        ))
         .arg(format!("--web.listen-address={prometheus_address}"))
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -160,17 +196,25 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
 
     // After a kill and a restart on the same port, Prometheus resumes sending and no scrape is
     // missing.
-    let first = node.query_value("min(timestamp(up{via=\"prometheus\"}))", None)?.context("a timestamp")?;
+    let first = node
+        .query_value("min(timestamp(up{via=\"prometheus\"}))", None)?
+        .context("a timestamp")?;
     node.kill()?;
     let listen = format!("--web.listen-address={node_address}");
     let mut node = Node::start(&data, &[&listen])?;
     let later = first + 15.0;
     node.poll_until_some(timeout, "samples from after the restart", |n| {
-        Ok(n.query_value("min(timestamp(up{via=\"prometheus\"}))", None)?.filter(|t| *t >= later))
+        Ok(
+            n.query_value("min(timestamp(up{via=\"prometheus\"}))", None)?
+                .filter(|t| *t >= later),
+        )
     })?;
 
     let scraped = node
-        .query_value("min(count_over_time(up{via=\"prometheus\"}[14s]))", Some(later))?
+        .query_value(
+            "min(count_over_time(up{via=\"prometheus\"}[14s]))",
+            Some(later),
+        )?
         .context("a count")?;
     // Prometheus may miss scrapes on a busy machine, so its own count is the reference. In this
     // Prometheus version, a range selector includes its start, so it may count one more sample.
@@ -178,16 +222,24 @@ fn prometheus_with_only_a_url_sends_samples_and_metadata_across_a_node_restart()
     let body = benches::http::Client::new(&prometheus_address)
         .get(&format!("/api/v1/query?query={count}&time={later}"))?;
     let response: serde_json::Value = serde_json::from_slice(&body)?;
-    let sent: f64 = response["data"]["result"][0]["value"][1].as_str().context("a count")?.parse()?;
-    assert!(sent > 1.0 && scraped + 1.0 >= sent, "{scraped} of {sent} scrapes arrived");
+    let sent: f64 = response["data"]["result"][0]["value"][1]
+        .as_str()
+        .context("a count")?
+        .parse()?;
+    assert!(
+        sent > 1.0 && scraped + 1.0 >= sent,
+        "{scraped} of {sent} scrapes arrived"
+    );
     Ok(())
 }
 
 /// The allocator settings are in a symbol that no code references, so a linker might drop it.
 #[test]
 fn jemalloc_settings_are_linked_into_the_binary() -> Result<()> {
-    let output =
-        Command::new(binary_path()).arg("version").env("_RJEM_MALLOC_CONF", "stats_print:true").output()?;
+    let output = Command::new(binary_path())
+        .arg("version")
+        .env("_RJEM_MALLOC_CONF", "stats_print:true")
+        .output()?;
     let stats = String::from_utf8_lossy(&output.stderr);
     assert!(stats.contains("opt.dirty_decay_ms: 1000 "), "{stats}");
     Ok(())

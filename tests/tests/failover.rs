@@ -2,9 +2,9 @@
 //! Prometheus keeps sending through failovers, and that leaders stay stable while all cores are
 //! busy.
 //!
-//! The failover results in docs/internals/benchmarks.md come from here: `scripts/soak.sh failover`. Without
-//! `ISOBAR_FAILOVER_KILLS=N` nothing is measured, and Prometheus sees one kill instead of ten; without
-//! `ISOBAR_BUSY_MINUTES=N` no core is kept busy.
+//! The failover results in docs/internals/benchmarks.md come from here: `scripts/soak.sh failover`.
+//! Without `ISOBAR_FAILOVER_KILLS=N` nothing is measured, and Prometheus sees one kill instead of
+//! ten; without `ISOBAR_BUSY_MINUTES=N` no core is kept busy.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -24,7 +24,10 @@ use tests::proxy::LinkCondition;
 use tests::scenario::{all_test_cluster_shard_ids, find_instance_label_routed_to_shard};
 
 /// Returns the environment variable `name` as a number.
-#[allow(clippy::disallowed_methods, reason = "environment variables request long runs")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "environment variables request long runs"
+)]
 fn env_var_as_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
@@ -55,7 +58,10 @@ fn wait_for_stable_leaders(cluster: &Cluster) -> Result<(Vec<usize>, usize)> {
             .and_then(|leaders| Ok((leaders, cluster.nodes_leading_most_and_fewest_shards()?.0)))
         {
             Ok((leaders, victim)) if leaders.contains(&victim) => return Ok((leaders, victim)),
-            outcome => ensure!(clock.monotonic_time() < CLUSTER_TIMEOUT, "no leaders: {outcome:?}"),
+            outcome => ensure!(
+                clock.monotonic_time() < CLUSTER_TIMEOUT,
+                "no leaders: {outcome:?}"
+            ),
         }
         std::thread::yield_now();
     }
@@ -67,9 +73,13 @@ fn wait_for_hibernation(cluster: &Cluster, index: usize, count: usize) -> Result
     let node = cluster.running_node(index)?;
     loop {
         let (_, text) = node.http_get("/metrics")?;
-        let hibernating =
-            text.lines().find_map(|line| line.strip_prefix("isobar_replication_resting_groups "));
-        let hibernating: f64 = hibernating.context("the gauge of hibernating groups")?.trim().parse()?;
+        let hibernating = text
+            .lines()
+            .find_map(|line| line.strip_prefix("isobar_replication_resting_groups "));
+        let hibernating: f64 = hibernating
+            .context("the gauge of hibernating groups")?
+            .trim()
+            .parse()?;
         if hibernating >= count as f64 {
             return Ok(());
         }
@@ -83,11 +93,18 @@ fn wait_for_hibernation(cluster: &Cluster, index: usize, count: usize) -> Result
 
 /// Fails the node that leads the most shards. For each of those shards, returns the time from the
 /// failure to the acknowledgement of a write sent after it.
-fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) -> Result<Vec<Duration>> {
+fn measure_failover(
+    cluster: &mut Cluster,
+    fault: LeaderFault,
+    first_id: u64,
+) -> Result<Vec<Duration>> {
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     let (leaders, victim) = wait_for_stable_leaders(cluster)?;
-    let others: Vec<usize> =
-        cluster.running_node_indexes().into_iter().filter(|node| *node != victim).collect();
+    let others: Vec<usize> = cluster
+        .running_node_indexes()
+        .into_iter()
+        .filter(|node| *node != victim)
+        .collect();
     let led_shards: Vec<ShardId> = all_test_cluster_shard_ids()
         .into_iter()
         .zip(&leaders)
@@ -134,8 +151,9 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
                     let mut has_reported = false;
                     while !stop.load(Ordering::SeqCst) {
                         let sent = clock.monotonic_time();
-                        let acked =
-                            writer.retry_or_send_next_write(address).is_ok_and(|reply| reply.status < 300);
+                        let acked = writer
+                            .retry_or_send_next_write(address)
+                            .is_ok_and(|reply| reply.status < 300);
                         if !acked {
                             continue;
                         }
@@ -143,7 +161,9 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
                             warmed_up.fetch_add(1, Ordering::SeqCst);
                         }
                         let failed_at = failed_at_ms.load(Ordering::SeqCst);
-                        if failed_at != usize::MAX && sent >= Duration::from_millis(failed_at as u64) {
+                        if failed_at != usize::MAX
+                            && sent >= Duration::from_millis(failed_at as u64)
+                        {
                             let failed_at = Duration::from_millis(failed_at as u64);
                             return Ok(clock.monotonic_time() - failed_at);
                         }
@@ -161,24 +181,34 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
         }
 
         let injected = match fault {
-            LeaderFault::Killed | LeaderFault::KilledHibernating => {
-                cluster.running_node(victim).and_then(|node| node.send_signal("KILL"))
-            }
-            LeaderFault::Frozen => cluster.running_node(victim).and_then(|node| node.send_signal("STOP")),
+            LeaderFault::Killed | LeaderFault::KilledHibernating => cluster
+                .running_node(victim)
+                .and_then(|node| node.send_signal("KILL")),
+            LeaderFault::Frozen => cluster
+                .running_node(victim)
+                .and_then(|node| node.send_signal("STOP")),
             LeaderFault::BlackHoled => {
                 for (from, to) in cluster.peer_links(victim) {
-                    cluster.proxy.set_link_faults(from, to, LinkCondition::fully_blocked());
+                    cluster
+                        .proxy
+                        .set_link_faults(from, to, LinkCondition::fully_blocked());
                 }
                 Ok(())
             }
         };
-        failed_at_ms.store(clock.monotonic_time().as_millis() as usize, Ordering::SeqCst);
+        failed_at_ms.store(
+            clock.monotonic_time().as_millis() as usize,
+            Ordering::SeqCst,
+        );
         if injected.is_err() {
             stop.store(true, Ordering::SeqCst);
         }
 
-        let joined =
-            probes.into_iter().map(|probe| probe.join().map_err(|_| anyhow::anyhow!("a probe panicked"))?);
+        let joined = probes.into_iter().map(|probe| {
+            probe
+                .join()
+                .map_err(|_| anyhow::anyhow!("a probe panicked"))?
+        });
         let measured = joined.collect::<Result<Vec<Duration>>>();
         injected.and(measured)
     })?;
@@ -195,7 +225,8 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
 /// Formats the quantiles of the failover times as one line.
 fn format_failover_stats(label: &str, trials: usize, mut durations: Vec<Duration>) -> String {
     durations.sort_unstable();
-    let at_quantile = |quantile: f64| durations[((durations.len() - 1) as f64 * quantile).round() as usize];
+    let at_quantile =
+        |quantile: f64| durations[((durations.len() - 1) as f64 * quantile).round() as usize];
     format!(
         "{label}: {trials} times, {} shards had to find another leader: p50 {:.2?}, p99 {:.2?}, longest {:.2?}",
         durations.len(),
@@ -220,9 +251,21 @@ fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
     let mut exceeded = Vec::new();
     for (fault, trials, limit) in [
         (LeaderFault::Killed, kills, Duration::from_secs(3)),
-        (LeaderFault::KilledHibernating, kills.div_ceil(5), Duration::from_secs(3)),
-        (LeaderFault::Frozen, kills.div_ceil(5), Duration::from_secs(5)),
-        (LeaderFault::BlackHoled, kills.div_ceil(5), Duration::from_secs(5)),
+        (
+            LeaderFault::KilledHibernating,
+            kills.div_ceil(5),
+            Duration::from_secs(3),
+        ),
+        (
+            LeaderFault::Frozen,
+            kills.div_ceil(5),
+            Duration::from_secs(5),
+        ),
+        (
+            LeaderFault::BlackHoled,
+            kills.div_ceil(5),
+            Duration::from_secs(5),
+        ),
     ] {
         let mut durations = Vec::new();
         for _ in 0..trials {
@@ -230,7 +273,11 @@ fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
             id += 8;
         }
 
-        let worst = durations.iter().max().copied().context("no failover was measured")?;
+        let worst = durations
+            .iter()
+            .max()
+            .copied()
+            .context("no failover was measured")?;
         let summary = format!(
             "{} (limit {limit:?})",
             format_failover_stats(&format!("leader {fault:?}"), trials, durations)
@@ -240,7 +287,10 @@ fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
             exceeded.push(summary);
         }
     }
-    ensure!(exceeded.is_empty(), "I12: failovers exceeded their limit: {exceeded:#?}");
+    ensure!(
+        exceeded.is_empty(),
+        "I12: failovers exceeded their limit: {exceeded:#?}"
+    );
     Ok(())
 }
 
@@ -248,7 +298,11 @@ fn i12_time_until_writes_of_each_shard_succeed_again() -> Result<()> {
 fn fetch_instant_query_value(address: &str, expression: &str) -> Result<f64> {
     let path = format!("/api/v1/query?query={}", percent_encode(expression));
     let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
-    match response["data"]["result"].as_array().context("a vector")?.first() {
+    match response["data"]["result"]
+        .as_array()
+        .context("a vector")?
+        .first()
+    {
         None => Ok(0.0),
         Some(series) => Ok(series["value"][1].as_str().context("a value")?.parse()?),
     }
@@ -258,10 +312,17 @@ fn fetch_instant_query_value(address: &str, expression: &str) -> Result<f64> {
 fn fetch_samples_of_first_series(address: &str, selector: &str) -> Result<Vec<(String, String)>> {
     let path = format!("/api/v1/query?query={}", percent_encode(selector));
     let response: Value = serde_json::from_slice(&Client::new(address).get(&path)?)?;
-    let series =
-        response["data"]["result"].as_array().context("a matrix")?.first().context("a series")?.clone();
+    let series = response["data"]["result"]
+        .as_array()
+        .context("a matrix")?
+        .first()
+        .context("a series")?
+        .clone();
     let values = series["values"].as_array().context("values")?;
-    Ok(values.iter().map(|pair| (pair[0].to_string(), pair[1].to_string())).collect())
+    Ok(values
+        .iter()
+        .map(|pair| (pair[0].to_string(), pair[1].to_string()))
+        .collect())
 }
 
 #[test]
@@ -272,7 +333,11 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
     }
 
     let binary = found.map_err(anyhow::Error::msg)?;
-    let kills = if requested_leader_kills().is_some() { 10 } else { 1 };
+    let kills = if requested_leader_kills().is_some() {
+        10
+    } else {
+        1
+    };
     let dir = tempfile::tempdir()?;
     let mut cluster = Cluster::start(Options::new(13))?;
     let prometheus_address = tests::node::free_loopback_address()?;
@@ -289,7 +354,10 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
 
     let peer = Command::new(binary)
         .arg(format!("--config.file={}", config.display()))
-        .arg(format!("--storage.tsdb.path={}", dir.path().join("peer").display()))
+        .arg(format!(
+            "--storage.tsdb.path={}",
+            dir.path().join("peer").display()
+        ))
         .arg(format!("--web.listen-address={prometheus_address}"))
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -338,9 +406,14 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
 
     // For one series, the cluster must have every sample that Prometheus has, with no other sample
     // before or between them.
-    let range = "prometheus_tsdb_head_samples_appended_total{job=\"prometheus\",type!=\"histogram\"}[1h]";
+    let range =
+        "prometheus_tsdb_head_samples_appended_total{job=\"prometheus\",type!=\"histogram\"}[1h]";
     let prometheus_samples = fetch_samples_of_first_series(&prometheus_address, range)?;
-    ensure!(prometheus_samples.len() > 5, "Prometheus holds {} samples", prometheus_samples.len());
+    ensure!(
+        prometheus_samples.len() > 5,
+        "Prometheus holds {} samples",
+        prometheus_samples.len()
+    );
     let clock = SystemClock::new();
     let isobar_samples = loop {
         let isobar_samples = fetch_samples_of_first_series(&cluster.addresses[1], range)?;
@@ -370,23 +443,31 @@ fn a_real_prometheus_keeps_sending_through_leader_kills_i1_i2() -> Result<()> {
 fn raft_terms_of_led_shards_per_node(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
     let node_terms = |index: usize| -> Result<Vec<String>> {
         let (_, text) = cluster.running_node(index)?.http_get("/metrics")?;
-        let terms = text.lines().filter(|line| line.starts_with("isobar_replication_term{"));
+        let terms = text
+            .lines()
+            .filter(|line| line.starts_with("isobar_replication_term{"));
         Ok(terms.map(str::to_owned).collect())
     };
     (0..cluster.len()).map(node_terms).collect()
 }
 
-/// Waits until each node leads exactly one shard, and returns [`raft_terms_of_led_shards_per_node`]. Until then the
-/// cluster transfers leaderships on purpose.
+/// Waits until each node leads exactly one shard, and returns
+/// [`raft_terms_of_led_shards_per_node`]. Until then the cluster transfers leaderships on purpose.
 fn wait_for_balanced_leaders(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
-    ensure!(cluster.len() == all_test_cluster_shard_ids().len(), "one shard for each node");
+    ensure!(
+        cluster.len() == all_test_cluster_shard_ids().len(),
+        "one shard for each node"
+    );
     let clock = SystemClock::new();
     loop {
         let terms = raft_terms_of_led_shards_per_node(cluster)?;
         if terms.iter().all(|led| led.len() == 1) {
             return Ok(terms);
         }
-        ensure!(clock.monotonic_time() < CLUSTER_TIMEOUT, "leaderships are not spread: {terms:?}");
+        ensure!(
+            clock.monotonic_time() < CLUSTER_TIMEOUT,
+            "leaderships are not spread: {terms:?}"
+        );
         std::thread::yield_now();
     }
 }
@@ -397,7 +478,10 @@ fn wait_for_balanced_leaders(cluster: &Cluster) -> Result<Vec<Vec<String>>> {
 fn idle_shards_accept_writes_and_keep_their_leaders_under_high_latency() -> Result<()> {
     const ROUND_TRIP: Duration = Duration::from_millis(400);
     let flags = vec!["--cluster.round-trip=500ms".to_owned()];
-    let mut cluster = Cluster::start(Options { flags, ..Options::new(14) })?;
+    let mut cluster = Cluster::start(Options {
+        flags,
+        ..Options::new(14)
+    })?;
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let mut writers = Vec::new();
     for (id, shard) in (1..).zip(all_test_cluster_shard_ids()) {
@@ -410,17 +494,26 @@ fn idle_shards_accept_writes_and_keep_their_leaders_under_high_latency() -> Resu
         writers.push(writer.with_timeout(CLUSTER_TIMEOUT));
     }
 
-    cluster.proxy.set_baseline_link_faults(&LinkCondition::with_delay(ROUND_TRIP / 2, Duration::ZERO));
+    cluster
+        .proxy
+        .set_baseline_link_faults(&LinkCondition::with_delay(ROUND_TRIP / 2, Duration::ZERO));
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     for writer in &mut writers {
-        ensure!(writer.send_next_write(&cluster.addresses[0])?.status < 300, "{writer:?}");
+        ensure!(
+            writer.send_next_write(&cluster.addresses[0])?.status < 300,
+            "{writer:?}"
+        );
     }
 
     let before = wait_for_balanced_leaders(&cluster)?;
     let delayed = cluster.proxy.total_traffic_counters().delayed_bytes;
     for node in 0..cluster.len() {
         for node in 0..cluster.len() {
-            let groups = cluster.shard_leaders(0)?.iter().filter(|leader| **leader == node).count();
+            let groups = cluster
+                .shard_leaders(0)?
+                .iter()
+                .filter(|leader| **leader == node)
+                .count();
             wait_for_hibernation(&cluster, node, groups)?;
         }
         for writer in &mut writers {
@@ -434,7 +527,10 @@ fn idle_shards_accept_writes_and_keep_their_leaders_under_high_latency() -> Resu
             writer.check_stored_samples(cluster.running_node(node)?)?;
         }
     }
-    ensure!(cluster.proxy.total_traffic_counters().delayed_bytes > delayed, "nothing was delayed");
+    ensure!(
+        cluster.proxy.total_traffic_counters().delayed_bytes > delayed,
+        "nothing was delayed"
+    );
     ensure!(
         before == raft_terms_of_led_shards_per_node(&cluster)?,
         "leaders changed: {before:?}, then {:?}",
@@ -447,7 +543,12 @@ fn idle_shards_accept_writes_and_keep_their_leaders_under_high_latency() -> Resu
 fn read_cpu_ticks() -> Result<(u64, u64)> {
     let text = std::fs::read_to_string("/proc/stat")?;
     let line = text.lines().next().context("a line of all cores")?;
-    let ticks: Result<Vec<u64>, _> = line.split_whitespace().skip(1).take(8).map(str::parse).collect();
+    let ticks: Result<Vec<u64>, _> = line
+        .split_whitespace()
+        .skip(1)
+        .take(8)
+        .map(str::parse)
+        .collect();
     let ticks = ticks?;
     Ok((ticks[3] + ticks[4], ticks.iter().sum()))
 }
@@ -494,8 +595,15 @@ fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
 
     write(30, Duration::MAX)?;
     let cores = std::thread::available_parallelism()?.get();
-    let burner = || Command::new("sh").args(["-c", "while :; do :; done"]).spawn().map(ChildGuard);
-    let _burners: Vec<ChildGuard> = (0..cores).map(|_| burner()).collect::<std::io::Result<_>>()?;
+    let burner = || {
+        Command::new("sh")
+            .args(["-c", "while :; do :; done"])
+            .spawn()
+            .map(ChildGuard)
+    };
+    let _burners: Vec<ChildGuard> = (0..cores)
+        .map(|_| burner())
+        .collect::<std::io::Result<_>>()?;
 
     let before = wait_for_balanced_leaders(&cluster)?;
     let (idle_before, total_before) = read_cpu_ticks()?;
@@ -507,12 +615,18 @@ fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     let (idle_after, total_after) = read_cpu_ticks()?;
     let after = raft_terms_of_led_shards_per_node(&cluster)?;
     let busy = 1.0 - (idle_after - idle_before) as f64 / (total_after - total_before) as f64;
-    ensure!(busy > 0.98, "the cores were busy for {busy:.3} of the time only");
+    ensure!(
+        busy > 0.98,
+        "the cores were busy for {busy:.3} of the time only"
+    );
     ensure!(
         before.iter().flatten().count() >= all_test_cluster_shard_ids().len(),
         "every shard has a leader: {before:?}"
     );
-    ensure!(before == after, "leaders changed: {before:?}, then {after:?}");
+    ensure!(
+        before == after,
+        "leaders changed: {before:?}, then {after:?}"
+    );
 
     println!(
         "{minutes} minutes with {cores} cores {:.1} % busy by {} processes beside: no leadership changed; {acked} writes \

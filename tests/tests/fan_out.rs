@@ -17,13 +17,20 @@ const FLAGS: &[&str] = &["--cluster.replication-factor=1", "--cluster.shards=6"]
 
 /// Returns the request path for an instant query at the writer's last timestamp.
 fn instant_query_path(writer: &Writer, expression: &str) -> String {
-    format!("/api/v1/query?query={}&time={}", percent_encode(expression), writer.last_timestamp_seconds())
+    format!(
+        "/api/v1/query?query={}&time={}",
+        percent_encode(expression),
+        writer.last_timestamp_seconds()
+    )
 }
 
 /// Runs a query at the writer's last timestamp and returns the response's `data`, including
 /// statistics.
 fn query_with_stats(node: &Node, writer: &Writer, expression: &str) -> Result<Value> {
-    node.get_api_data(&format!("{}&stats=all", instant_query_path(writer, expression)))
+    node.get_api_data(&format!(
+        "{}&stats=all",
+        instant_query_path(writer, expression)
+    ))
 }
 
 #[test]
@@ -33,7 +40,9 @@ fn query_fragments_run_on_the_nodes_that_hold_the_series() -> Result<()> {
     let status = nodes[0].get_api_data("/api/v1/cluster/status")?;
     for shard in status["shards"].as_array().context("shards")? {
         ensure!(
-            shard["replicas"].as_array().is_some_and(|replicas| replicas.len() == 1),
+            shard["replicas"]
+                .as_array()
+                .is_some_and(|replicas| replicas.len() == 1),
             "one replica per shard: {shard}"
         );
     }
@@ -68,7 +77,10 @@ fn query_fragments_run_on_the_nodes_that_hold_the_series() -> Result<()> {
         );
         let moved = stats["movedSeries"].as_u64().context("movedSeries")?;
         let pushed = !expression.starts_with("absent_over_time");
-        ensure!((moved == 0) == pushed, "{expression}: {moved} series moved: {stats}");
+        ensure!(
+            (moved == 0) == pushed,
+            "{expression}: {moved} series moved: {stats}"
+        );
     }
     let (count, _) = result_and_stats(&nodes[1], "count(oracle)")?;
     ensure!(count.contains(&format!("\"{SERIES}\"")), "{count}");
@@ -77,7 +89,12 @@ fn query_fragments_run_on_the_nodes_that_hold_the_series() -> Result<()> {
     for node in &nodes {
         ensure!(writer.check_stored_samples(node)? as u64 == SERIES * ROUNDS as u64);
         let values = node.get_api_data("/api/v1/label/n/values?match[]=oracle")?;
-        ensure!(values.as_array().is_some_and(|all| all.len() as u64 == SERIES), "{values}");
+        ensure!(
+            values
+                .as_array()
+                .is_some_and(|all| all.len() as u64 == SERIES),
+            "{values}"
+        );
     }
 
     // With one node down, a query that needs its shards fails with an error that names them.

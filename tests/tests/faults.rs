@@ -18,7 +18,11 @@ use tests::scenario;
 
 /// Runs one scenario and prints its report. `ISOBAR_FAULTS_SEED=N` selects a different seed.
 #[allow(clippy::print_stdout, reason = "the report is the purpose of a run")]
-fn run_fault_scenario_and_print_report(name: &str, mut options: Options, faults: &[Fault]) -> Result<()> {
+fn run_fault_scenario_and_print_report(
+    name: &str,
+    mut options: Options,
+    faults: &[Fault],
+) -> Result<()> {
     options.seed += env_var_as_number("ISOBAR_FAULTS_SEED").unwrap_or(0) * 1_000;
     let seed = options.seed;
     let report = scenario::run_fault_scenario(name, options, faults)?;
@@ -28,19 +32,33 @@ fn run_fault_scenario_and_print_report(name: &str, mut options: Options, faults:
 
 #[test]
 fn f1_killed_leader_follower_two_or_all_nodes_keep_i1_to_i6_i12_i13_i14() -> Result<()> {
-    let faults = [Fault::KillLeader, Fault::KillFollower, Fault::KillTwo, Fault::KillAll];
+    let faults = [
+        Fault::KillLeader,
+        Fault::KillFollower,
+        Fault::KillTwo,
+        Fault::KillAll,
+    ];
     run_fault_scenario_and_print_report("f1-kills", Options::new(11), &faults)
 }
 
 #[test]
 fn f3_f17_f18_frozen_starved_and_terminated_leaders_keep_i1_to_i6_i11_i12() -> Result<()> {
     let faults = [Fault::FreezeLeader, Fault::StarvedLeader, Fault::Terminate];
-    run_fault_scenario_and_print_report("f3-f17-f18-freeze-starve-terminate", Options::new(31), &faults)
+    run_fault_scenario_and_print_report(
+        "f3-f17-f18-freeze-starve-terminate",
+        Options::new(31),
+        &faults,
+    )
 }
 
 #[test]
 fn f4_leaders_in_full_one_way_and_flapping_partitions_keep_i1_to_i6_i12_i13() -> Result<()> {
-    let faults = [Fault::IsolateLeader, Fault::InboundPartition, Fault::OutboundPartition, Fault::Flapping];
+    let faults = [
+        Fault::IsolateLeader,
+        Fault::InboundPartition,
+        Fault::OutboundPartition,
+        Fault::Flapping,
+    ];
     run_fault_scenario_and_print_report("f4-partitions", Options::new(41), &faults)
 }
 
@@ -54,7 +72,11 @@ fn f16_huge_scrapes_writes_and_deletions_keep_i1_to_i6_i11_i25() -> Result<()> {
     run_fault_scenario_and_print_report(
         "f16-giants",
         Options::new(161),
-        &[Fault::OversizedScrape, Fault::OversizedWrites, Fault::MassDelete],
+        &[
+            Fault::OversizedScrape,
+            Fault::OversizedWrites,
+            Fault::MassDelete,
+        ],
     )
 }
 
@@ -85,36 +107,52 @@ fn f10_clocks_ahead_at_startup_keep_i1_to_i6_i18() -> Result<()> {
 
 #[test]
 fn f5_slow_throttled_and_reset_connections_keep_i1_to_i6_i11() -> Result<()> {
-    let faults = [Fault::SlowNetwork, Fault::NarrowLinks, Fault::Resets, Fault::TruncatedBodies];
+    let faults = [
+        Fault::SlowNetwork,
+        Fault::NarrowLinks,
+        Fault::Resets,
+        Fault::TruncatedBodies,
+    ];
     run_fault_scenario_and_print_report("f5-network", Options::new(51), &faults)
 }
 
 /// Returns cluster options that provide `requirements`, or `None` if this machine cannot meet them
 /// all.
 fn cluster_options_if_requirements_met(seed: u64, requirements: &[Requirement]) -> Option<Options> {
-    requirements.iter().all(|need| need.is_met_by_this_machine()).then(|| Options {
-        disk_megabytes: requirements.contains(&Requirement::Disks).then_some(1_000),
-        clocks: requirements.contains(&Requirement::Clocks),
-        namespaces: requirements.contains(&Requirement::Namespaces),
-        alerts: requirements.contains(&Requirement::Alerts),
-        ..Options::new(seed)
-    })
+    requirements
+        .iter()
+        .all(|need| need.is_met_by_this_machine())
+        .then(|| Options {
+            disk_megabytes: requirements.contains(&Requirement::Disks).then_some(1_000),
+            clocks: requirements.contains(&Requirement::Clocks),
+            namespaces: requirements.contains(&Requirement::Namespaces),
+            alerts: requirements.contains(&Requirement::Alerts),
+            ..Options::new(seed)
+        })
 }
 
 #[test]
 fn f2_f6_power_cuts_and_full_disks_keep_i1_to_i6_i14_i15() -> Result<()> {
-    let Some(options) = cluster_options_if_requirements_met(21, &[Requirement::Disks]) else { return Ok(()) };
+    let Some(options) = cluster_options_if_requirements_met(21, &[Requirement::Disks]) else {
+        return Ok(());
+    };
     let mut faults = vec![Fault::PowerCutLeader, Fault::PowerCutAll];
     if Requirement::Strace.is_met_by_this_machine() {
         faults.push(Fault::PowerCutSlowDisks);
     }
-    faults.extend([Fault::FullDiskLeader, Fault::FullDiskQuorum, Fault::FullDiskAll]);
+    faults.extend([
+        Fault::FullDiskLeader,
+        Fault::FullDiskQuorum,
+        Fault::FullDiskAll,
+    ]);
     run_fault_scenario_and_print_report("f2-f6-disks", options, &faults)
 }
 
 #[test]
 fn f7_f9_failing_and_slow_disks_keep_i1_to_i6_i11_i16_i17() -> Result<()> {
-    let Some(plain) = cluster_options_if_requirements_met(71, &[Requirement::Strace]) else { return Ok(()) };
+    let Some(plain) = cluster_options_if_requirements_met(71, &[Requirement::Strace]) else {
+        return Ok(());
+    };
     let mut faults = vec![
         Fault::SlowFsync,
         Fault::FsyncFails,
@@ -134,15 +172,25 @@ fn f10_wrong_clocks_keep_i1_to_i6_i18() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(101, &[Requirement::Clocks]) else {
         return Ok(());
     };
-    let faults =
-        [Fault::ClockAhead, Fault::ClockBehind, Fault::ClockFrozen, Fault::ClockSteps, Fault::ClockFast];
+    let faults = [
+        Fault::ClockAhead,
+        Fault::ClockBehind,
+        Fault::ClockFrozen,
+        Fault::ClockSteps,
+        Fault::ClockFast,
+    ];
     run_fault_scenario_and_print_report("f10-clocks", options, &faults)
 }
 
 #[test]
 fn f15_client_overload_keeps_i1_to_i6_i11_i25() -> Result<()> {
-    let faults =
-        [Fault::WriteStorm, Fault::QueryStorm, Fault::SlowClients, Fault::IdleClients, Fault::Reconnects];
+    let faults = [
+        Fault::WriteStorm,
+        Fault::QueryStorm,
+        Fault::SlowClients,
+        Fault::IdleClients,
+        Fault::Reconnects,
+    ];
     run_fault_scenario_and_print_report("f15-overload", Options::new(151), &faults)
 }
 
@@ -151,7 +199,11 @@ fn f17_memory_and_cpu_shortage_keep_i1_to_i6_i11_i25() -> Result<()> {
     let Some(options) = cluster_options_if_requirements_met(171, &[Requirement::Limits]) else {
         return Ok(());
     };
-    run_fault_scenario_and_print_report("f17-limits", options, &[Fault::CpuQuota, Fault::OutOfMemory])
+    run_fault_scenario_and_print_report(
+        "f17-limits",
+        options,
+        &[Fault::CpuQuota, Fault::OutOfMemory],
+    )
 }
 
 #[test]
@@ -171,8 +223,12 @@ fn f13_nodes_die_and_freeze_at_each_step_of_a_rule_evaluation_keeping_i22_i23() 
     let Some(options) = cluster_options_if_requirements_met(131, &[Requirement::Alerts]) else {
         return Ok(());
     };
-    let faults =
-        [Fault::KillRulerAtEvaluation, Fault::KillRulerAtStore, Fault::KillRulerAtNote, Fault::FreezeRuler];
+    let faults = [
+        Fault::KillRulerAtEvaluation,
+        Fault::KillRulerAtStore,
+        Fault::KillRulerAtNote,
+        Fault::FreezeRuler,
+    ];
     run_fault_scenario_and_print_report("f13-rules", options, &faults)
 }
 
@@ -184,7 +240,11 @@ fn f13_nodes_die_and_freeze_while_people_are_notified_i24() -> Result<()> {
     run_fault_scenario_and_print_report(
         "f13-notifier",
         options,
-        &[Fault::KillNotifierBefore, Fault::KillNotifierAfter, Fault::FreezeNotifier],
+        &[
+            Fault::KillNotifierBefore,
+            Fault::KillNotifierAfter,
+            Fault::FreezeNotifier,
+        ],
     )
 }
 
@@ -205,7 +265,8 @@ fn f13_slow_busy_and_broken_alert_receivers_keep_i24() -> Result<()> {
 
 #[test]
 fn f4_f10_partitions_and_wrong_clocks_while_alerts_fire_keep_i22_to_i24() -> Result<()> {
-    let Some(options) = cluster_options_if_requirements_met(134, &[Requirement::Alerts, Requirement::Clocks])
+    let Some(options) =
+        cluster_options_if_requirements_met(134, &[Requirement::Alerts, Requirement::Clocks])
     else {
         return Ok(());
     };
@@ -221,7 +282,11 @@ fn f13_quorum_loss_while_alerts_fire_keeps_i23_i24() -> Result<()> {
     let flags = vec!["--rules.alert.resend-delay=1s".to_owned()];
     run_fault_scenario_and_print_report(
         "f13-quorum",
-        Options { alerts: true, flags, ..Options::new(135) },
+        Options {
+            alerts: true,
+            flags,
+            ..Options::new(135)
+        },
         &[Fault::QuorumLossWithAlerts],
     )
 }
@@ -230,7 +295,10 @@ fn f13_quorum_loss_while_alerts_fire_keeps_i23_i24() -> Result<()> {
 fn f18_config_rollout_and_rollback_keep_i22_to_i24() -> Result<()> {
     run_fault_scenario_and_print_report(
         "f18-rollout",
-        Options { alerts: true, ..Options::new(182) },
+        Options {
+            alerts: true,
+            ..Options::new(182)
+        },
         &[Fault::RollingConfiguration],
     )
 }
@@ -238,7 +306,8 @@ fn f18_config_rollout_and_rollback_keep_i22_to_i24() -> Result<()> {
 /// Runs the faults that have latency bounds, and checks those bounds. Other scenarios run most of
 /// these faults too, but share the cores and assert no duration.
 #[test]
-fn timed_rejections_shutdown_handovers_and_deletions_meet_latency_bounds_i11_i13_i15() -> Result<()> {
+fn timed_rejections_shutdown_handovers_and_deletions_meet_latency_bounds_i11_i13_i15() -> Result<()>
+{
     let disks = cluster_options_if_requirements_met(201, &[Requirement::Disks]);
     let mut faults = vec![Fault::KillTwo, Fault::IsolateLeader, Fault::TerminateStuck];
     if disks.is_some() {
@@ -247,7 +316,10 @@ fn timed_rejections_shutdown_handovers_and_deletions_meet_latency_bounds_i11_i13
     faults.extend([Fault::MassDelete, Fault::WriteStorm]);
     run_fault_scenario_and_print_report(
         "timed",
-        Options { timed: true, ..disks.unwrap_or_else(|| Options::new(201)) },
+        Options {
+            timed: true,
+            ..disks.unwrap_or_else(|| Options::new(201))
+        },
         &faults,
     )
 }
@@ -257,24 +329,40 @@ fn supported_background_faults() -> Vec<Fault> {
     let possible = [Fault::SlowNetwork, Fault::SlowFsync, Fault::ClockSteps];
     possible
         .into_iter()
-        .filter(|fault| fault.injection_requirements().iter().all(|need| need.is_met_by_this_machine()))
+        .filter(|fault| {
+            fault
+                .injection_requirements()
+                .iter()
+                .all(|need| need.is_met_by_this_machine())
+        })
         .collect()
 }
 
 #[test]
 fn several_faults_at_once_keep_i1_to_i6() -> Result<()> {
     let background = supported_background_faults();
-    let mut options = Options { clocks: background.contains(&Fault::ClockSteps), ..Options::new(191) };
+    let mut options = Options {
+        clocks: background.contains(&Fault::ClockSteps),
+        ..Options::new(191)
+    };
     options.seed += env_var_as_number("ISOBAR_FAULTS_SEED").unwrap_or(0) * 1_000;
     let seed = options.seed;
     let faults = [Fault::KillLeader, Fault::IsolateLeader, Fault::FreezeLeader];
-    let report = scenario::run_scenario_with_background_faults("overlapping", options, &background, &faults)?;
+    let report = scenario::run_scenario_with_background_faults(
+        "overlapping",
+        options,
+        &background,
+        &faults,
+    )?;
     println!("overlapping (seed {seed}): {report}");
     Ok(())
 }
 
 /// Returns the environment variable `name` as a number.
-#[allow(clippy::disallowed_methods, reason = "environment variables request long runs")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "environment variables request long runs"
+)]
 fn env_var_as_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
@@ -293,11 +381,18 @@ fn soak() -> Result<()> {
     };
 
     let seed = env_var_as_number("ISOBAR_SOAK_SEED").unwrap_or(1);
-    let met_requirements: Vec<Requirement> =
-        Requirement::ALL.into_iter().filter(|need| need.is_met_by_this_machine()).collect();
+    let met_requirements: Vec<Requirement> = Requirement::ALL
+        .into_iter()
+        .filter(|need| need.is_met_by_this_machine())
+        .collect();
     let supported_faults: Vec<Fault> = Fault::ALL
         .into_iter()
-        .filter(|fault| fault.injection_requirements().iter().all(|need| met_requirements.contains(need)))
+        .filter(|fault| {
+            fault
+                .injection_requirements()
+                .iter()
+                .all(|need| met_requirements.contains(need))
+        })
         .collect();
     let background = supported_background_faults();
 
@@ -320,7 +415,9 @@ fn soak() -> Result<()> {
         let nodes = if number % 4 == 3 { 5 } else { 3 };
         let options = Options {
             nodes,
-            disk_megabytes: met_requirements.contains(&Requirement::Disks).then_some(1_000),
+            disk_megabytes: met_requirements
+                .contains(&Requirement::Disks)
+                .then_some(1_000),
             clocks: met_requirements.contains(&Requirement::Clocks) && !namespaces,
             namespaces,
             // The mock receivers are unreachable from the nodes' network namespaces.
@@ -340,7 +437,9 @@ fn soak() -> Result<()> {
                             .iter()
                             .any(|need| [Requirement::Clocks, Requirement::Alerts].contains(need))
                 } else {
-                    !fault.injection_requirements().contains(&Requirement::Namespaces)
+                    !fault
+                        .injection_requirements()
+                        .contains(&Requirement::Namespaces)
                 }
         };
 
@@ -352,9 +451,12 @@ fn soak() -> Result<()> {
                 if !remaining.iter().any(is_applicable) {
                     remaining.extend(&supported_faults);
                 }
-                let applicable: Vec<usize> =
-                    (0..remaining.len()).filter(|i| is_applicable(&remaining[*i])).collect();
-                faults.push(remaining.swap_remove(applicable[random.next_random_below(applicable.len())]));
+                let applicable: Vec<usize> = (0..remaining.len())
+                    .filter(|i| is_applicable(&remaining[*i]))
+                    .collect();
+                faults.push(
+                    remaining.swap_remove(applicable[random.next_random_below(applicable.len())]),
+                );
             }
 
             let active_background: Vec<Fault> = if number % 3 == 1 && !namespaces {
@@ -403,11 +505,19 @@ fn soak() -> Result<()> {
         clock.monotonic_time()
     );
     for fault in &supported_faults {
-        println!("  {fault:?}: seen {}", fault_effects.get(fault).copied().unwrap_or(0));
+        println!(
+            "  {fault:?}: seen {}",
+            fault_effects.get(fault).copied().unwrap_or(0)
+        );
     }
 
-    let missed: Vec<&Fault> =
-        supported_faults.iter().filter(|fault| !fault_effects.contains_key(fault)).collect();
-    ensure!(episodes * 3 < 2 * supported_faults.len() || missed.is_empty(), "not covered: {missed:?}");
+    let missed: Vec<&Fault> = supported_faults
+        .iter()
+        .filter(|fault| !fault_effects.contains_key(fault))
+        .collect();
+    ensure!(
+        episodes * 3 < 2 * supported_faults.len() || missed.is_empty(),
+        "not covered: {missed:?}"
+    );
     Ok(())
 }

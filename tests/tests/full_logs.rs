@@ -27,16 +27,25 @@ fn build_write_request_with_new_series(number: u64, timestamp: i64) -> Result<Ve
         .map(|n| {
             let mut text = String::with_capacity(LABEL_BYTES + 16);
             while text.len() < LABEL_BYTES {
-                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                state = state
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1_442_695_040_888_963_407);
                 text.push_str(&format!("{state:016x}"));
             }
-            let base_labels =
-                [("__name__", "long"), ("instance", "a"), ("job", "j"), ("n", &*format!("{number}-{n}"))];
-            let labels: Vec<(&str, &str)> = base_labels.into_iter().chain([("text", &*text)]).collect();
+            let base_labels = [
+                ("__name__", "long"),
+                ("instance", "a"),
+                ("job", "j"),
+                ("n", &*format!("{number}-{n}")),
+            ];
+            let labels: Vec<(&str, &str)> =
+                base_labels.into_iter().chain([("text", &*text)]).collect();
             Series::from_labels(&labels).with_float(timestamp, n as f64)
         })
         .collect();
-    snap::raw::Encoder::new().compress_vec(&encode_remote_write_v2(&series)).context("compressing")
+    snap::raw::Encoder::new()
+        .compress_vec(&encode_remote_write_v2(&series))
+        .context("compressing")
 }
 
 #[test]
@@ -48,8 +57,12 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
     let disks = [Disk::new(400)?, Disk::new(400)?, Disk::new(400)?];
     let names = ["north", "east", "west"];
     let flags = ["--cluster.shards=1", "--storage.min-free=4MiB"];
-    let (first, address) =
-        three_nodes::spawn_node_of_three_node_cluster(&disks[0].mount_point(), names[0], None, &flags)?;
+    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(
+        &disks[0].mount_point(),
+        names[0],
+        None,
+        &flags,
+    )?;
     let mut nodes = vec![first];
     for i in [1, 2] {
         nodes.push(
@@ -67,7 +80,10 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
     }
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
     let initial_bytes = benches::process::disk_usage_bytes(&disks[0].mount_point())?;
-    ensure!(initial_bytes < 56 << 20, "a new data directory takes {initial_bytes} bytes of a small disk");
+    ensure!(
+        initial_bytes < 56 << 20,
+        "a new data directory takes {initial_bytes} bytes of a small disk"
+    );
 
     let clock = SystemClock::new();
     let timestamp = clock.now_ms();
@@ -76,12 +92,17 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
         number += 1;
         let body = build_write_request_with_new_series(number, timestamp)?;
         let headers = [
-            ("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request"),
+            (
+                "Content-Type",
+                "application/x-protobuf;proto=io.prometheus.write.v2.Request",
+            ),
             ("Content-Encoding", "snappy"),
             ("X-Prometheus-Remote-Write-Version", "2.0.0"),
         ];
         let sent_at = clock.monotonic_time();
-        let response = node.client().send_request("POST", "/api/v1/write", &headers, &body)?;
+        let response = node
+            .client()
+            .send_request("POST", "/api/v1/write", &headers, &body)?;
         Ok((response, clock.monotonic_time() - sent_at))
     };
 
@@ -136,14 +157,20 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
         );
     }
     let count = |node: &Node| node.query_value("count(long)", Some(timestamp as f64 / 1e3));
-    ensure!(count(&nodes[0])?.is_some_and(|n| n >= (stored * SERIES) as f64), "I1: reads still work");
+    ensure!(
+        count(&nodes[0])?.is_some_and(|n| n >= (stored * SERIES) as f64),
+        "I1: reads still work"
+    );
 
     for i in &followers {
         disks[*i].remove_filler_file()?;
     }
     let freed_at = clock.monotonic_time();
     while write(&nodes[0])?.0.status != 204 {
-        ensure!(clock.monotonic_time() - freed_at < CLUSTER_TIMEOUT, "writes do not resume");
+        ensure!(
+            clock.monotonic_time() - freed_at < CLUSTER_TIMEOUT,
+            "writes do not resume"
+        );
         std::thread::yield_now();
     }
     println!(
@@ -153,7 +180,10 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
 
     stored += 1;
     for node in &nodes {
-        ensure!(count(node)?.is_some_and(|n| n >= (stored * SERIES) as f64), "I1");
+        ensure!(
+            count(node)?.is_some_and(|n| n >= (stored * SERIES) as f64),
+            "I1"
+        );
     }
     nodes.into_iter().try_for_each(Node::kill)
 }

@@ -27,15 +27,26 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn fetch_json_as_tenant(node: &Node, tenant: &str, path: &str) -> Result<Value> {
     let (status, body) =
-        node.client().fetch_status_and_body("GET", path, &[("X-Scope-OrgID", tenant)], &[])?;
-    ensure!(status == 200, "{path}: {status} {}", String::from_utf8_lossy(&body));
+        node.client()
+            .fetch_status_and_body("GET", path, &[("X-Scope-OrgID", tenant)], &[])?;
+    ensure!(
+        status == 200,
+        "{path}: {status} {}",
+        String::from_utf8_lossy(&body)
+    );
     Ok(serde_json::from_slice(&body)?)
 }
 
 fn run_instant_query_as_tenant(node: &Node, tenant: &str, expression: &str) -> Result<Vec<Value>> {
-    let response =
-        fetch_json_as_tenant(node, tenant, &format!("/api/v1/query?query={}", percent_encode(expression)))?;
-    response["data"]["result"].as_array().cloned().context("a result")
+    let response = fetch_json_as_tenant(
+        node,
+        tenant,
+        &format!("/api/v1/query?query={}", percent_encode(expression)),
+    )?;
+    response["data"]["result"]
+        .as_array()
+        .cloned()
+        .context("a result")
 }
 
 /// Adds `shift` to the sample timestamps of an encoded remote write 1.0 message. `depth` is the
@@ -100,13 +111,18 @@ impl Replica {
             if cut_off.load(Ordering::Relaxed) {
                 return (503, "cut off".into());
             }
-            let mut body = snap::raw::Decoder::new().decompress_vec(compressed).expect("snappy");
+            let mut body = snap::raw::Decoder::new()
+                .decompress_vec(compressed)
+                .expect("snappy");
             shift_remote_write_sample_timestamps(&mut body, 0, skew_ms);
             let node = &nodes[next_node.fetch_add(1, Ordering::Relaxed) % nodes.len()];
             let mut client = Client::new(node).with_read_timeout(Duration::from_secs(30));
-            let response = send_write_request(&mut client, Version::V1, Some(fault.tenant_name()), &body);
-            response
-                .map_or_else(|error| (502, error.to_string()), |response| (response.status, response.text))
+            let response =
+                send_write_request(&mut client, Version::V1, Some(fault.tenant_name()), &body);
+            response.map_or_else(
+                |error| (502, error.to_string()),
+                |response| (response.status, response.text),
+            )
         })?;
 
         let dir = dir.join(format!("{}-{name}", fault.tenant_name()));
@@ -125,18 +141,32 @@ impl Replica {
             "remote_write": [{"url": format!("http://{balancer}/api/v1/write")}],
         });
         std::fs::write(dir.join("prometheus.yml"), config.to_string())?;
-        Ok(Self { name, dir, process: None, is_cut_off })
+        Ok(Self {
+            name,
+            dir,
+            process: None,
+            is_cut_off,
+        })
     }
 
     fn start_prometheus(&mut self, binary: &str) -> Result<()> {
         let mut command = Command::new(binary);
-        command.current_dir(&self.dir).arg("--web.listen-address=127.0.0.1:0").stderr(Stdio::null());
+        command
+            .current_dir(&self.dir)
+            .arg("--web.listen-address=127.0.0.1:0")
+            .stderr(Stdio::null());
         self.process = Some(ChildGuard(command.spawn()?));
         Ok(())
     }
 
     fn send_signal(&self, name: &str) -> Result<()> {
-        let pid = self.process.as_ref().context("the replica is running")?.0.id().to_string();
+        let pid = self
+            .process
+            .as_ref()
+            .context("the replica is running")?
+            .0
+            .id()
+            .to_string();
         ensure!(Command::new("kill").args([name, &pid]).status()?.success());
         Ok(())
     }
@@ -158,7 +188,12 @@ impl Fault {
         ["killed", "paused", "delayed"][self as usize]
     }
 
-    fn inject_or_clear_fault(self, replica: &mut Replica, is_active: bool, binary: &str) -> Result<()> {
+    fn inject_or_clear_fault(
+        self,
+        replica: &mut Replica,
+        is_active: bool,
+        binary: &str,
+    ) -> Result<()> {
         match self {
             Self::Kill if is_active => replica.process = None,
             Self::Kill => replica.start_prometheus(binary)?,
@@ -183,8 +218,15 @@ fn wait_for_ha_pair_status(
             Ok(fetch_json_as_tenant(node, fault.tenant_name(), "/api/v1/status/ha")?["data"]["pairs"][0]
                 .clone())
         };
-        let pairs = Fault::ALL.map(status).into_iter().collect::<Result<Vec<_>>>()?;
-        if Fault::ALL.iter().zip(&pairs).all(|(fault, pair)| condition(*fault, pair)) {
+        let pairs = Fault::ALL
+            .map(status)
+            .into_iter()
+            .collect::<Result<Vec<_>>>()?;
+        if Fault::ALL
+            .iter()
+            .zip(&pairs)
+            .all(|(fault, pair)| condition(*fault, pair))
+        {
             return Ok(pairs);
         }
         ensure!(Instant::now() < deadline, "{description}: {pairs:#?}");
@@ -197,8 +239,11 @@ fn wait_for_ha_pair_status(
 fn wait_until_both_replicas_write(cluster: &Cluster) -> Result<Vec<Value>> {
     let after = model::time::format_rfc3339(SystemClock::new().now_ms() + 2 * INTERVAL_MS);
     wait_for_ha_pair_status(cluster, "both replicas write", |_, pair| {
-        (0..2).all(|i| pair["replicas"][i]["lastSeen"].as_str().is_some_and(|seen| *seen > *after))
-            && pair["activeReplica"].is_string()
+        (0..2).all(|i| {
+            pair["replicas"][i]["lastSeen"]
+                .as_str()
+                .is_some_and(|seen| *seen > *after)
+        }) && pair["activeReplica"].is_string()
     })
 }
 
@@ -211,20 +256,28 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
 
     let binary = binary.map_err(anyhow::Error::msg)?;
     let dir = tempfile::tempdir()?;
-    let mut cluster =
-        Cluster::start(Options { flags: vec!["--tenancy.enabled".into()], ..Options::new(37) })?;
+    let mut cluster = Cluster::start(Options {
+        flags: vec!["--tenancy.enabled".into()],
+        ..Options::new(37)
+    })?;
     for i in 0..3 {
         cluster.write_and_reload_config(i, "isobar: {ha: {enabled: true}}\n")?;
     }
 
     let started = Instant::now();
-    let target =
-        start_mock_server(move |_, _| (200, format!("orders_total {}\n", started.elapsed().as_millis())))?;
+    let target = start_mock_server(move |_, _| {
+        (
+            200,
+            format!("orders_total {}\n", started.elapsed().as_millis()),
+        )
+    })?;
     let mut pairs = Vec::new();
     for fault in Fault::ALL {
-        let replica = |name, skew| Replica::new(dir.path(), fault, name, &target, &cluster.addresses, skew);
+        let replica =
+            |name, skew| Replica::new(dir.path(), fault, name, &target, &cluster.addresses, skew);
         let mut pair = [replica("a", 0)?, replica("b", 5000)?];
-        pair.iter_mut().try_for_each(|replica| replica.start_prometheus(&binary))?;
+        pair.iter_mut()
+            .try_for_each(|replica| replica.start_prometheus(&binary))?;
         pairs.push(pair);
     }
     wait_for_ha_pair_status(&cluster, "both replicas have written", |_, pair| {
@@ -244,7 +297,11 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
         })?;
         for (fault, pair) in Fault::ALL.into_iter().zip(&mut pairs) {
             let failover = &after[fault as usize]["lastFailover"];
-            assert_eq!(failover["from"], pair[active(fault)].name, "round {round}, {fault:?}: {failover}");
+            assert_eq!(
+                failover["from"],
+                pair[active(fault)].name,
+                "round {round}, {fault:?}: {failover}"
+            );
             fault.inject_or_clear_fault(&mut pair[active(fault)], false, &binary)?;
         }
     }
@@ -266,8 +323,11 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
     wait_until_both_replicas_write(&cluster)?;
 
     for fault in Fault::ALL {
-        let series =
-            run_instant_query_as_tenant(cluster.running_node(0)?, fault.tenant_name(), "orders_total[1h]")?;
+        let series = run_instant_query_as_tenant(
+            cluster.running_node(0)?,
+            fault.tenant_name(),
+            "orders_total[1h]",
+        )?;
         assert_eq!(series.len(), 1, "{fault:?}: {series:?}");
         assert_eq!(
             series[0]["metric"].as_object().context("labels")?.len(),
@@ -276,17 +336,28 @@ fn timed_prometheus_ha_pairs_lose_and_duplicate_no_samples_under_faults() -> Res
         );
 
         let samples = series[0]["values"].as_array().context("samples")?;
-        let times: Vec<_> = samples.iter().map(|sample| (sample[0].as_f64().unwrap() * 1e3) as i64).collect();
+        let times: Vec<_> = samples
+            .iter()
+            .map(|sample| (sample[0].as_f64().unwrap() * 1e3) as i64)
+            .collect();
         let intervals: Vec<_> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
         println!("{fault:?}: distances of samples, ms: {intervals:?}");
-        assert!(times[times.len() - 1] > end_ms - INTERVAL_MS, "{fault:?}: {times:?}");
         assert!(
-            intervals.iter().all(|interval| *interval <= 3 * INTERVAL_MS),
+            times[times.len() - 1] > end_ms - INTERVAL_MS,
+            "{fault:?}: {times:?}"
+        );
+        assert!(
+            intervals
+                .iter()
+                .all(|interval| *interval <= 3 * INTERVAL_MS),
             "{fault:?}: a gap: {intervals:?}"
         );
 
         // A Prometheus that resumes after a pause scrapes immediately, and then again on schedule.
-        let too_close = intervals.iter().filter(|interval| **interval < INTERVAL_MS * 9 / 10).count();
+        let too_close = intervals
+            .iter()
+            .filter(|interval| **interval < INTERVAL_MS * 9 / 10)
+            .count();
         assert!(
             too_close <= 2 * usize::from(matches!(fault, Fault::Pause)),
             "{fault:?}: duplicates: {intervals:?}"
@@ -307,16 +378,29 @@ fn ha_pair_is_reported_while_deduplication_is_off_and_deduplicated_once_it_is_on
     let dir = tempfile::tempdir()?;
     let config = dir.path().join("isobar.yml");
     std::fs::write(&config, "{}")?;
-    let flags =
-        [&format!("--config.file={}", config.display()), "--web.enable-lifecycle", "--tenancy.enabled"];
+    let flags = [
+        &format!("--config.file={}", config.display()),
+        "--web.enable-lifecycle",
+        "--tenancy.enabled",
+    ];
     let mut node = Node::start(&dir.path().join("data"), &flags)?;
 
     let now = SystemClock::new().now_ms();
     // Each write request also has a series that belongs to no HA pair.
     let write = |node: &Node, name: &str, version| -> Result<()> {
         for (replica, offset) in [("a", -30_000), ("b", -23_000), ("a", -15_000), ("b", -8000)] {
-            let labels = [("__name__", name), ("job", "shop"), ("cluster", "eu"), ("__replica__", replica)];
-            let plain = [("__name__", "plain"), ("job", "shop"), ("of", name), ("cluster", "eu")];
+            let labels = [
+                ("__name__", name),
+                ("job", "shop"),
+                ("cluster", "eu"),
+                ("__replica__", replica),
+            ];
+            let plain = [
+                ("__name__", "plain"),
+                ("job", "shop"),
+                ("of", name),
+                ("cluster", "eu"),
+            ];
             let series = [
                 Series::from_labels(&plain).with_float(now + offset, 1.0),
                 Series::from_labels(&labels).with_float(now + offset, 1.0),
@@ -328,14 +412,21 @@ fn ha_pair_is_reported_while_deduplication_is_off_and_deduplicated_once_it_is_on
             };
             let response = send_write_request(&mut node.client(), version, Some("team"), &body)?;
             assert_eq!(response.status, 204, "{}", response.text);
-            assert_eq!(response.written, (version == Version::V2).then_some([2, 0, 0]));
+            assert_eq!(
+                response.written,
+                (version == Version::V2).then_some([2, 0, 0])
+            );
         }
         Ok(())
     };
 
     let counts = |node: &Node, selector: &str| -> Result<Vec<Value>> {
-        let result = run_instant_query_as_tenant(node, "team", &format!("count_over_time({selector}[1h])"))?;
-        Ok(result.iter().map(|series| series["value"][1].clone()).collect())
+        let result =
+            run_instant_query_as_tenant(node, "team", &format!("count_over_time({selector}[1h])"))?;
+        Ok(result
+            .iter()
+            .map(|series| series["value"][1].clone())
+            .collect())
     };
 
     write(&node, "before", Version::V1)?;
@@ -343,22 +434,40 @@ fn ha_pair_is_reported_while_deduplication_is_off_and_deduplicated_once_it_is_on
     node.wait_for_log("isobar.ha.enabled is off")?;
     let status = fetch_json_as_tenant(&node, "team", "/api/v1/status/ha")?;
     assert_eq!(
-        (&status["data"]["enabled"], &status["data"]["pairs"][0]["deduplicated"]),
+        (
+            &status["data"]["enabled"],
+            &status["data"]["pairs"][0]["deduplicated"]
+        ),
         (&json!(false), &json!(false))
     );
-    assert!(status["warnings"][0].as_str().context("a warning")?.contains("sums double"), "{status}");
+    assert!(
+        status["warnings"][0]
+            .as_str()
+            .context("a warning")?
+            .contains("sums double"),
+        "{status}"
+    );
 
     let reload = |text: &str| -> Result<(u16, String)> {
         std::fs::write(&config, text)?;
-        let (status, body) = node.client().fetch_status_and_body("POST", "/-/reload", &[], &[])?;
+        let (status, body) = node
+            .client()
+            .fetch_status_and_body("POST", "/-/reload", &[], &[])?;
         Ok((status, String::from_utf8(body)?))
     };
     let (status, error) = reload("isobar: {ha: {enabled: true, replica_label: instance}}")?;
-    assert!(status == 500 && error.contains("would merge different series"), "{status} {error}");
+    assert!(
+        status == 500 && error.contains("would merge different series"),
+        "{status} {error}"
+    );
 
     assert_eq!(reload("isobar: {ha: {enabled: true}}")?.0, 200);
     write(&node, "before", Version::V1)?;
-    assert_eq!(counts(&node, "before{__replica__=''}")?, ["2"], "cached series follow the new setting");
+    assert_eq!(
+        counts(&node, "before{__replica__=''}")?,
+        ["2"],
+        "cached series follow the new setting"
+    );
     write(&node, "after", Version::V2)?;
     assert_eq!(counts(&node, "after")?, ["2"]);
     assert_eq!(counts(&node, "plain{of='after'}")?, ["4"]);
@@ -369,7 +478,14 @@ fn ha_pair_is_reported_while_deduplication_is_off_and_deduplicated_once_it_is_on
         (pairs.len(), &pairs[0]["labels"], &pairs[0]["activeReplica"]),
         (1, &json!({"cluster": "eu"}), &json!("a"))
     );
-    assert_eq!(fetch_json_as_tenant(&node, "other", "/api/v1/status/ha")?["data"]["pairs"], json!([]));
-    assert!(node.http_get("/metrics")?.1.contains("\nisobar_ha_deduplicated_samples_total 4\n"));
+    assert_eq!(
+        fetch_json_as_tenant(&node, "other", "/api/v1/status/ha")?["data"]["pairs"],
+        json!([])
+    );
+    assert!(
+        node.http_get("/metrics")?
+            .1
+            .contains("\nisobar_ha_deduplicated_samples_total 4\n")
+    );
     Ok(())
 }

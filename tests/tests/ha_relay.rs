@@ -26,16 +26,23 @@ fn start_node_with_config(directory: &Path, config: &serde_json::Value) -> Resul
     std::fs::write(&file, config.to_string())?;
     Node::start(
         &directory.join("data"),
-        &[&format!("--config.file={}", file.display()), "--cluster.shards=2"],
+        &[
+            &format!("--config.file={}", file.display()),
+            "--cluster.shards=2",
+        ],
     )
 }
 
 fn start_deduplicating_node(directory: &Path) -> Result<Node> {
-    start_node_with_config(&directory.join("store"), &json!({"isobar": {"ha": {"enabled": true}}}))
+    start_node_with_config(
+        &directory.join("store"),
+        &json!({"isobar": {"ha": {"enabled": true}}}),
+    )
 }
 
 fn remote_write_relay_config(store: &Node) -> serde_json::Value {
-    let queue = json!({"batch_send_deadline": "200ms", "max_shards": 1, "max_samples_per_send": 70});
+    let queue =
+        json!({"batch_send_deadline": "200ms", "max_shards": 1, "max_samples_per_send": 70});
     json!({"remote_write": [{"url": format!("http://{}/api/v1/write", store.address), "queue_config": queue}]})
 }
 
@@ -44,7 +51,12 @@ fn remote_write_relay_config(store: &Node) -> serde_json::Value {
 fn check_deduplication_behind_relay(relay: &str, store: &mut Node) -> Result<()> {
     let mut client = Client::new(relay);
     let mut write = |series: &[Series]| -> Result<()> {
-        let response = send_write_request(&mut client, Version::V1, None, &encode_remote_write_v1(series))?;
+        let response = send_write_request(
+            &mut client,
+            Version::V1,
+            None,
+            &encode_remote_write_v1(series),
+        )?;
         ensure!(response.status == 204, "{}", response.text);
         Ok(())
     };
@@ -55,8 +67,9 @@ fn check_deduplication_behind_relay(relay: &str, store: &mut Node) -> Result<()>
     for round in 0..ROUNDS {
         // The sample of the standby replica `b` arrives before the sample of the active replica `a`
         // that makes it redundant.
-        for (replica, offset) in
-            [("b", 7000), ("a", 0)].into_iter().filter(|(name, _)| *name == "b" || round < FAILURE_ROUND)
+        for (replica, offset) in [("b", 7000), ("a", 0)]
+            .into_iter()
+            .filter(|(name, _)| *name == "b" || round < FAILURE_ROUND)
         {
             let timestamp = begin + round * INTERVAL_MS + offset;
             let series = |target: usize| {
@@ -71,9 +84,8 @@ fn check_deduplication_behind_relay(relay: &str, store: &mut Node) -> Result<()>
             };
             write(&(0..TARGETS).map(series).collect::<Vec<_>>())?;
         }
-        write(&[
-            Series::from_labels(&[("__name__", "unrelated")]).with_float(begin + round * INTERVAL_MS, 1.0)
-        ])?;
+        write(&[Series::from_labels(&[("__name__", "unrelated")])
+            .with_float(begin + round * INTERVAL_MS, 1.0)])?;
     }
 
     let end = (begin + ROUNDS * INTERVAL_MS) as f64 / 1000.0;
@@ -89,15 +101,22 @@ fn check_deduplication_behind_relay(relay: &str, store: &mut Node) -> Result<()>
             .filter(|count| *count == TARGETS as f64))
     })?;
 
-    let response = store.get_api_data(&format!("/api/v1/query?query=ms_total%5B1h%5D&time={end}"))?;
+    let response =
+        store.get_api_data(&format!("/api/v1/query?query=ms_total%5B1h%5D&time={end}"))?;
     let stored_series = response["result"].as_array().context("series")?;
     assert_eq!(stored_series.len(), TARGETS);
     for series in stored_series {
         let value = |sample: &serde_json::Value| sample[1].as_str()?.parse::<i64>().ok();
-        let values = series["values"].as_array().and_then(|samples| samples.iter().map(value).collect());
+        let values = series["values"]
+            .as_array()
+            .and_then(|samples| samples.iter().map(value).collect());
         let values: Vec<i64> = values.context("values")?;
-        let is_regular = |pair: &[i64]| (INTERVAL_MS..=3 * INTERVAL_MS).contains(&(pair[1] - pair[0]));
-        assert!(values[0] < INTERVAL_MS && values.windows(2).all(is_regular), "{values:?}");
+        let is_regular =
+            |pair: &[i64]| (INTERVAL_MS..=3 * INTERVAL_MS).contains(&(pair[1] - pair[0]));
+        assert!(
+            values[0] < INTERVAL_MS && values.windows(2).all(is_regular),
+            "{values:?}"
+        );
     }
     Ok(())
 }
@@ -113,14 +132,27 @@ fn ha_pair_is_deduplicated_behind_a_prometheus_relay() -> Result<()> {
     let mut store = start_deduplicating_node(directory.path())?;
     let relay_dir = directory.path().join("relay");
     let (_process, relay) = start_prometheus(&binary, &relay_dir, "--web.enable-lifecycle")?;
-    std::fs::write(relay_dir.join("prometheus.yml"), remote_write_relay_config(&store).to_string())?;
-    ensure!(Client::new(&relay).fetch_status_and_body("POST", "/-/reload", &[], &[])?.0 == 200);
+    std::fs::write(
+        relay_dir.join("prometheus.yml"),
+        remote_write_relay_config(&store).to_string(),
+    )?;
+    ensure!(
+        Client::new(&relay)
+            .fetch_status_and_body("POST", "/-/reload", &[], &[])?
+            .0
+            == 200
+    );
 
     // The WAL watcher of Prometheus starts asynchronously and skips samples older than its start.
     store.poll_until_some(TIMEOUT, "Prometheus forwards samples", |store| {
-        let probe =
-            Series::from_labels(&[("__name__", "probe")]).with_float(SystemClock::new().now_ms(), 1.0);
-        send_write_request(&mut Client::new(&relay), Version::V1, None, &encode_remote_write_v1(&[probe]))?;
+        let probe = Series::from_labels(&[("__name__", "probe")])
+            .with_float(SystemClock::new().now_ms(), 1.0);
+        send_write_request(
+            &mut Client::new(&relay),
+            Version::V1,
+            None,
+            &encode_remote_write_v1(&[probe]),
+        )?;
         store.query_value("probe", None)
     })?;
     check_deduplication_behind_relay(&relay, &mut store)
@@ -130,6 +162,9 @@ fn ha_pair_is_deduplicated_behind_a_prometheus_relay() -> Result<()> {
 fn ha_pair_is_deduplicated_behind_an_isobar_relay() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut store = start_deduplicating_node(directory.path())?;
-    let relay = start_node_with_config(&directory.path().join("relay"), &remote_write_relay_config(&store))?;
+    let relay = start_node_with_config(
+        &directory.path().join("relay"),
+        &remote_write_relay_config(&store),
+    )?;
     check_deduplication_behind_relay(&relay.address, &mut store)
 }

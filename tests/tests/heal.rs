@@ -10,7 +10,11 @@ use tests::node::Node;
 use tests::oracle::Writer;
 use tests::three_nodes;
 
-const FLAGS: &[&str] = &["--cluster.shards=2", "--web.enable-admin-api", "--storage.scrub-interval=10s"];
+const FLAGS: &[&str] = &[
+    "--cluster.shards=2",
+    "--web.enable-admin-api",
+    "--storage.scrub-interval=10s",
+];
 
 /// Returns the files in `dir` whose names end with `suffix`, largest first.
 fn list_files_largest_first(dir: &Path, suffix: &str) -> Result<Vec<PathBuf>> {
@@ -47,8 +51,13 @@ enum Corruption {
 }
 
 impl Corruption {
-    const ALL: [Self; 5] =
-        [Self::WalEntry, Self::MissingWal, Self::Table, Self::MissingTable, Self::MissingCurrent];
+    const ALL: [Self; 5] = [
+        Self::WalEntry,
+        Self::MissingWal,
+        Self::Table,
+        Self::MissingTable,
+        Self::MissingCurrent,
+    ];
 
     /// Whether the corruption affects the database, so that the node must flush its data first.
     fn affects_database(self) -> bool {
@@ -56,8 +65,12 @@ impl Corruption {
     }
 
     fn corrupt_data_dir(self, data: &Path) -> Result<()> {
-        let table =
-            || list_files_largest_first(&data.join("db"), ".sst")?.into_iter().next().context("a table");
+        let table = || {
+            list_files_largest_first(&data.join("db"), ".sst")?
+                .into_iter()
+                .next()
+                .context("a table")
+        };
         match self {
             Self::WalEntry => {
                 let mut segments = list_files_largest_first(&data.join("log"), ".log")?;
@@ -68,7 +81,10 @@ impl Corruption {
                         bytes[*offset..].starts_with(b"iREC")
                             && u16::from_le_bytes([bytes[offset + 8], bytes[offset + 9]]) > 100
                     };
-                    if let Some(offset) = (0..bytes.len().saturating_sub(200)).rev().find(is_long_record) {
+                    if let Some(offset) = (0..bytes.len().saturating_sub(200))
+                        .rev()
+                        .find(is_long_record)
+                    {
                         return flip_bit_in_file(path, offset + 90);
                     }
                 }
@@ -104,8 +120,12 @@ fn write_samples_until_acknowledged(writer: &mut Writer, node: &Node, count: usi
 
 fn repaired_corruption_count(node: &Node) -> Result<u64> {
     let text = node.http_get("/metrics")?.1;
-    let line = text.lines().find(|line| line.starts_with("isobar_replication_damage_healed_total"));
-    let value = line.and_then(|line| line.split_whitespace().nth(1)).context("the metric")?;
+    let line = text
+        .lines()
+        .find(|line| line.starts_with("isobar_replication_damage_healed_total"));
+    let value = line
+        .and_then(|line| line.split_whitespace().nth(1))
+        .context("the metric")?;
     Ok(value.parse::<f64>()? as u64)
 }
 
@@ -123,7 +143,9 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
         } else {
             victim.kill()?;
         }
-        corruption.corrupt_data_dir(&dir.path().join("b")).with_context(|| format!("{corruption:?}"))?;
+        corruption
+            .corrupt_data_dir(&dir.path().join("b"))
+            .with_context(|| format!("{corruption:?}"))?;
         write_samples_until_acknowledged(&mut writer, &nodes[0], 5)?;
 
         let clock = SystemClock::new();
@@ -139,15 +161,18 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
             CLUSTER_TIMEOUT,
             "the node's replicas are rebuilt and the cluster is healthy",
             |node| {
-                Ok((repaired_corruption_count(node)? > 0 && is_healthy_status(&fetch_status(node)?, 3))
-                    .then_some(()))
+                Ok((repaired_corruption_count(node)? > 0
+                    && is_healthy_status(&fetch_status(node)?, 3))
+                .then_some(()))
             },
         )?;
         println!("{corruption:?}: healthy after {:?}", clock.monotonic_time());
 
         nodes.insert(1, victim);
         for node in &nodes {
-            writer.check_stored_samples(node).with_context(|| format!("{corruption:?}"))?;
+            writer
+                .check_stored_samples(node)
+                .with_context(|| format!("{corruption:?}"))?;
         }
     }
 

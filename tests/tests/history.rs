@@ -55,7 +55,9 @@ fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() ->
 
     let snapshot: serde_json::Value =
         serde_json::from_str(&post_json(&node, "/api/v1/admin/tsdb/snapshot", "")?)?;
-    let snapshot_dir = data.join("snapshots").join(snapshot["data"]["name"].as_str().unwrap_or_default());
+    let snapshot_dir = data
+        .join("snapshots")
+        .join(snapshot["data"]["name"].as_str().unwrap_or_default());
     ensure!(
         data_dir_has_format_version_3(&snapshot_dir)?
             && day_file_names(&snapshot_dir) == day_file_names(&data)
@@ -67,13 +69,16 @@ fn query_results_stay_bit_identical_through_day_file_writing_and_power_cuts() ->
 fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
-    let (mut nodes, mut address) = three_nodes::start_cluster(dir.path(), &[TWO_SHARDS, OLD_FORMAT])?;
+    let (mut nodes, mut address) =
+        three_nodes::start_cluster(dir.path(), &[TWO_SHARDS, OLD_FORMAT])?;
     history.write_samples(&nodes[0])?;
     let before = history.run_range_queries(&nodes[0])?;
     let data = ["a", "b", "c"].map(|name| dir.path().join(name));
 
     for name in ["c", "b", "a"] {
-        ensure!(cluster::run_cluster_command(&nodes[0], &["status"])?.contains("--storage.format=2"));
+        ensure!(
+            cluster::run_cluster_command(&nodes[0], &["status"])?.contains("--storage.format=2")
+        );
         for data in &data {
             ensure!(
                 day_file_names(data).is_empty() && !data_dir_has_format_version_3(data)?,
@@ -81,8 +86,12 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
             );
         }
         nodes.remove(2).stop()?;
-        let (mut node, peer_address) =
-            three_nodes::spawn_node_of_three_node_cluster(dir.path(), name, Some(&address), &[TWO_SHARDS])?;
+        let (mut node, peer_address) = three_nodes::spawn_node_of_three_node_cluster(
+            dir.path(),
+            name,
+            Some(&address),
+            &[TWO_SHARDS],
+        )?;
         node.wait_until_ready()?;
         node.poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
         nodes.insert(0, node);
@@ -96,21 +105,33 @@ fn format_upgrade_waits_for_all_nodes_and_yields_identical_day_files() -> Result
     let files = day_file_names(&data[0]);
     ensure!(data.iter().all(|data| day_file_names(data) == files));
 
-    three_nodes::spawn_node_of_three_node_cluster(dir.path(), "old", Some(&address), &[OLD_FORMAT])?
-        .0
-        .wait_for_log("the cluster uses data format 3")?;
+    three_nodes::spawn_node_of_three_node_cluster(
+        dir.path(),
+        "old",
+        Some(&address),
+        &[OLD_FORMAT],
+    )?
+    .0
+    .wait_for_log("the cluster uses data format 3")?;
 
     // A replica that has lost a day file is rebuilt from the other replicas.
     nodes.remove(2).stop()?;
     std::fs::remove_file(data[2].join("db/days").join(&files[0]))?;
-    let mut node =
-        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&address), &[TWO_SHARDS])?.0;
+    let mut node = three_nodes::spawn_node_of_three_node_cluster(
+        dir.path(),
+        "c",
+        Some(&address),
+        &[TWO_SHARDS],
+    )?
+    .0;
     node.wait_until_ready()?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the file is back", |_| {
         Ok((day_file_names(&data[2]) == files).then_some(()))
     })?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the results are the same", |node| {
-        history.verify_query_results_unchanged(node, &before).map(Some)
+        history
+            .verify_query_results_unchanged(node, &before)
+            .map(Some)
     })
 }
 
@@ -123,21 +144,33 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
     let initial_rules = "{tenant: other, time: 1d}, {match: '{job=\"history\"}', time: 30d}";
     std::fs::write(&config, format!("isobar: {{retention: [{initial_rules}]}}"))?;
     let file = format!("--config.file={}", config.display());
-    let flags = [&file, ADMIN, TWO_SHARDS, "--storage.tsdb.retention.time=1d", "--web.enable-lifecycle"];
+    let flags = [
+        &file,
+        ADMIN,
+        TWO_SHARDS,
+        "--storage.tsdb.retention.time=1d",
+        "--web.enable-lifecycle",
+    ];
     let mut node = history.start_node_with_day_files(&data, &flags)?;
 
     let rejected = remote_write_series_to_node(
         &node,
-        &[tests::remote_write::Series::from_labels(&[("__name__", "other")]).with_float(history.start, 1.0)],
+        &[
+            tests::remote_write::Series::from_labels(&[("__name__", "other")])
+                .with_float(history.start, 1.0),
+        ],
     );
     ensure!(
-        rejected
-            .is_err_and(|error| error.to_string().starts_with("400")
-                && error.to_string().contains("isobar.retention")),
+        rejected.is_err_and(|error| error.to_string().starts_with("400")
+            && error.to_string().contains("isobar.retention")),
         "the default retention applies to other series"
     );
-    let old_series =
-        |node: &Node| node.query_value("count({job='history'})", Some(history.start as f64 / 1e3 + 60.0));
+    let old_series = |node: &Node| {
+        node.query_value(
+            "count({job='history'})",
+            Some(history.start as f64 / 1e3 + 60.0),
+        )
+    };
     ensure!(old_series(&node)? == Some(12.0));
 
     std::fs::write(
@@ -146,7 +179,9 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
     )?;
     post_json(&node, "/-/reload", "")?;
     node.wait_for_log("the change of isobar.retention deletes")?;
-    ensure!(cluster::run_cluster_command(&node, &["status"])?.contains("restoring the previous rules"));
+    ensure!(
+        cluster::run_cluster_command(&node, &["status"])?.contains("restoring the previous rules")
+    );
     ensure!(old_series(&node)? == Some(12.0));
 
     cluster::run_cluster_command(&node, &["settings", "retention-delay=0s"])?;
@@ -154,8 +189,15 @@ fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -
         Ok(old_series(node)?.filter(|count| *count == 6.0))
     })?;
     let removed = |node: &Node| {
-        Ok((scrape_node_metric_value(node, "isobar_storage_expired_samples_total")? > 6.0 * 6.0 * 1440.0)
-            .then_some(()))
+        Ok(
+            (scrape_node_metric_value(node, "isobar_storage_expired_samples_total")?
+                > 6.0 * 6.0 * 1440.0)
+                .then_some(()),
+        )
     };
-    node.poll_until_some(CLUSTER_TIMEOUT, "the expired samples are removed from disk", removed)
+    node.poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the expired samples are removed from disk",
+        removed,
+    )
 }

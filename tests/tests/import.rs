@@ -28,9 +28,9 @@ use tests::remote_write::Series;
 use tests::sink::Sink;
 
 use support::{
-    HOUR, MINUTE, Prometheus, SampleBits, SamplesBySeries, count_samples, create_block_with_promtool,
-    ensure_same_samples, import_command, prometheus3_binary_or_skip, read_all_samples, recent_midnight_ms,
-    remote_write, run_import, start_node, wait_until,
+    HOUR, MINUTE, Prometheus, SampleBits, SamplesBySeries, count_samples,
+    create_block_with_promtool, ensure_same_samples, import_command, prometheus3_binary_or_skip,
+    read_all_samples, recent_midnight_ms, remote_write, run_import, start_node, wait_until,
 };
 
 fn path_str(path: &Path) -> Result<&str> {
@@ -44,7 +44,11 @@ fn minute_timestamps(start: i64, from: i64, to: i64) -> Vec<i64> {
 }
 
 /// Returns the timestamps at which the series with `labels` has `value`.
-fn timestamps_with_value(stored: &SamplesBySeries, labels: &[(&str, &str)], value: f64) -> Result<Vec<i64>> {
+fn timestamps_with_value(
+    stored: &SamplesBySeries,
+    labels: &[(&str, &str)],
+    value: f64,
+) -> Result<Vec<i64>> {
     let samples = stored.get(&Labels::from_pairs(labels.iter().copied())?);
     let samples = samples.with_context(|| format!("no {labels:?} in {:?}", stored.keys()))?;
     Ok(samples
@@ -56,7 +60,9 @@ fn timestamps_with_value(stored: &SamplesBySeries, labels: &[(&str, &str)], valu
 
 #[test]
 fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Result<()> {
-    let Some(binary) = prometheus3_binary_or_skip("prometheus") else { return Ok(()) };
+    let Some(binary) = prometheus3_binary_or_skip("prometheus") else {
+        return Ok(());
+    };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms() - 4 * HOUR;
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
@@ -71,28 +77,41 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
     let spawn = || -> Result<ChildGuard> {
         let file = std::fs::File::create(dir.path().join("log"))?;
         Ok(ChildGuard(
-            import_command(dir.path(), &server, &args).stdout(file.try_clone()?).stderr(file).spawn()?,
+            import_command(dir.path(), &server, &args)
+                .stdout(file.try_clone()?)
+                .stderr(file)
+                .spawn()?,
         ))
     };
     let position = || -> Option<i64> {
-        std::fs::read_to_string(dir.path().join("progress")).ok()?.split_whitespace().last()?.parse().ok()
+        std::fs::read_to_string(dir.path().join("progress"))
+            .ok()?
+            .split_whitespace()
+            .last()?
+            .parse()
+            .ok()
     };
 
     // Throttle the importer's connection, and block it as soon as one more time window is imported,
     // so that each injected fault happens before the import ends.
-    let import_next_window = |cluster: &Cluster, importer: &mut ChildGuard, after: i64| -> Result<i64> {
-        cluster.proxy.set_link_faults(
-            LinkEnd::Client,
-            LinkEnd::Node(leader),
-            LinkCondition::rate_limited(500_000),
-        );
-        wait_until("a window is imported", || {
-            ensure!(importer.0.try_wait()?.is_none(), "{}", log()?);
-            Ok(position() > Some(after))
-        })?;
-        cluster.proxy.set_link_faults(LinkEnd::Client, LinkEnd::Node(leader), LinkCondition::fully_blocked());
-        position().context("a position")
-    };
+    let import_next_window =
+        |cluster: &Cluster, importer: &mut ChildGuard, after: i64| -> Result<i64> {
+            cluster.proxy.set_link_faults(
+                LinkEnd::Client,
+                LinkEnd::Node(leader),
+                LinkCondition::rate_limited(500_000),
+            );
+            wait_until("a window is imported", || {
+                ensure!(importer.0.try_wait()?.is_none(), "{}", log()?);
+                Ok(position() > Some(after))
+            })?;
+            cluster.proxy.set_link_faults(
+                LinkEnd::Client,
+                LinkEnd::Node(leader),
+                LinkCondition::fully_blocked(),
+            );
+            position().context("a position")
+        };
     let stored_samples = |cluster: &Cluster| {
         read_all_samples(&cluster.running_node(other)?.address, None).map(|all| count_samples(&all))
     };
@@ -101,18 +120,28 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
     let reached = import_next_window(&cluster, &mut first, start)?;
     first.0.kill()?;
     ensure!(first.0.wait()?.signal() == Some(libc::SIGKILL));
-    cluster.proxy.reset_connections(LinkEnd::Client, LinkEnd::Node(leader));
+    cluster
+        .proxy
+        .reset_connections(LinkEnd::Client, LinkEnd::Node(leader));
     let before = stored_samples(&cluster)?;
-    ensure!(0 < before && before < count_samples(&expected), "{before} samples when the importer was killed");
+    ensure!(
+        0 < before && before < count_samples(&expected),
+        "{before} samples when the importer was killed"
+    );
 
     let mut second = spawn()?;
     import_next_window(&cluster, &mut second, reached)?;
-    ensure!(cluster.shard_leaders(other)?.contains(&leader), "the node to be killed leads no shard");
+    ensure!(
+        cluster.shard_leaders(other)?.contains(&leader),
+        "the node to be killed leads no shard"
+    );
     cluster.kill_node(leader)?;
     cluster.proxy.heal_links();
     wait_until("the importer retries", || Ok(log()?.contains("retrying")))?;
     wait_until("other nodes lead", || {
-        Ok(cluster.shard_leaders(other).is_ok_and(|all| !all.contains(&leader)))
+        Ok(cluster
+            .shard_leaders(other)
+            .is_ok_and(|all| !all.contains(&leader)))
     })?;
     let between = stored_samples(&cluster)?;
     ensure!(
@@ -123,21 +152,41 @@ fn block_import_is_bit_exact_despite_killing_the_importer_and_the_leader() -> Re
     cluster.restart_stopped_nodes()?;
     wait_until("the import ends", || Ok(second.0.try_wait()?.is_some()))?;
     let output = log()?;
-    ensure!(second.0.wait()?.success() && output.contains("resuming after"), "{output}");
-    ensure!(output.matches("  equal").count() == 2 && position().is_none(), "{output}");
-    ensure_same_samples(&expected, &read_all_samples(&cluster.running_node(other)?.address, None)?)?;
+    ensure!(
+        second.0.wait()?.success() && output.contains("resuming after"),
+        "{output}"
+    );
+    ensure!(
+        output.matches("  equal").count() == 2 && position().is_none(),
+        "{output}"
+    );
+    ensure_same_samples(
+        &expected,
+        &read_all_samples(&cluster.running_node(other)?.address, None)?,
+    )?;
 
     cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     let repeated = format!("skipped {} where", count_samples(&expected));
-    run_import(dir.path(), &server, &args, 0, &["imported 0 samples", &repeated, "Verified."])?;
-    ensure_same_samples(&expected, &read_all_samples(&cluster.running_node(leader)?.address, None)?)?;
+    run_import(
+        dir.path(),
+        &server,
+        &args,
+        0,
+        &["imported 0 samples", &repeated, "Verified."],
+    )?;
+    ensure_same_samples(
+        &expected,
+        &read_all_samples(&cluster.running_node(leader)?.address, None)?,
+    )?;
     ensure!(cluster.logged_panics().is_empty());
     Ok(())
 }
 
 #[test]
 fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -> Result<()> {
-    let Some(binary) = prometheus3_binary_or_skip("prometheus") else { return Ok(()) };
+    let Some(binary) = prometheus3_binary_or_skip("prometheus") else {
+        return Ok(());
+    };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms() - 4 * HOUR;
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
@@ -159,7 +208,12 @@ fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -
     // Remote read does not return start timestamps, so they are compared with those stored through
     // remote write.
     let node = start_node(&dir.join("written"), "", &[])?;
-    history::remote_write_historical_samples(&node.address, start, "starts", history::STARTS_STEPS)?;
+    history::remote_write_historical_samples(
+        &node.address,
+        start,
+        "starts",
+        history::STARTS_STEPS,
+    )?;
     run_import(
         dir,
         &node.address,
@@ -167,22 +221,45 @@ fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -
         0,
         &["Verified."],
     )?;
-    run_import(dir, &node.address, &["--verify-only", snapshot], 1, &["MISSING SAMPLES", "FAILED"])?;
+    run_import(
+        dir,
+        &node.address,
+        &["--verify-only", snapshot],
+        1,
+        &["MISSING SAMPLES", "FAILED"],
+    )?;
 
     // Every imported sample is out of order, and outside the out-of-order window.
-    let node = start_node(&dir.join("live"), "storage: {tsdb: {out_of_order_time_window: 0s}}", &[])?;
+    let node = start_node(
+        &dir.join("live"),
+        "storage: {tsdb: {out_of_order_time_window: 0s}}",
+        &[],
+    )?;
     let live = start + 30 * HOUR;
-    let series = expected
-        .keys()
-        .map(|labels| Series { labels: labels.clone(), ..Series::default() }.with_float(live, 1.0));
+    let series = expected.keys().map(|labels| {
+        Series {
+            labels: labels.clone(),
+            ..Series::default()
+        }
+        .with_float(live, 1.0)
+    });
     remote_write(&node.address, None, &series.collect::<Vec<_>>())?;
 
     // Remove the tombstones, because Prometheus 3.16 panics on a read whose range ends within one.
     // The snapshot taken earlier still has them.
     prometheus.post_admin_request("clean_tombstones")?;
     let url = format!("http://{}/api/v1/read", prometheus.address);
-    let range = [format!("--start={}", start / 1000), format!("--end={}", start / 1000 + 11 * 3600)];
-    run_import(dir, &node.address, &[&url], 2, &["requires --start and --end"])?;
+    let range = [
+        format!("--start={}", start / 1000),
+        format!("--end={}", start / 1000 + 11 * 3600),
+    ];
+    run_import(
+        dir,
+        &node.address,
+        &[&url],
+        2,
+        &["requires --start and --end"],
+    )?;
     let selectors = ["--match=counter", "--match={job=~'.+'}"];
     run_import(
         dir,
@@ -193,9 +270,20 @@ fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -
     )?;
 
     let mut found = read_all_samples(&node.address, None)?;
-    ensure!(found.values_mut().all(|samples| samples.remove(&live).is_some()));
+    ensure!(
+        found
+            .values_mut()
+            .all(|samples| samples.remove(&live).is_some())
+    );
     ensure_same_samples(&expected, &found)?;
-    run_import(dir, &node.address, &["--verify-only", snapshot], 0, &["Verified."]).map(drop)
+    run_import(
+        dir,
+        &node.address,
+        &["--verify-only", snapshot],
+        0,
+        &["Verified."],
+    )
+    .map(drop)
 }
 
 /// Starts a server without streamed remote read that responds with `bodies` in rotation. Returns
@@ -207,8 +295,15 @@ fn start_non_streaming_remote_read_server(bodies: Vec<Vec<u8>>) -> Result<String
         for (stream, body) in listener.incoming().zip(bodies.iter().cycle()) {
             let mut stream = BufReader::new(stream?);
             let mut length = 0;
-            for line in stream.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()) {
-                length = line.strip_prefix("content-length: ").map_or(Ok(length), str::parse)?;
+            for line in stream
+                .by_ref()
+                .lines()
+                .map_while(Result::ok)
+                .take_while(|line| !line.is_empty())
+            {
+                length = line
+                    .strip_prefix("content-length: ")
+                    .map_or(Ok(length), str::parse)?;
             }
             stream.read_exact(&mut vec![0; length])?;
             write!(
@@ -224,8 +319,11 @@ fn start_non_streaming_remote_read_server(bodies: Vec<Vec<u8>>) -> Result<String
 }
 
 #[test]
-fn non_streaming_remote_read_import_handles_external_labels_and_small_request_limit() -> Result<()> {
-    let Some(binary) = prometheus3_binary_or_skip("prometheus") else { return Ok(()) };
+fn non_streaming_remote_read_import_handles_external_labels_and_small_request_limit() -> Result<()>
+{
+    let Some(binary) = prometheus3_binary_or_skip("prometheus") else {
+        return Ok(());
+    };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms();
     let config = "global: {external_labels: {replica: a}}";
@@ -237,12 +335,24 @@ fn non_streaming_remote_read_import_handles_external_labels_and_small_request_li
     )?])?;
     let expected = read_all_samples(&prometheus.address, None)?.into_iter();
     let expected = expected
-        .map(|(labels, samples)| (labels.without_label("replica").with_label("cluster", "eu"), samples))
+        .map(|(labels, samples)| {
+            (
+                labels.without_label("replica").with_label("cluster", "eu"),
+                samples,
+            )
+        })
         .collect();
 
     // The request size limit is so small that each histogram series takes several requests.
-    let node = start_node(&dir.path().join("node"), "", &["--web.max-write-request-size=32KiB"])?;
-    let range = [format!("--start={}", start / 1000), format!("--end={}", start / 1000 + 3 * 3600)];
+    let node = start_node(
+        &dir.path().join("node"),
+        "",
+        &["--web.max-write-request-size=32KiB"],
+    )?;
+    let range = [
+        format!("--start={}", start / 1000),
+        format!("--end={}", start / 1000 + 3 * 3600),
+    ];
     run_import(
         dir.path(),
         "unused",
@@ -268,8 +378,9 @@ fn remote_read_import_checks_for_label_collisions_and_retention_rules() -> Resul
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms();
     let source = start_node(&dir.path().join("source"), "", &[])?;
-    let series = ["a", "b"]
-        .map(|sender| Series::from_labels(&[("__name__", "up"), ("sender", sender)]).with_float(start, 1.0));
+    let series = ["a", "b"].map(|sender| {
+        Series::from_labels(&[("__name__", "up"), ("sender", sender)]).with_float(start, 1.0)
+    });
     remote_write(&source.address, None, &series)?;
     let node = start_node(
         &dir.path().join("node"),
@@ -286,7 +397,13 @@ fn remote_read_import_checks_for_label_collisions_and_retention_rules() -> Resul
         1,
         &["would both become"],
     )?;
-    run_import(dir.path(), &node.address, &[&from, &until, &url], 1, &["up{sender=\"b\"} before"])?;
+    run_import(
+        dir.path(),
+        &node.address,
+        &[&from, &until, &url],
+        1,
+        &["up{sender=\"b\"} before"],
+    )?;
     ensure!(read_all_samples(&node.address, None)?.is_empty());
     Ok(())
 }
@@ -309,26 +426,46 @@ fn remote_read_import_with_a_corrupt_response_writes_nothing() -> Result<()> {
 
     let from = format!("--start={}", start / 1000);
     let until = format!("--end={}", (start + 3 * HOUR) / 1000);
-    run_import(dir.path(), &node.address, &[&from, &until, &url], 1, &["Nothing was written"])?;
+    run_import(
+        dir.path(),
+        &node.address,
+        &[&from, &until, &url],
+        1,
+        &["Nothing was written"],
+    )?;
     ensure!(read_all_samples(&node.address, None)?.is_empty());
     Ok(())
 }
 
 #[test]
 fn imports_thanos_and_mimir_blocks() -> Result<()> {
-    let Some(promtool) = prometheus3_binary_or_skip("promtool") else { return Ok(()) };
+    let Some(promtool) = prometheus3_binary_or_skip("promtool") else {
+        return Ok(());
+    };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms();
     let (dir, bucket) = (dir.path(), dir.path().join("bucket"));
-    let thanos =
-        |labels: Value, resolution: i64| json!({"labels": labels, "downsample": {"resolution": resolution}});
-    let eu = |replica: &str, resolution| thanos(json!({"cluster": "eu", "replica": replica}), resolution);
+    let thanos = |labels: Value, resolution: i64| json!({"labels": labels, "downsample": {"resolution": resolution}});
+    let eu = |replica: &str, resolution| {
+        thanos(json!({"cluster": "eu", "replica": replica}), resolution)
+    };
     let series = ["up", "lag{cluster=\"own\",replica=\"db-1\"}"];
 
     // Replica a was down from minute 20 to 40. Replica b scrapes 30 s later and has one additional
     // series.
-    let replica_a_times = [minute_timestamps(start, 0, 20), minute_timestamps(start, 40, 60)].concat();
-    create_block_with_promtool(&promtool, &bucket, &series, &replica_a_times, 1.0, eu("a", 0))?;
+    let replica_a_times = [
+        minute_timestamps(start, 0, 20),
+        minute_timestamps(start, 40, 60),
+    ]
+    .concat();
+    create_block_with_promtool(
+        &promtool,
+        &bucket,
+        &series,
+        &replica_a_times,
+        1.0,
+        eu("a", 0),
+    )?;
     create_block_with_promtool(
         &promtool,
         &bucket,
@@ -374,28 +511,55 @@ fn imports_thanos_and_mimir_blocks() -> Result<()> {
     std::fs::create_dir(bucket.join("01ARZ3NDEKTSV4RRFFQ69G5FAV.tmp-for-creation"))?;
 
     let node = start_node(&dir.join("node"), "", &["--tenancy.enabled"])?;
-    let id = |block: &Path| block.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let id = |block: &Path| {
+        block
+            .file_name()
+            .unwrap_or_default()
+            .to_string_lossy()
+            .into_owned()
+    };
     let notes = [
-        format!("skipping block {}: it is downsampled to 5m, and raw blocks cover", id(&covered)),
-        format!("warning: skipping block {}: it is downsampled to 1h, and raw blocks do NOT", id(&uncovered)),
+        format!(
+            "skipping block {}: it is downsampled to 5m, and raw blocks cover",
+            id(&covered)
+        ),
+        format!(
+            "warning: skipping block {}: it is downsampled to 1h, and raw blocks do NOT",
+            id(&uncovered)
+        ),
         format!("skipping block {}: it is marked for deletion", id(&deleted)),
     ];
     let args = ["--header=X-Scope-OrgID=thanos", path_str(&bucket)?];
-    run_import(dir, &node.address, &args, 4, &[&notes[0], &notes[1], &notes[2], "INCOMPLETE"])?;
+    run_import(
+        dir,
+        &node.address,
+        &args,
+        4,
+        &[&notes[0], &notes[1], &notes[2], "INCOMPLETE"],
+    )?;
 
     let stored = read_all_samples(&node.address, Some("thanos"))?;
-    ensure!(stored.len() == 4 && count_samples(&stored) == 3 * 60 + 5, "{stored:?}");
+    ensure!(
+        stored.len() == 4 && count_samples(&stored) == 3 * 60 + 5,
+        "{stored:?}"
+    );
     for labels in [
         &[("__name__", "up"), ("cluster", "eu")][..],
         &[("__name__", "lag"), ("cluster", "own"), ("replica", "db-1")],
     ] {
         ensure!(
             timestamps_with_value(&stored, labels, 1.0)? == replica_a_times
-                && timestamps_with_value(&stored, labels, 2.0)? == minute_timestamps(start + 30_000, 20, 40)
+                && timestamps_with_value(&stored, labels, 2.0)?
+                    == minute_timestamps(start + 30_000, 20, 40)
         );
     }
 
-    let args = ["--header=X-Scope-OrgID=one", "--label=cluster=lost", "--label=dc=1", path_str(&us)?];
+    let args = [
+        "--header=X-Scope-OrgID=one",
+        "--label=cluster=lost",
+        "--label=dc=1",
+        path_str(&us)?,
+    ];
     run_import(dir, &node.address, &args, 0, &["Verified."])?;
     let labels = [("__name__", "up"), ("cluster", "us"), ("dc", "1")];
     ensure!(
@@ -405,8 +569,12 @@ fn imports_thanos_and_mimir_blocks() -> Result<()> {
 
     // Two Mimir ingesters have the same series, and each lacks some of the samples.
     let tenant = dir.join("mimir/team");
-    let mimir =
-        |org: &str, shard: &str| thanos(json!({"__org_id__": org, "__compactor_shard_id__": shard}), 0);
+    let mimir = |org: &str, shard: &str| {
+        thanos(
+            json!({"__org_id__": org, "__compactor_shard_id__": shard}),
+            0,
+        )
+    };
     create_block_with_promtool(
         &promtool,
         &tenant,
@@ -442,19 +610,25 @@ fn imports_thanos_and_mimir_blocks() -> Result<()> {
     )?;
     run_import(dir, &node.address, &args, 1, &["several tenants"])?;
     std::fs::create_dir(tenant.join("markers"))?;
-    std::fs::write(tenant.join(format!("markers/{}-deletion-mark.json", id(&foreign))), "{}")?;
+    std::fs::write(
+        tenant.join(format!("markers/{}-deletion-mark.json", id(&foreign))),
+        "{}",
+    )?;
     run_import(dir, &node.address, &args, 0, &["Verified."])?;
     let stored = read_all_samples(&node.address, Some("team"))?;
     ensure!(
         stored.len() == 1
-            && timestamps_with_value(&stored, &[("__name__", "up")], 1.0)? == minute_timestamps(start, 0, 60)
+            && timestamps_with_value(&stored, &[("__name__", "up")], 1.0)?
+                == minute_timestamps(start, 0, 60)
     );
     Ok(())
 }
 
 #[test]
 fn import_keeps_and_reports_overlapping_live_samples_and_is_not_forwarded() -> Result<()> {
-    let Some(promtool) = prometheus3_binary_or_skip("promtool") else { return Ok(()) };
+    let Some(promtool) = prometheus3_binary_or_skip("promtool") else {
+        return Ok(());
+    };
     let (dir, start, sink) = (tempfile::tempdir()?, recent_midnight_ms(), Sink::start()?);
     let dir = dir.path();
     create_block_with_promtool(
@@ -473,10 +647,10 @@ fn import_keeps_and_reports_overlapping_live_samples_and_is_not_forwarded() -> R
     let node = start_node(&dir.join("node"), &config, &[])?;
 
     let write_live = |name: &str, timestamps: &[i64]| {
-        let series =
-            timestamps.iter().fold(Series::from_labels(&[("__name__", name)]), |series, timestamp| {
-                series.with_float(*timestamp, 2.0)
-            });
+        let series = timestamps.iter().fold(
+            Series::from_labels(&[("__name__", name)]),
+            |series, timestamp| series.with_float(*timestamp, 2.0),
+        );
         remote_write(&node.address, None, &[series])
     };
     // The HA replica that writes live samples scrapes at other times than the replica whose data is
@@ -488,9 +662,21 @@ fn import_keeps_and_reports_overlapping_live_samples_and_is_not_forwarded() -> R
 
     let accept = format!("--live-since={}", format_rfc3339(scraped[0]));
     let counts = "has at least 98 samples of these series that the source lacks, and 99 with another value. It kept them, and left out 100";
-    run_import(dir, &node.address, &["blocks"], 3, &["OTHER SAMPLES", counts, "no gaps", &accept])?;
+    run_import(
+        dir,
+        &node.address,
+        &["blocks"],
+        3,
+        &["OTHER SAMPLES", counts, "no gaps", &accept],
+    )?;
     let later = format!("--live-since={}", format_rfc3339(scraped[1]));
-    run_import(dir, &node.address, &[&later, "--verify-only", "blocks"], 3, &[&accept])?;
+    run_import(
+        dir,
+        &node.address,
+        &[&later, "--verify-only", "blocks"],
+        3,
+        &[&accept],
+    )?;
     run_import(
         dir,
         &node.address,
@@ -500,30 +686,46 @@ fn import_keeps_and_reports_overlapping_live_samples_and_is_not_forwarded() -> R
     )?;
 
     let stored = read_all_samples(&node.address, None)?;
-    for (name, imported, kept) in
-        [("up", 200, &scraped), ("recorded", 201, &evaluated), ("ended", 300, &Vec::new())]
-    {
+    for (name, imported, kept) in [
+        ("up", 200, &scraped),
+        ("recorded", 201, &evaluated),
+        ("ended", 300, &Vec::new()),
+    ] {
         ensure!(
             timestamps_with_value(&stored, &[("__name__", name)], 1.0)?
                 == minute_timestamps(start, 0, imported),
             "{name}"
         );
-        ensure!(timestamps_with_value(&stored, &[("__name__", name)], 2.0)? == *kept, "{name}");
+        ensure!(
+            timestamps_with_value(&stored, &[("__name__", name)], 2.0)? == *kept,
+            "{name}"
+        );
     }
 
     // Samples of a series are forwarded in order, so if imported samples were forwarded, they would
     // arrive before this live sample.
     write_live("ended", &[start + 500 * MINUTE])?;
     wait_until("live samples are forwarded", || {
-        Ok(sink.accepted_samples("ended", &[]).iter().any(|sample| sample.1 == 2.0))
+        Ok(sink
+            .accepted_samples("ended", &[])
+            .iter()
+            .any(|sample| sample.1 == 2.0))
     })?;
-    ensure!(sink.recorded_requests().accepted.values().flatten().all(|sample| sample.1 == 2.0));
+    ensure!(
+        sink.recorded_requests()
+            .accepted
+            .values()
+            .flatten()
+            .all(|sample| sample.1 == 2.0)
+    );
     Ok(())
 }
 
 #[test]
 fn import_reports_auth_errors_expired_samples_an_unread_wal_and_rejected_series() -> Result<()> {
-    let Some(promtool) = prometheus3_binary_or_skip("promtool") else { return Ok(()) };
+    let Some(promtool) = prometheus3_binary_or_skip("promtool") else {
+        return Ok(());
+    };
     let dir = tempfile::tempdir()?;
     let start = recent_midnight_ms();
     let (dir, data) = (dir.path(), dir.path().join("data"));
@@ -548,28 +750,73 @@ fn import_reports_auth_errors_expired_samples_an_unread_wal_and_rejected_series(
 
     std::fs::write(
         dir.join("web.yml"),
-        format!("basic_auth_users: {{alice: \"{}\"}}", bcrypt::hash("secret", 4)?),
+        format!(
+            "basic_auth_users: {{alice: \"{}\"}}",
+            bcrypt::hash("secret", 4)?
+        ),
     )?;
-    std::fs::write(dir.join("client.yml"), "basic_auth: {username: alice, password: secret}")?;
-    let node = start_node(&dir.join("node"), "", &["--web.config.file", path_str(&dir.join("web.yml"))?])?;
+    std::fs::write(
+        dir.join("client.yml"),
+        "basic_auth: {username: alice, password: secret}",
+    )?;
+    let node = start_node(
+        &dir.join("node"),
+        "",
+        &["--web.config.file", path_str(&dir.join("web.yml"))?],
+    )?;
 
     run_import(dir, &node.address, &["data"], 1, &["status 401"])?;
     let client = "--http.config.file=client.yml";
-    let output =
-        run_import(dir, &node.address, &[client, "data"], 1, &["retention (15d)", "Nothing was written"])?;
-    let newer = output.split_whitespace().last().context("the suggested flag")?;
-    let head = format!("warning: the samples from {} to ", format_rfc3339(start + 9 * MINUTE + 1));
-    let expected = ["imported 10 samples", &head, "NOT imported", "snapshot", "INCOMPLETE"];
-    run_import(dir, &node.address, &[client, newer, "--match=up", "data"], 4, &expected)?;
-    let expected = ["rejected 10 samples: invalid_labels", "FAILED: 10 samples are missing", "reserved{"];
+    let output = run_import(
+        dir,
+        &node.address,
+        &[client, "data"],
+        1,
+        &["retention (15d)", "Nothing was written"],
+    )?;
+    let newer = output
+        .split_whitespace()
+        .last()
+        .context("the suggested flag")?;
+    let head = format!(
+        "warning: the samples from {} to ",
+        format_rfc3339(start + 9 * MINUTE + 1)
+    );
+    let expected = [
+        "imported 10 samples",
+        &head,
+        "NOT imported",
+        "snapshot",
+        "INCOMPLETE",
+    ];
+    run_import(
+        dir,
+        &node.address,
+        &[client, newer, "--match=up", "data"],
+        4,
+        &expected,
+    )?;
+    let expected = [
+        "rejected 10 samples: invalid_labels",
+        "FAILED: 10 samples are missing",
+        "reserved{",
+    ];
     run_import(dir, &node.address, &[client, newer, "data"], 1, &expected)?;
-    run_import(dir, &node.address, &[client, newer, "--match=typo", "data"], 1, &["no samples that match"])
-        .map(drop)
+    run_import(
+        dir,
+        &node.address,
+        &[client, newer, "--match=typo", "data"],
+        1,
+        &["no samples that match"],
+    )
+    .map(drop)
 }
 
 #[test]
 fn the_error_for_a_corrupt_block_names_the_file() -> Result<()> {
-    let Some(promtool) = prometheus3_binary_or_skip("promtool") else { return Ok(()) };
+    let Some(promtool) = prometheus3_binary_or_skip("promtool") else {
+        return Ok(());
+    };
     let dir = tempfile::tempdir()?;
     let block = create_block_with_promtool(
         &promtool,
@@ -599,11 +846,23 @@ fn the_error_for_a_corrupt_block_names_the_file() -> Result<()> {
         });
         for bytes in flipped.chain([original[..original.len() / 2].to_vec(), Vec::new()]) {
             std::fs::write(&path, bytes)?;
-            run_import(dir.path(), "unused", &args, 1, &[&format!("{}: corrupt", path.display())])?;
+            run_import(
+                dir.path(),
+                "unused",
+                &args,
+                1,
+                &[&format!("{}: corrupt", path.display())],
+            )?;
         }
         std::fs::remove_file(&path)?;
         if file != "tombstones" {
-            run_import(dir.path(), "unused", &args, 1, &[&format!("{}: No such file", path.display())])?;
+            run_import(
+                dir.path(),
+                "unused",
+                &args,
+                1,
+                &[&format!("{}: No such file", path.display())],
+            )?;
         }
         std::fs::write(&path, original)?;
     }

@@ -11,15 +11,28 @@ const FILES: [(&str, &str); 5] = [
         "rule_files: ['rules*.yml']\nscrape_config_files: [jobs.yml]\nisobar: {alertmanager_file: am.yml, query: {timeout: 77s}}\n",
     ),
     ("jobs.yml", "scrape_configs: [{job_name: kept}]\n"),
-    ("rules.yml", "groups: [{name: kept, rules: [{record: a, expr: up}]}]\n"),
-    ("am.yml", "route: {receiver: kept}\nreceivers: [{name: kept}]\ntemplates: [a.tmpl]\n"),
+    (
+        "rules.yml",
+        "groups: [{name: kept, rules: [{record: a, expr: up}]}]\n",
+    ),
+    (
+        "am.yml",
+        "route: {receiver: kept}\nreceivers: [{name: kept}]\ntemplates: [a.tmpl]\n",
+    ),
     ("a.tmpl", "{{ define \"a\" }}{{ end }}"),
 ];
 
 fn is_config_loaded(node: &Node) -> Result<bool> {
-    let is_loaded = node.http_get("/metrics")?.1.contains("\nprometheus_config_last_reload_successful 1");
-    let has_warning = run_cluster_command(node, &["status"])?.contains("are invalid and not in effect");
-    ensure!(is_loaded != has_warning, "the metric and the status disagree");
+    let is_loaded = node
+        .http_get("/metrics")?
+        .1
+        .contains("\nprometheus_config_last_reload_successful 1");
+    let has_warning =
+        run_cluster_command(node, &["status"])?.contains("are invalid and not in effect");
+    ensure!(
+        is_loaded != has_warning,
+        "the metric and the status disagree"
+    );
     Ok(is_loaded)
 }
 
@@ -29,7 +42,11 @@ fn invalid_files_do_not_keep_a_storage_node_from_starting() -> Result<()> {
     let write_file = |(name, text): (&str, &str)| std::fs::write(dir.path().join(name), text);
     let data = dir.path().join("data");
     let file = format!("--config.file={}/prometheus.yml", dir.path().display());
-    let flags = [&file, "--config.auto-reload", "--config.auto-reload-interval=100ms"];
+    let flags = [
+        &file,
+        "--config.auto-reload",
+        "--config.auto-reload-interval=100ms",
+    ];
 
     FILES.into_iter().try_for_each(write_file)?;
     Node::start(&data, &flags)?.kill()?;
@@ -45,7 +62,10 @@ fn invalid_files_do_not_keep_a_storage_node_from_starting() -> Result<()> {
             "{name}: {:#?}",
             node.read_log()
         );
-        ensure!(node.get_api_data("/api/v1/status/flags")?["query.timeout"] == "1m17s", "{name}");
+        ensure!(
+            node.get_api_data("/api/v1/status/flags")?["query.timeout"] == "1m17s",
+            "{name}"
+        );
         for path in ["/api/v1/scrape_pools", "/api/v1/rules", "/api/v2/receivers"] {
             node.poll_until_some(CLUSTER_TIMEOUT, path, |node| {
                 Ok(node.http_get(path)?.1.contains("kept").then_some(()))
@@ -63,7 +83,17 @@ fn invalid_files_do_not_keep_a_storage_node_from_starting() -> Result<()> {
 
     // There is no last good configuration for a new node or for a different file path.
     write_file(("prometheus.yml", "{{ ["))?;
-    ensure!(!Node::spawn(&dir.path().join("new"), &flags)?.wait_for_exit()?.0.success());
-    ensure!(!Node::spawn(&data, &[&format!("{file}.typo")])?.wait_for_exit()?.0.success());
+    ensure!(
+        !Node::spawn(&dir.path().join("new"), &flags)?
+            .wait_for_exit()?
+            .0
+            .success()
+    );
+    ensure!(
+        !Node::spawn(&data, &[&format!("{file}.typo")])?
+            .wait_for_exit()?
+            .0
+            .success()
+    );
     Ok(())
 }

@@ -1,6 +1,10 @@
-//! Follows `docs/get-started/migrate/prometheus.md` with a real HA pair: its code blocks are the configuration and the commands.
+//! Follows `docs/get-started/migrate/prometheus.md` with a real HA pair: its code blocks are the
+//! configuration and the commands.
 
-#![allow(clippy::disallowed_methods, reason = "it polls real processes, and extends their PATH")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "it polls real processes, and extends their PATH"
+)]
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -18,8 +22,7 @@ use tests::sink::start_mock_server;
 /// A generous timeout that is only meant to detect a hang.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const HISTORY_MS: i64 = 3 * 3_600_000;
-const RULES: &str =
-    "groups: [{name: shop, interval: 1s, rules: [{alert: Lag, expr: 'max(db_lag_seconds) > 600'}]}]";
+const RULES: &str = "groups: [{name: shop, interval: 1s, rules: [{alert: Lag, expr: 'max(db_lag_seconds) > 600'}]}]";
 
 fn now_ms() -> i64 {
     SystemClock::new().now_ms()
@@ -45,11 +48,15 @@ impl Guide {
     /// Returns the code blocks of step `number` of the guide.
     fn code_blocks_of_step<const N: usize>(&self, number: usize) -> Result<[String; N]> {
         let section = self.text.split("\n## ").nth(number).context("a step")?;
-        let blocks = section.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
+        let blocks = section
+            .split("```")
+            .skip(1)
+            .step_by(2)
+            .filter_map(|block| block.split_once('\n'));
         let blocks: Vec<_> = blocks.map(|(_, code)| code.to_owned()).collect();
-        blocks
-            .try_into()
-            .map_err(|blocks| anyhow::anyhow!("step {number} has unexpected code blocks: {blocks:#?}"))
+        blocks.try_into().map_err(|blocks| {
+            anyhow::anyhow!("step {number} has unexpected code blocks: {blocks:#?}")
+        })
     }
 
     /// Runs shell commands in the directory of the first Prometheus. Returns whether they
@@ -58,17 +65,32 @@ impl Guide {
         let output = Command::new("bash")
             .args(["-eo", "pipefail", "-c", commands])
             .current_dir(self.dir.join("a"))
-            .env("PATH", format!("{}:{}", self.dir.join("bin").display(), std::env::var("PATH")?))
+            .env(
+                "PATH",
+                format!(
+                    "{}:{}",
+                    self.dir.join("bin").display(),
+                    std::env::var("PATH")?
+                ),
+            )
             .output()?;
-        Ok((output.status.success(), String::from_utf8([output.stdout, output.stderr].concat())?))
+        Ok((
+            output.status.success(),
+            String::from_utf8([output.stdout, output.stderr].concat())?,
+        ))
     }
 }
 
 /// Replaces the configuration of a Prometheus or of Isobar.
 fn reload_config(address: &str, file: &Path, config: &str) -> Result<()> {
     std::fs::write(file, config)?;
-    let (status, body) = Client::new(address).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
-    ensure!(status == 200, "{config}: {}", String::from_utf8_lossy(&body));
+    let (status, body) =
+        Client::new(address).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
+    ensure!(
+        status == 200,
+        "{config}: {}",
+        String::from_utf8_lossy(&body)
+    );
     Ok(())
 }
 
@@ -79,9 +101,13 @@ fn poll_until_json_response_matches(
 ) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let response =
-            Client::new(address).get(path).and_then(|body| Ok(serde_json::from_slice::<Value>(&body)?));
-        if response.as_ref().is_ok_and(|response| predicate(&response["data"]) || predicate(response)) {
+        let response = Client::new(address)
+            .get(path)
+            .and_then(|body| Ok(serde_json::from_slice::<Value>(&body)?));
+        if response
+            .as_ref()
+            .is_ok_and(|response| predicate(&response["data"]) || predicate(response))
+        {
             return Ok(());
         }
         ensure!(Instant::now() < deadline, "{address}{path}: {response:?}");
@@ -92,7 +118,9 @@ fn poll_until_json_response_matches(
 /// Waits until the query `condition` has a result at time `ms`, or at the current time if `ms` is
 /// `None`.
 fn wait_for_query_result(address: &str, condition: &str, ms: Option<i64>) -> Result<()> {
-    let time = ms.map(|ms| format!("&time={}", format_rfc3339(ms))).unwrap_or_default();
+    let time = ms
+        .map(|ms| format!("&time={}", format_rfc3339(ms)))
+        .unwrap_or_default();
     poll_until_json_response_matches(
         address,
         &format!("/api/v1/query?query={}{time}", percent_encode(condition)),
@@ -125,14 +153,31 @@ fn start_prometheus(
     }
 
     std::fs::write(dir.join("history.om"), history + "# EOF\n")?;
-    let arguments = ["tsdb", "create-blocks-from", "openmetrics", "history.om", "data"];
-    let created = Command::new(&binaries[1]).args(arguments).current_dir(dir).output()?;
+    let arguments = [
+        "tsdb",
+        "create-blocks-from",
+        "openmetrics",
+        "history.om",
+        "data",
+    ];
+    let created = Command::new(&binaries[1])
+        .args(arguments)
+        .current_dir(dir)
+        .output()?;
     ensure!(created.status.success(), "{created:?}");
 
-    let flags =
-        ["--web.enable-admin-api", "--web.enable-lifecycle", &format!("--web.listen-address={address}")];
-    let server =
-        ChildGuard(Command::new(&binaries[0]).args(flags).current_dir(dir).stderr(Stdio::null()).spawn()?);
+    let flags = [
+        "--web.enable-admin-api",
+        "--web.enable-lifecycle",
+        &format!("--web.listen-address={address}"),
+    ];
+    let server = ChildGuard(
+        Command::new(&binaries[0])
+            .args(flags)
+            .current_dir(dir)
+            .stderr(Stdio::null())
+            .spawn()?,
+    );
     Ok(server)
 }
 
@@ -170,23 +215,52 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
          static_configs: [{{targets: ['{target}']}}]\n"
     );
 
-    let pair = [("a", free_loopback_address()?), ("b", free_loopback_address()?)];
+    let pair = [
+        ("a", free_loopback_address()?),
+        ("b", free_loopback_address()?),
+    ];
     let old_alertmanager = free_loopback_address()?;
     let mut running = Vec::new();
     for (name, address) in &pair {
-        running.push(start_prometheus(&binaries, &dir.join(name), address, &target, &job)?);
+        running.push(start_prometheus(
+            &binaries,
+            &dir.join(name),
+            address,
+            &target,
+            &job,
+        )?);
     }
 
     let home = dir.join("a");
-    std::fs::write(home.join("alertmanager.yml"), "{route: {receiver: team}, receivers: [{name: team}]}")?;
-    let flags = ["--config.file=alertmanager.yml", "--storage.path=am", "--cluster.listen-address="];
+    std::fs::write(
+        home.join("alertmanager.yml"),
+        "{route: {receiver: team}, receivers: [{name: team}]}",
+    )?;
+    let flags = [
+        "--config.file=alertmanager.yml",
+        "--storage.path=am",
+        "--cluster.listen-address=",
+    ];
     // Debian's Alertmanager reads its templates from /usr/share.
-    let share = Path::new(&binaries[2]).parent().context("a directory")?.with_file_name("share");
+    let share = Path::new(&binaries[2])
+        .parent()
+        .context("a directory")?
+        .with_file_name("share");
     let mut command = Command::new("unshare");
-    command.args(["--mount", "--map-root-user", "sh", "-c", "mount --bind \"$0\" /usr/share && exec \"$@\""]);
+    command.args([
+        "--mount",
+        "--map-root-user",
+        "sh",
+        "-c",
+        "mount --bind \"$0\" /usr/share && exec \"$@\"",
+    ]);
     command.arg(share).arg(&binaries[2]);
-    command.args(flags).arg(format!("--web.listen-address={old_alertmanager}"));
-    running.push(ChildGuard(command.current_dir(&home).stderr(Stdio::null()).spawn()?));
+    command
+        .args(flags)
+        .arg(format!("--web.listen-address={old_alertmanager}"));
+    running.push(ChildGuard(
+        command.current_dir(&home).stderr(Stdio::null()).spawn()?,
+    ));
 
     std::fs::create_dir(home.join("dashboards"))?;
     let panels = json!({"panels": [{"title": "Orders", "targets": [{"expr": "sum(rate(orders_total[5m]))"}, {"expr": "db_size_bytes"}]}]});
@@ -196,7 +270,10 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     std::fs::write(&config, "{}")?;
     let node = Node::start(
         &dir.join("isobar"),
-        &[&format!("--config.file={}", config.display()), "--web.enable-lifecycle"],
+        &[
+            &format!("--config.file={}", config.display()),
+            "--web.enable-lifecycle",
+        ],
     )?;
     let isobar = node.address.as_str();
     for (_, address) in &pair {
@@ -210,16 +287,25 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         .replace("prometheus:9090", &pair[0].1)
         .replace("alertmanager:9093", &old_alertmanager)
         .replace("2026-12-01T12:00:00Z", &format_rfc3339(live_ms));
-    let guide = Guide { text, dir: dir.into() };
+    let guide = Guide {
+        text,
+        dir: dir.into(),
+    };
 
     // Step 1 of the migration guide: forward new samples to Isobar by remote write.
     let [ha, remote_write] = guide.code_blocks_of_step(1)?;
     reload_config(isobar, &config, &ha)?;
     let reload_pair = |extra_config: &str| {
         pair.iter().try_for_each(|(name, address)| {
-            let replica_config =
-                remote_write.replace("prometheus_replica: a", &format!("prometheus_replica: {name}"));
-            reload_config(address, &dir.join(name).join("prometheus.yml"), &(replica_config + extra_config))
+            let replica_config = remote_write.replace(
+                "prometheus_replica: a",
+                &format!("prometheus_replica: {name}"),
+            );
+            reload_config(
+                address,
+                &dir.join(name).join("prometheus.yml"),
+                &(replica_config + extra_config),
+            )
         })
     };
     reload_pair(&job)?;
@@ -237,7 +323,11 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     let (is_equal, output) = guide.run_shell_commands(&compare)?;
     assert!(!is_equal && output.contains("orders_total"), "{output}");
 
-    reload_config(isobar, &config, &(ha.clone() + region.trim_start_matches("isobar:\n")))?;
+    reload_config(
+        isobar,
+        &config,
+        &(ha.clone() + region.trim_start_matches("isobar:\n")),
+    )?;
     wait_for_query_result(isobar, all_series_present, past_ms)?;
     wait_for_query_result(isobar, all_series_present, None)?;
 
@@ -247,7 +337,11 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         assert!(succeeded, "{commands}: {output}");
     }
     wait_for_query_result(isobar, all_series_present, past_ms)?;
-    wait_for_query_result(isobar, r#"abs(rate(orders_total{cluster="eu"}[1h]) - 10) < 0.05"#, None)?;
+    wait_for_query_result(
+        isobar,
+        r#"abs(rate(orders_total{cluster="eu"}[1h]) - 10) < 0.05"#,
+        None,
+    )?;
 
     // Step 5 of the migration guide: move rules and alerts to Isobar.
     let [rules, silences, built_in] = guide.code_blocks_of_step(5)?;
@@ -257,11 +351,15 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     })?;
 
     let rule_files = rules.lines().next().context("rule_files")?;
-    let built_in_config = format!("{ha}{}{rule_files}\n", built_in.trim_start_matches("isobar:\n"));
+    let built_in_config = format!(
+        "{ha}{}{rule_files}\n",
+        built_in.trim_start_matches("isobar:\n")
+    );
     reload_config(isobar, &config, &built_in_config)?;
 
-    let silence =
-        format!("amtool --alertmanager.url=http://{old_alertmanager} silence add Lag -a ops -c known\n");
+    let silence = format!(
+        "amtool --alertmanager.url=http://{old_alertmanager} silence add Lag -a ops -c known\n"
+    );
     let (succeeded, output) = guide.run_shell_commands(&(silence + &silences))?;
     assert!(succeeded, "{output}");
     poll_until_json_response_matches(isobar, "/api/v2/alerts", |alerts| {
@@ -277,7 +375,11 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
     }
 
     let stopped_ms = now_ms();
-    wait_for_query_result(isobar, &format!("timestamp(orders_total) > {}", stopped_ms as f64 / 1e3), None)?;
+    wait_for_query_result(
+        isobar,
+        &format!("timestamp(orders_total) > {}", stopped_ms as f64 / 1e3),
+        None,
+    )?;
     wait_for_query_result(isobar, all_series_present, None)?;
     let moved_ms = now_ms();
 

@@ -13,7 +13,11 @@ use tests::node::Node;
 use tests::oracle::Writer;
 use tests::three_nodes;
 
-const FLAGS: &[&str] = &["--cluster.shards=3", "--web.enable-admin-api", "--cluster.repair-after=5s"];
+const FLAGS: &[&str] = &[
+    "--cluster.shards=3",
+    "--web.enable-admin-api",
+    "--cluster.repair-after=5s",
+];
 
 /// The longest allowed time without an acknowledged write while replicas move.
 const MAX_WRITE_PAUSE: Duration = Duration::from_secs(3);
@@ -21,7 +25,8 @@ const MAX_WRITE_PAUSE: Duration = Duration::from_secs(3);
 /// Bootstraps a cluster of three nodes and joins a fourth node to it.
 fn start_four_nodes(dir: &Path) -> Result<Vec<Node>> {
     let (mut nodes, join) = three_nodes::start_cluster(dir, FLAGS)?;
-    let (mut fourth, _) = three_nodes::spawn_node_of_three_node_cluster(dir, "d", Some(&join), FLAGS)?;
+    let (mut fourth, _) =
+        three_nodes::spawn_node_of_three_node_cluster(dir, "d", Some(&join), FLAGS)?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
     Ok(nodes)
@@ -81,7 +86,11 @@ fn run_during_continuous_writes<T>(
 
 /// Returns the number of replicas on the node `name`.
 fn count_replicas_on_node(status: &Value, name: &str) -> Option<u64> {
-    status["members"].as_array()?.iter().find(|member| member["name"] == name)?["replicas"].as_u64()
+    status["members"]
+        .as_array()?
+        .iter()
+        .find(|member| member["name"] == name)?["replicas"]
+        .as_u64()
 }
 
 #[test]
@@ -90,24 +99,41 @@ fn timed_a_node_is_drained_under_load_and_removed() -> Result<()> {
     let nodes = start_four_nodes(dir.path())?;
     let mut writer = Writer::new(1, 60);
 
-    let (drain_output, pause) = run_during_continuous_writes(&mut writer, &nodes[0].address, || {
-        let planned = run_cluster_command(&nodes[1], &["rebalance", "--dry-run"])?;
-        ensure!(planned.contains("replicas would move"), "{planned}");
-        run_cluster_command(&nodes[1], &["rebalance"])?;
-        let balanced = fetch_status(&nodes[1])?;
-        ensure!(count_replicas_on_node(&balanced, "d").is_some_and(|count| count >= 2), "{balanced}");
-        // A drain can be requested again, as after an interruption.
-        run_cluster_command(&nodes[2], &["drain", "b"])?;
-        run_cluster_command(&nodes[3], &["drain", "b"])
-    })?;
+    let (drain_output, pause) =
+        run_during_continuous_writes(&mut writer, &nodes[0].address, || {
+            let planned = run_cluster_command(&nodes[1], &["rebalance", "--dry-run"])?;
+            ensure!(planned.contains("replicas would move"), "{planned}");
+            run_cluster_command(&nodes[1], &["rebalance"])?;
+            let balanced = fetch_status(&nodes[1])?;
+            ensure!(
+                count_replicas_on_node(&balanced, "d").is_some_and(|count| count >= 2),
+                "{balanced}"
+            );
+            // A drain can be requested again, as after an interruption.
+            run_cluster_command(&nodes[2], &["drain", "b"])?;
+            run_cluster_command(&nodes[3], &["drain", "b"])
+        })?;
     println!("longest pause of writes: {pause:?}");
-    ensure!(drain_output.contains("b has no replicas any more"), "{drain_output}");
+    ensure!(
+        drain_output.contains("b has no replicas any more"),
+        "{drain_output}"
+    );
     ensure!(pause <= MAX_WRITE_PAUSE, "writes stalled for {pause:?}");
 
-    let error = run_cluster_command(&nodes[0], &["drain", "c"]).expect_err("three replicas need three nodes");
-    ensure!(error.to_string().contains("need 3 nodes, and 2 would be left"), "{error}");
-    let error = run_cluster_command(&nodes[0], &["remove", "c"]).expect_err("the node has replicas");
-    ensure!(error.to_string().contains("isobar cluster drain c"), "{error}");
+    let error = run_cluster_command(&nodes[0], &["drain", "c"])
+        .expect_err("three replicas need three nodes");
+    ensure!(
+        error
+            .to_string()
+            .contains("need 3 nodes, and 2 would be left"),
+        "{error}"
+    );
+    let error =
+        run_cluster_command(&nodes[0], &["remove", "c"]).expect_err("the node has replicas");
+    ensure!(
+        error.to_string().contains("isobar cluster drain c"),
+        "{error}"
+    );
     for node in &nodes {
         writer.check_stored_samples(node)?;
     }
@@ -140,12 +166,16 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
     let (repair_time, pause) = run_during_continuous_writes(&mut writer, &address, || {
         dead.kill()?;
         let clock = SystemClock::new();
-        nodes[1].poll_until_some(CLUSTER_TIMEOUT, "all shards have three replicas again", |node| {
-            let status = fetch_status(node)?;
-            let is_repaired =
-                status["underReplicatedShards"] == 0 && count_replicas_on_node(&status, "b") == Some(0);
-            Ok(is_repaired.then_some(()))
-        })?;
+        nodes[1].poll_until_some(
+            CLUSTER_TIMEOUT,
+            "all shards have three replicas again",
+            |node| {
+                let status = fetch_status(node)?;
+                let is_repaired = status["underReplicatedShards"] == 0
+                    && count_replicas_on_node(&status, "b") == Some(0);
+                Ok(is_repaired.then_some(()))
+            },
+        )?;
         Ok(clock.monotonic_time())
     })?;
     println!("replicas were rebuilt after {repair_time:?}; longest pause of writes: {pause:?}");
@@ -162,14 +192,18 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
         .context("members")?
         .iter()
         .find(|member| member["answers"] == true);
-    let peer = peer.and_then(|member| member["address"].as_str()).context("a member's address")?;
+    let peer = peer
+        .and_then(|member| member["address"].as_str())
+        .context("a member's address")?;
     let (mut rejoined, _) =
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(peer), FLAGS)?;
     rejoined.wait_until_ready()?;
 
     run_cluster_command(&nodes[0], &["rebalance"])?;
     rejoined.poll_until_some(CLUSTER_TIMEOUT, "the rejoined node has replicas", |node| {
-        Ok(count_replicas_on_node(&fetch_status(node)?, "b").filter(|count| *count > 0).map(drop))
+        Ok(count_replicas_on_node(&fetch_status(node)?, "b")
+            .filter(|count| *count > 0)
+            .map(drop))
     })?;
     writer.check_stored_samples(&rejoined)?;
     Ok(())

@@ -22,10 +22,19 @@ fn is_approximately_equal(a: f64, b: f64) -> bool {
 }
 
 fn samples_by_labels(value: &Value) -> BTreeMap<LabelMap, Vec<(i64, f64)>> {
-    let Value::Matrix(series) = value else { return BTreeMap::new() };
+    let Value::Matrix(series) = value else {
+        return BTreeMap::new();
+    };
     let to_entry = |s: &engine::Series| {
-        let labels = s.labels.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect();
-        (labels, s.floats.iter().map(|p| (p.timestamp, p.value)).collect())
+        let labels = s
+            .labels
+            .iter()
+            .map(|(n, v)| (n.to_owned(), v.to_owned()))
+            .collect();
+        (
+            labels,
+            s.floats.iter().map(|p| (p.timestamp, p.value)).collect(),
+        )
     };
     series.iter().map(to_entry).collect()
 }
@@ -39,16 +48,26 @@ fn describe_first_query_result_difference(
         let a: Vec<_> = actual.keys().collect();
         return Some(format!("series:\n  naive  {e:?}\n  engine {a:?}"));
     }
-    expected.iter().zip(actual.values()).find_map(|((labels, e), a)| {
-        let same = e.len() == a.len()
-            && e.iter().zip(a).all(|(e, a)| e.0 == a.0 && is_approximately_equal(e.1, a.1));
-        (!same).then(|| format!("{labels:?}:\n  naive  {e:?}\n  engine {a:?}"))
-    })
+    expected
+        .iter()
+        .zip(actual.values())
+        .find_map(|((labels, e), a)| {
+            let same = e.len() == a.len()
+                && e.iter()
+                    .zip(a)
+                    .all(|(e, a)| e.0 == a.0 && is_approximately_equal(e.1, a.1));
+            (!same).then(|| format!("{labels:?}:\n  naive  {e:?}\n  engine {a:?}"))
+        })
 }
 
-#[allow(clippy::disallowed_methods, reason = "environment variables configure longer runs")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "environment variables configure longer runs"
+)]
 fn env_var_as_number(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().map_or(default, |text| text.parse().expect("a number"))
+    std::env::var(name)
+        .ok()
+        .map_or(default, |text| text.parse().expect("a number"))
 }
 
 #[test]
@@ -69,8 +88,8 @@ fn the_engine_agrees_with_the_naive_evaluator() {
 
         for _ in 0..queries_per_dataset.min(count - block * queries_per_dataset) {
             let text = queries.next_query();
-            let expr =
-                parse(&text, &ParseOptions::ALL).unwrap_or_else(|e| panic!("seed {seed}: {text}: {e}"));
+            let expr = parse(&text, &ParseOptions::ALL)
+                .unwrap_or_else(|e| panic!("seed {seed}: {text}: {e}"));
             let grid = StepGrid::for_range_query(
                 random.next_random_below(TIME_RANGE_MS.1 as usize) as i64,
                 TIME_RANGE_MS.1 + 60_000,
@@ -92,9 +111,16 @@ fn the_engine_agrees_with_the_naive_evaluator() {
                 }
                 (Ok(expected), Ok(actual)) => {
                     empty += u64::from(expected.is_empty());
-                    describe_first_query_result_difference(expected, &samples_by_labels(&actual.value))
+                    describe_first_query_result_difference(
+                        expected,
+                        &samples_by_labels(&actual.value),
+                    )
                 }
-                (e, a) => Some(format!("naive {:?}, engine {:?}", e.as_ref().err(), a.as_ref().err())),
+                (e, a) => Some(format!(
+                    "naive {:?}, engine {:?}",
+                    e.as_ref().err(),
+                    a.as_ref().err()
+                )),
             };
             if let Some(difference) = difference {
                 mismatches.push(format!("seed {seed}, {grid:?}: {text}\n{difference}"));
@@ -106,7 +132,19 @@ fn the_engine_agrees_with_the_naive_evaluator() {
         "seeds from {first_seed}: {count} queries, {failed} failed alike, {empty} empty, {} wrong",
         mismatches.len()
     );
-    let shown: Vec<String> = mismatches.iter().take(5).map(|w| w.chars().take(2500).collect()).collect();
-    assert!(mismatches.is_empty(), "{} wrong:\n{}", mismatches.len(), shown.join("\n\n"));
-    assert!(failed * 2 < count && empty * 2 < count, "{failed} failed, {empty} empty of {count}");
+    let shown: Vec<String> = mismatches
+        .iter()
+        .take(5)
+        .map(|w| w.chars().take(2500).collect())
+        .collect();
+    assert!(
+        mismatches.is_empty(),
+        "{} wrong:\n{}",
+        mismatches.len(),
+        shown.join("\n\n")
+    );
+    assert!(
+        failed * 2 < count && empty * 2 < count,
+        "{failed} failed, {empty} empty of {count}"
+    );
 }

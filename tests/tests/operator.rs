@@ -19,11 +19,17 @@ fn prometheus_operator_object(name: &str, spec: &Value) -> Value {
 fn scrape_pool_names(node: &Node) -> Result<Vec<String>> {
     let pools = node.get_api_data("/api/v1/scrape_pools")?;
     let names = pools["scrapePools"].as_array().context("pools")?;
-    Ok(names.iter().filter_map(|name| Some(name.as_str()?.to_owned())).collect())
+    Ok(names
+        .iter()
+        .filter_map(|name| Some(name.as_str()?.to_owned()))
+        .collect())
 }
 
 fn has_one_rejected_object(node: &Node) -> Result<bool> {
-    Ok(node.http_get("/metrics")?.1.contains("isobar_operator_objects{state=\"refused\"} 1"))
+    Ok(node
+        .http_get("/metrics")?
+        .1
+        .contains("isobar_operator_objects{state=\"refused\"} 1"))
 }
 
 #[test]
@@ -31,13 +37,21 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
     let api = MockKubernetes::start()?;
     let stubs = Stubs::start()?;
     api.add_pod("cart", &stubs.address)?;
-    let port: u16 = stubs.address.rsplit_once(':').context("a port")?.1.parse()?;
+    let port: u16 = stubs
+        .address
+        .rsplit_once(':')
+        .context("a port")?
+        .1
+        .parse()?;
     let monitor = |interval: &str| {
         let endpoint = json!({
             "portNumber": port, "interval": interval, "path": "/cart",
             "basicAuth": {"username": {"name": "login", "key": "user"}, "password": {"name": "login", "key": "password"}},
         });
-        prometheus_operator_object("cart", &json!({"selector": {}, "podMetricsEndpoints": [endpoint]}))
+        prometheus_operator_object(
+            "cart",
+            &json!({"selector": {}, "podMetricsEndpoints": [endpoint]}),
+        )
     };
 
     let monitors = format!("{GROUP}/v1/podmonitors");
@@ -55,13 +69,19 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
             &json!({"groups": [{"name": "cart", "interval": "1s", "rules": [rule]}]}),
         ),
     );
-    api.put_object(&probes, prometheus_operator_object("broken", &json!({"prober": {"url": "x"}})));
+    api.put_object(
+        &probes,
+        prometheus_operator_object("broken", &json!({"prober": {"url": "x"}})),
+    );
 
     let alertmanager_config = json!({
         "route": {"receiver": "hook", "groupWait": "1s"},
         "receivers": [{"name": "hook", "webhookConfigs": [{"url": "http://127.0.0.1:9/"}]}],
     });
-    api.put_object(&routes, prometheus_operator_object("cart", &alertmanager_config));
+    api.put_object(
+        &routes,
+        prometheus_operator_object("cart", &alertmanager_config),
+    );
 
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("prometheus.yml");
@@ -70,40 +90,70 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
         api.address
     );
     std::fs::write(&file, &config)?;
-    let mut node = Node::start(&dir.path().join("data"), &[&format!("--config.file={}", file.display())])?;
+    let mut node = Node::start(
+        &dir.path().join("data"),
+        &[&format!("--config.file={}", file.display())],
+    )?;
 
-    node.poll_until_some(TIMEOUT, "the pod is scraped with the secret's password", |node| {
-        let targets = node.get_api_data("/api/v1/targets?state=active")?;
-        let target = &targets["activeTargets"][0];
-        Ok((target["health"] == "up" && target["labels"]["job"] == "shop/cart").then_some(()))
-    })?;
+    node.poll_until_some(
+        TIMEOUT,
+        "the pod is scraped with the secret's password",
+        |node| {
+            let targets = node.get_api_data("/api/v1/targets?state=active")?;
+            let target = &targets["activeTargets"][0];
+            Ok((target["health"] == "up" && target["labels"]["job"] == "shop/cart").then_some(()))
+        },
+    )?;
     ensure!(
         scrape_pool_names(&node)? == ["fixed", "podMonitor/shop/cart/0"],
         "{:?}",
         scrape_pool_names(&node)?
     );
 
-    node.poll_until_some(TIMEOUT, "the alert reaches the receiver of its namespace", |node| {
-        let alerts: Value = serde_json::from_str(&node.http_get("/api/v2/alerts")?.1)?;
-        let receivers = alerts[0]["receivers"].as_array().context("an alert")?;
-        // The rule sets no `namespace` label; the alert inherits it from the target.
-        Ok(receivers.iter().any(|receiver| receiver["name"] == "shop/cart/hook").then_some(()))
-    })?;
+    node.poll_until_some(
+        TIMEOUT,
+        "the alert reaches the receiver of its namespace",
+        |node| {
+            let alerts: Value = serde_json::from_str(&node.http_get("/api/v2/alerts")?.1)?;
+            let receivers = alerts[0]["receivers"].as_array().context("an alert")?;
+            // The rule sets no `namespace` label; the alert inherits it from the target.
+            Ok(receivers
+                .iter()
+                .any(|receiver| receiver["name"] == "shop/cart/hook")
+                .then_some(()))
+        },
+    )?;
 
-    ensure!(has_one_rejected_object(&node)?, "the probe without targets is rejected and counted");
+    ensure!(
+        has_one_rejected_object(&node)?,
+        "the probe without targets is rejected and counted"
+    );
     let log = node.read_log().join("\n");
-    ensure!(log.contains("Probe shop/broken") && log.contains("neither staticConfig nor ingress"), "{log}");
-    let event = node
-        .poll_until_some(TIMEOUT, "the probe has an event", |_| Ok(api.objects_of_kind("v1/events").pop()))?;
+    ensure!(
+        log.contains("Probe shop/broken") && log.contains("neither staticConfig nor ingress"),
+        "{log}"
+    );
+    let event = node.poll_until_some(TIMEOUT, "the probe has an event", |_| {
+        Ok(api.objects_of_kind("v1/events").pop())
+    })?;
     ensure!(
         event["involvedObject"]["name"] == "broken"
-            && event["message"].to_string().contains("neither staticConfig"),
+            && event["message"]
+                .to_string()
+                .contains("neither staticConfig"),
         "{event}"
     );
 
     let shown = node.get_api_data("/api/v1/status/config")?["yaml"].to_string();
-    for part in ["job_name: fixed", "job_name: podMonitor/shop/cart/0", "<secret>"] {
-        ensure!(shown.contains(part) && shown.matches("scrape_configs:").count() == 1, "{part}: {shown}");
+    for part in [
+        "job_name: fixed",
+        "job_name: podMonitor/shop/cart/0",
+        "<secret>",
+    ] {
+        ensure!(
+            shown.contains(part) && shown.matches("scrape_configs:").count() == 1,
+            "{part}: {shown}"
+        );
     }
 
     // An invalid configuration file does not block updates of Prometheus Operator objects.
@@ -117,10 +167,17 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
 
     api.delete_object(&monitors, "shop", "cart");
     api.delete_object(&rules, "shop", "cart");
-    node.poll_until_some(TIMEOUT, "jobs and rules are removed with their objects", |node| {
-        let groups = node.get_api_data("/api/v1/rules")?;
-        Ok((scrape_pool_names(node)? == ["fixed"] && groups["groups"] == json!([])).then_some(()))
-    })?;
+    node.poll_until_some(
+        TIMEOUT,
+        "jobs and rules are removed with their objects",
+        |node| {
+            let groups = node.get_api_data("/api/v1/rules")?;
+            Ok(
+                (scrape_pool_names(node)? == ["fixed"] && groups["groups"] == json!([]))
+                    .then_some(()),
+            )
+        },
+    )?;
 
     // Removing the `prometheus_operator` section from the configuration removes everything derived
     // from Prometheus Operator objects.
@@ -139,46 +196,68 @@ fn operator_objects_add_update_and_remove_jobs_rules_and_routes() -> Result<()> 
 fn kubelet_targets_come_from_kubernetes_nodes_instead_of_stale_service_endpoints() -> Result<()> {
     let api = MockKubernetes::start()?;
     let status = json!({"addresses": [{"type": "InternalIP", "address": "127.0.0.3"}], "daemonEndpoints": {"kubeletEndpoint": {"Port": 9}}});
-    api.put_object("v1/nodes", json!({"metadata": {"name": "n1"}, "status": status}));
+    api.put_object(
+        "v1/nodes",
+        json!({"metadata": {"name": "n1"}, "status": status}),
+    );
 
     // The Service `other` is a control: its target appears once the endpoints have been discovered.
-    for (name, kind, ip) in [("kubelet", "Node", "127.0.0.4"), ("other", "Machine", "127.0.0.5")] {
-        let metadata = json!({"namespace": "kube-system", "name": name, "labels": {"k8s-app": "kubelet"}});
+    for (name, kind, ip) in [
+        ("kubelet", "Node", "127.0.0.4"),
+        ("other", "Machine", "127.0.0.5"),
+    ] {
+        let metadata =
+            json!({"namespace": "kube-system", "name": name, "labels": {"k8s-app": "kubelet"}});
         let subset = json!({"addresses": [{"ip": ip, "targetRef": {"kind": kind, "name": "gone"}}], "ports": [{"name": "https-metrics", "port": 9}]});
         api.put_object("v1/services", json!({"metadata": metadata}));
-        api.put_object("v1/endpoints", json!({"metadata": metadata, "subsets": [subset]}));
+        api.put_object(
+            "v1/endpoints",
+            json!({"metadata": metadata, "subsets": [subset]}),
+        );
     }
 
     let spec = json!({
         "selector": {"matchLabels": {"k8s-app": "kubelet"}}, "namespaceSelector": {"matchNames": ["kube-system"]},
         "jobLabel": "k8s-app", "endpoints": [{"port": "https-metrics"}],
     });
-    api.put_object(&format!("{GROUP}/v1/servicemonitors"), prometheus_operator_object("kubelet", &spec));
+    api.put_object(
+        &format!("{GROUP}/v1/servicemonitors"),
+        prometheus_operator_object("kubelet", &spec),
+    );
 
     let dir = tempfile::tempdir()?;
     let file = dir.path().join("prometheus.yml");
-    let section =
-        json!({"api_server": format!("http://{}", api.address), "kubelet_service": "kube-system/kubelet"});
-    std::fs::write(&file, json!({"isobar": {"prometheus_operator": section}}).to_string())?;
-    let mut node = Node::start(&dir.path().join("data"), &[&format!("--config.file={}", file.display())])?;
+    let section = json!({"api_server": format!("http://{}", api.address), "kubelet_service": "kube-system/kubelet"});
+    std::fs::write(
+        &file,
+        json!({"isobar": {"prometheus_operator": section}}).to_string(),
+    )?;
+    let mut node = Node::start(
+        &dir.path().join("data"),
+        &[&format!("--config.file={}", file.display())],
+    )?;
 
     let kubelet = json!({
         "endpoint": "https-metrics", "instance": "127.0.0.3:9", "job": "kubelet", "namespace": "kube-system", "node": "n1", "service": "kubelet",
     });
-    node.poll_until_some(TIMEOUT, "the node is a target with the operator's labels", |node| {
-        let targets = node.get_api_data("/api/v1/targets?state=active")?;
-        let labels: Vec<_> = targets["activeTargets"]
-            .as_array()
-            .context("targets")?
-            .iter()
-            .map(|target| &target["labels"])
-            .collect();
-        ensure!(
-            labels.len() == 2
-                && labels.contains(&&kubelet)
-                && labels.iter().any(|labels| labels["service"] == "other"),
-            "{labels:?}"
-        );
-        Ok(Some(()))
-    })
+    node.poll_until_some(
+        TIMEOUT,
+        "the node is a target with the operator's labels",
+        |node| {
+            let targets = node.get_api_data("/api/v1/targets?state=active")?;
+            let labels: Vec<_> = targets["activeTargets"]
+                .as_array()
+                .context("targets")?
+                .iter()
+                .map(|target| &target["labels"])
+                .collect();
+            ensure!(
+                labels.len() == 2
+                    && labels.contains(&&kubelet)
+                    && labels.iter().any(|labels| labels["service"] == "other"),
+                "{labels:?}"
+            );
+            Ok(Some(()))
+        },
+    )
 }

@@ -51,16 +51,28 @@ fn js_for_element_with_text(selector: &str, text: &str) -> String {
 
 /// Opens the page `path` of a node. Fails unless it shows all `expected` strings as plain text,
 /// without injected markup or browser errors.
-fn open_and_check_page(browser: &mut Browser, node: &Node, path: &str, expected: &[&str]) -> Result<()> {
+fn open_and_check_page(
+    browser: &mut Browser,
+    node: &Node,
+    path: &str,
+    expected: &[&str],
+) -> Result<()> {
     browser.open_url(&format!("http://{}/{path}", node.address))?;
     for text in expected {
-        browser.wait_for_text(text).with_context(|| path.to_owned())?;
+        browser
+            .wait_for_text(text)
+            .with_context(|| path.to_owned())?;
     }
 
     let title = browser.eval_js("document.title")?;
-    ensure!(title.as_str().is_some_and(|title| title.contains("Isobar")), "{path}: the title is {title}");
     ensure!(
-        browser.eval_js("document.querySelector('img[src=x], b b, script:not([src])')")?.is_null(),
+        title.as_str().is_some_and(|title| title.contains("Isobar")),
+        "{path}: the title is {title}"
+    );
+    ensure!(
+        browser
+            .eval_js("document.querySelector('img[src=x], b b, script:not([src])')")?
+            .is_null(),
         "{path}: markup"
     );
     browser.ensure_no_errors().with_context(|| path.to_owned())
@@ -91,7 +103,11 @@ fn build_web_ui_test_series(end: i64) -> Vec<Series> {
             })
         })
         .collect();
-    all_series[0].metadata = Some((MetricKind::Counter, "Requests that were served.".into(), String::new()));
+    all_series[0].metadata = Some((
+        MetricKind::Counter,
+        "Requests that were served.".into(),
+        String::new(),
+    ));
 
     let histogram = |round: i64| {
         let buckets = vec![1.0 + round as f64, 5.0, 2.0];
@@ -99,16 +115,23 @@ fn build_web_ui_test_series(end: i64) -> Vec<Series> {
             integer: true,
             count: buckets.iter().sum(),
             sum: 12.0,
-            positive_spans: vec![Span { offset: -1, length: 3 }],
+            positive_spans: vec![Span {
+                offset: -1,
+                length: 3,
+            }],
             positive_buckets: buckets,
             ..Histogram::default()
         }
     };
 
     let labels = [("__name__", "demo_latency_seconds"), ("job", "api")];
-    all_series.push(times().zip(0..).fold(Series::from_labels(&labels), |series, (time, round)| {
-        series.with_histogram(time, histogram(round))
-    }));
+    all_series.push(
+        times()
+            .zip(0..)
+            .fold(Series::from_labels(&labels), |series, (time, round)| {
+                series.with_histogram(time, histogram(round))
+            }),
+    );
     all_series.push(
         Series::from_labels(&[("__name__", "demo_hostile"), ("le", HOSTILE), ("a\"b", "c")])
             .with_float(end, 4.5),
@@ -124,8 +147,10 @@ fn every_web_ui_page_shows_its_content() -> Result<()> {
 
     let dir = tempfile::tempdir()?;
     // Configure one target whose scrapes fail, and one that relabeling drops.
-    let dropped = "relabel_configs: [{source_labels: [__address__], regex: 'gone:1', action: drop}]";
-    let jobs = "static_configs: [{targets: ['127.0.0.1:1', 'gone:1'], labels: {evil: '<img src=x>'}}]";
+    let dropped =
+        "relabel_configs: [{source_labels: [__address__], regex: 'gone:1', action: drop}]";
+    let jobs =
+        "static_configs: [{targets: ['127.0.0.1:1', 'gone:1'], labels: {evil: '<img src=x>'}}]";
     let flag = write_config_file_and_build_flag(
         dir.path(),
         &format!(
@@ -136,35 +161,58 @@ fn every_web_ui_page_shows_its_content() -> Result<()> {
 
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&flag])?;
     // Every node scrapes a target with a loopback address itself, as a separate target.
-    nodes[0].poll_until_some(Duration::from_secs(20), "each node has scraped its own target", |node| {
-        let names = node.instant_query("count by (instance) (up == 0)", None)?;
-        let mut names: Vec<String> = names
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|series| series["metric"]["instance"].as_str().map(str::to_owned))
-            .collect();
-        names.sort();
-        Ok((names == ["a:1", "b:1", "c:1"]).then_some(()))
-    })?;
+    nodes[0].poll_until_some(
+        Duration::from_secs(20),
+        "each node has scraped its own target",
+        |node| {
+            let names = node.instant_query("count by (instance) (up == 0)", None)?;
+            let mut names: Vec<String> = names
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(|series| series["metric"]["instance"].as_str().map(str::to_owned))
+                .collect();
+            names.sort();
+            Ok((names == ["a:1", "b:1", "c:1"]).then_some(()))
+        },
+    )?;
 
     let markup = "<img src=x>";
     let node = &nodes[0];
     let mut browser = Browser::start()?;
-    let mut expect_shown =
-        |node: &Node, path: &str, expected: &[&str]| open_and_check_page(&mut browser, node, path, expected);
-    expect_shown(node, "graph?g0.expr=up&g0.tab=1", &[markup, "<b>job</b>", "not active yet"])?;
+    let mut expect_shown = |node: &Node, path: &str, expected: &[&str]| {
+        open_and_check_page(&mut browser, node, path, expected)
+    };
+    expect_shown(
+        node,
+        "graph?g0.expr=up&g0.tab=1",
+        &[markup, "<b>job</b>", "not active yet"],
+    )?;
     expect_shown(node, "graph?g0.expr=sum(%7B", &["parse error"])?;
     expect_shown(
         node,
         "cluster",
-        &["Cluster eu: 3 nodes, 8 shards", "healthy", "leader", "follower", "replication-factor"],
+        &[
+            "Cluster eu: 3 nodes, 8 shards",
+            "healthy",
+            "leader",
+            "follower",
+            "replication-factor",
+        ],
     )?;
-    expect_shown(node, "targets", &["0 of 3 up", "<b>job</b>", markup, "down"])?;
+    expect_shown(
+        node,
+        "targets",
+        &["0 of 3 up", "<b>job</b>", markup, "down"],
+    )?;
     expect_shown(
         node,
         "service-discovery",
-        &["3 kept, 1 dropped", "dropped by relabeling", "__scrape_interval__"],
+        &[
+            "3 kept, 1 dropped",
+            "dropped by relabeling",
+            "__scrape_interval__",
+        ],
     )?;
 
     expect_shown(node, "regions", &["isobar.federation"])?;
@@ -172,26 +220,57 @@ fn every_web_ui_page_shows_its_content() -> Result<()> {
     expect_shown(
         node,
         "cardinality",
-        &["since the day before", "Unread metrics", "scrape_series_added", "<b>job</b>"],
+        &[
+            "since the day before",
+            "Unread metrics",
+            "scrape_series_added",
+            "<b>job</b>",
+        ],
     )?;
     expect_shown(
         node,
         "cardinality?selector=up&label=evil",
-        &["Values of evil", markup, "Drop these series", "saves 3 series"],
+        &[
+            "Values of evil",
+            markup,
+            "Drop these series",
+            "saves 3 series",
+        ],
     )?;
 
-    node.client().fetch_status_and_body("POST", "/api/v1/write", &[("User-Agent", markup)], b"not snappy")?;
+    node.client().fetch_status_and_body(
+        "POST",
+        "/api/v1/write",
+        &[("User-Agent", markup)],
+        b"not snappy",
+    )?;
     expect_shown(&nodes[1], "rejections", &["bad_data", "127.0.0.1", markup])?;
     for replica in ["a", markup] {
-        let series = Series::from_labels(&[("__name__", "m"), ("cluster", markup), ("__replica__", replica)]);
+        let series = Series::from_labels(&[
+            ("__name__", "m"),
+            ("cluster", markup),
+            ("__replica__", replica),
+        ]);
         let body = encode_remote_write_v2(&[series.with_float(SystemClock::new().now_ms(), 1.0)]);
         send_write_request(&mut node.client(), Version::V2, None, &body)?;
     }
-    expect_shown(&nodes[1], "ha-pairs", &["not deduplicated", "sums double", markup])?;
+    expect_shown(
+        &nodes[1],
+        "ha-pairs",
+        &["not deduplicated", "sums double", markup],
+    )?;
 
     expect_shown(node, "config", &["job_name", "<b>job"])?;
-    expect_shown(node, "flags", &["--cluster.bootstrap-expect", "--storage.tsdb.path"])?;
-    expect_shown(node, "status", &["3.16.0", "Not active yet", "scrape_failure_log_file"])?;
+    expect_shown(
+        node,
+        "flags",
+        &["--cluster.bootstrap-expect", "--storage.tsdb.path"],
+    )?;
+    expect_shown(
+        node,
+        "status",
+        &["3.16.0", "Not active yet", "scrape_failure_log_file"],
+    )?;
 
     // Kill one node, and check that the cluster page reports it as unreachable.
     nodes.pop().context("three nodes")?.kill()?;
@@ -201,10 +280,17 @@ fn every_web_ui_page_shows_its_content() -> Result<()> {
         |node| {
             let status = node.get_api_data("/api/v1/cluster/status")?;
             let members = status["members"].as_array().context("members")?;
-            Ok(members.iter().any(|member| member["answers"] == false).then_some(()))
+            Ok(members
+                .iter()
+                .any(|member| member["answers"] == false)
+                .then_some(()))
         },
     )?;
-    expect_shown(&nodes[0], "cluster", &["Node c is unreachable", "unreachable", "Under-replicated"])
+    expect_shown(
+        &nodes[0],
+        "cluster",
+        &["Node c is unreachable", "unreachable", "Under-replicated"],
+    )
 }
 
 /// A JavaScript expression for the text of the query field.
@@ -249,7 +335,10 @@ fn check_query_autocompletion(browser: &mut Browser, base_url: &str) -> Result<(
     browser.type_text("}[5m]))")?;
 
     let query = browser.eval_js(QUERY_FIELD_TEXT)?;
-    ensure!(query == r#"sum by (method) (rate(demo_requests_total{instance="b:2"}[5m]))"#, "{query}");
+    ensure!(
+        query == r#"sum by (method) (rate(demo_requests_total{instance="b:2"}[5m]))"#,
+        "{query}"
+    );
     browser.press_key("Enter", 0)?;
     browser.wait_for_js("location.search.includes('g0.expr=sum')")?;
 
@@ -270,7 +359,12 @@ fn check_query_autocompletion(browser: &mut Browser, base_url: &str) -> Result<(
     browser.wait_for_text("4.5")?;
 
     let query = browser.eval_js(QUERY_FIELD_TEXT)?;
-    ensure!(query.as_str().is_some_and(|text| text.ends_with(&format!("{HOSTILE_ESCAPED}\"}}"))), "{query}");
+    ensure!(
+        query
+            .as_str()
+            .is_some_and(|text| text.ends_with(&format!("{HOSTILE_ESCAPED}\"}}"))),
+        "{query}"
+    );
     browser.ensure_no_errors()
 }
 
@@ -307,16 +401,26 @@ fn check_completion_context_at_caret(browser: &mut Browser, base_url: &str) -> R
     browser.open_url(&format!("{base_url}/flags"))?;
     for (text, kind, word) in CARET_CASES {
         let (before, after) = text.split_once('|').context("a caret")?;
-        let call = format!("placeOf({}, {})", json!(format!("{before}{after}")), before.len());
-        let context = browser.eval_js(&format!("import('/ui/promql.js').then(({{placeOf}}) => {call})"))?;
-        ensure!(context["kind"] == kind && context["word"] == word, "{text}: {context}");
+        let call = format!(
+            "placeOf({}, {})",
+            json!(format!("{before}{after}")),
+            before.len()
+        );
+        let context = browser.eval_js(&format!(
+            "import('/ui/promql.js').then(({{placeOf}}) => {call})"
+        ))?;
+        ensure!(
+            context["kind"] == kind && context["word"] == word,
+            "{text}: {context}"
+        );
     }
 
     // Label values are looked up with the other matchers of the selector, without the incomplete
     // one.
     let text = json!("sum by (x) (rate(up{a=\"b\", job=\"\", c=~\"d.*\"}[5m]))");
-    let context =
-        browser.eval_js(&format!("import('/ui/promql.js').then(({{placeOf}}) => placeOf({text}, 32))"))?;
+    let context = browser.eval_js(&format!(
+        "import('/ui/promql.js').then(({{placeOf}}) => placeOf({text}, 32))"
+    ))?;
     ensure!(
         context["selectors"] == json!(["up{a=\"b\",c=~\"d.*\"}"]) && context["label"] == "job",
         "{context}"
@@ -343,12 +447,19 @@ fn check_prometheus_graph_link_compatibility(browser: &mut Browser, base_url: &s
     let end = 1_767_323_045_000_i64;
     let expected = json!({"expr": "demo_requests_total", "tab": "graph", "end": end, "range": 1_800_000, "density": "medium",
         "step": 20_000, "mode": "stacked", "yMin": null, "exemplars": false, "tree": false, "live": false, "instant": false});
-    ensure!(found[0][0] == expected && found[0][1]["expr"] == "up" && found[1] == json!([]), "{found}");
+    ensure!(
+        found[0][0] == expected && found[0][1]["expr"] == "up" && found[1] == json!([]),
+        "{found}"
+    );
 
     let isobar_link = found[2].as_str().context("a link")?;
-    for part in
-        ["g0.tab=0", "g0.end_input=2026-01-02+03%3A04%3A05", "g0.step_input=20", "g0.res_step=20", "g1.tab=1"]
-    {
+    for part in [
+        "g0.tab=0",
+        "g0.end_input=2026-01-02+03%3A04%3A05",
+        "g0.step_input=20",
+        "g0.res_step=20",
+        "g1.tab=1",
+    ] {
         ensure!(isobar_link.contains(part), "{isobar_link} lacks {part}");
     }
 
@@ -367,13 +478,17 @@ fn check_prometheus_graph_link_compatibility(browser: &mut Browser, base_url: &s
     browser.press_key("Enter", 0)?;
     browser.wait_for_js("location.search.includes('g2.expr=demo_hostile')")?;
     browser.click_element(&js_for_element_with_text("button", "Remove"), 0)?;
-    browser
-        .wait_for_js("location.search.includes('g1.expr=demo_hostile') && !location.search.includes('g2')")?;
+    browser.wait_for_js(
+        "location.search.includes('g1.expr=demo_hostile') && !location.search.includes('g2')",
+    )?;
     browser.ensure_no_errors()
 }
 
 /// Checks that a page reloads itself if one of its scripts failed to load.
-fn check_page_reloads_after_failed_script_load(browser: &mut Browser, base_url: &str) -> Result<()> {
+fn check_page_reloads_after_failed_script_load(
+    browser: &mut Browser,
+    base_url: &str,
+) -> Result<()> {
     browser.block_urls(Some("*/ui/why.js"))?;
     browser.open_url(&format!("{base_url}/graph?g0.expr=up"))?;
     browser.wait_for_js("sessionStorage.getItem('isobar.tries') > 0")?;
@@ -403,7 +518,9 @@ fn check_empty_result_explanation(browser: &mut Browser, base_url: &str) -> Resu
 }
 
 fn check_series_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open_url(&format!("{base_url}/graph?g0.expr=demo_requests_total&g0.tab=0&g0.range_input=15m"))?;
+    browser.open_url(&format!(
+        "{base_url}/graph?g0.expr=demo_requests_total&g0.tab=0&g0.range_input=15m"
+    ))?;
     // Labels common to all series are shown once; each legend row shows only the labels that
     // differ.
     browser.wait_for_text("All: demo_requests_total{job=\"api\"}")?;
@@ -411,25 +528,36 @@ fn check_series_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
     let names = format!("{legend}.map((row) => row.querySelector('.mono').textContent)");
     let rows = browser.eval_js(&names)?;
     let distinct_labels = [("a:1", "GET"), ("a:1", "POST"), ("b:2", "GET")];
-    let distinct_labels =
-        distinct_labels.map(|(instance, method)| format!("{{instance=\"{instance}\", method=\"{method}\"}}"));
+    let distinct_labels = distinct_labels
+        .map(|(instance, method)| format!("{{instance=\"{instance}\", method=\"{method}\"}}"));
     ensure!(rows == json!(distinct_labels), "{rows}");
 
     // Sort the legend by maximum. Each series has larger values than the previous one, so the order
     // is reversed.
     browser.click_element(&js_for_element_with_text(".heads button", "Max"), 0)?;
     let rows = browser.eval_js(&names)?;
-    ensure!(rows == json!([&distinct_labels[2], &distinct_labels[1], &distinct_labels[0]]), "{rows}");
+    ensure!(
+        rows == json!([
+            &distinct_labels[2],
+            &distinct_labels[1],
+            &distinct_labels[0]
+        ]),
+        "{rows}"
+    );
     browser.click_element(&js_for_element_with_text(".heads button", "Series"), 0)?;
 
     browser.hover_over_element(&js_for_first_matching_element(".chart"), (0.7, 0.4))?;
     let tooltip = browser.wait_for_js("document.querySelector('.tip:not([hidden])')?.innerText")?;
     let tooltip = tooltip.as_str().context("a tooltip")?;
-    ensure!(tooltip.contains("UTC") && tooltip.contains("method=") && !tooltip.contains("job="), "{tooltip}");
+    ensure!(
+        tooltip.contains("UTC") && tooltip.contains("method=") && !tooltip.contains("job="),
+        "{tooltip}"
+    );
 
     // A click on a legend row shows only that series, and a second click shows all series.
     // Ctrl-click hides a series.
-    let shown = format!("{legend}.map((row) => row.getAttribute('aria-pressed') === 'true').join()");
+    let shown =
+        format!("{legend}.map((row) => row.getAttribute('aria-pressed') === 'true').join()");
     for (row, modifiers, expected) in [
         (1, 0, "false,true,false"),
         (1, 0, "true,true,true"),
@@ -444,12 +572,20 @@ fn check_series_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
     // Dragging over a quarter of the width selects about a quarter of the 15-minute range.
     browser.drag_across(&js_for_first_matching_element(".chart"), 0.4, 0.65)?;
     browser.wait_for_js("location.search.includes('end_input')")?;
-    let range = browser
-        .eval_js("import('/ui/link.js').then(({fromLink}) => fromLink(location.search).panels[0].range)")?;
-    ensure!(range.as_i64().is_some_and(|range| (200_000..260_000).contains(&range)), "{range}");
+    let range = browser.eval_js(
+        "import('/ui/link.js').then(({fromLink}) => fromLink(location.search).panels[0].range)",
+    )?;
+    ensure!(
+        range
+            .as_i64()
+            .is_some_and(|range| (200_000..260_000).contains(&range)),
+        "{range}"
+    );
 
     // The series selected in the legend stays selected after zooming.
-    browser.wait_for_js(&format!("!document.querySelector('.old') && {shown} === 'false,true,false'"))?;
+    browser.wait_for_js(&format!(
+        "!document.querySelector('.old') && {shown} === 'false,true,false'"
+    ))?;
     browser.ensure_no_errors()
 }
 
@@ -460,9 +596,12 @@ const COLORED_PIXEL_FRACTION: &str = "(() => { const c = document.createElement(
     let n = 0; for (let at = 0; at < data.length; at += 4) if (data[at + 3] > 0 && data[at] > data[at + 2] + 40) n++; return n / data.length * 4; })()";
 
 fn check_histogram_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser
-        .open_url(&format!("{base_url}/graph?g0.expr=demo_latency_seconds&g0.tab=0&g0.range_input=15m"))?;
-    browser.wait_for_js(&format!("{COLORED_PIXEL_FRACTION} > 0.2 && {COLORED_PIXEL_FRACTION} < 0.95"))?;
+    browser.open_url(&format!(
+        "{base_url}/graph?g0.expr=demo_latency_seconds&g0.tab=0&g0.range_input=15m"
+    ))?;
+    browser.wait_for_js(&format!(
+        "{COLORED_PIXEL_FRACTION} > 0.2 && {COLORED_PIXEL_FRACTION} < 0.95"
+    ))?;
     browser.hover_over_element(&js_for_first_matching_element("figure .chart"), (0.6, 0.5))?;
     browser.wait_for_js("document.querySelector('figure .tip')?.innerText.includes('in total')")?;
 
@@ -477,7 +616,9 @@ fn check_histogram_chart(browser: &mut Browser, base_url: &str) -> Result<()> {
 }
 
 fn check_invalid_time_errors(browser: &mut Browser, base_url: &str) -> Result<()> {
-    browser.open_url(&format!("{base_url}/graph?g0.expr=up&g0.end_input=tomorrow"))?;
+    browser.open_url(&format!(
+        "{base_url}/graph?g0.expr=up&g0.end_input=tomorrow"
+    ))?;
     browser.wait_for_text("g0.end_input=tomorrow, which is not a time")?;
 
     browser.click_element(&js_for_first_matching_element("input.long"), 0)?;
@@ -486,14 +627,25 @@ fn check_invalid_time_errors(browser: &mut Browser, base_url: &str) -> Result<()
     browser.wait_for_text(
         "“2026-02-31 10:00” is not a time. Times in UTC look like this: 2026-11-22 10:11:12",
     )?;
-    ensure!(browser.eval_js("document.querySelector('input.long').getAttribute('aria-invalid')")? == "true");
+    ensure!(
+        browser.eval_js("document.querySelector('input.long').getAttribute('aria-invalid')")?
+            == "true"
+    );
 
     let times = browser.eval_js(
         "import('/ui/time.js').then(({parseTime}) => ['1767323045', '2026-01-02T04:04:05+01:00', '2026-01-02 03:04', '', 'then', '25:00', '2026-13-01']
            .map((text) => parseTime(text, true)).map((time) => Number.isNaN(time) ? 'none' : time))",
     )?;
     let expected_ms = 1_767_323_045_000_i64;
-    let expected = json!([expected_ms, expected_ms, expected_ms - 5000, null, "none", "none", "none"]);
+    let expected = json!([
+        expected_ms,
+        expected_ms,
+        expected_ms - 5000,
+        null,
+        "none",
+        "none",
+        "none"
+    ]);
     ensure!(times == expected, "{times}");
     browser.ensure_no_errors()
 }
@@ -556,8 +708,8 @@ fn check_configuration_page(browser: &mut Browser, base_url: &str) -> Result<()>
 /// the navigation.
 fn check_pages_in_small_window(browser: &mut Browser, base_url: &str) -> Result<()> {
     browser.open_url(&format!("{base_url}/graph?g0.expr=demo_hostile&g0.tab=0"))?;
-    let links =
-        browser.wait_for_js("[...document.querySelectorAll('nav .menu a')].map((link) => link.href)")?;
+    let links = browser
+        .wait_for_js("[...document.querySelectorAll('nav .menu a')].map((link) => link.href)")?;
     let links = links.as_array().context("links")?;
     ensure!(links.len() >= 10);
 
@@ -573,7 +725,9 @@ fn check_pages_in_small_window(browser: &mut Browser, base_url: &str) -> Result<
             browser.eval_js("document.querySelectorAll('nav [aria-current=page]').length")? == 1,
             "{link}"
         );
-        browser.ensure_no_errors().with_context(|| link.to_owned())?;
+        browser
+            .ensure_no_errors()
+            .with_context(|| link.to_owned())?;
     }
 
     browser.set_viewport(1280, 900)
@@ -607,14 +761,24 @@ fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
     // be before now.
     let series = build_web_ui_test_series(SystemClock::new().now_ms() - 30_000);
     ensure!(
-        send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&series))?.status
+        send_write_request(
+            &mut node.client(),
+            Version::V2,
+            None,
+            &encode_remote_write_v2(&series)
+        )?
+        .status
             == 204
     );
-    node.poll_until_some(Duration::from_secs(30), "both targets were scraped", |node| {
-        Ok((node.query_value("count(up)", None)? == Some(2.0)
-            && node.query_value("sum(up)", None)? == Some(1.0))
-        .then_some(()))
-    })?;
+    node.poll_until_some(
+        Duration::from_secs(30),
+        "both targets were scraped",
+        |node| {
+            Ok((node.query_value("count(up)", None)? == Some(2.0)
+                && node.query_value("sum(up)", None)? == Some(1.0))
+            .then_some(()))
+        },
+    )?;
 
     let base_url = format!("http://{}", node.address);
     let mut browser = Browser::start()?;
@@ -624,7 +788,12 @@ fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
         "graph?g0.expr=demo_hostile",
         &[HOSTILE_ESCAPED, "<img src=x", "4.5"],
     )?;
-    open_and_check_page(&mut browser, &node, "graph?g0.expr=demo_hostile&g0.tab=0", &[HOSTILE_ESCAPED])?;
+    open_and_check_page(
+        &mut browser,
+        &node,
+        "graph?g0.expr=demo_hostile&g0.tab=0",
+        &[HOSTILE_ESCAPED],
+    )?;
 
     type PageCheck = fn(&mut Browser, &str) -> Result<()>;
     let checks: [(&str, PageCheck); 11] = [
@@ -638,7 +807,10 @@ fn query_targets_and_config_pages_respond_to_user_input() -> Result<()> {
         ("targets", check_targets_page),
         ("configuration", check_configuration_page),
         ("small windows", check_pages_in_small_window),
-        ("missing scripts", check_page_reloads_after_failed_script_load),
+        (
+            "missing scripts",
+            check_page_reloads_after_failed_script_load,
+        ),
     ];
     for (name, check) in checks {
         check(&mut browser, &base_url).context(name)?;

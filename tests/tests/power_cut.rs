@@ -14,7 +14,9 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use model::seam::SystemClock;
 use prometheus_client::registry::Registry;
-use storage::log::{DiskFiles, GroupId, LogConfig, LogEntry, LogError, LogId, SeededBug, Vote, Wal};
+use storage::log::{
+    DiskFiles, GroupId, LogConfig, LogEntry, LogError, LogId, SeededBug, Vote, Wal,
+};
 use tests::has_test_prerequisites;
 use tests::power::{self, Disk};
 
@@ -26,21 +28,41 @@ const BUG_ENV: &str = "POWER_CUT_BUG";
 
 fn open_wal(dir: &Path, bug: Option<SeededBug>) -> Result<Arc<Wal>> {
     let files = Arc::new(DiskFiles::new(&dir.join("log"))?);
-    let config = LogConfig { segment_bytes: 1 << 20, seeded_bug: bug, ..LogConfig::default() };
-    Ok(Wal::open(files, config, Arc::new(SystemClock::new()), &mut Registry::default())?)
+    let config = LogConfig {
+        segment_bytes: 1 << 20,
+        seeded_bug: bug,
+        ..LogConfig::default()
+    };
+    Ok(Wal::open(
+        files,
+        config,
+        Arc::new(SystemClock::new()),
+        &mut Registry::default(),
+    )?)
 }
 
 fn deterministic_log_entry(group: u64, index: u64) -> LogEntry {
-    let bytes: Vec<u8> = (0..900_u64).map(|i| ((i * 13 + index * 7 + group) % 251) as u8 + 1).collect();
-    LogEntry { id: LogId { term: 1, index }, tag: 1, bytes: bytes.into() }
+    let bytes: Vec<u8> = (0..900_u64)
+        .map(|i| ((i * 13 + index * 7 + group) % 251) as u8 + 1)
+        .collect();
+    LogEntry {
+        id: LogId { term: 1, index },
+        tag: 1,
+        bytes: bytes.into(),
+    }
 }
 
 /// Runs as the child process of the power cut tests: writes to the WAL until the disk fails. Does
 /// nothing in a normal test run.
 #[test]
-#[allow(clippy::disallowed_methods, reason = "the parent configures its child through the environment")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the parent configures its child through the environment"
+)]
 fn writer_process() -> Result<()> {
-    let Ok(dir) = std::env::var(DIR_ENV) else { return Ok(()) };
+    let Ok(dir) = std::env::var(DIR_ENV) else {
+        return Ok(());
+    };
     let bug = match std::env::var(BUG_ENV).as_deref() {
         Ok("append") => Some(SeededBug::UnsyncedAppend),
         Ok("vote") => Some(SeededBug::UnsyncedVote),
@@ -60,7 +82,11 @@ fn writer_process() -> Result<()> {
             scope.spawn(move || {
                 for index in 0.. {
                     if votes_only || !entries_only && index % 10 == 0 {
-                        let vote = Vote { term: index + 1, voted_for: group, committed: true };
+                        let vote = Vote {
+                            term: index + 1,
+                            voted_for: group,
+                            committed: true,
+                        };
                         if log.save_vote_blocking(GroupId(group), vote).is_err() {
                             return;
                         }
@@ -69,7 +95,10 @@ fn writer_process() -> Result<()> {
                     if votes_only {
                         continue;
                     }
-                    match log.append_blocking(GroupId(group), vec![deterministic_log_entry(group, index)]) {
+                    match log.append_blocking(
+                        GroupId(group),
+                        vec![deterministic_log_entry(group, index)],
+                    ) {
                         Ok(()) => println!("\nacked {group} {index}"),
                         Err(LogError::Failed { .. }) => return,
                         Err(error) => panic!("{error}"),
@@ -103,7 +132,12 @@ struct Acked {
 fn writes_lost_in_power_cut(bug: &str, cut_after: usize) -> Result<Vec<String>> {
     let mut disk = Disk::new(96)?;
     let mut child = Command::new(std::env::current_exe()?)
-        .args(["--exact", "writer_process", "--nocapture", "--test-threads=1"])
+        .args([
+            "--exact",
+            "writer_process",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(DIR_ENV, disk.mount_point())
         .env(BUG_ENV, bug)
         .stdout(Stdio::piped())
@@ -141,16 +175,24 @@ fn writes_lost_in_power_cut(bug: &str, cut_after: usize) -> Result<Vec<String>> 
     let mut lost = Vec::new();
     for (&group, &last) in &acked.entries {
         let first_bad = match wal.read_entries(GroupId(group), 0, last + 1, usize::MAX) {
-            Ok(found) => (0..=last)
-                .find(|&index| found.get(index as usize) != Some(&deterministic_log_entry(group, index))),
+            Ok(found) => (0..=last).find(|&index| {
+                found.get(index as usize) != Some(&deterministic_log_entry(group, index))
+            }),
             Err(error) => bail!("group {group}: {error}"),
         };
-        lost.extend(first_bad.map(|index| format!("group {group}: entry {index} of {last} acknowledged")));
+        lost.extend(
+            first_bad.map(|index| format!("group {group}: entry {index} of {last} acknowledged")),
+        );
     }
     for (&group, &term) in &acked.votes {
-        let vote = wal.group_state(GroupId(group))?.vote.map_or(0, |vote| vote.term);
+        let vote = wal
+            .group_state(GroupId(group))?
+            .vote
+            .map_or(0, |vote| vote.term);
         if vote < term {
-            lost.push(format!("group {group}: voted in term {term}, after the cut in {vote}"));
+            lost.push(format!(
+                "group {group}: voted in term {term}, after the cut in {vote}"
+            ));
         }
     }
 
@@ -167,7 +209,11 @@ fn acknowledged_entries_and_votes_survive_a_power_cut() -> Result<()> {
         return Ok(());
     }
     for cut_after in [1, 7, 50, 130, 400] {
-        assert_eq!(writes_lost_in_power_cut("", cut_after)?, Vec::<String>::new(), "cut after {cut_after}");
+        assert_eq!(
+            writes_lost_in_power_cut("", cut_after)?,
+            Vec::<String>::new(),
+            "cut after {cut_after}"
+        );
     }
     Ok(())
 }
@@ -184,7 +230,10 @@ fn a_wal_without_fsync_loses_writes_in_a_power_cut() -> Result<()> {
         for cut_after in [40, 77, 100, 163, 250, 300, 333, 401] {
             lost.extend(writes_lost_in_power_cut(bug, cut_after)?);
         }
-        assert!(lost.iter().any(|l| l.contains(expected_text)), "an unsynced {bug} must lose data: {lost:?}");
+        assert!(
+            lost.iter().any(|l| l.contains(expected_text)),
+            "an unsynced {bug} must lose data: {lost:?}"
+        );
         println!("unsynced {bug}: {lost:?}");
     }
     Ok(())
@@ -203,8 +252,13 @@ fn a_disk_is_restored_while_mounted_in_another_namespace() -> Result<()> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
-    let bytes_read = BufReader::new(namespace_holder.stdout.take().context("the child's stdout")?)
-        .read_line(&mut String::new())?;
+    let bytes_read = BufReader::new(
+        namespace_holder
+            .stdout
+            .take()
+            .context("the child's stdout")?,
+    )
+    .read_line(&mut String::new())?;
     assert_eq!(bytes_read, 1, "the namespace was created");
 
     disk.force_read_only()?;

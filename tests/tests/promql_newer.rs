@@ -17,7 +17,8 @@ use tests::node::Node;
 use tests::peer::{prometheus3_binary, start_prometheus};
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
 use tests::remote_write::{
-    Series, Version, encode_remote_write_v2, memory_source_to_remote_write_series, send_write_request,
+    Series, Version, encode_remote_write_v2, memory_source_to_remote_write_series,
+    send_write_request,
 };
 
 const FEATURES: &str = "--enable-feature=promql-experimental-functions,promql-binop-fill-modifiers";
@@ -43,12 +44,16 @@ fn split_series_into_ordered_write_requests(all_series: Vec<Series>) -> Result<V
     for mut series in all_series {
         // Drop the `__type__` label, because its meaning for matching has changed since Prometheus
         // 3.14.
-        series.labels = Labels::from_pairs(series.labels.iter().filter(|(name, _)| *name != "__type__"))?;
+        series.labels =
+            Labels::from_pairs(series.labels.iter().filter(|(name, _)| *name != "__type__"))?;
 
         let mut floats = series.samples.into_iter().peekable();
         let mut histograms = series.histograms.into_iter().peekable();
         for index in 0.. {
-            let mut part = Series { labels: series.labels.clone(), ..Series::default() };
+            let mut part = Series {
+                labels: series.labels.clone(),
+                ..Series::default()
+            };
             let until = histograms.peek().map_or(i64::MAX, |point| point.0);
             // A stale marker also ends a run of floats: at the end of the request, Prometheus gives
             // the marker the type (float or histogram) of the preceding sample.
@@ -61,7 +66,9 @@ fn split_series_into_ordered_write_requests(all_series: Vec<Series>) -> Result<V
 
             if part.samples.is_empty() {
                 let until = floats.peek().map_or(i64::MAX, |point| point.0);
-                part.histograms.extend(std::iter::from_fn(|| histograms.next_if(|point| point.0 < until)));
+                part.histograms.extend(std::iter::from_fn(|| {
+                    histograms.next_if(|point| point.0 < until)
+                }));
             }
 
             if part.samples.is_empty() && part.histograms.is_empty() {
@@ -86,7 +93,10 @@ struct QueryResponse {
 }
 
 fn parse_quoted_number(value: &Value) -> Result<f64> {
-    Ok(value.as_str().with_context(|| format!("a number in quotes, not {value}"))?.parse()?)
+    Ok(value
+        .as_str()
+        .with_context(|| format!("a number in quotes, not {value}"))?
+        .parse()?)
 }
 
 /// Inserts the components of one float or histogram point into `points`.
@@ -124,10 +134,16 @@ fn post_promql_query_and_parse_response(
 
     let mut annotations = BTreeSet::new();
     for key in ["warnings", "infos"] {
-        for annotation in response[key].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        for annotation in response[key]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+        {
             // Removes the sample count from the annotation, because Prometheus sums it incorrectly.
-            let parts =
-                annotation.split_once(", over ").and_then(|(a, b)| Some((a, b.split_once(" samples")?.1)));
+            let parts = annotation
+                .split_once(", over ")
+                .and_then(|(a, b)| Some((a, b.split_once(" samples")?.1)));
             annotations.insert(parts.map_or(annotation.to_owned(), |(a, b)| format!("{a}{b}")));
         }
     }
@@ -154,13 +170,19 @@ fn post_promql_query_and_parse_response(
                         .as_array()
                         .into_iter()
                         .flatten()
-                        .try_for_each(|pair| insert_query_result_point_components(series_points, pair))?;
+                        .try_for_each(|pair| {
+                            insert_query_result_point_components(series_points, pair)
+                        })?;
                 }
             }
         }
     }
 
-    Ok(QueryResponse { points, error, annotations })
+    Ok(QueryResponse {
+        points,
+        error,
+        annotations,
+    })
 }
 
 /// Whether two values are equal, up to the rounding error of a different summation order.
@@ -174,11 +196,16 @@ fn is_approximately_equal(a: f64, b: f64) -> bool {
 /// Returns the known reason, if any, why Prometheus 3.14 differs from 3.16 or from Isobar for
 /// `query` in the way described by `difference`. All reasons are explained in
 /// `docs/reference/promql.md`.
-fn reason_for_known_difference_from_prometheus(query: &str, difference: &str) -> Option<&'static str> {
+fn reason_for_known_difference_from_prometheus(
+    query: &str,
+    difference: &str,
+) -> Option<&'static str> {
     let query_contains_any = |names: &[&str]| names.iter().any(|name| query.contains(name));
     if difference.starts_with("notes") {
         return match () {
-            () if difference.contains("sort is ineffective") => Some("whether sorting is ineffective"),
+            () if difference.contains("sort is ineffective") => {
+                Some("whether sorting is ineffective")
+            }
             () if difference.contains("(1:1)") => Some("the position of a subquery"),
             () if difference.contains("custom buckets") => {
                 Some("custom buckets of which only count and sum are used")
@@ -189,21 +216,29 @@ fn reason_for_known_difference_from_prometheus(query: &str, difference: &str) ->
             () if difference.contains("incompatible sample types") => {
                 Some("all kinds of a step, or the last")
             }
-            () if query_contains_any(&["histogram_quantiles"]) => Some("annotations of histogram_quantiles"),
+            () if query_contains_any(&["histogram_quantiles"]) => {
+                Some("annotations of histogram_quantiles")
+            }
             () => None,
         };
     }
 
     match () {
-        () if difference.ends_with("(more than its count)") => Some("a bucket that is counted twice"),
-        () if query_contains_any(&["topk", "bottomk", "limitk"]) => Some("which of equal values is taken"),
+        () if difference.ends_with("(more than its count)") => {
+            Some("a bucket that is counted twice")
+        }
+        () if query_contains_any(&["topk", "bottomk", "limitk"]) => {
+            Some("which of equal values is taken")
+        }
         () if query_contains_any(&["info("]) => Some("info() of series without identifying labels"),
         () if query_contains_any(&["histogram_fraction"]) => Some("fractions of custom buckets"),
         () if query_contains_any(&["quantile", "mad_over_time"]) => {
             Some("quantiles beside infinities and NaN")
         }
         () if query_contains_any(&["clamp"]) => Some("clamp with NaN"),
-        () if query_contains_any(&["count_values"]) && query_contains_any(&["^", "avg", "stddev"]) => {
+        () if query_contains_any(&["count_values"])
+            && query_contains_any(&["^", "avg", "stddev"]) =>
+        {
             Some("the last digit of a label")
         }
         () => None,
@@ -214,21 +249,37 @@ fn reason_for_known_difference_from_prometheus(query: &str, difference: &str) ->
 fn buckets_exceed_count(points: &BTreeMap<(i64, String), f64>, timestamp: i64) -> bool {
     let components = |bucket: bool| {
         let at_timestamp = points.iter().filter(|((at, _), _)| *at == timestamp);
-        at_timestamp.filter(move |((_, name), _)| if bucket { name.contains(' ') } else { name == "count" })
+        at_timestamp.filter(move |((_, name), _)| {
+            if bucket {
+                name.contains(' ')
+            } else {
+                name == "count"
+            }
+        })
     };
     let count: f64 = components(false).map(|(_, count)| count).sum();
     components(true).map(|(_, bucket)| bucket).sum::<f64>() > count * (1.0 + 1e-9)
 }
 
 /// Describes the first difference between two responses, if any.
-fn first_difference_between_query_responses(ours: &QueryResponse, theirs: &QueryResponse) -> Option<String> {
+fn first_difference_between_query_responses(
+    ours: &QueryResponse,
+    theirs: &QueryResponse,
+) -> Option<String> {
     let error_type = |a: &QueryResponse| a.error.as_ref().map(|(error_type, _)| error_type.clone());
     // A "runtime error" from Prometheus is a bug on its side, so there is no result to compare.
-    if theirs.error.as_ref().is_some_and(|(_, text)| text.contains("runtime error")) {
+    if theirs
+        .error
+        .as_ref()
+        .is_some_and(|(_, text)| text.contains("runtime error"))
+    {
         return None;
     }
     if error_type(ours) != error_type(theirs) {
-        return Some(format!("error: ours {:?}, theirs {:?}", ours.error, theirs.error));
+        return Some(format!(
+            "error: ours {:?}, theirs {:?}",
+            ours.error, theirs.error
+        ));
     }
 
     let no_points = BTreeMap::new();
@@ -239,8 +290,14 @@ fn first_difference_between_query_responses(ours: &QueryResponse, theirs: &Query
             match (a.get(point), b.get(point)) {
                 (Some(a), Some(b)) if is_approximately_equal(*a, *b) => {}
                 (x, y) => {
-                    let suffix = if buckets_exceed_count(b, point.0) { " (more than its count)" } else { "" };
-                    return Some(format!("value: {labels} {point:?}: ours {x:?}, theirs {y:?}{suffix}"));
+                    let suffix = if buckets_exceed_count(b, point.0) {
+                        " (more than its count)"
+                    } else {
+                        ""
+                    };
+                    return Some(format!(
+                        "value: {labels} {point:?}: ours {x:?}, theirs {y:?}{suffix}"
+                    ));
                 }
             }
         }
@@ -288,20 +345,30 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
         )?;
 
         let mut random = Random::new(seed);
-        let requests = split_series_into_ordered_write_requests(memory_source_to_remote_write_series(
-            &random_series(&mut random),
-        )?)?;
+        let requests = split_series_into_ordered_write_requests(
+            memory_source_to_remote_write_series(&random_series(&mut random))?,
+        )?;
         let mut ours = node.client();
         let mut theirs = Client::new(&address);
         for client in [&mut ours, &mut theirs] {
             for part in &requests {
-                let response = send_write_request(client, Version::V2, None, &encode_remote_write_v2(part))?;
-                ensure!(response.status == 204, "writing: {} {}", response.status, response.text);
+                let response =
+                    send_write_request(client, Version::V2, None, &encode_remote_write_v2(part))?;
+                ensure!(
+                    response.status == 204,
+                    "writing: {} {}",
+                    response.status,
+                    response.text
+                );
             }
         }
 
         if let Some(form) = env_var("ISOBAR_DIFF_FORM") {
-            let path = if form.contains("step=") { "/api/v1/query_range" } else { "/api/v1/query" };
+            let path = if form.contains("step=") {
+                "/api/v1/query_range"
+            } else {
+                "/api/v1/query"
+            };
             for client in [&mut ours, &mut theirs] {
                 let (_, body) =
                     client.fetch_status_and_body("POST", path, &[FORM_HEADER], form.as_bytes())?;
@@ -320,7 +387,10 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
                 let step = [15, 30, 61][random.next_random_below(3)];
                 (
                     "/api/v1/query_range",
-                    format!("start={start}&end={}&step={step}", TIME_RANGE_MS.1 / 1000 + 60),
+                    format!(
+                        "start={start}&end={}&step={step}",
+                        TIME_RANGE_MS.1 / 1000 + 60
+                    ),
                 )
             };
 
@@ -329,11 +399,14 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
             let their_response = post_promql_query_and_parse_response(&mut theirs, path, &form)?;
             failed += usize::from(our_response.error.is_some());
             empty += usize::from(our_response.error.is_none() && our_response.points.is_empty());
-            if let Some(difference) = first_difference_between_query_responses(&our_response, &their_response)
+            if let Some(difference) =
+                first_difference_between_query_responses(&our_response, &their_response)
             {
                 match reason_for_known_difference_from_prometheus(&text, &difference) {
                     Some(reason) => *explained.entry(reason).or_default() += 1,
-                    None => different.push(format!("{text}   (seed {seed}, {times})\n    {difference}")),
+                    None => {
+                        different.push(format!("{text}   (seed {seed}, {times})\n    {difference}"))
+                    }
                 }
             }
         }
@@ -344,8 +417,15 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
         different.len()
     );
     if !different.is_empty() {
-        bail!("{} of {count} differ:\n{}", different.len(), different.join("\n"));
+        bail!(
+            "{} of {count} differ:\n{}",
+            different.len(),
+            different.join("\n")
+        );
     }
-    ensure!((failed + empty) * 2 < usize::try_from(count)?, "most queries must return a result");
+    ensure!(
+        (failed + empty) * 2 < usize::try_from(count)?,
+        "most queries must return a result"
+    );
     Ok(())
 }

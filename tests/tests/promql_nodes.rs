@@ -24,7 +24,10 @@ const FLAGS: &[&str] = &[
 /// The number of queries run against each data set.
 const QUERIES_PER_DATASET: u64 = 100;
 
-#[allow(clippy::disallowed_methods, reason = "environment variables configure longer runs")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "environment variables configure longer runs"
+)]
 fn read_number_from_env_var(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
@@ -35,7 +38,10 @@ fn write_series_to_nodes_round_robin(
     tenant: &str,
     source: &MemorySource,
 ) -> Result<()> {
-    for (index, chunk) in memory_source_to_remote_write_series(source)?.chunks(20).enumerate() {
+    for (index, chunk) in memory_source_to_remote_write_series(source)?
+        .chunks(20)
+        .enumerate()
+    {
         let node = index % clients.len();
         let response = send_write_request(
             &mut clients[node],
@@ -43,7 +49,12 @@ fn write_series_to_nodes_round_robin(
             Some(tenant),
             &encode_remote_write_v2(chunk),
         )?;
-        ensure!(response.status == 204, "{}: {}", response.status, response.text);
+        ensure!(
+            response.status == 204,
+            "{}: {}",
+            response.status,
+            response.text
+        );
     }
     Ok(())
 }
@@ -59,7 +70,14 @@ fn send_promql_query_request(
     let headers = [
         ("Content-Type", "application/x-www-form-urlencoded"),
         ("X-Scope-OrgID", tenant),
-        ("X-Prometheus-Use-Start-Timestamps", if use_start_timestamps { "true" } else { "false" }),
+        (
+            "X-Prometheus-Use-Start-Timestamps",
+            if use_start_timestamps {
+                "true"
+            } else {
+                "false"
+            },
+        ),
     ];
     client.fetch_status_and_body("POST", path, &headers, form.as_bytes())
 }
@@ -100,23 +118,43 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
                 let step = [15, 30, 61][random.next_random_below(3)];
                 (
                     "/api/v1/query_range",
-                    format!("start={start}&end={}&step={step}", TIME_RANGE_MS.1 / 1000 + 60),
+                    format!(
+                        "start={start}&end={}&step={step}",
+                        TIME_RANGE_MS.1 / 1000 + 60
+                    ),
                 )
             };
             let use_start_timestamps = random.chance_one_in(3);
             let form = format!("query={}&{times}", percent_encode(&text));
 
             let node = index as usize % clients.len();
-            let expected =
-                send_promql_query_request(&mut single_client[0], &tenant, use_start_timestamps, &form, path)?;
-            let found =
-                send_promql_query_request(&mut clients[node], &tenant, use_start_timestamps, &form, path)?;
+            let expected = send_promql_query_request(
+                &mut single_client[0],
+                &tenant,
+                use_start_timestamps,
+                &form,
+                path,
+            )?;
+            let found = send_promql_query_request(
+                &mut clients[node],
+                &tenant,
+                use_start_timestamps,
+                &form,
+                path,
+            )?;
             let response: Value = serde_json::from_slice(&expected.1).context("JSON")?;
             failed += usize::from(expected.0 != 200);
-            empty += usize::from(response["data"]["result"].as_array().is_some_and(Vec::is_empty));
+            empty += usize::from(
+                response["data"]["result"]
+                    .as_array()
+                    .is_some_and(Vec::is_empty),
+            );
             if expected != found {
                 let show = |(status, body): &(u16, Vec<u8>)| {
-                    format!("{status} {}", String::from_utf8_lossy(&body[..body.len().min(1500)]))
+                    format!(
+                        "{status} {}",
+                        String::from_utf8_lossy(&body[..body.len().min(1500)])
+                    )
                 };
                 mismatches.push(format!(
                     "seed {seed}, {times}, starts {use_start_timestamps}: {text}\n  {}\n  {}",
@@ -134,7 +172,9 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
                     path,
                 )?;
                 let response: Value = serde_json::from_slice(&body)?;
-                fragments += response["data"]["stats"]["isobar"]["fragments"].as_u64().unwrap_or(0);
+                fragments += response["data"]["stats"]["isobar"]["fragments"]
+                    .as_u64()
+                    .unwrap_or(0);
             }
         }
     }
@@ -145,13 +185,23 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
         mismatches.len()
     );
     if !mismatches.is_empty() {
-        bail!("{} wrong, the first:\n{}", mismatches.len(), mismatches[..mismatches.len().min(5)].join("\n"));
+        bail!(
+            "{} wrong, the first:\n{}",
+            mismatches.len(),
+            mismatches[..mismatches.len().min(5)].join("\n")
+        );
     }
 
     let count = usize::try_from(count)?;
     // With replication, each node has a replica of every shard and evaluates queries locally, so it
     // pushes down no fragments.
-    ensure!(fragments > 0 || replication_factor > 1, "no query fragment was pushed down");
-    ensure!(failed * 2 < count && empty * 2 < count, "most queries must return a result");
+    ensure!(
+        fragments > 0 || replication_factor > 1,
+        "no query fragment was pushed down"
+    );
+    ensure!(
+        failed * 2 < count && empty * 2 < count,
+        "most queries must return a result"
+    );
     Ok(())
 }

@@ -48,7 +48,11 @@ fn generate_random_test_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Ve
     for name in ["a_total", "b_total", "g", "h_bucket"] {
         for instance in 0..4 {
             for job in ["x", "y"] {
-                let les: &[&str] = if name == "h_bucket" { &["0.1", "0.5", "2", "+Inf"] } else { &[""] };
+                let les: &[&str] = if name == "h_bucket" {
+                    &["0.1", "0.5", "2", "+Inf"]
+                } else {
+                    &[""]
+                };
                 let mut columns: Vec<Vec<(i64, f64)>> = vec![Vec::new(); les.len()];
                 let mut totals = vec![COUNTER_START; les.len()];
                 let offset = rng.random_below(900) as i64 + 37;
@@ -59,11 +63,17 @@ fn generate_random_test_series(rng: &mut Rng, first_ms: i64, steps: usize) -> Ve
                     let mut increment = 0.0;
                     for (index, column) in columns.iter_mut().enumerate() {
                         increment += rng.random_below(8) as f64;
-                        totals[index] = if event == 0 { COUNTER_START } else { totals[index] + increment };
+                        totals[index] = if event == 0 {
+                            COUNTER_START
+                        } else {
+                            totals[index] + increment
+                        };
                         match (event, name) {
                             (1..=4, _) => {}
                             (5, _) => column.push((timestamp, model::stale_nan())),
-                            (_, "g") => column.push((timestamp, rng.random_below(400) as f64 / 4.0 - 50.0)),
+                            (_, "g") => {
+                                column.push((timestamp, rng.random_below(400) as f64 / 4.0 - 50.0))
+                            }
                             _ => column.push((timestamp, totals[index])),
                         }
                     }
@@ -196,7 +206,11 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
             ]);
             // Avoid a modulo of a standard deviation or variance: it would amplify the rounding
             // error that Prometheus has for large values.
-            let operator = if operator == "%" && inner.contains("std") { "*" } else { operator };
+            let operator = if operator == "%" && inner.contains("std") {
+                "*"
+            } else {
+                operator
+            };
             let number = rng.choose_random_option(&["2", "0.5", "-1", "0", "NaN"]);
             if rng.random_below(2) == 0 {
                 format!("({inner}) {operator} {number}")
@@ -209,8 +223,9 @@ fn random_vector_expr(rng: &mut Rng, depth: usize) -> String {
             // Generate no comparisons between vectors without `bool`, because their results differ
             // from Prometheus 2.42: the pairs of series that such a comparison drops now count as
             // matches in vector matching.
-            let operator =
-                rng.choose_random_option(&["+", "-", "*", "/", "> bool", "== bool", "and", "or", "unless"]);
+            let operator = rng.choose_random_option(&[
+                "+", "-", "*", "/", "> bool", "== bool", "and", "or", "unless",
+            ]);
             let is_set_operator = matches!(operator, "and" | "or" | "unless");
             let matching = match rng.random_below(4) {
                 0 => " on (instance, job)",
@@ -261,7 +276,10 @@ fn random_range_selector(rng: &mut Rng, needs_counter: bool) -> String {
     });
     let matchers = rng.choose_random_option(&["", r#"{job="y"}"#, r#"{instance=~"i[03]"}"#]);
     let modifier = rng.choose_random_option(&["", "", " offset 3m"]);
-    format!("{name}{matchers}[{}]{modifier}", rng.choose_random_option(&["1m", "2m", "5m", "10m"]))
+    format!(
+        "{name}{matchers}[{}]{modifier}",
+        rng.choose_random_option(&["1m", "2m", "5m", "10m"])
+    )
 }
 
 fn random_query(rng: &mut Rng) -> String {
@@ -283,11 +301,17 @@ fn run_range_query(client: &mut Client, path: &str) -> Result<Result<QueryResult
     let (_, body) = client.fetch_status_and_body("GET", path, &[], &[])?;
     let response: Value = serde_json::from_slice(&body).with_context(|| path.to_owned())?;
     if response["status"] != "success" {
-        return Ok(Err(response["errorType"].as_str().context("a kind of error")?.to_owned()));
+        return Ok(Err(response["errorType"]
+            .as_str()
+            .context("a kind of error")?
+            .to_owned()));
     }
 
     let mut result = QueryResult::new();
-    for series in response["data"]["result"].as_array().context("a list of series")? {
+    for series in response["data"]["result"]
+        .as_array()
+        .context("a list of series")?
+    {
         let mut points = Vec::new();
         for pair in series["values"].as_array().context("points")? {
             let timestamp = (pair[0].as_f64().context("a timestamp")? * 1000.0).round() as i64;
@@ -315,9 +339,14 @@ fn describe_first_query_result_difference(
         (Ok(a), Ok(b)) => (a, b),
         (Err(a), Err(b)) if a == b => return None,
         (a, b) => {
-            let count =
-                |r: &Result<QueryResult, String>| r.as_ref().map(BTreeMap::len).map_err(String::clone);
-            return Some(format!("ours: {:?} series, theirs: {:?}", count(a), count(b)));
+            let count = |r: &Result<QueryResult, String>| {
+                r.as_ref().map(BTreeMap::len).map_err(String::clone)
+            };
+            return Some(format!(
+                "ours: {:?} series, theirs: {:?}",
+                count(a),
+                count(b)
+            ));
         }
     };
 
@@ -325,7 +354,10 @@ fn describe_first_query_result_difference(
     for labels in a.keys().chain(b.keys()) {
         let a = a.get(labels).unwrap_or(&no_points);
         let b = b.get(labels).unwrap_or(&no_points);
-        let unequal = a.iter().zip(b).find(|(a, b)| a.0 != b.0 || !is_approximately_equal(a.1, b.1));
+        let unequal = a
+            .iter()
+            .zip(b)
+            .find(|(a, b)| a.0 != b.0 || !is_approximately_equal(a.1, b.1));
         if let Some((a, b)) = unequal {
             return Some(format!("{labels}: ours {a:?}, theirs {b:?}"));
         }
@@ -336,9 +368,15 @@ fn describe_first_query_result_difference(
     None
 }
 
-#[allow(clippy::disallowed_methods, reason = "a test takes its size from the environment")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a test takes its size from the environment"
+)]
 fn env_var_as_number_or_default(name: &str, default: u64) -> u64 {
-    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+    std::env::var(name)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(default)
 }
 
 #[test]
@@ -372,7 +410,8 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let mut ours = node.client();
     let mut theirs = Client::new(&address);
     for client in [&mut ours, &mut theirs] {
-        let (status, text) = client.fetch_status_and_body("POST", "/api/v1/write", &headers, &body)?;
+        let (status, text) =
+            client.fetch_status_and_body("POST", "/api/v1/write", &headers, &body)?;
         if status >= 300 {
             bail!("writing: {status} {}", String::from_utf8_lossy(&text));
         }
@@ -401,9 +440,9 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
                 empty += usize::from(our_result.as_ref().is_ok_and(BTreeMap::is_empty));
                 errors += usize::from(our_result.is_err());
             }
-            Some(difference) => {
-                different.push(format!("{text}   (start {start}, step {step})\n    {difference}"))
-            }
+            Some(difference) => different.push(format!(
+                "{text}   (start {start}, step {step})\n    {difference}"
+            )),
         }
     }
 
@@ -411,10 +450,16 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
         "{queries} queries of seed {seed}: {equal} equal ({empty} empty, {errors} errors), {} different",
         different.len()
     );
-    assert!(equal - empty - errors > queries as usize / 2, "most queries must return a result");
+    assert!(
+        equal - empty - errors > queries as usize / 2,
+        "most queries must return a result"
+    );
     if !different.is_empty() {
         let shown = different[..different.len().min(10)].join("\n");
-        bail!("{} of {queries} differ, the first:\n{shown}", different.len());
+        bail!(
+            "{} of {queries} differ, the first:\n{shown}",
+            different.len()
+        );
     }
     Ok(())
 }

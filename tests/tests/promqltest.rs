@@ -12,7 +12,13 @@ use tests::promqltest::{self, Mode, Outcome, RemoteRunner};
 
 /// The modes in which each script runs: local evaluation over all series, and distributed
 /// evaluation over shards.
-const MODES: [Mode; 2] = [Mode::Local, Mode::Distributed { shards: 8, nodes: 3 }];
+const MODES: [Mode; 2] = [
+    Mode::Local,
+    Mode::Distributed {
+        shards: 8,
+        nodes: 3,
+    },
+];
 
 /// The combined results of the scripts in a directory.
 #[derive(Default)]
@@ -24,30 +30,45 @@ struct Totals {
 
 /// Runs all scripts in `dir`. Prints the passed, failed and skipped counts of each file, and the
 /// reasons for skipped evals.
-fn run_promql_test_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String>) -> Totals {
+fn run_promql_test_scripts(
+    dir: &Path,
+    mut run: impl FnMut(&str) -> Result<Outcome, String>,
+) -> Totals {
     let entries = std::fs::read_dir(dir).unwrap_or_else(|e| panic!("{}: {e}", dir.display()));
-    let mut files: Vec<PathBuf> = entries.map(|entry| entry.expect("a readable directory").path()).collect();
+    let mut files: Vec<PathBuf> = entries
+        .map(|entry| entry.expect("a readable directory").path())
+        .collect();
     files.retain(|path| path.extension().is_some_and(|e| e == "test"));
     files.sort();
 
     let mut total = Totals::default();
     let mut reasons: BTreeMap<String, usize> = BTreeMap::new();
     for file in files {
-        let name = file.file_name().map(|n| n.to_string_lossy().into_owned()).unwrap_or_default();
+        let name = file
+            .file_name()
+            .map(|n| n.to_string_lossy().into_owned())
+            .unwrap_or_default();
         let text = std::fs::read_to_string(&file).unwrap_or_else(|e| panic!("{name}: {e}"));
         match run(&text) {
             Err(error) => total.failures.push(format!("{name}: {error}")),
             Ok(outcome) => {
                 let failed = outcome.failures.len();
                 let skipped = outcome.skipped.len();
-                println!("{name}: {} passed, {failed} failed, {skipped} skipped", outcome.passed);
+                println!(
+                    "{name}: {} passed, {failed} failed, {skipped} skipped",
+                    outcome.passed
+                );
                 total.passed += outcome.passed;
                 total.skipped += skipped;
                 for (line, reason) in outcome.skipped {
-                    *reasons.entry(format!("{name}:{line}: {reason}")).or_default() += 1;
+                    *reasons
+                        .entry(format!("{name}:{line}: {reason}"))
+                        .or_default() += 1;
                 }
-                let described =
-                    outcome.failures.iter().map(|f| format!("{name}:{}: {}: {}", f.line, f.query, f.message));
+                let described = outcome
+                    .failures
+                    .iter()
+                    .map(|f| format!("{name}:{}: {}: {}", f.line, f.query, f.message));
                 total.failures.extend(described);
             }
         }
@@ -58,7 +79,11 @@ fn run_promql_test_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outco
     }
     let failed = total.failures.len();
     let skipped = total.skipped;
-    println!("{}: {} passed, {failed} failed, {skipped} skipped", dir.display(), total.passed);
+    println!(
+        "{}: {} passed, {failed} failed, {skipped} skipped",
+        dir.display(),
+        total.passed
+    );
     total
 }
 
@@ -92,7 +117,10 @@ fn upstream_promql_test_scripts_dir() -> Option<PathBuf> {
     dir.map(PathBuf::from)
 }
 
-#[allow(clippy::disallowed_methods, reason = "an environment variable sets the replication factor")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "an environment variable sets the replication factor"
+)]
 fn replication_factor_from_env() -> u32 {
     std::env::var("ISOBAR_PROMQLTEST_COPIES").map_or(1, |text| text.parse().expect("a number"))
 }
@@ -110,7 +138,8 @@ fn assert_promql_scripts_pass_on_three_nodes(dir: &Path, replication_factor: u32
     let data = tempfile::tempdir().expect("a temporary directory");
     let factor_flag = format!("--cluster.replication-factor={replication_factor}");
     let flags = [&[&*factor_flag, "--cluster.shards=8"], promqltest::FLAGS].concat();
-    let (nodes, _) = tests::three_nodes::start_cluster(data.path(), &flags).expect("the cluster bootstraps");
+    let (nodes, _) =
+        tests::three_nodes::start_cluster(data.path(), &flags).expect("the cluster bootstraps");
     let mut remote = RemoteRunner::new(nodes.iter().map(|node| node.address.as_str()));
     assert_promql_test_scripts_pass(dir, |text| remote.run_promql_test_script(text));
 }

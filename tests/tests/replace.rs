@@ -23,7 +23,10 @@ struct NodeSite {
 /// Creates a data directory path and a peer address for each node name. Every node joins the peer
 /// addresses of all nodes.
 fn allocate_node_dirs_and_addresses(dir: &Path, names: &[&'static str]) -> Result<Vec<NodeSite>> {
-    let addresses = names.iter().map(|_| free_loopback_address()).collect::<Result<Vec<_>>>()?;
+    let addresses = names
+        .iter()
+        .map(|_| free_loopback_address())
+        .collect::<Result<Vec<_>>>()?;
     let join = addresses.join(",");
     let site = |(name, peer_address): (&&'static str, &String)| NodeSite {
         name,
@@ -53,7 +56,10 @@ impl NodeSite {
         let mut node = Node::spawn_with_options(
             &self.data,
             &flags,
-            &LaunchOptions { listen, ..LaunchOptions::default() },
+            &LaunchOptions {
+                listen,
+                ..LaunchOptions::default()
+            },
         )?;
         node.wait_for_http()?;
         Ok(node)
@@ -61,14 +67,21 @@ impl NodeSite {
 }
 
 fn start_cluster(sites: &[NodeSite], extra_flags: &[&str]) -> Result<Vec<Node>> {
-    let mut nodes = sites.iter().map(|site| site.spawn_node(extra_flags)).collect::<Result<Vec<_>>>()?;
+    let mut nodes = sites
+        .iter()
+        .map(|site| site.spawn_node(extra_flags))
+        .collect::<Result<Vec<_>>>()?;
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
     Ok(nodes)
 }
 
 /// Writes until `count` more write requests are acknowledged, retrying those that fail.
-fn write_until_requests_acknowledged(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
+fn write_until_requests_acknowledged(
+    writer: &mut Writer,
+    address: &str,
+    count: usize,
+) -> Result<()> {
     let target = writer.acked_write_count() + count;
     for _ in 0..1000 {
         if writer.unknown_outcome_write_count() > 0 {
@@ -81,18 +94,32 @@ fn write_until_requests_acknowledged(writer: &mut Writer, address: &str, count: 
             let _ = writer.send_next_write(address);
         }
     }
-    anyhow::bail!("{} of {target} rounds acknowledged", writer.acked_write_count())
+    anyhow::bail!(
+        "{} of {target} rounds acknowledged",
+        writer.acked_write_count()
+    )
 }
 
 fn wait_for_not_ready_reason(node: &mut Node, text: &str) -> Result<()> {
-    node.poll_until_some(CLUSTER_TIMEOUT, &format!("the status contains {text:?}"), |node| {
-        let status = fetch_status(node)?;
-        Ok(status["waitsFor"].as_str().is_some_and(|reason| reason.contains(text)).then_some(()))
-    })?;
-    node.poll_until_some(CLUSTER_TIMEOUT, &format!("the readiness response contains {text:?}"), |node| {
-        let (ready, reason) = node.http_get("/-/ready")?;
-        Ok((ready == 503 && reason.contains(text)).then_some(()))
-    })
+    node.poll_until_some(
+        CLUSTER_TIMEOUT,
+        &format!("the status contains {text:?}"),
+        |node| {
+            let status = fetch_status(node)?;
+            Ok(status["waitsFor"]
+                .as_str()
+                .is_some_and(|reason| reason.contains(text))
+                .then_some(()))
+        },
+    )?;
+    node.poll_until_some(
+        CLUSTER_TIMEOUT,
+        &format!("the readiness response contains {text:?}"),
+        |node| {
+            let (ready, reason) = node.http_get("/-/ready")?;
+            Ok((ready == 503 && reason.contains(text)).then_some(()))
+        },
+    )
 }
 
 #[test]
@@ -123,14 +150,21 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
     wait_for_not_ready_reason(&mut b, "was copied")?;
     let (ready, _) = b.http_get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");
-    ensure!(!c.is_running()? || c.http_get("/-/ready")?.0 == 503, "one node of three must not be ready");
+    ensure!(
+        !c.is_running()? || c.http_get("/-/ready")?.0 == 503,
+        "one node of three must not be ready"
+    );
 
     let mut a = sites[0].spawn_node(&[])?;
     b.wait_for_log("is a stale state of this node")?;
     for node in [&mut a, &mut b, &mut c] {
         node.wait_until_ready()?;
     }
-    a.poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
+    a.poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the cluster is healthy again",
+        poll_healthy,
+    )?;
     for node in [&a, &b, &c] {
         writer.check_stored_samples(node)?;
     }
@@ -165,7 +199,11 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     wait_for_not_ready_reason(&mut b, "a node named \"b\" already exists")?;
     run_cluster_command(&nodes[0], &["replace", "b"])?;
     b.wait_until_ready()?;
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
+    nodes[0].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the cluster is healthy again",
+        poll_healthy,
+    )?;
     writer.check_stored_samples(&b)?;
     b.kill()?;
 
@@ -174,7 +212,11 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     std::fs::remove_dir_all(&sites[1].data)?;
     let mut b = sites[1].spawn_node(&["--cluster.replace"])?;
     b.wait_until_ready()?;
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
+    nodes[0].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the cluster is healthy again",
+        poll_healthy,
+    )?;
 
     let old_node = NodeSite {
         name: "b",
@@ -184,7 +226,10 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
     };
     let mut old_node = old_node.spawn_node(&[])?;
     wait_for_not_ready_reason(&mut old_node, "permanently")?;
-    ensure!(old_node.http_get("/-/ready")?.0 == 503, "the replaced node is not ready");
+    ensure!(
+        old_node.http_get("/-/ready")?.0 == 503,
+        "the replaced node is not ready"
+    );
     old_node.kill()?;
 
     nodes.remove(0).kill()?;
@@ -202,7 +247,10 @@ fn a_lost_node_is_replaced_and_cannot_rejoin() -> Result<()> {
             .output()
             .context("isobar cluster recover")?;
         let text = [output.stdout, output.stderr].concat();
-        anyhow::Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
+        anyhow::Ok((
+            output.status.success(),
+            String::from_utf8_lossy(&text).into_owned(),
+        ))
     };
 
     let (succeeded, text) = recover(&[])?;
@@ -237,14 +285,23 @@ fn a_removed_node_rejects_requests_and_reports_its_removal() -> Result<()> {
     run_cluster_command(&nodes[0], &["remove", "d"])?;
     d.wait_for_log("no longer participates in its cluster")?;
     wait_for_not_ready_reason(&mut d, "permanently")?;
-    ensure!(d.http_get("/-/ready")?.0 == 503, "the removed node is not ready");
-    ensure!(d.http_get("/api/v1/query?query=up")?.0 == 503, "the removed node rejects queries");
+    ensure!(
+        d.http_get("/-/ready")?.0 == 503,
+        "the removed node is not ready"
+    );
+    ensure!(
+        d.http_get("/api/v1/query?query=up")?.0 == 503,
+        "the removed node rejects queries"
+    );
     ensure!(
         writer.send_next_write(&d.address).is_err() || writer.unknown_outcome_write_count() > 0,
         "the removed node rejects writes"
     );
     let status_output = run_cluster_command(&d, &["status"])?;
-    ensure!(status_output.contains("was permanently removed"), "{status_output}");
+    ensure!(
+        status_output.contains("was permanently removed"),
+        "{status_output}"
+    );
 
     write_until_requests_acknowledged(&mut writer, &nodes[0].address, 1)?;
     writer.check_stored_samples(&nodes[1])?;

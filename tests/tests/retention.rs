@@ -10,7 +10,9 @@ use serde_json::Value;
 use tests::clock::{self, Clocks};
 use tests::cluster::{fetch_status, run_cluster_command};
 use tests::node::{LaunchOptions, Node};
-use tests::remote_write::{Series, Version, WriteResponse, encode_remote_write_v2, send_write_request};
+use tests::remote_write::{
+    Series, Version, WriteResponse, encode_remote_write_v2, send_write_request,
+};
 use tests::three_nodes;
 
 const DAY: i64 = 86_400_000;
@@ -24,32 +26,53 @@ fn now_ms() -> i64 {
 
 /// Writes a sample of `m` at each of `times` for each of `instances` series. The values do not
 /// compress.
-fn write_incompressible_samples(node: &Node, instances: u64, times: &[i64]) -> Result<WriteResponse> {
+fn write_incompressible_samples(
+    node: &Node,
+    instances: u64,
+    times: &[i64],
+) -> Result<WriteResponse> {
     let mut state = 7u64;
     let mut all_series = Vec::new();
     for instance in 0..instances {
-        let mut series =
-            Series::from_labels(&[("__name__", "m"), ("job", "j"), ("instance", &instance.to_string())]);
+        let mut series = Series::from_labels(&[
+            ("__name__", "m"),
+            ("job", "j"),
+            ("instance", &instance.to_string()),
+        ]);
         for &time in times {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             series = series.with_float(time, (state >> 11) as f64);
         }
         all_series.push(series);
     }
-    send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(&all_series))
+    send_write_request(
+        &mut node.client(),
+        Version::V2,
+        None,
+        &encode_remote_write_v2(&all_series),
+    )
 }
 
 /// Flushes all written samples to disk, because retention finds days by their files.
 fn flush_to_disk(node: &Node) -> Result<()> {
-    let (status, _) =
-        node.client().fetch_status_and_body("POST", "/api/v1/admin/tsdb/clean_tombstones", &[], &[])?;
+    let (status, _) = node.client().fetch_status_and_body(
+        "POST",
+        "/api/v1/admin/tsdb/clean_tombstones",
+        &[],
+        &[],
+    )?;
     ensure!(status == 204, "{status}");
     Ok(())
 }
 
 /// Returns the number of samples of `m` in the last `days` days.
 fn count_samples_in_last_days(node: &Node, days: i64) -> Result<Option<f64>> {
-    node.query_value(&format!("sum(count_over_time(m[{days}d]))"), Some(now_ms() as f64 / 1e3))
+    node.query_value(
+        &format!("sum(count_over_time(m[{days}d]))"),
+        Some(now_ms() as f64 / 1e3),
+    )
 }
 
 fn start_ready_node(data: &Path, flags: &[&str], options: &LaunchOptions) -> Result<Node> {
@@ -71,7 +94,12 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
     let node = start_ready_node(&data, &FLAGS, &options)?;
     let base = now_ms();
     ensure!(
-        write_incompressible_samples(&node, 1, &Vec::from_iter((0..14).map(|day| base - day * DAY)))?.status
+        write_incompressible_samples(
+            &node,
+            1,
+            &Vec::from_iter((0..14).map(|day| base - day * DAY))
+        )?
+        .status
             == 204
     );
     ensure!(node.stop()?.0.success());
@@ -97,7 +125,10 @@ fn a_clock_that_is_briefly_ahead_hides_and_rejects_no_samples() -> Result<()> {
     node.wait_for_log("no deletion is pending any more")?;
     ensure!(count_samples_in_last_days(&node, 20)? == Some(16.0));
     let old = write_incompressible_samples(&node, 1, &[base - 16 * DAY])?;
-    ensure!(old.status == 400 && old.text.contains("older than the retention floor"), "{old:?}");
+    ensure!(
+        old.status == 400 && old.text.contains("older than the retention floor"),
+        "{old:?}"
+    );
     ensure!(node.stop()?.0.success());
 
     let node = start_ready_node(&data, &FLAGS, &options)?;
@@ -111,10 +142,17 @@ fn restarting_without_the_flag_keeps_the_retention_and_shortening_it_is_delayed(
     let dir = tempfile::tempdir()?;
     let data = dir.path().join("data");
     let base = now_ms();
-    let node = Node::start(&data, &[&FLAGS[..], &["--storage.tsdb.retention.time=1y"]].concat())?;
+    let node = Node::start(
+        &data,
+        &[&FLAGS[..], &["--storage.tsdb.retention.time=1y"]].concat(),
+    )?;
     ensure!(
-        write_incompressible_samples(&node, 1, &Vec::from_iter((0..30).map(|tens| base - tens * 10 * DAY)))?
-            .status
+        write_incompressible_samples(
+            &node,
+            1,
+            &Vec::from_iter((0..30).map(|tens| base - tens * 10 * DAY))
+        )?
+        .status
             == 204
     );
     ensure!(node.stop()?.0.success());
@@ -165,10 +203,18 @@ fn the_oldest_days_are_deleted_when_retention_size_is_exceeded() -> Result<()> {
     flush_to_disk(&node)?;
 
     node.poll_until_some(TIMEOUT, "the oldest days are deleted", |node| {
-        Ok(count_samples_in_last_days(node, 10)?.is_some_and(|left| left < 4.0 * 100_000.0).then_some(()))
+        Ok(count_samples_in_last_days(node, 10)?
+            .is_some_and(|left| left < 4.0 * 100_000.0)
+            .then_some(()))
     })?;
-    ensure!(count_samples_in_last_days(&node, 1)? >= Some(100_000.0), "today is kept");
-    ensure!(count_samples_in_last_days(&node, 2)? >= Some(200_000.0), "no more is deleted than necessary");
+    ensure!(
+        count_samples_in_last_days(&node, 1)? >= Some(100_000.0),
+        "today is kept"
+    );
+    ensure!(
+        count_samples_in_last_days(&node, 2)? >= Some(200_000.0),
+        "no more is deleted than necessary"
+    );
     ensure!(node.get_api_data("/api/v1/status/runtimeinfo")?["storageRetention"] == "3MiB");
     Ok(())
 }
@@ -179,8 +225,13 @@ fn replica_lags_from_cluster_status(status: &Value, state: &str) -> Vec<(u64, u6
     let mut found = Vec::new();
     for shard in status["shards"].as_array().into_iter().flatten() {
         let replicas = || shard["replicas"].as_array().into_iter().flatten();
-        let applied = replicas().filter_map(|replica| replica["applied"].as_u64()).max().unwrap_or(0);
-        let lags = replicas().filter(|replica| replica["state"] == state).filter_map(|r| r["lag"].as_u64());
+        let applied = replicas()
+            .filter_map(|replica| replica["applied"].as_u64())
+            .max()
+            .unwrap_or(0);
+        let lags = replicas()
+            .filter(|replica| replica["state"] == state)
+            .filter_map(|r| r["lag"].as_u64());
         found.extend(lags.map(|lag| (lag, applied)));
     }
     found
@@ -191,12 +242,17 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
     let dir = tempfile::tempdir()?;
     let config = dir.path().join("prometheus.yml");
     let write_retention = |time: &str| {
-        std::fs::write(&config, format!("storage: {{tsdb: {{retention: {{time: {time}, size: 10GB}}}}}}\n"))
+        std::fs::write(
+            &config,
+            format!("storage: {{tsdb: {{retention: {{time: {time}, size: 10GB}}}}}}\n"),
+        )
     };
     write_retention("1y")?;
     let flag = format!("--config.file={}", config.display());
-    let (mut nodes, _) =
-        three_nodes::start_cluster(dir.path(), &[&flag, "--web.enable-admin-api", "--cluster.shards=3"])?;
+    let (mut nodes, _) = three_nodes::start_cluster(
+        dir.path(),
+        &[&flag, "--web.enable-admin-api", "--cluster.shards=3"],
+    )?;
 
     let base = now_ms();
     ensure!(
@@ -214,10 +270,12 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
     // Poll the status, because the other nodes learn a replica's log position only when they query
     // it.
     nodes[0].poll_until_some(TIMEOUT, "no follower lags", |node| {
-        Ok(replica_lags_from_cluster_status(&fetch_status(node)?, "follower")
-            .iter()
-            .all(|(lag, _)| *lag == 0)
-            .then_some(()))
+        Ok(
+            replica_lags_from_cluster_status(&fetch_status(node)?, "follower")
+                .iter()
+                .all(|(lag, _)| *lag == 0)
+                .then_some(()),
+        )
     })?;
 
     nodes.pop().map_or(Ok(()), Node::kill)?;
@@ -229,8 +287,8 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
                 return Ok(None);
             }
             let dead = replica_lags_from_cluster_status(&fetch_status(node)?, "unknown");
-            let is_lag_plausible =
-                dead.iter().all(|(lag, applied)| *lag < applied / 2) && dead.iter().any(|(lag, _)| *lag > 0);
+            let is_lag_plausible = dead.iter().all(|(lag, applied)| *lag < applied / 2)
+                && dead.iter().any(|(lag, _)| *lag > 0);
             Ok((dead.len() == 3 && is_lag_plausible).then_some(()))
         },
     )?;
@@ -245,7 +303,11 @@ fn a_dead_member_does_not_block_a_retention_change_and_its_lag_is_shown() -> Res
     nodes[0].poll_until_some(TIMEOUT, "data older than 35 days is deleted", |node| {
         Ok(node
             .query_value(
-                &format!("count_over_time(m{{instance=\"0\"}}[{}d] @ {})", 400, base as f64 / 1e3),
+                &format!(
+                    "count_over_time(m{{instance=\"0\"}}[{}d] @ {})",
+                    400,
+                    base as f64 / 1e3
+                ),
                 None,
             )?
             .filter(|left| *left == 4.0))

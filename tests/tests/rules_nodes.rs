@@ -50,27 +50,39 @@ alerting:
 "
     );
     std::fs::write(dir.join("prometheus.yml"), config)?;
-    Ok(format!("--config.file={}", dir.join("prometheus.yml").display()))
+    Ok(format!(
+        "--config.file={}",
+        dir.join("prometheus.yml").display()
+    ))
 }
 
 /// Returns the names of the rule groups that `node` evaluates.
 fn rule_groups_evaluated_by_node(node: &Node) -> Result<Vec<String>> {
     let (_, metrics) = node.http_get("/metrics")?;
-    let lines =
-        metrics.lines().filter_map(|line| line.strip_prefix("prometheus_rule_group_rules{rule_group=\""));
-    Ok(lines.filter_map(|line| Some(line.split_once("\"}")?.0.rsplit(';').next()?.to_owned())).collect())
+    let lines = metrics
+        .lines()
+        .filter_map(|line| line.strip_prefix("prometheus_rule_group_rules{rule_group=\""));
+    Ok(lines
+        .filter_map(|line| Some(line.split_once("\"}")?.0.rsplit(';').next()?.to_owned()))
+        .collect())
 }
 
 /// Returns the timestamps, in seconds, of the samples of `series` in the last `seconds`.
 fn sample_timestamps(node: &Node, series: &str, seconds: u32) -> Result<Vec<f64>> {
     let result = node.instant_query(&format!("{series}[{seconds}s]"), None)?;
     let values = result[0]["values"].as_array().context("samples")?;
-    values.iter().map(|pair| pair[0].as_f64().context("a time")).collect()
+    values
+        .iter()
+        .map(|pair| pair[0].as_f64().context("a time"))
+        .collect()
 }
 
 /// Returns the rule groups from the API, without the fields that change with each evaluation.
 fn normalized_rule_groups(node: &Node) -> Result<Vec<Value>> {
-    let mut groups = node.get_api_data("/api/v1/rules")?["groups"].as_array().cloned().context("groups")?;
+    let mut groups = node.get_api_data("/api/v1/rules")?["groups"]
+        .as_array()
+        .cloned()
+        .context("groups")?;
     for group in &mut groups {
         for key in ["evaluationTime", "lastEvaluation"] {
             group[key] = Value::Null;
@@ -90,25 +102,30 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     let dropped = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     let config = write_rules_and_alerting_config(dir.path(), &external.address, &dropped.address)?;
-    let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[&config, "--rules.alert.resend-delay=1h"])?;
+    let (mut nodes, _) =
+        three_nodes::start_cluster(dir.path(), &[&config, "--rules.alert.resend-delay=1h"])?;
 
     let (first, others) = nodes.split_at_mut(1);
     // Wait for a stable assignment: rule groups move while nodes are joining, and a moving group is
     // briefly not evaluated.
     let clock = SystemClock::new();
     let mut last_change = (Duration::ZERO, Vec::new());
-    let groups_by_node = first[0].poll_until_some(TIMEOUT, "the assignment of groups is stable", |node| {
-        let shares: Vec<Vec<String>> = std::iter::once(node)
-            .chain(&*others)
-            .map(rule_groups_evaluated_by_node)
-            .collect::<Result<_>>()?;
-        if shares != last_change.1 {
-            last_change = (clock.monotonic_time(), shares.clone());
-        }
-        let count: usize = shares.iter().map(Vec::len).sum();
-        let is_complete = count == GROUPS && shares.iter().all(|share| !share.is_empty());
-        Ok((is_complete && clock.monotonic_time() - last_change.0 > Duration::from_secs(2)).then_some(shares))
-    })?;
+    let groups_by_node =
+        first[0].poll_until_some(TIMEOUT, "the assignment of groups is stable", |node| {
+            let shares: Vec<Vec<String>> = std::iter::once(node)
+                .chain(&*others)
+                .map(rule_groups_evaluated_by_node)
+                .collect::<Result<_>>()?;
+            if shares != last_change.1 {
+                last_change = (clock.monotonic_time(), shares.clone());
+            }
+            let count: usize = shares.iter().map(Vec::len).sum();
+            let is_complete = count == GROUPS && shares.iter().all(|share| !share.is_empty());
+            Ok(
+                (is_complete && clock.monotonic_time() - last_change.0 > Duration::from_secs(2))
+                    .then_some(shares),
+            )
+        })?;
 
     // Every node returns the same alerts and rules, regardless of which node evaluates them.
     nodes[0].poll_until_some(TIMEOUT, "alerts are pending", |node| {
@@ -117,9 +134,15 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     })?;
     // Wait for `ALERTS_FOR_STATE`, from which a node that takes over a rule group restores its
     // alerts. After a cluster's first start, rules write it only from their third evaluation.
-    nodes[0].poll_until_some(TIMEOUT, "the activation times of the alerts are stored", |node| {
-        Ok(node.query_value("count(ALERTS_FOR_STATE)", None)?.filter(|count| *count == GROUPS as f64))
-    })?;
+    nodes[0].poll_until_some(
+        TIMEOUT,
+        "the activation times of the alerts are stored",
+        |node| {
+            Ok(node
+                .query_value("count(ALERTS_FOR_STATE)", None)?
+                .filter(|count| *count == GROUPS as f64))
+        },
+    )?;
 
     let first = normalized_rule_groups(&nodes[0])?;
     ensure!(first.len() == GROUPS, "{first:?}");
@@ -134,7 +157,10 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     let activation_times = |node: &Node| -> Result<Vec<Value>> {
         let alerts = node.get_api_data("/api/v1/alerts")?;
         let alerts = alerts["alerts"].as_array().context("alerts")?;
-        Ok(alerts.iter().map(|alert| json!([alert["labels"]["alertname"], alert["activeAt"]])).collect())
+        Ok(alerts
+            .iter()
+            .map(|alert| json!([alert["labels"]["alertname"], alert["activeAt"]]))
+            .collect())
     };
     let active_before = activation_times(&nodes[0])?;
 
@@ -144,11 +170,15 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
     nodes[0].poll_until_some(TIMEOUT, "all alerts fire", |node| {
         let alerts = node.get_api_data("/api/v1/alerts")?;
         let alerts = alerts["alerts"].as_array().context("alerts")?;
-        Ok((alerts.len() == GROUPS && alerts.iter().all(|alert| alert["state"] == "firing")).then_some(()))
+        Ok(
+            (alerts.len() == GROUPS && alerts.iter().all(|alert| alert["state"] == "firing"))
+                .then_some(()),
+        )
     })?;
     let active_after = activation_times(&nodes[0])?;
-    let restarted: Vec<_> =
-        std::iter::zip(&active_before, &active_after).filter(|(before, after)| before != after).collect();
+    let restarted: Vec<_> = std::iter::zip(&active_before, &active_after)
+        .filter(|(before, after)| before != after)
+        .collect();
     ensure!(
         restarted.is_empty(),
         "alerts restarted their pending period: {restarted:?}; killed: {:?}",
@@ -175,27 +205,53 @@ fn timed_three_nodes_share_rule_groups_and_miss_no_evaluation_when_one_is_killed
             .rposition(|timestamp| *timestamp <= killed_at)
             .context("an evaluation before the kill")?;
         timestamps.drain(..last_before.saturating_sub(1));
-        let gaps = timestamps.windows(2).filter(|pair| (pair[1] - pair[0] - 1.0).abs() > 0.0005).count();
+        let gaps = timestamps
+            .windows(2)
+            .filter(|pair| (pair[1] - pair[0] - 1.0).abs() > 0.0005)
+            .count();
         ensure!(gaps == 0, "{series}: {timestamps:?}");
     }
 
     // Every alert is sent to the external Alertmanager, in the same form as Prometheus sends it.
-    let sent_alerts = nodes[0].poll_until_some(TIMEOUT, "the Alertmanager receives all alerts", |_| {
-        let bodies = external.notifications_at("/outside/api/v2/alerts");
-        let alerts: Vec<Value> =
-            bodies.iter().flat_map(|request| request.body.as_array().cloned().unwrap_or_default()).collect();
-        let has_alert = |n: usize| alerts.iter().any(|alert| alert["labels"]["alertname"] == format!("A{n}"));
-        Ok((0..GROUPS).all(has_alert).then_some(alerts))
-    })?;
-    let alert = sent_alerts.iter().find(|alert| alert["labels"]["alertname"] == "A7").context("A7")?;
+    let sent_alerts =
+        nodes[0].poll_until_some(TIMEOUT, "the Alertmanager receives all alerts", |_| {
+            let bodies = external.notifications_at("/outside/api/v2/alerts");
+            let alerts: Vec<Value> = bodies
+                .iter()
+                .flat_map(|request| request.body.as_array().cloned().unwrap_or_default())
+                .collect();
+            let has_alert = |n: usize| {
+                alerts
+                    .iter()
+                    .any(|alert| alert["labels"]["alertname"] == format!("A{n}"))
+            };
+            Ok((0..GROUPS).all(has_alert).then_some(alerts))
+        })?;
+    let alert = sent_alerts
+        .iter()
+        .find(|alert| alert["labels"]["alertname"] == "A7")
+        .context("A7")?;
     ensure!(alert["labels"] == json!({"alertname": "A7"}), "{alert}");
-    ensure!(alert["annotations"] == json!({"summary": "value 7"}), "{alert}");
+    ensure!(
+        alert["annotations"] == json!({"summary": "value 7"}),
+        "{alert}"
+    );
 
     let alertmanagers = nodes[0].get_api_data("/api/v1/alertmanagers")?;
     let url = |host: &str| json!([{"url": format!("http://{host}/outside/api/v2/alerts")}]);
-    ensure!(alertmanagers["activeAlertmanagers"] == url(&external.address), "{alertmanagers}");
-    ensure!(alertmanagers["droppedAlertmanagers"] == url(&dropped.address), "{alertmanagers}");
-    ensure!(dropped.notifications_at("/outside/api/v2/alerts").is_empty());
+    ensure!(
+        alertmanagers["activeAlertmanagers"] == url(&external.address),
+        "{alertmanagers}"
+    );
+    ensure!(
+        alertmanagers["droppedAlertmanagers"] == url(&dropped.address),
+        "{alertmanagers}"
+    );
+    ensure!(
+        dropped
+            .notifications_at("/outside/api/v2/alerts")
+            .is_empty()
+    );
     Ok(())
 }
 
@@ -205,15 +261,24 @@ fn rule_groups_stored_through_the_config_api_reach_all_nodes() -> Result<()> {
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &[])?;
     let group = "name: api\ninterval: 1s\nrules:\n- {record: 'stored', expr: 'vector(5)'}\n";
     let request = |node: &Node, method: &str, path: &str, body: &str| -> Result<(u16, String)> {
-        let (status, body) = node.client().fetch_status_and_body(method, path, &[], body.as_bytes())?;
+        let (status, body) =
+            node.client()
+                .fetch_status_and_body(method, path, &[], body.as_bytes())?;
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
     };
 
     let (status, body) = request(&nodes[1], "POST", "/config/v1/rules/team%2Fa", group)?;
     ensure!(status == 202, "{status} {body}");
-    let (status, body) =
-        request(&nodes[1], "POST", "/config/v1/rules/team%2Fa", "name: api\nrules: [{record: x}]")?;
-    ensure!(status == 400 && body.contains("field 'expr' must be set in rule"), "{status} {body}");
+    let (status, body) = request(
+        &nodes[1],
+        "POST",
+        "/config/v1/rules/team%2Fa",
+        "name: api\nrules: [{record: x}]",
+    )?;
+    ensure!(
+        status == 400 && body.contains("field 'expr' must be set in rule"),
+        "{status} {body}"
+    );
 
     let listed = "team/a:\n  - name: api\n    interval: 1s\n    rules:\n      - record: stored\n        expr: \"vector(5)\"\n";
     for node in &mut nodes {
@@ -224,13 +289,23 @@ fn rule_groups_stored_through_the_config_api_reach_all_nodes() -> Result<()> {
         })?;
     }
     nodes[2].poll_until_some(TIMEOUT, "the group is evaluated", |node| {
-        Ok(node.query_value("stored", None)?.filter(|value| *value == 5.0))
+        Ok(node
+            .query_value("stored", None)?
+            .filter(|value| *value == 5.0))
     })?;
 
     // The rule configuration API is also served under the prefix `/prometheus`, which Mimir's
     // clients use.
-    let (status, body) = request(&nodes[2], "GET", "/prometheus/config/v1/rules/team%2Fa/api", "")?;
-    ensure!(status == 200 && body.starts_with("name: api\ninterval: 1s\n"), "{status} {body}");
+    let (status, body) = request(
+        &nodes[2],
+        "GET",
+        "/prometheus/config/v1/rules/team%2Fa/api",
+        "",
+    )?;
+    ensure!(
+        status == 200 && body.starts_with("name: api\ninterval: 1s\n"),
+        "{status} {body}"
+    );
     ensure!(request(&nodes[2], "GET", "/config/v1/rules/team%2Fa/other", "")?.0 == 404);
 
     let (status, body) = request(&nodes[0], "DELETE", "/config/v1/rules/team%2Fa", "")?;

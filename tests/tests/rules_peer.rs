@@ -62,8 +62,11 @@ alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{alertmanager}']}}]}
 
 fn input_series(now: i64) -> Vec<SeriesToSend> {
     let series = |instance: &str, job: &str, value: f64| {
-        let labels =
-            vec![("__name__", "x".to_owned()), ("instance", instance.to_owned()), ("job", job.to_owned())];
+        let labels = vec![
+            ("__name__", "x".to_owned()),
+            ("instance", instance.to_owned()),
+            ("job", job.to_owned()),
+        ];
         (labels, vec![(now, value)])
     };
     vec![
@@ -76,7 +79,11 @@ fn input_series(now: i64) -> Vec<SeriesToSend> {
 
 fn get_api_data(address: &str, path: &str) -> Result<Value> {
     let (status, body) = Client::new(address).fetch_status_and_body("GET", path, &[], &[])?;
-    ensure!(status == 200, "{path}: {status} {}", String::from_utf8_lossy(&body));
+    ensure!(
+        status == 200,
+        "{path}: {status} {}",
+        String::from_utf8_lossy(&body)
+    );
     Ok(serde_json::from_slice::<Value>(&body)?["data"].clone())
 }
 
@@ -84,7 +91,10 @@ fn get_api_data(address: &str, path: &str) -> Result<Value> {
 /// times, so a placeholder replaces them.
 fn fetch_rule_outputs(address: &str) -> Result<BTreeMap<String, String>> {
     let selector = r#"{__name__=~"job:.*|one|twice|both|ALERTS.*"}"#;
-    let found = get_api_data(address, &format!("/api/v1/query?query={}", percent_encode(selector)))?;
+    let found = get_api_data(
+        address,
+        &format!("/api/v1/query?query={}", percent_encode(selector)),
+    )?;
     let to_entry = |sample: &Value| {
         let labels = sample["metric"].to_string();
         let value = if labels.contains("ALERTS_FOR_STATE") {
@@ -94,7 +104,12 @@ fn fetch_rule_outputs(address: &str) -> Result<BTreeMap<String, String>> {
         };
         (labels, value)
     };
-    Ok(found["result"].as_array().context("a vector")?.iter().map(to_entry).collect())
+    Ok(found["result"]
+        .as_array()
+        .context("a vector")?
+        .iter()
+        .map(to_entry)
+        .collect())
 }
 
 /// Removes the fields of a rules response that depend on the time or on file paths.
@@ -146,13 +161,25 @@ fn collect_differences(path: &str, theirs: &Value, ours: &Value, differences: &m
 /// Returns the alerts that a mock Alertmanager received, without times, and with only the path and
 /// query of their links.
 fn received_alerts(receivers: &Receivers) -> BTreeSet<String> {
-    let bodies = receivers.notifications_at("/api/v2/alerts").into_iter().map(|request| request.body);
+    let bodies = receivers
+        .notifications_at("/api/v2/alerts")
+        .into_iter()
+        .map(|request| request.body);
     let alerts = bodies.flat_map(|body| body.as_array().cloned().unwrap_or_default());
     let descriptions = alerts.map(|alert| {
-        let link =
-            alert["generatorURL"].as_str().and_then(|url| url.find("/graph").map(|at| url[at..].to_owned()));
-        let keys: Vec<String> = alert.as_object().into_iter().flatten().map(|(key, _)| key.clone()).collect();
-        format!("{} {} {link:?} {keys:?}", alert["labels"], alert["annotations"])
+        let link = alert["generatorURL"]
+            .as_str()
+            .and_then(|url| url.find("/graph").map(|at| url[at..].to_owned()));
+        let keys: Vec<String> = alert
+            .as_object()
+            .into_iter()
+            .flatten()
+            .map(|(key, _)| key.clone())
+            .collect();
+        format!(
+            "{} {} {link:?} {keys:?}",
+            alert["labels"], alert["annotations"]
+        )
     });
     descriptions.collect()
 }
@@ -175,7 +202,10 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
         start_prometheus(&binary, &theirs, "--enable-feature=remote-write-receiver")?;
     write_prometheus_config_and_rules(&theirs, &their_alerts.address)?;
     write_prometheus_config_and_rules(dir.path(), &our_alerts.address)?;
-    let file = format!("--config.file={}", dir.path().join("prometheus.yml").display());
+    let file = format!(
+        "--config.file={}",
+        dir.path().join("prometheus.yml").display()
+    );
     let mut node = Node::start(&dir.path().join("data"), &[&file])?;
 
     let body = encode_remote_write_v1_request(input_series(SystemClock::new().now_ms()));
@@ -187,16 +217,28 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
         ];
         let (status, response) =
             Client::new(address).fetch_status_and_body("POST", "/api/v1/write", &headers, &body)?;
-        ensure!(status / 100 == 2, "{address}: {status} {}", String::from_utf8_lossy(&response));
+        ensure!(
+            status / 100 == 2,
+            "{address}: {status} {}",
+            String::from_utf8_lossy(&response)
+        );
     }
 
     // Prometheus loads its rules only now, so that the data is already there when it starts
     // evaluating.
-    ensure!(Command::new("kill").args(["-HUP", &process.0.id().to_string()]).status()?.success());
+    ensure!(
+        Command::new("kill")
+            .args(["-HUP", &process.0.id().to_string()])
+            .status()?
+            .success()
+    );
     let compare_outputs = |node: &Node| -> Result<Option<()>> {
         let theirs = fetch_rule_outputs(&prometheus_address)?;
         let ours = fetch_rule_outputs(&node.address)?;
-        ensure!(theirs.len() >= 7 && theirs == ours, "Prometheus: {theirs:#?}\nhere: {ours:#?}");
+        ensure!(
+            theirs.len() >= 7 && theirs == ours,
+            "Prometheus: {theirs:#?}\nhere: {ours:#?}"
+        );
 
         let mut theirs = get_api_data(&prometheus_address, "/api/v1/rules")?;
         let mut ours = get_api_data(&node.address, "/api/v1/rules")?;
@@ -208,8 +250,15 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
 
         let theirs = received_alerts(&their_alerts);
         let ours = received_alerts(&our_alerts);
-        ensure!(theirs.len() == 2 && theirs == ours, "Prometheus sent {theirs:#?}\nhere {ours:#?}");
+        ensure!(
+            theirs.len() == 2 && theirs == ours,
+            "Prometheus sent {theirs:#?}\nhere {ours:#?}"
+        );
         Ok(Some(()))
     };
-    node.poll_until_some(TIMEOUT, "the output equals that of Prometheus", compare_outputs)
+    node.poll_until_some(
+        TIMEOUT,
+        "the output equals that of Prometheus",
+        compare_outputs,
+    )
 }

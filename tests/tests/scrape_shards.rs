@@ -31,16 +31,25 @@ const MAX_TAKEOVER_MS: i64 = 10_000;
 const FILE_TARGETS: usize = 10;
 
 fn target_group_yaml(stubs: &Stubs, name: &str) -> String {
-    format!("{{targets: ['{}'], labels: {{instance: {name}, __metrics_path__: /{name}}}}}", stubs.address)
+    format!(
+        "{{targets: ['{}'], labels: {{instance: {name}, __metrics_path__: /{name}}}}}",
+        stubs.address
+    )
 }
 
 /// Writes the configuration that all nodes share, and returns the flag for it.
 fn write_shared_scrape_config(dir: &Path, stubs: &Stubs) -> Result<String> {
     let mut static_groups = String::new();
     for n in 0..STATIC_TARGETS {
-        writeln!(static_groups, "  - {}", target_group_yaml(stubs, &format!("t{n}")))?;
+        writeln!(
+            static_groups,
+            "  - {}",
+            target_group_yaml(stubs, &format!("t{n}"))
+        )?;
     }
-    let listed: Vec<String> = (0..FILE_TARGETS).map(|n| target_group_yaml(stubs, &format!("v{n}"))).collect();
+    let listed: Vec<String> = (0..FILE_TARGETS)
+        .map(|n| target_group_yaml(stubs, &format!("v{n}")))
+        .collect();
     std::fs::write(dir.join("targets.yml"), format!("[{}]", listed.join(", ")))?;
 
     let config = format!(
@@ -55,17 +64,25 @@ scrape_configs:
 "
     );
     std::fs::write(dir.join("prometheus.yml"), config)?;
-    Ok(format!("--config.file={}", dir.join("prometheus.yml").display()))
+    Ok(format!(
+        "--config.file={}",
+        dir.join("prometheus.yml").display()
+    ))
 }
 
 /// Returns how many targets each node scrapes, as reported by `node`. Returns `None` until all
 /// `count` targets are up.
-fn fetch_scrape_target_counts_per_node(node: &Node, count: usize) -> Result<Option<BTreeMap<String, usize>>> {
+fn fetch_scrape_target_counts_per_node(
+    node: &Node,
+    count: usize,
+) -> Result<Option<BTreeMap<String, usize>>> {
     let targets = node.get_api_data("/api/v1/targets?state=active")?;
     let targets = targets["activeTargets"].as_array().context("targets")?;
     let mut shares = BTreeMap::new();
     for target in targets.iter().filter(|target| target["health"] == "up") {
-        *shares.entry(target["node"].as_str().context("a node")?.to_owned()).or_default() += 1;
+        *shares
+            .entry(target["node"].as_str().context("a node")?.to_owned())
+            .or_default() += 1;
     }
     Ok((targets.len() == count && shares.values().sum::<usize>() == count).then_some(shares))
 }
@@ -77,12 +94,21 @@ fn wait_for_balanced_targets(
     nodes: &[&str],
     count: usize,
 ) -> Result<BTreeMap<String, usize>> {
-    node.poll_until_some(TIMEOUT, &format!("{nodes:?} share {count} targets"), |node| {
-        let Some(shares) = fetch_scrape_target_counts_per_node(node, count)? else { return Ok(None) };
-        let max_share = count * 115 / 100 / nodes.len() + 1;
-        ensure!(shares.keys().eq(nodes) && shares.values().all(|share| *share <= max_share), "{shares:?}");
-        Ok(Some(shares))
-    })
+    node.poll_until_some(
+        TIMEOUT,
+        &format!("{nodes:?} share {count} targets"),
+        |node| {
+            let Some(shares) = fetch_scrape_target_counts_per_node(node, count)? else {
+                return Ok(None);
+            };
+            let max_share = count * 115 / 100 / nodes.len() + 1;
+            ensure!(
+                shares.keys().eq(nodes) && shares.values().all(|share| *share <= max_share),
+                "{shares:?}"
+            );
+            Ok(Some(shares))
+        },
+    )
 }
 
 /// Returns the stored samples of each target, as the timestamp in milliseconds and the number of
@@ -91,13 +117,22 @@ fn stored_samples_by_target(node: &Node) -> Result<BTreeMap<String, Vec<(i64, us
     let result = node.instant_query(&format!("{METRIC}[20m]"), None)?;
     let mut by_target = BTreeMap::new();
     for series in result.as_array().context("series")? {
-        let name = series["metric"]["instance"].as_str().context("an instance")?.to_owned();
+        let name = series["metric"]["instance"]
+            .as_str()
+            .context("an instance")?
+            .to_owned();
         let sample = |pair: &Value| -> Result<(i64, usize)> {
             let timestamp = (pair[0].as_f64().context("a time")? * 1000.0).round() as i64;
-            Ok((timestamp, pair[1].as_str().context("a value")?.parse::<f64>()? as usize))
+            Ok((
+                timestamp,
+                pair[1].as_str().context("a value")?.parse::<f64>()? as usize,
+            ))
         };
         let samples = series["values"].as_array().context("samples")?;
-        by_target.insert(name, samples.iter().map(sample).collect::<Result<Vec<_>>>()?);
+        by_target.insert(
+            name,
+            samples.iter().map(sample).collect::<Result<Vec<_>>>()?,
+        );
     }
     Ok(by_target)
 }
@@ -107,25 +142,36 @@ fn stored_samples_by_target(node: &Node) -> Result<BTreeMap<String, Vec<(i64, us
 fn estimate_scrape_offset(samples: &[(i64, usize)]) -> i64 {
     let timestamps = || samples.iter().map(|(timestamp, _)| *timestamp);
     let count_near = |at: i64| {
-        timestamps().filter(|timestamp| (timestamp - at).rem_euclid(INTERVAL_MS) < INTERVAL_MS / 16).count()
+        timestamps()
+            .filter(|timestamp| (timestamp - at).rem_euclid(INTERVAL_MS) < INTERVAL_MS / 16)
+            .count()
     };
-    timestamps().max_by_key(|at| count_near(*at)).map_or(0, |at| at.rem_euclid(INTERVAL_MS))
+    timestamps()
+        .max_by_key(|at| count_near(*at))
+        .map_or(0, |at| at.rem_euclid(INTERVAL_MS))
 }
 
 /// Compares the stored samples with the scrapes that the targets recorded, and describes each
 /// unmatched sample, duplicate and gap.
-fn find_scrape_violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usize)>>) -> Vec<String> {
+fn find_scrape_violations(
+    stubs: &Stubs,
+    stored: &BTreeMap<String, Vec<(i64, usize)>>,
+) -> Vec<String> {
     let scrapes = stubs.recorded_scrapes();
     let mut violations = Vec::new();
     for (name, samples) in stored {
         let offset = estimate_scrape_offset(samples);
         // The index of the target's interval that a timestamp belongs to. Scrapes may be late, and
         // clocks slightly early.
-        let interval_of = |timestamp: i64| (timestamp - offset + INTERVAL_MS / 8).div_euclid(INTERVAL_MS);
+        let interval_of =
+            |timestamp: i64| (timestamp - offset + INTERVAL_MS / 8).div_euclid(INTERVAL_MS);
         let scraper_pid = |number: usize| scrapes.get(number).map_or(0, |scrape| scrape.pid);
 
         for (timestamp, number) in samples {
-            if scrapes.get(*number).is_none_or(|scrape| scrape.path != format!("/{name}")) {
+            if scrapes
+                .get(*number)
+                .is_none_or(|scrape| scrape.path != format!("/{name}"))
+            {
                 violations.push(format!(
                     "{name}: the sample {number} at {timestamp} matches no scrape of this target"
                 ));
@@ -154,7 +200,9 @@ fn find_scrape_violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usi
 /// Returns the value of a metric without labels on the node's `/metrics`.
 fn read_value_from_metrics_endpoint(node: &Node, name: &str) -> Result<f64> {
     let (_, text) = node.http_get("/metrics")?;
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     Ok(line.with_context(|| format!("no {name}"))?.parse()?)
 }
 
@@ -168,8 +216,10 @@ fn wait_until_all_targets_scraped(
     let processes: Vec<u32> = nodes.iter().map(Node::pid).collect();
     nodes[0].poll_until_some(TIMEOUT, "the nodes scrape all targets", |_| {
         let scrapes = stubs.recorded_scrapes().into_iter();
-        let recent_scrapes = scrapes.filter(|scrape| scrape.at_ms > since && processes.contains(&scrape.pid));
-        let seen: std::collections::BTreeSet<String> = recent_scrapes.map(|scrape| scrape.path).collect();
+        let recent_scrapes =
+            scrapes.filter(|scrape| scrape.at_ms > since && processes.contains(&scrape.pid));
+        let seen: std::collections::BTreeSet<String> =
+            recent_scrapes.map(|scrape| scrape.path).collect();
         Ok((seen.len() >= target_count).then_some(()))
     })
 }
@@ -200,7 +250,10 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
         // next scrape.
         node.poll_until_some(TIMEOUT, "every node shows all targets", |node| {
             let text = run_cluster_command(node, &["targets"])?;
-            ensure!(text.contains("60 targets, 60 up; by node: a ") && !text.contains("NOTE"), "{text}");
+            ensure!(
+                text.contains("60 targets, 60 up; by node: a ") && !text.contains("NOTE"),
+                "{text}"
+            );
             fetch_scrape_target_counts_per_node(node, total_targets)
         })?;
     }
@@ -211,7 +264,10 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     let frozen_node = nodes.remove(1);
     wait_until_all_targets_scraped(&mut nodes, &stubs, total_targets, frozen_at)?;
     let (_, text) = nodes[0].http_get("/api/v1/targets?state=active")?;
-    ensure!(text.contains("node b is unreachable"), "the unreachable node is named: {text}");
+    ensure!(
+        text.contains("node b is unreachable"),
+        "the unreachable node is named: {text}"
+    );
 
     let resumed_at = clock.now_ms();
     frozen_node.send_signal("CONT")?;
@@ -270,12 +326,25 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     wait_for_stored_targets(&mut nodes[0], total_targets)?;
     let stored = stored_samples_by_target(&nodes[0])?;
     let violations = find_scrape_violations(&stubs, &stored);
-    ensure!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
-    ensure!(stored.len() == total_targets, "{} targets are stored", stored.len());
+    ensure!(
+        violations.is_empty(),
+        "{} violations:\n{}",
+        violations.len(),
+        violations.join("\n")
+    );
+    ensure!(
+        stored.len() == total_targets,
+        "{} targets are stored",
+        stored.len()
+    );
 
-    let is_gap =
-        |pair: &[(i64, usize)]| pair[1].0 > stopped_at && pair[1].0 - pair[0].0 > INTERVAL_MS * 3 / 2;
-    let targets_with_gap = stored.values().filter(|samples| samples.windows(2).any(is_gap)).count();
+    let is_gap = |pair: &[(i64, usize)]| {
+        pair[1].0 > stopped_at && pair[1].0 - pair[0].0 > INTERVAL_MS * 3 / 2
+    };
+    let targets_with_gap = stored
+        .values()
+        .filter(|samples| samples.windows(2).any(is_gap))
+        .count();
     ensure!(
         targets_with_gap <= shares["d"] / 2,
         "{targets_with_gap} of {} targets missed a scrape when their node stopped",
@@ -288,10 +357,20 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
         began_ms / 1000,
         end / 1000
     );
-    let counts = nodes[0].get_api_data(&path)?["result"][0]["values"].as_array().context("counts")?.clone();
-    ensure!(counts.len() as i64 >= (end - began_ms) / 1000, "{} counts", counts.len());
+    let counts = nodes[0].get_api_data(&path)?["result"][0]["values"]
+        .as_array()
+        .context("counts")?
+        .clone();
+    ensure!(
+        counts.len() as i64 >= (end - began_ms) / 1000,
+        "{} counts",
+        counts.len()
+    );
     let expected_count = STATIC_TARGETS.to_string();
-    ensure!(counts.iter().all(|pair| pair[1] == expected_count.as_str()), "{counts:?}");
+    ensure!(
+        counts.iter().all(|pair| pair[1] == expected_count.as_str()),
+        "{counts:?}"
+    );
 
     // Check that the injected faults had an effect: stale scrapes of the resumed node were rejected
     // (fenced), and the killed node had targets.
@@ -308,7 +387,8 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     let stubs = Stubs::start()?;
     let dir = tempfile::tempdir()?;
     let config = write_shared_scrape_config(dir.path(), &stubs)?;
-    let (mut stores, peer) = three_nodes::start_cluster(dir.path(), &["--role=store,rule,alert", &config])?;
+    let (mut stores, peer) =
+        three_nodes::start_cluster(dir.path(), &["--role=store,rule,alert", &config])?;
     let start_scraper = |name: &str| -> Result<Node> {
         let (mut node, _) = three_nodes::spawn_node_of_three_node_cluster(
             dir.path(),
@@ -328,10 +408,15 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
         let status = fetch_status(node)?;
         let members = status["members"].as_array().context("members")?;
         let matching = members.iter().filter(|member| member["stores"] == stores);
-        Ok(matching.filter_map(|member| Some(member["name"].as_str()?.to_owned())).collect())
+        Ok(matching
+            .filter_map(|member| Some(member["name"].as_str()?.to_owned()))
+            .collect())
     };
     let shards = fetch_status(&stores[0])?["shards"].to_string();
-    ensure!(shards.matches("\"replica\"").count() == 8 * 3, "three replicas of eight shards: {shards}");
+    ensure!(
+        shards.matches("\"replica\"").count() == 8 * 3,
+        "three replicas of eight shards: {shards}"
+    );
 
     // A killed scrape node rejoins under its name, without an operator declaring it lost.
     first.kill()?;
@@ -352,10 +437,18 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
 
     // A scraper serves queries over the data of the storage nodes.
     first.poll_until_some(TIMEOUT, "a query on a scraper sees all targets", |node| {
-        Ok((node.query_value(&format!("count({METRIC})"), None)? == Some(total_targets as f64)).then_some(()))
+        Ok(
+            (node.query_value(&format!("count({METRIC})"), None)? == Some(total_targets as f64))
+                .then_some(()),
+        )
     })?;
     let violations = find_scrape_violations(&stubs, &stored_samples_by_target(&first)?);
-    ensure!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
+    ensure!(
+        violations.is_empty(),
+        "{} violations:\n{}",
+        violations.len(),
+        violations.join("\n")
+    );
     Ok(())
 }
 
@@ -376,7 +469,10 @@ scrape_configs:
         api.address
     );
     std::fs::write(dir.join("prometheus.yml"), config)?;
-    Ok(format!("--config.file={}", dir.join("prometheus.yml").display()))
+    Ok(format!(
+        "--config.file={}",
+        dir.join("prometheus.yml").display()
+    ))
 }
 
 #[test]
@@ -402,17 +498,29 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
             .collect()
     };
     let first_pids = discovering_pids(0);
-    ensure!(first_pids.len() == 1, "{first_pids:?} have queried the API server");
+    ensure!(
+        first_pids.len() == 1,
+        "{first_pids:?} have queried the API server"
+    );
     for node in &mut nodes {
         node.poll_until_some(TIMEOUT, "every node shows all targets", |node| {
             fetch_scrape_target_counts_per_node(node, PODS)
         })?;
         let targets = node.get_api_data("/api/v1/targets")?;
-        ensure!(targets["droppedTargetCounts"]["pods"] == 1, "{}", targets["droppedTargetCounts"]);
-        ensure!(targets["droppedTargets"][0]["discoveredLabels"]["__meta_kubernetes_pod_name"] == "x");
+        ensure!(
+            targets["droppedTargetCounts"]["pods"] == 1,
+            "{}",
+            targets["droppedTargetCounts"]
+        );
+        ensure!(
+            targets["droppedTargets"][0]["discoveredLabels"]["__meta_kubernetes_pod_name"] == "x"
+        );
     }
 
-    let index = nodes.iter().position(|node| first_pids.contains(&node.pid())).context("one of the nodes")?;
+    let index = nodes
+        .iter()
+        .position(|node| first_pids.contains(&node.pid()))
+        .context("one of the nodes")?;
     let dying = nodes.remove(index);
     let killed_at = clock.now_ms();
     dying.kill()?;
@@ -420,8 +528,11 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
     nodes[0].poll_until_some(TIMEOUT, "another node queries the API server", |_| {
         Ok((!discovering_pids(killed_at).is_empty()).then_some(()))
     })?;
-    let next =
-        api.recorded_requests().into_iter().find(|request| request.at_ms > killed_at).context("a request")?;
+    let next = api
+        .recorded_requests()
+        .into_iter()
+        .find(|request| request.at_ms > killed_at)
+        .context("a request")?;
     println!(
         "another node queries the API server {} ms after the first one was killed",
         next.at_ms - killed_at
@@ -447,7 +558,16 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
     wait_for_stored_targets(&mut nodes[0], 2 * PODS)?;
     let stored = stored_samples_by_target(&nodes[0])?;
     let violations = find_scrape_violations(&stubs, &stored);
-    ensure!(violations.is_empty(), "{} violations:\n{}", violations.len(), violations.join("\n"));
-    ensure!(stored.len() == 2 * PODS, "{} targets are stored", stored.len());
+    ensure!(
+        violations.is_empty(),
+        "{} violations:\n{}",
+        violations.len(),
+        violations.join("\n")
+    );
+    ensure!(
+        stored.len() == 2 * PODS,
+        "{} targets are stored",
+        stored.len()
+    );
     Ok(())
 }

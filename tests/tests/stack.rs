@@ -17,15 +17,24 @@ use tests::receivers::Receivers;
 use tests::remote_write::{Series, Version, encode_remote_write_v1, send_write_request};
 
 /// Metrics that only a cluster of several nodes exposes.
-const MULTI_NODE_METRICS: [&str; 2] = ["isobar_peer_sent_bytes_total", "isobar_ingest_retries_total"];
+const MULTI_NODE_METRICS: [&str; 2] = [
+    "isobar_peer_sent_bytes_total",
+    "isobar_ingest_retries_total",
+];
 
 /// The data directory in the container image.
 const CONTAINER_DATA_DIR: &str = "/var/lib/isobar";
 
 fn run_command(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("running {command:?}"))?;
+    let output = command
+        .output()
+        .with_context(|| format!("running {command:?}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    ensure!(output.status.success(), "{command:?}: {}", text(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "{command:?}: {}",
+        text(&output.stderr)
+    );
     Ok(text(&output.stdout))
 }
 
@@ -42,18 +51,26 @@ struct Panel {
 }
 
 fn load_grafana_dashboard_panels() -> Result<Vec<Panel>> {
-    let runbooks = std::fs::read_to_string(repository_path("docs/operate/runbooks.md"))?.to_lowercase();
+    let runbooks =
+        std::fs::read_to_string(repository_path("docs/operate/runbooks.md"))?.to_lowercase();
     let mut panels = Vec::new();
     for file in std::fs::read_dir(repository_path("deploy/grafana"))? {
         let path = file?.path();
         let dashboard: Value = serde_json::from_str(&std::fs::read_to_string(&path)?)?;
         for panel in dashboard["panels"].as_array().context("panels")? {
-            let title = format!("{}: {}", path.display(), panel["title"].as_str().context("a title")?);
+            let title = format!(
+                "{}: {}",
+                path.display(),
+                panel["title"].as_str().context("a title")?
+            );
             for link in panel["links"].as_array().context("links")? {
                 let url = link["url"].as_str().context("a URL")?;
-                let anchor = url.strip_prefix("${runbooks}").with_context(|| format!("{title}: {url}"))?;
-                let heading =
-                    anchor.strip_prefix('#').map_or("# ".to_owned(), |name| format!("\n## {name}\n"));
+                let anchor = url
+                    .strip_prefix("${runbooks}")
+                    .with_context(|| format!("{title}: {url}"))?;
+                let heading = anchor
+                    .strip_prefix('#')
+                    .map_or("# ".to_owned(), |name| format!("\n## {name}\n"));
                 ensure!(
                     runbooks.contains(&heading),
                     "{title}: docs/operate/runbooks.md has no section {anchor}"
@@ -61,12 +78,17 @@ fn load_grafana_dashboard_panels() -> Result<Vec<Panel>> {
             }
 
             let defaults = &panel["fieldConfig"]["defaults"];
-            ensure!(panel["description"].is_string(), "{title} has no description");
+            ensure!(
+                panel["description"].is_string(),
+                "{title} has no description"
+            );
             let queries = panel["targets"].as_array().context("targets")?.iter();
-            let queries =
-                queries.map(|target| target["expr"].as_str().map(str::to_owned)).collect::<Option<_>>();
+            let queries = queries
+                .map(|target| target["expr"].as_str().map(str::to_owned))
+                .collect::<Option<_>>();
             panels.push(Panel {
-                queries: queries.with_context(|| format!("{title} has a target without a query"))?,
+                queries: queries
+                    .with_context(|| format!("{title} has a target without a query"))?,
                 may_be_empty: defaults["noValue"] == "none" || defaults["noValue"] == "one node",
                 title,
             });
@@ -78,27 +100,46 @@ fn load_grafana_dashboard_panels() -> Result<Vec<Panel>> {
 /// Replaces the variables in a query as Grafana does, for all nodes and a target that is scraped
 /// every second.
 fn substitute_grafana_variables(query: &str) -> String {
-    query.replace("$instance", ".+").replace("$__rate_interval", "5s")
+    query
+        .replace("$instance", ".+")
+        .replace("$__rate_interval", "5s")
 }
 
 /// Appends the metric names in a PromQL syntax tree to `found`.
 fn collect_metric_names(tree: &Value, found: &mut Vec<String>) {
     match tree {
         Value::Object(fields) => {
-            if fields.get("type").is_some_and(|kind| kind == "vectorSelector" || kind == "matrixSelector") {
-                found.extend(fields.get("name").and_then(Value::as_str).map(str::to_owned));
+            if fields
+                .get("type")
+                .is_some_and(|kind| kind == "vectorSelector" || kind == "matrixSelector")
+            {
+                found.extend(
+                    fields
+                        .get("name")
+                        .and_then(Value::as_str)
+                        .map(str::to_owned),
+                );
             }
-            fields.values().for_each(|value| collect_metric_names(value, found));
+            fields
+                .values()
+                .for_each(|value| collect_metric_names(value, found));
         }
-        Value::Array(values) => values.iter().for_each(|value| collect_metric_names(value, found)),
+        Value::Array(values) => values
+            .iter()
+            .for_each(|value| collect_metric_names(value, found)),
         _ => {}
     }
 }
 
 /// Causes the errors that dashboard panels count: a rejected sample and rejected queries.
 fn cause_write_and_query_errors(node: &Node) -> Result<()> {
-    let now = node.query_value("vector(time()) * 1000", None)?.context("the time")?;
-    #[allow(clippy::cast_possible_truncation, reason = "the current time in milliseconds fits")]
+    let now = node
+        .query_value("vector(time()) * 1000", None)?
+        .context("the time")?;
+    #[allow(
+        clippy::cast_possible_truncation,
+        reason = "the current time in milliseconds fits"
+    )]
     let timestamp = now as i64;
     let mut client = node.client();
     for (value, status) in [(1.0, 204), (2.0, 400)] {
@@ -106,10 +147,18 @@ fn cause_write_and_query_errors(node: &Node) -> Result<()> {
             Series::from_labels(&[("__name__", "taken")]).with_float(timestamp, value)
         ]);
         let response = send_write_request(&mut client, Version::V1, None, &body)?;
-        ensure!(response.status == status, "{}: {}", response.status, response.text);
+        ensure!(
+            response.status == status,
+            "{}: {}",
+            response.status,
+            response.text
+        );
     }
 
-    for query in ["sum(", "isobar_replication_term%20*%20on()%20isobar_replication_term"] {
+    for query in [
+        "sum(",
+        "isobar_replication_term%20*%20on()%20isobar_replication_term",
+    ] {
         let (status, body) = node.http_get(&format!("/api/v1/query?query={query}"))?;
         ensure!((400..500).contains(&status), "{query}: {status} {body}");
     }
@@ -148,7 +197,10 @@ fn every_grafana_panel_query_returns_data() -> Result<()> {
     };
 
     std::fs::write(&config, configuration(""))?;
-    let mut node = Node::start(&dir.path().join("data"), &[&format!("--config.file={}", config.display())])?;
+    let mut node = Node::start(
+        &dir.path().join("data"),
+        &[&format!("--config.file={}", config.display())],
+    )?;
     std::fs::write(&config, configuration(&format!("'{}'", node.address)))?;
     node.send_signal("HUP")?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the node scrapes itself", |node| {
@@ -159,17 +211,27 @@ fn every_grafana_panel_query_returns_data() -> Result<()> {
     let metrics_reference = std::fs::read_to_string(repository_path("docs/reference/metrics.md"))?;
     let mut query_count = 0;
     for panel in &panels {
-        for query in panel.queries.iter().map(|query| substitute_grafana_variables(query)) {
+        for query in panel
+            .queries
+            .iter()
+            .map(|query| substitute_grafana_variables(query))
+        {
             let context = format!("{}: {query}", panel.title);
-            let tree = node.get_api_data(&format!("/api/v1/parse_query?query={}", percent_encode(&query)))?;
+            let tree = node.get_api_data(&format!(
+                "/api/v1/parse_query?query={}",
+                percent_encode(&query)
+            ))?;
             let mut metrics = Vec::new();
             collect_metric_names(&tree, &mut metrics);
             ensure!(!metrics.is_empty(), "{context} selects no metric");
 
             let mut needs_cluster = false;
             for metric in &metrics {
-                let family = ["_bucket", "_count", "_sum"].iter().find_map(|end| metric.strip_suffix(end));
-                let is_documented = |name: &str| metrics_reference.contains(&format!("| `{name}` |"));
+                let family = ["_bucket", "_count", "_sum"]
+                    .iter()
+                    .find_map(|end| metric.strip_suffix(end));
+                let is_documented =
+                    |name: &str| metrics_reference.contains(&format!("| `{name}` |"));
                 let is_synthetic = ["up", "ALERTS"].contains(&metric.as_str());
                 ensure!(
                     is_synthetic || is_documented(metric) || family.is_some_and(is_documented),
@@ -179,9 +241,11 @@ fn every_grafana_panel_query_returns_data() -> Result<()> {
                     needs_cluster = true;
                     continue;
                 }
-                node.poll_until_some(CLUSTER_TIMEOUT, &format!("{context}: {metric} exists"), |node| {
-                    node.query_value(&format!("count({metric})"), None)
-                })?;
+                node.poll_until_some(
+                    CLUSTER_TIMEOUT,
+                    &format!("{context}: {metric} exists"),
+                    |node| node.query_value(&format!("count({metric})"), None),
+                )?;
             }
 
             if !panel.may_be_empty && !needs_cluster {
@@ -203,12 +267,22 @@ fn every_grafana_panel_query_returns_data() -> Result<()> {
 /// Reads a YAML file as JSON. Returns `None` if the Python packages are unavailable.
 fn read_yaml(path: &Path) -> Result<Option<Value>> {
     let requirements = repository_path("deploy/helm/check/requirements.txt");
-    let python = run_command(Command::new(script_path("python.sh")).arg(requirements).arg("helm"));
-    if !has_test_prerequisites("peers", python.as_ref().err().map(|error| format!("{error:#}"))) {
+    let python = run_command(
+        Command::new(script_path("python.sh"))
+            .arg(requirements)
+            .arg("helm"),
+    );
+    if !has_test_prerequisites(
+        "peers",
+        python.as_ref().err().map(|error| format!("{error:#}")),
+    ) {
         return Ok(None);
     }
-    let program = "import json, sys, yaml; json.dump(yaml.safe_load(open(sys.argv[1])), sys.stdout)";
-    Ok(Some(serde_json::from_str(&run_command(Command::new(python?).args(["-c", program]).arg(path))?)?))
+    let program =
+        "import json, sys, yaml; json.dump(yaml.safe_load(open(sys.argv[1])), sys.stdout)";
+    Ok(Some(serde_json::from_str(&run_command(
+        Command::new(python?).args(["-c", program]).arg(path),
+    )?)?))
 }
 
 /// Returns the mounts of a service: the directory or volume, and its path in the container.
@@ -224,14 +298,18 @@ fn compose_service_volume_mounts(service: &Value) -> Result<Vec<(String, String)
 #[test]
 fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     let dir = repository_path("deploy/compose");
-    let Some(compose) = read_yaml(&dir.join("compose.yml"))? else { return Ok(()) };
+    let Some(compose) = read_yaml(&dir.join("compose.yml"))? else {
+        return Ok(());
+    };
     let services = compose["services"].as_object().context("services")?;
     for (name, service) in services {
         for (from, to) in compose_service_volume_mounts(service)? {
             let exists = if from.starts_with('.') {
                 dir.join(&from).is_dir()
             } else {
-                compose["volumes"].as_object().is_some_and(|volumes| volumes.contains_key(&from))
+                compose["volumes"]
+                    .as_object()
+                    .is_some_and(|volumes| volumes.contains_key(&from))
             };
             ensure!(exists, "{name} mounts {from} at {to}, which does not exist");
         }
@@ -239,29 +317,48 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
 
     // Grafana's provisioning refers to the node by its service name, and to the dashboards by their
     // mount path.
-    let sources = read_yaml(&dir.join("grafana/datasources/isobar.yml"))?.context("data sources")?;
+    let sources =
+        read_yaml(&dir.join("grafana/datasources/isobar.yml"))?.context("data sources")?;
     for source in sources["datasources"].as_array().context("data sources")? {
         ensure!(source["url"] == "http://isobar:9090", "{source}");
     }
 
-    let dashboards = read_yaml(&dir.join("grafana/dashboards/isobar.yml"))?.context("dashboards")?;
-    let path = dashboards["providers"][0]["options"]["path"].as_str().context("a path")?;
-    let mounted = compose_service_volume_mounts(&services["grafana"])?.into_iter().find(|(_, to)| to == path);
+    let dashboards =
+        read_yaml(&dir.join("grafana/dashboards/isobar.yml"))?.context("dashboards")?;
+    let path = dashboards["providers"][0]["options"]["path"]
+        .as_str()
+        .context("a path")?;
+    let mounted = compose_service_volume_mounts(&services["grafana"])?
+        .into_iter()
+        .find(|(_, to)| to == path);
     let (from, _) = mounted.with_context(|| format!("nothing is mounted at {path}"))?;
-    let home = services["grafana"]["environment"]["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"].as_str();
-    let home = home.and_then(|home| home.strip_prefix(path)).context("a home dashboard")?;
-    ensure!(dir.join(from).join(home.trim_start_matches('/')).is_file(), "there is no {home}");
+    let home =
+        services["grafana"]["environment"]["GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH"].as_str();
+    let home = home
+        .and_then(|home| home.strip_prefix(path))
+        .context("a home dashboard")?;
+    ensure!(
+        dir.join(from).join(home.trim_start_matches('/')).is_file(),
+        "there is no {home}"
+    );
 
     if !has_test_prerequisites("root", packets::missing_network_namespace_prerequisite()) {
         return Ok(());
     }
 
     let temp_dir = tempfile::tempdir()?;
-    let archive = run_command(Command::new(script_path("image.sh")).arg(binary_path()).arg(temp_dir.path()))?;
+    let archive = run_command(
+        Command::new(script_path("image.sh"))
+            .arg(binary_path())
+            .arg(temp_dir.path()),
+    )?;
     let service = &services["isobar"];
     let image = service["image"].as_str().context("an image")?;
     let version = image.strip_prefix("isobar:").context("a version")?;
-    ensure!(archive.contains(&format!("isobar_{version}_")), "{image}, but `make image` makes {archive}");
+    ensure!(
+        archive.contains(&format!("isobar_{version}_")),
+        "{image}, but `make image` makes {archive}"
+    );
     run_command(
         Command::new(script_path("image-run.sh"))
             .args(["unpack", &archive])
@@ -271,16 +368,29 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
     // Prepare the mounts, arguments and hosts file that a container engine adds to the image.
     let pod = temp_dir.path().join("pod");
     let files = pod.join("files");
-    for (from, to) in
-        compose_service_volume_mounts(service)?.iter().filter(|(_, to)| to != CONTAINER_DATA_DIR)
+    for (from, to) in compose_service_volume_mounts(service)?
+        .iter()
+        .filter(|(_, to)| to != CONTAINER_DATA_DIR)
     {
         let target = files.join(to.trim_start_matches('/'));
         std::fs::create_dir_all(&target)?;
-        run_command(Command::new("cp").arg("-r").arg(dir.join(from).join(".")).arg(target))?;
+        run_command(
+            Command::new("cp")
+                .arg("-r")
+                .arg(dir.join(from).join("."))
+                .arg(target),
+        )?;
     }
 
-    let arguments = service["command"].as_array().context("a command")?.iter().filter_map(Value::as_str);
-    std::fs::write(pod.join("arguments"), arguments.collect::<Vec<_>>().join("\n"))?;
+    let arguments = service["command"]
+        .as_array()
+        .context("a command")?
+        .iter()
+        .filter_map(Value::as_str);
+    std::fs::write(
+        pod.join("arguments"),
+        arguments.collect::<Vec<_>>().join("\n"),
+    )?;
     std::fs::write(pod.join("hosts"), "127.0.0.1 localhost\n")?;
     let volume = pod.join("volume");
     std::fs::create_dir_all(&volume)?;
@@ -288,9 +398,22 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
 
     let network = PacketNetwork::new(1)?;
     let mut options = network.launch_options(0);
-    let arguments = [script_path("image-run.sh"), temp_dir.path().join("image"), pod];
-    options.wrapper.extend(arguments.map(|word| word.display().to_string()));
-    let mut node = Node::spawn_with_options(&volume, &[], &LaunchOptions { listen: None, ..options })?;
+    let arguments = [
+        script_path("image-run.sh"),
+        temp_dir.path().join("image"),
+        pod,
+    ];
+    options
+        .wrapper
+        .extend(arguments.map(|word| word.display().to_string()));
+    let mut node = Node::spawn_with_options(
+        &volume,
+        &[],
+        &LaunchOptions {
+            listen: None,
+            ..options
+        },
+    )?;
     node.wait_until_ready()?;
     node.address = network.client_and_peer_addresses(0).0;
 
@@ -302,8 +425,13 @@ fn the_compose_file_starts_a_node_that_monitors_itself() -> Result<()> {
         let watchdog = node.query_value("ALERTS{alertname=\"IsobarWatchdog\"}", None)?;
         Ok(recorded.zip(watchdog))
     })?;
-    let receivers = node.client().fetch_status_and_body("GET", "/api/v2/receivers", &[], &[])?;
-    ensure!(receivers.0 == 200 && String::from_utf8_lossy(&receivers.1).contains("team"), "{receivers:?}");
+    let receivers = node
+        .client()
+        .fetch_status_and_body("GET", "/api/v2/receivers", &[], &[])?;
+    ensure!(
+        receivers.0 == 200 && String::from_utf8_lossy(&receivers.1).contains("team"),
+        "{receivers:?}"
+    );
     let (status, log) = node.stop()?;
     ensure!(status.success(), "{status}: {}", log.join("\n"));
     Ok(())

@@ -23,7 +23,11 @@ struct StatefulSet {
 
 impl StatefulSet {
     fn new(replicas: usize) -> Result<Self> {
-        let set = Self { dir: tempfile::tempdir()?, api: MockKubernetes::start()?, pods: BTreeMap::new() };
+        let set = Self {
+            dir: tempfile::tempdir()?,
+            api: MockKubernetes::start()?,
+            pods: BTreeMap::new(),
+        };
         let kubeconfig = json!({
             "current-context": "a", "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
             "clusters": [{"name": "a", "cluster": {"server": format!("http://{}", set.api.address)}}], "users": [{"name": "a", "user": {}}],
@@ -47,16 +51,30 @@ impl StatefulSet {
     /// Starts the node of the pod with `ordinal`. Each start uses a new address.
     fn start_pod(&mut self, ordinal: usize) -> Result<()> {
         let name = format!("db-{ordinal}");
-        self.api.put_object("v1/pods", json!({"metadata": {"namespace": "ns", "name": name}}));
-        let mut flags = ["--config.file=/dev/null", "--cluster.shards=3", "--cluster.statefulset=ns/db"]
-            .map(String::from)
-            .to_vec();
+        self.api.put_object(
+            "v1/pods",
+            json!({"metadata": {"namespace": "ns", "name": name}}),
+        );
+        let mut flags = [
+            "--config.file=/dev/null",
+            "--cluster.shards=3",
+            "--cluster.statefulset=ns/db",
+        ]
+        .map(String::from)
+        .to_vec();
         flags.extend([
             format!("--node.name={name}"),
             format!("--cluster.kubeconfig-file={}", self.kubeconfig_path()),
         ]);
-        flags.extend(self.pods.values().map(|(_, address)| format!("--cluster.join={address}")));
-        self.pods.insert(ordinal, cluster::spawn_cluster_node(&self.dir.path().join(name), &flags)?);
+        flags.extend(
+            self.pods
+                .values()
+                .map(|(_, address)| format!("--cluster.join={address}")),
+        );
+        self.pods.insert(
+            ordinal,
+            cluster::spawn_cluster_node(&self.dir.path().join(name), &flags)?,
+        );
         Ok(())
     }
 
@@ -70,15 +88,24 @@ impl StatefulSet {
                 "namespace": "ns", "name": format!("db-{ordinal}"),
                 "deletionTimestamp": "2030-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace_seconds,
             });
-            self.api.put_object("v1/pods", json!({"metadata": metadata}));
+            self.api
+                .put_object("v1/pods", json!({"metadata": metadata}));
         }
-        ordinals.iter().try_for_each(|ordinal| self.pod_node(*ordinal).send_signal("TERM"))
+        ordinals
+            .iter()
+            .try_for_each(|ordinal| self.pod_node(*ordinal).send_signal("TERM"))
     }
 
     /// Waits for a pod to exit, and returns its log.
     fn wait_for_exit(&mut self, ordinal: usize) -> Result<String> {
-        let (_, log) = self.pods.remove(&ordinal).context("a running pod")?.0.wait_for_exit()?;
-        self.api.delete_object("v1/pods", "ns", &format!("db-{ordinal}"));
+        let (_, log) = self
+            .pods
+            .remove(&ordinal)
+            .context("a running pod")?
+            .0
+            .wait_for_exit()?;
+        self.api
+            .delete_object("v1/pods", "ns", &format!("db-{ordinal}"));
         Ok(log.join("\n"))
     }
 
@@ -88,13 +115,16 @@ impl StatefulSet {
         description: &str,
         predicate: impl Fn(&Value) -> bool,
     ) -> Result<()> {
-        self.pod_node(ordinal).poll_until_some(CLUSTER_TIMEOUT, description, |node| {
-            Ok(predicate(&fetch_status(node)?).then_some(()))
-        })
+        self.pod_node(ordinal)
+            .poll_until_some(CLUSTER_TIMEOUT, description, |node| {
+                Ok(predicate(&fetch_status(node)?).then_some(()))
+            })
     }
 
     fn wait_for_note_in_cluster_status(&mut self, ordinal: usize, note: &str) -> Result<()> {
-        self.wait_for_status(ordinal, note, |status| status["notes"].to_string().contains(note))
+        self.wait_for_status(ordinal, note, |status| {
+            status["notes"].to_string().contains(note)
+        })
     }
 
     fn wait_until_healthy(&mut self) -> Result<()> {
@@ -103,13 +133,16 @@ impl StatefulSet {
             .filter(|(node, _)| node.address.is_empty())
             .try_for_each(|(node, _)| node.wait_until_ready())?;
         let count = self.pods.len();
-        self.wait_for_status(0, "the cluster is healthy", |status| is_healthy_status(status, count))
+        self.wait_for_status(0, "the cluster is healthy", |status| {
+            is_healthy_status(status, count)
+        })
     }
 
     fn write_sample_round(&mut self, writer: &mut Writer) -> Result<()> {
-        self.pod_node(0).poll_until_some(CLUSTER_TIMEOUT, "a write succeeds", |node| {
-            Ok((writer.retry_or_send_next_write(&node.address)?.status < 300).then_some(()))
-        })
+        self.pod_node(0)
+            .poll_until_some(CLUSTER_TIMEOUT, "a write succeeds", |node| {
+                Ok((writer.retry_or_send_next_write(&node.address)?.status < 300).then_some(()))
+            })
     }
 }
 
@@ -122,8 +155,10 @@ fn deleted_pods_keep_the_quorum_and_a_lost_volume_is_replaced() -> Result<()> {
     set.set_replicas(1);
     set.pod_node(0).wait_until_ready()?;
     set.write_sample_round(&mut writer)?;
-    let address =
-        fetch_status(set.pod_node(0))?["members"][0]["address"].as_str().context("an address")?.to_owned();
+    let address = fetch_status(set.pod_node(0))?["members"][0]["address"]
+        .as_str()
+        .context("an address")?
+        .to_owned();
     set.pods.get_mut(&0).context("a pod")?.1 = address;
 
     set.set_replicas(3);
@@ -135,16 +170,23 @@ fn deleted_pods_keep_the_quorum_and_a_lost_volume_is_replaced() -> Result<()> {
     set.wait_for_exit(1)?;
     set.wait_for_note_in_cluster_status(2, "would lose its quorum; waiting for db-1")?;
     set.write_sample_round(&mut writer)?;
-    ensure!(set.pod_node(2).http_get("/metrics")?.1.contains("\nisobar_cluster_shutdown_delayed 1"));
+    ensure!(
+        set.pod_node(2)
+            .http_get("/metrics")?
+            .1
+            .contains("\nisobar_cluster_shutdown_delayed 1")
+    );
 
     std::fs::remove_dir_all(set.dir.path().join("db-1"))?;
     set.start_pod(1)?;
     set.pod_node(1).wait_until_ready()?;
     set.wait_for_exit(2)?;
     set.write_sample_round(&mut writer)?;
-    set.pod_node(1).poll_until_some(CLUSTER_TIMEOUT, "the new volume has every sample", |node| {
-        writer.check_stored_samples(node).map(Some)
-    })?;
+    set.pod_node(1).poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the new volume has every sample",
+        |node| writer.check_stored_samples(node).map(Some),
+    )?;
 
     // A pod does not wait for the quorum before exiting if its grace period is short or the
     // StatefulSet is deleted.
@@ -164,15 +206,19 @@ fn a_scale_down_drains_and_removes_nodes_unless_too_few_would_remain() -> Result
     set.wait_until_healthy()?;
     set.write_sample_round(&mut writer)?;
 
-    let drained =
-        |count| move |status: &Value| status.to_string().matches("\"drained\":true").count() == count;
+    let drained = |count| {
+        move |status: &Value| status.to_string().matches("\"drained\":true").count() == count
+    };
     set.set_replicas(4);
     set.wait_for_status(0, "one node is drained", drained(1))?;
 
     // Restart all pods and revert the scale-down while they are down, so that no running process
     // remembers the lower replica count.
     let mut kill = |ordinal| {
-        set.pod_node(ordinal).send_signal("KILL").and_then(|()| set.wait_for_exit(ordinal)).map(drop)
+        set.pod_node(ordinal)
+            .send_signal("KILL")
+            .and_then(|()| set.wait_for_exit(ordinal))
+            .map(drop)
     };
     (0..5).try_for_each(&mut kill)?;
     set.set_replicas(5);
@@ -207,14 +253,25 @@ fn a_scale_down_drains_and_removes_nodes_unless_too_few_would_remain() -> Result
 fn create_secret_command_creates_the_kubernetes_peer_secret_only_once() -> Result<()> {
     let set = StatefulSet::new(3)?;
     let create = |cluster: &str| {
-        let arguments = ["cluster", "create-secret", "peers", "--namespace=ns", "--cluster.name", cluster];
-        Command::new(binary_path()).args(arguments).args(["--kubeconfig", &set.kubeconfig_path()]).output()
+        let arguments = [
+            "cluster",
+            "create-secret",
+            "peers",
+            "--namespace=ns",
+            "--cluster.name",
+            cluster,
+        ];
+        Command::new(binary_path())
+            .args(arguments)
+            .args(["--kubeconfig", &set.kubeconfig_path()])
+            .output()
     };
     ensure!(create("eu")?.stdout.starts_with(b"created"));
     ensure!(create("eu")?.stdout.ends_with(b"unchanged\n"));
     let other = create("us")?;
     ensure!(
-        !other.status.success() && String::from_utf8(other.stderr)?.contains("belongs to cluster \"eu\"")
+        !other.status.success()
+            && String::from_utf8(other.stderr)?.contains("belongs to cluster \"eu\"")
     );
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Data directories of earlier versions open without loss: the same queries return the same results after a start, after a
-//! flush and another start, and from every node of a cluster.
+//! Data directories of earlier versions open without loss: the same queries return the same results
+//! after a start, after a flush and another start, and from every node of a cluster.
 //!
-//! The directories are in `tests/stored`, whose README describes them. `ISOBAR_STORED_DIR` may name a directory with more
-//! versions in the same layout.
+//! The directories are in `tests/stored`, whose README describes them. `ISOBAR_STORED_DIR` may name
+//! a directory with more versions in the same layout.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,31 +12,47 @@ use serde_json::Value;
 use tests::cluster::{CLUSTER_TIMEOUT, poll_healthy, spawn_cluster_node};
 use tests::node::{Node, binary_path};
 
-const FLAGS: &[&str] = &["--config.file=/dev/null", "--storage.tsdb.retention.time=100y"];
+const FLAGS: &[&str] = &[
+    "--config.file=/dev/null",
+    "--storage.tsdb.retention.time=100y",
+];
 /// The peer secret of the clusters whose data directories are in `tests/stored`.
 const SECRET: &str = "bar-secret-0123456789abcdef";
 
 /// Returns the files with recorded query results (`VERSION.json`) in `directory`, sorted.
 fn list_recorded_query_result_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))? {
+    for entry in
+        std::fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))?
+    {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "json") {
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "json")
+        {
             files.push(path);
         }
     }
     files.sort();
-    ensure!(!files.is_empty(), "{} holds no results", directory.display());
+    ensure!(
+        !files.is_empty(),
+        "{} holds no results",
+        directory.display()
+    );
     Ok(files)
 }
 
 /// Returns the files with recorded query results of the versions in the repository, then those of
 /// other versions in `ISOBAR_STORED_DIR`.
 fn recorded_query_result_files_of_all_versions() -> Result<Vec<PathBuf>> {
-    let mut files = list_recorded_query_result_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("stored"))?;
+    let mut files =
+        list_recorded_query_result_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("stored"))?;
     if let Some(directory) = std::env::var_os("ISOBAR_STORED_DIR") {
         for file in list_recorded_query_result_files(Path::new(&directory))? {
-            if files.iter().all(|existing| existing.file_name() != file.file_name()) {
+            if files
+                .iter()
+                .all(|existing| existing.file_name() != file.file_name())
+            {
                 files.push(file);
             }
         }
@@ -52,10 +68,19 @@ fn data_dir_archive_path(results: &Path, kind: &str) -> Result<PathBuf> {
 /// Unpacks a version's archive of the given `kind` into the directory `destination`.
 fn unpack_data_dir_archive(results: &Path, kind: &str, destination: &Path) -> Result<()> {
     let archive = data_dir_archive_path(results, kind)?;
-    let output =
-        Command::new("tar").arg("--zstd").arg("-xf").arg(&archive).arg("-C").arg(destination).output()?;
+    let output = Command::new("tar")
+        .arg("--zstd")
+        .arg("-xf")
+        .arg(&archive)
+        .arg("-C")
+        .arg(destination)
+        .output()?;
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "unpacking {} (needs tar and zstd): {stderr}", archive.display());
+    ensure!(
+        output.status.success(),
+        "unpacking {} (needs tar and zstd): {stderr}",
+        archive.display()
+    );
     Ok(())
 }
 
@@ -76,7 +101,12 @@ fn normalize_query_result_series(result: &Value) -> Vec<String> {
 
     let mut result = result.clone();
     convert_numbers_to_floats(&mut result);
-    let mut series: Vec<String> = result.as_array().into_iter().flatten().map(Value::to_string).collect();
+    let mut series: Vec<String> = result
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(Value::to_string)
+        .collect();
     series.sort();
     series
 }
@@ -94,7 +124,10 @@ fn check_queries_match_recorded_results(node: &Node, results: &Path) -> Result<(
         ensure!(!old.is_empty(), "{query} has no recorded series");
         let missing: Vec<&String> = old.iter().filter(|series| !new.contains(series)).collect();
         let unexpected: Vec<&String> = new.iter().filter(|series| !old.contains(series)).collect();
-        ensure!(old == new, "{query} at {time}: {missing:#?} became {unexpected:#?}");
+        ensure!(
+            old == new,
+            "{query} at {time}: {missing:#?} became {unexpected:#?}"
+        );
     }
     Ok(())
 }
@@ -111,7 +144,8 @@ fn data_directory_of_a_killed_node_of_an_earlier_version_opens_without_loss() ->
         let (status, log) = node.stop()?;
         ensure!(status.success(), "{}", log.join("\n"));
         let node = Node::start(&data, FLAGS)?;
-        check_queries_match_recorded_results(&node, &results).context("after a flush and another start")?;
+        check_queries_match_recorded_results(&node, &results)
+            .context("after a flush and another start")?;
     }
     Ok(())
 }
@@ -159,15 +193,27 @@ fn backups_of_earlier_versions_restore() -> Result<()> {
 
         let data = directory.path().join("data");
         let output = Command::new(binary_path())
-            .args(["tsdb", "restore", &format!("--storage.tsdb.path={}", data.display())])
-            .arg(format!("file://{}", directory.path().join("backup").display()))
+            .args([
+                "tsdb",
+                "restore",
+                &format!("--storage.tsdb.path={}", data.display()),
+            ])
+            .arg(format!(
+                "file://{}",
+                directory.path().join("backup").display()
+            ))
             .output()?;
-        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
 
         let node = Node::start(&data, FLAGS)?;
         check_queries_match_recorded_results(&node, &results)?;
         ensure!(
-            node.query_value("count(last_over_time(late{n='now'}[100y]))", Some(4e9))?.is_some(),
+            node.query_value("count(last_over_time(late{n='now'}[100y]))", Some(4e9))?
+                .is_some(),
             "the unsealed day is missing"
         );
         restored += 1;
@@ -207,7 +253,8 @@ fn cluster_data_directories_of_earlier_versions_open_without_loss() -> Result<()
         }
         nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
         for (index, node) in nodes.iter().enumerate() {
-            check_queries_match_recorded_results(node, &results).with_context(|| format!("node n{index}"))?;
+            check_queries_match_recorded_results(node, &results)
+                .with_context(|| format!("node n{index}"))?;
         }
     }
     Ok(())

@@ -22,7 +22,9 @@ fn request_as_tenant(
 ) -> Result<(u16, String)> {
     let mut headers = Vec::new();
     headers.extend(tenant.map(|tenant| ("X-Scope-OrgID", tenant)));
-    let (status, body) = node.client().fetch_status_and_body(method, path, &headers, body)?;
+    let (status, body) = node
+        .client()
+        .fetch_status_and_body(method, path, &headers, body)?;
     Ok((status, String::from_utf8_lossy(&body).into_owned()))
 }
 
@@ -37,7 +39,10 @@ fn build_remote_write_body_with_canary_string(mark: &str, now: i64, value: f64) 
         ("shared", "label"),
     ]
     .map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let pairs: Vec<(&str, &str)> = pairs.iter().map(|(n, v)| (n.as_str(), v.as_str())).collect();
+    let pairs: Vec<(&str, &str)> = pairs
+        .iter()
+        .map(|(n, v)| (n.as_str(), v.as_str()))
+        .collect();
 
     let trace = format!("{mark}_trace");
     let samples = [(now - 20_000, value), (now - 10_000, value)];
@@ -69,10 +74,18 @@ fn build_api_url_selecting_all_data(endpoint: &Endpoint, now: i64) -> String {
         if parameter.location == ParameterLocation::Path {
             path = path.replace(&format!("{{{}}}", parameter.name), &value);
         } else {
-            query.push(format!("{}={}", percent_encode(parameter.name), percent_encode(&value)));
+            query.push(format!(
+                "{}={}",
+                percent_encode(parameter.name),
+                percent_encode(&value)
+            ));
         }
     }
-    if query.is_empty() { path } else { format!("{path}?{}", query.join("&")) }
+    if query.is_empty() {
+        path
+    } else {
+        format!("{path}?{}", query.join("&"))
+    }
 }
 
 fn start_multi_tenant_node(dir: &Path) -> Result<Node> {
@@ -139,11 +152,17 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
                     let body = encode_read_request(now - 60_000, now, "__name__", ".+", false);
                     let streamed = encode_read_request(now - 60_000, now, "__name__", ".+", true);
                     let (status, text) = request_as_tenant(&node, tenant, "POST", &path, &body)?;
-                    (status, text + &request_as_tenant(&node, tenant, "POST", &path, &streamed)?.1)
+                    (
+                        status,
+                        text + &request_as_tenant(&node, tenant, "POST", &path, &streamed)?.1,
+                    )
                 } else {
                     request_as_tenant(&node, tenant, method, &path, &[])?
                 };
-                ensure!(status < 500 || status == 501, "{method} {path}: {status} {text}");
+                ensure!(
+                    status < 500 || status == 501,
+                    "{method} {path}: {status} {text}"
+                );
                 if tenant == Some("red") {
                     canary_responses += usize::from(text.contains(CANARY));
                 } else {
@@ -151,7 +170,10 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
                 }
                 // `/metrics` is exempt, because the node's own metrics belong to no tenant.
                 if tenant == Some("nobody") && endpoint.path != "/metrics" {
-                    ensure!(!text.contains("own_blue") && !text.contains("house_job\""), "{path}: {text}");
+                    ensure!(
+                        !text.contains("own_blue") && !text.contains("house_job\""),
+                        "{path}: {text}"
+                    );
                 }
             }
         }
@@ -159,7 +181,10 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
 
     // The marker string in the data of the tenant `red` must appear in its responses from query,
     // query_range, series, labels, values, metadata, search, read, federate and tsdb.
-    ensure!(canary_responses >= 15, "only {canary_responses} responses to red show red's data");
+    ensure!(
+        canary_responses >= 15,
+        "only {canary_responses} responses to red show red's data"
+    );
 
     // Series with the same name and labels in two tenants are separate series.
     for (tenant, value) in [("red", "\"1\""), ("blue", "\"2\"")] {
@@ -167,27 +192,50 @@ fn no_endpoint_shows_or_changes_another_tenants_data() -> Result<()> {
         ensure!(text.contains(value), "{tenant}: {text}");
     }
     // Scraped series belong to the default tenant, which needs no header.
-    node.poll_until_some(std::time::Duration::from_secs(30), "the default tenant's scrape", |n| {
-        Ok(query_as_tenant(n, None, "up")?.contains("house_job").then_some(()))
-    })?;
+    node.poll_until_some(
+        std::time::Duration::from_secs(30),
+        "the default tenant's scrape",
+        |n| {
+            Ok(query_as_tenant(n, None, "up")?
+                .contains("house_job")
+                .then_some(()))
+        },
+    )?;
     ensure!(query_as_tenant(&node, Some("house"), "up")?.contains("house_job"));
     ensure!(!query_as_tenant(&node, Some("red"), "up")?.contains("house_job"));
 
     // A deletion of all series affects only the requesting tenant.
-    let delete_all_path =
-        format!("/api/v1/admin/tsdb/delete_series?match[]={}", percent_encode("{__name__=~\".+\"}"));
+    let delete_all_path = format!(
+        "/api/v1/admin/tsdb/delete_series?match[]={}",
+        percent_encode("{__name__=~\".+\"}")
+    );
     let (status, text) = request_as_tenant(&node, Some("blue"), "POST", &delete_all_path, &[])?;
     ensure!(status == 204, "{status} {text}");
-    ensure!(!query_as_tenant(&node, Some("blue"), "same")?.contains("\"2\""), "blue's series is deleted");
-    ensure!(query_as_tenant(&node, Some("red"), "same")?.contains("\"1\""), "red's series is kept");
+    ensure!(
+        !query_as_tenant(&node, Some("blue"), "same")?.contains("\"2\""),
+        "blue's series is deleted"
+    );
+    ensure!(
+        query_as_tenant(&node, Some("red"), "same")?.contains("\"1\""),
+        "red's series is kept"
+    );
 
     // Tenant isolation also holds after a restart.
     node.stop()?;
     let node = start_multi_tenant_node(dir.path())?;
     ensure!(query_as_tenant(&node, Some("red"), "same")?.contains("\"1\""));
     ensure!(!query_as_tenant(&node, Some("blue"), "{__name__=~\".+\"}")?.contains(CANARY));
-    let (status, text) = request_as_tenant(&node, Some("../red"), "GET", "/api/v1/query?query=same", &[])?;
-    ensure!(status == 400 && text.contains("invalid X-Scope-OrgID"), "{status} {text}");
+    let (status, text) = request_as_tenant(
+        &node,
+        Some("../red"),
+        "GET",
+        "/api/v1/query?query=same",
+        &[],
+    )?;
+    ensure!(
+        status == 400 && text.contains("invalid X-Scope-OrgID"),
+        "{status} {text}"
+    );
     Ok(())
 }
 
@@ -219,17 +267,25 @@ fn a_user_bound_to_a_tenant_cannot_read_or_change_other_tenants() -> Result<()> 
     let node = Node::start(&dir.path().join("data"), &flags)?;
     let now = SystemClock::new().now_ms();
 
-    let request =
-        |user: &str, tenant: &str, method: &str, path: &str, body: &[u8]| -> Result<(u16, String)> {
-            let mut headers = vec![("Authorization", user)];
-            headers.extend(Some(("X-Scope-OrgID", tenant)).filter(|(_, tenant)| !tenant.is_empty()));
-            let (status, body) = node.client().fetch_status_and_body(method, path, &headers, body)?;
-            Ok((status, String::from_utf8_lossy(&body).into_owned()))
-        };
+    let request = |user: &str,
+                   tenant: &str,
+                   method: &str,
+                   path: &str,
+                   body: &[u8]|
+     -> Result<(u16, String)> {
+        let mut headers = vec![("Authorization", user)];
+        headers.extend(Some(("X-Scope-OrgID", tenant)).filter(|(_, tenant)| !tenant.is_empty()));
+        let (status, body) = node
+            .client()
+            .fetch_status_and_body(method, path, &headers, body)?;
+        Ok((status, String::from_utf8_lossy(&body).into_owned()))
+    };
 
-    for (user, tenant, mark, expected) in
-        [(ROOT, "red", CANARY, 204), (ALICE, "blue", "own_blue", 204), (ALICE, "red", "never", 403)]
-    {
+    for (user, tenant, mark, expected) in [
+        (ROOT, "red", CANARY, 204),
+        (ALICE, "blue", "own_blue", 204),
+        (ALICE, "red", "never", 403),
+    ] {
         let (status, text) = request(
             user,
             tenant,
@@ -241,7 +297,10 @@ fn a_user_bound_to_a_tenant_cannot_read_or_change_other_tenants() -> Result<()> 
     }
 
     let mut own_data_responses = 0;
-    for endpoint in all_http_endpoints().iter().filter(|endpoint| endpoint.media != ResponseMedia::Events) {
+    for endpoint in all_http_endpoints()
+        .iter()
+        .filter(|endpoint| endpoint.media != ResponseMedia::Events)
+    {
         for method in endpoint.methods {
             let path = build_api_url_selecting_all_data(endpoint, now);
             let body = match endpoint.path.as_str() {
@@ -250,19 +309,28 @@ fn a_user_bound_to_a_tenant_cannot_read_or_change_other_tenants() -> Result<()> 
             };
             for tenant in ["red", "", "anonymous"] {
                 let (status, text) = request(ALICE, tenant, method, &path, &body)?;
-                ensure!(!text.contains(CANARY), "{tenant:?} {method} {path}: {status} {text}");
+                ensure!(
+                    !text.contains(CANARY),
+                    "{tenant:?} {method} {path}: {status} {text}"
+                );
                 own_data_responses += usize::from(text.contains("own_blue"));
             }
         }
     }
-    ensure!(own_data_responses >= 10, "only {own_data_responses} responses show alice's own data");
+    ensure!(
+        own_data_responses >= 10,
+        "only {own_data_responses} responses show alice's own data"
+    );
 
     // Alice has now requested every endpoint, including those that delete data, stop the node and
     // remove members. Only the data of her own tenant may have changed.
     let (status, text) = request(ROOT, "red", "GET", "/api/v1/query?query=same", &[])?;
     ensure!(status == 200 && text.contains("\"1\""), "{status} {text}");
     let (_, text) = request(ROOT, "blue", "GET", "/api/v1/query?query=same", &[])?;
-    ensure!(!text.contains("\"1\""), "alice's deletion removes her own series: {text}");
+    ensure!(
+        !text.contains("\"1\""),
+        "alice's deletion removes her own series: {text}"
+    );
     node.stop()?;
     Ok(())
 }

@@ -42,13 +42,24 @@ fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
     let mut node = Node::start(&dir.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
     let query_status = |node: &Node, authorization: &str| -> Result<u16> {
         let headers = [("Authorization", authorization)];
-        Ok(node.client().fetch_status_and_body("GET", "/api/v1/query?query=1", &headers, &[])?.0)
+        Ok(node
+            .client()
+            .fetch_status_and_body("GET", "/api/v1/query?query=1", &headers, &[])?
+            .0)
     };
 
-    for path in ["/-/ready", "/-/healthy", "/metrics", "/api/v1/query?query=1", "/graph"] {
+    for path in [
+        "/-/ready",
+        "/-/healthy",
+        "/metrics",
+        "/api/v1/query?query=1",
+        "/graph",
+    ] {
         ensure!(node.http_get(path)?.0 == 401, "{path}");
     }
-    let (status, _) = node.client().fetch_status_and_body("POST", "/api/v1/write", &[], &[])?;
+    let (status, _) = node
+        .client()
+        .fetch_status_and_body("POST", "/api/v1/write", &[], &[])?;
     ensure!(status == 401, "{status}");
     ensure!(query_status(&node, FIRST_AUTH)? == 200 && query_status(&node, SECOND_AUTH)? == 401);
 
@@ -77,11 +88,18 @@ fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
     node.wait_for_log("failed to reload the web configuration")?;
     ensure!(query_status(&node, SECOND_AUTH)? == 200);
 
-    let check_config =
-        |file: &Path| Command::new(binary_path()).args(["check", "web-config"]).arg(file).output();
+    let check_config = |file: &Path| {
+        Command::new(binary_path())
+            .args(["check", "web-config"])
+            .arg(file)
+            .output()
+    };
     let bad = check_config(&file)?;
     let text = String::from_utf8_lossy(&bad.stderr).into_owned();
-    ensure!(bad.status.code() == Some(1) && text.contains("not a bcrypt hash"), "{text}");
+    ensure!(
+        bad.status.code() == Some(1) && text.contains("not a bcrypt hash"),
+        "{text}"
+    );
     ensure!(!text.contains("canary"), "{text}");
     write_web_config(dir.path(), "third")?;
     ensure!(check_config(&file)?.status.success());
@@ -96,16 +114,23 @@ fn passwords_are_required_and_reloaded_from_their_file() -> Result<()> {
     let reload_error = "basic_auth_users is missing (it had 1)";
     node.wait_for_log(reload_error)?;
     ensure!(node.http_get("/api/v1/query?query=1")?.0 == 401);
-    let (status, response) = node.client().fetch_status_and_body("POST", "/-/reload", &third_auth, &[])?;
+    let (status, response) =
+        node.client()
+            .fetch_status_and_body("POST", "/-/reload", &third_auth, &[])?;
     let response = String::from_utf8_lossy(&response).into_owned();
     ensure!(
         status == 500 && response.contains(reload_error) && response.contains("restart the node"),
         "{status} {response}"
     );
 
-    let (_, metrics) = node.client().fetch_status_and_body("GET", "/metrics", &third_auth, &[])?;
+    let (_, metrics) = node
+        .client()
+        .fetch_status_and_body("GET", "/metrics", &third_auth, &[])?;
     let metrics = String::from_utf8_lossy(&metrics).into_owned();
-    ensure!(metrics.contains("\nisobar_web_config_last_reload_successful 0\n"), "{metrics}");
+    ensure!(
+        metrics.contains("\nisobar_web_config_last_reload_successful 0\n"),
+        "{metrics}"
+    );
 
     let (_, log) = node.stop()?;
     let log = log.join("\n");
@@ -134,8 +159,13 @@ impl CertificateAuthority {
 
     fn issue_certificate(&self, name: &str) -> Result<CertifiedKey> {
         let key = KeyPair::generate()?;
-        let cert = CertificateParams::new(vec![name.to_owned()])?.signed_by(&key, &self.0)?.pem();
-        Ok(CertifiedKey { cert, key: key.serialize_pem() })
+        let cert = CertificateParams::new(vec![name.to_owned()])?
+            .signed_by(&key, &self.0)?
+            .pem();
+        Ok(CertifiedKey {
+            cert,
+            key: key.serialize_pem(),
+        })
     }
 }
 
@@ -172,8 +202,16 @@ fn get_over_tls(
 
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
-    let code = response.split(' ').nth(1).context("a status line")?.parse()?;
-    let body = response.split_once("\r\n\r\n").context("a head")?.1.to_owned();
+    let code = response
+        .split(' ')
+        .nth(1)
+        .context("a status line")?
+        .parse()?;
+    let body = response
+        .split_once("\r\n\r\n")
+        .context("a head")?
+        .1
+        .to_owned();
     Ok((code, body))
 }
 
@@ -197,7 +235,10 @@ fn tls_settings_and_users_are_enforced_and_reloaded_while_serving() -> Result<()
     write("clients.crt", &client_ca.1)?;
     let tls = "tls_server_config:\n  cert_file: server.crt\n  key_file: server.key\n  client_ca_file: clients.crt\n  \
                client_auth_type: RequireAndVerifyClientCert\n";
-    write("web.yml", &format!("{tls}{}", basic_auth_users_section("first")))?;
+    write(
+        "web.yml",
+        &format!("{tls}{}", basic_auth_users_section("first")),
+    )?;
     let flag = format!("--web.config.file={}", dir.path().join("web.yml").display());
     let mut node = Node::start(&dir.path().join("data"), &[&flag, "--web.enable-lifecycle"])?;
     let trusted = client_ca.issue_certificate("grafana")?;
@@ -209,9 +250,10 @@ fn tls_settings_and_users_are_enforced_and_reloaded_while_serving() -> Result<()
         get_over_tls(&node, &first_ca, Some(&trusted), SECOND_AUTH, path)?.0 == 401,
         "a certificate does not replace a password"
     );
-    for (description, pair) in
-        [("a client without a certificate", None), ("an untrusted client", Some(&untrusted))]
-    {
+    for (description, pair) in [
+        ("a client without a certificate", None),
+        ("an untrusted client", Some(&untrusted)),
+    ] {
         ensure!(
             get_over_tls(&node, &first_ca, pair, FIRST_AUTH, path).is_err(),
             "{description} was accepted"
@@ -228,9 +270,14 @@ fn tls_settings_and_users_are_enforced_and_reloaded_while_serving() -> Result<()
     let settings = "basic_auth: {username: alice, password: first}\n\
                     tls_config: {ca_file: ca.crt, cert_file: client.crt, key_file: client.key}\n";
     write("client.yml", settings)?;
-    let flag = format!("--http.config.file={}", dir.path().join("client.yml").display());
+    let flag = format!(
+        "--http.config.file={}",
+        dir.path().join("client.yml").display()
+    );
     let url = node.address.replace("127.0.0.1", "https://localhost");
-    let output = Command::new(binary_path()).args(["query", "instant", &flag, &url, "1+1"]).output()?;
+    let output = Command::new(binary_path())
+        .args(["query", "instant", &flag, &url, "1+1"])
+        .output()?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(text.starts_with("scalar: 2 @["), "{text}");
 
@@ -240,34 +287,59 @@ fn tls_settings_and_users_are_enforced_and_reloaded_while_serving() -> Result<()
 
     // The node still scrapes itself, and its targets API shows the `https` scheme.
     let value = node.poll_until_some(TIMEOUT, "the node's scrape of itself", |n| {
-        let (_, body) = get_over_tls(n, &first_ca, Some(&trusted), FIRST_AUTH, "/api/v1/query?query=up")?;
+        let (_, body) = get_over_tls(
+            n,
+            &first_ca,
+            Some(&trusted),
+            FIRST_AUTH,
+            "/api/v1/query?query=up",
+        )?;
         let response: Value = serde_json::from_str(&body)?;
-        Ok(response["data"]["result"][0]["value"][1].as_str().map(str::to_owned))
+        Ok(response["data"]["result"][0]["value"][1]
+            .as_str()
+            .map(str::to_owned))
     })?;
     ensure!(value == "1", "{value}");
 
-    let (_, targets) = get_over_tls(&node, &first_ca, Some(&trusted), FIRST_AUTH, "/api/v1/targets")?;
+    let (_, targets) = get_over_tls(
+        &node,
+        &first_ca,
+        Some(&trusted),
+        FIRST_AUTH,
+        "/api/v1/targets",
+    )?;
     let targets: Value = serde_json::from_str(&targets)?;
     let target = &targets["data"]["activeTargets"][0];
-    ensure!(target["health"] == "up" && target["lastError"] == "", "{target}");
+    ensure!(
+        target["health"] == "up" && target["lastError"] == "",
+        "{target}"
+    );
     let url = target["scrapeUrl"].as_str().context("a URL")?;
     ensure!(url.starts_with("https://localhost:"), "{url}");
 
     // Replace the server certificate and the users while the node is serving.
     install_server_cert(&second_ca)?;
     node.poll_until_some(TIMEOUT, "the new certificate", |n| {
-        Ok(get_over_tls(n, &second_ca, Some(&trusted), FIRST_AUTH, path)
-            .is_ok_and(|(code, _)| code == 200)
-            .then_some(()))
+        Ok(
+            get_over_tls(n, &second_ca, Some(&trusted), FIRST_AUTH, path)
+                .is_ok_and(|(code, _)| code == 200)
+                .then_some(()),
+        )
     })?;
     ensure!(
         get_over_tls(&node, &first_ca, Some(&trusted), FIRST_AUTH, path).is_err(),
         "the old certificate is still served"
     );
 
-    write("web.yml", &format!("{tls}{}", basic_auth_users_section("second")))?;
+    write(
+        "web.yml",
+        &format!("{tls}{}", basic_auth_users_section("second")),
+    )?;
     node.poll_until_some(TIMEOUT, "the new password", |n| {
-        Ok((get_over_tls(n, &second_ca, Some(&trusted), SECOND_AUTH, path)?.0 == 200).then_some(()))
+        Ok(
+            (get_over_tls(n, &second_ca, Some(&trusted), SECOND_AUTH, path)?.0 == 200)
+                .then_some(()),
+        )
     })?;
     ensure!(get_over_tls(&node, &second_ca, Some(&trusted), FIRST_AUTH, path)?.0 == 401);
 

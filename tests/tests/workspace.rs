@@ -24,21 +24,34 @@ fn cargo_metadata(extra_args: &[&str]) -> Value {
         .current_dir(workspace_root())
         .output()
         .expect("cargo runs");
-    assert!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "cargo metadata: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     serde_json::from_slice(&output.stdout).expect("cargo metadata prints JSON")
 }
 
 /// Returns the allowed dependencies of each crate, from the `crate: other other` lines of the code
 /// block under "## Arrows" in ARCHITECTURE.md.
 fn documented_dependencies() -> BTreeMap<String, BTreeSet<String>> {
-    let text =
-        std::fs::read_to_string(workspace_root().join("ARCHITECTURE.md")).expect("ARCHITECTURE.md exists");
-    let section = text.split("\n## Arrows").nth(1).expect("a section named Arrows");
+    let text = std::fs::read_to_string(workspace_root().join("ARCHITECTURE.md"))
+        .expect("ARCHITECTURE.md exists");
+    let section = text
+        .split("\n## Arrows")
+        .nth(1)
+        .expect("a section named Arrows");
     let block = section.split("```").nth(1).expect("a code block in it");
     let lines = block.lines().filter_map(|line| line.split_once(':'));
     lines
         .map(|(name, others)| {
-            (name.trim().to_owned(), others.split_whitespace().map(str::to_owned).collect::<BTreeSet<_>>())
+            (
+                name.trim().to_owned(),
+                others
+                    .split_whitespace()
+                    .map(str::to_owned)
+                    .collect::<BTreeSet<_>>(),
+            )
         })
         .collect()
 }
@@ -47,7 +60,8 @@ fn documented_dependencies() -> BTreeMap<String, BTreeSet<String>> {
 fn every_dependency_between_crates_is_listed_in_architecture() {
     let metadata = cargo_metadata(&["--no-deps"]);
     let packages = metadata["packages"].as_array().expect("packages");
-    let workspace_crates: BTreeSet<&str> = packages.iter().filter_map(|p| p["name"].as_str()).collect();
+    let workspace_crates: BTreeSet<&str> =
+        packages.iter().filter_map(|p| p["name"].as_str()).collect();
     let listed = documented_dependencies();
 
     let mut mismatches = Vec::new();
@@ -72,7 +86,9 @@ fn every_dependency_between_crates_is_listed_in_architecture() {
                 .map(|to| format!("{name} depends on {to}: not listed in ARCHITECTURE.md")),
         );
         mismatches.extend(
-            allowed.difference(&actual).map(|to| format!("{name} → {to} is listed, but no longer exists")),
+            allowed
+                .difference(&actual)
+                .map(|to| format!("{name} → {to} is listed, but no longer exists")),
         );
     }
     assert!(mismatches.is_empty(), "{mismatches:#?}");
@@ -80,7 +96,12 @@ fn every_dependency_between_crates_is_listed_in_architecture() {
 
 #[test]
 fn rocksdb_openraft_axum_and_tonic_are_each_used_by_only_one_crate() {
-    let owners = [("rocksdb", "storage"), ("openraft", "replication"), ("axum", "api"), ("tonic", "rpc")];
+    let owners = [
+        ("rocksdb", "storage"),
+        ("openraft", "replication"),
+        ("axum", "api"),
+        ("tonic", "rpc"),
+    ];
     let metadata = cargo_metadata(&["--no-deps"]);
     for package in metadata["packages"].as_array().expect("packages") {
         let name = package["name"].as_str().expect("a name");
@@ -118,8 +139,10 @@ fn every_dependency_is_used() {
         let manifest = Path::new(package["manifest_path"].as_str().expect("a manifest"));
         let mut files = Vec::new();
         collect_files(manifest.parent().expect("a directory"), "rs", &mut files);
-        let source: String =
-            files.iter().map(|file| std::fs::read_to_string(file).expect("a file")).collect();
+        let source: String = files
+            .iter()
+            .map(|file| std::fs::read_to_string(file).expect("a file"))
+            .collect();
 
         for dependency in package["dependencies"].as_array().expect("dependencies") {
             let name = dependency["name"].as_str().expect("a name");
@@ -135,11 +158,19 @@ fn every_dependency_is_used() {
         }
     }
 
-    let manifest = std::fs::read_to_string(workspace_root().join("Cargo.toml")).expect("a manifest");
-    let shared = manifest.split("[workspace.dependencies]").nth(1).expect("workspace dependencies");
+    let manifest =
+        std::fs::read_to_string(workspace_root().join("Cargo.toml")).expect("a manifest");
+    let shared = manifest
+        .split("[workspace.dependencies]")
+        .nth(1)
+        .expect("workspace dependencies");
     let entries = shared.lines().take_while(|line| !line.starts_with('['));
     let names = entries.filter_map(|line| Some(line.split_once(" = ")?.0));
-    unused.extend(names.filter(|name| !declared.contains(name)).map(|name| format!("Cargo.toml: {name}")));
+    unused.extend(
+        names
+            .filter(|name| !declared.contains(name))
+            .map(|name| format!("Cargo.toml: {name}")),
+    );
 
     assert!(unused.is_empty(), "unused dependencies: {unused:#?}");
 }
@@ -148,28 +179,44 @@ fn every_dependency_is_used() {
 fn parse_toml_string_list(text: &str, key: &str) -> BTreeSet<String> {
     let start = text.find(&format!("{key} = [")).expect("the list exists");
     let list = text[start..].split(']').next().expect("the list ends");
-    list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
+    list.split('"')
+        .skip(1)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect()
 }
 
 /// Whether the licences in `allowed` satisfy an SPDX licence expression: `OR` needs one side, `AND`
 /// both.
 fn is_licence_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let expression = expression.replace('/', " OR ").replace(['(', ')'], " ");
-    expression.split(" AND ").all(|part| part.split(" OR ").any(|licence| allowed.contains(licence.trim())))
+    expression.split(" AND ").all(|part| {
+        part.split(" OR ")
+            .any(|licence| allowed.contains(licence.trim()))
+    })
 }
 
 #[test]
 fn licences_of_all_dependencies_are_allowed() {
-    let deny = std::fs::read_to_string(workspace_root().join("deny.toml")).expect("deny.toml exists");
+    let deny =
+        std::fs::read_to_string(workspace_root().join("deny.toml")).expect("deny.toml exists");
     let allowed = parse_toml_string_list(&deny, "allow");
-    assert!(allowed.contains("MIT") && allowed.len() > 5, "the list was read: {allowed:?}");
+    assert!(
+        allowed.contains("MIT") && allowed.len() > 5,
+        "the list was read: {allowed:?}"
+    );
 
     let metadata = cargo_metadata(&["--filter-platform=x86_64-unknown-linux-gnu"]);
     let packages = metadata["packages"].as_array().expect("packages");
     assert!(packages.len() > 100, "all packages are listed");
     let disallowed: Vec<String> = packages
         .iter()
-        .map(|p| (p["name"].as_str().unwrap_or("?"), p["license"].as_str().unwrap_or("none stated")))
+        .map(|p| {
+            (
+                p["name"].as_str().unwrap_or("?"),
+                p["license"].as_str().unwrap_or("none stated"),
+            )
+        })
         .filter(|(_, licence)| !is_licence_allowed(licence, &allowed))
         .map(|(name, licence)| format!("{name}: {licence}"))
         .collect();
@@ -178,10 +225,16 @@ fn licences_of_all_dependencies_are_allowed() {
 
 /// Appends all files below `dir` with the extension `wanted_extension` to `files`.
 fn collect_files(dir: &Path, wanted_extension: &str, files: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(dir).expect("a directory").map(|entry| entry.expect("an entry").path()) {
+    for entry in std::fs::read_dir(dir)
+        .expect("a directory")
+        .map(|entry| entry.expect("an entry").path())
+    {
         if entry.is_dir() {
             collect_files(&entry, wanted_extension, files);
-        } else if entry.extension().is_some_and(|extension| extension == wanted_extension) {
+        } else if entry
+            .extension()
+            .is_some_and(|extension| extension == wanted_extension)
+        {
             files.push(entry);
         }
     }
@@ -195,7 +248,9 @@ fn source_files_named_in_the_docs_exist() {
         collect_files(&root.join(dir), "rs", &mut files);
     }
 
-    let mut pages = ["ARCHITECTURE.md", "CONTRIBUTING.md", "README.md"].map(|name| root.join(name)).to_vec();
+    let mut pages = ["ARCHITECTURE.md", "CONTRIBUTING.md", "README.md"]
+        .map(|name| root.join(name))
+        .to_vec();
     collect_files(&root.join("docs"), "md", &mut pages);
 
     let mut missing = Vec::new();

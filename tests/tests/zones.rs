@@ -26,8 +26,14 @@ struct ZonedCluster {
 
 impl ZonedCluster {
     fn start(count: usize) -> Result<Self> {
-        let addresses = (0..count).map(|_| free_loopback_address()).collect::<Result<_>>()?;
-        let mut zones = Self { nodes: BTreeMap::new(), addresses, dir: tempfile::tempdir()? };
+        let addresses = (0..count)
+            .map(|_| free_loopback_address())
+            .collect::<Result<_>>()?;
+        let mut zones = Self {
+            nodes: BTreeMap::new(),
+            addresses,
+            dir: tempfile::tempdir()?,
+        };
         zones.start_all_nodes()?;
         zones.write_samples()?;
 
@@ -49,14 +55,18 @@ impl ZonedCluster {
         let mut node = Node::spawn_with_options(
             &self.dir.path().join(data_dir_name),
             &flags,
-            &LaunchOptions { listen, ..LaunchOptions::default() },
+            &LaunchOptions {
+                listen,
+                ..LaunchOptions::default()
+            },
         )?;
         node.wait_for_http()?;
         Ok(node)
     }
 
     fn start_node(&mut self, node: usize) -> Result<()> {
-        self.nodes.insert(node, self.spawn_node(node, &node.to_string(), &[])?);
+        self.nodes
+            .insert(node, self.spawn_node(node, &node.to_string(), &[])?);
         Ok(())
     }
 
@@ -66,7 +76,9 @@ impl ZonedCluster {
     }
 
     fn stop_all_nodes(&mut self) -> Result<()> {
-        std::mem::take(&mut self.nodes).into_values().try_for_each(|node| node.stop().map(drop))
+        std::mem::take(&mut self.nodes)
+            .into_values()
+            .try_for_each(|node| node.stop().map(drop))
     }
 
     fn kill_node(&mut self, node: usize) -> Result<()> {
@@ -81,30 +93,45 @@ impl ZonedCluster {
         let now = SystemClock::new().now_ms();
         let first_day_ms = (now / DAY_MS - DAYS - 2) * DAY_MS;
         let series = (0..SERIES).map(|n| {
-            let series =
-                Series::from_labels(&[("__name__", "m"), ("job", "zones"), ("instance", &n.to_string())]);
-            let times = (0..DAYS * 24).map(|hour| first_day_ms + hour * 3_600_000 + 1).chain([now]);
-            times.fold(series, |series, time| series.with_float(time, (time as f64).sin()))
+            let series = Series::from_labels(&[
+                ("__name__", "m"),
+                ("job", "zones"),
+                ("instance", &n.to_string()),
+            ]);
+            let times = (0..DAYS * 24)
+                .map(|hour| first_day_ms + hour * 3_600_000 + 1)
+                .chain([now]);
+            times.fold(series, |series, time| {
+                series.with_float(time, (time as f64).sin())
+            })
         });
         let body = encode_remote_write_v2(&series.collect::<Vec<_>>());
 
-        self.any_node().poll_until_some(CLUSTER_TIMEOUT, "the write succeeds", |node| {
-            Ok((send_write_request(&mut node.client(), Version::V2, None, &body)?.status == 204)
-                .then_some(()))
-        })
+        self.any_node()
+            .poll_until_some(CLUSTER_TIMEOUT, "the write succeeds", |node| {
+                Ok(
+                    (send_write_request(&mut node.client(), Version::V2, None, &body)?.status
+                        == 204)
+                        .then_some(()),
+                )
+            })
     }
 
     fn wait_until_healthy(&mut self) -> Result<()> {
         let count = self.nodes.len();
-        self.any_node().poll_until_some(CLUSTER_TIMEOUT, "all shards have all replicas", |node| {
-            Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()))
-        })
+        self.any_node()
+            .poll_until_some(CLUSTER_TIMEOUT, "all shards have all replicas", |node| {
+                Ok(is_healthy_status(&fetch_status(node)?, count).then_some(()))
+            })
     }
 
     fn wait_for_samples(&mut self) -> Result<()> {
         for node in self.nodes.values_mut() {
             let count = node.poll_until_some(CLUSTER_TIMEOUT, "the query succeeds", |node| {
-                node.query_value("sum(count_over_time(m[10d]) + 0 * sum_over_time(m[10d]))", None)
+                node.query_value(
+                    "sum(count_over_time(m[10d]) + 0 * sum_over_time(m[10d]))",
+                    None,
+                )
             })?;
             ensure!(count == SAMPLES, "{count} of {SAMPLES} samples");
         }
@@ -114,12 +141,19 @@ impl ZonedCluster {
     /// Returns the indexes of the nodes that have a replica of the first shard.
     fn nodes_of_first_shard(&mut self) -> Result<Vec<usize>> {
         let cluster = fetch_status(self.any_node())?;
-        let replicas = cluster["shards"][0]["replicas"].as_array().context("replicas")?;
+        let replicas = cluster["shards"][0]["replicas"]
+            .as_array()
+            .context("replicas")?;
 
         let mut nodes = Vec::new();
         for (number, node) in &self.nodes {
             let id = fetch_status(node)?["node"].take();
-            nodes.extend(replicas.iter().any(|replica| replica["node"] == id).then_some(*number));
+            nodes.extend(
+                replicas
+                    .iter()
+                    .any(|replica| replica["node"] == id)
+                    .then_some(*number),
+            );
         }
         Ok(nodes)
     }
@@ -127,12 +161,14 @@ impl ZonedCluster {
     /// Waits until the `isobar cluster` command with `args` fails with an error that contains
     /// `text`.
     fn expect_cluster_command_rejection(&mut self, args: &[&str], text: &str) -> Result<()> {
-        let accepted = self.any_node().poll_until_some(CLUSTER_TIMEOUT, text, |node| {
-            match run_cluster_command(node, args) {
-                Err(error) if !error.to_string().contains(text) => Err(error),
-                result => Ok(Some(result.ok())),
-            }
-        })?;
+        let accepted = self
+            .any_node()
+            .poll_until_some(CLUSTER_TIMEOUT, text, |node| {
+                match run_cluster_command(node, args) {
+                    Err(error) if !error.to_string().contains(text) => Err(error),
+                    result => Ok(Some(result.ok())),
+                }
+            })?;
         ensure!(accepted.is_none(), "{args:?} was accepted: {accepted:?}");
         Ok(())
     }
@@ -141,9 +177,14 @@ impl ZonedCluster {
 #[test]
 fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<()> {
     let mut zones = ZonedCluster::start(6)?;
-    let [first, second, survivor] = zones.nodes_of_first_shard()?[..] else { panic!("three replicas") };
+    let [first, second, survivor] = zones.nodes_of_first_shard()?[..] else {
+        panic!("three replicas")
+    };
     let lost = format!("--lost=n{first},n{second}");
-    zones.expect_cluster_command_rejection(&["recover", &lost, "--accept-data-loss"], "still responds")?;
+    zones.expect_cluster_command_rejection(
+        &["recover", &lost, "--accept-data-loss"],
+        "still responds",
+    )?;
     zones.expect_cluster_command_rejection(
         &["recover", "--lost=typo", "--accept-data-loss"],
         "there is no node",
@@ -151,21 +192,34 @@ fn two_lost_nodes_cannot_be_replaced_but_their_shards_are_recovered() -> Result<
 
     zones.kill_node(first)?;
     zones.kill_node(second)?;
-    zones.spawn_node(first, "replacement", &["--cluster.replace"])?.wait_for_log("could make that final")?;
+    zones
+        .spawn_node(first, "replacement", &["--cluster.replace"])?
+        .wait_for_log("could make that final")?;
 
     // Restart the node with the only surviving replica. It cannot become ready until
     // `isobar cluster recover` has run.
     zones.kill_node(survivor)?;
-    zones.expect_cluster_command_rejection(&["recover", &lost, "--accept-data-loss"], "not in --lost")?;
+    zones.expect_cluster_command_rejection(
+        &["recover", &lost, "--accept-data-loss"],
+        "not in --lost",
+    )?;
     zones.start_node(survivor)?;
     zones.expect_cluster_command_rejection(
         &["recover", &lost],
         &format!("shard 1 would continue from node n{survivor}"),
     )?;
 
-    let report = run_cluster_command(&zones.nodes[&survivor], &["recover", &lost, "--accept-data-loss"])?;
-    ensure!(report.contains(&format!("shard 1 continues from node n{survivor}")), "{report}");
-    zones.spawn_node(first, &first.to_string(), &[])?.wait_for_log("permanently removed")?;
+    let report = run_cluster_command(
+        &zones.nodes[&survivor],
+        &["recover", &lost, "--accept-data-loss"],
+    )?;
+    ensure!(
+        report.contains(&format!("shard 1 continues from node n{survivor}")),
+        "{report}"
+    );
+    zones
+        .spawn_node(first, &first.to_string(), &[])?
+        .wait_for_log("permanently removed")?;
     zones.wait_until_healthy()?;
     zones.wait_for_samples()?;
     zones.write_samples()
@@ -184,14 +238,20 @@ fn a_shard_without_surviving_replicas_is_recovered_empty_only_on_request() -> Re
 
     let report = run_cluster_command(
         zones.any_node(),
-        &["recover", &lost, "--accept-data-loss", "--allow-empty-shards"],
+        &[
+            "recover",
+            &lost,
+            "--accept-data-loss",
+            "--allow-empty-shards",
+        ],
     )?;
     ensure!(report.contains("shard 1 has lost all its data"), "{report}");
     zones.wait_until_healthy()?;
-    let remaining_series =
-        zones.any_node().poll_until_some(CLUSTER_TIMEOUT, "other shards keep their series", |node| {
-            node.query_value("count(last_over_time(m[1d]))", None)
-        })?;
+    let remaining_series = zones.any_node().poll_until_some(
+        CLUSTER_TIMEOUT,
+        "other shards keep their series",
+        |node| node.query_value("count(last_over_time(m[1d]))", None),
+    )?;
     ensure!(remaining_series < SERIES as f64);
     zones.write_samples()
 }
@@ -202,7 +262,9 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
     let root = zones.dir.path().to_path_buf();
     let day_files = |node: usize| -> Result<Vec<PathBuf>> {
         let entries = std::fs::read_dir(root.join(format!("{node}/db/days")))?;
-        let mut files = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+        let mut files = entries
+            .map(|entry| Ok(entry?.path()))
+            .collect::<Result<Vec<_>>>()?;
         files.retain(|path| path.extension().is_some_and(|extension| extension == "day"));
         files.sort();
         Ok(files)
@@ -213,7 +275,10 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
     zones.start_all_nodes()?;
     for (number, node) in &mut zones.nodes {
         node.poll_until_some(CLUSTER_TIMEOUT, "the days are sealed", |_| {
-            Ok((day_files(*number)?.len() == DAYS as usize * cluster::SHARDS as usize).then_some(()))
+            Ok(
+                (day_files(*number)?.len() == DAYS as usize * cluster::SHARDS as usize)
+                    .then_some(()),
+            )
         })?;
     }
     zones.stop_all_nodes()?;
@@ -223,7 +288,12 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
     for node in 0..3 {
         for (day, path) in day_files(node)?.into_iter().enumerate() {
             let mut bytes = std::fs::read(&path)?;
-            originals.push((path.clone(), bytes.clone(), path.metadata()?.ino(), day == node));
+            originals.push((
+                path.clone(),
+                bytes.clone(),
+                path.metadata()?.ino(),
+                day == node,
+            ));
             if day == node {
                 let middle = bytes.len() / 2;
                 bytes[middle] ^= 1;
@@ -235,14 +305,26 @@ fn replicas_with_different_corrupt_days_repair_each_other_file_by_file() -> Resu
     zones.start_all_nodes()?;
     zones.wait_for_samples()?;
     for (path, bytes, inode, was_corrupt) in originals {
-        ensure!(std::fs::read(&path)? == bytes, "{} is corrupt", path.display());
-        ensure!(was_corrupt || path.metadata()?.ino() == inode, "{} was replaced", path.display());
+        ensure!(
+            std::fs::read(&path)? == bytes,
+            "{} is corrupt",
+            path.display()
+        );
+        ensure!(
+            was_corrupt || path.metadata()?.ino() == inode,
+            "{} was replaced",
+            path.display()
+        );
     }
     for node in zones.nodes.values_mut() {
         node.poll_until_some(CLUSTER_TIMEOUT, "no corruption is reported", |node| {
             Ok((!fetch_status(node)?["notes"].to_string().contains("corrupt")).then_some(()))
         })?;
-        ensure!(node.read_log().iter().any(|line| line.contains("replaced a corrupt day file")));
+        ensure!(
+            node.read_log()
+                .iter()
+                .any(|line| line.contains("replaced a corrupt day file"))
+        );
     }
     Ok(())
 }

@@ -1,10 +1,13 @@
 //! Measures the CPU time of the cardinality explorer's views, and the cost and savings of stream
 //! aggregation.
 //!
-//! Usage: `cardinality-cost --isobar BIN [--series N] [--steps N] [--out FILE]`. `--series` is the size for the explorer, and
-//! `--steps` the number of scrapes that are aggregated.
+//! Usage: `cardinality-cost --isobar BIN [--series N] [--steps N] [--out FILE]`. `--series` is the
+//! size for the explorer, and `--steps` the number of scrapes that are aggregated.
 #![allow(clippy::print_stdout, reason = "the report goes to standard output")]
-#![allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -36,7 +39,9 @@ fn now_ms() -> Result<i64> {
 }
 
 fn get_api_json(path: &str) -> Result<Value> {
-    Ok(serde_json::from_slice(&Client::new(ADDRESS).get(&format!("/api/v1/{path}"))?)?)
+    Ok(serde_json::from_slice(
+        &Client::new(ADDRESS).get(&format!("/api/v1/{path}"))?,
+    )?)
 }
 
 /// Generates and sends the samples of each scrape, waiting until its timestamp is reached.
@@ -44,7 +49,9 @@ fn send_samples_in_real_time(shape: &WorkloadShape) -> Result<()> {
     let mut generator = Generator::new(shape);
     let mut next_step_ms = shape.start_ms;
     while let Some(requests) = generator.next_scrape_requests() {
-        std::thread::sleep(Duration::from_millis((next_step_ms - now_ms()?).max(0) as u64));
+        std::thread::sleep(Duration::from_millis(
+            (next_step_ms - now_ms()?).max(0) as u64
+        ));
         send_write_requests(ADDRESS, "/api/v1/write", &[requests], 4)?;
         next_step_ms += shape.interval_ms;
     }
@@ -61,10 +68,13 @@ impl Bench {
     /// Starts a node. If `aggregation` is set, it holds the additional YAML keys of the node's only
     /// stream aggregation entry.
     fn start_node(&self, data_dir_name: &str, aggregation: Option<&str>) -> Result<Server> {
-        let entry =
-            |keys| format!("{{match: {INPUT_METRIC}, by: [method, status], outputs: [total], {keys}}}");
-        let config =
-            format!("isobar: {{stream_aggregation: [{}]}}", aggregation.map(entry).unwrap_or_default());
+        let entry = |keys| {
+            format!("{{match: {INPUT_METRIC}, by: [method, status], outputs: [total], {keys}}}")
+        };
+        let config = format!(
+            "isobar: {{stream_aggregation: [{}]}}",
+            aggregation.map(entry).unwrap_or_default()
+        );
         std::fs::write(self.dir.join("config"), config)?;
 
         let args = [
@@ -73,7 +83,13 @@ impl Bench {
             format!("--web.listen-address={ADDRESS}"),
             "--cluster.listen-address=127.0.0.1:0".to_owned(),
         ];
-        Server::start(&self.binary, &args, ADDRESS, "/-/ready", &self.dir.join("log"))
+        Server::start(
+            &self.binary,
+            &args,
+            ADDRESS,
+            "/-/ready",
+            &self.dir.join("log"),
+        )
     }
 
     fn print_and_store_measurement(&mut self, name: &str, value: f64) {
@@ -94,7 +110,10 @@ impl Bench {
             server.wait_until_idle(2.0)?;
             let before = server.cpu_seconds()?;
             get_api_json(view)?;
-            self.print_and_store_measurement(&format!("{view}, CPU s"), server.cpu_seconds()? - before);
+            self.print_and_store_measurement(
+                &format!("{view}, CPU s"),
+                server.cpu_seconds()? - before,
+            );
         }
         Ok(())
     }
@@ -113,7 +132,10 @@ impl Bench {
         std::thread::sleep(Duration::from_secs(10));
         let before = server.cpu_seconds()?;
         std::thread::sleep(Duration::from_secs(20));
-        self.print_and_store_measurement("one evaluation, CPU s", (server.cpu_seconds()? - before) / 10.0);
+        self.print_and_store_measurement(
+            "one evaluation, CPU s",
+            (server.cpu_seconds()? - before) / 10.0,
+        );
         Ok(())
     }
 
@@ -145,9 +167,15 @@ impl Bench {
             }
 
             latencies.sort();
-            self.print_and_store_measurement(&format!("{name}: query, ms"), latencies[3].as_secs_f64() * 1e3);
+            self.print_and_store_measurement(
+                &format!("{name}: query, ms"),
+                latencies[3].as_secs_f64() * 1e3,
+            );
 
-            let totals = get_api_json(&format!("status/cardinality?selector={}", percent_encode(metric)))?;
+            let totals = get_api_json(&format!(
+                "status/cardinality?selector={}",
+                percent_encode(metric)
+            ))?;
             for field in ["series", "bytes"] {
                 self.print_and_store_measurement(
                     &format!("{name}: {field}"),
@@ -167,7 +195,11 @@ fn main() -> Result<()> {
 
     let dir = std::env::temp_dir().join(format!("isobar-bench-{}", std::process::id()));
     std::fs::create_dir_all(&dir)?;
-    let mut bench = Bench { binary: binary.context("--isobar is missing")?, dir, results: json!({}) };
+    let mut bench = Bench {
+        binary: binary.context("--isobar is missing")?,
+        dir,
+        results: json!({}),
+    };
 
     println!("| measurement | result |\n|---|---:|");
     let outcome = [

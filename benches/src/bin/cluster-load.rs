@@ -1,12 +1,13 @@
 //! The load generator of `make demo-cluster`. It writes to and queries a cluster while nodes fail,
 //! and prints a summary at the end.
 //!
-//! It writes a step of generated samples every half second and queries continuously. Like a load balancer, it
-//! moves to the next node when one is not ready, rejects connections or breaks one. A query fails if it
-//! returns an error, or counts fewer samples than were acknowledged before it began. At the end, every
-//! acknowledged sample must be counted once.
+//! It writes a step of generated samples every half second and queries continuously. Like a load
+//! balancer, it moves to the next node when one is not ready, rejects connections or breaks one. A
+//! query fails if it returns an error, or counts fewer samples than were acknowledged before it
+//! began. At the end, every acknowledged sample must be counted once.
 //!
-//! Usage: `cluster-load SECONDS HOST:PORT HOST:PORT HOST:PORT`. Exit code 1 when a query failed or a sample is missing.
+//! Usage: `cluster-load SECONDS HOST:PORT HOST:PORT HOST:PORT`. Exit code 1 when a query failed or
+//! a sample is missing.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -39,8 +40,12 @@ struct NodeClients {
 
 impl NodeClients {
     fn new(addresses: &[String], first: usize) -> Self {
-        let client = |address: &String| Client::new(address).with_read_timeout(Duration::from_secs(15));
-        Self { clients: addresses.iter().map(client).collect(), current: first % addresses.len() }
+        let client =
+            |address: &String| Client::new(address).with_read_timeout(Duration::from_secs(15));
+        Self {
+            clients: addresses.iter().map(client).collect(),
+            current: first % addresses.len(),
+        }
     }
 
     fn fail_over_to_next_node(&mut self, stats: &LoadStats) {
@@ -56,9 +61,15 @@ impl NodeClients {
 )]
 fn main() -> Result<()> {
     let mut args = std::env::args().skip(1);
-    let seconds: u64 = args.next().context("usage: cluster-load SECONDS HOST:PORT...")?.parse()?;
+    let seconds: u64 = args
+        .next()
+        .context("usage: cluster-load SECONDS HOST:PORT...")?
+        .parse()?;
     let addresses: Vec<String> = args.collect();
-    ensure!(!addresses.is_empty(), "usage: cluster-load SECONDS HOST:PORT...");
+    ensure!(
+        !addresses.is_empty(),
+        "usage: cluster-load SECONDS HOST:PORT..."
+    );
 
     let stats = LoadStats::default();
     std::thread::scope(|scope| -> Result<()> {
@@ -79,7 +90,9 @@ fn main() -> Result<()> {
         let write_result = generate_remote_write_load(&addresses, seconds, &stats);
         stats.is_done.store(true, Ordering::Relaxed);
         for reader in readers {
-            reader.join().map_err(|_| anyhow::anyhow!("a reader panicked"))?;
+            reader
+                .join()
+                .map_err(|_| anyhow::anyhow!("a reader panicked"))?;
         }
         write_result
     })?;
@@ -90,25 +103,45 @@ fn main() -> Result<()> {
     let failed = stats.failed.load(Ordering::Relaxed);
 
     println!("samples acknowledged:      {acked}");
-    println!("samples lost:              {}", acked.saturating_sub(stored));
-    println!("samples doubled:           {}", stored.saturating_sub(acked));
+    println!(
+        "samples lost:              {}",
+        acked.saturating_sub(stored)
+    );
+    println!(
+        "samples doubled:           {}",
+        stored.saturating_sub(acked)
+    );
     println!(
         "longest write:             {:.2} s",
         stats.longest_write_ms.load(Ordering::Relaxed) as f64 / 1e3
     );
-    println!("queries answered:          {}", stats.queries.load(Ordering::Relaxed));
+    println!(
+        "queries answered:          {}",
+        stats.queries.load(Ordering::Relaxed)
+    );
     println!("queries failed:            {failed}");
-    println!("requests sent to the next node: {}", stats.failovers.load(Ordering::Relaxed));
+    println!(
+        "requests sent to the next node: {}",
+        stats.failovers.load(Ordering::Relaxed)
+    );
 
-    ensure!(failed == 0 && stored == acked, "a query failed, or samples were lost or duplicated");
+    ensure!(
+        failed == 0 && stored == acked,
+        "a query failed, or samples were lost or duplicated"
+    );
     Ok(())
 }
 
 /// Writes one scrape of generated samples every half second, retrying each request until it is
 /// acknowledged.
-#[allow(clippy::disallowed_methods, reason = "a benchmark reads the clock and sleeps")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark reads the clock and sleeps"
+)]
 fn generate_remote_write_load(addresses: &[String], seconds: u64, stats: &LoadStats) -> Result<()> {
-    let now_ms = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as i64;
+    let now_ms = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)?
+        .as_millis() as i64;
     let steps = usize::try_from(seconds)? * 1000 / STEP.as_millis() as usize;
     let interval_ms = STEP.as_millis() as i64;
     let shape = WorkloadShape {
@@ -129,7 +162,9 @@ fn generate_remote_write_load(addresses: &[String], seconds: u64, stats: &LoadSt
     let mut nodes = NodeClients::new(addresses, 0);
     let started = Instant::now();
     for number in 0u32.. {
-        let Some(requests) = generator.next_scrape_requests() else { break };
+        let Some(requests) = generator.next_scrape_requests() else {
+            break;
+        };
         for request in requests {
             let first_attempt = Instant::now();
             loop {
@@ -142,7 +177,10 @@ fn generate_remote_write_load(addresses: &[String], seconds: u64, stats: &LoadSt
                 ) {
                     Ok((status, _)) if (200..300).contains(&status) => break,
                     Ok((status, body)) if (400..500).contains(&status) => {
-                        bail!("a write was permanently rejected: {status} {}", String::from_utf8_lossy(&body))
+                        bail!(
+                            "a write was permanently rejected: {status} {}",
+                            String::from_utf8_lossy(&body)
+                        )
                     }
                     Ok(_) | Err(_) => nodes.fail_over_to_next_node(stats),
                 }
@@ -154,7 +192,10 @@ fn generate_remote_write_load(addresses: &[String], seconds: u64, stats: &LoadSt
             }
 
             stats.acked.fetch_add(request.samples, Ordering::SeqCst);
-            stats.longest_write_ms.fetch_max(first_attempt.elapsed().as_millis() as u64, Ordering::Relaxed);
+            stats.longest_write_ms.fetch_max(
+                first_attempt.elapsed().as_millis() as u64,
+                Ordering::Relaxed,
+            );
         }
 
         let next_step_offset = STEP * (number + 1);

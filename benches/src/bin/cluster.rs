@@ -53,7 +53,11 @@ fn parse_options() -> Result<(String, Options, bool)> {
     })?;
 
     ensure!(!isobar.is_empty(), "--isobar is required");
-    ensure!(options.shape.steps >= 2 * CREATION_STEPS, "at least {} steps", 2 * CREATION_STEPS);
+    ensure!(
+        options.shape.steps >= 2 * CREATION_STEPS,
+        "at least {} steps",
+        2 * CREATION_STEPS
+    );
     Ok((isobar, options, only_writes))
 }
 
@@ -66,10 +70,18 @@ struct Testbed<'a> {
 impl Testbed<'_> {
     /// Starts node `index` of a cluster that bootstraps with `bootstrap_expect` nodes. Every other
     /// node joins through node 0.
-    fn start_node(&self, index: usize, bootstrap_expect: usize, replication_factor: usize) -> Result<Server> {
+    fn start_node(
+        &self,
+        index: usize,
+        bootstrap_expect: usize,
+        replication_factor: usize,
+    ) -> Result<Server> {
         let mut args = vec![
             "--config.file=/dev/null".to_owned(),
-            format!("--storage.tsdb.path={}", self.dir.join(format!("node-{index}")).display()),
+            format!(
+                "--storage.tsdb.path={}",
+                self.dir.join(format!("node-{index}")).display()
+            ),
             "--web.enable-admin-api".to_owned(),
             "--log.level=warn".to_owned(),
             "--cluster.name=bench".to_owned(),
@@ -84,9 +96,19 @@ impl Testbed<'_> {
         }
 
         // A node of a multi-node cluster only becomes ready once the other nodes are up.
-        let ready_path = if bootstrap_expect > 1 { "/-/healthy" } else { "/-/ready" };
+        let ready_path = if bootstrap_expect > 1 {
+            "/-/healthy"
+        } else {
+            "/-/ready"
+        };
         let log = self.dir.join(format!("node-{index}.log"));
-        Server::start(self.isobar, &args, &format!("127.0.0.1:{}", 19_290 + index), ready_path, &log)
+        Server::start(
+            self.isobar,
+            &args,
+            &format!("127.0.0.1:{}", 19_290 + index),
+            ready_path,
+            &log,
+        )
     }
 
     /// Starts a cluster and waits until it is fully replicated.
@@ -101,23 +123,31 @@ impl Testbed<'_> {
 
 /// Waits until all nodes are reachable and each shard has a leader and `replication_factor`
 /// up-to-date replicas. Returns the wait in seconds.
-#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock and waits for processes")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock and waits for processes"
+)]
 fn wait_until_shards_are_replicated(servers: &[Server], replication_factor: usize) -> Result<f64> {
     let started = Instant::now();
     loop {
-        let status = Client::new(&servers[0].address).get("/api/v1/cluster/status").unwrap_or_default();
+        let status = Client::new(&servers[0].address)
+            .get("/api/v1/cluster/status")
+            .unwrap_or_default();
         let status: Value = serde_json::from_slice(&status).unwrap_or_default();
         let data = &status["data"];
 
         let len = |value: &Value| value.as_array().map_or(0, Vec::len);
         let is_replicated = |shard: &Value| {
             len(&shard["replicas"]) == replication_factor
-                && shard["replicas"].as_array().is_some_and(|replicas| replicas.iter().all(|r| r["lag"] == 0))
+                && shard["replicas"]
+                    .as_array()
+                    .is_some_and(|replicas| replicas.iter().all(|r| r["lag"] == 0))
         };
         let is_healthy = data["shardsWithoutLeader"] == 0
             && data["underReplicatedShards"] == 0
             && data["members"].as_array().is_some_and(|members| {
-                members.len() == servers.len() && members.iter().all(|member| member["answers"] == true)
+                members.len() == servers.len()
+                    && members.iter().all(|member| member["answers"] == true)
             })
             && data["shards"]
                 .as_array()
@@ -147,7 +177,9 @@ fn total_context_switches(servers: &[Server]) -> Result<u64> {
 }
 
 fn wait_until_all_idle(servers: &[Server]) -> Result<()> {
-    servers.iter().try_for_each(|server| server.wait_until_idle(1.0))
+    servers
+        .iter()
+        .try_for_each(|server| server.wait_until_idle(1.0))
 }
 
 /// Returns the sum of all series of a metric over `servers`.
@@ -155,8 +187,10 @@ fn sum_metric_across_nodes(servers: &[Server], name: &str) -> Result<f64> {
     let mut sum = 0.0;
     for server in servers {
         let text = String::from_utf8(Client::new(&server.address).get("/metrics")?)?;
-        let is_metric_line =
-            |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with([' ', '{']));
+        let is_metric_line = |line: &&str| {
+            line.strip_prefix(name)
+                .is_some_and(|rest| rest.starts_with([' ', '{']))
+        };
         for line in text.lines().filter(is_metric_line) {
             sum += line.rsplit(' ').next().context("a value")?.parse::<f64>()?;
         }
@@ -166,7 +200,11 @@ fn sum_metric_across_nodes(servers: &[Server], name: &str) -> Result<f64> {
 
 /// Writes the samples of all scrapes (`steps`) to the first node and returns the cost in CPU time
 /// and fsyncs, summed over all nodes and excluding series creation.
-fn measure_write_cost(servers: &[Server], steps: &[Vec<Request>], connections: usize) -> Result<Value> {
+fn measure_write_cost(
+    servers: &[Server],
+    steps: &[Vec<Request>],
+    connections: usize,
+) -> Result<Value> {
     let path = "/api/v1/write";
     send_write_requests(&servers[0].address, path, &steps[..CREATION_STEPS], 4)?;
     wait_until_all_idle(servers)?;
@@ -178,13 +216,19 @@ fn measure_write_cost(servers: &[Server], steps: &[Vec<Request>], connections: u
     let fsyncs = sum_metric_across_nodes(servers, "isobar_log_flushes_total")?;
     let frames = sum_metric_across_nodes(servers, "isobar_peer_frames_total")?;
 
-    let sent = send_write_requests(&servers[0].address, path, &steps[CREATION_STEPS..], connections)?;
+    let sent = send_write_requests(
+        &servers[0].address,
+        path,
+        &steps[CREATION_STEPS..],
+        connections,
+    )?;
     let cpu_while_sending = total_cpu_seconds(servers)? - cpu;
     wait_until_all_idle(servers)?;
     let total_cpu = total_cpu_seconds(servers)? - cpu;
 
     let million_samples = sent.samples as f64 / 1e6;
-    let entries = sum_metric_across_nodes(servers, "isobar_replication_proposals_total")? - proposed;
+    let entries =
+        sum_metric_across_nodes(servers, "isobar_replication_proposals_total")? - proposed;
     let switches = total_context_switches(servers)?.saturating_sub(switches) as f64;
     Ok(
         json!({"nodes": servers.len(), "samples": sent.samples, "samples_per_s": sent.samples as f64 / sent.seconds,
@@ -209,8 +253,9 @@ fn measure_query_traffic(servers: &[Server], shape: &WorkloadShape) -> Result<Va
             "/api/v1/query_range?query={}&start={start}&end={end}&step=15&stats=all",
             percent_encode(expression)
         );
-        let response =
-            Client::new(&servers[0].address).get(&path).with_context(|| (*expression).to_owned())?;
+        let response = Client::new(&servers[0].address)
+            .get(&path)
+            .with_context(|| (*expression).to_owned())?;
         let response: Value = serde_json::from_slice(&response)?;
         let stats = response["data"]["stats"]["isobar"].clone();
         results.push(json!({"expression": expression, "stats": stats}));
@@ -222,18 +267,31 @@ fn measure_query_traffic(servers: &[Server], shape: &WorkloadShape) -> Result<Va
 /// it catches up.
 fn measure_restarted_node_catch_up(testbed: &Testbed<'_>, steps: &[Vec<Request>]) -> Result<Value> {
     let mut servers = testbed.start_cluster(3, 3)?;
-    send_write_requests(&servers[0].address, "/api/v1/write", &steps[..CREATION_STEPS], 4)?;
+    send_write_requests(
+        &servers[0].address,
+        "/api/v1/write",
+        &steps[..CREATION_STEPS],
+        4,
+    )?;
     servers.pop().context("three nodes")?.stop()?;
 
     let before = sum_metric_across_nodes(&servers, "isobar_replication_proposed_bytes_total")?;
-    let sent = send_write_requests(&servers[0].address, "/api/v1/write", &steps[CREATION_STEPS..], 4)?;
-    let bytes = sum_metric_across_nodes(&servers, "isobar_replication_proposed_bytes_total")? - before;
+    let sent = send_write_requests(
+        &servers[0].address,
+        "/api/v1/write",
+        &steps[CREATION_STEPS..],
+        4,
+    )?;
+    let bytes =
+        sum_metric_across_nodes(&servers, "isobar_replication_proposed_bytes_total")? - before;
 
     servers.push(testbed.start_node(2, 3, 3)?);
     let seconds = wait_until_shards_are_replicated(&servers, 3)?;
     let fetched = sum_metric_across_nodes(&servers, "isobar_replication_fetched_bytes_total")?;
-    Ok(json!({"samples": sent.samples, "entry_bytes": bytes, "fetched_bytes": fetched, "seconds": seconds,
-        "mb_per_s": bytes / seconds / 1e6, "samples_per_s": sent.samples as f64 / seconds}))
+    Ok(
+        json!({"samples": sent.samples, "entry_bytes": bytes, "fetched_bytes": fetched, "seconds": seconds,
+        "mb_per_s": bytes / seconds / 1e6, "samples_per_s": sent.samples as f64 / seconds}),
+    )
 }
 
 /// Writes all steps to one node, then measures scaling out to three nodes with three replicas. With
@@ -261,7 +319,11 @@ fn measure_scale_out(
         .args(["cluster", "settings", "replication-factor=3"])
         .arg(format!("--server=http://{}", servers[0].address))
         .output()?;
-    ensure!(settings.status.success(), "{}", String::from_utf8_lossy(&settings.stderr));
+    ensure!(
+        settings.status.success(),
+        "{}",
+        String::from_utf8_lossy(&settings.stderr)
+    );
 
     let seconds = wait_until_shards_are_replicated(&servers, 3)?;
     let fetched = sum_metric_across_nodes(&servers, "isobar_replication_fetched_bytes_total")?;
@@ -289,7 +351,8 @@ fn run_cluster_benchmarks(
     let mut query_results = Value::Null;
     // Vary the number of connections, because the number of concurrent requests limits how many
     // samples one log entry can hold.
-    for (nodes, replicas, connections) in [(1, 1, 4), (3, 1, 4), (3, 3, 4), (3, 3, 10), (3, 3, 25)] {
+    for (nodes, replicas, connections) in [(1, 1, 4), (3, 1, 4), (3, 3, 4), (3, 3, 10), (3, 3, 25)]
+    {
         let servers = new_testbed(&format!("write-{nodes}-{replicas}-{connections}"))?
             .start_cluster(nodes, replicas)?;
         let mut cost = measure_write_cost(&servers, steps, connections)?;
@@ -309,8 +372,10 @@ fn run_cluster_benchmarks(
     let scale_out = measure_scale_out(&new_testbed("grow")?, steps, false)?;
     let scale_out_by_state = measure_scale_out(&new_testbed("grow-by-state")?, steps, true)?;
     remove_dir(&dir)?;
-    Ok(json!({"writes": write_results, "queries": query_results, "catch_up": catch_up, "grow": scale_out,
-        "grow_by_state": scale_out_by_state}))
+    Ok(
+        json!({"writes": write_results, "queries": query_results, "catch_up": catch_up, "grow": scale_out,
+        "grow_by_state": scale_out_by_state}),
+    )
 }
 
 fn remove_dir(dir: &Path) -> Result<()> {
@@ -326,7 +391,14 @@ fn print_benchmark_tables(result: &Value) {
     };
 
     let print_table = |title: &str, list: &Value, columns: &[(&str, &str)]| {
-        println!("| {title} | {} |", columns.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(" | "));
+        println!(
+            "| {title} | {} |",
+            columns
+                .iter()
+                .map(|(name, _)| *name)
+                .collect::<Vec<_>>()
+                .join(" | ")
+        );
         println!("|---|{}", "---:|".repeat(columns.len()));
 
         for (i, row) in list.as_array().into_iter().flatten().enumerate() {
@@ -336,11 +408,12 @@ fn print_benchmark_tables(result: &Value) {
                     "{} nodes, {} copies, {} connections",
                     row["nodes"], row["copies"], row["connections"]
                 ),
-                None => {
-                    ["by the log, a node that was away", "one node grows to three", "the same, by its state"]
-                        [i]
-                        .to_owned()
-                }
+                None => [
+                    "by the log, a node that was away",
+                    "one node grows to three",
+                    "the same, by its state",
+                ][i]
+                    .to_owned(),
             };
             let cells: Vec<String> = columns
                 .iter()
@@ -394,11 +467,18 @@ fn print_benchmark_tables(result: &Value) {
     );
 }
 
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "a standalone binary")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a standalone binary"
+)]
 fn main() -> Result<()> {
     let (isobar, options, only_writes) = parse_options()?;
 
-    eprintln!("generating {} series × {} steps", options.shape.series, options.shape.steps);
+    eprintln!(
+        "generating {} series × {} steps",
+        options.shape.series, options.shape.steps
+    );
     let mut generator = Generator::new(&options.shape);
     let mut steps = Vec::new();
     while let Some(step) = generator.next_scrape_requests() {
@@ -416,6 +496,9 @@ fn main() -> Result<()> {
 
     let shape = json!({"series": options.shape.series, "steps": options.shape.steps, "interval_ms": options.shape.interval_ms,
         "batch": options.shape.batch_size, "seed": options.shape.seed, "connections": 4});
-    std::fs::write(&options.out, serde_json::to_string_pretty(&json!({"shape": shape, "runs": results}))?)?;
+    std::fs::write(
+        &options.out,
+        serde_json::to_string_pretty(&json!({"shape": shape, "runs": results}))?,
+    )?;
     Ok(())
 }

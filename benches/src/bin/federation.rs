@@ -38,12 +38,21 @@ fn start_node(binary: &str, dir: &Path, port: u16, config: &str) -> Result<Serve
         format!("--web.listen-address={address}"),
         "--cluster.listen-address=127.0.0.1:0".to_owned(),
     ];
-    Server::start(binary, &args, &address, "/-/ready", &base_path.with_extension("log"))
+    Server::start(
+        binary,
+        &args,
+        &address,
+        "/-/ready",
+        &base_path.with_extension("log"),
+    )
 }
 
 /// Repeats a query up to `count` times or for ten seconds. Returns the latencies in ms, ascending,
 /// and the query stats of the last response.
-#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
 fn measure_query_latencies(server: &Server, path: &str, count: usize) -> Result<(Vec<f64>, Value)> {
     let mut client = Client::new(&server.address);
     let mut latencies = Vec::new();
@@ -54,15 +63,19 @@ fn measure_query_latencies(server: &Server, path: &str, count: usize) -> Result<
         latencies.push(started.elapsed().as_secs_f64() * 1e3);
     }
     latencies.sort_by(f64::total_cmp);
-    Ok((latencies, serde_json::from_slice::<Value>(&response)?["data"]["stats"]["isobar"].take()))
+    Ok((
+        latencies,
+        serde_json::from_slice::<Value>(&response)?["data"]["stats"]["isobar"].take(),
+    ))
 }
 
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
 fn main() -> Result<()> {
     let mut binary = None;
-    let Options { shape, runs, out } = Options::from_args(20, "benchmark-regions.json", |flag, value| {
-        flag == "--isobar" && binary.replace(value.to_owned()).is_none()
-    })?;
+    let Options { shape, runs, out } =
+        Options::from_args(20, "benchmark-regions.json", |flag, value| {
+            flag == "--isobar" && binary.replace(value.to_owned()).is_none()
+        })?;
     let binary = binary.context("--isobar is required")?;
 
     let dir = std::env::temp_dir().join(format!("isobar-bench-{}-regions", std::process::id()));
@@ -72,26 +85,40 @@ fn main() -> Result<()> {
     let mut config = "isobar:\n  federation:\n    regions:\n".to_owned();
     for port in 19391..19394 {
         let region = start_node(&binary, &dir, port, "")?;
-        let mut generator = Generator::new(&WorkloadShape { seed: port.into(), ..shape.clone() });
+        let mut generator = Generator::new(&WorkloadShape {
+            seed: port.into(),
+            ..shape.clone()
+        });
         while let Some(step) = generator.next_scrape_requests() {
             send_write_requests(&region.address, "/api/v1/write", &[step], 4)?;
         }
-        config += &format!("    - {{name: r{port}, endpoints: ['http://{}']}}\n", region.address);
+        config += &format!(
+            "    - {{name: r{port}, endpoints: ['http://{}']}}\n",
+            region.address
+        );
         regions.push(region);
     }
 
     let frontend = start_node(&binary, &dir, 19390, &config)?;
-    regions.iter().try_for_each(|region| region.wait_until_idle(1.0))?;
+    regions
+        .iter()
+        .try_for_each(|region| region.wait_until_idle(1.0))?;
 
     let start = shape.start_ms / 1_000;
     let step = shape.interval_ms / 1_000;
-    let range = format!("start={start}&end={}&step={step}", start + shape.steps as i64 * step);
+    let range = format!(
+        "start={start}&end={}&step={step}",
+        start + shape.steps as i64 * step
+    );
     let mut results = Vec::new();
     println!(
         "| what travels | bytes to regions | bytes from them | one region: p50, p99 ms (of n) | all three |\n|---|---:|---:|---:|---:|"
     );
     for (title, expression) in QUERIES {
-        let path = format!("/api/v1/query_range?stats=true&{range}&query={}", percent_encode(expression));
+        let path = format!(
+            "/api/v1/query_range?stats=true&{range}&query={}",
+            percent_encode(expression)
+        );
         let (one_region, _) = measure_query_latencies(&regions[0], &path, 50 * runs)?;
         let (all_regions, cost) = measure_query_latencies(&frontend, &path, 50 * runs)?;
 

@@ -1,7 +1,8 @@
 //! Measures the cost of HA deduplication, both for an HA pair and for a sender without a replica
 //! label.
 //!
-//! Usage: `ha-cost --isobar BIN [--series N] [--steps N] [--runs N] [--out FILE]`. Each run measures every case on a fresh node.
+//! Usage: `ha-cost --isobar BIN [--series N] [--steps N] [--runs N] [--out FILE]`. Each run
+//! measures every case on a fresh node.
 
 use std::path::Path;
 
@@ -18,15 +19,24 @@ const CONNECTIONS: usize = 4;
 
 /// Generates the write requests of one sender per external label in `labels`, interleaved scrape by
 /// scrape. Each sender scrapes one second after the previous one.
-fn generate_interleaved_write_requests(shape: &WorkloadShape, labels: &[(&str, &str)]) -> Vec<Vec<Request>> {
+fn generate_interleaved_write_requests(
+    shape: &WorkloadShape,
+    labels: &[(&str, &str)],
+) -> Vec<Vec<Request>> {
     let sender = |(offset, label): (i64, &(&str, &str))| {
         Generator::with_external_labels(
-            &WorkloadShape { start_ms: shape.start_ms + offset * 1000, ..shape.clone() },
+            &WorkloadShape {
+                start_ms: shape.start_ms + offset * 1000,
+                ..shape.clone()
+            },
             &[*label],
         )
     };
     let mut senders: Vec<_> = (0..).zip(labels).map(sender).collect();
-    (0..labels.len()).cycle().map_while(|turn| senders[turn].next_scrape_requests()).collect()
+    (0..labels.len())
+        .cycle()
+        .map_while(|turn| senders[turn].next_scrape_requests())
+        .collect()
 }
 
 fn measure_ingest_cost(
@@ -54,12 +64,19 @@ fn measure_ingest_cost(
     let cpu = node.cpu_seconds()? - before;
     let memory = node.memory_bytes("RssAnon")?;
 
-    let path =
-        format!("/api/v1/query?query={}", percent_encode("sum(count_over_time({cluster='bench'}[1d]))"));
-    let stored: Value =
-        serde_json::from_slice(&Client::new(ADDRESS).fetch_status_and_body("GET", &path, &[], &[])?.1)?;
-    let stored: u64 =
-        stored["data"]["result"][0]["value"][1].as_str().context("the stored samples")?.parse()?;
+    let path = format!(
+        "/api/v1/query?query={}",
+        percent_encode("sum(count_over_time({cluster='bench'}[1d]))")
+    );
+    let stored: Value = serde_json::from_slice(
+        &Client::new(ADDRESS)
+            .fetch_status_and_body("GET", &path, &[], &[])?
+            .1,
+    )?;
+    let stored: u64 = stored["data"]["result"][0]["value"][1]
+        .as_str()
+        .context("the stored samples")?
+        .parse()?;
 
     node.kill()?;
     std::fs::remove_dir_all(dir)?;
@@ -72,13 +89,15 @@ fn measure_ingest_cost(
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
 fn main() -> Result<()> {
     let mut isobar = None;
-    let Options { shape, runs, out } = Options::from_args(40, "benchmark-ha.json", |flag, value| {
-        flag == "--isobar" && isobar.replace(value.to_owned()).is_none()
-    })?;
+    let Options { shape, runs, out } =
+        Options::from_args(40, "benchmark-ha.json", |flag, value| {
+            flag == "--isobar" && isobar.replace(value.to_owned()).is_none()
+        })?;
     let isobar = isobar.context("--isobar is required")?;
 
     let single = generate_interleaved_write_requests(&shape, &[("environment", "a")]);
-    let pair = generate_interleaved_write_requests(&shape, &[("__replica__", "a"), ("__replica__", "b")]);
+    let pair =
+        generate_interleaved_write_requests(&shape, &[("__replica__", "a"), ("__replica__", "b")]);
     let dir = std::env::temp_dir().join(format!("isobar-bench-ha-{}", std::process::id()));
 
     let mut results = Vec::new();
@@ -96,5 +115,8 @@ fn main() -> Result<()> {
         }
     }
 
-    Ok(std::fs::write(out, serde_json::to_string_pretty(&results)?)?)
+    Ok(std::fs::write(
+        out,
+        serde_json::to_string_pretty(&results)?,
+    )?)
 }

@@ -1,10 +1,14 @@
 //! Benchmarks long histories and high cardinality: 30 days of 5,000 series, 400 days of 2,000
 //! series, and 10 million active series.
 //!
-//! Usage: `history --isobar BIN [--victoria BIN] [--baseline BIN] [--parts month,year,series] [--steps N] [--out FILE]`. The
-//! baseline is another version of Isobar. `--steps` is the number of scrapes in the part `series`.
+//! Usage: `history --isobar BIN [--victoria BIN] [--baseline BIN] [--parts month,year,series]
+//! [--steps N] [--out FILE]`. The baseline is another version of Isobar. `--steps` is the number of
+//! scrapes in the part `series`.
 #![allow(clippy::print_stdout, reason = "the report goes to standard output")]
-#![allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -57,7 +61,13 @@ impl ServerSpec {
             format!("{listen_flag}={}", self.address),
         ];
         args.extend(other_flags.split(' ').map(str::to_owned));
-        Server::start(&self.binary, &args, &self.address, "/-/ready", &self.dir.join("log"))
+        Server::start(
+            &self.binary,
+            &args,
+            &self.address,
+            "/-/ready",
+            &self.dir.join("log"),
+        )
     }
 
     /// Starts the server and also returns the seconds until it was ready.
@@ -73,7 +83,11 @@ fn build_dashboard_query_requests(days: i64, end: i64) -> Vec<(&'static str, Str
     let span = days * DAY_S - 3600;
     let step = days * 120;
     let range = |query: &str, span: i64, step: i64| {
-        format!("query_range?query={}&start={}&end={end}&step={step}", percent_encode(query), end - span)
+        format!(
+            "query_range?query={}&start={}&end={end}&step={step}",
+            percent_encode(query),
+            end - span
+        )
     };
     let instant = |query: &str| format!("query?query={}&time={end}", percent_encode(query));
     let rate = |window: i64| format!("sum by (job) (rate(http_requests_total[{window}s]))");
@@ -84,15 +98,25 @@ fn build_dashboard_query_requests(days: i64, end: i64) -> Vec<(&'static str, Str
     let short_window = step / 12;
 
     vec![
-        ("one gauge", range("max by (namespace) (heap_bytes)", span, step)),
+        (
+            "one gauge",
+            range("max by (namespace) (heap_bytes)", span, step),
+        ),
         ("rate, last hour", range(&rate(short_window), 3600, 60)),
         ("rate, last week", range(&rate(660), 7 * DAY_S, 600)),
         ("rate", range(&rate(step + 60), span, step)),
-        ("rate of a twelfth of each step", range(&rate(short_window), span, step)),
+        (
+            "rate of a twelfth of each step",
+            range(&rate(short_window), span, step),
+        ),
         ("histogram_quantile", range(&quantile, span, step)),
         (
             "max_over_time by day",
-            range("max by (namespace) (max_over_time(working_set_bytes[1d]))", (days - 1) * DAY_S, DAY_S),
+            range(
+                "max by (namespace) (max_over_time(working_set_bytes[1d]))",
+                (days - 1) * DAY_S,
+                DAY_S,
+            ),
         ),
         (
             "error ratio by increase",
@@ -100,13 +124,27 @@ fn build_dashboard_query_requests(days: i64, end: i64) -> Vec<(&'static str, Str
                 "sum(increase(http_requests_total{{status=~'5..'}}[{days}d])) / sum(increase(http_requests_total[{days}d]))"
             )),
         ),
-        ("one series", range("heap_bytes{instance='10.0.0.1:8080'}", span, step)),
+        (
+            "one series",
+            range("heap_bytes{instance='10.0.0.1:8080'}", span, step),
+        ),
         (
             "quantile_over_time",
-            instant(&format!("max by (namespace) (quantile_over_time(0.95, working_set_bytes[{days}d]))")),
+            instant(&format!(
+                "max by (namespace) (quantile_over_time(0.95, working_set_bytes[{days}d]))"
+            )),
         ),
-        ("label values", format!("label/pod/values?start={}&end={end}", end - span)),
-        ("series", format!("series?match[]=http_requests_total&start={}&end={end}", end - span)),
+        (
+            "label values",
+            format!("label/pod/values?start={}&end={end}", end - span),
+        ),
+        (
+            "series",
+            format!(
+                "series?match[]=http_requests_total&start={}&end={end}",
+                end - span
+            ),
+        ),
     ]
 }
 
@@ -116,7 +154,14 @@ fn measure_api_request_latency(client: &mut Client, path: &str) -> Result<f64> {
     let body = client.get(&format!("/api/v1/{path}"))?;
     let latency = started.elapsed().as_secs_f64() * 1e3;
     let json: Value = serde_json::from_slice(&body)?;
-    ensure!(json["data"].get("result").unwrap_or(&json["data"]).get(0).is_some(), "{path} has no result");
+    ensure!(
+        json["data"]
+            .get("result")
+            .unwrap_or(&json["data"])
+            .get(0)
+            .is_some(),
+        "{path} has no result"
+    );
     Ok(latency)
 }
 
@@ -125,7 +170,9 @@ fn measure_api_request_latency(client: &mut Client, path: &str) -> Result<f64> {
 fn wait_until_day_files_written(server: &Server) -> Result<()> {
     for _ in 0..1800 {
         let metrics = String::from_utf8(Client::new(&server.address).get("/metrics")?)?;
-        let days = metrics.lines().find_map(|line| line.strip_prefix("isobar_storage_days_in_pages "));
+        let days = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("isobar_storage_days_in_pages "));
         if days.map_or(Ok(0.0), str::parse)? <= 16.0 {
             return server.wait_until_idle(2.0);
         }
@@ -178,7 +225,8 @@ fn benchmark_long_history_queries(
         let before = server.disk_bytes_read()?;
         measure_api_request_latency(&mut Client::new(&server.address), &queries[0].1)?;
 
-        results["bytes per sample"][&spec.name] = json!(database_bytes as f64 / (series * steps) as f64);
+        results["bytes per sample"][&spec.name] =
+            json!(database_bytes as f64 / (series * steps) as f64);
         results["restart, s"][&spec.name] = json!(restart);
         results["one gauge, cold: MB read"][&spec.name] =
             json!((server.disk_bytes_read()? - before) as f64 / 1e6);
@@ -187,7 +235,10 @@ fn benchmark_long_history_queries(
 
     for (name, path) in &queries {
         let mut latencies = vec![Vec::new(); servers.len()];
-        for i in (0..servers.len()).cycle().take(QUERY_ROUNDS * servers.len()) {
+        for i in (0..servers.len())
+            .cycle()
+            .take(QUERY_ROUNDS * servers.len())
+        {
             latencies[i].push(measure_api_request_latency(&mut servers[i].0, path)?);
         }
         for (spec, mut latencies) in specs.iter().zip(latencies) {
@@ -197,23 +248,31 @@ fn benchmark_long_history_queries(
     }
 
     drop(servers);
-    specs.iter().try_for_each(|spec| std::fs::remove_dir_all(&spec.dir))?;
+    specs
+        .iter()
+        .try_for_each(|spec| std::fs::remove_dir_all(&spec.dir))?;
     Ok(results)
 }
 
 fn benchmark_active_series_scaling(specs: &[ServerSpec], shape: &WorkloadShape) -> Result<Value> {
     let mut results = json!({});
     for series in [100_000, 10_000_000] {
-        let mut generator = Generator::new(&WorkloadShape { series, ..shape.clone() });
+        let mut generator = Generator::new(&WorkloadShape {
+            series,
+            ..shape.clone()
+        });
         let steps: Vec<_> = std::iter::from_fn(move || generator.next_scrape_requests()).collect();
-        let (creation, steady) = steps.split_at_checked(CREATION_STEPS).context("too few --steps")?;
+        let (creation, steady) = steps
+            .split_at_checked(CREATION_STEPS)
+            .context("too few --steps")?;
         for spec in specs {
             let server = spec.start_server()?;
             send_write_requests(&server.address, "/api/v1/write", creation, CONNECTIONS)?;
             server.wait_until_idle(1.5)?;
 
             let before = server.cpu_seconds()?;
-            let samples = send_write_requests(&server.address, "/api/v1/write", steady, CONNECTIONS)?.samples;
+            let samples =
+                send_write_requests(&server.address, "/api/v1/write", steady, CONNECTIONS)?.samples;
             server.wait_until_idle(1.5)?;
             let cpu = server.cpu_seconds()? - before;
             let memory = server.memory_bytes("RssAnon")?;
@@ -244,7 +303,8 @@ fn main() -> Result<()> {
                 name: flag[2..].to_owned(),
                 binary: value.to_owned(),
                 address: format!("127.0.0.1:{}", 19481 + specs.len()),
-                dir: std::env::temp_dir().join(format!("isobar-bench-{}{flag}", std::process::id())),
+                dir: std::env::temp_dir()
+                    .join(format!("isobar-bench-{}{flag}", std::process::id())),
             }),
             _ => return false,
         }
@@ -253,7 +313,13 @@ fn main() -> Result<()> {
 
     let mut results = json!({});
     for part in parts.split(',') {
-        println!("\n| {part} |{}", specs.iter().map(|spec| format!(" {} |", spec.name)).collect::<String>());
+        println!(
+            "\n| {part} |{}",
+            specs
+                .iter()
+                .map(|spec| format!(" {} |", spec.name))
+                .collect::<String>()
+        );
         results[part] = match part {
             "month" => benchmark_long_history_queries(&specs, &options.shape, (30, 5000, 60))?,
             "year" => benchmark_long_history_queries(&specs, &options.shape, (400, 2000, 300))?,
@@ -263,10 +329,15 @@ fn main() -> Result<()> {
 
         println!("|---|{}", "---:|".repeat(specs.len()));
         for (name, row) in results[part].as_object().into_iter().flatten() {
-            let cell = |spec: &ServerSpec| format!(" {:.2} |", row[&spec.name].as_f64().unwrap_or(f64::NAN));
+            let cell = |spec: &ServerSpec| {
+                format!(" {:.2} |", row[&spec.name].as_f64().unwrap_or(f64::NAN))
+            };
             println!("| {name} |{}", specs.iter().map(cell).collect::<String>());
         }
     }
 
-    Ok(std::fs::write(options.out, serde_json::to_string_pretty(&results)?)?)
+    Ok(std::fs::write(
+        options.out,
+        serde_json::to_string_pretty(&results)?,
+    )?)
 }

@@ -1,8 +1,8 @@
 //! Compares `isobar tsdb import` with remote write. The same samples are loaded into a fresh node
 //! as requests of 2,000 samples, and as a block written by Prometheus.
 //!
-//! Usage: `import-rate --isobar BIN --prometheus BIN [--series N] [--steps N] [--runs N] [--out FILE]`. The requests are encoded
-//! beforehand, whereas the importer's own CPU time counts.
+//! Usage: `import-rate --isobar BIN --prometheus BIN [--series N] [--steps N] [--runs N] [--out
+//! FILE]`. The requests are encoded beforehand, whereas the importer's own CPU time counts.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -31,8 +31,14 @@ fn start_server_process(binary: &str, dir: &Path, flags: &[&str]) -> Result<Serv
 }
 
 fn create_prometheus_snapshot(binary: &str, dir: &Path, steps: &[Vec<Request>]) -> Result<PathBuf> {
-    let prometheus =
-        start_server_process(binary, dir, &["--web.enable-remote-write-receiver", "--web.enable-admin-api"])?;
+    let prometheus = start_server_process(
+        binary,
+        dir,
+        &[
+            "--web.enable-remote-write-receiver",
+            "--web.enable-admin-api",
+        ],
+    )?;
     // Send in chunks so that the connections cannot drift an hour apart, or Prometheus would reject
     // the samples of the slower connection.
     for part in steps.chunks(40) {
@@ -41,27 +47,41 @@ fn create_prometheus_snapshot(binary: &str, dir: &Path, steps: &[Vec<Request>]) 
 
     let mut client = Client::new(ADDRESS).with_read_timeout(Duration::from_secs(600));
     let response: Value = serde_json::from_slice(
-        &client.fetch_status_and_body("POST", "/api/v1/admin/tsdb/snapshot", &[], &[])?.1,
+        &client
+            .fetch_status_and_body("POST", "/api/v1/admin/tsdb/snapshot", &[], &[])?
+            .1,
     )?;
     prometheus.kill()?;
-    Ok(dir.join("data/snapshots").join(response["data"]["name"].as_str().context("the snapshot's name")?))
+    Ok(dir.join("data/snapshots").join(
+        response["data"]["name"]
+            .as_str()
+            .context("the snapshot's name")?,
+    ))
 }
 
 /// Runs the importer. Returns the samples per second of its write pass, the duration of the whole
 /// command in seconds, and its peak memory in MiB.
-#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
 fn measure_tsdb_import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
     let started = std::time::Instant::now();
     let mut peak_kib = 0;
     let mut command = Command::new(binary);
-    command.args(["tsdb", "import", "--server", ADDRESS]).arg(snapshot).current_dir(dir);
+    command
+        .args(["tsdb", "import", "--server", ADDRESS])
+        .arg(snapshot)
+        .current_dir(dir);
     let mut child = command.stdout(Stdio::piped()).spawn()?;
 
     while child.try_wait()?.is_none() {
         // Ignore a read error, because the importer may have exited since the last check.
-        let status = std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap_or_default();
-        let peak =
-            status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", child.id())).unwrap_or_default();
+        let peak = status
+            .split_once("VmHWM:")
+            .and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
         peak_kib = peak.unwrap_or(peak_kib);
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -71,8 +91,11 @@ fn measure_tsdb_import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Valu
     let text = String::from_utf8(output.stdout)?;
     ensure!(output.status.success(), "{text}");
 
-    let rate =
-        text.split_once(" samples/s").and_then(|(before, _)| before.rsplit_once('(')).context("the rate")?.1;
+    let rate = text
+        .split_once(" samples/s")
+        .and_then(|(before, _)| before.rsplit_once('('))
+        .context("the rate")?
+        .1;
     Ok(
         json!({"samples_per_second": rate.parse::<u64>()?, "seconds_with_verification": seconds, "importer_peak_mib": peak_kib / 1024u64}),
     )
@@ -88,14 +111,22 @@ fn main() -> Result<()> {
             "--prometheus" => prometheus.replace(value.to_owned()).is_none(),
             _ => false,
         })?;
-    let (isobar, prometheus) = isobar.zip(prometheus).context("--isobar and --prometheus are required")?;
+    let (isobar, prometheus) = isobar
+        .zip(prometheus)
+        .context("--isobar and --prometheus are required")?;
     let isobar = std::fs::canonicalize(isobar)?.display().to_string();
 
     let now = shape.start_ms + shape.steps as i64 * shape.interval_ms;
-    let live = Generator::new(&WorkloadShape { start_ms: now, ..shape.clone() })
-        .next_scrape_requests()
-        .context("a step")?;
-    let mut generator = Generator::new(&WorkloadShape { start_ms: shape.start_ms - 86_400_000, ..shape });
+    let live = Generator::new(&WorkloadShape {
+        start_ms: now,
+        ..shape.clone()
+    })
+    .next_scrape_requests()
+    .context("a step")?;
+    let mut generator = Generator::new(&WorkloadShape {
+        start_ms: shape.start_ms - 86_400_000,
+        ..shape
+    });
     let steps: Vec<_> = std::iter::from_fn(|| generator.next_scrape_requests()).collect();
 
     let dir = std::env::temp_dir().join(format!("isobar-bench-import-{}", std::process::id()));
@@ -103,13 +134,24 @@ fn main() -> Result<()> {
 
     let mut results = Vec::new();
     for _ in 0..runs {
-        for (method, has_live) in
-            [("remote write", false), ("import", false), ("remote write", true), ("import", true)]
-        {
-            let node =
-                start_server_process(&isobar, &dir.join("node"), &["--cluster.listen-address=127.0.0.1:0"])?;
+        for (method, has_live) in [
+            ("remote write", false),
+            ("import", false),
+            ("remote write", true),
+            ("import", true),
+        ] {
+            let node = start_server_process(
+                &isobar,
+                &dir.join("node"),
+                &["--cluster.listen-address=127.0.0.1:0"],
+            )?;
             if has_live {
-                send_write_requests(ADDRESS, "/api/v1/write", std::slice::from_ref(&live), CONNECTIONS)?;
+                send_write_requests(
+                    ADDRESS,
+                    "/api/v1/write",
+                    std::slice::from_ref(&live),
+                    CONNECTIONS,
+                )?;
             }
 
             let mut result = if method == "import" {
@@ -120,7 +162,14 @@ fn main() -> Result<()> {
             };
 
             result["node_cpu_seconds"] = node.cpu_seconds()?.into();
-            let case = format!("{method}, {}", if has_live { "behind live samples" } else { "empty node" });
+            let case = format!(
+                "{method}, {}",
+                if has_live {
+                    "behind live samples"
+                } else {
+                    "empty node"
+                }
+            );
             println!("{case:<34} {result}");
             result["case"] = case.into();
             results.push(result);
@@ -131,5 +180,8 @@ fn main() -> Result<()> {
     }
 
     std::fs::remove_dir_all(dir)?;
-    Ok(std::fs::write(out, serde_json::to_string_pretty(&results)?)?)
+    Ok(std::fs::write(
+        out,
+        serde_json::to_string_pretty(&results)?,
+    )?)
 }

@@ -7,8 +7,9 @@
 //! write latency is measured under query load. Prints Markdown tables and writes every result of
 //! every run as JSON to `--out`.
 //!
-//! Usage: `macro --isobar BIN [--prometheus BIN] [--victoria BIN] [--series N] [--steps N] [--runs N] [--out FILE]
-//! [--queries TEXT] [--turns N]`; only the queries with `TEXT` in their names are timed.
+//! Usage: `macro --isobar BIN [--prometheus BIN] [--victoria BIN] [--series N] [--steps N] [--runs
+//! N] [--out FILE] [--queries TEXT] [--turns N]`; only the queries with `TEXT` in their names are
+//! timed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -60,7 +61,11 @@ fn parse_options() -> Result<(Vec<ServerSpec>, BenchScope, Options)> {
             "--isobar" | "--prometheus" | "--victoria" => {
                 let name = format!("isobar-bench-{}-{}", std::process::id(), specs.len());
                 let dir = std::env::temp_dir().join(name);
-                specs.push(ServerSpec { kind: flag[2..].to_owned(), binary: value.to_owned(), dir });
+                specs.push(ServerSpec {
+                    kind: flag[2..].to_owned(),
+                    binary: value.to_owned(),
+                    dir,
+                });
             }
             _ => return false,
         }
@@ -72,7 +77,14 @@ fn parse_options() -> Result<(Vec<ServerSpec>, BenchScope, Options)> {
             "name at least one server, for example --isobar target/release/isobar, and more than {CREATION_STEPS} steps"
         );
     }
-    Ok((specs, BenchScope { query_filter, write_rounds: write_rounds.parse().context("--turns")? }, options))
+    Ok((
+        specs,
+        BenchScope {
+            query_filter,
+            write_rounds: write_rounds.parse().context("--turns")?,
+        },
+        options,
+    ))
 }
 
 /// Starts the server and waits until it is ready.
@@ -136,7 +148,9 @@ fn benchmark_all_servers(
         print_progress(&format!("writing to {}", spec.kind));
         std::fs::create_dir_all(&spec.dir)?;
         let server = start_server(spec)?;
-        results.push(measure_ingestion_resource_usage(spec, &server, shape, steps)?);
+        results.push(measure_ingestion_resource_usage(
+            spec, &server, shape, steps,
+        )?);
         servers.push(server);
     }
 
@@ -145,8 +159,10 @@ fn benchmark_all_servers(
         .into_iter()
         .filter(|query| query.name.contains(&scope.query_filter))
         .collect();
-    let mut query_stats =
-        selected.iter().map(|query| query.measure_warm_latency(&servers)).collect::<Result<Vec<_>>>()?;
+    let mut query_stats = selected
+        .iter()
+        .map(|query| query.measure_warm_latency(&servers))
+        .collect::<Result<Vec<_>>>()?;
 
     servers.into_iter().try_for_each(Server::kill)?;
     for (spec, result) in specs.iter().zip(&mut results) {
@@ -163,7 +179,10 @@ fn benchmark_all_servers(
 
     for (i, (spec, result)) in specs.iter().zip(&mut results).enumerate() {
         print_progress(&format!("writing to {} beside queries", spec.kind));
-        result["queries"] = query_stats.iter().map(|per_server| per_server[i].clone()).collect();
+        result["queries"] = query_stats
+            .iter()
+            .map(|per_server| per_server[i].clone())
+            .collect();
         let server = start_server(spec)?;
         result["turns"] = beside::measure_write_latency(&server, shape, scope.write_rounds)?;
         server.stop()?;
@@ -183,12 +202,22 @@ fn measure_ingestion_resource_usage(
     let empty_rss = server.memory_bytes("VmRSS")?;
 
     let cpu = server.cpu_seconds()?;
-    let created = send_write_requests(&server.address, "/api/v1/write", &steps[..CREATION_STEPS], 4)?;
+    let created = send_write_requests(
+        &server.address,
+        "/api/v1/write",
+        &steps[..CREATION_STEPS],
+        4,
+    )?;
     server.wait_until_idle(1.0)?;
     let creation_cpu = server.cpu_seconds()? - cpu;
 
     let cpu = server.cpu_seconds()?;
-    let main = send_write_requests(&server.address, "/api/v1/write", &steps[CREATION_STEPS..], 4)?;
+    let main = send_write_requests(
+        &server.address,
+        "/api/v1/write",
+        &steps[CREATION_STEPS..],
+        4,
+    )?;
     let cpu_while_sending = server.cpu_seconds()? - cpu;
     server.wait_until_idle(3.0)?;
     let main_cpu = server.cpu_seconds()? - cpu;
@@ -213,14 +242,20 @@ fn measure_ingestion_resource_usage(
 
 /// Restarts a killed server. Returns the seconds until it is ready and until a query counts all
 /// series.
-#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
 fn measure_server_restart_time(spec: &ServerSpec, shape: &WorkloadShape) -> Result<Value> {
     let started = Instant::now();
     let server = start_server(spec)?;
     let ready_s = started.elapsed().as_secs_f64();
 
     let end = (shape.start_ms + (shape.steps as i64 - 1) * shape.interval_ms) as f64 / 1e3 + 14.0;
-    let path = format!("/api/v1/query?query={}&time={end}", percent_encode("count({__name__=~\".+\"})"));
+    let path = format!(
+        "/api/v1/query?query={}&time={end}",
+        percent_encode("count({__name__=~\".+\"})")
+    );
     let expected_count = format!("\"{}\"", shape.series / 100 * 100);
     loop {
         let response = Client::new(&server.address).get(&path).unwrap_or_default();
@@ -229,7 +264,10 @@ fn measure_server_restart_time(spec: &ServerSpec, shape: &WorkloadShape) -> Resu
             break;
         }
         if started.elapsed().as_secs() > 120 {
-            bail!("{}: no correct count within 120 s of the restart: {response}", spec.kind);
+            bail!(
+                "{}: no correct count within 120 s of the restart: {response}",
+                spec.kind
+            );
         }
     }
 
@@ -249,7 +287,9 @@ fn measure_cold_query(specs: &[ServerSpec], query: &Query) -> Result<Vec<Vec<f64
             server.stop()?;
         }
     }
-    per_server.iter_mut().for_each(|latencies| latencies.sort_by(f64::total_cmp));
+    per_server
+        .iter_mut()
+        .for_each(|latencies| latencies.sort_by(f64::total_cmp));
     Ok(per_server)
 }
 
@@ -259,13 +299,25 @@ fn print_progress(step: &str) {
 }
 
 fn read_server_version(ServerSpec { kind, binary, .. }: &ServerSpec) -> String {
-    let flag = if kind == "isobar" { "version" } else { "--version" };
+    let flag = if kind == "isobar" {
+        "version"
+    } else {
+        "--version"
+    };
     let output = std::process::Command::new(binary).arg(flag).output();
     output.map_or_else(
         |e| e.to_string(),
         |o| {
-            let text = if o.stdout.is_empty() { o.stderr } else { o.stdout };
-            String::from_utf8_lossy(&text).lines().next().unwrap_or("").to_owned()
+            let text = if o.stdout.is_empty() {
+                o.stderr
+            } else {
+                o.stdout
+            };
+            String::from_utf8_lossy(&text)
+                .lines()
+                .next()
+                .unwrap_or("")
+                .to_owned()
         },
     )
 }
@@ -273,43 +325,81 @@ fn read_server_version(ServerSpec { kind, binary, .. }: &ServerSpec) -> String {
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
 fn print_report(results: &[Value]) {
     let cell = |value: &Value| {
-        value
-            .as_f64()
-            .map_or("-".to_owned(), |v| if v >= 100.0 { format!("{v:.0}") } else { format!("{v:.2}") })
+        value.as_f64().map_or("-".to_owned(), |v| {
+            if v >= 100.0 {
+                format!("{v:.0}")
+            } else {
+                format!("{v:.2}")
+            }
+        })
     };
-    let names = results.iter().map(|r| r["server"].as_str().unwrap_or("?")).collect::<Vec<_>>().join(" | ");
+    let names = results
+        .iter()
+        .map(|r| r["server"].as_str().unwrap_or("?"))
+        .collect::<Vec<_>>()
+        .join(" | ");
 
     println!("| ingest | {names} |");
     println!("|---|{}", "---:|".repeat(results.len()));
     let rows = [
-        ("CPU s per million samples, creating the series", "/creation/cpu_s_per_million"),
+        (
+            "CPU s per million samples, creating the series",
+            "/creation/cpu_s_per_million",
+        ),
         ("CPU s per million samples, then", "/main/cpu_s_per_million"),
         ("samples/s taken", "/main/samples_per_s"),
         ("latency p50, ms", "/main/p50_ms"),
         ("latency p99, ms", "/main/p99_ms"),
         ("latency max, ms", "/main/max_ms"),
-        ("RSS per active series, bytes", "/memory/rss_bytes_per_series"),
-        ("of it anonymous, bytes", "/memory/anonymous_bytes_per_series"),
-        ("bytes on disk per sample, not forced to merge", "/disk_bytes_per_sample"),
-        ("restart after kill -9: first right answer, s", "/restart_after_kill/first_right_answer_s"),
+        (
+            "RSS per active series, bytes",
+            "/memory/rss_bytes_per_series",
+        ),
+        (
+            "of it anonymous, bytes",
+            "/memory/anonymous_bytes_per_series",
+        ),
+        (
+            "bytes on disk per sample, not forced to merge",
+            "/disk_bytes_per_sample",
+        ),
+        (
+            "restart after kill -9: first right answer, s",
+            "/restart_after_kill/first_right_answer_s",
+        ),
     ];
     for (title, pointer) in rows {
-        let cells: Vec<String> =
-            results.iter().map(|r| r.pointer(pointer).map_or("-".to_owned(), cell)).collect();
+        let cells: Vec<String> = results
+            .iter()
+            .map(|r| r.pointer(pointer).map_or("-".to_owned(), cell))
+            .collect();
         println!("| {title} | {} |", cells.join(" | "));
     }
 
-    println!("\n| writes: p50 / p99, ms / its rise, % / queries a second / steal, % of a core | {names} |");
+    println!(
+        "\n| writes: p50 / p99, ms / its rise, % / queries a second / steal, % of a core | {names} |"
+    );
     println!("|---|{}", "---:|".repeat(results.len()));
     for (mode, mode_title) in beside::SENDER_MODES {
         for (load, load_title) in beside::BACKGROUND_LOADS {
             let format_stats = |r: &Value| {
-                let keys = ["p50_ms", "p99_ms", "p99_rise_percent", "queries_per_s", "steal_percent"];
-                keys.map(|key| cell(&r["turns"][mode][load][key])).join(" / ")
+                let keys = [
+                    "p50_ms",
+                    "p99_ms",
+                    "p99_rise_percent",
+                    "queries_per_s",
+                    "steal_percent",
+                ];
+                keys.map(|key| cell(&r["turns"][mode][load][key]))
+                    .join(" / ")
             };
             println!(
                 "| {mode_title}, {load_title} | {} |",
-                results.iter().map(format_stats).collect::<Vec<_>>().join(" | ")
+                results
+                    .iter()
+                    .map(format_stats)
+                    .collect::<Vec<_>>()
+                    .join(" | ")
             );
         }
     }
@@ -318,23 +408,49 @@ fn print_report(results: &[Value]) {
         "\n| query, ms: warm / its CPU / cold | {names} | Isobar to the best peer: warm / cold | its peak, KiB |"
     );
     println!("|---|{}", "---:|".repeat(results.len() + 2));
-    for (i, query) in results[0]["queries"].as_array().into_iter().flatten().enumerate() {
+    for (i, query) in results[0]["queries"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .enumerate()
+    {
         let minimum = |is_isobar: bool, key: &str| {
-            let candidates = results.iter().filter(|r| (r["server"] == "isobar") == is_isobar);
-            candidates.filter_map(|r| r["queries"][i][key].as_f64()).reduce(f64::min)
+            let candidates = results
+                .iter()
+                .filter(|r| (r["server"] == "isobar") == is_isobar);
+            candidates
+                .filter_map(|r| r["queries"][i][key].as_f64())
+                .reduce(f64::min)
         };
-        let ratio =
-            |key| cell(&minimum(true, key).zip(minimum(false, key)).map(|(ours, best)| ours / best).into());
-        let format_times =
-            |r: &Value| ["median_ms", "cpu_ms", "cold_ms"].map(|key| cell(&r["queries"][i][key])).join(" / ");
+        let ratio = |key| {
+            cell(
+                &minimum(true, key)
+                    .zip(minimum(false, key))
+                    .map(|(ours, best)| ours / best)
+                    .into(),
+            )
+        };
+        let format_times = |r: &Value| {
+            ["median_ms", "cpu_ms", "cold_ms"]
+                .map(|key| cell(&r["queries"][i][key]))
+                .join(" / ")
+        };
 
         println!(
             "| {} | {} | {} / {} | {} |",
             query["query"].as_str().unwrap_or("?"),
-            results.iter().map(format_times).collect::<Vec<_>>().join(" | "),
+            results
+                .iter()
+                .map(format_times)
+                .collect::<Vec<_>>()
+                .join(" | "),
             ratio("median_ms"),
             ratio("cold_ms"),
-            cell(&minimum(true, "peak_bytes").map(|bytes| bytes / 1024.0).into()),
+            cell(
+                &minimum(true, "peak_bytes")
+                    .map(|bytes| bytes / 1024.0)
+                    .into()
+            ),
         );
     }
 }
@@ -343,15 +459,20 @@ fn print_report(results: &[Value]) {
 fn main() -> Result<()> {
     let (specs, scope, options) = parse_options()?;
 
-    print_progress(&format!("generating {} series × {} steps", options.shape.series, options.shape.steps));
+    print_progress(&format!(
+        "generating {} series × {} steps",
+        options.shape.series, options.shape.steps
+    ));
     let mut generator = Generator::new(&options.shape);
     let mut steps = Vec::new();
     while let Some(step) = generator.next_scrape_requests() {
         steps.push(step);
     }
 
-    let versions: BTreeMap<&str, String> =
-        specs.iter().map(|spec| (spec.kind.as_str(), read_server_version(spec))).collect();
+    let versions: BTreeMap<&str, String> = specs
+        .iter()
+        .map(|spec| (spec.kind.as_str(), read_server_version(spec)))
+        .collect();
     let mut runs = Vec::new();
     for run in 0..options.runs {
         print_progress(&format!("run {} of {}", run + 1, options.runs));

@@ -32,14 +32,26 @@ const TARGETS_PER_GROUP: usize = 5;
 /// The names and expressions of each target's recording rules. `{}` is replaced by the target's
 /// matcher.
 const RECORDING_RULES: [(&str, &str); 6] = [
-    ("instance:requests:rate5m", "sum by (instance) (rate(http_requests_total{}[5m]))"),
-    ("instance_status:requests:rate5m", "sum by (instance, status) (rate(http_requests_total{}[5m]))"),
-    ("instance:cpu:busy", "1 - avg by (instance) (rate(node_cpu_seconds_total{idle}[5m])) / 15"),
+    (
+        "instance:requests:rate5m",
+        "sum by (instance) (rate(http_requests_total{}[5m]))",
+    ),
+    (
+        "instance_status:requests:rate5m",
+        "sum by (instance, status) (rate(http_requests_total{}[5m]))",
+    ),
+    (
+        "instance:cpu:busy",
+        "1 - avg by (instance) (rate(node_cpu_seconds_total{idle}[5m])) / 15",
+    ),
     (
         "instance:latency:p99",
         "histogram_quantile(0.99, sum by (instance, le) (rate(http_request_duration_seconds_bucket{}[5m])))",
     ),
-    ("instance:memory:sum", "sum by (instance) (container_memory_bytes{})"),
+    (
+        "instance:memory:sum",
+        "sum by (instance) (container_memory_bytes{})",
+    ),
     (
         "instance:errors:ratio",
         "sum by (instance) (rate(http_requests_total{errors}[5m])) / sum by (instance) (rate(http_requests_total{}[5m]))",
@@ -57,7 +69,12 @@ const ALERTING_RULES: [(&str, &str); 4] = [
 fn generate_rule_file(targets: usize) -> String {
     let mut text = String::from("groups:\n");
     for target in 0..targets {
-        let instance = format!("10.{}.{}.{}:8080", target / 65536, target / 256 % 256, target % 256);
+        let instance = format!(
+            "10.{}.{}.{}:8080",
+            target / 65536,
+            target / 256 % 256,
+            target % 256
+        );
         let for_target = |expr: &str| {
             let matchers = |extra: &str| format!("{{instance=\"{instance}\"{extra}}}");
             expr.replace("{}", &matchers(""))
@@ -67,13 +84,24 @@ fn generate_rule_file(targets: usize) -> String {
 
         // Writing into a String cannot fail.
         if target % TARGETS_PER_GROUP == 0 {
-            let _ = write!(text, "- name: targets-{target}\n  interval: {INTERVAL_S}s\n  rules:\n");
+            let _ = write!(
+                text,
+                "- name: targets-{target}\n  interval: {INTERVAL_S}s\n  rules:\n"
+            );
         }
         for (name, expr) in RECORDING_RULES {
-            let _ = write!(text, "  - record: {name}\n    expr: '{}'\n", for_target(expr));
+            let _ = write!(
+                text,
+                "  - record: {name}\n    expr: '{}'\n",
+                for_target(expr)
+            );
         }
         for (name, expr) in ALERTING_RULES {
-            let _ = write!(text, "  - alert: {name}\n    expr: '{}'\n    for: 5m\n", for_target(expr));
+            let _ = write!(
+                text,
+                "  - alert: {name}\n    expr: '{}'\n    for: 5m\n",
+                for_target(expr)
+            );
             let _ = write!(
                 text,
                 "    labels: {{severity: page}}\n    annotations: {{summary: '{{{{ $labels.instance }}}} has {{{{ $value }}}}'}}\n"
@@ -132,8 +160,13 @@ fn record_notifications(mut stream: TcpStream, notifications: &Notifications) ->
 
         let mut body = vec![0; length];
         reader.read_exact(&mut body)?;
-        let alerts = String::from_utf8_lossy(&body).matches("\"startsAt\"").count();
-        notifications.lock().map_err(|_| anyhow::anyhow!("a receiver panicked"))?.push((length, alerts));
+        let alerts = String::from_utf8_lossy(&body)
+            .matches("\"startsAt\"")
+            .count();
+        notifications
+            .lock()
+            .map_err(|_| anyhow::anyhow!("a receiver panicked"))?
+            .push((length, alerts));
         stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok")?;
     }
 }
@@ -167,7 +200,10 @@ impl ServerSetup<'_> {
              receivers: [{{name: a, webhook_configs: [{{url: 'http://{}/'}}]}}]\n",
             self.receiver
         );
-        Ok(std::fs::write(self.dir.join("alertmanager.yml"), alertmanager_config)?)
+        Ok(std::fs::write(
+            self.dir.join("alertmanager.yml"),
+            alertmanager_config,
+        )?)
     }
 
     fn start_server(&self, binary: &str) -> Result<Server> {
@@ -183,23 +219,43 @@ impl ServerSetup<'_> {
             "--log.level=warn".to_owned(),
             extra_flag.to_owned(),
         ];
-        Server::start(binary, &args, address, "/-/ready", &self.dir.join("server.log"))
+        Server::start(
+            binary,
+            &args,
+            address,
+            "/-/ready",
+            &self.dir.join("server.log"),
+        )
     }
 }
 
 fn reload_config(server: &Server) -> Result<()> {
-    let (status, body) = Client::new(&server.address).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
-    ensure!(status == 200, "the rules were not loaded: {}", String::from_utf8_lossy(&body));
+    let (status, body) =
+        Client::new(&server.address).fetch_status_and_body("POST", "/-/reload", &[], &[])?;
+    ensure!(
+        status == 200,
+        "the rules were not loaded: {}",
+        String::from_utf8_lossy(&body)
+    );
     Ok(())
 }
 
 /// Writes a current sample to every series, because rules ignore samples older than five minutes.
-#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
 fn write_current_sample_to_every_series(server: &Server, shape: &WorkloadShape) -> Result<()> {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_millis() as i64;
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)?
+        .as_millis() as i64;
     // Start ten seconds in the past, because the generator spreads the targets' timestamps over ten
     // seconds.
-    let mut generator = Generator::new(&WorkloadShape { steps: 1, start_ms: now - 10_000, ..shape.clone() });
+    let mut generator = Generator::new(&WorkloadShape {
+        steps: 1,
+        start_ms: now - 10_000,
+        ..shape.clone()
+    });
     let steps: Vec<Vec<Request>> = generator.next_scrape_requests().into_iter().collect();
     send_write_requests(&server.address, "/api/v1/write", &steps, 4).map(|_| ())
 }
@@ -208,19 +264,35 @@ fn write_current_sample_to_every_series(server: &Server, shape: &WorkloadShape) 
 fn read_counter(server: &Server, name: &str) -> Result<f64> {
     let text = Client::new(&server.address).get("/metrics")?;
     let text = String::from_utf8_lossy(&text).into_owned();
-    let strip_name =
-        |line: &str| line.strip_prefix(name).filter(|rest| rest.starts_with(['{', ' '])).map(str::to_owned);
+    let strip_name = |line: &str| {
+        line.strip_prefix(name)
+            .filter(|rest| rest.starts_with(['{', ' ']))
+            .map(str::to_owned)
+    };
     let values = text.lines().filter_map(strip_name);
-    let value = |rest: String| rest.rsplit(' ').next().unwrap_or("0").parse::<f64>().context("a number");
+    let value = |rest: String| {
+        rest.rsplit(' ')
+            .next()
+            .unwrap_or("0")
+            .parse::<f64>()
+            .context("a number")
+    };
     values.map(value).sum()
 }
 
-#[allow(clippy::disallowed_methods, reason = "a benchmark waits for time to pass")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark waits for time to pass"
+)]
 fn sleep_for_evaluation_intervals(intervals: u64) {
     std::thread::sleep(Duration::from_secs(intervals * INTERVAL_S));
 }
 
-#[allow(clippy::disallowed_methods, clippy::print_stderr, reason = "a benchmark needs the system clock")]
+#[allow(
+    clippy::disallowed_methods,
+    clippy::print_stderr,
+    reason = "a benchmark needs the system clock"
+)]
 fn measure_rule_evaluation(
     kind: &str,
     binary: &str,
@@ -231,7 +303,11 @@ fn measure_rule_evaluation(
     let dir = std::env::temp_dir().join(format!("isobar-rules-{}-{kind}", std::process::id()));
     std::fs::create_dir_all(&dir)?;
     let (receiver, notifications) = start_mock_receiver()?;
-    let setup = ServerSetup { kind, dir: &dir, receiver: &receiver };
+    let setup = ServerSetup {
+        kind,
+        dir: &dir,
+        receiver: &receiver,
+    };
     setup.write_config("groups: []\n")?;
 
     let server = setup.start_server(binary)?;
@@ -243,10 +319,16 @@ fn measure_rule_evaluation(
     reload_config(&server)?;
     sleep_for_evaluation_intervals(WARMUP_INTERVALS);
 
-    let names = ["prometheus_rule_evaluations_total", "prometheus_rule_evaluation_failures_total"];
+    let names = [
+        "prometheus_rule_evaluations_total",
+        "prometheus_rule_evaluation_failures_total",
+    ];
     let missed = "prometheus_rule_group_iterations_missed_total";
-    let before =
-        [read_counter(&server, names[0])?, read_counter(&server, names[1])?, read_counter(&server, missed)?];
+    let before = [
+        read_counter(&server, names[0])?,
+        read_counter(&server, names[1])?,
+        read_counter(&server, missed)?,
+    ];
     let started = Instant::now();
     let cpu = server.cpu_seconds()?;
     let system = server.system_cpu_seconds()?;
@@ -254,15 +336,22 @@ fn measure_rule_evaluation(
     let seconds = started.elapsed().as_secs_f64();
     let cpu = server.cpu_seconds()? - cpu;
     let system = server.system_cpu_seconds()? - system;
-    let after =
-        [read_counter(&server, names[0])?, read_counter(&server, names[1])?, read_counter(&server, missed)?];
+    let after = [
+        read_counter(&server, names[0])?,
+        read_counter(&server, names[1])?,
+        read_counter(&server, missed)?,
+    ];
 
     let evaluations = after[0] - before[0];
     ensure!(
         evaluations > 0.9 * (rule_count as u64 * MEASURED_INTERVALS) as f64,
         "{kind}: only {evaluations} evaluations in {seconds:.0} s"
     );
-    ensure!(after[1] == before[1], "{kind}: {} evaluations failed", after[1] - before[1]);
+    ensure!(
+        after[1] == before[1],
+        "{kind}: {} evaluations failed",
+        after[1] - before[1]
+    );
     let rules_rss = server.memory_bytes("VmRSS")?;
     eprintln!("{kind}: {evaluations} evaluations in {seconds:.0} s took {cpu:.2} s of CPU");
 
@@ -272,8 +361,12 @@ fn measure_rule_evaluation(
     server.wait_until_idle(2.0)?;
     let idle_rss = server.memory_bytes("VmRSS")?;
 
-    let read_notifications =
-        || notifications.lock().map(|got| got.clone()).map_err(|_| anyhow::anyhow!("a receiver panicked"));
+    let read_notifications = || {
+        notifications
+            .lock()
+            .map(|got| got.clone())
+            .map_err(|_| anyhow::anyhow!("a receiver panicked"))
+    };
     let previous_count = read_notifications()?.len();
     write_current_sample_to_every_series(&server, shape)?;
     setup.write_config(MANY_ALERTS_RULE_FILE)?;
@@ -282,7 +375,10 @@ fn measure_rule_evaluation(
     let started = Instant::now();
     while read_notifications()?.len() == previous_count {
         if started.elapsed() > Duration::from_secs(120) {
-            bail!("{kind}: no notification arrived within two minutes; its output is in {}", dir.display());
+            bail!(
+                "{kind}: no notification arrived within two minutes; its output is in {}",
+                dir.display()
+            );
         }
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -297,7 +393,10 @@ fn measure_rule_evaluation(
     let received = read_notifications()?.split_off(previous_count);
     let alerts: usize = received.iter().map(|(_, alerts)| alerts).sum();
     let expected = shape.series / SERIES_PER_TARGET * 10;
-    ensure!(alerts >= expected, "{kind}: the receiver got {alerts} alerts, not {expected}");
+    ensure!(
+        alerts >= expected,
+        "{kind}: the receiver got {alerts} alerts, not {expected}"
+    );
 
     let outcome = json!({
         "server": kind, "rules": rule_count, "evaluations": evaluations, "missed": after[2] - before[2],
@@ -313,8 +412,15 @@ fn measure_rule_evaluation(
 
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
 fn print_rule_benchmark_table(results: &[Value]) {
-    let names: Vec<&str> = results.iter().map(|result| result["server"].as_str().unwrap_or("?")).collect();
-    println!("| rules | {} |\n|---|{}", names.join(" | "), "---:|".repeat(names.len()));
+    let names: Vec<&str> = results
+        .iter()
+        .map(|result| result["server"].as_str().unwrap_or("?"))
+        .collect();
+    println!(
+        "| rules | {} |\n|---|{}",
+        names.join(" | "),
+        "---:|".repeat(names.len())
+    );
 
     let mib_per_byte = 1.0 / f64::from(1 << 20);
     for (title, key, scale) in [
@@ -330,12 +436,20 @@ fn print_rule_benchmark_table(results: &[Value]) {
         ("their bytes, MiB", "bytes", mib_per_byte),
         ("first told after, s", "first_told_s", 1.0),
     ] {
-        let cell = |result: &Value| format!("{:.1}", result[key].as_f64().unwrap_or(f64::NAN) * scale);
-        println!("| {title} | {} |", results.iter().map(cell).collect::<Vec<_>>().join(" | "));
+        let cell =
+            |result: &Value| format!("{:.1}", result[key].as_f64().unwrap_or(f64::NAN) * scale);
+        println!(
+            "| {title} | {} |",
+            results.iter().map(cell).collect::<Vec<_>>().join(" | ")
+        );
     }
 }
 
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "a standalone binary")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a standalone binary"
+)]
 fn main() -> Result<()> {
     let mut servers = Vec::new();
     let mut rule_count = 10_000;
@@ -348,7 +462,10 @@ fn main() -> Result<()> {
         true
     })?;
 
-    ensure!(!servers.is_empty(), "name at least one server, for example --isobar target/release/isobar");
+    ensure!(
+        !servers.is_empty(),
+        "name at least one server, for example --isobar target/release/isobar"
+    );
     let targets = options.shape.series / SERIES_PER_TARGET;
     ensure!(
         (RULES_PER_TARGET..=targets * RULES_PER_TARGET).contains(&rule_count),
@@ -367,12 +484,21 @@ fn main() -> Result<()> {
         let mut results = Vec::new();
         for (kind, binary) in &servers {
             eprintln!("run {} of {}: {kind}", run + 1, options.runs);
-            results.push(measure_rule_evaluation(kind, binary, rule_count, &steps, &options.shape)?);
+            results.push(measure_rule_evaluation(
+                kind,
+                binary,
+                rule_count,
+                &steps,
+                &options.shape,
+            )?);
         }
         println!("\n## Run {}\n", run + 1);
         print_rule_benchmark_table(&results);
         runs.push(results);
     }
 
-    Ok(std::fs::write(&options.out, serde_json::to_string_pretty(&runs)?)?)
+    Ok(std::fs::write(
+        &options.out,
+        serde_json::to_string_pretty(&runs)?,
+    )?)
 }

@@ -1,9 +1,9 @@
 //! Serves any number of mock scrape targets for `make demo-scrape`, and records which node scrapes
 //! each target and when.
 //!
-//! While scrapers join and leave, it reports the number of targets per scraper every few seconds. On SIGTERM
-//! it compares the stored samples with its records: no target may have two samples in one interval, and none
-//! may miss more than two.
+//! While scrapers join and leave, it reports the number of targets per scraper every few seconds.
+//! On SIGTERM it compares the stored samples with its records: no target may have two samples in
+//! one interval, and none may miss more than two.
 //!
 //! Usage: `scrape-fleet TARGETS INTERVAL_S DIRECTORY HOST:PORT`: writes `targets.json` for
 //! `file_sd_configs` into the directory, and queries the node at that address. The exit code is 1
@@ -37,7 +37,9 @@ type Scrapes = Arc<Mutex<Vec<Scrape>>>;
 
 #[allow(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
 fn now_ms() -> i64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64)
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |since| since.as_millis() as i64)
 }
 
 /// Serves and records the scrapes of one connection until the scraper disconnects.
@@ -45,13 +47,19 @@ async fn serve_scrapes_on_connection(stream: TcpStream, scrapes: Scrapes) -> Res
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
     while stream.read_line(&mut line).await? > 0 {
-        let target = line.split(' ').nth(1).and_then(|path| path.strip_prefix("/t")).context("a path")?;
+        let target = line
+            .split(' ')
+            .nth(1)
+            .and_then(|path| path.strip_prefix("/t"))
+            .context("a path")?;
         let target: usize = target.parse()?;
         let mut process = 0;
         loop {
             line.clear();
             stream.read_line(&mut line).await?;
-            let Some((name, value)) = line.trim().split_once(':') else { break };
+            let Some((name, value)) = line.trim().split_once(':') else {
+                break;
+            };
             if name.eq_ignore_ascii_case("x-process") {
                 process = value.split_whitespace().next().context("an id")?.parse()?;
             }
@@ -59,7 +67,11 @@ async fn serve_scrapes_on_connection(stream: TcpStream, scrapes: Scrapes) -> Res
 
         let number = {
             let mut scrapes = scrapes.lock().unwrap_or_else(PoisonError::into_inner);
-            scrapes.push(Scrape { at_ms: now_ms(), target, scraper_pid: process });
+            scrapes.push(Scrape {
+                at_ms: now_ms(),
+                target,
+                scraper_pid: process,
+            });
             scrapes.len() - 1
         };
 
@@ -91,23 +103,35 @@ fn format_target_distribution(
 ) -> String {
     let since = now_ms() - interval_ms;
     let mut last_scraper: BTreeMap<usize, u32> = BTreeMap::new();
-    for scrape in scrapes.iter().rev().take_while(|scrape| scrape.at_ms >= since) {
-        last_scraper.entry(scrape.target).or_insert(scrape.scraper_pid);
+    for scrape in scrapes
+        .iter()
+        .rev()
+        .take_while(|scrape| scrape.at_ms >= since)
+    {
+        last_scraper
+            .entry(scrape.target)
+            .or_insert(scrape.scraper_pid);
     }
 
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for process in last_scraper.values() {
-        names
-            .entry(*process)
-            .or_insert_with(|| node_name_of_process(*process).unwrap_or_else(|| process.to_string()));
+        names.entry(*process).or_insert_with(|| {
+            node_name_of_process(*process).unwrap_or_else(|| process.to_string())
+        });
     }
     for process in last_scraper.values() {
         *counts.entry(&names[process]).or_default() += 1;
     }
 
     let mean = last_scraper.len() as f64 / counts.len().max(1) as f64;
-    let max_to_mean = counts.values().max().map_or(0.0, |max_to_mean| *max_to_mean as f64 / mean);
-    let per_node: Vec<String> = counts.iter().map(|(name, count)| format!("{name} {count:>5}")).collect();
+    let max_to_mean = counts
+        .values()
+        .max()
+        .map_or(0.0, |max_to_mean| *max_to_mean as f64 / mean);
+    let per_node: Vec<String> = counts
+        .iter()
+        .map(|(name, count)| format!("{name} {count:>5}"))
+        .collect();
     format!(
         "{:>6} of {targets} targets in {:.0} s: {}; the maximum is {max_to_mean:.2} times the mean",
         last_scraper.len(),
@@ -119,16 +143,28 @@ fn format_target_distribution(
 /// Compares the stored samples with the recorded scrapes and prints the result. Fails on duplicates
 /// or long gaps.
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
-fn verify_stored_samples(address: &str, scrapes: &Scrapes, targets: usize, interval_ms: i64) -> Result<()> {
+fn verify_stored_samples(
+    address: &str,
+    scrapes: &Scrapes,
+    targets: usize,
+    interval_ms: i64,
+) -> Result<()> {
     let mut client = Client::new(address);
     let path = format!("/api/v1/query?query={}", percent_encode("fleet_scrape[2h]"));
     let (status, body) = client.fetch_status_and_body("GET", &path, &[], b"")?;
-    ensure!(status == 200, "{status}: {}", String::from_utf8_lossy(&body));
+    ensure!(
+        status == 200,
+        "{status}: {}",
+        String::from_utf8_lossy(&body)
+    );
     let response: Value = serde_json::from_slice(&body)?;
 
     // Copy the recorded scrapes only after the query, so that every stored sample has its scrape in
     // the copy.
-    let scrapes = scrapes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let scrapes = scrapes
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .clone();
     let series = response["data"]["result"].as_array().context("a result")?;
 
     let mut samples = 0_usize;
@@ -136,19 +172,23 @@ fn verify_stored_samples(address: &str, scrapes: &Scrapes, targets: usize, inter
     let mut misattributed = 0;
     let mut gaps = BTreeMap::<i64, usize>::new();
     for target_series in series {
-        let name = target_series["metric"]["instance"].as_str().context("an instance")?;
+        let name = target_series["metric"]["instance"]
+            .as_str()
+            .context("an instance")?;
         let mut previous_interval = None;
         let mut first_timestamp = None;
         for pair in target_series["values"].as_array().context("samples")? {
             let timestamp = (pair[0].as_f64().context("a time")? * 1000.0).round() as i64;
             let number = pair[1].as_str().context("a value")?.parse::<f64>()? as usize;
-            let is_from_target =
-                scrapes.get(number).is_some_and(|scrape| format!("t{}", scrape.target) == name);
+            let is_from_target = scrapes
+                .get(number)
+                .is_some_and(|scrape| format!("t{}", scrape.target) == name);
             misattributed += usize::from(!is_from_target);
 
             // Find the target's scrape interval that the sample belongs to, allowing for slightly
             // late scrapes.
-            let interval = (timestamp - *first_timestamp.get_or_insert(timestamp) + interval_ms / 8)
+            let interval = (timestamp - *first_timestamp.get_or_insert(timestamp)
+                + interval_ms / 8)
                 .div_euclid(interval_ms);
             if let Some(previous_interval) = previous_interval.replace(interval) {
                 duplicates += usize::from(interval == previous_interval);
@@ -160,8 +200,14 @@ fn verify_stored_samples(address: &str, scrapes: &Scrapes, targets: usize, inter
         }
     }
 
-    println!("{samples} samples of {} targets are stored, of {} scrapes", series.len(), scrapes.len());
-    println!("intervals with two samples: {duplicates}; samples of another target: {misattributed}");
+    println!(
+        "{samples} samples of {} targets are stored, of {} scrapes",
+        series.len(),
+        scrapes.len()
+    );
+    println!(
+        "intervals with two samples: {duplicates}; samples of another target: {misattributed}"
+    );
     for (missed, times) in &gaps {
         println!("{missed} intervals missed in a row: {times} times");
     }
@@ -169,8 +215,15 @@ fn verify_stored_samples(address: &str, scrapes: &Scrapes, targets: usize, inter
         println!("no interval missed");
     }
 
-    ensure!(series.len() == targets, "{} of {targets} targets are stored", series.len());
-    ensure!(duplicates == 0 && misattributed == 0, "a target was stored twice");
+    ensure!(
+        series.len() == targets,
+        "{} of {targets} targets are stored",
+        series.len()
+    );
+    ensure!(
+        duplicates == 0 && misattributed == 0,
+        "a target was stored twice"
+    );
     ensure!(
         gaps.keys().all(|missed| *missed <= MAX_MISSED_INTERVALS),
         "more than {MAX_MISSED_INTERVALS} intervals in a row are missing"
@@ -178,7 +231,11 @@ fn verify_stored_samples(address: &str, scrapes: &Scrapes, targets: usize, inter
     Ok(())
 }
 
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "a standalone binary")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a standalone binary"
+)]
 #[tokio::main]
 async fn main() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -194,7 +251,10 @@ async fn main() -> Result<()> {
     let listen_address = listener.local_addr()?;
     let target_group = |n: usize| serde_json::json!({"targets": [listen_address.to_string()], "labels": {"instance": format!("t{n}"), "__metrics_path__": format!("/t{n}")}});
     let groups: Vec<Value> = (0..targets).map(target_group).collect();
-    std::fs::write(std::path::Path::new(directory).join("targets.json"), serde_json::to_vec(&groups)?)?;
+    std::fs::write(
+        std::path::Path::new(directory).join("targets.json"),
+        serde_json::to_vec(&groups)?,
+    )?;
 
     let scrapes = Scrapes::default();
     let recorded = Arc::clone(&scrapes);
@@ -202,9 +262,10 @@ async fn main() -> Result<()> {
         loop {
             match listener.accept().await {
                 // Detach the connection's task, which ends when the scraper disconnects.
-                Ok((stream, _)) => {
-                    drop(tokio::spawn(serve_scrapes_on_connection(stream, Arc::clone(&recorded))))
-                }
+                Ok((stream, _)) => drop(tokio::spawn(serve_scrapes_on_connection(
+                    stream,
+                    Arc::clone(&recorded),
+                ))),
                 // Accepting can fail temporarily, for example with too many open files. Existing
                 // connections keep working, so log the error and retry.
                 Err(error) => {
@@ -217,7 +278,10 @@ async fn main() -> Result<()> {
 
     let mut stop = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let mut names = BTreeMap::new();
-    while tokio::time::timeout(REPORT_INTERVAL, stop.recv()).await.is_err() {
+    while tokio::time::timeout(REPORT_INTERVAL, stop.recv())
+        .await
+        .is_err()
+    {
         let line = format_target_distribution(
             &scrapes.lock().unwrap_or_else(PoisonError::into_inner),
             targets,

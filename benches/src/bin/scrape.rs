@@ -1,14 +1,15 @@
-//! The cost of scraping: Isobar, Prometheus and VictoriaMetrics scrape the same targets, one after the other,
-//! as stores and as agents.
+//! The cost of scraping: Isobar, Prometheus and VictoriaMetrics scrape the same targets, one after
+//! the other, as stores and as agents.
 //!
 //! A thousand targets respond like node exporters, with gzip on request. Each server scrapes them
 //! every 15 s. After two warm-up intervals, CPU time is measured over four intervals. An agent
 //! sends to an endpoint that returns 204. Prints a Markdown table.
 //!
 //! Usage:
-//! `scrape --isobar BIN [--prometheus BIN] [--victoria BIN] [--vmagent BIN] [--targets N] [--intervals N] [--out FILE]`.
-//! `--isobar-store` and `--isobar-agent` measure only one of the two modes, and `--intervals` sets
-//! the number of measured intervals. `--targets 0` reports the cost of an idle server.
+//! `scrape --isobar BIN [--prometheus BIN] [--victoria BIN] [--vmagent BIN] [--targets N]
+//! [--intervals N] [--out FILE]`. `--isobar-store` and `--isobar-agent` measure only one of the two
+//! modes, and `--intervals` sets the number of measured intervals. `--targets 0` reports the cost
+//! of an idle server.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -37,7 +38,10 @@ fn generate_node_exporter_exposition(step: usize) -> (String, u64) {
     let mut samples = 0;
     let mut write_family = |name: &str, kind: &str, labels: &[String], change_every: usize| {
         // Writing into a String cannot fail.
-        let _ = write!(out, "# HELP {name} What {name} counts.\n# TYPE {name} {kind}\n");
+        let _ = write!(
+            out,
+            "# HELP {name} What {name} counts.\n# TYPE {name} {kind}\n"
+        );
         for (i, labels) in labels.iter().enumerate() {
             let progress = if i % change_every == 0 { step } else { 0 };
             let value = (i + 1) as f64 * 1037.25 + progress as f64 * (i + 3) as f64 * 0.37;
@@ -47,16 +51,34 @@ fn generate_node_exporter_exposition(step: usize) -> (String, u64) {
     };
 
     let label_sets = |label: &str, values: &[&str]| -> Vec<String> {
-        values.iter().map(|value| format!("{{{label}=\"{value}\"}}")).collect()
+        values
+            .iter()
+            .map(|value| format!("{{{label}=\"{value}\"}}"))
+            .collect()
     };
 
-    let modes = ["idle", "iowait", "irq", "nice", "softirq", "steal", "system", "user"];
+    let modes = [
+        "idle", "iowait", "irq", "nice", "softirq", "steal", "system", "user",
+    ];
     let cpus: Vec<String> = (0..8)
-        .flat_map(|cpu| modes.iter().map(move |mode| format!("{{cpu=\"{cpu}\",mode=\"{mode}\"}}")))
+        .flat_map(|cpu| {
+            modes
+                .iter()
+                .map(move |mode| format!("{{cpu=\"{cpu}\",mode=\"{mode}\"}}"))
+        })
         .collect();
     write_family("node_cpu_seconds_total", "counter", &cpus, 2);
 
-    for name in ["bytes", "packets", "errs", "drop", "fifo", "frame", "compressed", "multicast"] {
+    for name in [
+        "bytes",
+        "packets",
+        "errs",
+        "drop",
+        "fifo",
+        "frame",
+        "compressed",
+        "multicast",
+    ] {
         for direction in ["receive", "transmit"] {
             let devices = label_sets("device", &["lo", "eth0", "eth1", "docker0", "wg0"]);
             write_family(
@@ -88,7 +110,14 @@ fn generate_node_exporter_exposition(step: usize) -> (String, u64) {
         .iter()
         .map(|mount| format!("{{device=\"/dev/sda1\",fstype=\"ext4\",mountpoint=\"{mount}\"}}"))
         .collect();
-    for name in ["avail_bytes", "size_bytes", "free_bytes", "files", "files_free", "readonly"] {
+    for name in [
+        "avail_bytes",
+        "size_bytes",
+        "free_bytes",
+        "files",
+        "files_free",
+        "readonly",
+    ] {
         write_family(&format!("node_filesystem_{name}"), "gauge", &mounts, 3);
     }
 
@@ -120,18 +149,28 @@ impl MockTargets {
         let mut samples = 0;
         for step in 0..BODY_VARIANTS {
             let (text, count) = generate_node_exporter_exposition(step);
-            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+            let mut encoder =
+                flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
             encoder.write_all(text.as_bytes())?;
             gzipped.push(encoder.finish()?);
             plain.push(text);
             samples = count;
         }
-        Ok(Self { plain, gzipped, samples, scrapes: AtomicU64::new(0), remote_writes: AtomicU64::new(0) })
+        Ok(Self {
+            plain,
+            gzipped,
+            samples,
+            scrapes: AtomicU64::new(0),
+            remote_writes: AtomicU64::new(0),
+        })
     }
 }
 
 /// Serves the scrapes and remote write requests of one connection until the client disconnects.
-async fn serve_mock_scrapes_and_remote_writes(stream: TcpStream, mock: Arc<MockTargets>) -> Result<()> {
+async fn serve_mock_scrapes_and_remote_writes(
+    stream: TcpStream,
+    mock: Arc<MockTargets>,
+) -> Result<()> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
     let mut step = 0;
@@ -143,7 +182,9 @@ async fn serve_mock_scrapes_and_remote_writes(stream: TcpStream, mock: Arc<MockT
         loop {
             line.clear();
             stream.read_line(&mut line).await?;
-            let Some((name, value)) = line.trim().split_once(':') else { break };
+            let Some((name, value)) = line.trim().split_once(':') else {
+                break;
+            };
             match name.to_ascii_lowercase().as_str() {
                 "accept-encoding" => accepts_gzip = value.contains("gzip"),
                 "content-length" => length = value.trim().parse()?,
@@ -158,7 +199,10 @@ async fn serve_mock_scrapes_and_remote_writes(stream: TcpStream, mock: Arc<MockT
         } else {
             mock.scrapes.fetch_add(1, Ordering::Relaxed);
             let (encoding_header, body) = match accepts_gzip {
-                true => ("Content-Encoding: gzip\r\n", mock.gzipped[step % BODY_VARIANTS].as_slice()),
+                true => (
+                    "Content-Encoding: gzip\r\n",
+                    mock.gzipped[step % BODY_VARIANTS].as_slice(),
+                ),
                 false => ("", mock.plain[step % BODY_VARIANTS].as_bytes()),
             };
             step += 1;
@@ -194,7 +238,10 @@ fn start_benchmarked_server(kind: &str, binary: &str, dir: &Path, config: &str) 
         ],
         _ => {
             let mode_flags: &[&str] = match kind {
-                "Isobar" => &["--cluster.listen-address=127.0.0.1:0", "--storage.tsdb.path"],
+                "Isobar" => &[
+                    "--cluster.listen-address=127.0.0.1:0",
+                    "--storage.tsdb.path",
+                ],
                 "Isobar, agent" => &["--agent", "--storage.agent.path"],
                 "Prometheus, agent" => &["--enable-feature=agent", "--storage.agent.path"],
                 _ => &["--storage.tsdb.path"],
@@ -212,11 +259,19 @@ fn start_benchmarked_server(kind: &str, binary: &str, dir: &Path, config: &str) 
         }
     };
 
-    let ready_path = if kind.starts_with('V') || kind.starts_with('v') { "/health" } else { "/-/ready" };
+    let ready_path = if kind.starts_with('V') || kind.starts_with('v') {
+        "/health"
+    } else {
+        "/-/ready"
+    };
     Server::start(binary, &args, address, ready_path, &dir.join("server.log"))
 }
 
-#[allow(clippy::disallowed_methods, clippy::print_stderr, reason = "a benchmark reads the clock and waits")]
+#[allow(
+    clippy::disallowed_methods,
+    clippy::print_stderr,
+    reason = "a benchmark reads the clock and waits"
+)]
 fn measure_scrape_cost(
     kind: &str,
     binary: &str,
@@ -258,9 +313,14 @@ fn measure_scrape_cost(
         "{kind}: {scrapes} of {expected} scrapes; its output is in {}",
         dir.display()
     );
-    let remote_write_ok =
-        targets == 0 || !kind.contains("agent") || mock.remote_writes.load(Ordering::Relaxed) > remote_writes;
-    ensure!(remote_write_ok, "{kind} sends nothing; its output is in {}", dir.display());
+    let remote_write_ok = targets == 0
+        || !kind.contains("agent")
+        || mock.remote_writes.load(Ordering::Relaxed) > remote_writes;
+    ensure!(
+        remote_write_ok,
+        "{kind} sends nothing; its output is in {}",
+        dir.display()
+    );
 
     let millions = (scrapes * mock.samples) as f64 / 1e6;
     eprintln!("{kind}: {cpu:.2} s of CPU for {millions:.2} million samples");
@@ -293,18 +353,29 @@ fn main() -> Result<()> {
         servers.extend(kinds.iter().map(|kind| (*kind, value.to_owned())));
         true
     })?;
-    ensure!(!servers.is_empty(), "name at least one server, for example --isobar target/release/isobar");
+    ensure!(
+        !servers.is_empty(),
+        "name at least one server, for example --isobar target/release/isobar"
+    );
 
     let mock = Arc::new(MockTargets::new()?);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
     let served = Arc::clone(&mock);
     // Use an address that nodes do not treat as local, because every node of a cluster would scrape
     // a local target.
-    let listener = runtime.block_on(TcpListener::bind("127.0.0.2:19196")).context("the targets' port")?;
+    let listener = runtime
+        .block_on(TcpListener::bind("127.0.0.2:19196"))
+        .context("the targets' port")?;
     runtime.spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             // Detach the connection's task, which ends when the scraper disconnects.
-            drop(tokio::spawn(serve_mock_scrapes_and_remote_writes(stream, Arc::clone(&served))));
+            drop(tokio::spawn(serve_mock_scrapes_and_remote_writes(
+                stream,
+                Arc::clone(&served),
+            )));
         }
     });
 
@@ -324,8 +395,8 @@ fn main() -> Result<()> {
     for (kind, _) in &servers {
         let cell = |key: &str, scale: f64| {
             let runs = results.iter().filter(|result| result["server"] == *kind);
-            let values =
-                runs.map(|result| format!("{:.2}", result[key].as_f64().unwrap_or(f64::NAN) * scale));
+            let values = runs
+                .map(|result| format!("{:.2}", result[key].as_f64().unwrap_or(f64::NAN) * scale));
             values.collect::<Vec<_>>().join(" / ")
         };
         println!(

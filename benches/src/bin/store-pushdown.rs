@@ -31,7 +31,10 @@ fn fetch_federation_transferred_bytes(client: &mut Client) -> Result<u64> {
 
 /// Runs a query `runs` times. Returns the maximum bytes transferred in one run, the median latency
 /// in ms, and the values by series and timestamp.
-#[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "a benchmark needs the system clock"
+)]
 fn measure_query_traffic_and_latency(
     frontend: &Server,
     path: &str,
@@ -65,10 +68,11 @@ fn measure_query_traffic_and_latency(
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
 fn main() -> Result<()> {
     let mut binaries = BTreeMap::new();
-    let Options { shape, runs, out } = Options::from_args(20, "benchmark-stores.json", |flag, value| {
-        ["--isobar", "--prometheus"].contains(&flag)
-            && binaries.insert(flag.to_owned(), value.to_owned()).is_none()
-    })?;
+    let Options { shape, runs, out } =
+        Options::from_args(20, "benchmark-stores.json", |flag, value| {
+            ["--isobar", "--prometheus"].contains(&flag)
+                && binaries.insert(flag.to_owned(), value.to_owned()).is_none()
+        })?;
 
     let dir = std::env::temp_dir().join(format!("isobar-bench-{}-stores", std::process::id()));
     std::fs::create_dir_all(&dir)?;
@@ -84,7 +88,9 @@ fn main() -> Result<()> {
             flag.to_owned(),
         ];
         Server::start(
-            binaries.get(binary_flag).with_context(|| format!("{binary_flag} is missing"))?,
+            binaries
+                .get(binary_flag)
+                .with_context(|| format!("{binary_flag} is missing"))?,
             &args,
             &address,
             "/-/ready",
@@ -95,8 +101,16 @@ fn main() -> Result<()> {
     let ports = [19391, 19392];
     let mut servers = Vec::new();
     for port in ports {
-        let server = start_server("--prometheus", port, "", "--web.enable-remote-write-receiver")?;
-        let mut generator = Generator::new(&WorkloadShape { seed: port.into(), ..shape.clone() });
+        let server = start_server(
+            "--prometheus",
+            port,
+            "",
+            "--web.enable-remote-write-receiver",
+        )?;
+        let mut generator = Generator::new(&WorkloadShape {
+            seed: port.into(),
+            ..shape.clone()
+        });
         while let Some(step) = generator.next_scrape_requests() {
             send_write_requests(&server.address, "/api/v1/write", &[step], 4)?;
         }
@@ -121,7 +135,10 @@ fn main() -> Result<()> {
                 &start_server(
                     "--isobar",
                     19390,
-                    &format!("isobar: {{federation: {{regions: [{}]}}}}", regions.join(", ")),
+                    &format!(
+                        "isobar: {{federation: {{regions: [{}]}}}}",
+                        regions.join(", ")
+                    ),
                     "--role=query",
                 )?,
                 &path,
@@ -132,14 +149,27 @@ fn main() -> Result<()> {
         let raw = measure_with_pushdown("never")?;
         let pushed = measure_with_pushdown("exact")?;
         let steps = (last - from) / step + 1;
-        ensure!(!raw.2.is_empty() && raw.2.keys().eq(pushed.2.keys()), "the results have different points");
-        let difference =
-            raw.2.values().zip(pushed.2.values()).map(|(a, b)| ((a - b) / a).abs()).fold(0.0, f64::max);
-        println!("| {steps} | {}, {} | {:.0}, {:.0} | {difference:.1e} |", raw.0, pushed.0, raw.1, pushed.1);
+        ensure!(
+            !raw.2.is_empty() && raw.2.keys().eq(pushed.2.keys()),
+            "the results have different points"
+        );
+        let difference = raw
+            .2
+            .values()
+            .zip(pushed.2.values())
+            .map(|(a, b)| ((a - b) / a).abs())
+            .fold(0.0, f64::max);
+        println!(
+            "| {steps} | {}, {} | {:.0}, {:.0} | {difference:.1e} |",
+            raw.0, pushed.0, raw.1, pushed.1
+        );
         results.push(json!({"steps": steps, "bytes": [raw.0, pushed.0], "ms": [raw.1, pushed.1], "difference": difference}));
     }
 
     drop(servers);
     std::fs::remove_dir_all(&dir)?;
-    Ok(std::fs::write(out, json!({"series": shape.series, "queries": results}).to_string())?)
+    Ok(std::fs::write(
+        out,
+        json!({"series": shape.series, "queries": results}).to_string(),
+    )?)
 }

@@ -1,7 +1,9 @@
 //! Generates weeks of history for the targets of [`super::Generator`], with churn. Each request
 //! holds an hour or more of each of its series, which is much faster to send than single scrapes.
 
-use super::{Request, SERIES_PER_TARGET, Series, WorkloadShape, Xorshift, generate_series, put_varint};
+use super::{
+    Request, SERIES_PER_TARGET, Series, WorkloadShape, Xorshift, generate_series, put_varint,
+};
 
 /// The number of samples per series in one request.
 const STEPS_PER_REQUEST: usize = 60;
@@ -28,8 +30,9 @@ impl HistoryGenerator {
             rng: Xorshift(shape.seed | 1),
             step: 0,
         };
-        generator.targets =
-            (0..(shape.series / SERIES_PER_TARGET).max(1)).map(|_| generator.create_target()).collect();
+        generator.targets = (0..(shape.series / SERIES_PER_TARGET).max(1))
+            .map(|_| generator.create_target())
+            .collect();
         generator
     }
 
@@ -37,17 +40,36 @@ impl HistoryGenerator {
     /// data has metrics with exactly one series per target.
     fn create_target(&mut self) -> Vec<Series> {
         self.targets_created += 1;
-        let name = |number: usize| ["heap_bytes", "working_set_bytes"].get(number.checked_sub(40)?).copied();
+        let name = |number: usize| {
+            ["heap_bytes", "working_set_bytes"]
+                .get(number.checked_sub(40)?)
+                .copied()
+        };
         (0..SERIES_PER_TARGET)
-            .map(|number| generate_series(self.targets_created, number, name(number), &[], &mut self.rng))
+            .map(|number| {
+                generate_series(
+                    self.targets_created,
+                    number,
+                    name(number),
+                    &[],
+                    &mut self.rng,
+                )
+            })
             .collect()
     }
 
     fn encode_request(&mut self, target: usize, steps: std::ops::Range<usize>) -> Request {
-        let WorkloadShape { start_ms, interval_ms, .. } = self.shape;
+        let WorkloadShape {
+            start_ms,
+            interval_ms,
+            ..
+        } = self.shape;
         let scrape = |step: usize| {
             let jitter = self.rng.next() % 4 * (target as u64 % 2);
-            ((start_ms + step as i64 * interval_ms) as u64 + jitter, 1.0 + 0.5 * (step as f64 / 40.0).sin())
+            (
+                (start_ms + step as i64 * interval_ms) as u64 + jitter,
+                1.0 + 0.5 * (step as f64 / 40.0).sin(),
+            )
         };
         let scrapes: Vec<(u64, f64)> = steps.map(scrape).collect();
 
@@ -70,8 +92,13 @@ impl HistoryGenerator {
             raw.extend_from_slice(&message);
         }
 
-        let body = snap::raw::Encoder::new().compress_vec(&raw).expect("a body is far below snappy's 4 GiB");
-        Request { body, samples: (scrapes.len() * SERIES_PER_TARGET) as u64 }
+        let body = snap::raw::Encoder::new()
+            .compress_vec(&raw)
+            .expect("a body is far below snappy's 4 GiB");
+        Request {
+            body,
+            samples: (scrapes.len() * SERIES_PER_TARGET) as u64,
+        }
     }
 }
 
@@ -90,6 +117,10 @@ impl Iterator for HistoryGenerator {
             }
         }
 
-        Some((0..self.targets.len()).map(|target| self.encode_request(target, steps.clone())).collect())
+        Some(
+            (0..self.targets.len())
+                .map(|target| self.encode_request(target, steps.clone()))
+                .collect(),
+        )
     }
 }

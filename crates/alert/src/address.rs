@@ -1,4 +1,5 @@
-//! Lists of email addresses, parsed as Go's `net/mail` does: RFC 5322 with comments, groups and empty items.
+//! Lists of email addresses, parsed as Go's `net/mail` does: RFC 5322 with comments, groups and
+//! empty items.
 
 use std::net::IpAddr;
 
@@ -52,7 +53,8 @@ fn is_display_name_char(c: char) -> bool {
 }
 
 fn is_rfc5322_dot_atom(text: &str) -> bool {
-    text.split('.').all(|part| !part.is_empty() && part.chars().all(is_rfc5322_atom_char))
+    text.split('.')
+        .all(|part| !part.is_empty() && part.chars().all(is_rfc5322_atom_char))
 }
 
 /// A parser of email address lists. It holds the input that is not yet parsed.
@@ -73,7 +75,11 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses one address, or a group of addresses, into `list`.
-    fn parse_address(&mut self, may_be_group: bool, list: &mut Vec<EmailAddress>) -> ParseResult<()> {
+    fn parse_address(
+        &mut self,
+        may_be_group: bool,
+        list: &mut Vec<EmailAddress>,
+    ) -> ParseResult<()> {
         self.skip_chars(SPACE);
         if self.0.is_empty() {
             return Err("no address");
@@ -83,20 +89,35 @@ impl<'a> Parser<'a> {
         if let Ok(address) = lookahead.parse_addr_spec() {
             *self = lookahead;
             self.skip_chars(SPACE);
-            let name = if self.consume_char('(') { self.parse_comment()? } else { String::new() };
+            let name = if self.consume_char('(') {
+                self.parse_comment()?
+            } else {
+                String::new()
+            };
             list.push(EmailAddress { name, ..address });
             return Ok(());
         }
 
-        let name = if self.0.starts_with('<') { String::new() } else { self.parse_phrase()? };
+        let name = if self.0.starts_with('<') {
+            String::new()
+        } else {
+            self.parse_phrase()?
+        };
         if may_be_group && self.consume_char(':') {
             return self.parse_email_address_group(list);
         }
         if !self.consume_char('<') {
             return Err("missing '@' or angle-addr");
         }
-        list.push(EmailAddress { name, ..self.parse_addr_spec()? });
-        if self.consume_char('>') { Ok(()) } else { Err("unclosed angle-addr") }
+        list.push(EmailAddress {
+            name,
+            ..self.parse_addr_spec()?
+        });
+        if self.consume_char('>') {
+            Ok(())
+        } else {
+            Err("unclosed angle-addr")
+        }
     }
 
     fn parse_email_address_group(&mut self, list: &mut Vec<EmailAddress>) -> ParseResult<()> {
@@ -117,7 +138,12 @@ impl<'a> Parser<'a> {
 
     fn parse_addr_spec(&mut self) -> ParseResult<EmailAddress> {
         self.skip_chars(SPACE);
-        let local = match self.0.starts_with('"').then(|| self.parse_quoted_string()).transpose()? {
+        let local = match self
+            .0
+            .starts_with('"')
+            .then(|| self.parse_quoted_string())
+            .transpose()?
+        {
             None => self.parse_dot_atom()?.to_owned(),
             Some(text) if text.is_empty() => return Err("empty quoted string in addr-spec"),
             Some(text) if is_rfc5322_dot_atom(&text) => text,
@@ -130,14 +156,20 @@ impl<'a> Parser<'a> {
         self.skip_chars(SPACE);
         let domain = if self.consume_char('[') {
             let (literal, rest) = self.0.split_once(']').ok_or("unclosed domain-literal")?;
-            literal.parse::<IpAddr>().map_err(|_| "invalid IP address in domain-literal")?;
+            literal
+                .parse::<IpAddr>()
+                .map_err(|_| "invalid IP address in domain-literal")?;
             self.0 = rest;
             format!("[{literal}]")
         } else {
             self.parse_dot_atom()?.to_owned()
         };
 
-        Ok(EmailAddress { name: String::new(), local, domain })
+        Ok(EmailAddress {
+            name: String::new(),
+            local,
+            domain,
+        })
     }
 
     /// Parses a display name: words up to the first character that cannot be part of one.
@@ -146,7 +178,9 @@ impl<'a> Parser<'a> {
         loop {
             words.push(match self.0.chars().next() {
                 Some('"') => self.parse_quoted_string()?,
-                Some(c) if is_display_name_char(c) => self.take_while(is_display_name_char).to_owned(),
+                Some(c) if is_display_name_char(c) => {
+                    self.take_while(is_display_name_char).to_owned()
+                }
                 _ if words.is_empty() => return Err("missing word in phrase"),
                 _ => return Ok(words.join(" ")),
             });
@@ -155,7 +189,9 @@ impl<'a> Parser<'a> {
     }
 
     fn take_while(&mut self, predicate: fn(char) -> bool) -> &'a str {
-        let (atom, rest) = self.0.split_at(self.0.find(|c| !predicate(c)).unwrap_or(self.0.len()));
+        let (atom, rest) = self
+            .0
+            .split_at(self.0.find(|c| !predicate(c)).unwrap_or(self.0.len()));
         self.0 = rest;
         atom
     }
@@ -188,15 +224,23 @@ impl<'a> Parser<'a> {
         let mut text = String::new();
         let mut depth = 1usize;
         loop {
-            let mut c = self.next_char().ok_or("misformatted parenthetical comment")?;
+            let mut c = self
+                .next_char()
+                .ok_or("misformatted parenthetical comment")?;
             match c {
                 '\\' => c = self.next_char().unwrap_or(c),
                 '(' => depth += 1,
-                ')' if depth == 1 => return Ok(text.split_ascii_whitespace().collect::<Vec<_>>().join(" ")),
+                ')' if depth == 1 => {
+                    return Ok(text.split_ascii_whitespace().collect::<Vec<_>>().join(" "));
+                }
                 ')' => depth -= 1,
                 _ => {}
             }
-            text.push(if is_visible_ascii_or_non_ascii(c) { c } else { ' ' });
+            text.push(if is_visible_ascii_or_non_ascii(c) {
+                c
+            } else {
+                ' '
+            });
         }
     }
 
@@ -229,11 +273,17 @@ mod tests {
             ("ops: a@x, B <b@x>; (team), c@x", "|a@x B|b@x |c@x"),
             ("[prod] Alerts <a@x>", "[prod] Alerts|a@x"),
             ("undisclosed-recipients:;", ""),
-            ("\"a b\"@x, \"c\"@ x, d@[127.0.0.1]", "|\"a b\"@x |c@x |d@[127.0.0.1]"),
+            (
+                "\"a b\"@x, \"c\"@ x, d@[127.0.0.1]",
+                "|\"a b\"@x |c@x |d@[127.0.0.1]",
+            ),
         ] {
-            let list = parse_email_address_list(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-            let rendered: Vec<_> =
-                list.iter().map(|a| format!("{}|{}@{}", a.name, a.local, a.domain)).collect();
+            let list =
+                parse_email_address_list(text).unwrap_or_else(|error| panic!("{text}: {error}"));
+            let rendered: Vec<_> = list
+                .iter()
+                .map(|a| format!("{}|{}@{}", a.name, a.local, a.domain))
+                .collect();
             assert_eq!(rendered.join(" "), expected);
         }
 

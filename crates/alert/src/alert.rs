@@ -60,7 +60,10 @@ pub struct Alert {
     pub labels: Labels,
     /// The alert's annotations. Unlike labels, they may have empty values; see
     /// [`build_annotations`].
-    #[serde(serialize_with = "labels::serialize", deserialize_with = "encoding::deserialize_annotations")]
+    #[serde(
+        serialize_with = "labels::serialize",
+        deserialize_with = "encoding::deserialize_annotations"
+    )]
     pub annotations: Labels,
     /// The time at which the alert started firing.
     pub starts_at: i64,
@@ -94,7 +97,9 @@ impl Alert {
     /// Returns when an evaluation last confirmed the alert's state, in milliseconds. A resend does
     /// not change it.
     pub(crate) fn last_confirmation_time(&self) -> i64 {
-        self.evidence.as_ref().map_or(self.updated_at, |evidence| evidence.at)
+        self.evidence
+            .as_ref()
+            .map_or(self.updated_at, |evidence| evidence.at)
     }
 
     /// Returns how long the last update of the alert is valid, in milliseconds.
@@ -104,7 +109,11 @@ impl Alert {
 
     /// Returns the alert with oversized annotations truncated.
     pub fn with_truncated_annotations(mut self) -> Self {
-        let size: usize = self.annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let size: usize = self
+            .annotations
+            .iter()
+            .map(|(name, value)| name.len() + value.len())
+            .sum();
         if size <= MAX_ANNOTATION_BYTES {
             return self;
         }
@@ -131,7 +140,10 @@ impl Alert {
             let truncated = &value[..value.floor_char_boundary(limit)];
             kept.insert(
                 name.to_owned(),
-                format!("{truncated}… (cut: it has {} bytes, the limit is {limit})", value.len()),
+                format!(
+                    "{truncated}… (cut: it has {} bytes, the limit is {limit})",
+                    value.len()
+                ),
             );
         }
 
@@ -150,7 +162,11 @@ impl Alert {
         let overlaps = other.ends_at > self.starts_at && other.ends_at < self.ends_at
             || other.starts_at > self.starts_at && other.starts_at < self.ends_at;
         let owner = other.owner.clone().or_else(|| self.owner.clone());
-        let (old, mut new) = if other.updated_at < self.updated_at { (other, self) } else { (self, other) };
+        let (old, mut new) = if other.updated_at < self.updated_at {
+            (other, self)
+        } else {
+            (self, other)
+        };
         new.owner = owner;
         if !overlaps {
             return new;
@@ -159,7 +175,11 @@ impl Alert {
         new.starts_at = new.starts_at.min(old.starts_at);
         let old_resolved = old.is_resolved(new.updated_at);
         let new_resolved = new.is_resolved(new.updated_at);
-        let may_keep_old_end = if new_resolved { old_resolved } else { !old.timeout };
+        let may_keep_old_end = if new_resolved {
+            old_resolved
+        } else {
+            !old.timeout
+        };
         if may_keep_old_end && old.ends_at > new.ends_at {
             new.ends_at = old.ends_at;
         }
@@ -184,7 +204,9 @@ impl Alert {
 /// Builds the annotations of an alert, including those with empty values. Fails on an empty name.
 pub fn build_annotations(pairs: &BTreeMap<String, String>) -> Result<Labels, LabelError> {
     let mut bytes = Vec::new();
-    pairs.iter().for_each(|(name, value)| model::labels::push_label_pair(&mut bytes, name, value));
+    pairs
+        .iter()
+        .for_each(|(name, value)| model::labels::push_label_pair(&mut bytes, name, value));
     Labels::from_canonical_bytes(&bytes)
 }
 
@@ -214,8 +236,14 @@ mod tests {
     fn fingerprints_match_those_of_alertmanager() {
         // The expected fingerprints were computed by github.com/prometheus/common/model.
         let labels = Labels::from_pairs([("alertname", "HighLoad"), ("instance", "a:1")]).unwrap();
-        assert_eq!(format!("{:016x}", fingerprint_alert_labels(&labels)), "ac40b0d4919871fb");
-        assert_eq!(format!("{:016x}", fingerprint_alert_labels(&Labels::empty())), "cbf29ce484222325");
+        assert_eq!(
+            format!("{:016x}", fingerprint_alert_labels(&labels)),
+            "ac40b0d4919871fb"
+        );
+        assert_eq!(
+            format!("{:016x}", fingerprint_alert_labels(&Labels::empty())),
+            "cbf29ce484222325"
+        );
     }
 
     #[test]
@@ -237,17 +265,38 @@ mod tests {
             (merged.starts_at, merged.ends_at)
         };
 
-        assert_eq!(merged_span(alert(10, 50, 20, false), alert(20, 60, 30, false)), (10, 60));
+        assert_eq!(
+            merged_span(alert(10, 50, 20, false), alert(20, 60, 30, false)),
+            (10, 60)
+        );
         // An explicit end time takes precedence over one derived from the timeout.
-        assert_eq!(merged_span(alert(10, 90, 20, true), alert(10, 60, 30, false)), (10, 60));
-        assert_eq!(merged_span(alert(10, 90, 20, false), alert(10, 60, 30, false)), (10, 90));
+        assert_eq!(
+            merged_span(alert(10, 90, 20, true), alert(10, 60, 30, false)),
+            (10, 60)
+        );
+        assert_eq!(
+            merged_span(alert(10, 90, 20, false), alert(10, 60, 30, false)),
+            (10, 90)
+        );
         // The update resolves the alert.
-        assert_eq!(merged_span(alert(10, 90, 20, false), alert(10, 30, 30, false)), (10, 30));
+        assert_eq!(
+            merged_span(alert(10, 90, 20, false), alert(10, 30, 30, false)),
+            (10, 30)
+        );
         // The alert fires again after it has ended.
-        assert_eq!(merged_span(alert(10, 20, 20, false), alert(30, 60, 30, false)), (30, 60));
+        assert_eq!(
+            merged_span(alert(10, 20, 20, false), alert(30, 60, 30, false)),
+            (30, 60)
+        );
         // Outdated updates change neither the start nor the end: first a still-firing update of a
         // resolved alert, then an update from the previous firing period.
-        assert_eq!(merged_span(alert(10, 30, 30, false), alert(10, 90, 20, false)), (10, 30));
-        assert_eq!(merged_span(alert(30, 60, 30, false), alert(10, 20, 20, false)), (30, 60));
+        assert_eq!(
+            merged_span(alert(10, 30, 30, false), alert(10, 90, 20, false)),
+            (10, 30)
+        );
+        assert_eq!(
+            merged_span(alert(30, 60, 30, false), alert(10, 20, 20, false)),
+            (30, 60)
+        );
     }
 }

@@ -17,8 +17,12 @@ const LAYOUTS: [&str; 8] = [
 
 /// Parses a time of a posted alert or silence into milliseconds.
 pub fn parse_date_time(text: &str) -> Option<i64> {
-    let by_layout =
-        || LAYOUTS.iter().find_map(|layout| Time::parse(layout, text).ok()).map(|time| time.unix_ms());
+    let by_layout = || {
+        LAYOUTS
+            .iter()
+            .find_map(|layout| Time::parse(layout, text).ok())
+            .map(|time| time.unix_ms())
+    };
     model::time::parse_rfc3339(text).or_else(by_layout)
 }
 
@@ -29,7 +33,10 @@ mod tests {
     #[test]
     fn all_go_openapi_date_time_formats_are_accepted() {
         for (text, expected) in [
-            ("2026-01-02T03:04:05.123456789+01:00", "2026-01-02T02:04:05.123Z"),
+            (
+                "2026-01-02T03:04:05.123456789+01:00",
+                "2026-01-02T02:04:05.123Z",
+            ),
             ("2026-01-02T3:04:05Z", "2026-01-02T03:04:05Z"),
             ("2026-01-02T03:04:05.120-0130", "2026-01-02T04:34:05.12Z"),
             ("2026-01-02T03:04:05.120000+0100", "2026-01-02T02:04:05.12Z"),
@@ -40,12 +47,20 @@ mod tests {
             ("2026-01-02", "2026-01-02T00:00:00Z"),
         ] {
             assert_eq!(
-                parse_date_time(text).map(model::time::format_rfc3339).as_deref(),
+                parse_date_time(text)
+                    .map(model::time::format_rfc3339)
+                    .as_deref(),
                 Some(expected),
                 "{text}"
             );
         }
-        for text in ["2026-02-30", "2026-01-02T03", "02.01.2026", "1767323045", "2026-01-02T03:04:05Z "] {
+        for text in [
+            "2026-02-30",
+            "2026-01-02T03",
+            "02.01.2026",
+            "1767323045",
+            "2026-01-02T03:04:05Z ",
+        ] {
             assert_eq!(parse_date_time(text), None, "{text}");
         }
     }

@@ -132,10 +132,14 @@ impl DeliveryContext {
             let (decision, may_have_arrived) = match self.store.verify_lease_is_held().await {
                 LeaseState::Lost => {
                     let error = "another node holds the alerting lease".into();
-                    return DeliveryOutcome { is_abandoned: true, ..failed(attempts, error) };
+                    return DeliveryOutcome {
+                        is_abandoned: true,
+                        ..failed(attempts, error)
+                    };
                 }
                 LeaseState::Unknown if job.at_most_once => {
-                    let error = "no quorum is reachable, and the notification must not be sent twice";
+                    let error =
+                        "no quorum is reachable, and the notification must not be sent twice";
                     (RetryDecision::Retry(None, error.into()), false)
                 }
                 LeaseState::Held | LeaseState::Unknown => {
@@ -159,22 +163,33 @@ impl DeliveryContext {
                     };
                 }
                 RetryDecision::Unconfirmed(error) => {
-                    return DeliveryOutcome { is_accepted: true, ..failed(attempts, redact(error)) };
+                    return DeliveryOutcome {
+                        is_accepted: true,
+                        ..failed(attempts, redact(error))
+                    };
                 }
                 RetryDecision::Failed(error) => {
-                    return DeliveryOutcome { may_have_arrived, ..failed(attempts, redact(error)) };
+                    return DeliveryOutcome {
+                        may_have_arrived,
+                        ..failed(attempts, redact(error))
+                    };
                 }
                 RetryDecision::Retry(retry_after_ms, error) => (retry_after_ms, redact(error)),
             };
 
             if may_have_arrived && job.at_most_once {
-                return DeliveryOutcome { may_have_arrived, ..failed(attempts, error) };
+                return DeliveryOutcome {
+                    may_have_arrived,
+                    ..failed(attempts, error)
+                };
             }
             if attempts == 1 {
                 tracing::warn!(receiver = %job.receiver, integration = %job.integration.name, %error, "notification was not taken by the receiver; will retry");
             }
 
-            let wait = backoff.max(Duration::from_millis(retry_after_ms.unwrap_or(0).max(0).unsigned_abs()));
+            let wait = backoff.max(Duration::from_millis(
+                retry_after_ms.unwrap_or(0).max(0).unsigned_abs(),
+            ));
             if wait >= self.time_until_deadline(job) {
                 return DeliveryOutcome {
                     may_have_arrived,
@@ -211,7 +226,10 @@ impl DeliveryContext {
 
     /// Builds the message on a blocking thread, because templates can be slow and secrets are read
     /// from files.
-    async fn render_notification_message(&self, job: &DeliveryJob<'_>) -> Result<DeliveryProgress, String> {
+    async fn render_notification_message(
+        &self,
+        job: &DeliveryJob<'_>,
+    ) -> Result<DeliveryProgress, String> {
         let notification = job.notification.clone();
         let integration = job.integration.clone();
         let templates = Arc::clone(job.templates);
@@ -230,14 +248,19 @@ impl DeliveryContext {
                 since: notification.since,
                 previous_message_id: &notification.previous_message_id,
             };
-            let (route_labels, error) = crate::route_labels::render_valid_route_labels(&templates, &data);
+            let (route_labels, error) =
+                crate::route_labels::render_valid_route_labels(&templates, &data);
             if let Some(error) = error {
                 tracing::error!(%receiver, %error, "failed to render a route label; it is left out");
             }
             data.route_labels = &route_labels;
 
-            let message =
-                build_notification_message(&integration, &data, &notification.key.group, &templates)?;
+            let message = build_notification_message(
+                &integration,
+                &data,
+                &notification.key.group,
+                &templates,
+            )?;
             Ok(DeliveryProgress {
                 message,
                 message_id: String::new(),
@@ -259,12 +282,18 @@ impl DeliveryContext {
     ) -> AttemptResult {
         let mut message = progress.message.clone();
         let integration = job.integration;
-        let max_timeout =
-            integration.timeout.map_or(Duration::MAX, |ms| Duration::from_millis(ms.unsigned_abs()));
-        let timeout = max_timeout.min(self.time_until_deadline(job)).max(Duration::from_secs(1));
+        let max_timeout = integration
+            .timeout
+            .map_or(Duration::MAX, |ms| Duration::from_millis(ms.unsigned_abs()));
+        let timeout = max_timeout
+            .min(self.time_until_deadline(job))
+            .max(Duration::from_secs(1));
 
         if let (Message::Mail(mail), Service::Email(email)) = (&message, &integration.service) {
-            let firewall = job.tenant.map(|tenant| tenant.firewall.clone()).unwrap_or_default();
+            let firewall = job
+                .tenant
+                .map(|tenant| tenant.firewall.clone())
+                .unwrap_or_default();
             return smtp_delivery::send_email(email, mail, &firewall, timeout).await;
         }
 
@@ -278,14 +307,18 @@ impl DeliveryContext {
             progress.redactor.add_request_secrets(&request);
 
             // The timeout is enforced here too, in case the transport ignores it.
-            let sending = job.tenant.map_or(&self.transport, |tenant| &tenant.transport).send_request(
-                &integration.http,
-                &request,
-                timeout,
-            );
+            let sending = job
+                .tenant
+                .map_or(&self.transport, |tenant| &tenant.transport)
+                .send_request(&integration.http, &request, timeout);
             let response = match tokio::time::timeout(timeout + TIMEOUT_MARGIN, sending).await {
                 Ok(Ok(response)) => response,
-                Ok(Err(error)) => return (RetryDecision::Retry(None, error.reason), error.may_have_arrived),
+                Ok(Err(error)) => {
+                    return (
+                        RetryDecision::Retry(None, error.reason),
+                        error.may_have_arrived,
+                    );
+                }
                 Err(_) => {
                     let error = format!("no response within {} s", timeout.as_secs_f64());
                     return (RetryDecision::Retry(None, error), true);
@@ -298,7 +331,8 @@ impl DeliveryContext {
                 .for_each(|value| progress.redactor.add_header_secrets(value.expose()));
             match classify_notification_response(&integration.service, &response) {
                 RetryDecision::Done => {
-                    progress.message_id = accepted_notification_message_id(&integration.service, &response);
+                    progress.message_id =
+                        accepted_notification_message_id(&integration.service, &response);
                     if matches!(message, Message::Http(_)) {
                         // Record the progress, so that a retry does not repeat the requests that
                         // the service has already accepted.

@@ -1,8 +1,8 @@
-//! The dispatcher: owns the state while it holds the lease from [`AlertStateStore`], wakes when a group is due, and starts
-//! deliveries.
+//! The dispatcher: owns the state while it holds the lease from [`AlertStateStore`], wakes when a
+//! group is due, and starts deliveries.
 //!
-//! Work on the state grows with the number of alerts and silences. It runs on a blocking thread and is awaited, because the
-//! runtime's threads also serve writes and health checks.
+//! Work on the state grows with the number of alerts and silences. It runs on a blocking thread and
+//! is awaited, because the runtime's threads also serve writes and health checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +48,10 @@ impl ActiveConfig {
     /// Returns the templates for a route: its tenant's if the tenant has its own configuration,
     /// otherwise the operator's.
     pub(crate) fn templates_for_route(&self, route: &str) -> &Arc<NotificationTemplates> {
-        self.config.tenants.tenant_config_for_route(route).map_or(&self.templates, |tenant| &tenant.templates)
+        self.config
+            .tenants
+            .tenant_config_for_route(route)
+            .map_or(&self.templates, |tenant| &tenant.templates)
     }
 }
 
@@ -62,8 +65,8 @@ pub(crate) struct DispatcherCore {
 /// The dispatcher state that the dispatch loop, the deliveries and API requests share.
 pub(crate) struct DispatcherShared {
     pub(crate) core: Arc<tokio::sync::Mutex<DispatcherCore>>,
-    /// The latest Alertmanager configuration. [`DispatcherShared::with_locked_alerting_state`] applies it to the
-    /// state on its next call.
+    /// The latest Alertmanager configuration. [`DispatcherShared::with_locked_alerting_state`]
+    /// applies it to the state on its next call.
     pub(crate) loaded: Mutex<Arc<ActiveConfig>>,
     pub(crate) delivery: DeliveryContext,
     pub(crate) clock: Arc<dyn Clock>,
@@ -102,16 +105,27 @@ impl DispatcherShared {
     ) -> Arc<Self> {
         let delivery = DeliveryContext {
             transport: Arc::clone(&dependencies.transport),
-            store: Arc::new(LeaseCheckedStore::new(store, Arc::clone(&dependencies.clock))),
+            store: Arc::new(LeaseCheckedStore::new(
+                store,
+                Arc::clone(&dependencies.clock),
+            )),
             clock: Arc::clone(&dependencies.clock),
             external_url: dependencies.external_url.clone(),
             stop: CancellationToken::new(),
         };
-        let loaded =
-            Arc::new(ActiveConfig { config: Config::without_receivers(), templates: Arc::default() });
+        let loaded = Arc::new(ActiveConfig {
+            config: Config::without_receivers(),
+            templates: Arc::default(),
+        });
 
         Arc::new(Self {
-            core: Arc::new(DispatcherCore { state: State::default(), loaded: Arc::clone(&loaded) }.into()),
+            core: Arc::new(
+                DispatcherCore {
+                    state: State::default(),
+                    loaded: Arc::clone(&loaded),
+                }
+                .into(),
+            ),
             loaded: Mutex::new(loaded),
             delivery,
             clock: Arc::clone(&dependencies.clock),
@@ -160,7 +174,8 @@ impl DispatcherShared {
                 // so identical templates mean that only the tenants' settings have changed.
                 if Arc::ptr_eq(&loaded.templates, &core.loaded.templates) {
                     let previous = Arc::clone(&core.loaded);
-                    core.state.reroute_after_tenant_change(&previous.config, &loaded.config, now);
+                    core.state
+                        .reroute_after_tenant_change(&previous.config, &loaded.config, now);
                 } else {
                     core.state.reroute_alerts(&loaded.config, now);
                 }
@@ -186,7 +201,11 @@ impl DispatcherShared {
             let is_outcome = |(key, value): &RecordChange| {
                 key.starts_with(b"known/") || key.starts_with(b"sending/") && value.is_none()
             };
-            return state.take_changed_records().into_iter().filter(|change| !is_outcome(change)).collect();
+            return state
+                .take_changed_records()
+                .into_iter()
+                .filter(|change| !is_outcome(change))
+                .collect();
         }
         state.take_changed_records()
     }
@@ -194,8 +213,10 @@ impl DispatcherShared {
     /// Persists all changes made so far. Returns once they are durable.
     async fn persist_changes(self: &Arc<Self>) -> Result<(), LeaseLost> {
         let encode = |shared: &Self, core: &mut DispatcherCore, _| {
-            let changes =
-                shared.has_lease().then(|| shared.take_state_changes(&mut core.state)).ok_or(LeaseLost)?;
+            let changes = shared
+                .has_lease()
+                .then(|| shared.take_state_changes(&mut core.state))
+                .ok_or(LeaseLost)?;
             let mut changes = BTreeMap::from_iter(changes);
             shared.encoded_changes.lock().append(&mut changes);
             Ok(())
@@ -213,12 +234,14 @@ impl DispatcherShared {
     pub(crate) async fn persist_with_timeout(self: &Arc<Self>) -> Result<(), Failure> {
         match tokio::time::timeout(PERSIST_TIMEOUT, self.persist_changes()).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(LeaseLost)) => {
-                Err(Failure::unavailable("another node now holds the alerting lease", RETRY_AFTER))
-            }
-            Err(_) => {
-                Err(Failure::unavailable("alerting state cannot be persisted at the moment", RETRY_AFTER))
-            }
+            Ok(Err(LeaseLost)) => Err(Failure::unavailable(
+                "another node now holds the alerting lease",
+                RETRY_AFTER,
+            )),
+            Err(_) => Err(Failure::unavailable(
+                "alerting state cannot be persisted at the moment",
+                RETRY_AFTER,
+            )),
         }
     }
 
@@ -238,7 +261,10 @@ impl DispatcherShared {
             self.persist_changes().await
         };
         if self.has_lease()
-            && !matches!(tokio::time::timeout(FINAL_PERSIST_TIMEOUT, final_persist).await, Ok(Ok(())))
+            && !matches!(
+                tokio::time::timeout(FINAL_PERSIST_TIMEOUT, final_persist).await,
+                Ok(Ok(()))
+            )
         {
             tracing::warn!("failed to persist the last changes of the alerting state");
         }
@@ -292,7 +318,8 @@ impl DispatcherCore {
         for error in errors {
             tracing::error!(%error, "failed to read an alerting state record; skipping it");
         }
-        self.state.resume_alerting_after_lease_takeover(&self.loaded.config, now);
+        self.state
+            .resume_alerting_after_lease_takeover(&self.loaded.config, now);
     }
 }
 
@@ -345,7 +372,9 @@ async fn dispatch_until_lease_lost(
             state.set_standby_delay_and_region_status(&shared.global.lock().standby);
             let is_held = Arc::clone(&shared.hold_predicate.lock());
             let notifications =
-                state.flush_groups_except_held_alerts(&loaded.config, now, &|alert| is_held(alert, now));
+                state.flush_groups_except_held_alerts(&loaded.config, now, &|alert| {
+                    is_held(alert, now)
+                });
 
             if is_gc_due {
                 state.remove_expired_alerting_records(now);
@@ -359,16 +388,24 @@ async fn dispatch_until_lease_lost(
                 + state
                     .next_group_flush_time()
                     .map_or(GC_INTERVAL, |next| until(next).min(EXPIRY_CHECK_INTERVAL));
-            (notifications, Arc::clone(loaded), now, wake, started.elapsed())
+            (
+                notifications,
+                Arc::clone(loaded),
+                now,
+                wake,
+                started.elapsed(),
+            )
         };
 
-        let (notifications, loaded, now, wake, step_duration) = shared.with_locked_alerting_state(step).await;
+        let (notifications, loaded, now, wake, step_duration) =
+            shared.with_locked_alerting_state(step).await;
         previous_now = now;
-        let is_persisted = match tokio::time::timeout(PERSIST_TIMEOUT, shared.persist_changes()).await {
-            Ok(Ok(())) => true,
-            Ok(Err(LeaseLost)) => return LeaseLost,
-            Err(_) => false,
-        };
+        let is_persisted =
+            match tokio::time::timeout(PERSIST_TIMEOUT, shared.persist_changes()).await {
+                Ok(Ok(())) => true,
+                Ok(Err(LeaseLost)) => return LeaseLost,
+                Err(_) => false,
+            };
 
         for notification in notifications {
             let shared = Arc::clone(shared);
@@ -391,10 +428,30 @@ async fn dispatch_until_lease_lost(
 
 fn update_alert_and_silence_gauges(metrics: &Metrics, state: &State, now: i64) {
     metrics.groups.set(state.groups.len() as i64);
-    let firing = state.alerts.values().filter(|alert| !alert.is_resolved(now)).count();
-    metrics.alerts.get_or_create(&StateLabel { state: "active" }).set(firing as i64);
-    for silence_state in [SilenceState::Pending, SilenceState::Active, SilenceState::Expired] {
-        let count = state.silences.values().filter(|silence| silence.state_at(now) == silence_state).count();
-        metrics.silences.get_or_create(&StateLabel { state: silence_state.as_str() }).set(count as i64);
+    let firing = state
+        .alerts
+        .values()
+        .filter(|alert| !alert.is_resolved(now))
+        .count();
+    metrics
+        .alerts
+        .get_or_create(&StateLabel { state: "active" })
+        .set(firing as i64);
+    for silence_state in [
+        SilenceState::Pending,
+        SilenceState::Active,
+        SilenceState::Expired,
+    ] {
+        let count = state
+            .silences
+            .values()
+            .filter(|silence| silence.state_at(now) == silence_state)
+            .count();
+        metrics
+            .silences
+            .get_or_create(&StateLabel {
+                state: silence_state.as_str(),
+            })
+            .set(count as i64);
     }
 }

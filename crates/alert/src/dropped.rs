@@ -23,7 +23,13 @@ pub enum DropReason {
 }
 
 /// The values of the dropped-alerts counter's `reason` label, in the order of [`DropReason`].
-const REASONS: [&str; 5] = ["invalid", "table_full", "evicted", "queue_full", "tenant_limit"];
+const REASONS: [&str; 5] = [
+    "invalid",
+    "table_full",
+    "evicted",
+    "queue_full",
+    "tenant_limit",
+];
 
 #[derive(Debug)]
 pub(crate) struct DropCounters([(Counter, LogLimit); 5]);
@@ -36,11 +42,18 @@ impl DropCounters {
             "Alerts that were dropped, by reason",
             family.clone(),
         );
-        Self(REASONS.map(|reason| (family.get_or_create_owned(&[("reason", reason)]), LogLimit::default())))
+        Self(REASONS.map(|reason| {
+            (
+                family.get_or_create_owned(&[("reason", reason)]),
+                LogLimit::default(),
+            )
+        }))
     }
 
     pub(crate) fn record_dropped_alerts(&self, reason: DropReason, alerts: &[Labels], error: &str) {
-        let Some(example) = alerts.first() else { return };
+        let Some(example) = alerts.first() else {
+            return;
+        };
         let (counter, log_limit) = &self.0[reason as usize];
         counter.inc_by(alerts.len() as u64);
         if let Some(count) =
@@ -51,7 +64,14 @@ impl DropCounters {
             let tenant = label("tenant");
             let reason = REASONS[reason as usize];
             let error = first_chars(error, 300);
-            tracing::warn!(count, reason, error, alertname, tenant, "alerts were dropped");
+            tracing::warn!(
+                count,
+                reason,
+                error,
+                alertname,
+                tenant,
+                "alerts were dropped"
+            );
         }
     }
 }

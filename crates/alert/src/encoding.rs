@@ -4,7 +4,11 @@ use aws_lc_rs::digest::{SHA256, digest};
 
 /// Returns the SHA-256 hash of `bytes` in hexadecimal.
 pub(crate) fn sha256_hex(bytes: impl AsRef<[u8]>) -> String {
-    digest(&SHA256, bytes.as_ref()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    digest(&SHA256, bytes.as_ref())
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 /// Decodes annotations from a JSON object.
@@ -23,11 +27,16 @@ pub(crate) mod labels {
     use serde::de::Error as _;
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(labels: &Labels, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        labels: &Labels,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.collect_map(labels)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Labels, D::Error> {
         let pairs = BTreeMap::<String, String>::deserialize(deserializer)?;
         Labels::from_pairs(pairs).map_err(D::Error::custom)
     }
@@ -39,16 +48,28 @@ pub(crate) mod matchers {
     use serde::de::Error as _;
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(matchers: &[Matcher], serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<S: Serializer>(
+        matchers: &[Matcher],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(
-            matchers.iter().map(|matcher| (matcher.name(), matcher.match_op().as_str(), matcher.value())),
+            matchers
+                .iter()
+                .map(|matcher| (matcher.name(), matcher.match_op().as_str(), matcher.value())),
         )
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Matcher>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Vec<Matcher>, D::Error> {
         let triples = Vec::<(String, String, String)>::deserialize(deserializer)?;
         let to_matcher = |(name, text, value): (String, String, String)| {
-            let ops = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::NotRegex];
+            let ops = [
+                MatchOp::Equal,
+                MatchOp::NotEqual,
+                MatchOp::Regex,
+                MatchOp::NotRegex,
+            ];
             let op = ops.into_iter().find(|op| op.as_str() == text);
             let op = op.ok_or_else(|| D::Error::custom(format!("operator {text:?}")))?;
             Matcher::new(name, op, value).map_err(D::Error::custom)
@@ -78,7 +99,9 @@ pub(crate) mod fingerprints {
         serializer.serialize_str(&text)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeSet<u64>, D::Error> {
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<BTreeSet<u64>, D::Error> {
         let text = String::deserialize(deserializer)?;
         let parse_fingerprint = |digits: &[u8]| {
             let digits = std::str::from_utf8(digits).map_err(D::Error::custom)?;

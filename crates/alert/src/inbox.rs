@@ -1,7 +1,8 @@
-//! Queues the alerts of this node's rules for the holder of the alerting lease. Rules wait only briefly, and only the latest
-//! update of an alert is kept.
+//! Queues the alerts of this node's rules for the holder of the alerting lease. Rules wait only
+//! briefly, and only the latest update of an alert is kept.
 //!
-//! Rules fill a batch round-robin, so many or large alerts of one rule do not delay those of another.
+//! Rules fill a batch round-robin, so many or large alerts of one rule do not delay those of
+//! another.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -55,8 +56,10 @@ struct AlertQueue {
 
 /// Returns a hash that identifies the rule that produced an alert.
 fn alert_rule_hash(alert: &Alert) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::new()
-        .hash_one((&alert.owner, ["tenant", "alertname"].map(|name| alert.labels.get(name))))
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((
+        &alert.owner,
+        ["tenant", "alertname"].map(|name| alert.labels.get(name)),
+    ))
 }
 
 /// Returns a hash that identifies an alert. It includes the owner, because alerts of two tenants
@@ -74,7 +77,11 @@ impl AlertQueue {
         self.alerts.len() < MAX_QUEUED
             || self.alerts.contains_key(&alert_identity_hash(alert))
             || self.alerts.len() < 2 * MAX_QUEUED
-                && self.queues.get(&alert_rule_hash(alert)).map_or(0, VecDeque::len) < RESERVED_PER_RULE
+                && self
+                    .queues
+                    .get(&alert_rule_hash(alert))
+                    .map_or(0, VecDeque::len)
+                    < RESERVED_PER_RULE
     }
 
     fn push_alert(&mut self, (sequence, alert): SequencedAlert) {
@@ -86,7 +93,12 @@ impl AlertQueue {
     }
 
     fn pop_round_robin(&mut self) -> Option<SequencedAlert> {
-        let rule = *self.queues.range(self.next_rule..).chain(&self.queues).next()?.0;
+        let rule = *self
+            .queues
+            .range(self.next_rule..)
+            .chain(&self.queues)
+            .next()?
+            .0;
         self.next_rule = rule.wrapping_add(1);
         let queue = self.queues.get_mut(&rule)?;
         let key = queue.pop_front();
@@ -110,7 +122,11 @@ pub struct Inbox {
 impl Inbox {
     /// Queues alerts for [`Inbox::run_alert_delivery_loop`]. Returns when they are delivered, or
     /// after `DELIVERY_TIMEOUT`.
-    pub async fn queue_alerts_and_await_delivery(&self, mut alerts: Vec<Alert>, alerting: &Alerting) {
+    pub async fn queue_alerts_and_await_delivery(
+        &self,
+        mut alerts: Vec<Alert>,
+        alerting: &Alerting,
+    ) {
         // Drop oversized alerts here, since the lease holder would reject them.
         alerts.retain(|alert| {
             let count_invalid = |error: &&str| {
@@ -120,12 +136,19 @@ impl Inbox {
                     error,
                 );
             };
-            alert.validate_times_and_labels().inspect_err(count_invalid).is_ok()
+            alert
+                .validate_times_and_labels()
+                .inspect_err(count_invalid)
+                .is_ok()
         });
 
         let mut delivered_below = self.delivered_below.subscribe();
-        let (sequence, dropped) =
-            self.enqueue_alerts(alerts.into_iter().map(Alert::with_truncated_annotations).collect());
+        let (sequence, dropped) = self.enqueue_alerts(
+            alerts
+                .into_iter()
+                .map(Alert::with_truncated_annotations)
+                .collect(),
+        );
         alerting.record_dropped_alerts(
             DropReason::QueueFull,
             &dropped,
@@ -190,8 +213,12 @@ impl Inbox {
     /// flight.
     fn publish_delivery_progress(&self) {
         let queue = self.queue.lock();
-        let lowest_queued =
-            queue.alerts.values().map(|(sequence, _)| *sequence).min().unwrap_or(queue.next_sequence);
+        let lowest_queued = queue
+            .alerts
+            .values()
+            .map(|(sequence, _)| *sequence)
+            .min()
+            .unwrap_or(queue.next_sequence);
         self.delivered_below
             .send_if_modified(|current| std::mem::replace(current, lowest_queued) != lowest_queued);
     }
@@ -211,8 +238,9 @@ impl Inbox {
                 lease_holder.forward_alerts(&alerts).await
             }
         };
-        let on_rejected =
-            |labels, error: &str| alerting.record_dropped_alerts(DropReason::Invalid, &[labels], error);
+        let on_rejected = |labels, error: &str| {
+            alerting.record_dropped_alerts(DropReason::Invalid, &[labels], error)
+        };
         self.deliver_alert_batches(send_batch, on_rejected).await;
     }
 
@@ -233,7 +261,9 @@ impl Inbox {
 
             while let Some(mut part) = parts.pop() {
                 match send_batch(part.iter().map(|(_, alert)| alert.clone()).collect()).await {
-                    Ok(()) => (batch_size, has_warned) = ((batch_size * 2).min(MAX_BATCH_ALERTS), false),
+                    Ok(()) => {
+                        (batch_size, has_warned) = ((batch_size * 2).min(MAX_BATCH_ALERTS), false)
+                    }
                     // The lease holder rejected the batch of alerts as invalid: bisect it until the
                     // invalid alerts are isolated.
                     Err(failure) if failure.code == Code::Invalid => match part.as_slice() {
@@ -247,7 +277,10 @@ impl Inbox {
                         // Halve the batch size: the batch itself may be the cause, for example if
                         // it is too large for a slow link.
                         batch_size = part.len().div_ceil(2);
-                        parts.drain(..).chain([part]).for_each(|part| self.requeue_alerts(part));
+                        parts
+                            .drain(..)
+                            .chain([part])
+                            .for_each(|part| self.requeue_alerts(part));
                         tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
@@ -263,7 +296,8 @@ mod tests {
 
     fn test_alert(name: &str, instance: usize, ends_at: i64) -> Alert {
         Alert {
-            labels: Labels::from_pairs([("alertname", name), ("instance", &instance.to_string())]).unwrap(),
+            labels: Labels::from_pairs([("alertname", name), ("instance", &instance.to_string())])
+                .unwrap(),
             annotations: Labels::empty(),
             starts_at: 1,
             ends_at,
@@ -290,10 +324,16 @@ mod tests {
         let (sequence, _) = inbox.enqueue_alerts(vec![test_alert("a", 0, 20)]);
         inbox.requeue_alerts(taken);
         inbox.publish_delivery_progress();
-        assert!(*delivered_below.borrow() < sequence, "an alert of the first call is still queued");
+        assert!(
+            *delivered_below.borrow() < sequence,
+            "an alert of the first call is still queued"
+        );
 
-        let mut remaining: Vec<_> =
-            inbox.take_queued_alert_batch(MAX_BATCH_ALERTS).iter().map(|(_, alert)| alert.ends_at).collect();
+        let mut remaining: Vec<_> = inbox
+            .take_queued_alert_batch(MAX_BATCH_ALERTS)
+            .iter()
+            .map(|(_, alert)| alert.ends_at)
+            .collect();
         remaining.sort_unstable();
         assert_eq!(remaining, [10, 20]);
         inbox.publish_delivery_progress();
@@ -304,14 +344,20 @@ mod tests {
     fn flood_of_large_alerts_does_not_starve_other_rules() {
         let inbox = Inbox::default();
         let annotations = Labels::from_pairs([("a", "x".repeat(60_000))]).unwrap();
-        let flood = (0..MAX_QUEUED + 5)
-            .map(|i| Alert { annotations: annotations.clone(), ..test_alert("Wordy", i, 10) });
+        let flood = (0..MAX_QUEUED + 5).map(|i| Alert {
+            annotations: annotations.clone(),
+            ..test_alert("Wordy", i, 10)
+        });
         assert_eq!(inbox.enqueue_alerts(flood.collect()).1.len(), 5);
         assert_eq!(inbox.enqueue_alerts(vec![test_alert("Page", 0, 10)]).1, []);
 
         let batch = inbox.take_queued_alert_batch(MAX_BATCH_ALERTS);
         assert!(
-            batch.iter().map(|(_, alert)| alert_text_bytes(alert)).sum::<usize>() < MAX_BATCH_BYTES + 61_000
+            batch
+                .iter()
+                .map(|(_, alert)| alert_text_bytes(alert))
+                .sum::<usize>()
+                < MAX_BATCH_BYTES + 61_000
         );
         assert!(batch.iter().any(|(_, alert)| alert_name(alert) == "Page"));
     }
@@ -322,12 +368,19 @@ mod tests {
         let accepted = Mutex::new(0);
         let dropped = Mutex::new(Vec::new());
         inbox.enqueue_alerts(
-            (0..50).map(|i| test_alert("Good", i, 10)).chain([test_alert("Bad", 0, 10)]).collect(),
+            (0..50)
+                .map(|i| test_alert("Good", i, 10))
+                .chain([test_alert("Bad", 0, 10)])
+                .collect(),
         );
         let send_batch = |alerts: Vec<Alert>| {
             let is_good = alerts.iter().all(|alert| alert_name(alert) == "Good");
             *accepted.lock() += if is_good { alerts.len() } else { 0 };
-            std::future::ready(if is_good { Ok(()) } else { Err(Failure::invalid("no")) })
+            std::future::ready(if is_good {
+                Ok(())
+            } else {
+                Err(Failure::invalid("no"))
+            })
         };
 
         let mut delivered_below = inbox.delivered_below.subscribe();
@@ -335,6 +388,9 @@ mod tests {
             () = inbox.deliver_alert_batches(send_batch, |labels, _| dropped.lock().push(labels)) => {}
             _ = delivered_below.wait_for(|delivered_below| *delivered_below > 0) => {}
         }
-        assert_eq!((*accepted.lock(), dropped.lock().clone()), (50, vec![test_alert("Bad", 0, 10).labels]));
+        assert_eq!(
+            (*accepted.lock(), dropped.lock().clone()),
+            (50, vec![test_alert("Bad", 0, 10).labels])
+        );
     }
 }

@@ -25,7 +25,15 @@ pub struct Interval {
     zone: String,
 }
 
-const WEEKDAYS: [&str; 7] = ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];
+const WEEKDAYS: [&str; 7] = [
+    "sunday",
+    "monday",
+    "tuesday",
+    "wednesday",
+    "thursday",
+    "friday",
+    "saturday",
+];
 const MONTHS: [&str; 12] = [
     "january",
     "february",
@@ -49,9 +57,11 @@ impl Interval {
         let now = utc.in_zone(&self.zone).unwrap_or(utc).to_civil();
 
         let within = |ranges: &Option<Vec<Range>>, value: i64| {
-            ranges
-                .as_ref()
-                .is_none_or(|ranges| ranges.iter().any(|(from, to)| (*from..=*to).contains(&value)))
+            ranges.as_ref().is_none_or(|ranges| {
+                ranges
+                    .iter()
+                    .any(|(from, to)| (*from..=*to).contains(&value))
+            })
         };
 
         let minute = i64::from(now.hour) * 60 + i64::from(now.minute);
@@ -63,8 +73,14 @@ impl Interval {
             from <= last_day && (from..=to).contains(&i64::from(now.day))
         };
 
-        self.times.as_ref().is_none_or(|times| times.iter().any(|(from, to)| (*from..*to).contains(&minute)))
-            && self.days.as_ref().is_none_or(|days| days.iter().any(contains_day))
+        self.times.as_ref().is_none_or(|times| {
+            times
+                .iter()
+                .any(|(from, to)| (*from..*to).contains(&minute))
+        }) && self
+            .days
+            .as_ref()
+            .is_none_or(|days| days.iter().any(contains_day))
             && within(&self.months, i64::from(now.month))
             && within(&self.weekdays, i64::from(now.weekday))
             && within(&self.years, now.year)
@@ -73,40 +89,69 @@ impl Interval {
     /// Reads an interval from its YAML mapping, and reports errors through `fields`.
     pub(crate) fn from_yaml(mut fields: MappingReader<'_>) -> Self {
         let items = fields.read_list("times");
-        let times = items
-            .map(|items| items.iter().filter_map(|item| read_time_of_day_range(&fields, item)).collect());
-        let mut interval = Self { times, ..Self::default() };
-
-        let mut read_ranges = |key: &str,
-                               parse_bound: fn(&str) -> Result<i64, String>,
-                               check: fn(Range) -> Result<(), String>| {
-            let items = fields.read_list(key)?;
-            let read_range = |item: &Node| {
-                // A null item becomes the range (0, 0) without validation, because go-yaml leaves
-                // the zero value.
-                if item.kind == Kind::Null {
-                    return Some((0, 0));
-                }
-                let parsed = parse_colon_separated_range(item.scalar_text().unwrap_or_default(), parse_bound)
-                    .and_then(|range| check(range).map(|()| range));
-                parsed.map_err(|error| fields.report_error_at(item, error)).ok()
-            };
-            Some(items.iter().filter_map(read_range).collect())
+        let times = items.map(|items| {
+            items
+                .iter()
+                .filter_map(|item| read_time_of_day_range(&fields, item))
+                .collect()
+        });
+        let mut interval = Self {
+            times,
+            ..Self::default()
         };
 
+        let mut read_ranges =
+            |key: &str,
+             parse_bound: fn(&str) -> Result<i64, String>,
+             check: fn(Range) -> Result<(), String>| {
+                let items = fields.read_list(key)?;
+                let read_range = |item: &Node| {
+                    // A null item becomes the range (0, 0) without validation, because go-yaml leaves
+                    // the zero value.
+                    if item.kind == Kind::Null {
+                        return Some((0, 0));
+                    }
+                    let parsed = parse_colon_separated_range(
+                        item.scalar_text().unwrap_or_default(),
+                        parse_bound,
+                    )
+                    .and_then(|range| check(range).map(|()| range));
+                    parsed
+                        .map_err(|error| fields.report_error_at(item, error))
+                        .ok()
+                };
+                Some(items.iter().filter_map(read_range).collect())
+            };
+
         // `friday:monday` wraps around the end of the week.
-        let split_wrapped =
-            |(from, to): Range| if from > to { vec![(from, 6), (0, to)] } else { vec![(from, to)] };
+        let split_wrapped = |(from, to): Range| {
+            if from > to {
+                vec![(from, 6), (0, to)]
+            } else {
+                vec![(from, to)]
+            }
+        };
         let weekdays: Option<Vec<Range>> = read_ranges("weekdays", parse_weekday, |_| Ok(()));
-        interval.weekdays = weekdays.map(|ranges| ranges.into_iter().flat_map(split_wrapped).collect());
-        interval.days = read_ranges("days_of_month", parse_integer_like_go_atoi, validate_day_range);
+        interval.weekdays =
+            weekdays.map(|ranges| ranges.into_iter().flat_map(split_wrapped).collect());
+        interval.days = read_ranges(
+            "days_of_month",
+            parse_integer_like_go_atoi,
+            validate_day_range,
+        );
         interval.months = read_ranges("months", parse_month, |(from, to)| match from > to {
-            true => Err(format!("end month {} is before start month {}", month_name(to), month_name(from))),
+            true => Err(format!(
+                "end month {} is before start month {}",
+                month_name(to),
+                month_name(from)
+            )),
             false => Ok(()),
         });
-        interval.years = read_ranges("years", parse_integer_like_go_atoi, |(from, to)| match from > to {
-            true => Err(format!("end year {to} is before start year {from}")),
-            false => Ok(()),
+        interval.years = read_ranges("years", parse_integer_like_go_atoi, |(from, to)| {
+            match from > to {
+                true => Err(format!("end year {to} is before start year {from}")),
+                false => Ok(()),
+            }
         });
 
         interval.zone = fields.read_string("location").unwrap_or_default();
@@ -119,24 +164,36 @@ impl Interval {
 }
 
 fn month_name(number: i64) -> &'static str {
-    usize::try_from(number - 1).ok().and_then(|index| MONTHS.get(index)).copied().unwrap_or_default()
+    usize::try_from(number - 1)
+        .ok()
+        .and_then(|index| MONTHS.get(index))
+        .copied()
+        .unwrap_or_default()
 }
 
 fn parse_integer_like_go_atoi(text: &str) -> Result<i64, String> {
-    text.parse()
-        .map_err(|_| format!("strconv.Atoi: parsing {}: invalid syntax", golang::quote_go_string(text)))
+    text.parse().map_err(|_| {
+        format!(
+            "strconv.Atoi: parsing {}: invalid syntax",
+            golang::quote_go_string(text)
+        )
+    })
 }
 
 fn parse_weekday(text: &str) -> Result<i64, String> {
     let index = WEEKDAYS.iter().position(|day| *day == text);
-    index.map(|index| index as i64).ok_or_else(|| format!("{text} is not a valid weekday"))
+    index
+        .map(|index| index as i64)
+        .ok_or_else(|| format!("{text} is not a valid weekday"))
 }
 
 fn parse_month(text: &str) -> Result<i64, String> {
     match MONTHS.iter().position(|month| *month == text) {
         Some(index) => Ok(index as i64 + 1),
         // As in Alertmanager, any number is accepted. A month above 12 never matches.
-        None => text.parse().map_err(|_| format!("{text} is not a valid month")),
+        None => text
+            .parse()
+            .map_err(|_| format!("{text} is not a valid month")),
     }
 }
 
@@ -155,7 +212,9 @@ fn parse_colon_separated_range(
 fn validate_day_range((from, to): Range) -> Result<(), String> {
     for day in [from, to] {
         if day == 0 || !(-31..=31).contains(&day) {
-            return Err(format!("{day} is not a valid day of the month: out of range"));
+            return Err(format!(
+                "{day} is not a valid day of the month: out of range"
+            ));
         }
     }
     if from < 0 && to > 0 {
@@ -186,12 +245,16 @@ fn read_time_of_day_range(fields: &MappingReader<'_>, item: &Node) -> Option<Ran
 
     let parse_minute_of_day = |text: &str| -> Result<i64, String> {
         let format_error = || format!("couldn't parse timestamp {text}, invalid format");
-        let (hour, minute) =
-            text.split_once(':').filter(|(h, m)| h.len() == 2 && m.len() == 2).ok_or_else(format_error)?;
+        let (hour, minute) = text
+            .split_once(':')
+            .filter(|(h, m)| h.len() == 2 && m.len() == 2)
+            .ok_or_else(format_error)?;
         let hour: u8 = hour.parse().map_err(|_| format_error())?;
         let minute: u8 = minute.parse().map_err(|_| format_error())?;
         let is_valid = hour < 24 && minute < 60 || (hour, minute) == (24, 0);
-        is_valid.then(|| i64::from(hour) * 60 + i64::from(minute)).ok_or_else(format_error)
+        is_valid
+            .then(|| i64::from(hour) * 60 + i64::from(minute))
+            .ok_or_else(format_error)
     };
 
     match (parse_minute_of_day(&start), parse_minute_of_day(&end)) {
@@ -215,9 +278,14 @@ mod tests {
     fn parse_time_interval_yaml(text: &str) -> Result<Interval, Vec<String>> {
         let node = golang::yaml::parse_yaml_document(text).unwrap();
         let reader = Reader::default();
-        let interval = Interval::from_yaml(reader.mapping_reader(&node, "timeinterval.TimeInterval"));
+        let interval =
+            Interval::from_yaml(reader.mapping_reader(&node, "timeinterval.TimeInterval"));
         let errors = reader.into_errors();
-        if errors.is_empty() { Ok(interval) } else { Err(errors) }
+        if errors.is_empty() {
+            Ok(interval)
+        } else {
+            Err(errors)
+        }
     }
 
     #[test]
@@ -234,9 +302,21 @@ mod tests {
                 "2026-12-18T23:59:00Z",
                 "2026-12-19T00:00:00Z",
             ),
-            ("weekdays: ['friday:monday']", "2026-12-20T00:00:00Z", "2026-12-22T00:00:00Z"),
-            ("days_of_month: ['-1']", "2028-02-29T00:00:00Z", "2028-02-28T23:00:00Z"),
-            ("days_of_month: ['31']", "2026-12-31T00:00:00Z", "2026-11-30T00:00:00Z"),
+            (
+                "weekdays: ['friday:monday']",
+                "2026-12-20T00:00:00Z",
+                "2026-12-22T00:00:00Z",
+            ),
+            (
+                "days_of_month: ['-1']",
+                "2028-02-29T00:00:00Z",
+                "2028-02-28T23:00:00Z",
+            ),
+            (
+                "days_of_month: ['31']",
+                "2026-12-31T00:00:00Z",
+                "2026-11-30T00:00:00Z",
+            ),
             (
                 "months: ['december:december', '1']\nyears: ['2026:2027']",
                 "2027-01-01T00:00:00Z",
@@ -251,7 +331,10 @@ mod tests {
         ] {
             let parsed = parse_time_interval_yaml(interval).unwrap();
             assert!(parsed.contains_timestamp(ms(inside)), "{interval}");
-            assert!(outside.is_empty() || !parsed.contains_timestamp(ms(outside)), "{interval}");
+            assert!(
+                outside.is_empty() || !parsed.contains_timestamp(ms(outside)),
+                "{interval}"
+            );
         }
     }
 
@@ -259,15 +342,25 @@ mod tests {
     fn invalid_time_intervals_are_reported_with_line_and_column() {
         for (text, expected) in [
             ("weekdays: [funday]", "1:12: funday is not a valid weekday"),
-            ("days_of_month: ['0']", "1:17: 0 is not a valid day of the month: out of range"),
-            ("days_of_month: ['5:2']", "1:17: end day 2 is always before start day 5"),
+            (
+                "days_of_month: ['0']",
+                "1:17: 0 is not a valid day of the month: out of range",
+            ),
+            (
+                "days_of_month: ['5:2']",
+                "1:17: end day 2 is always before start day 5",
+            ),
             (
                 "times: [{start_time: '9:00', end_time: '10:00'}]",
                 "1:9: couldn't parse timestamp 9:00, invalid format",
             ),
             ("location: Mars/Base", "1:11: unknown time zone Mars/Base"),
         ] {
-            assert_eq!(parse_time_interval_yaml(text).unwrap_err(), [expected], "{text}");
+            assert_eq!(
+                parse_time_interval_yaml(text).unwrap_err(),
+                [expected],
+                "{text}"
+            );
         }
     }
 }

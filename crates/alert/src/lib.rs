@@ -58,26 +58,38 @@ mod yaml_reader;
 
 pub use address::{EmailAddress, parse_email_address_list};
 pub use alert::{Alert, Evidence, Expiry, build_annotations, fingerprint_alert_labels};
-pub use config::{Config, ConfigError, Extras, HttpConfigYaml, InhibitRule, Integration, Receiver, Service};
+pub use config::{
+    Config, ConfigError, Extras, HttpConfigYaml, InhibitRule, Integration, Receiver, Service,
+};
 pub use date_time::parse_date_time;
 pub use deliver::{Transport, TransportFailure};
 pub use dropped::DropReason;
 pub use inbox::{Inbox, LeaseHolderClient};
 pub use interval::Interval;
 pub use manager::RegionSilencesResponse;
-pub use manager::{Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, random_uuid};
-pub use matcher::{format_matcher, format_matchers, matches_label_value, parse_matcher, parse_matchers};
+pub use manager::{
+    Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, random_uuid,
+};
+pub use matcher::{
+    format_matcher, format_matchers, matches_label_value, parse_matcher, parse_matchers,
+};
 pub use notify::{MAX_RESPONSE_BYTES, Request, ServiceResponse};
 pub use route::{GroupTimers, Route};
 pub use schedule::Schedule;
-pub use silence::{LatestSilences, RegionSilences, Silence, SilenceScope, SilenceState, matcher_for_values};
+pub use silence::{
+    LatestSilences, RegionSilences, Silence, SilenceScope, SilenceState, matcher_for_values,
+};
 #[doc(hidden)]
 pub use smtp_delivery::fuzz_smtp_codec as fuzz_smtp;
 pub use snapshot::{AlertStatus, GroupStatus, Snapshot};
 pub use standby::Standby;
 pub use state::QuorumSpan;
-pub use state::{COPIED_FROM, Notification, NotifyReason, Overflow, SharedState, State, Suppression};
-pub use state::{Delivery, Group, GroupId, LogEntry, LogKey, NotificationIntent, RecordChange, TrackedMap};
+pub use state::{
+    COPIED_FROM, Notification, NotifyReason, Overflow, SharedState, State, Suppression,
+};
+pub use state::{
+    Delivery, Group, GroupId, LogEntry, LogKey, NotificationIntent, RecordChange, TrackedMap,
+};
 pub use state_store::{AlertStateStore, WriteError};
 pub use template_data::TemplateData;
 pub use templates::NotificationTemplates;

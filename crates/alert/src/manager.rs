@@ -1,7 +1,8 @@
 //! A node's alerting: accepts alerts and silences, and serves API requests.
 //!
-//! The cluster's alerts are dispatched on the node that holds the lease from [`AlertStateStore`]; on the other nodes that dispatcher
-//! is on standby. Built-in alerts have their own dispatcher on every node, with the same configuration and no storage.
+//! The cluster's alerts are dispatched on the node that holds the lease from [`AlertStateStore`];
+//! on the other nodes that dispatcher is on standby. Built-in alerts have their own dispatcher on
+//! every node, with the same configuration and no storage.
 
 mod peers;
 mod region_silences;
@@ -73,10 +74,19 @@ impl Alerting {
     /// Creates the alerting service, which stays idle until the first configuration is applied.
     pub fn new(dependencies: &AlertingDependencies, registry: &mut Registry) -> Self {
         let metrics = Metrics::new(registry);
-        let built_in =
-            DispatcherShared::new(dependencies, Arc::new(VolatileStateStore), metrics.clone(), false);
+        let built_in = DispatcherShared::new(
+            dependencies,
+            Arc::new(VolatileStateStore),
+            metrics.clone(),
+            false,
+        );
         Self {
-            shared: DispatcherShared::new(dependencies, Arc::clone(&dependencies.store), metrics, true),
+            shared: DispatcherShared::new(
+                dependencies,
+                Arc::clone(&dependencies.store),
+                metrics,
+                true,
+            ),
             built_in,
             tenant: None,
         }
@@ -91,9 +101,16 @@ impl Alerting {
 
     /// Applies a configuration like [`Alerting::apply_config`], but starts only the dispatcher of
     /// built-in alerts. For a node that is not ready to take the alerting lease.
-    pub fn apply_config_for_built_in_alerts(&self, config: Config, templates: NotificationTemplates) {
+    pub fn apply_config_for_built_in_alerts(
+        &self,
+        config: Config,
+        templates: NotificationTemplates,
+    ) {
         self.update_config(|old| ActiveConfig {
-            config: Config { tenants: old.config.tenants.clone(), ..config },
+            config: Config {
+                tenants: old.config.tenants.clone(),
+                ..config
+            },
             templates: Arc::new(templates),
         });
         self.built_in.start_dispatch_loop();
@@ -108,7 +125,10 @@ impl Alerting {
     /// Replaces the limits and configurations of tenants.
     pub fn set_tenant_limits_and_configs(&self, tenants: Tenants) {
         self.update_config(|old| ActiveConfig {
-            config: Config { tenants, ..old.config.clone() },
+            config: Config {
+                tenants,
+                ..old.config.clone()
+            },
             templates: Arc::clone(&old.templates),
         });
     }
@@ -125,14 +145,21 @@ impl Alerting {
     /// `tenant`, or those of all tenants for `None`.
     #[must_use]
     pub fn for_tenant(&self, tenant: Option<TenantId>) -> Self {
-        Self { tenant, ..self.clone() }
+        Self {
+            tenant,
+            ..self.clone()
+        }
     }
 
     /// Calls `read` with the Alertmanager configuration that this handle may see. A tenant never
     /// sees the cluster-wide configuration, which contains the routes of other tenants.
     fn with_tenant_visible_config<T>(&self, read: impl FnOnce(&Config) -> T) -> T {
         let loaded = Arc::clone(&self.shared.loaded.lock());
-        match self.tenant.as_ref().map(|tenant| loaded.config.tenants.configs.get(tenant)) {
+        match self
+            .tenant
+            .as_ref()
+            .map(|tenant| loaded.config.tenants.configs.get(tenant))
+        {
             None => read(&loaded.config),
             Some(Some(tenant_config)) => read(&tenant_config.config),
             Some(None) => read(&Config::without_receivers()),
@@ -148,7 +175,12 @@ impl Alerting {
     /// Waits until this node holds the alerting lease.
     pub async fn wait_for_lease(&self) {
         // `wait_for` cannot fail, because the channel's sender lives as long as `self`.
-        let _ = self.shared.holds_lease.subscribe().wait_for(|holds_lease| *holds_lease).await;
+        let _ = self
+            .shared
+            .holds_lease
+            .subscribe()
+            .wait_for(|holds_lease| *holds_lease)
+            .await;
     }
 
     /// Accepts a batch of alerts, and returns once the accepted ones are durable.
@@ -173,9 +205,18 @@ impl Alerting {
         // Resending unchanged alerts writes nothing to storage, so this node would not notice that
         // it has lost the alerting lease. Verify the lease explicitly, unless a quorum was seen
         // recently.
-        let has_quorum = self.shared.quorum.lock().has_recent_quorum(self.shared.clock.now_ms());
-        if !has_quorum && self.shared.delivery.store.verify_lease_is_held().await != LeaseState::Held {
-            return Err(Failure::unavailable("this node cannot confirm its lease for alerting", RETRY_AFTER));
+        let has_quorum = self
+            .shared
+            .quorum
+            .lock()
+            .has_recent_quorum(self.shared.clock.now_ms());
+        if !has_quorum
+            && self.shared.delivery.store.verify_lease_is_held().await != LeaseState::Held
+        {
+            return Err(Failure::unavailable(
+                "this node cannot confirm its lease for alerting",
+                RETRY_AFTER,
+            ));
         }
         Ok(report)
     }
@@ -189,9 +230,9 @@ impl Alerting {
         let changed = self.shared.with_locked_alerting_state(|shared, core, now| {
             shared.has_lease().then(|| change(shared, core, now))
         });
-        let changed = changed
-            .await
-            .ok_or_else(|| Failure::unavailable("this node does not hold the alerting lease", RETRY_AFTER))?;
+        let changed = changed.await.ok_or_else(|| {
+            Failure::unavailable("this node does not hold the alerting lease", RETRY_AFTER)
+        })?;
         self.shared.changed.notify_one();
         self.shared.persist_with_timeout().await?;
         Ok(changed)
@@ -199,37 +240,57 @@ impl Alerting {
 
     /// Counts and logs alerts that were dropped before they reached the dispatcher.
     pub fn record_dropped_alerts(&self, reason: DropReason, alerts: &[Labels], error: &str) {
-        self.shared.metrics.dropped.record_dropped_alerts(reason, alerts, error);
+        self.shared
+            .metrics
+            .dropped
+            .record_dropped_alerts(reason, alerts, error);
     }
 
     /// Records that the cluster has a quorum now. Alerts from rules expire only while this is
     /// called at least once per second.
     pub fn record_quorum_seen(&self) {
-        self.shared.quorum.lock().record_quorum_at(self.shared.clock.now_ms());
+        self.shared
+            .quorum
+            .lock()
+            .record_quorum_at(self.shared.clock.now_ms());
     }
 
     /// Routes a built-in alert about this node, without needing the lease or storage. The silences
     /// known to this node apply to it.
     pub async fn put_built_in_alert(&self, alert: Alert) {
         let alert_to_match = alert.clone();
-        let silences = self.shared.with_locked_alerting_state(move |shared, core, now| {
-            let has_silences = shared.has_lease() || shared.serves_from_replica.load(Ordering::Relaxed);
-            let owner = core.loaded.config.tenants.owning_tenant_if_multi_tenant(&alert_to_match);
-            has_silences.then(|| {
-                core.state
-                    .silence_index(now)
-                    .muting_silences(&alert_to_match.labels, owner, now)
-                    .cloned()
-                    .collect()
-            })
-        });
+        let silences = self
+            .shared
+            .with_locked_alerting_state(move |shared, core, now| {
+                let has_silences =
+                    shared.has_lease() || shared.serves_from_replica.load(Ordering::Relaxed);
+                let owner = core
+                    .loaded
+                    .config
+                    .tenants
+                    .owning_tenant_if_multi_tenant(&alert_to_match);
+                has_silences.then(|| {
+                    core.state
+                        .silence_index(now)
+                        .muting_silences(&alert_to_match.labels, owner, now)
+                        .cloned()
+                        .collect()
+                })
+            });
         let silences = silences.await;
 
         // Wait until the dispatcher of built-in alerts has started, because starting replaces its
         // state. `wait_for` cannot fail: the channel's sender lives as long as `self`.
-        let _ = self.built_in.holds_lease.subscribe().wait_for(|is_started| *is_started).await;
+        let _ = self
+            .built_in
+            .holds_lease
+            .subscribe()
+            .wait_for(|is_started| *is_started)
+            .await;
         let insert_alert = move |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
-            silences.into_iter().for_each(|silences| core.state.replace_silences(silences));
+            silences
+                .into_iter()
+                .for_each(|silences| core.state.replace_silences(silences));
             validate_and_add_alerts(shared, core, vec![alert], now);
         };
         self.built_in.with_locked_alerting_state(insert_alert).await;
@@ -241,7 +302,9 @@ impl Alerting {
     pub async fn load_read_only_alerting_state(&self, records: Option<Vec<(Vec<u8>, Vec<u8>)>>) {
         let show = |shared: &DispatcherShared, core: &mut DispatcherCore, now| {
             if !shared.has_lease() {
-                shared.serves_from_replica.store(records.is_some(), Ordering::Relaxed);
+                shared
+                    .serves_from_replica
+                    .store(records.is_some(), Ordering::Relaxed);
                 match records {
                     Some(records) => core.restore_state(records, now),
                     None => core.state = State::default(),
@@ -262,7 +325,12 @@ impl Alerting {
         let is_held = |alert: &&Alert| alert.expiry == Expiry::Held;
         self.shared
             .with_locked_alerting_state(move |_, core, _| {
-                core.state.alerts.values().filter(is_held).cloned().collect()
+                core.state
+                    .alerts
+                    .values()
+                    .filter(is_held)
+                    .cloned()
+                    .collect()
             })
             .await
     }
@@ -285,8 +353,13 @@ impl Alerting {
     /// Returns the names and labels of the receivers, in configuration order.
     pub fn list_receivers(&self) -> Vec<(String, BTreeMap<String, String>)> {
         self.with_tenant_visible_config(|config| {
-            let receivers = config.receiver_names.iter().filter_map(|name| config.receivers.get(name));
-            receivers.map(|receiver| (receiver.name.clone(), receiver.labels.clone())).collect()
+            let receivers = config
+                .receiver_names
+                .iter()
+                .filter_map(|name| config.receivers.get(name));
+            receivers
+                .map(|receiver| (receiver.name.clone(), receiver.labels.clone()))
+                .collect()
         })
     }
 
@@ -306,36 +379,60 @@ impl Alerting {
 
     /// Returns the silence with this ID, if it exists and is visible.
     pub async fn get_silence(&self, id: &str) -> Option<Arc<Silence>> {
-        self.shared.core.lock().await.state.silences.get(id)?.view_for_tenant(self.tenant.as_ref())
+        self.shared
+            .core
+            .lock()
+            .await
+            .state
+            .silences
+            .get(id)?
+            .view_for_tenant(self.tenant.as_ref())
     }
 
-    /// Creates or updates a silence and returns its ID; see [`State::create_or_update_silence`]. An invalid
-    /// silence fails with [`model::Code::Invalid`] and Alertmanager's error message.
+    /// Creates or updates a silence and returns its ID; see [`State::create_or_update_silence`]. An
+    /// invalid silence fails with [`model::Code::Invalid`] and Alertmanager's error message.
     pub async fn set_silence(&self, silence: Silence) -> Result<String, Failure> {
-        self.set_silence_with_id(silence, random_uuid().map_err(Failure::internal)?).await
+        self.set_silence_with_id(silence, random_uuid().map_err(Failure::internal)?)
+            .await
     }
 
     /// Like [`Alerting::set_silence`], but a new silence gets `id`, so that it has the same ID in
     /// all regions and a retry creates no duplicate.
-    pub async fn set_silence_with_id(&self, mut silence: Silence, id: String) -> Result<String, Failure> {
+    pub async fn set_silence_with_id(
+        &self,
+        mut silence: Silence,
+        id: String,
+    ) -> Result<String, Failure> {
         silence.validate().map_err(Failure::invalid)?;
         let tenant = self.tenant.clone();
 
-        let set = move |_: &DispatcherShared, DispatcherCore { state, loaded }: &mut DispatcherCore, now| {
-            if [&silence.id, &id].iter().any(|id| is_other_tenants_silence(state, id, tenant.as_ref())) {
+        let set = move |_: &DispatcherShared,
+                        DispatcherCore { state, loaded }: &mut DispatcherCore,
+                        now| {
+            if [&silence.id, &id]
+                .iter()
+                .any(|id| is_other_tenants_silence(state, id, tenant.as_ref()))
+            {
                 return Err("silence not found".to_owned());
             }
-            if state.silences.get(&id).is_some_and(|existing| !existing.annotations.contains_key(COPIED_FROM))
+            if state
+                .silences
+                .get(&id)
+                .is_some_and(|existing| !existing.annotations.contains_key(COPIED_FROM))
             {
                 return Ok(id);
             }
 
-            tenant.iter().try_for_each(|tenant| silence.confine_to_tenant(tenant))?;
+            tenant
+                .iter()
+                .try_for_each(|tenant| silence.confine_to_tenant(tenant))?;
             state.enforce_tenant_silence_limit(&silence, &loaded.config, now)?;
             state.create_or_update_silence(silence, &id, now)
         };
 
-        self.update_and_persist_alerting_state(set).await?.map_err(Failure::invalid)
+        self.update_and_persist_alerting_state(set)
+            .await?
+            .map_err(Failure::invalid)
     }
 
     /// Expires a silence. Returns `false` if no visible silence has this ID.
@@ -356,17 +453,34 @@ impl Alerting {
             FiringAlerts::snapshot_dispatcher_alerts(core, tenant.as_ref(), now)
         };
         let tables = [
-            self.shared.with_locked_alerting_state(firing_alerts.clone()).await,
-            self.built_in.with_locked_alerting_state(firing_alerts).await,
+            self.shared
+                .with_locked_alerting_state(firing_alerts.clone())
+                .await,
+            self.built_in
+                .with_locked_alerting_state(firing_alerts)
+                .await,
         ];
-        Snapshot { tables, external_url: self.shared.delivery.external_url.clone() }
+        Snapshot {
+            tables,
+            external_url: self.shared.delivery.external_url.clone(),
+        }
     }
 
     /// Returns the recent notification deliveries, newest first.
     pub async fn recent_deliveries(&self) -> Vec<Arc<Delivery>> {
         let mut deliveries = Vec::new();
         for shared in [&self.shared, &self.built_in] {
-            deliveries.extend(shared.core.lock().await.state.journal.values().rev().cloned());
+            deliveries.extend(
+                shared
+                    .core
+                    .lock()
+                    .await
+                    .state
+                    .journal
+                    .values()
+                    .rev()
+                    .cloned(),
+            );
         }
 
         if let Some(tenant) = &self.tenant {
@@ -375,8 +489,18 @@ impl Alerting {
                 // Hide the delivery error of an alert group shared by several tenants: the
                 // receiver's response may quote other tenants' alerts.
                 let is_hidden = delivery.tenants.len() > 1 && !delivery.error.is_empty();
-                let error = if is_hidden { "the notification failed" } else { &delivery.error }.to_owned();
-                Some(Arc::new(Delivery { firing, resolved, error, ..Delivery::clone(delivery) }))
+                let error = if is_hidden {
+                    "the notification failed"
+                } else {
+                    &delivery.error
+                }
+                .to_owned();
+                Some(Arc::new(Delivery {
+                    firing,
+                    resolved,
+                    error,
+                    ..Delivery::clone(delivery)
+                }))
             };
             deliveries = deliveries.iter().filter_map(tenant_view).collect();
         }
@@ -394,7 +518,10 @@ impl Alerting {
 
 /// Whether the silence `id` exists but does not belong to `tenant`.
 fn is_other_tenants_silence(state: &State, id: &str, tenant: Option<&TenantId>) -> bool {
-    state.silences.get(id).is_some_and(|silence| silence.view_for_tenant(tenant).is_none())
+    state
+        .silences
+        .get(id)
+        .is_some_and(|silence| silence.view_for_tenant(tenant).is_none())
 }
 
 /// Fills in missing timestamps, validates the alerts, adds the valid ones to the state and counts
@@ -411,7 +538,11 @@ fn validate_and_add_alerts(
 
     for mut alert in alerts {
         if alert.starts_at == 0 {
-            alert.starts_at = if alert.ends_at == 0 { now } else { alert.ends_at };
+            alert.starts_at = if alert.ends_at == 0 {
+                now
+            } else {
+                alert.ends_at
+            };
         }
         if alert.ends_at == 0 {
             alert.timeout = true;
@@ -421,13 +552,22 @@ fn validate_and_add_alerts(
             alert.updated_at = now;
         }
 
-        let status = if alert.is_resolved(now) { "resolved" } else { "firing" };
-        metrics.received.get_or_create(&StatusLabel { status }).inc();
+        let status = if alert.is_resolved(now) {
+            "resolved"
+        } else {
+            "firing"
+        };
+        metrics
+            .received
+            .get_or_create(&StatusLabel { status })
+            .inc();
         match alert.validate_times_and_labels() {
             Ok(()) => valid.push(alert),
             Err(error) => {
                 metrics.invalid.inc();
-                metrics.dropped.record_dropped_alerts(DropReason::Invalid, &[alert.labels], error);
+                metrics
+                    .dropped
+                    .record_dropped_alerts(DropReason::Invalid, &[alert.labels], error);
                 invalid.push(error.to_owned());
             }
         }
@@ -449,7 +589,11 @@ fn validate_and_add_alerts(
         &overflow.over_limit,
         "the tenant has reached max_alerts",
     );
-    IntakeReport { invalid, table_full: overflow.table_full.len(), over_limit: overflow.over_limit.len() }
+    IntakeReport {
+        invalid,
+        table_full: overflow.table_full.len(),
+        over_limit: overflow.over_limit.len(),
+    }
 }
 
 /// Returns a random UUID (version 4).
@@ -460,7 +604,14 @@ pub fn random_uuid() -> Result<String, String> {
     bytes[6] = bytes[6] & 0x0f | 0x40;
     bytes[8] = bytes[8] & 0x3f | 0x80;
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok([&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-"))
+    Ok([
+        &hex[..8],
+        &hex[8..12],
+        &hex[12..16],
+        &hex[16..20],
+        &hex[20..],
+    ]
+    .join("-"))
 }
 
 #[cfg(test)]

@@ -25,7 +25,9 @@ impl AlertStateStore for NoQuorumStore {
         &self,
         _changes: Vec<RecordChange>,
     ) -> BoxFuture<'_, Result<(), WriteError>> {
-        Box::pin(std::future::ready(Err(WriteError::Failed("no quorum".into()))))
+        Box::pin(std::future::ready(Err(WriteError::Failed(
+            "no quorum".into(),
+        ))))
     }
 
     fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()> {
@@ -89,8 +91,13 @@ async fn start_with_receiver(
     delay_secs: u64,
 ) -> (Alerting, mpsc::UnboundedReceiver<String>) {
     let route = "route: {receiver: a, group_wait: 0s, group_interval: 1m}";
-    start_with_config(store, &format!("{route}\nreceivers: [{{name: a, {receiver}}}]"), response, delay_secs)
-        .await
+    start_with_config(
+        store,
+        &format!("{route}\nreceivers: [{{name: a, {receiver}}}]"),
+        response,
+        delay_secs,
+    )
+    .await
 }
 
 /// Like [`start_with_receiver`], but takes the text of a whole configuration.
@@ -102,7 +109,11 @@ async fn start_with_config(
 ) -> (Alerting, mpsc::UnboundedReceiver<String>) {
     let (sender, bodies) = mpsc::unbounded_channel();
     let dependencies = AlertingDependencies {
-        transport: Arc::new(MockTransport(sender, response, Duration::from_secs(delay_secs))),
+        transport: Arc::new(MockTransport(
+            sender,
+            response,
+            Duration::from_secs(delay_secs),
+        )),
         store: Arc::new(store),
         clock: Arc::new(RuntimeClock(tokio::time::Instant::now())),
         external_url: "http://node".into(),
@@ -111,8 +122,10 @@ async fn start_with_config(
     };
 
     let alerting = Alerting::new(&dependencies, &mut Registry::default());
-    alerting
-        .apply_config(Config::parse(text, Path::new("")).unwrap(), NotificationTemplates::new([]).unwrap());
+    alerting.apply_config(
+        Config::parse(text, Path::new("")).unwrap(),
+        NotificationTemplates::new([]).unwrap(),
+    );
     alerting.wait_for_lease().await;
     (alerting, bodies)
 }
@@ -140,12 +153,18 @@ async fn fire_alert_and_collect_delivery_outcomes(
     delay_secs: u64,
     seconds: u64,
 ) -> (usize, Vec<String>) {
-    let (alerting, bodies) = start_with_receiver(VolatileStateStore, receiver, response, delay_secs).await;
+    let (alerting, bodies) =
+        start_with_receiver(VolatileStateStore, receiver, response, delay_secs).await;
     alerting.put_alerts(vec![test_alert()]).await.unwrap();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let outcome = (
         bodies.len(),
-        alerting.recent_deliveries().await.iter().map(|delivery| delivery.error.clone()).collect(),
+        alerting
+            .recent_deliveries()
+            .await
+            .iter()
+            .map(|delivery| delivery.error.clone())
+            .collect(),
     );
     alerting.shutdown().await;
     outcome
@@ -153,16 +172,20 @@ async fn fire_alert_and_collect_delivery_outcomes(
 
 #[tokio::test(start_paused = true)]
 async fn notifications_and_shutdown_work_although_state_store_writes_fail() {
-    let (alerting, mut bodies) = start_with_receiver(NoQuorumStore, WEBHOOK, json_response(200, ""), 0).await;
+    let (alerting, mut bodies) =
+        start_with_receiver(NoQuorumStore, WEBHOOK, json_response(200, ""), 0).await;
     // Posting the alert fails, so its sender must retry, but the notification is sent anyway.
     assert!(alerting.put_alerts(vec![test_alert()]).await.is_err());
     bodies.recv().await.unwrap();
-    tokio::time::timeout(Duration::from_secs(60), alerting.shutdown()).await.expect("shutdown completes");
+    tokio::time::timeout(Duration::from_secs(60), alerting.shutdown())
+        .await
+        .expect("shutdown completes");
 }
 
 #[tokio::test(start_paused = true)]
 async fn built_in_alerts_need_no_storage_and_obey_silences() {
-    let (alerting, mut bodies) = start_with_receiver(NoQuorumStore, WEBHOOK, json_response(200, ""), 0).await;
+    let (alerting, mut bodies) =
+        start_with_receiver(NoQuorumStore, WEBHOOK, json_response(200, ""), 0).await;
     let now = alerting.shared.clock.now_ms();
     let matchers = crate::parse_matchers("alertname=Muted").unwrap();
     let silence = Silence {
@@ -171,10 +194,19 @@ async fn built_in_alerts_need_no_storage_and_obey_silences() {
         ends_at: i64::MAX / 2,
         ..crate::state::tests::maintenance_silence()
     };
-    assert!(alerting.set_silence(silence).await.is_err(), "the silence is in memory but not persisted");
+    assert!(
+        alerting.set_silence(silence).await.is_err(),
+        "the silence is in memory but not persisted"
+    );
 
     alerting.put_built_in_alert(test_alert()).await;
-    assert!(bodies.recv().await.unwrap().contains(r#""status":"firing""#));
+    assert!(
+        bodies
+            .recv()
+            .await
+            .unwrap()
+            .contains(r#""status":"firing""#)
+    );
 
     alerting
         .put_built_in_alert(Alert {
@@ -183,7 +215,17 @@ async fn built_in_alerts_need_no_storage_and_obey_silences() {
         })
         .await;
     tokio::time::sleep(Duration::from_secs(200)).await;
-    assert_eq!((bodies.len(), alerting.snapshot_firing_alerts().await.list_alerts(|_| true).len()), (0, 2));
+    assert_eq!(
+        (
+            bodies.len(),
+            alerting
+                .snapshot_firing_alerts()
+                .await
+                .list_alerts(|_| true)
+                .len()
+        ),
+        (0, 2)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -197,9 +239,14 @@ async fn notification_attempt_may_last_the_whole_group_interval() {
 #[tokio::test(start_paused = true)]
 async fn retry_after_header_only_lengthens_the_notification_backoff() {
     for (header, count) in [("", 6), ("0", 6), ("-1", 6), ("4", 3)] {
-        let busy = ServiceResponse { retry_after: header.into(), ..json_response(503, "") };
+        let busy = ServiceResponse {
+            retry_after: header.into(),
+            ..json_response(503, "")
+        };
         assert_eq!(
-            fire_alert_and_collect_delivery_outcomes(WEBHOOK, busy, 0, 10).await.0,
+            fire_alert_and_collect_delivery_outcomes(WEBHOOK, busy, 0, 10)
+                .await
+                .0,
             count,
             "{header:?}"
         );
@@ -208,23 +255,45 @@ async fn retry_after_header_only_lengthens_the_notification_backoff() {
 
 #[tokio::test(start_paused = true)]
 async fn notification_with_http_200_is_not_retried_whatever_the_response_body() {
-    let long_body =
-        format!(r#"{{"ok":true,"success":true,"text":"{}"}}"#, r"\u0436\ud83d\ude00".repeat(20_000));
+    let long_body = format!(
+        r#"{{"ok":true,"success":true,"text":"{}"}}"#,
+        r"\u0436\ud83d\ude00".repeat(20_000)
+    );
     for receiver in [
         WEBHOOK,
         "slack_configs: [{api_url: 'http://a'}]",
         "rocketchat_configs: [{api_url: 'http://a', token: t, token_id: u}]",
         "telegram_configs: [{api_url: 'http://a', bot_token: t, chat_id: 1}]",
     ] {
-        for body in ["", "ok\n", "<html>", r#"{"result":"success"}"#, r#"{"ok":1}"#, &long_body[..999]] {
+        for body in [
+            "",
+            "ok\n",
+            "<html>",
+            r#"{"result":"success"}"#,
+            r#"{"ok":1}"#,
+            &long_body[..999],
+        ] {
             assert_eq!(
-                fire_alert_and_collect_delivery_outcomes(receiver, json_response(200, body), 0, 200).await.0,
+                fire_alert_and_collect_delivery_outcomes(
+                    receiver,
+                    json_response(200, body),
+                    0,
+                    200
+                )
+                .await
+                .0,
                 1,
                 "{receiver} {body}"
             );
         }
         assert_eq!(
-            fire_alert_and_collect_delivery_outcomes(receiver, json_response(200, &long_body), 0, 200).await,
+            fire_alert_and_collect_delivery_outcomes(
+                receiver,
+                json_response(200, &long_body),
+                0,
+                200
+            )
+            .await,
             (1, vec![String::new()]),
             "{receiver}"
         );
@@ -239,7 +308,10 @@ async fn secrets_in_receiver_error_responses_are_redacted() {
         ("webhook_configs: [{url: 'http://a'}]", "Bearer T0KEN"),
         ("slack_configs: [{api_url: 'http://u:T0KEN@a'}]", ""),
         ("slack_configs: [{app_token: T0KEN}]", ""),
-        ("discord_configs: [{webhook_url: 'http://a/?key=T0KEN'}]", ""),
+        (
+            "discord_configs: [{webhook_url: 'http://a/?key=T0KEN'}]",
+            "",
+        ),
         ("pagerduty_configs: [{routing_key: T0KEN}]", ""),
         ("pushover_configs: [{user_key: u, token: T0KEN}]", ""),
         ("telegram_configs: [{bot_token: T0KEN, chat_id: 1}]", ""),
@@ -249,8 +321,14 @@ async fn secrets_in_receiver_error_responses_are_redacted() {
             credentials: vec![http_client::Secret::new(credentials)],
             ..json_response(400, page)
         };
-        let errors = fire_alert_and_collect_delivery_outcomes(receiver, response, 0, 5).await.1.concat();
-        assert!(errors.contains("no /<secret>") && !errors.contains("T0KEN"), "{receiver}: {errors}");
+        let errors = fire_alert_and_collect_delivery_outcomes(receiver, response, 0, 5)
+            .await
+            .1
+            .concat();
+        assert!(
+            errors.contains("no /<secret>") && !errors.contains("T0KEN"),
+            "{receiver}: {errors}"
+        );
     }
 }
 
@@ -258,7 +336,8 @@ async fn secrets_in_receiver_error_responses_are_redacted() {
 async fn repeat_interval_counts_from_notification_delivery() {
     let route = "route: {receiver: a, group_wait: 0s, group_interval: 10s, repeat_interval: 19s}";
     let text = format!("{route}\nreceivers: [{{name: a, {WEBHOOK}}}]");
-    let (alerting, bodies) = start_with_config(VolatileStateStore, &text, json_response(200, ""), 5).await;
+    let (alerting, bodies) =
+        start_with_config(VolatileStateStore, &text, json_response(200, ""), 5).await;
     alerting.put_alerts(vec![test_alert()]).await.unwrap();
     for (seconds, expected) in [(27, 1), (10, 2)] {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
@@ -283,18 +362,37 @@ receivers: [{{name: z, {WEBHOOK}}}, {{name: a}}]"#
 
     let (alerting, mut bodies) =
         start_with_config(VolatileStateStore, &text, json_response(200, ""), 0).await;
-    let annotations = crate::build_annotations(&BTreeMap::from([("empty".into(), String::new())])).unwrap();
-    alerting.put_alerts(vec![Alert { annotations, ..test_alert() }]).await.unwrap();
+    let annotations =
+        crate::build_annotations(&BTreeMap::from([("empty".into(), String::new())])).unwrap();
+    alerting
+        .put_alerts(vec![Alert {
+            annotations,
+            ..test_alert()
+        }])
+        .await
+        .unwrap();
 
     let body = bodies.recv().await.unwrap();
-    assert!(body.contains(r#""commonAnnotations":{"empty":""},"routeLabels":{"name":"A"}"#), "{body}");
+    assert!(
+        body.contains(r#""commonAnnotations":{"empty":""},"routeLabels":{"name":"A"}"#),
+        "{body}"
+    );
 
     let snapshot = alerting.snapshot_firing_alerts().await;
     let groups = snapshot.list_groups(|_| true, |_| true);
-    assert_eq!(groups[0].route_labels, BTreeMap::from([("name".into(), "A".into())]));
+    assert_eq!(
+        groups[0].route_labels,
+        BTreeMap::from([("name".into(), "A".into())])
+    );
     assert_eq!(groups[0].alerts[0].receivers, ["a", "z"]);
-    assert_eq!(snapshot.list_groups(|_| true, |name| name == "z")[0].alerts[0].receivers, ["z"]);
+    assert_eq!(
+        snapshot.list_groups(|_| true, |name| name == "z")[0].alerts[0].receivers,
+        ["z"]
+    );
 
     let stored = &groups[0].alerts[0].alert;
-    assert_eq!(&serde_json::from_str::<Alert>(&serde_json::to_string(stored).unwrap()).unwrap(), stored);
+    assert_eq!(
+        &serde_json::from_str::<Alert>(&serde_json::to_string(stored).unwrap()).unwrap(),
+        stored
+    );
 }

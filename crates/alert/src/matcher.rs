@@ -4,8 +4,12 @@
 use model::regex::Regex;
 use model::{Labels, MatchOp, Matcher};
 
-const OPERATORS: [(&str, MatchOp); 4] =
-    [("=~", MatchOp::Regex), ("!~", MatchOp::NotRegex), ("!=", MatchOp::NotEqual), ("=", MatchOp::Equal)];
+const OPERATORS: [(&str, MatchOp); 4] = [
+    ("=~", MatchOp::Regex),
+    ("!~", MatchOp::NotRegex),
+    ("!=", MatchOp::NotEqual),
+    ("=", MatchOp::Equal),
+];
 
 /// Parses a list such as `{a="b", c=~"d.*"}` and returns the matchers sorted. The braces are
 /// optional.
@@ -44,12 +48,16 @@ pub(crate) fn sort_matchers(matchers: &mut [Matcher]) {
 
 /// Whether all `matchers` match `labels`. A missing label counts as empty.
 pub(crate) fn all_matchers_match(matchers: &[Matcher], labels: &Labels) -> bool {
-    matchers.iter().all(|matcher| matches_label_value(matcher, labels.get(matcher.name()).unwrap_or("")))
+    matchers
+        .iter()
+        .all(|matcher| matches_label_value(matcher, labels.get(matcher.name()).unwrap_or("")))
 }
 
 /// Whether a label's value matches. Unlike in PromQL, `.` does not match a line feed.
 pub fn matches_label_value(matcher: &Matcher, value: &str) -> bool {
-    let Some(regex) = matcher.regex() else { return matcher.matches(value) };
+    let Some(regex) = matcher.regex() else {
+        return matcher.matches(value);
+    };
     let mut is_match = regex.is_match(value);
     // In Alertmanager `.` does not match a line feed, unlike in the PromQL regex used above. That
     // matters only for a matching value with a line feed, so only then match again with
@@ -65,7 +73,14 @@ pub fn matches_label_value(matcher: &Matcher, value: &str) -> bool {
 
 /// Formats matchers as `{a="b",c=~"d"}`, the form used in route keys.
 pub fn format_matchers(matchers: &[Matcher]) -> String {
-    format!("{{{}}}", matchers.iter().map(format_matcher).collect::<Vec<_>>().join(","))
+    format!(
+        "{{{}}}",
+        matchers
+            .iter()
+            .map(format_matcher)
+            .collect::<Vec<_>>()
+            .join(",")
+    )
 }
 
 /// Formats a matcher as `a="b"`.
@@ -74,9 +89,16 @@ pub fn format_matcher(matcher: &Matcher) -> String {
     let operator = matcher.match_op().as_str();
     let value = matcher.value();
     if name.contains(is_reserved_char) {
-        return format!("{}{operator}{}", golang::quote_go_string(name), golang::quote_go_string(value));
+        return format!(
+            "{}{operator}{}",
+            golang::quote_go_string(name),
+            golang::quote_go_string(value)
+        );
     }
-    let value = value.replace('\\', "\\\\").replace('\n', "\\n").replace('"', "\\\"");
+    let value = value
+        .replace('\\', "\\\\")
+        .replace('\n', "\\n")
+        .replace('"', "\\\"");
     format!("{name}{operator}\"{value}\"")
 }
 
@@ -113,15 +135,18 @@ fn parse_classic_matcher_list(text: &str) -> Result<Vec<Matcher>, String> {
 fn parse_classic_matcher(text: &str) -> Result<Matcher, String> {
     let format_error = || format!("bad matcher format: {text}");
     let trimmed = text.trim();
-    let name_len =
-        trimmed.find(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != ':').unwrap_or(trimmed.len());
+    let name_len = trimmed
+        .find(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != ':')
+        .unwrap_or(trimmed.len());
     let (name, rest) = trimmed.split_at(name_len);
     if name.is_empty() || name.starts_with(|c: char| c.is_ascii_digit()) {
         return Err(format_error());
     }
 
     let rest = rest.trim_start();
-    let found = OPERATORS.iter().find_map(|(text, op)| Some((*op, rest.strip_prefix(text)?.trim_start())));
+    let found = OPERATORS
+        .iter()
+        .find_map(|(text, op)| Some((*op, rest.strip_prefix(text)?.trim_start())));
     let (op, raw) = found.ok_or_else(format_error)?;
 
     let quote_error = || format!("matcher value contains unescaped double quote: {raw}");
@@ -164,9 +189,9 @@ fn parse_utf8_matcher_list(text: &str) -> Option<Vec<Matcher>> {
     let mut matchers = Vec::new();
     while !rest.is_empty() && !rest.starts_with('}') {
         let (name, after) = parse_matcher_name_or_value(rest)?;
-        let (op, after) = OPERATORS
-            .iter()
-            .find_map(|(text, op)| Some((*op, after.trim_start().strip_prefix(text)?.trim_start())))?;
+        let (op, after) = OPERATORS.iter().find_map(|(text, op)| {
+            Some((*op, after.trim_start().strip_prefix(text)?.trim_start()))
+        })?;
         let (value, after) = parse_matcher_name_or_value(after)?;
         matchers.push(Matcher::new(name, op, value).ok()?);
 
@@ -216,7 +241,11 @@ mod tests {
             ("ünicode=x", r#"{ünicode="x"}"#),
             (r"a=\d", r#"{a="\\d"}"#),
         ] {
-            assert_eq!(format_matchers(&parse_matchers(text).unwrap()), expected, "{text}");
+            assert_eq!(
+                format_matchers(&parse_matchers(text).unwrap()),
+                expected,
+                "{text}"
+            );
         }
     }
 
@@ -234,7 +263,11 @@ mod tests {
             (r"a=~.\s.", true),
             ("a=~[^z]+", true),
         ] {
-            assert_eq!(all_matchers_match(&parse_matchers(text).unwrap(), &labels), expected, "{text}");
+            assert_eq!(
+                all_matchers_match(&parse_matchers(text).unwrap(), &labels),
+                expected,
+                "{text}"
+            );
         }
     }
 
@@ -242,13 +275,22 @@ mod tests {
     fn matcher_parse_errors_equal_those_of_amtool() {
         for (text, expected) in [
             ("foo", "bad matcher format: foo"),
-            (r#"foo="a"b""#, r#"matcher value contains unescaped double quote: "a"b""#),
-            (r#"foo="a"#, r#"matcher value contains unescaped double quote: "a"#),
+            (
+                r#"foo="a"b""#,
+                r#"matcher value contains unescaped double quote: "a"b""#,
+            ),
+            (
+                r#"foo="a"#,
+                r#"matcher value contains unescaped double quote: "a"#,
+            ),
             ("foo=~(", "error parsing regexp: missing closing ): `(`"),
         ] {
             assert_eq!(parse_matchers(text).unwrap_err(), expected, "{text}");
         }
-        assert_eq!(parse_matcher("{a=b}").unwrap_err(), "unexpected open or close brace: {a=b}");
+        assert_eq!(
+            parse_matcher("{a=b}").unwrap_err(),
+            "unexpected open or close brace: {a=b}"
+        );
         assert!(parse_matcher("a=b,c=d").is_ok_and(|m| m.value() == "b,c=d"));
     }
 }

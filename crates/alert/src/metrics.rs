@@ -111,8 +111,16 @@ impl Metrics {
             metrics.invalid.clone(),
         );
 
-        registry.register("alertmanager_alerts", "How many alerts by state", metrics.alerts.clone());
-        registry.register("alertmanager_silences", "How many silences by state", metrics.silences.clone());
+        registry.register(
+            "alertmanager_alerts",
+            "How many alerts by state",
+            metrics.alerts.clone(),
+        );
+        registry.register(
+            "alertmanager_silences",
+            "How many silences by state",
+            metrics.silences.clone(),
+        );
         registry.register(
             "alertmanager_dispatcher_aggregation_groups",
             "Number of active aggregation groups",
@@ -136,7 +144,11 @@ impl Metrics {
         );
 
         let help = "Failed executions of notification templates";
-        registry.register("isobar_alerting_template_failures", help, TEMPLATE_FAILURES.clone());
+        registry.register(
+            "isobar_alerting_template_failures",
+            help,
+            TEMPLATE_FAILURES.clone(),
+        );
         registry.register(
             "alertmanager_build",
             "A constant 1, labelled with the version of Alertmanager that Isobar follows",

@@ -24,8 +24,13 @@ pub(crate) struct Fallbacks(Mutex<BTreeMap<(String, String, i64), FallbackEntry>
 type FallbackEntry = (i64, Arc<OnceCell<bool>>);
 
 impl Fallbacks {
-    fn get_or_create_fallback_result_cell(&self, notification: &Notification) -> Arc<OnceCell<bool>> {
-        let Notification { key, now, deadline, .. } = notification;
+    fn get_or_create_fallback_result_cell(
+        &self,
+        notification: &Notification,
+    ) -> Arc<OnceCell<bool>> {
+        let Notification {
+            key, now, deadline, ..
+        } = notification;
         let mut entries = self.0.lock();
         entries.retain(|_, (expires_at, _)| *expires_at > *now);
         let entry = entries.entry((key.group.clone(), key.receiver.clone(), *now));
@@ -44,16 +49,27 @@ pub(crate) async fn send_notification(
 ) {
     let receiver_name = &notification.key.receiver;
     let route = &notification.group.0;
-    let crate::Config { extras, receivers, .. } = loaded.config.config_for_route(route);
+    let crate::Config {
+        extras, receivers, ..
+    } = loaded.config.config_for_route(route);
     let at_most_once = extras.no_duplicate.contains(receiver_name);
-    let integrations = receivers.get(receiver_name).map(|receiver| receiver.integrations.as_slice());
-    let integration =
-        integrations.unwrap_or_default().iter().find(|i| i.name == notification.key.integration);
+    let integrations = receivers
+        .get(receiver_name)
+        .map(|receiver| receiver.integrations.as_slice());
+    let integration = integrations
+        .unwrap_or_default()
+        .iter()
+        .find(|i| i.name == notification.key.integration);
 
-    let fallback_receivers = extras.fallback.get(receiver_name).map_or(&[][..], Vec::as_slice);
+    let fallback_receivers = extras
+        .fallback
+        .get(receiver_name)
+        .map_or(&[][..], Vec::as_slice);
     let deadline = match fallback_receivers {
         [] => notification.deadline,
-        _ => notification.deadline.min(notification.now + extras.fallback_after),
+        _ => notification
+            .deadline
+            .min(notification.now + extras.fallback_after),
     };
 
     let outcome = match integration {
@@ -90,10 +106,19 @@ pub(crate) async fn send_notification(
     }
 
     let mut delivered = outcome.is_delivered();
-    record_delivery_outcome(shared, notification, receiver_name, "", &outcome, lease_lost).await;
+    record_delivery_outcome(
+        shared,
+        notification,
+        receiver_name,
+        "",
+        &outcome,
+        lease_lost,
+    )
+    .await;
     if !delivered && !fallback_receivers.is_empty() {
-        let send_fallback =
-            || send_to_fallback_receivers(shared, loaded, notification, fallback_receivers, lease_lost);
+        let send_fallback = || {
+            send_to_fallback_receivers(shared, loaded, notification, fallback_receivers, lease_lost)
+        };
         delivered = *shared
             .fallbacks
             .get_or_create_fallback_result_cell(notification)
@@ -112,10 +137,12 @@ pub(crate) async fn send_notification(
         if !outcome.message_id.is_empty() || has_update_failed {
             // If the message posted by an earlier notification could not be updated, its stored ID
             // is cleared, so the next notification posts a new message.
-            core.state.record_notification_message_id(notification, &outcome.message_id);
+            core.state
+                .record_notification_message_id(notification, &outcome.message_id);
         }
         if delivered {
-            core.state.record_delivery_time(notification, shared.clock.now_ms());
+            core.state
+                .record_delivery_time(notification, shared.clock.now_ms());
         }
         core.state.finish_notification(notification, delivered);
     }
@@ -139,7 +166,9 @@ async fn send_to_fallback_receivers(
     lease_lost: &CancellationToken,
 ) -> bool {
     for name in fallback_receivers {
-        let Some(receiver) = loaded.config.receivers.get(name) else { continue };
+        let Some(receiver) = loaded.config.receivers.get(name) else {
+            continue;
+        };
         let deadline = shared.clock.now_ms() + FALLBACK_TIMEOUT_MS;
         let send_to_integration = |integration: &Integration| {
             let integration = integration.clone();
@@ -155,8 +184,15 @@ async fn send_to_fallback_receivers(
                     lease_lost,
                 };
                 let outcome = deliver_notification_and_update_metrics(shared, &job).await;
-                record_delivery_outcome(shared, notification, name, &integration.name, &outcome, lease_lost)
-                    .await;
+                record_delivery_outcome(
+                    shared,
+                    notification,
+                    name,
+                    &integration.name,
+                    &outcome,
+                    lease_lost,
+                )
+                .await;
                 outcome.is_delivered()
             }
         };
@@ -179,11 +215,27 @@ async fn deliver_notification_and_update_metrics(
     let started = shared.clock.monotonic_time();
     let outcome = shared.delivery.deliver_with_retries(job).await;
 
-    let kind = job.integration.name.split('[').next().unwrap_or_default().to_owned();
+    let kind = job
+        .integration
+        .name
+        .split('[')
+        .next()
+        .unwrap_or_default()
+        .to_owned();
     let label = IntegrationLabel { integration: kind };
     shared.metrics.notifications.get_or_create(&label).inc();
-    shared.metrics.requests.get_or_create(&label).inc_by(u64::from(outcome.attempts));
-    shared.metrics.latency.observe(shared.clock.monotonic_time().saturating_sub(started).as_secs_f64());
+    shared
+        .metrics
+        .requests
+        .get_or_create(&label)
+        .inc_by(u64::from(outcome.attempts));
+    shared.metrics.latency.observe(
+        shared
+            .clock
+            .monotonic_time()
+            .saturating_sub(started)
+            .as_secs_f64(),
+    );
 
     if outcome.error.is_some() {
         match job.tenant {
@@ -191,8 +243,10 @@ async fn deliver_notification_and_update_metrics(
             // Failures of a tenant's receivers are counted separately, because the main failure
             // counter pages the cluster's operator.
             Some(tenant_config) => {
-                let labels =
-                    [("tenant", tenant_config.tenant.to_string()), ("integration", label.integration)];
+                let labels = [
+                    ("tenant", tenant_config.tenant.to_string()),
+                    ("integration", label.integration),
+                ];
                 shared.metrics.tenant_failures.get_or_create(&labels).inc()
             }
         };
@@ -239,10 +293,20 @@ async fn record_delivery_outcome(
         }
     }
 
-    let resolved = notification.alerts.iter().filter(|alert| alert.is_resolved(notification.now)).count();
+    let resolved = notification
+        .alerts
+        .iter()
+        .filter(|alert| alert.is_resolved(notification.now))
+        .count();
     let mut tenants = BTreeMap::<String, [usize; 2]>::new();
-    for alert in notification.alerts.iter().filter(|_| loaded.config.tenants.is_enabled) {
-        let counts = tenants.entry(loaded.config.tenants.owning_tenant(alert).to_owned()).or_default();
+    for alert in notification
+        .alerts
+        .iter()
+        .filter(|_| loaded.config.tenants.is_enabled)
+    {
+        let counts = tenants
+            .entry(loaded.config.tenants.owning_tenant(alert).to_owned())
+            .or_default();
         counts[usize::from(alert.is_resolved(notification.now))] += 1;
     }
 

@@ -12,14 +12,18 @@ pub(crate) fn compare_alerts(a: &Labels, b: &Labels) -> Ordering {
         let b = b.get(name);
         (a.is_none(), a).cmp(&(b.is_none(), b))
     };
-    by_label("job").then_with(|| by_label("instance")).then_with(|| compare_labels(a, b))
+    by_label("job")
+        .then_with(|| by_label("instance"))
+        .then_with(|| compare_labels(a, b))
 }
 
 /// Compares label sets. Smaller sets sort first. Otherwise the first label that differs decides,
 /// and a missing label sorts first.
 pub(crate) fn compare_labels(a: &Labels, b: &Labels) -> Ordering {
     let key = |(name, value)| (Reverse(name), value);
-    a.len().cmp(&b.len()).then_with(|| a.iter().map(key).cmp(b.iter().map(key)))
+    a.len()
+        .cmp(&b.len())
+        .then_with(|| a.iter().map(key).cmp(b.iter().map(key)))
 }
 
 #[cfg(test)]
@@ -28,11 +32,19 @@ mod tests {
 
     #[test]
     fn alert_order_matches_alertmanager() {
-        let sorted =
-            ["job=a z=1", "instance=1 job=b", "job=b", "instance=0", "z=9", "b=1 c=1", "a=1 c=1", "a=2 b=1"]
-                .map(|text| {
-                    Labels::from_pairs(text.split(' ').filter_map(|pair| pair.split_once('='))).unwrap()
-                });
+        let sorted = [
+            "job=a z=1",
+            "instance=1 job=b",
+            "job=b",
+            "instance=0",
+            "z=9",
+            "b=1 c=1",
+            "a=1 c=1",
+            "a=2 b=1",
+        ]
+        .map(|text| {
+            Labels::from_pairs(text.split(' ').filter_map(|pair| pair.split_once('='))).unwrap()
+        });
         let mut alerts = sorted.clone();
         alerts.reverse();
         alerts.sort_by(compare_alerts);

@@ -20,8 +20,9 @@ const MAX_SCANNED_BYTES: usize = 16 << 10;
 const MAX_SHOWN_CHARS: usize = 400;
 /// Path segments of documented service URLs. They are not masked, because errors are hard to read
 /// without them.
-const PUBLIC_PATH_SEGMENTS: [&str; 9] =
-    ["alerts", "enqueue", "hooks", "issue", "message", "messages", "search", "services", "webhook"];
+const PUBLIC_PATH_SEGMENTS: [&str; 9] = [
+    "alerts", "enqueue", "hooks", "issue", "message", "messages", "search", "services", "webhook",
+];
 /// The prefix of Isobar's own error messages about an HTTP status. The prefix and the status code
 /// after it are never masked.
 const STATUS_ERROR_PREFIX: &str = "unexpected status code ";
@@ -51,22 +52,29 @@ impl Redactor {
             redactor.add_secret(&secret);
             if let Service::Email(email) = service {
                 redactor.add_secret(&BASE64.encode(&secret));
-                redactor
-                    .add_secret(&BASE64.encode(format!("{}\0{}\0{secret}", email.identity, email.username)));
+                redactor.add_secret(
+                    &BASE64.encode(format!("{}\0{}\0{secret}", email.identity, email.username)),
+                );
             }
         }
         redactor
     }
 
     fn add_secret(&mut self, secret: &str) {
-        self.0.insert(normalize_for_secret_matching(&decode_escapes(secret)));
+        self.0
+            .insert(normalize_for_secret_matching(&decode_escapes(secret)));
     }
 
     /// Registers the credentials in a header value, such as `Bearer TOKEN`, as secrets.
     pub(crate) fn add_header_secrets(&mut self, value: &str) {
-        let credentials = value.split_once(' ').map_or(value, |(_, credentials)| credentials);
+        let credentials = value
+            .split_once(' ')
+            .map_or(value, |(_, credentials)| credentials);
         self.add_secret(credentials);
-        if let Some(pair) = value.strip_prefix("Basic ").and_then(|pair| BASE64.decode(pair).ok()) {
+        if let Some(pair) = value
+            .strip_prefix("Basic ")
+            .and_then(|pair| BASE64.decode(pair).ok())
+        {
             self.add_userinfo_secret(&String::from_utf8_lossy(&pair));
         }
     }
@@ -81,7 +89,10 @@ impl Redactor {
     /// Registers as secrets a request's header values and every part of its URL that may be a
     /// credential.
     pub(crate) fn add_request_secrets(&mut self, request: &Request) {
-        request.headers.iter().for_each(|(_, value)| self.add_header_secrets(value.expose()));
+        request
+            .headers
+            .iter()
+            .for_each(|(_, value)| self.add_header_secrets(value.expose()));
 
         let url = request.url.expose();
         let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
@@ -91,16 +102,24 @@ impl Redactor {
         }
 
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let segments =
-            path.split('/').filter(|segment| segment.len() > 3 && !PUBLIC_PATH_SEGMENTS.contains(segment));
-        let values = query.split('&').map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value));
-        segments.chain(values.filter(|value| value.len() > 2)).for_each(|part| self.add_secret(part));
+        let segments = path
+            .split('/')
+            .filter(|segment| segment.len() > 3 && !PUBLIC_PATH_SEGMENTS.contains(segment));
+        let values = query
+            .split('&')
+            .map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value));
+        segments
+            .chain(values.filter(|value| value.len() > 2))
+            .for_each(|part| self.add_secret(part));
     }
 
     /// Returns `error` with its secrets masked, truncated to one short line.
     pub(crate) fn redact_error(&self, error: &str) -> String {
-        let prefix_len =
-            if error.starts_with(STATUS_ERROR_PREFIX) { STATUS_ERROR_PREFIX.len() + 3 } else { 0 };
+        let prefix_len = if error.starts_with(STATUS_ERROR_PREFIX) {
+            STATUS_ERROR_PREFIX.len() + 3
+        } else {
+            0
+        };
         let (prefix, text) = error.split_at(error.floor_char_boundary(prefix_len));
         let text = decode_escapes(&text[..text.floor_char_boundary(MAX_SCANNED_BYTES)]);
         let is_secret = self.mark_secret_bytes(&normalize_for_secret_matching(&text));
@@ -113,7 +132,10 @@ impl Redactor {
                 false => redacted.push(if c.is_control() { ' ' } else { c }),
             }
         }
-        truncate_chars(&redacted.split_whitespace().collect::<Vec<_>>().join(" "), MAX_SHOWN_CHARS)
+        truncate_chars(
+            &redacted.split_whitespace().collect::<Vec<_>>().join(" "),
+            MAX_SHOWN_CHARS,
+        )
     }
 
     /// Returns, for each byte of `text`, whether it is part of a secret.
@@ -121,20 +143,33 @@ impl Redactor {
         let bytes = text.as_bytes();
         let mut is_secret = vec![false; bytes.len()];
 
-        let fragments: HashSet<&[u8]> =
-            self.0.iter().flat_map(|secret| secret.as_bytes().windows(FRAGMENT_LEN)).collect();
-        for (offset, _) in
-            bytes.windows(FRAGMENT_LEN).enumerate().filter(|(_, window)| fragments.contains(window))
+        let fragments: HashSet<&[u8]> = self
+            .0
+            .iter()
+            .flat_map(|secret| secret.as_bytes().windows(FRAGMENT_LEN))
+            .collect();
+        for (offset, _) in bytes
+            .windows(FRAGMENT_LEN)
+            .enumerate()
+            .filter(|(_, window)| fragments.contains(window))
         {
             is_secret[offset..offset + FRAGMENT_LEN].fill(true);
         }
 
         let is_word_byte = |offset: Option<usize>| {
-            offset.and_then(|offset| bytes.get(offset)).is_some_and(u8::is_ascii_alphanumeric)
+            offset
+                .and_then(|offset| bytes.get(offset))
+                .is_some_and(u8::is_ascii_alphanumeric)
         };
-        for secret in self.0.iter().filter(|secret| (1..FRAGMENT_LEN).contains(&secret.len())) {
+        for secret in self
+            .0
+            .iter()
+            .filter(|secret| (1..FRAGMENT_LEN).contains(&secret.len()))
+        {
             for (offset, _) in text.match_indices(secret.as_str()) {
-                if !is_word_byte(offset.checked_sub(1)) && !is_word_byte(Some(offset + secret.len())) {
+                if !is_word_byte(offset.checked_sub(1))
+                    && !is_word_byte(Some(offset + secret.len()))
+                {
                     is_secret[offset..offset + secret.len()].fill(true);
                 }
             }
@@ -156,7 +191,9 @@ fn decode_escapes(text: &str) -> String {
         let mut out = Vec::with_capacity(text.len());
         let mut rest = text.as_str();
         while let Some(first) = rest.chars().next() {
-            let byte = rest.strip_prefix('%').and_then(|hex| u8::from_str_radix(hex.get(..2)?, 16).ok());
+            let byte = rest
+                .strip_prefix('%')
+                .and_then(|hex| u8::from_str_radix(hex.get(..2)?, 16).ok());
             let length = if let Some(byte) = byte {
                 out.push(byte);
                 3
@@ -174,7 +211,8 @@ fn decode_escapes(text: &str) -> String {
 /// Decodes the JSON or HTML escape at the start of `text`. Returns the character and the length of
 /// the escape.
 fn decode_leading_escape(text: &str) -> Option<(char, usize)> {
-    let parse_code_point = |digits: &str, radix| char::from_u32(u32::from_str_radix(digits, radix).ok()?);
+    let parse_code_point =
+        |digits: &str, radix| char::from_u32(u32::from_str_radix(digits, radix).ok()?);
     match text.as_bytes() {
         [b'\\', b'u', ..] => Some((parse_code_point(text.get(2..6)?, 16)?, 6)),
         [b'\\', c @ (b'/' | b'\\' | b'"'), ..] => Some((char::from(*c), 2)),
@@ -188,9 +226,10 @@ fn decode_leading_escape(text: &str) -> Option<(char, usize)> {
                 "apos" => '\'',
                 name => {
                     let number = name.strip_prefix('#')?;
-                    number
-                        .strip_prefix(['x', 'X'])
-                        .map_or_else(|| parse_code_point(number, 10), |hex| parse_code_point(hex, 16))?
+                    number.strip_prefix(['x', 'X']).map_or_else(
+                        || parse_code_point(number, 10),
+                        |hex| parse_code_point(hex, 16),
+                    )?
                 }
             };
             Some((c, end + 1))
@@ -221,20 +260,34 @@ mod tests {
         redactor.add_header_secrets("Basic dTpodW50ZXIy");
 
         for (error, expected) in [
-            ("Cannot POST /hooks/T0KEN-0123456789/x/k3y9", "Cannot POST /hooks/<secret>/x/<secret>"),
+            (
+                "Cannot POST /hooks/T0KEN-0123456789/x/k3y9",
+                "Cannot POST /hooks/<secret>/x/<secret>",
+            ),
             ("%2Fhooks%252Ft0ken%2d0123456789%2F", "/hooks/<secret>/"),
             ("no hook T0KEN-0123...", "no hook <secret>..."),
             (r#"{"sig":"a\/b c\u0026d\u00e9f"}"#, r#"{"sig":"<secret>"}"#),
-            ("<p>?sig=a&#x2F;b+c&amp;d&#233;f&amp;v=1</p>", "<p>?sig=<secret>&v=1</p>"),
-            ("bot:p%40ss or p@ss, not p@ssive", "bot:<secret> or <secret>, not p@ssive"),
-            ("xoxb-abcdefgh\n dTpodW50ZXIy%0Au:hunter2", "<secret> <secret> u:<secret>"),
+            (
+                "<p>?sig=a&#x2F;b+c&amp;d&#233;f&amp;v=1</p>",
+                "<p>?sig=<secret>&v=1</p>",
+            ),
+            (
+                "bot:p%40ss or p@ss, not p@ssive",
+                "bot:<secret> or <secret>, not p@ssive",
+            ),
+            (
+                "xoxb-abcdefgh\n dTpodW50ZXIy%0Au:hunter2",
+                "<secret> <secret> u:<secret>",
+            ),
             ("100% é &; \\u12 %é", "100% é &; \\u12 %é"),
         ] {
             assert_eq!(redactor.redact_error(error), expected);
         }
 
-        let long =
-            redactor.redact_error(&format!("{} T0KEN-0123456789 and more", "x".repeat(MAX_SHOWN_CHARS - 7)));
+        let long = redactor.redact_error(&format!(
+            "{} T0KEN-0123456789 and more",
+            "x".repeat(MAX_SHOWN_CHARS - 7)
+        ));
         assert!(long.ends_with(" <secr…"), "{long}");
     }
 }

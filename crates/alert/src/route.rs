@@ -21,7 +21,11 @@ pub struct GroupTimers {
 
 impl Default for GroupTimers {
     fn default() -> Self {
-        Self { wait: 30_000, interval: 300_000, repeat: 4 * 3_600_000 }
+        Self {
+            wait: 30_000,
+            interval: 300_000,
+            repeat: 4 * 3_600_000,
+        }
     }
 }
 
@@ -67,9 +71,10 @@ impl Route {
         let own_key = format_matchers(&matchers);
         let parent = position.map(|(parent, _)| parent);
         let (key, id) = match position {
-            Some((parent, index)) => {
-                (format!("{}/{own_key}", parent.key), format!("{}/{own_key}/{index}", parent.id))
-            }
+            Some((parent, index)) => (
+                format!("{}/{own_key}", parent.key),
+                format!("{}/{own_key}/{index}", parent.id),
+            ),
             None => (own_key.clone(), own_key),
         };
 
@@ -114,7 +119,8 @@ impl Route {
 
     /// Returns this route and all its descendants, by ID.
     pub fn routes_by_id(&self) -> BTreeMap<&str, &Self> {
-        let mut routes: BTreeMap<&str, &Self> = self.routes.iter().flat_map(Self::routes_by_id).collect();
+        let mut routes: BTreeMap<&str, &Self> =
+            self.routes.iter().flat_map(Self::routes_by_id).collect();
         routes.insert(&self.id, self);
         routes
     }

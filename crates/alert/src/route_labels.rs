@@ -19,7 +19,10 @@ pub(crate) fn render_valid_route_labels(
     let mut valid_templates = data.route_labels.clone();
     valid_templates.retain(|_, template| templates.render_template(template, false, data).is_ok());
     let render = |labels: &BTreeMap<String, String>| {
-        templates.render_route_labels(&TemplateData { route_labels: labels, ..data.clone() })
+        templates.render_route_labels(&TemplateData {
+            route_labels: labels,
+            ..data.clone()
+        })
     };
     let labels = render(&valid_templates).or_else(|_| {
         // If the labels render individually but not together, their templates refer to each other

@@ -29,7 +29,9 @@ impl Schedule {
         }
 
         let node = golang::yaml::parse_yaml_document(text).map_err(|error| error.to_string())?;
-        let Kind::List(items) = &node.kind else { return Err("the time intervals must be a list".into()) };
+        let Kind::List(items) = &node.kind else {
+            return Err("the time intervals must be a list".into());
+        };
         if items.is_empty() {
             return Err("at least one time interval is required".into());
         }
@@ -40,7 +42,10 @@ impl Schedule {
         let intervals = items.iter().map(parse_interval).collect();
         let errors = reader.into_errors();
         match errors.is_empty() {
-            true => Ok(Self { json: golang::encode_go_value_as_json(&node.to_value())?, intervals }),
+            true => Ok(Self {
+                json: golang::encode_go_value_as_json(&node.to_value())?,
+                intervals,
+            }),
             false => Err(errors.join("; ")),
         }
     }
@@ -52,7 +57,9 @@ impl Schedule {
 
     /// Whether one of the schedule's intervals contains the given Unix timestamp in ms.
     pub fn contains_timestamp(&self, timestamp_ms: i64) -> bool {
-        self.intervals.iter().any(|interval| interval.contains_timestamp(timestamp_ms))
+        self.intervals
+            .iter()
+            .any(|interval| interval.contains_timestamp(timestamp_ms))
     }
 }
 
@@ -78,7 +85,8 @@ mod tests {
     fn silence_schedule_matches_recurring_intervals_and_rejects_invalid_input() {
         let text = r#"[{"times":[{"start_time":"02:00","end_time":"04:00"}],"weekdays":["saturday","sunday"],"location":"Europe/Berlin"}]"#;
         let schedule = Schedule::parse(text).unwrap();
-        let contains = |text: &str| schedule.contains_timestamp(model::time::parse_rfc3339(text).unwrap());
+        let contains =
+            |text: &str| schedule.contains_timestamp(model::time::parse_rfc3339(text).unwrap());
         // 2026-12-19 is a Saturday.
         assert!(contains("2026-12-19T01:30:00Z") && contains("2026-12-27T02:59:00Z"));
         assert!(!contains("2026-12-19T03:30:00Z") && !contains("2026-12-21T01:30:00Z"));
@@ -87,7 +95,10 @@ mod tests {
         for (text, expected) in [
             ("[]", "at least one time interval is required"),
             ("{}", "the time intervals must be a list"),
-            ("[{weekdays: [noday]}]", "1:14: noday is not a valid weekday"),
+            (
+                "[{weekdays: [noday]}]",
+                "1:14: noday is not a valid weekday",
+            ),
             (
                 "[{hours: [3]}]",
                 "yaml: unmarshal errors:\n  line 1: field hours not found in type timeinterval.TimeInterval",

@@ -75,8 +75,10 @@ impl Silence {
     /// the silence even if the node that holds the alerting lease runs an earlier Isobar version.
     pub(crate) fn confine_to_tenant(&mut self, tenant: &TenantId) -> Result<(), String> {
         self.matchers.push(match tenant.as_str() {
-            TenantId::ANONYMOUS => Matcher::new(TenantId::LABEL, MatchOp::Regex, format!("{tenant}|"))
-                .map_err(|error| error.to_string())?,
+            TenantId::ANONYMOUS => {
+                Matcher::new(TenantId::LABEL, MatchOp::Regex, format!("{tenant}|"))
+                    .map_err(|error| error.to_string())?
+            }
             name => Matcher::equal(TenantId::LABEL, name),
         });
         self.tenant = Some(tenant.to_string());
@@ -85,10 +87,18 @@ impl Silence {
 
     /// Returns the silence as `tenant` created it, or `None` if it does not belong to that tenant.
     /// If `tenant` is `None`, returns the silence unchanged.
-    pub(crate) fn view_for_tenant(self: &Arc<Self>, tenant: Option<&TenantId>) -> Option<Arc<Self>> {
-        let Some(tenant) = tenant else { return Some(Arc::clone(self)) };
+    pub(crate) fn view_for_tenant(
+        self: &Arc<Self>,
+        tenant: Option<&TenantId>,
+    ) -> Option<Arc<Self>> {
+        let Some(tenant) = tenant else {
+            return Some(Arc::clone(self));
+        };
         (self.tenant.as_deref() == Some(tenant.as_str())).then(|| {
-            Arc::new(Self { matchers: self.matchers_without_tenant_label().to_vec(), ..Self::clone(self) })
+            Arc::new(Self {
+                matchers: self.matchers_without_tenant_label().to_vec(),
+                ..Self::clone(self)
+            })
         })
     }
 
@@ -97,7 +107,10 @@ impl Silence {
     pub fn state_at(&self, now: i64) -> SilenceState {
         match self.state_ignoring_schedule(now) {
             SilenceState::Active
-                if self.schedule.as_ref().is_some_and(|schedule| !schedule.contains_timestamp(now)) =>
+                if self
+                    .schedule
+                    .as_ref()
+                    .is_some_and(|schedule| !schedule.contains_timestamp(now)) =>
             {
                 SilenceState::Pending
             }
@@ -129,7 +142,8 @@ impl Silence {
         self.state_at(now) == SilenceState::Active
             && match (self.tenant.as_deref(), owner) {
                 (Some(tenant), Some(owner)) => {
-                    tenant == owner && self.matches_within_scope(self.matchers_without_tenant_label(), labels)
+                    tenant == owner
+                        && self.matches_within_scope(self.matchers_without_tenant_label(), labels)
                 }
                 _ => self.matches_within_scope(&self.matchers, labels),
             }
@@ -140,7 +154,11 @@ impl Silence {
         if self.matchers.is_empty() {
             return Err("invalid silence: matcher set 0 is empty".into());
         }
-        if let Some(index) = self.matchers.iter().position(|matcher| matcher.name().is_empty()) {
+        if let Some(index) = self
+            .matchers
+            .iter()
+            .position(|matcher| matcher.name().is_empty())
+        {
             return Err(format!(
                 "invalid silence: invalid label matcher {index} in set 0: invalid label name \"\""
             ));
@@ -152,8 +170,7 @@ impl Silence {
             matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex) && matcher.matches_empty()
         };
         if self.matchers.iter().all(is_unrestrictive) {
-            let message =
-                "invalid silence: matcher set 0: at least one matcher must not match the empty string";
+            let message = "invalid silence: matcher set 0: at least one matcher must not match the empty string";
             return Err(message.into());
         }
 
@@ -161,12 +178,22 @@ impl Silence {
             return Err("invalid silence: end time must not be before start time".into());
         }
 
-        let texts = self.annotations.iter().flat_map(|(name, value)| [name, value]);
-        let text_sizes = texts.chain([&self.created_by, &self.comment]).map(String::len);
-        let matcher_sizes = self.matchers.iter().map(|matcher| matcher.name().len() + matcher.value().len());
+        let texts = self
+            .annotations
+            .iter()
+            .flat_map(|(name, value)| [name, value]);
+        let text_sizes = texts
+            .chain([&self.created_by, &self.comment])
+            .map(String::len);
+        let matcher_sizes = self
+            .matchers
+            .iter()
+            .map(|matcher| matcher.name().len() + matcher.value().len());
         let size: usize = text_sizes.chain(matcher_sizes).sum();
         if size > MAX_SILENCE_BYTES {
-            return Err(format!("invalid silence: it has {size} bytes, the limit is {MAX_SILENCE_BYTES}"));
+            return Err(format!(
+                "invalid silence: it has {size} bytes, the limit is {MAX_SILENCE_BYTES}"
+            ));
         }
         Ok(())
     }

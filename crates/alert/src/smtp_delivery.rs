@@ -32,10 +32,17 @@ pub(crate) async fn send_email(
     timeout: Duration,
 ) -> (RetryDecision, bool) {
     let mut session = None;
-    let result =
-        tokio::time::timeout(timeout, connect_and_submit_email(email, mail, firewall, &mut session)).await;
-    let result = result
-        .unwrap_or_else(|_| Err(SmtpError::Io(format!("no response within {} s", timeout.as_secs_f64()))));
+    let result = tokio::time::timeout(
+        timeout,
+        connect_and_submit_email(email, mail, firewall, &mut session),
+    )
+    .await;
+    let result = result.unwrap_or_else(|_| {
+        Err(SmtpError::Io(format!(
+            "no response within {} s",
+            timeout.as_secs_f64()
+        )))
+    });
 
     let is_broken = matches!(result, Err(SmtpError::Io(_)));
     let may_have_arrived = is_broken && session.as_ref().is_some_and(Session::has_sent_message);
@@ -47,7 +54,9 @@ pub(crate) async fn send_email(
     let with_smarthost = |error: &str| format!("{}: {error}", email.smarthost);
     let decision = match result {
         Ok(()) if mail.errors.is_empty() => RetryDecision::Done,
-        Ok(()) => RetryDecision::Unconfirmed(format!("sent incompletely: {}", mail.errors.join("; "))),
+        Ok(()) => {
+            RetryDecision::Unconfirmed(format!("sent incompletely: {}", mail.errors.join("; ")))
+        }
         Err(SmtpError::Permanent(error)) => RetryDecision::Failed(with_smarthost(&error)),
         Err(SmtpError::Temporary(error) | SmtpError::Io(error)) => {
             RetryDecision::Retry(None, with_smarthost(&error))
@@ -67,7 +76,11 @@ async fn connect_and_submit_email(
     let host = email.smarthost.host();
     let port = resolve_port(&email.smarthost.port).await?;
     let is_implicit_tls = email.implicit_tls.unwrap_or(port == SMTPS_PORT);
-    let tls = if is_implicit_tls || email.require_tls { Some(build_tls_client(email).await?) } else { None };
+    let tls = if is_implicit_tls || email.require_tls {
+        Some(build_tls_client(email).await?)
+    } else {
+        None
+    };
 
     let mut session = Session::new(connect_to_smtp_relay(host, port, firewall).await?);
     if let Some(tls) = tls.as_ref().filter(|_| is_implicit_tls) {
@@ -77,13 +90,20 @@ async fn connect_and_submit_email(
     session.exchange_greetings(&email.hello).await?;
 
     if let Some(tls) = tls.as_ref().filter(|_| !is_implicit_tls) {
-        if session.advertised_extension_parameters("STARTTLS").is_none() {
-            let error =
-                "'require_tls' is true (default) but the server does not advertise the STARTTLS extension";
+        if session
+            .advertised_extension_parameters("STARTTLS")
+            .is_none()
+        {
+            let error = "'require_tls' is true (default) but the server does not advertise the STARTTLS extension";
             return Err(SmtpError::Temporary(error.into()));
         }
-        session.send_command("STARTTLS").await?.expect_reply_class(2, "send STARTTLS command")?;
-        let Some(plain) = session_out.take() else { unreachable!("it was inserted above") };
+        session
+            .send_command("STARTTLS")
+            .await?
+            .expect_reply_class(2, "send STARTTLS command")?;
+        let Some(plain) = session_out.take() else {
+            unreachable!("it was inserted above")
+        };
         session = session_out.insert(plain.start_tls(tls).await?);
         session.send_hello(&email.hello).await?;
     }
@@ -92,7 +112,9 @@ async fn connect_and_submit_email(
     let envelope = mail.message.envelope();
     let from = envelope.from().map_or("", AsRef::as_ref);
     let to: Vec<&str> = envelope.to().iter().map(AsRef::as_ref).collect();
-    session.send_message(from, &to, &mail.to_wire_format()).await
+    session
+        .send_message(from, &to, &mail.to_wire_format())
+        .await
 }
 
 async fn build_tls_client(email: &Email) -> Result<TlsClient, SmtpError> {
@@ -100,16 +122,24 @@ async fn build_tls_client(email: &Email) -> Result<TlsClient, SmtpError> {
     let config = email.tls.clone().map_err(invalid)?;
     let host = email.smarthost.host().to_owned();
     let client = tokio::task::spawn_blocking(move || TlsClient::new(&config, &host)).await;
-    client.map_err(|error| invalid(error.to_string()))?.map_err(|error| invalid(error.to_string()))
+    client
+        .map_err(|error| invalid(error.to_string()))?
+        .map_err(|error| invalid(error.to_string()))
 }
 
-async fn connect_to_smtp_relay(host: &str, port: u16, firewall: &Firewall) -> Result<TcpStream, SmtpError> {
+async fn connect_to_smtp_relay(
+    host: &str,
+    port: u16,
+    firewall: &Firewall,
+) -> Result<TcpStream, SmtpError> {
     let failed = |error: String| SmtpError::Io(format!("establish connection to server: {error}"));
     let mut last_error = "the name has no address".to_owned();
-    let addresses =
-        lookup_host((host, port)).await.and_then(|found| firewall.filter_allowed_addresses(found));
+    let addresses = lookup_host((host, port))
+        .await
+        .and_then(|found| firewall.filter_allowed_addresses(found));
     for address in addresses.map_err(|error| failed(error.to_string()))? {
-        last_error = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
+        last_error = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await
+        {
             Ok(Ok(stream)) => return Ok(stream),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no response within {} s", CONNECT_TIMEOUT.as_secs()),
@@ -124,8 +154,11 @@ async fn resolve_port(port: &str) -> Result<u16, SmtpError> {
         return Ok(number);
     }
     // If `/etc/services` cannot be read, the port is reported as unknown.
-    let services = tokio::fs::read_to_string("/etc/services").await.unwrap_or_default();
-    lookup_service_port(&services, port).ok_or_else(|| SmtpError::Permanent(format!("unknown port {port:?}")))
+    let services = tokio::fs::read_to_string("/etc/services")
+        .await
+        .unwrap_or_default();
+    lookup_service_port(&services, port)
+        .ok_or_else(|| SmtpError::Permanent(format!("unknown port {port:?}")))
 }
 
 /// Looks up the TCP port of the service `name` in the text of `/etc/services`, whose lines look
@@ -135,6 +168,9 @@ fn lookup_service_port(services: &str, name: &str) -> Option<u16> {
         let mut words = line.split('#').next()?.split_whitespace();
         let service = words.next()?;
         let port = words.next()?.strip_suffix("/tcp")?;
-        words.chain([service]).any(|word| word.eq_ignore_ascii_case(name)).then(|| port.parse().ok())?
+        words
+            .chain([service])
+            .any(|word| word.eq_ignore_ascii_case(name))
+            .then(|| port.parse().ok())?
     })
 }

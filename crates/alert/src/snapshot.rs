@@ -67,16 +67,26 @@ impl FiringAlerts {
         now: i64,
     ) -> Self {
         let is_visible = |alert: &Alert| {
-            tenant.is_none_or(|tenant| loaded.config.tenants.owning_tenant(alert) == tenant.as_str())
+            tenant
+                .is_none_or(|tenant| loaded.config.tenants.owning_tenant(alert) == tenant.as_str())
         };
-        let firing = state.alerts.iter().filter(|(_, alert)| !alert.is_resolved(now) && is_visible(alert));
+        let firing = state
+            .alerts
+            .iter()
+            .filter(|(_, alert)| !alert.is_resolved(now) && is_visible(alert));
         let groups = state.groups.iter();
 
         Self {
-            alerts: firing.map(|(fingerprint, alert)| (*fingerprint, alert.clone())).collect(),
+            alerts: firing
+                .map(|(fingerprint, alert)| (*fingerprint, alert.clone()))
+                .collect(),
             groups: groups
                 .map(|(id, group)| {
-                    (id.clone(), group.muted_by.clone(), group.alerts.keys().copied().collect())
+                    (
+                        id.clone(),
+                        group.muted_by.clone(),
+                        group.alerts.keys().copied().collect(),
+                    )
                 })
                 .collect(),
             silences: state.silence_index(now),
@@ -113,13 +123,20 @@ impl FiringAlerts {
         };
         // Template errors are ignored when listing groups, because they are logged with each
         // notification.
-        route_labels::render_valid_route_labels(self.active_config.templates_for_route(&route.id), &data).0
+        route_labels::render_valid_route_labels(
+            self.active_config.templates_for_route(&route.id),
+            &data,
+        )
+        .0
     }
 
     fn alert_status(&self, alert: &Alert, sources: &InhibitSources<'_>) -> AlertStatus {
         let routes = self.active_config.config.routes_for_alert(alert);
-        let ends_at =
-            if alert.ends_at > self.now { alert.ends_at } else { self.now + HELD_ALERT_VALIDITY_MS };
+        let ends_at = if alert.ends_at > self.now {
+            alert.ends_at
+        } else {
+            self.now + HELD_ALERT_VALIDITY_MS
+        };
         AlertStatus {
             suppressed: Suppression::for_alert(alert, &self.silences, sources, self.now),
             receivers: routes
@@ -127,7 +144,10 @@ impl FiringAlerts {
                 .map(|route| route.receiver.clone())
                 .filter(|name| !name.is_empty())
                 .collect(),
-            alert: Alert { ends_at, ..alert.clone() },
+            alert: Alert {
+                ends_at,
+                ..alert.clone()
+            },
         }
     }
 }
@@ -139,7 +159,10 @@ impl Snapshot {
         let mut statuses = Vec::new();
         for table in &self.tables {
             let sources = table.index_inhibiting_alerts();
-            let alerts = table.alerts.values().filter(|alert| label_filter(&alert.labels));
+            let alerts = table
+                .alerts
+                .values()
+                .filter(|alert| label_filter(&alert.labels));
             statuses.extend(alerts.map(|alert| table.alert_status(alert, &sources)));
         }
         statuses
@@ -165,20 +188,32 @@ impl Snapshot {
             };
 
             for ((route, labels), muted_by, fingerprints) in &table.groups {
-                let Some(route) = routes.get(route.as_str()).filter(|route| receiver_filter(&route.receiver))
+                let Some(route) = routes
+                    .get(route.as_str())
+                    .filter(|route| receiver_filter(&route.receiver))
                 else {
                     continue;
                 };
 
-                let mut members: Vec<&Alert> =
-                    fingerprints.iter().filter_map(|id| table.alerts.get(id)).collect();
+                let mut members: Vec<&Alert> = fingerprints
+                    .iter()
+                    .filter_map(|id| table.alerts.get(id))
+                    .collect();
                 members.sort_by(|a, b| order::compare_alerts(&a.labels, &b.labels));
-                let alerts: Vec<_> =
-                    members.iter().filter(|alert| label_filter(&alert.labels)).map(status).collect();
+                let alerts: Vec<_> = members
+                    .iter()
+                    .filter(|alert| label_filter(&alert.labels))
+                    .map(status)
+                    .collect();
                 if !alerts.is_empty() {
                     groups.push(GroupStatus {
                         labels: labels.clone(),
-                        route_labels: table.render_route_labels(route, labels, &members, &self.external_url),
+                        route_labels: table.render_route_labels(
+                            route,
+                            labels,
+                            &members,
+                            &self.external_url,
+                        ),
                         receiver: route.receiver.clone(),
                         muted_by: muted_by.clone(),
                         alerts,

@@ -29,7 +29,8 @@ pub struct Standby {
     /// For each region that responded to the last poll, the names of the alerts whose rules it has
     /// evaluated on complete data.
     pub complete_elsewhere: CompleteAlerts,
-    /// The regions that did not respond to the last poll, unless they are known to evaluate no global rules.
+    /// The regions that did not respond to the last poll, unless they are known to evaluate no
+    /// global rules.
     pub unreachable: Arc<BTreeSet<String>>,
 }
 
@@ -67,9 +68,17 @@ impl Standby {
         let is_ahead = |(name, is_behind): &(&str, bool)| {
             own_name.is_none_or(|own_name| (*is_behind, *name) < (ranks_last, own_name))
         };
-        let regions_ahead: Vec<String> = peers.filter(is_ahead).map(|(name, _)| name.to_owned()).collect();
+        let regions_ahead: Vec<String> = peers
+            .filter(is_ahead)
+            .map(|(name, _)| name.to_owned())
+            .collect();
         let delay = (STANDBY_DELAY_MS * regions_ahead.len() as i64).min(MAX_STANDBY_DELAY_MS);
-        Self { is_catching_up, regions_ahead, delay, ..Self::default() }
+        Self {
+            is_catching_up,
+            regions_ahead,
+            delay,
+            ..Self::default()
+        }
     }
 }
 
@@ -81,17 +90,27 @@ mod tests {
     fn recovered_region_defers_alert_notifications_for_one_more_poll_after_catching_up() {
         let mut eu = Standby::default();
         let delays = [true, false, false].map(|is_catching_up| {
-            eu = eu.rank_among_polled_regions(Some("eu"), is_catching_up, [("us", false)].into_iter());
+            eu = eu.rank_among_polled_regions(
+                Some("eu"),
+                is_catching_up,
+                [("us", false)].into_iter(),
+            );
             eu.delay
         });
         assert_eq!(delays, [STANDBY_DELAY_MS, STANDBY_DELAY_MS, 0]);
         assert_eq!(
-            eu.rank_among_polled_regions(Some("us"), false, [("ap", true), ("eu", false)].into_iter())
-                .regions_ahead,
+            eu.rank_among_polled_regions(
+                Some("us"),
+                false,
+                [("ap", true), ("eu", false)].into_iter()
+            )
+            .regions_ahead,
             ["eu"]
         );
         assert_eq!(
-            Standby::default().rank_among_polled_regions(Some("eu"), true, std::iter::empty()).delay,
+            Standby::default()
+                .rank_among_polled_regions(Some("eu"), true, std::iter::empty())
+                .delay,
             0
         );
     }

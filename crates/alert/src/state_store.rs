@@ -26,7 +26,10 @@ pub trait AlertStateStore: Send + Sync {
     fn acquire_lease(&self) -> BoxFuture<'_, Vec<(Vec<u8>, Vec<u8>)>>;
 
     /// Writes the changes atomically. On success they are durable on a quorum of nodes.
-    fn write_alert_state_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>>;
+    fn write_alert_state_changes(
+        &self,
+        changes: Vec<RecordChange>,
+    ) -> BoxFuture<'_, Result<(), WriteError>>;
 
     /// Waits until this node no longer holds the lease.
     fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()>;
@@ -91,16 +94,30 @@ pub(crate) enum LeaseState {
 
 impl LeaseCheckedStore {
     pub(crate) fn new(inner: Arc<dyn AlertStateStore>, clock: Arc<dyn Clock>) -> Self {
-        Self { inner, clock, confirmed_at: Mutex::default() }
+        Self {
+            inner,
+            clock,
+            confirmed_at: Mutex::default(),
+        }
     }
 
     /// Returns the state of the lease. Checks it with an empty write unless it was confirmed
     /// recently.
     pub(crate) async fn verify_lease_is_held(&self) -> LeaseState {
-        if self.clock.monotonic_time().saturating_sub(*self.confirmed_at.lock()) < LEASE_CONFIRMATION_TTL {
+        if self
+            .clock
+            .monotonic_time()
+            .saturating_sub(*self.confirmed_at.lock())
+            < LEASE_CONFIRMATION_TTL
+        {
             return LeaseState::Held;
         }
-        match tokio::time::timeout(LEASE_CHECK_TIMEOUT, self.write_alert_state_changes(Vec::new())).await {
+        match tokio::time::timeout(
+            LEASE_CHECK_TIMEOUT,
+            self.write_alert_state_changes(Vec::new()),
+        )
+        .await
+        {
             Ok(Ok(())) => LeaseState::Held,
             Ok(Err(WriteError::LeaseLost)) => LeaseState::Lost,
             Ok(Err(WriteError::Failed(_))) | Err(_) => LeaseState::Unknown,
@@ -113,7 +130,10 @@ impl AlertStateStore for LeaseCheckedStore {
         self.inner.acquire_lease()
     }
 
-    fn write_alert_state_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+    fn write_alert_state_changes(
+        &self,
+        changes: Vec<RecordChange>,
+    ) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(async move {
             let started = self.clock.monotonic_time();
             self.inner.write_alert_state_changes(changes).await?;
@@ -159,7 +179,9 @@ impl PendingChanges {
                 size += key.len() + value.as_ref().map_or(0, Vec::len);
                 fits
             });
-            let batch: Vec<RecordChange> = batch.map(|(key, value)| (key.clone(), value.clone())).collect();
+            let batch: Vec<RecordChange> = batch
+                .map(|(key, value)| (key.clone(), value.clone()))
+                .collect();
             let keys: Vec<Vec<u8>> = batch.iter().map(|(key, _)| key.clone()).collect();
 
             match store.write_alert_state_changes(batch).await {

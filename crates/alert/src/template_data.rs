@@ -13,12 +13,20 @@ pub(crate) static KV: Kind = Kind {
     name: "template.KV",
     underlying: "map[string]string",
     methods: &[
-        ("SortedPairs", &[], |kv, _| Ok(sort_label_pairs_alertname_first(kv))),
+        ("SortedPairs", &[], |kv, _| {
+            Ok(sort_label_pairs_alertname_first(kv))
+        }),
         ("Names", &[], |kv, _| {
-            Ok(collect_label_names_or_values(&sort_label_pairs_alertname_first(kv), "Name"))
+            Ok(collect_label_names_or_values(
+                &sort_label_pairs_alertname_first(kv),
+                "Name",
+            ))
         }),
         ("Values", &[], |kv, _| {
-            Ok(collect_label_names_or_values(&sort_label_pairs_alertname_first(kv), "Value"))
+            Ok(collect_label_names_or_values(
+                &sort_label_pairs_alertname_first(kv),
+                "Value",
+            ))
         }),
         ("Remove", &[Param::Of(&STRINGS)], |kv, args| {
             let mut entries = kv.as_map_entries().cloned().unwrap_or_default();
@@ -27,7 +35,9 @@ pub(crate) static KV: Kind = Kind {
             }
             Ok(Value::new_map(&KV, entries))
         }),
-        ("String", &[], |kv, _| Ok(format_pairs(&sort_label_pairs_alertname_first(kv)).into())),
+        ("String", &[], |kv, _| {
+            Ok(format_pairs(&sort_label_pairs_alertname_first(kv)).into())
+        }),
     ],
     string_method: Some(|kv| format_pairs(&sort_label_pairs_alertname_first(kv))),
     has_string_elements: true,
@@ -39,8 +49,12 @@ static PAIRS: Kind = Kind {
     name: "template.Pairs",
     underlying: "[]template.Pair",
     methods: &[
-        ("Names", &[], |pairs, _| Ok(collect_label_names_or_values(pairs, "Name"))),
-        ("Values", &[], |pairs, _| Ok(collect_label_names_or_values(pairs, "Value"))),
+        ("Names", &[], |pairs, _| {
+            Ok(collect_label_names_or_values(pairs, "Name"))
+        }),
+        ("Values", &[], |pairs, _| {
+            Ok(collect_label_names_or_values(pairs, "Value"))
+        }),
         ("String", &[], |pairs, _| Ok(format_pairs(pairs).into())),
     ],
     string_method: Some(format_pairs),
@@ -51,8 +65,12 @@ static TEXTS: Kind = Kind {
     name: "template.Strings",
     underlying: "[]string",
     methods: &[("Join", &[Param::Text], |texts, args| {
-        let texts: Vec<&str> =
-            texts.as_list_items().unwrap_or_default().iter().filter_map(Value::as_text).collect();
+        let texts: Vec<&str> = texts
+            .as_list_items()
+            .unwrap_or_default()
+            .iter()
+            .filter_map(Value::as_text)
+            .collect();
         Ok(texts.join(args[0].as_text().unwrap_or_default()).into())
     })],
     string_method: None,
@@ -66,8 +84,12 @@ static ALERTS: Kind = Kind {
     name: "template.Alerts",
     underlying: "[]template.Alert",
     methods: &[
-        ("Firing", &[], |alerts, _| Ok(filter_alerts_by_status(alerts, "firing"))),
-        ("Resolved", &[], |alerts, _| Ok(filter_alerts_by_status(alerts, "resolved"))),
+        ("Firing", &[], |alerts, _| {
+            Ok(filter_alerts_by_status(alerts, "firing"))
+        }),
+        ("Resolved", &[], |alerts, _| {
+            Ok(filter_alerts_by_status(alerts, "resolved"))
+        }),
     ],
     string_method: None,
     has_string_elements: false,
@@ -82,7 +104,10 @@ fn sort_label_pairs_alertname_first(kv: &Value) -> Value {
     let pair = |(name, value): (&String, &Value)| {
         Value::new_struct(
             &PAIR,
-            vec![("Name", "Name", name.as_str().into()), ("Value", "Value", value.clone())],
+            vec![
+                ("Name", "Name", name.as_str().into()),
+                ("Value", "Value", value.clone()),
+            ],
         )
     };
     Value::new_list(&PAIRS, entries.into_iter().map(pair).collect())
@@ -90,15 +115,27 @@ fn sort_label_pairs_alertname_first(kv: &Value) -> Value {
 
 fn collect_label_names_or_values(pairs: &Value, name: &str) -> Value {
     let items = pairs.as_list_items().unwrap_or_default();
-    Value::new_list(&TEXTS, items.iter().filter_map(|pair| pair.get_struct_field(name).cloned()).collect())
+    Value::new_list(
+        &TEXTS,
+        items
+            .iter()
+            .filter_map(|pair| pair.get_struct_field(name).cloned())
+            .collect(),
+    )
 }
 
 fn format_pairs(pairs: &Value) -> String {
     let text = |pair: &Value, name: &str| {
-        pair.get_struct_field(name).and_then(Value::as_text).unwrap_or_default().to_owned()
+        pair.get_struct_field(name)
+            .and_then(Value::as_text)
+            .unwrap_or_default()
+            .to_owned()
     };
     let items = pairs.as_list_items().unwrap_or_default().iter();
-    items.map(|pair| format!("{}={}", text(pair, "Name"), text(pair, "Value"))).collect::<Vec<_>>().join(", ")
+    items
+        .map(|pair| format!("{}={}", text(pair, "Name"), text(pair, "Value")))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn filter_alerts_by_status(alerts: &Value, status: &str) -> Value {
@@ -106,7 +143,13 @@ fn filter_alerts_by_status(alerts: &Value, status: &str) -> Value {
         |alert: &&Value| alert.get_struct_field("Status").and_then(Value::as_text) == Some(status);
     Value::new_list(
         &ALERT_SLICE,
-        alerts.as_list_items().unwrap_or_default().iter().filter(has_status).cloned().collect(),
+        alerts
+            .as_list_items()
+            .unwrap_or_default()
+            .iter()
+            .filter(has_status)
+            .cloned()
+            .collect(),
     )
 }
 
@@ -137,23 +180,54 @@ pub struct TemplateData<'a> {
 impl TemplateData<'_> {
     /// Returns `firing` if any alert still fires, and `resolved` otherwise.
     pub fn notification_status(&self) -> &'static str {
-        if self.alerts.iter().any(|alert| !alert.is_resolved(self.now)) { "firing" } else { "resolved" }
+        if self.alerts.iter().any(|alert| !alert.is_resolved(self.now)) {
+            "firing"
+        } else {
+            "resolved"
+        }
     }
 
     /// Builds the value of `.` in templates. `extra_fields` are the fields that only webhooks have.
-    pub fn to_template_value(&self, extra_fields: Vec<(&'static str, &'static str, Value)>) -> Value {
+    pub fn to_template_value(
+        &self,
+        extra_fields: Vec<(&'static str, &'static str, Value)>,
+    ) -> Value {
         let kv = |labels: &Labels| Value::new_string_map(&KV, labels);
         let alert_to_value = |alert_to_value: &Alert| {
             let resolved = alert_to_value.is_resolved(self.now);
-            let ends_at = if resolved { Time::from_ms(alert_to_value.ends_at) } else { Time::ZERO };
+            let ends_at = if resolved {
+                Time::from_ms(alert_to_value.ends_at)
+            } else {
+                Time::ZERO
+            };
             let fields = vec![
-                ("Status", "status", if resolved { "resolved" } else { "firing" }.into()),
+                (
+                    "Status",
+                    "status",
+                    if resolved { "resolved" } else { "firing" }.into(),
+                ),
                 ("Labels", "labels", kv(&alert_to_value.labels)),
-                ("Annotations", "annotations", kv(&alert_to_value.annotations)),
-                ("StartsAt", "startsAt", Value::Time(Time::from_ms(alert_to_value.starts_at))),
+                (
+                    "Annotations",
+                    "annotations",
+                    kv(&alert_to_value.annotations),
+                ),
+                (
+                    "StartsAt",
+                    "startsAt",
+                    Value::Time(Time::from_ms(alert_to_value.starts_at)),
+                ),
                 ("EndsAt", "endsAt", Value::Time(ends_at)),
-                ("GeneratorURL", "generatorURL", alert_to_value.generator_url.as_str().into()),
-                ("Fingerprint", "fingerprint", format!("{:016x}", alert_to_value.fingerprint()).into()),
+                (
+                    "GeneratorURL",
+                    "generatorURL",
+                    alert_to_value.generator_url.as_str().into(),
+                ),
+                (
+                    "Fingerprint",
+                    "fingerprint",
+                    format!("{:016x}", alert_to_value.fingerprint()).into(),
+                ),
             ];
             Value::new_struct(&ALERT, fields)
         };
@@ -163,21 +237,50 @@ impl TemplateData<'_> {
                 return Value::new_map(&KV, BTreeMap::new());
             };
             let shared = |(name, value): &(&str, &str)| {
-                others.iter().all(|alert| labels_of(alert).get(name).unwrap_or("") == *value)
+                others
+                    .iter()
+                    .all(|alert| labels_of(alert).get(name).unwrap_or("") == *value)
             };
             Value::new_string_map(&KV, labels_of(first).iter().filter(shared))
         };
 
-        let route_labels = self.route_labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let route_labels = self
+            .route_labels
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()));
         let mut fields = vec![
-            ("Receiver", "receiver", escape_regex_metacharacters(self.receiver).into()),
+            (
+                "Receiver",
+                "receiver",
+                escape_regex_metacharacters(self.receiver).into(),
+            ),
             ("Status", "status", self.notification_status().into()),
-            ("Alerts", "alerts", Value::new_list(&ALERTS, self.alerts.iter().map(alert_to_value).collect())),
-            ("NotificationReason", "notification_reason", self.reason.into()),
+            (
+                "Alerts",
+                "alerts",
+                Value::new_list(&ALERTS, self.alerts.iter().map(alert_to_value).collect()),
+            ),
+            (
+                "NotificationReason",
+                "notification_reason",
+                self.reason.into(),
+            ),
             ("GroupLabels", "groupLabels", kv(self.group_labels)),
-            ("CommonLabels", "commonLabels", common_pairs(|alert| &alert.labels)),
-            ("CommonAnnotations", "commonAnnotations", common_pairs(|alert| &alert.annotations)),
-            ("RouteLabels", "routeLabels", Value::new_string_map(&KV, route_labels)),
+            (
+                "CommonLabels",
+                "commonLabels",
+                common_pairs(|alert| &alert.labels),
+            ),
+            (
+                "CommonAnnotations",
+                "commonAnnotations",
+                common_pairs(|alert| &alert.annotations),
+            ),
+            (
+                "RouteLabels",
+                "routeLabels",
+                Value::new_string_map(&KV, route_labels),
+            ),
             ("ExternalURL", "externalURL", self.external_url.into()),
         ];
         fields.extend(extra_fields);

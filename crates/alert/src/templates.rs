@@ -10,8 +10,8 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use golang::{
-    Budget, Functions, Limits, Location, Markup, Mode, Param, STRINGS, Signature, TemplateError, Templates,
-    Time, Value, humanize, regexp,
+    Budget, Functions, Limits, Location, Markup, Mode, Param, STRINGS, Signature, TemplateError,
+    Templates, Time, Value, humanize, regexp,
 };
 
 use crate::template_data::TemplateData;
@@ -21,7 +21,10 @@ const DEFAULT_TEMPLATES: &str = include_str!("../templates/default.tmpl");
 
 /// The execution budget for all templates of one notification. 20 million steps take a few seconds
 /// and suffice for thousands of alerts.
-const LIMITS: Limits = Limits { steps: 20_000_000, output: 4 << 20 };
+const LIMITS: Limits = Limits {
+    steps: 20_000_000,
+    output: 4 << 20,
+};
 
 /// Checks that `text` is a valid template.
 pub(crate) fn check_template_syntax(text: &str) -> Result<(), TemplateError> {
@@ -40,12 +43,17 @@ impl NotificationTemplates {
     /// Parses the default templates, then `files` (path and text) in order. A later template
     /// replaces an earlier one of the same name. The text outside a file's definitions becomes a
     /// template with the file's base name.
-    pub fn new<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, TemplateError> {
+    pub fn new<'a>(
+        files: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Self, TemplateError> {
         let mut templates = Templates::default();
         let functions = TemplateFunctions::default();
         templates.add_templates("default.tmpl", DEFAULT_TEMPLATES, &functions)?;
         for (path, text) in files {
-            let name = Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(path);
+            let name = Path::new(path)
+                .file_name()
+                .and_then(|name| name.to_str())
+                .unwrap_or(path);
             templates.add_templates(name, text, &functions)?;
         }
         Ok(Self(templates))
@@ -58,7 +66,11 @@ impl NotificationTemplates {
         data: &TemplateData<'_>,
     ) -> Result<BTreeMap<String, String>, String> {
         let mut rendered = data.route_labels.clone();
-        if data.route_labels.values().all(|value| !value.contains("{{")) {
+        if data
+            .route_labels
+            .values()
+            .all(|value| !value.contains("{{"))
+        {
             return Ok(rendered);
         }
 
@@ -67,17 +79,25 @@ impl NotificationTemplates {
         // rounds form a cycle.
         for _ in 0..=data.route_labels.len() {
             let renderer = self.new_renderer(
-                TemplateData { route_labels: &rendered, ..data.clone() }.to_template_value(Vec::new()),
+                TemplateData {
+                    route_labels: &rendered,
+                    ..data.clone()
+                }
+                .to_template_value(Vec::new()),
                 data.now,
             );
             let render_label = |(name, value): (&String, &String)| {
-                let text =
-                    renderer.render_text(value).map_err(|error| format!("route label {name}: {error}"))?;
+                let text = renderer
+                    .render_text(value)
+                    .map_err(|error| format!("route label {name}: {error}"))?;
                 Ok((name.clone(), text))
             };
 
-            let next =
-                data.route_labels.iter().map(render_label).collect::<Result<BTreeMap<_, _>, String>>()?;
+            let next = data
+                .route_labels
+                .iter()
+                .map(render_label)
+                .collect::<Result<BTreeMap<_, _>, String>>()?;
             if next == rendered {
                 return Ok(rendered);
             }
@@ -94,7 +114,11 @@ impl NotificationTemplates {
         data: &TemplateData<'_>,
     ) -> Result<String, String> {
         let renderer = self.new_renderer(data.to_template_value(Vec::new()), data.now);
-        if escape_html { renderer.render_html(text) } else { renderer.render_text(text) }
+        if escape_html {
+            renderer.render_html(text)
+        } else {
+            renderer.render_text(text)
+        }
     }
 
     /// Like [`NotificationTemplates::render_template`], but the fields of the webhook `payload`
@@ -113,12 +137,22 @@ impl NotificationTemplates {
             ),
             data.now,
         );
-        if escape_html { renderer.render_html(text) } else { renderer.render_text(text) }
+        if escape_html {
+            renderer.render_html(text)
+        } else {
+            renderer.render_text(text)
+        }
     }
 
     /// Creates a renderer for the templates of one notification.
     pub(crate) fn new_renderer(&self, data: Value, now_ms: i64) -> Renderer<'_> {
-        Renderer { templates: self, data, now_ms, budget: Budget::new(LIMITS), regexes: RefCell::default() }
+        Renderer {
+            templates: self,
+            data,
+            now_ms,
+            budget: Budget::new(LIMITS),
+            regexes: RefCell::default(),
+        }
     }
 }
 
@@ -155,9 +189,18 @@ impl Renderer<'_> {
         if !text.contains("{{") && !matches!(mode, Mode::Html) {
             return (text.to_owned(), None);
         }
-        let functions = TemplateFunctions { now_ms: self.now_ms, renderer: Some(self) };
-        let (out, result) =
-            self.templates.0.parse_and_execute("", text, &self.data, &functions, mode, &self.budget);
+        let functions = TemplateFunctions {
+            now_ms: self.now_ms,
+            renderer: Some(self),
+        };
+        let (out, result) = self.templates.0.parse_and_execute(
+            "",
+            text,
+            &self.data,
+            &functions,
+            mode,
+            &self.budget,
+        );
         crate::metrics::TEMPLATE_FAILURES.inc_by(result.is_err().into());
         (out, result.err().map(|error| error.0))
     }
@@ -176,13 +219,21 @@ impl Renderer<'_> {
                 }
             }
             Value::List(list) => Value::new_untyped_list(
-                list.items.iter().map(|item| self.render_nested_templates(item)).collect::<Result<_, _>>()?,
+                list.items
+                    .iter()
+                    .map(|item| self.render_nested_templates(item))
+                    .collect::<Result<_, _>>()?,
             ),
             Value::Map(map) => {
                 let render_entry = |(key, value): (&String, &Value)| {
                     Ok((self.render_text(key)?, self.render_nested_templates(value)?))
                 };
-                Value::new_untyped_map(map.entries.iter().map(render_entry).collect::<Result<_, String>>()?)
+                Value::new_untyped_map(
+                    map.entries
+                        .iter()
+                        .map(render_entry)
+                        .collect::<Result<_, String>>()?,
+                )
             }
             other => other.clone(),
         })
@@ -196,7 +247,9 @@ impl Renderer<'_> {
         // takes about 10 ms.
         self.budget.charge_template_execution_steps(20_000)?;
         let regex = regexp::compile_unanchored(pattern).map_err(|error| error.0)?;
-        self.regexes.borrow_mut().insert(pattern.to_owned(), regex.clone());
+        self.regexes
+            .borrow_mut()
+            .insert(pattern.to_owned(), regex.clone());
         Ok(regex)
     }
 }
@@ -215,11 +268,15 @@ const TWO_TEXTS: &[Param] = &[Param::Text, Param::Text];
 impl Functions for TemplateFunctions<'_> {
     fn function_signature(&self, name: &str) -> Option<Signature> {
         Some(match name {
-            "toUpper" | "toLower" | "title" | "trimSpace" | "safeHtml" | "safeUrl" | "urlUnescape"
-            | "routeLabels" | "base64encode" | "base64decode" => Signature::with_fixed_params(TEXT),
+            "toUpper" | "toLower" | "title" | "trimSpace" | "safeHtml" | "safeUrl"
+            | "urlUnescape" | "routeLabels" | "base64encode" | "base64decode" => {
+                Signature::with_fixed_params(TEXT)
+            }
             "join" => Signature::with_fixed_params(TEXT_AND_LIST),
             "match" | "toDate" | "mustToDate" => Signature::with_fixed_params(TWO_TEXTS),
-            "reReplaceAll" => Signature::with_fixed_params(&[Param::Text, Param::Text, Param::Text]),
+            "reReplaceAll" => {
+                Signature::with_fixed_params(&[Param::Text, Param::Text, Param::Text])
+            }
             "stringSlice" => Signature::with_variadic_params(TEXT),
             "date" | "tz" => Signature::with_fixed_params(&[Param::Text, Param::Time]),
             "since" => Signature::with_fixed_params(&[Param::Time]),
@@ -232,7 +289,12 @@ impl Functions for TemplateFunctions<'_> {
     }
 
     fn call_function(&self, name: &str, arguments: &[Value], _: &Budget) -> Result<Value, String> {
-        let text = |index: usize| arguments.get(index).and_then(Value::as_text).unwrap_or_default();
+        let text = |index: usize| {
+            arguments
+                .get(index)
+                .and_then(Value::as_text)
+                .unwrap_or_default()
+        };
         let time = |index: usize| match arguments.get(index) {
             Some(Value::Time(time)) => time.clone(),
             _ => Time::ZERO,
@@ -248,18 +310,32 @@ impl Functions for TemplateFunctions<'_> {
             "title" => golang::to_title_case(text(0), true).into(),
             "trimSpace" => text(0).trim().into(),
             "join" => {
-                let words = arguments.get(1).and_then(Value::as_list_items).unwrap_or_default();
-                words.iter().filter_map(Value::as_text).collect::<Vec<_>>().join(text(0)).into()
+                let words = arguments
+                    .get(1)
+                    .and_then(Value::as_list_items)
+                    .unwrap_or_default();
+                words
+                    .iter()
+                    .filter_map(Value::as_text)
+                    .collect::<Vec<_>>()
+                    .join(text(0))
+                    .into()
             }
             "match" => Value::Bool(regex(text(0))?.is_match(text(1))),
-            "reReplaceAll" => regexp::replace_all_regex_matches(&regex(text(0))?, text(2), text(1)).into(),
+            "reReplaceAll" => {
+                regexp::replace_all_regex_matches(&regex(text(0))?, text(2), text(1)).into()
+            }
             "safeHtml" => Value::Markup(Markup::Html, text(0).into()),
             "safeUrl" => Value::Markup(Markup::Url, text(0).into()),
             "urlUnescape" => golang::query_unescape(text(0))?.into(),
-            "stringSlice" => Value::new_string_list(&STRINGS, arguments.iter().filter_map(Value::as_text)),
+            "stringSlice" => {
+                Value::new_string_list(&STRINGS, arguments.iter().filter_map(Value::as_text))
+            }
             // The route labels in the data are already rendered.
             "routeLabels" => {
-                let labels = self.renderer.and_then(|renderer| renderer.data.get_struct_field("RouteLabels"));
+                let labels = self
+                    .renderer
+                    .and_then(|renderer| renderer.data.get_struct_field("RouteLabels"));
                 labels
                     .and_then(Value::as_map_entries)
                     .and_then(|labels| labels.get(text(0)))
@@ -276,7 +352,9 @@ impl Functions for TemplateFunctions<'_> {
                 arguments.first().unwrap_or(&Value::Nil),
             )?)
             .into(),
-            "toJson" => golang::encode_go_value_as_json(arguments.first().unwrap_or(&Value::Nil))?.into(),
+            "toJson" => {
+                golang::encode_go_value_as_json(arguments.first().unwrap_or(&Value::Nil))?.into()
+            }
             "base64encode" => URL_SAFE.encode(text(0)).into(),
             "base64decode" => golang::base64_url_decode(text(0))?.into(),
             "list" => Value::new_untyped_list(arguments.to_vec()),
@@ -326,7 +404,10 @@ mod tests {
         };
         let alerts = [
             alert(&[("alertname", "A"), ("job", "j"), ("i", "1")], i64::MAX),
-            alert(&[("alertname", "A"), ("job", "j"), ("i", "2")], 1_766_080_514_000),
+            alert(
+                &[("alertname", "A"), ("job", "j"), ("i", "2")],
+                1_766_080_514_000,
+            ),
         ];
 
         let data = TemplateData {
@@ -347,14 +428,21 @@ mod tests {
         )])
         .unwrap();
         let renderer = templates.new_renderer(data.to_template_value(vec![]), 1_766_080_600_000);
-        if html { renderer.render_html(text) } else { renderer.render_text(text) }
+        if html {
+            renderer.render_html(text)
+        } else {
+            renderer.render_text(text)
+        }
     }
 
     #[test]
     fn template_data_and_functions_match_alertmanager_docs() {
         for (text, expected) in [
             (r#"{{ template "__subject" . }}"#, "[FIRING:1] A (j)"),
-            (r#"{{ template "__alertmanagerURL" . }}"#, r"http://am/alerts?receiver=web%5C.ops"),
+            (
+                r#"{{ template "__alertmanagerURL" . }}"#,
+                r"http://am/alerts?receiver=web%5C.ops",
+            ),
             (
                 r#"{{ template "own" . }} {{ .NotificationReason }} {{ routeLabels "team" }}"#,
                 "own firing first notification x",
@@ -367,8 +455,14 @@ mod tests {
                 "{{ range .Alerts.Resolved }}{{ .Labels.i }} {{ .EndsAt.Unix }}{{ end }} {{ (index .Alerts 0).EndsAt.IsZero }}",
                 "2 1766080514 true",
             ),
-            (r#"{{ (index .Alerts 0).StartsAt | tz "Europe/Berlin" | date "15:04 MST" }}"#, "18:55 CET"),
-            (r#"{{ since (index .Alerts 0).StartsAt | humanizeDuration }}"#, "1m 27s"),
+            (
+                r#"{{ (index .Alerts 0).StartsAt | tz "Europe/Berlin" | date "15:04 MST" }}"#,
+                "18:55 CET",
+            ),
+            (
+                r#"{{ since (index .Alerts 0).StartsAt | humanizeDuration }}"#,
+                "1m 27s",
+            ),
             (
                 r#"{{ title "aB c" }} {{ reReplaceAll "a(.)" "$1" "xab" }} {{ match "^a" "ba" }} {{ " x " | trimSpace }}"#,
                 "Ab C xb false x",
@@ -381,11 +475,22 @@ mod tests {
                 r#"{{ join "," (stringSlice "a" "b") }} {{ (toDate "2006-01-02" "2026-12-18").Year }}"#,
                 "a,b 2026",
             ),
-            (r#"{{ template "own.tmpl" }} {{ toUpper "ß" }} {{ append nil 1 }}"#, "file ß [1]"),
+            (
+                r#"{{ template "own.tmpl" }} {{ toUpper "ß" }} {{ append nil 1 }}"#,
+                "file ß [1]",
+            ),
         ] {
-            assert_eq!(render_test_template(text, false).as_deref(), Ok(expected), "{text}");
+            assert_eq!(
+                render_test_template(text, false).as_deref(),
+                Ok(expected),
+                "{text}"
+            );
         }
-        assert!(render_test_template(r#"{{ dict "a" }}"#, false).unwrap_err().contains("even number"));
+        assert!(
+            render_test_template(r#"{{ dict "a" }}"#, false)
+                .unwrap_err()
+                .contains("even number")
+        );
     }
 
     #[test]
@@ -400,9 +505,14 @@ mod tests {
         assert!(names.len() > 50, "{names:?}");
         for name in names {
             // `pagerduty.default.instances` takes a list of alerts as its data.
-            let data = if name == "pagerduty.default.instances" { ".Alerts.Firing" } else { "." };
+            let data = if name == "pagerduty.default.instances" {
+                ".Alerts.Firing"
+            } else {
+                "."
+            };
             for html in [false, true] {
-                let text = render_test_template(&format!("{{{{ template {name:?} {data} }}}}"), html);
+                let text =
+                    render_test_template(&format!("{{{{ template {name:?} {data} }}}}"), html);
                 assert!(text.is_ok(), "{name}: {text:?}");
             }
         }
@@ -412,11 +522,20 @@ mod tests {
             mail.contains("it&#39;s &lt;bad&gt;") && mail.contains(r#"<a href="http://p/graph">"#),
             "{mail}"
         );
-        assert!(mail.contains("receiver=web%5C.ops"), "the link is escaped once: {mail}");
-        assert_eq!(render_test_template("free < 10%", true).unwrap(), "free &lt; 10%");
+        assert!(
+            mail.contains("receiver=web%5C.ops"),
+            "the link is escaped once: {mail}"
+        );
+        assert_eq!(
+            render_test_template("free < 10%", true).unwrap(),
+            "free &lt; 10%"
+        );
 
-        let list =
-            render_test_template(r#"{{ template "__text_alert_list" .Alerts.Firing }}"#, false).unwrap();
+        let list = render_test_template(
+            r#"{{ template "__text_alert_list" .Alerts.Firing }}"#,
+            false,
+        )
+        .unwrap();
         assert_eq!(
             list,
             "it's <bad>\nLabels: alertname=A, i=1, job=j\nSince: 2025-12-18 17:55:13 UTC\nSource: http://p/graph\n\n"
@@ -431,7 +550,9 @@ mod tests {
             r#"{a: '{{ printf "1.50" }}', '{{ print "k" }}': ['{x: z, 1: omitted}', '[a] b'], n: 3}"#,
         )
         .unwrap();
-        let rendered = renderer.render_nested_templates(&payload.to_value()).unwrap();
+        let rendered = renderer
+            .render_nested_templates(&payload.to_value())
+            .unwrap();
         assert_eq!(
             golang::encode_go_value_as_json(&rendered).unwrap(),
             r#"{"a":1.5,"k":[{"x":"z"},"[a] b"],"n":3}"#

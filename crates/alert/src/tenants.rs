@@ -28,8 +28,13 @@ pub struct Tenants {
 impl Tenants {
     /// Returns the tenant that owns `alert`.
     pub(crate) fn owning_tenant<'a>(&self, alert: &'a Alert) -> &'a str {
-        let owner = alert.owner.as_deref().or_else(|| alert.labels.get(TenantId::LABEL));
-        owner.filter(|_| self.is_enabled).unwrap_or(TenantId::ANONYMOUS)
+        let owner = alert
+            .owner
+            .as_deref()
+            .or_else(|| alert.labels.get(TenantId::LABEL));
+        owner
+            .filter(|_| self.is_enabled)
+            .unwrap_or(TenantId::ANONYMOUS)
     }
 
     /// Returns the tenant that owns `alert`, or `None` without multi-tenancy.
@@ -85,11 +90,23 @@ impl TenantConfig {
         firewall: Firewall,
     ) -> Self {
         fn prefix_route_ids_with_tenant(route: &mut Route, tenant: &TenantId) {
-            (route.id, route.key) = (format!("{tenant}/{}", route.id), format!("{tenant}/{}", route.key));
-            route.routes.iter_mut().for_each(|child| prefix_route_ids_with_tenant(child, tenant));
+            (route.id, route.key) = (
+                format!("{tenant}/{}", route.id),
+                format!("{tenant}/{}", route.key),
+            );
+            route
+                .routes
+                .iter_mut()
+                .for_each(|child| prefix_route_ids_with_tenant(child, tenant));
         }
         prefix_route_ids_with_tenant(&mut config.route, tenant);
-        Self { tenant: tenant.clone(), config, templates: Arc::new(templates), transport, firewall }
+        Self {
+            tenant: tenant.clone(),
+            config,
+            templates: Arc::new(templates),
+            transport,
+            firewall,
+        }
     }
 }
 
@@ -97,21 +114,35 @@ impl Config {
     /// Returns the configuration that applies to `alert`: that of its tenant if there is one, or
     /// else the operator's (`self`).
     pub(crate) fn config_for_alert(&self, alert: &Alert) -> &Self {
-        self.tenants.configs.get(self.tenants.owning_tenant(alert)).map_or(self, |tenant| &tenant.config)
+        self.tenants
+            .configs
+            .get(self.tenants.owning_tenant(alert))
+            .map_or(self, |tenant| &tenant.config)
     }
 
     /// Returns the configuration to which a route ID or group key belongs.
     pub(crate) fn config_for_route(&self, id: &str) -> &Self {
-        self.tenants.tenant_config_for_route(id).map_or(self, |tenant| &tenant.config)
+        self.tenants
+            .tenant_config_for_route(id)
+            .map_or(self, |tenant| &tenant.config)
     }
 
     pub(crate) fn routes_for_alert(&self, alert: &Alert) -> Vec<&Route> {
-        self.config_for_alert(alert).route.matching_routes(&alert.labels)
+        self.config_for_alert(alert)
+            .route
+            .matching_routes(&alert.labels)
     }
 
     /// Returns all routes by ID, including those of tenants.
     pub(crate) fn all_routes(&self) -> BTreeMap<&str, &Route> {
-        let roots = self.tenants.configs.values().map(|tenant| &tenant.config.route);
-        roots.chain([&self.route]).flat_map(Route::routes_by_id).collect()
+        let roots = self
+            .tenants
+            .configs
+            .values()
+            .map(|tenant| &tenant.config.route);
+        roots
+            .chain([&self.route])
+            .flat_map(Route::routes_by_id)
+            .collect()
     }
 }

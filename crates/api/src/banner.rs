@@ -1,4 +1,5 @@
-//! Banners of the web UI, such as a failed configuration reload or a shutdown (upstream: `util/notifications`).
+//! Banners of the web UI, such as a failed configuration reload or a shutdown (upstream:
+//! `util/notifications`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +53,11 @@ impl Notifications {
     pub fn set_banner_active(&self, text: &str, active: bool, now_ms: i64) {
         let mut list = self.list.lock();
         let position = list.iter().position(|n| n.text == text);
-        let change = Notification { text: text.to_owned(), since_ms: now_ms, active };
+        let change = Notification {
+            text: text.to_owned(),
+            since_ms: now_ms,
+            active,
+        };
         match (position, active) {
             (None, true) => list.push(change.clone()),
             (Some(index), false) => {
@@ -90,7 +95,11 @@ impl Notifications {
     /// are too many subscribers or the node is shutting down.
     pub(crate) fn subscribe_to_changes(
         &self,
-    ) -> Option<(Vec<Notification>, broadcast::Receiver<Notification>, SubscriberPermit)> {
+    ) -> Option<(
+        Vec<Notification>,
+        broadcast::Receiver<Notification>,
+        SubscriberPermit,
+    )> {
         let subscriber = SubscriberPermit::try_acquire(&self.subscribers)?;
         // Subscribe while the list is locked, so that no change is missed between the snapshot and
         // the stream.
@@ -107,7 +116,9 @@ pub(crate) struct SubscriberPermit(Arc<AtomicUsize>);
 impl SubscriberPermit {
     fn try_acquire(count: &Arc<AtomicUsize>) -> Option<Self> {
         let increment = |n: usize| (n < MAX_SUBSCRIBERS).then_some(n + 1);
-        count.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment).ok()?;
+        count
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, increment)
+            .ok()?;
         Some(Self(Arc::clone(count)))
     }
 }
@@ -148,8 +159,9 @@ mod tests {
     async fn ui_notification_streams_are_limited_in_number_and_end_at_shutdown() {
         let notifications = Notifications::default();
         notifications.set_banner_active("a", true, 1);
-        let mut open: Vec<_> =
-            std::iter::from_fn(|| notifications.subscribe_to_changes()).take(100).collect();
+        let mut open: Vec<_> = std::iter::from_fn(|| notifications.subscribe_to_changes())
+            .take(100)
+            .collect();
         assert_eq!(open.len(), MAX_SUBSCRIBERS);
         open.truncate(1);
         assert!(notifications.subscribe_to_changes().is_some());

@@ -29,11 +29,16 @@ fn needs_no_json_escaping(bytes: &[u8]) -> bool {
     let any_below = |word: u64, bound: u64| word.wrapping_sub(ONES * bound) & !word & (ONES * 0x80);
     let is_plain = |word: &[u8; 8]| {
         let word = u64::from_le_bytes(*word);
-        any_below(word, 0x20) | any_below(word ^ (ONES * 0x22), 1) | any_below(word ^ (ONES * 0x5c), 1) == 0
+        any_below(word, 0x20)
+            | any_below(word ^ (ONES * 0x22), 1)
+            | any_below(word ^ (ONES * 0x5c), 1)
+            == 0
     };
     match bytes.last_chunk() {
         Some(last) => is_plain(last) && bytes.as_chunks().0.iter().all(is_plain),
-        None => bytes.iter().all(|byte| *byte >= 0x20 && *byte != b'"' && *byte != b'\\'),
+        None => bytes
+            .iter()
+            .all(|byte| *byte >= 0x20 && *byte != b'"' && *byte != b'\\'),
     }
 }
 
@@ -66,7 +71,10 @@ fn push_json_escaped(out: &mut String, text: &str) {
 }
 
 /// Appends `texts` as a JSON array of strings, such as `["a","b"]`.
-pub(crate) fn push_json_strings<S: AsRef<str>>(out: &mut String, texts: impl IntoIterator<Item = S>) {
+pub(crate) fn push_json_strings<S: AsRef<str>>(
+    out: &mut String,
+    texts: impl IntoIterator<Item = S>,
+) {
     push_json_array(out, texts, |out, text| push_json_string(out, text.as_ref()));
 }
 
@@ -94,15 +102,21 @@ pub(crate) fn push_labels(out: &mut String, labels: &Labels) {
     let needs_escape = |byte: u8| (byte < 0x20) | (byte == b'"') | (byte == b'\\');
     // Count the bytes to escape in chunks whose total fits into a `u8`, so that the compiler
     // vectorizes the sum.
-    let count_escapes =
-        |part: &[u8]| usize::from(part.iter().fold(0u8, |sum, byte| sum + u8::from(needs_escape(*byte))));
+    let count_escapes = |part: &[u8]| {
+        usize::from(
+            part.iter()
+                .fold(0u8, |sum, byte| sum + u8::from(needs_escape(*byte))),
+        )
+    };
     let mut escape_count: usize = labels.as_bytes().chunks(224).map(count_escapes).sum();
 
     let start = out.len();
     out.push('{');
     for (name, value) in labels {
-        escape_count -=
-            [name, value].iter().filter(|text| u8::try_from(text.len()).is_ok_and(needs_escape)).count();
+        escape_count -= [name, value]
+            .iter()
+            .filter(|text| u8::try_from(text.len()).is_ok_and(needs_escape))
+            .count();
         out.push('"');
         out.push_str(name);
         out.push_str(r#"":""#);
@@ -120,7 +134,10 @@ pub(crate) fn push_labels(out: &mut String, labels: &Labels) {
 }
 
 /// Appends string pairs as a JSON object.
-pub(crate) fn push_string_pairs<'a>(out: &mut String, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) {
+pub(crate) fn push_string_pairs<'a>(
+    out: &mut String,
+    pairs: impl IntoIterator<Item = (&'a str, &'a str)>,
+) {
     out.push('{');
     for (index, (name, value)) in pairs.into_iter().enumerate() {
         if index > 0 {
@@ -161,12 +178,15 @@ pub(crate) fn push_sample_value(out: &mut String, value: f64) {
     out.push('"');
 }
 
-/// Appends the same text as [`number::append_float_in_api_format`], but is several times faster for numbers
-/// with a fraction. Sample values make up most of a response.
+/// Appends the same text as [`number::append_float_in_api_format`], but is several times faster for
+/// numbers with a fraction. Sample values make up most of a response.
 fn push_formatted_float_fast(out: &mut String, value: f64) {
     // Fast path: most counters are integers of moderate size.
     let whole = value as i64;
-    if whole as f64 == value && whole.unsigned_abs() < 1 << 53 && (whole != 0 || value.is_sign_positive()) {
+    if whole as f64 == value
+        && whole.unsigned_abs() < 1 << 53
+        && (whole != 0 || value.is_sign_positive())
+    {
         if whole < 0 {
             out.push('-');
         }
@@ -209,12 +229,24 @@ fn push_vector_sample_json(out: &mut String, sample: &Sample) {
     match &sample.value {
         SampleValue::Float(value) => {
             out.push_str(r#","value":"#);
-            push_float_point_json(out, &Point { timestamp: sample.timestamp, value: *value });
+            push_float_point_json(
+                out,
+                &Point {
+                    timestamp: sample.timestamp,
+                    value: *value,
+                },
+            );
         }
         SampleValue::Histogram(histogram) => {
             out.push_str(r#","histogram":"#);
             let histogram = std::sync::Arc::clone(histogram);
-            push_histogram_point(out, &HistogramPoint { timestamp: sample.timestamp, histogram });
+            push_histogram_point(
+                out,
+                &HistogramPoint {
+                    timestamp: sample.timestamp,
+                    histogram,
+                },
+            );
         }
     }
     out.push('}');
@@ -247,7 +279,11 @@ pub(crate) fn push_histogram(out: &mut String, histogram: &Histogram) {
         if count == 0.0 {
             return;
         }
-        out.push_str(if has_buckets { ",[" } else { r#","buckets":[["# });
+        out.push_str(if has_buckets {
+            ",["
+        } else {
+            r#","buckets":[["#
+        });
         has_buckets = true;
         out.push(char::from(b'0' + bounds));
         for value in [lower, upper, count] {
@@ -269,14 +305,28 @@ pub(crate) fn push_histogram(out: &mut String, histogram: &Histogram) {
 fn for_each_bucket(histogram: &Histogram, mut visit: impl FnMut(u8, f64, f64, f64)) {
     if histogram.has_custom_buckets() {
         let bounds = histogram.custom_values.as_deref().unwrap_or(&[]);
-        let bound = |index: i64| usize::try_from(index).ok().and_then(|i| bounds.get(i)).copied();
-        for (index, count) in
-            histogram_bucket_indexes_and_counts(&histogram.positive_spans, &histogram.positive_buckets)
-        {
-            let lower =
-                if index == 0 { f64::NEG_INFINITY } else { bound(index - 1).unwrap_or(f64::INFINITY) };
+        let bound = |index: i64| {
+            usize::try_from(index)
+                .ok()
+                .and_then(|i| bounds.get(i))
+                .copied()
+        };
+        for (index, count) in histogram_bucket_indexes_and_counts(
+            &histogram.positive_spans,
+            &histogram.positive_buckets,
+        ) {
+            let lower = if index == 0 {
+                f64::NEG_INFINITY
+            } else {
+                bound(index - 1).unwrap_or(f64::INFINITY)
+            };
             let upper = bound(index).unwrap_or(f64::INFINITY);
-            visit(if lower == f64::NEG_INFINITY { 3 } else { 0 }, lower, upper, count);
+            visit(
+                if lower == f64::NEG_INFINITY { 3 } else { 0 },
+                lower,
+                upper,
+                count,
+            );
         }
         return;
     }
@@ -286,7 +336,8 @@ fn for_each_bucket(histogram: &Histogram, mut visit: impl FnMut(u8, f64, f64, f6
     // Buckets that overlap the zero bucket are clipped at its threshold.
     let clip = |bound: f64| bound.max(width);
     let negative: Vec<(i64, f64)> =
-        histogram_bucket_indexes_and_counts(&histogram.negative_spans, &histogram.negative_buckets).collect();
+        histogram_bucket_indexes_and_counts(&histogram.negative_spans, &histogram.negative_buckets)
+            .collect();
     for (index, count) in negative.into_iter().rev() {
         visit(
             1,
@@ -386,12 +437,18 @@ mod tests {
             r#""a\"\\\n\u0001é<b>""#
         );
 
-        for (ms, expected) in
-            [(0, "0"), (1_500, "1.500"), (-1, "-0.001"), (1_435_781_451_781, "1435781451.781")]
-        {
+        for (ms, expected) in [
+            (0, "0"),
+            (1_500, "1.500"),
+            (-1, "-0.001"),
+            (1_435_781_451_781, "1435781451.781"),
+        ] {
             assert_eq!(capture_written_string(|o| push_timestamp(o, ms)), expected);
         }
-        assert_eq!(capture_written_string(|o| push_timestamp(o, i64::MIN)), "-9223372036854775.808");
+        assert_eq!(
+            capture_written_string(|o| push_timestamp(o, i64::MIN)),
+            "-9223372036854775.808"
+        );
 
         for (value, expected) in [
             (1.0, "\"1\""),
@@ -404,7 +461,10 @@ mod tests {
             (123_456_789.125, "\"123456789.125\""),
             (-0.0, "\"-0\""),
         ] {
-            assert_eq!(capture_written_string(|o| push_sample_value(o, value)), expected);
+            assert_eq!(
+                capture_written_string(|o| push_sample_value(o, value)),
+                expected
+            );
         }
     }
 
@@ -416,9 +476,15 @@ mod tests {
             sum: 4.5,
             zero_threshold: 0.001,
             zero_count: 1.0,
-            positive_spans: vec![Span { offset: 0, length: 2 }],
+            positive_spans: vec![Span {
+                offset: 0,
+                length: 2,
+            }],
             positive_buckets: vec![2.0, 0.0],
-            negative_spans: vec![Span { offset: 1, length: 1 }],
+            negative_spans: vec![Span {
+                offset: 1,
+                length: 1,
+            }],
             negative_buckets: vec![3.0],
             ..Histogram::default()
         };
@@ -430,7 +496,10 @@ mod tests {
         let custom = Histogram {
             schema: model::histogram::CUSTOM_BUCKETS_SCHEMA,
             count: 3.0,
-            positive_spans: vec![Span { offset: 0, length: 3 }],
+            positive_spans: vec![Span {
+                offset: 0,
+                length: 3,
+            }],
             positive_buckets: vec![1.0, 1.0, 1.0],
             custom_values: Some(Arc::from([5.0, 10.0])),
             ..Histogram::default()

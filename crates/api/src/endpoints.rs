@@ -1,5 +1,6 @@
-//! The route table. One call registers an endpoint with its methods, parameters and responses, and routes it. The router,
-//! `/api/v1/openapi.yaml` and `docs/reference/api.md` are generated from the table, so none of them can omit an endpoint.
+//! The route table. One call registers an endpoint with its methods, parameters and responses, and
+//! routes it. The router, `/api/v1/openapi.yaml` and `docs/reference/api.md` are generated from the
+//! table, so none of them can omit an endpoint.
 
 use std::sync::Arc;
 
@@ -36,17 +37,32 @@ pub struct Parameter {
 
 /// Declares an optional query parameter.
 pub(crate) const fn optional_query_param(name: &'static str, example: &'static str) -> Parameter {
-    Parameter { name, location: ParameterLocation::Query, required: false, example }
+    Parameter {
+        name,
+        location: ParameterLocation::Query,
+        required: false,
+        example,
+    }
 }
 
 /// Declares a required query parameter.
 pub(crate) const fn required_query_param(name: &'static str, example: &'static str) -> Parameter {
-    Parameter { name, location: ParameterLocation::Query, required: true, example }
+    Parameter {
+        name,
+        location: ParameterLocation::Query,
+        required: true,
+        example,
+    }
 }
 
 /// Declares a path parameter.
 pub(crate) const fn path_param(name: &'static str, example: &'static str) -> Parameter {
-    Parameter { name, location: ParameterLocation::Path, required: true, example }
+    Parameter {
+        name,
+        location: ParameterLocation::Path,
+        required: true,
+        example,
+    }
 }
 
 /// The format of an endpoint's response body.
@@ -127,7 +143,12 @@ pub(crate) struct RouteTable {
 impl RouteTable {
     /// Creates an empty table for endpoints under `prefix`.
     pub(crate) fn with_path_prefix(prefix: &'static str) -> Self {
-        Self { prefix, scope: AccessScope::Node, endpoints: Vec::new(), router: Router::new() }
+        Self {
+            prefix,
+            scope: AccessScope::Node,
+            endpoints: Vec::new(),
+            router: Router::new(),
+        }
     }
 
     /// Sets the access scope of the endpoints added after this call. The default is
@@ -162,7 +183,14 @@ impl RouteTable {
         handler: MethodRouter<Arc<ApiState>>,
     ) -> Self {
         let full_path = format!("{}{path}", self.prefix);
-        self.endpoints.push(Endpoint { path: full_path.clone(), methods, parameters, media, code, summary });
+        self.endpoints.push(Endpoint {
+            path: full_path.clone(),
+            methods,
+            parameters,
+            media,
+            code,
+            summary,
+        });
 
         let allowed = allow_header_value(methods);
         let reject = move || {
@@ -171,8 +199,12 @@ impl RouteTable {
         };
 
         let scope = self.scope;
-        let check = middleware::from_fn(move |request, next| access::authorize_request(scope, request, next));
-        self.router = self.router.route(&full_path, handler.fallback(reject).layer(check));
+        let check = middleware::from_fn(move |request, next| {
+            access::authorize_request(scope, request, next)
+        });
+        self.router = self
+            .router
+            .route(&full_path, handler.fallback(reject).layer(check));
         self
     }
 
@@ -185,14 +217,23 @@ impl RouteTable {
 fn allow_header_value(methods: &[&str]) -> String {
     methods
         .iter()
-        .flat_map(|method| if *method == "GET" { vec!["GET", "HEAD"] } else { vec![*method] })
+        .flat_map(|method| {
+            if *method == "GET" {
+                vec!["GET", "HEAD"]
+            } else {
+                vec![*method]
+            }
+        })
         .collect::<Vec<_>>()
         .join(", ")
 }
 
 /// Returns a 405 response that lists the allowed methods.
 fn method_not_allowed(allowed: &str) -> Response {
-    let error = ApiError::new(ErrorKind::WrongMethod, format!("this path accepts only {allowed}"));
+    let error = ApiError::new(
+        ErrorKind::WrongMethod,
+        format!("this path accepts only {allowed}"),
+    );
     let mut response = error.into_response();
     if let Ok(value) = HeaderValue::from_str(allowed) {
         response.headers_mut().insert(header::ALLOW, value);
@@ -211,10 +252,16 @@ pub(crate) fn render_openapi(endpoints: &[Endpoint], version: &str) -> String {
     );
 
     for endpoint in endpoints {
-        out.push_str(&format!("  {}:\n", quoted(&endpoint.path.replace("{*", "{"))));
+        out.push_str(&format!(
+            "  {}:\n",
+            quoted(&endpoint.path.replace("{*", "{"))
+        ));
         for method in endpoint.methods {
-            let id: String =
-                endpoint.path.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
+            let id: String = endpoint
+                .path
+                .chars()
+                .map(|c| if c.is_ascii_alphanumeric() { c } else { '_' })
+                .collect();
             let method = method.to_ascii_lowercase();
             out.push_str(&format!(
                 "    {method}:\n      operationId: {}\n      summary: {}\n",
@@ -226,7 +273,11 @@ pub(crate) fn render_openapi(endpoints: &[Endpoint], version: &str) -> String {
                 out.push_str("      parameters:\n");
             }
             for parameter in endpoint.parameters {
-                let location = if parameter.location == ParameterLocation::Path { "path" } else { "query" };
+                let location = if parameter.location == ParameterLocation::Path {
+                    "path"
+                } else {
+                    "query"
+                };
                 let schema = if parameter.name.ends_with("[]") {
                     "type: array\n            items:\n              type: string"
                 } else {
@@ -241,7 +292,11 @@ pub(crate) fn render_openapi(endpoints: &[Endpoint], version: &str) -> String {
             out.push_str(&format!(
                 "      responses:\n        \"{}\":\n          description: \"{}\"\n",
                 endpoint.code,
-                if endpoint.code == 501 { "Not implemented yet" } else { "OK" }
+                if endpoint.code == 501 {
+                    "Not implemented yet"
+                } else {
+                    "OK"
+                }
             ));
             if let Some(media) = endpoint.media.as_str().filter(|_| endpoint.code == 200) {
                 out.push_str(&format!("          content:\n            {media}: {{}}\n"));
@@ -254,20 +309,35 @@ pub(crate) fn render_openapi(endpoints: &[Endpoint], version: &str) -> String {
 
 /// Renders the endpoints as the Markdown table of `docs/reference/api.md`.
 pub fn render_markdown_table(endpoints: &[Endpoint]) -> String {
-    let mut out = String::from("| path | methods | parameters | description |\n|---|---|---|---|\n");
+    let mut out =
+        String::from("| path | methods | parameters | description |\n|---|---|---|---|\n");
     for endpoint in endpoints {
         let parameters: Vec<String> = endpoint
             .parameters
             .iter()
             .filter(|parameter| parameter.location == ParameterLocation::Query)
-            .map(|parameter| format!("`{}`{}", parameter.name, if parameter.required { "" } else { "?" }))
+            .map(|parameter| {
+                format!(
+                    "`{}`{}",
+                    parameter.name,
+                    if parameter.required { "" } else { "?" }
+                )
+            })
             .collect();
-        let code = if endpoint.code == 200 { String::new() } else { format!(" ({})", endpoint.code) };
+        let code = if endpoint.code == 200 {
+            String::new()
+        } else {
+            format!(" ({})", endpoint.code)
+        };
         out.push_str(&format!(
             "| `{}` | {} | {} | {}{code} |\n",
             endpoint.path,
             endpoint.methods.join(" "),
-            if parameters.is_empty() { "–".to_owned() } else { parameters.join(" ") },
+            if parameters.is_empty() {
+                "–".to_owned()
+            } else {
+                parameters.join(" ")
+            },
             endpoint.summary
         ));
     }

@@ -38,7 +38,9 @@ pub(crate) enum ErrorKind {
 impl ErrorKind {
     fn error_type(self) -> &'static str {
         match self {
-            Self::BadData | Self::TooLarge | Self::UnsupportedMedia | Self::WrongMethod => "bad_data",
+            Self::BadData | Self::TooLarge | Self::UnsupportedMedia | Self::WrongMethod => {
+                "bad_data"
+            }
             Self::Execution => "execution",
             Self::Timeout | Self::TooSlow => "timeout",
             Self::Canceled => "canceled",
@@ -82,7 +84,12 @@ pub(crate) struct ApiError {
 
 impl ApiError {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), retry_after: None, status: None }
+        Self {
+            kind,
+            message: message.into(),
+            retry_after: None,
+            status: None,
+        }
     }
 
     pub(crate) fn bad_data(message: impl Into<String>) -> Self {
@@ -96,7 +103,10 @@ impl ApiError {
 
     /// Creates a 503 error with a `Retry-After` header of `retry_after`.
     pub(crate) fn unavailable(message: impl Into<String>, retry_after: Duration) -> Self {
-        Self { retry_after: Some(retry_after), ..Self::new(ErrorKind::Unavailable, message) }
+        Self {
+            retry_after: Some(retry_after),
+            ..Self::new(ErrorKind::Unavailable, message)
+        }
     }
 
     /// Creates the error for a request that arrives during shutdown.
@@ -107,19 +117,28 @@ impl ApiError {
     /// Creates the error for a disabled feature. Like Prometheus, it responds with 500 and the type
     /// `unavailable`.
     pub(crate) fn feature_disabled(message: &str) -> Self {
-        Self { status: Some(StatusCode::INTERNAL_SERVER_ERROR), ..Self::new(ErrorKind::Unavailable, message) }
+        Self {
+            status: Some(StatusCode::INTERNAL_SERVER_ERROR),
+            ..Self::new(ErrorKind::Unavailable, message)
+        }
     }
 
     /// Creates the error for a request body of more than `limit` bytes.
     pub(crate) fn body_too_large(limit: usize) -> Self {
-        Self::new(ErrorKind::TooLarge, format!("request body is larger than the limit of {limit} bytes"))
+        Self::new(
+            ErrorKind::TooLarge,
+            format!("request body is larger than the limit of {limit} bytes"),
+        )
     }
 
     /// Creates the error for a write request that exceeds the size limit, before or after
     /// decompression.
     pub(crate) fn write_too_large(limits: RequestLimits) -> Self {
         let error = Self::body_too_large(limits.max_bytes);
-        Self { message: format!("{} ({WRITE_SIZE_FLAG})", error.message), ..error }
+        Self {
+            message: format!("{} ({WRITE_SIZE_FLAG})", error.message),
+            ..error
+        }
     }
 
     /// Creates the error for a write request that cannot be decoded.
@@ -127,7 +146,10 @@ impl ApiError {
         match error {
             DecodeError::Expansion { .. } => {
                 let factor = RequestLimits::MAX_EXPANSION;
-                Self::new(ErrorKind::TooLarge, format!("{error} ({factor} times {WRITE_SIZE_FLAG})"))
+                Self::new(
+                    ErrorKind::TooLarge,
+                    format!("{error} ({factor} times {WRITE_SIZE_FLAG})"),
+                )
             }
             DecodeError::TooLarge { .. } => Self::new(ErrorKind::TooLarge, error.to_string()),
             _ => Self::bad_data(error.to_string()),
@@ -138,11 +160,18 @@ impl ApiError {
     pub(crate) fn into_retryable(self) -> Self {
         let status = Some(StatusCode::SERVICE_UNAVAILABLE);
         let retry_after = Some(Duration::from_secs(1));
-        Self { status, retry_after, ..self }
+        Self {
+            status,
+            retry_after,
+            ..self
+        }
     }
 
     pub(crate) fn not_implemented(feature: &str) -> Self {
-        Self::new(ErrorKind::NotImplemented, format!("{feature} is not implemented yet"))
+        Self::new(
+            ErrorKind::NotImplemented,
+            format!("{feature} is not implemented yet"),
+        )
     }
 
     pub(crate) fn http_status(&self) -> StatusCode {
@@ -173,7 +202,9 @@ impl ApiError {
 fn set_retry_after(response: &mut Response, after: Option<Duration>) {
     if let Some(after) = after {
         let seconds = after.as_millis().div_ceil(1000).max(1) as u64;
-        response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+        response
+            .headers_mut()
+            .insert(header::RETRY_AFTER, HeaderValue::from(seconds));
     }
 }
 
@@ -186,8 +217,12 @@ impl IntoResponse for ApiError {
         push_json_string(&mut json, &self.message);
         json.push('}');
 
-        let mut response =
-            (self.http_status(), [(header::CONTENT_TYPE, "application/json")], json).into_response();
+        let mut response = (
+            self.http_status(),
+            [(header::CONTENT_TYPE, "application/json")],
+            json,
+        )
+            .into_response();
         set_retry_after(&mut response, self.retry_after);
         response
     }
@@ -202,9 +237,10 @@ impl From<QueryError> for ApiError {
             QueryError::Execution(_) => Self::new(ErrorKind::Execution, message),
             QueryError::Timeout(_) => Self::new(ErrorKind::Timeout, message),
             QueryError::Cancelled(_) => Self::new(ErrorKind::Canceled, message),
-            QueryError::Unavailable { retry_after, .. } => {
-                Self { retry_after: Some(retry_after), ..Self::new(ErrorKind::Unavailable, message) }
-            }
+            QueryError::Unavailable { retry_after, .. } => Self {
+                retry_after: Some(retry_after),
+                ..Self::new(ErrorKind::Unavailable, message)
+            },
             QueryError::Internal(_) => Self::new(ErrorKind::Internal, message),
         }
     }
@@ -216,15 +252,20 @@ impl From<Failure> for ApiError {
         let kind = match failure.code {
             Code::Invalid | Code::Execution => ErrorKind::BadData,
             Code::NotFound => ErrorKind::NotFound,
-            Code::TooMany | Code::Unavailable | Code::WrongOwner | Code::Timeout | Code::Cancelled => {
-                ErrorKind::Unavailable
-            }
+            Code::TooMany
+            | Code::Unavailable
+            | Code::WrongOwner
+            | Code::Timeout
+            | Code::Cancelled => ErrorKind::Unavailable,
             Code::Unimplemented => ErrorKind::NotImplemented,
             Code::Corrupt | Code::Internal => ErrorKind::Internal,
         };
         let retry_after = failure
             .retry_after
             .or_else(|| (kind == ErrorKind::Unavailable).then_some(Duration::from_secs(1)));
-        Self { retry_after, ..Self::new(kind, failure.message) }
+        Self {
+            retry_after,
+            ..Self::new(kind, failure.message)
+        }
     }
 }

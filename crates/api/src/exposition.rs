@@ -1,7 +1,8 @@
-//! Isobar's own metrics as text: OpenMetrics as the registry writes it, or converted to Prometheus's text format 0.0.4.
+//! Isobar's own metrics as text: OpenMetrics as the registry writes it, or converted to
+//! Prometheus's text format 0.0.4.
 //!
-//! The conversion gives counter families the name of their samples (`x` → `x_total`), maps types that 0.0.4 lacks to `gauge`
-//! or `untyped`, and drops units, exemplars and the end marker.
+//! The conversion gives counter families the name of their samples (`x` → `x_total`), maps types
+//! that 0.0.4 lacks to `gauge` or `untyped`, and drops units, exemplars and the end marker.
 
 use std::fmt::Write as _;
 
@@ -58,7 +59,9 @@ mod tests {
     fn registry_output_converts_to_prometheus_text_format() {
         let mut registry = Registry::default();
         let counter: Family<Vec<(String, String)>, Counter> = Family::default();
-        counter.get_or_create(&vec![("path".into(), "/a\"b".into())]).inc_by(3);
+        counter
+            .get_or_create(&vec![("path".into(), "/a\"b".into())])
+            .inc_by(3);
         registry.register("requests", "Requests seen", counter);
         let gauge: Gauge = Gauge::default();
         gauge.set(-4);

@@ -1,4 +1,5 @@
-//! Entry points for the fuzz targets (`fuzz/targets`) into decoders and encoders that are otherwise private to this crate.
+//! Entry points for the fuzz targets (`fuzz/targets`) into decoders and encoders that are otherwise
+//! private to this crate.
 
 use crate::encode::push_json_string;
 use crate::handlers::alertmanager::go_json::{self, Object};
@@ -14,10 +15,20 @@ pub fn fuzz_http_parameter_parsing(data: &[u8]) {
         assert!(error.http_status().is_client_error());
     }
     let parts = data.split(|byte| *byte == b'&').count();
-    assert!(pairs.len() <= parts, "there are no more pairs than separated parts");
-    for text in pairs.iter().map(|(_, value)| value.as_str()).chain(std::str::from_utf8(data)) {
+    assert!(
+        pairs.len() <= parts,
+        "there are no more pairs than separated parts"
+    );
+    for text in pairs
+        .iter()
+        .map(|(_, value)| value.as_str())
+        .chain(std::str::from_utf8(data))
+    {
         for error in [parse_time(text).err(), parse_duration_ns(text).err()] {
-            assert!(error.is_none_or(|message| message.len() < 1_000), "messages are short");
+            assert!(
+                error.is_none_or(|message| message.len() < 1_000),
+                "messages are short"
+            );
         }
     }
 }
@@ -26,7 +37,11 @@ pub fn fuzz_http_parameter_parsing(data: &[u8]) {
 pub fn fuzz_json_string(text: &str) {
     let mut out = String::new();
     push_json_string(&mut out, text);
-    assert_eq!(serde_json::from_str::<String>(&out).ok().as_deref(), Some(text), "{out}");
+    assert_eq!(
+        serde_json::from_str::<String>(&out).ok().as_deref(),
+        Some(text),
+        "{out}"
+    );
 }
 
 /// Decodes a body of posted alerts, and checks that the lenient, Go-compatible decoder agrees with

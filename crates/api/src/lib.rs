@@ -17,8 +17,8 @@
 //! of each region, including this cluster.
 //!
 //! Not here: query semantics (`query`, `engine`), sample storage (`model::seam::SampleSink`), Raft,
-//! scraping. This is the only crate that depends on axum. The files of the web UI are in the `web_ui`
-//! crate, and arrive through [`UiSource`].
+//! scraping. This is the only crate that depends on axum. The files of the web UI are in the
+//! `web_ui` crate, and arrive through [`UiSource`].
 //!
 //! Large responses are encoded and compressed on query threads (`http/offload.rs`).
 //! `handlers/import.rs` reads the stored samples of a batch's series, and writes only those that
@@ -66,8 +66,8 @@ pub use rejections::Rejections;
 pub use router::forwarded::ForwardedRequestHandler;
 pub use router::{all_http_endpoints, build_router};
 pub use state::{
-    AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource, DashboardFile,
-    DashboardSummary, ImportSpaceCheck, Namespaces, NotReadyReasonFn, PoolConfigFn, Readiness, ReadyState,
-    RecoverFn, RecoverRequest, ReloadFn, RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict, UiSource,
-    WritePermits,
+    AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource,
+    DashboardFile, DashboardSummary, ImportSpaceCheck, Namespaces, NotReadyReasonFn, PoolConfigFn,
+    Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn, RuleStore, Rules, RuntimeInfo,
+    Settings, TenancyConflict, UiSource, WritePermits,
 };

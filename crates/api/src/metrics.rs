@@ -51,7 +51,9 @@ pub struct ApiMetrics {
 }
 
 fn new_duration_histogram() -> Histogram {
-    Histogram::new([0.001, 0.005, 0.02, 0.1, 0.2, 0.4, 1.0, 3.0, 8.0, 20.0, 60.0, 120.0])
+    Histogram::new([
+        0.001, 0.005, 0.02, 0.1, 0.2, 0.4, 1.0, 3.0, 8.0, 20.0, 60.0, 120.0,
+    ])
 }
 
 impl ApiMetrics {
@@ -82,8 +84,16 @@ impl ApiMetrics {
             "Time until the response headers are sent, by handler",
             metrics.duration.clone(),
         );
-        registry.register("isobar_http_panics", "Requests whose handler panicked", metrics.panics.clone());
-        registry.register("isobar_http_connections", "Open HTTP connections", metrics.connections.clone());
+        registry.register(
+            "isobar_http_panics",
+            "Requests whose handler panicked",
+            metrics.panics.clone(),
+        );
+        registry.register(
+            "isobar_http_connections",
+            "Open HTTP connections",
+            metrics.connections.clone(),
+        );
         registry.register(
             "isobar_http_connections_refused",
             "HTTP connections closed by the server",
@@ -113,7 +123,12 @@ impl ApiMetrics {
 
         // Initialize the counters to 0, so that `increase` detects the first rejection.
         for protocol in [Protocol::RemoteWrite, Protocol::Otlp] {
-            metrics.rejected_requests.get_or_create(&ProtocolLabel { protocol: protocol.name() }).inc_by(0);
+            metrics
+                .rejected_requests
+                .get_or_create(&ProtocolLabel {
+                    protocol: protocol.name(),
+                })
+                .inc_by(0);
         }
         registry.register(
             "isobar_rejected_write_requests",

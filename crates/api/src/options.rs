@@ -15,7 +15,9 @@ pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> 
     let timeout = params.parse_timeout()?;
     let lookback = params
         .parse_optional_duration_ns("lookback_delta")
-        .map_err(|error| ApiError::bad_data(format!("error parsing lookback delta duration: {error}")))?;
+        .map_err(|error| {
+            ApiError::bad_data(format!("error parsing lookback delta duration: {error}"))
+        })?;
     let staleness = params
         .parse_optional_duration_ns("max_staleness")
         .map_err(|error| ApiError::invalid_parameter("max_staleness", error))?;
@@ -37,7 +39,9 @@ pub(crate) fn parse_query_options(params: &Params) -> Result<Options, ApiError> 
         use_start_timestamps,
         origin,
         per_step_stats: per_step,
-        missing_regions: Some(MissingRegions::new(params.parse_bool_flag("partial_response")?)),
+        missing_regions: Some(MissingRegions::new(
+            params.parse_bool_flag("partial_response")?,
+        )),
         for_frontend: false,
         memory: query::ResultMemory::default(),
     })
@@ -57,16 +61,25 @@ pub(crate) fn parse_selectors_with_error_style(
     bare_errors: bool,
 ) -> Result<Vec<Vec<model::Matcher>>, ApiError> {
     let to_api_error = |reason: String| {
-        if bare_errors { ApiError::bad_data(reason) } else { ApiError::invalid_parameter("match[]", reason) }
+        if bare_errors {
+            ApiError::bad_data(reason)
+        } else {
+            ApiError::invalid_parameter("match[]", reason)
+        }
     };
     let mut selectors = Vec::new();
     for text in params.match_param_values()? {
-        let matchers = state.frontend.parse_selector(text).map_err(|error| match error {
-            QueryError::Parse(reason) => to_api_error(reason),
-            other => other.into(),
-        })?;
+        let matchers = state
+            .frontend
+            .parse_selector(text)
+            .map_err(|error| match error {
+                QueryError::Parse(reason) => to_api_error(reason),
+                other => other.into(),
+            })?;
         if matchers.iter().all(model::Matcher::matches_empty) {
-            return Err(to_api_error("match[] must contain at least one non-empty matcher".into()));
+            return Err(to_api_error(
+                "match[] must contain at least one non-empty matcher".into(),
+            ));
         }
         selectors.push(matchers);
     }

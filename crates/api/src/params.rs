@@ -55,8 +55,8 @@ impl Params {
     }
 
     /// Returns the parameters with which this process calls one of its own handlers on behalf of
-    /// `tenant`, or of the operator with `None`. Fails if a request for that tenant would be rejected
-    /// because of a [`TenancyConflict`].
+    /// `tenant`, or of the operator with `None`. Fails if a request for that tenant would be
+    /// rejected because of a [`TenancyConflict`].
     pub(crate) fn for_in_process_handler_call(
         state: &ApiState,
         tenant: Option<&TenantId>,
@@ -66,18 +66,31 @@ impl Params {
             return Err(tenancy_conflict_error(reason));
         }
         if !state.settings.tenancy_enabled {
-            return Ok(Self { pairs, ..Self::default() });
+            return Ok(Self {
+                pairs,
+                ..Self::default()
+            });
         }
 
         let alerting_tenant = tenant.cloned();
         let tenant = tenant.unwrap_or(&state.settings.default_tenant).clone();
-        Ok(Self { pairs, tenant: Some(tenant), alerting_tenant, ..Self::default() })
+        Ok(Self {
+            pairs,
+            tenant: Some(tenant),
+            alerting_tenant,
+            ..Self::default()
+        })
     }
 
     /// Returns a copy of the request parameters that has only those in `names`.
     pub(crate) fn with_only_params(&self, names: &[&str]) -> Self {
         Self {
-            pairs: self.pairs.iter().filter(|(name, _)| names.contains(&name.as_str())).cloned().collect(),
+            pairs: self
+                .pairs
+                .iter()
+                .filter(|(name, _)| names.contains(&name.as_str()))
+                .cloned()
+                .collect(),
             ..self.clone()
         }
     }
@@ -85,7 +98,10 @@ impl Params {
     /// Returns the first value of the request parameter `name`, or the empty string if it is
     /// absent.
     pub(crate) fn get(&self, name: &str) -> &str {
-        self.pairs.iter().find(|(n, _)| n == name).map_or("", |(_, v)| v)
+        self.pairs
+            .iter()
+            .find(|(n, _)| n == name)
+            .map_or("", |(_, v)| v)
     }
 
     /// Returns all request parameters as name-value pairs, in their original order.
@@ -95,7 +111,10 @@ impl Params {
 
     /// Returns all values of the request parameter `name`.
     pub(crate) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.pairs.iter().filter(move |(n, _)| n == name).map(|(_, v)| v.as_str())
+        self.pairs
+            .iter()
+            .filter(move |(n, _)| n == name)
+            .map(|(_, v)| v.as_str())
     }
 
     /// Returns the tenant that the request names, or else the default tenant.
@@ -119,9 +138,8 @@ impl Params {
     pub(crate) fn parse_bool_flag(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name) {
             "" => Ok(false),
-            text => {
-                parse_go_bool(text).ok_or_else(|| ApiError::invalid_parameter(name, "must be true or false"))
-            }
+            text => parse_go_bool(text)
+                .ok_or_else(|| ApiError::invalid_parameter(name, "must be true or false")),
         }
     }
 
@@ -131,8 +149,10 @@ impl Params {
         if text.is_empty() {
             return Ok(0);
         }
-        let value = parse_int_like_go_atoi(text).map_err(|error| ApiError::invalid_parameter(name, error))?;
-        usize::try_from(value).map_err(|_| ApiError::invalid_parameter(name, "limit must be non-negative"))
+        let value = parse_int_like_go_atoi(text)
+            .map_err(|error| ApiError::invalid_parameter(name, error))?;
+        usize::try_from(value)
+            .map_err(|_| ApiError::invalid_parameter(name, "limit must be non-negative"))
     }
 
     /// Parses an integer parameter. Returns −1 if it is absent.
@@ -149,7 +169,10 @@ impl Params {
         match self.get(name) {
             "" => Ok(default),
             text => parse_time(text).map_err(|error| {
-                ApiError::invalid_parameter(name, format!("invalid time value for '{name}': {error}"))
+                ApiError::invalid_parameter(
+                    name,
+                    format!("invalid time value for '{name}': {error}"),
+                )
             }),
         }
     }
@@ -179,7 +202,9 @@ impl Params {
         match self.start_timestamps.as_deref().map(str::trim) {
             None | Some("") => Ok(None),
             Some(text) => parse_go_bool(text).map(Some).ok_or_else(|| {
-                ApiError::bad_data(format!("invalid {START_TIMESTAMPS_HEADER}: not true or false"))
+                ApiError::bad_data(format!(
+                    "invalid {START_TIMESTAMPS_HEADER}: not true or false"
+                ))
             }),
         }
     }
@@ -212,7 +237,9 @@ impl FromRequest<Arc<ApiState>> for Params {
             .headers
             .get(START_TIMESTAMPS_HEADER)
             .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        let alerting_tenant = tenant.clone().filter(|_| !may_see_all_tenants(&parts, state));
+        let alerting_tenant = tenant
+            .clone()
+            .filter(|_| !may_see_all_tenants(&parts, state));
 
         let mut params = Self {
             pairs: Vec::new(),
@@ -226,8 +253,14 @@ impl FromRequest<Arc<ApiState>> for Params {
         let settings = &state.settings;
         let read_body =
             async || read_body_limited(body, settings.max_form_bytes, settings.body_timeout).await;
-        let has_body = matches!(parts.method, http::Method::POST | http::Method::PUT | http::Method::PATCH);
-        let content_type = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let has_body = matches!(
+            parts.method,
+            http::Method::POST | http::Method::PUT | http::Method::PATCH
+        );
+        let content_type = parts
+            .headers
+            .get(header::CONTENT_TYPE)
+            .and_then(|value| value.to_str().ok());
         let form = Form::from_content_type(content_type.filter(|_| has_body).unwrap_or(""))?;
         let url_query = &*crate::http::raw_urls::query_string(&parts);
 
@@ -284,7 +317,8 @@ pub(crate) fn alerting_tenant(
     request: &http::request::Parts,
     state: &ApiState,
 ) -> Result<Option<TenantId>, ApiError> {
-    Ok(Some(resolve_request_tenant(request, state)?).filter(|_| !may_see_all_tenants(request, state)))
+    Ok(Some(resolve_request_tenant(request, state)?)
+        .filter(|_| !may_see_all_tenants(request, state)))
 }
 
 /// Returns the tenants whose entries the caller may see. `None` means all entries, including those
@@ -296,8 +330,14 @@ pub(crate) fn visible_tenants(
     // `all_tenants` is ignored if the tenant header is set, so that a proxy that sets the header
     // controls which tenant its users see.
     let wants_all = Params::from_url(&request.uri)?.parse_bool_flag("all_tenants")?;
-    if wants_all && state.settings.tenancy_enabled && tenant_from_headers(&request.headers)?.is_none() {
-        let allowed = request.extensions.get::<Caller>().and_then(|caller| caller.tenants.as_deref());
+    if wants_all
+        && state.settings.tenancy_enabled
+        && tenant_from_headers(&request.headers)?.is_none()
+    {
+        let allowed = request
+            .extensions
+            .get::<Caller>()
+            .and_then(|caller| caller.tenants.as_deref());
         return Ok(allowed.map(<[TenantId]>::to_vec));
     }
     let tenant = resolve_request_tenant(request, state)?;
@@ -307,7 +347,10 @@ pub(crate) fn visible_tenants(
 /// Whether a request may see the alerts of all tenants: tenancy is off, or the request neither
 /// names a tenant nor comes from a tenant-restricted user.
 fn may_see_all_tenants(request: &http::request::Parts, state: &ApiState) -> bool {
-    let is_restricted = request.extensions.get::<Caller>().is_some_and(|caller| caller.tenants.is_some());
+    let is_restricted = request
+        .extensions
+        .get::<Caller>()
+        .is_some_and(|caller| caller.tenants.is_some());
     // A multi-region frontend without tenancy also sends no tenant header, but its requests are for
     // the default tenant unless it sets `ALL_TENANTS`.
     let has = |name| request.headers.contains_key(name);
@@ -315,7 +358,9 @@ fn may_see_all_tenants(request: &http::request::Parts, state: &ApiState) -> bool
     !state.settings.tenancy_enabled
         || !is_restricted
             && !is_for_default
-            && !TENANT_HEADERS.iter().any(|name| request.headers.contains_key(*name))
+            && !TENANT_HEADERS
+                .iter()
+                .any(|name| request.headers.contains_key(*name))
 }
 
 /// Fails with a retryable error if this node would attribute the request to a different tenant than
@@ -335,7 +380,9 @@ fn reject_tenancy_conflict(
         _ => None,
     };
     let tenant = tenant_from_headers(&request.headers)?.or(implied);
-    let Some(reason) = conflict.rejection_reason(tenant.as_ref()) else { return Ok(()) };
+    let Some(reason) = conflict.rejection_reason(tenant.as_ref()) else {
+        return Ok(());
+    };
 
     if let Some(caller) = caller {
         caller.access_log.log_rejected_request(
@@ -358,10 +405,16 @@ fn tenant_from_headers(headers: &http::HeaderMap) -> Result<Option<TenantId>, Ap
     for header in TENANT_HEADERS {
         for value in headers.get_all(header) {
             let invalid = |error: &dyn std::fmt::Display| {
-                let header = if header == "x-scope-orgid" { "X-Scope-OrgID" } else { "THANOS-TENANT" };
+                let header = if header == "x-scope-orgid" {
+                    "X-Scope-OrgID"
+                } else {
+                    "THANOS-TENANT"
+                };
                 ApiError::bad_data(format!("invalid {header}: {error}"))
             };
-            let name = value.to_str().map_err(|_| invalid(&"not printable ASCII"))?;
+            let name = value
+                .to_str()
+                .map_err(|_| invalid(&"not printable ASCII"))?;
             let tenant = TenantId::new(name).map_err(|error| invalid(&error))?;
             if named.as_ref().is_some_and(|previous| *previous != tenant) {
                 return Err(invalid(&"the headers name several tenants"));
@@ -377,7 +430,9 @@ fn parse_int_like_go_atoi(text: &str) -> Result<i64, String> {
     let shown = truncate_for_message(text);
     text.parse::<i64>().map_err(|error| {
         let reason = match error.kind() {
-            std::num::IntErrorKind::PosOverflow | std::num::IntErrorKind::NegOverflow => "value out of range",
+            std::num::IntErrorKind::PosOverflow | std::num::IntErrorKind::NegOverflow => {
+                "value out of range"
+            }
             _ => "invalid syntax",
         };
         format!("strconv.Atoi: parsing {shown:?}: {reason}")
@@ -418,7 +473,9 @@ pub(crate) fn parse_duration_ns(text: &str) -> Result<i64, String> {
     if let Ok(seconds) = number::parse_float(text) {
         let ns = seconds * 1e9;
         if ns.is_nan() || ns.abs() >= 9.223_372_036_854_775e18 {
-            return Err(format!("cannot parse {shown:?} to a valid duration. It overflows int64"));
+            return Err(format!(
+                "cannot parse {shown:?} to a valid duration. It overflows int64"
+            ));
         }
         return Ok(ns as i64);
     }
@@ -429,7 +486,10 @@ pub(crate) fn parse_duration_ns(text: &str) -> Result<i64, String> {
 
 /// Parses an `Accept`-like header into its values and their quality, best first. Values with `q=0`
 /// are omitted.
-pub(crate) fn parse_accept_header(headers: &http::HeaderMap, name: header::HeaderName) -> Vec<(String, f32)> {
+pub(crate) fn parse_accept_header(
+    headers: &http::HeaderMap,
+    name: header::HeaderName,
+) -> Vec<(String, f32)> {
     let mut accepted = Vec::new();
     for value in headers.get_all(name).iter().filter_map(|v| v.to_str().ok()) {
         for item in value.split(',') {
@@ -457,24 +517,37 @@ mod tests {
 
     #[test]
     fn time_parameters_parse_as_in_prometheus() {
-        let assert_parses_to =
-            |text: &str, expected: Option<i64>| assert_eq!(parse_time(text).ok(), expected, "{text}");
+        let assert_parses_to = |text: &str, expected: Option<i64>| {
+            assert_eq!(parse_time(text).ok(), expected, "{text}")
+        };
         assert_parses_to("1435781451.781", Some(1_435_781_451_781));
         assert_parses_to("0.0005", Some(1));
         assert_parses_to("-1.5", Some(-1_500));
         assert_parses_to("2015-07-01T20:10:51.781Z", Some(1_435_781_451_781));
         assert_parses_to(MIN_TIME_TEXT, Some(i64::MIN));
         assert_parses_to(MAX_TIME_TEXT, Some(i64::MAX));
-        for bad in ["", "now", "NaN", "Inf", "-Inf", "1e308", "2015-13-01T00:00:00Z"] {
+        for bad in [
+            "",
+            "now",
+            "NaN",
+            "Inf",
+            "-Inf",
+            "1e308",
+            "2015-13-01T00:00:00Z",
+        ] {
             assert_parses_to(bad, None);
         }
-        assert_eq!(parse_time("x").unwrap_err(), "cannot parse \"x\" to a valid timestamp");
+        assert_eq!(
+            parse_time("x").unwrap_err(),
+            "cannot parse \"x\" to a valid timestamp"
+        );
     }
 
     #[test]
     fn duration_parameters_parse_as_in_prometheus() {
-        let assert_parses_to =
-            |text: &str, expected: Option<i64>| assert_eq!(parse_duration_ns(text).ok(), expected, "{text}");
+        let assert_parses_to = |text: &str, expected: Option<i64>| {
+            assert_eq!(parse_duration_ns(text).ok(), expected, "{text}")
+        };
         assert_parses_to("0.5", Some(500_000_000));
         assert_parses_to("1h30m", Some(5_400_000_000_000));
         assert_parses_to("-1", Some(-1_000_000_000));
@@ -482,12 +555,18 @@ mod tests {
             assert_parses_to(bad, None);
         }
         let overflow = parse_duration_ns("1e30").unwrap_err();
-        assert_eq!(overflow, "cannot parse \"1e30\" to a valid duration. It overflows int64");
+        assert_eq!(
+            overflow,
+            "cannot parse \"1e30\" to a valid duration. It overflows int64"
+        );
     }
 
     #[test]
     fn integer_errors_match_go_messages() {
-        assert_eq!(parse_int_like_go_atoi("x").unwrap_err(), "strconv.Atoi: parsing \"x\": invalid syntax");
+        assert_eq!(
+            parse_int_like_go_atoi("x").unwrap_err(),
+            "strconv.Atoi: parsing \"x\": invalid syntax"
+        );
         assert_eq!(
             parse_int_like_go_atoi("9223372036854775808").unwrap_err(),
             "strconv.Atoi: parsing \"9223372036854775808\": value out of range"

@@ -18,7 +18,9 @@ pub trait HaPeers: Send + Sync {
     /// Returns the HA settings of `tenant` on this node.
     fn ha_config(&self, tenant: &TenantId) -> HaConfig;
 
-    /// Returns the output of [`encode_ha_pair_statuses_as_json`](crate::encode_ha_pair_statuses_as_json) from every node, including this one.
+    /// Returns the output of
+    /// [`encode_ha_pair_statuses_as_json`](crate::encode_ha_pair_statuses_as_json) from every node,
+    /// including this one.
     fn collect_ha_pairs_from_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
 }
 
@@ -31,10 +33,13 @@ pub(crate) fn decode_status_lists_from_nodes<T: serde::de::DeserializeOwned>(
     let mut lists = Vec::new();
     let mut warnings = Vec::new();
     for (node, response) in nodes {
-        let decode = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
+        let decode =
+            |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
         match response.map_err(|error| error.to_string()).and_then(decode) {
             Ok(list) => lists.push((node, list)),
-            Err(reason) => warnings.push(format!("the {list_name} of node {node} are missing: {reason}")),
+            Err(reason) => warnings.push(format!(
+                "the {list_name} of node {node} are missing: {reason}"
+            )),
         }
     }
     (lists, warnings)

@@ -50,9 +50,13 @@ impl Client {
         };
         let caller = request.extensions.get::<crate::http::access::Caller>();
         Self {
-            address: header("x-forwarded-for")
-                .map_or_else(|| address.to_owned(), |origin| format!("{origin} via {address}")),
-            user: caller.map(|caller| caller.name.to_string()).unwrap_or_default(),
+            address: header("x-forwarded-for").map_or_else(
+                || address.to_owned(),
+                |origin| format!("{origin} via {address}"),
+            ),
+            user: caller
+                .map(|caller| caller.name.to_string())
+                .unwrap_or_default(),
             user_agent: header("user-agent").unwrap_or_default(),
             dashboard: header("x-dashboard-uid").unwrap_or_default(),
         }
@@ -110,7 +114,10 @@ pub struct RecentQueries {
 impl RecentQueries {
     /// Creates the statistics of recent queries for a node that also reports those of its `peers`.
     pub fn with_peers(peers: Arc<dyn PeerLists>) -> Self {
-        Self { peers: Some(peers), ..Self::default() }
+        Self {
+            peers: Some(peers),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn record_query(&self, key: QueryKey, cost: QueryCost, now: Duration) {
@@ -121,9 +128,9 @@ impl RecentQueries {
         }
 
         if costs.len() >= MAX_QUERIES_PER_WINDOW {
-            let top_queries = RANKINGS
-                .iter()
-                .flat_map(|(_, ranking)| most_expensive_queries(costs, *ranking, MAX_QUERIES_PER_WINDOW / 5));
+            let top_queries = RANKINGS.iter().flat_map(|(_, ranking)| {
+                most_expensive_queries(costs, *ranking, MAX_QUERIES_PER_WINDOW / 5)
+            });
             let kept: HashSet<QueryKey> = top_queries.map(|(key, _)| key.clone()).collect();
             costs.retain(|key, _| kept.contains(key));
         }
@@ -134,8 +141,9 @@ impl RecentQueries {
     /// time `now`, to be sent to another node.
     pub fn export_recent_queries(&self, now: Duration) -> Result<Vec<u8>, Failure> {
         let windows = self.windows.lock().clone();
-        let recent =
-            windows.into_iter().filter(|(number, _)| number + 1 >= now.as_secs() / STATS_WINDOW.as_secs());
+        let recent = windows
+            .into_iter()
+            .filter(|(number, _)| number + 1 >= now.as_secs() / STATS_WINDOW.as_secs());
         let entries: Vec<_> = recent.flat_map(|(_, costs)| costs).collect();
         serde_json::to_vec(&entries).map_err(|error| Failure::internal(error.to_string()))
     }
@@ -149,9 +157,16 @@ mod tests {
     fn slow_and_frequent_queries_stay_in_full_query_statistics_until_they_expire() {
         let recent = RecentQueries::default();
         let record = |query: &str, max_microseconds| {
-            let cost = QueryCost { count: 1, max_microseconds, ..QueryCost::default() };
+            let cost = QueryCost {
+                count: 1,
+                max_microseconds,
+                ..QueryCost::default()
+            };
             recent.record_query(
-                QueryKey { query: query.into(), ..QueryKey::default() },
+                QueryKey {
+                    query: query.into(),
+                    ..QueryKey::default()
+                },
                 cost,
                 Duration::ZERO,
             );
@@ -168,6 +183,9 @@ mod tests {
                 && kept.contains("frequent")
                 && kept.matches("count").count() <= MAX_QUERIES_PER_WINDOW
         );
-        assert_eq!(recent.export_recent_queries(2 * STATS_WINDOW).unwrap(), b"[]");
+        assert_eq!(
+            recent.export_recent_queries(2 * STATS_WINDOW).unwrap(),
+            b"[]"
+        );
     }
 }

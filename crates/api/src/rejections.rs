@@ -1,7 +1,9 @@
-//! Makes rejected writes visible to operators, because senders drop requests that get a 4xx and many ignore OTLP's partial
-//! success. Each rejection is counted, logged at a limited rate and kept in a bounded in-memory list.
+//! Makes rejected writes visible to operators, because senders drop requests that get a 4xx and
+//! many ignore OTLP's partial success. Each rejection is counted, logged at a limited rate and kept
+//! in a bounded in-memory list.
 //!
-//! This module has the list, and [`sender`] adds to it. `handlers/rejected_writes.rs` shows the lists of all nodes.
+//! This module has the list, and [`sender`] adds to it. `handlers/rejected_writes.rs` shows the
+//! lists of all nodes.
 
 pub(crate) mod sender;
 
@@ -79,7 +81,10 @@ impl Rejections {
     /// Creates the list of rejected writes for a node that also shows the rejections of its
     /// `peers`.
     pub fn with_peer_rejection_lists(peers: Arc<dyn PeerLists>) -> Self {
-        Self { peers: Some(peers), ..Self::default() }
+        Self {
+            peers: Some(peers),
+            ..Self::default()
+        }
     }
 
     /// Records one rejected request. If it should be logged, returns the number of log lines
@@ -96,14 +101,21 @@ impl Rejections {
             evict_oldest_rejected_write(&mut entries);
         }
 
-        let new_entry = || Entry { cause: cause.clone(), first_ms: now_ms, ..Entry::default() };
+        let new_entry = || Entry {
+            cause: cause.clone(),
+            first_ms: now_ms,
+            ..Entry::default()
+        };
         let entry = entries.entry(cause.clone()).or_insert_with(new_entry);
         entry.requests += 1;
         entry.samples += samples;
         entry.last_ms = now_ms;
         example.clone_into(&mut entry.example);
 
-        if entry.logged_ms.is_some_and(|logged| now_ms.abs_diff(logged) < LOG_INTERVAL_MS) {
+        if entry
+            .logged_ms
+            .is_some_and(|logged| now_ms.abs_diff(logged) < LOG_INTERVAL_MS)
+        {
             entry.suppressed += 1;
             return None;
         }
@@ -114,21 +126,29 @@ impl Rejections {
 
     /// Encodes this node's rejected writes and the out-of-order warnings of its `storage`, to be
     /// sent to another node.
-    pub fn encode_rejected_writes_for_peer(&self, storage: &dyn StorageView) -> Result<Vec<u8>, Failure> {
+    pub fn encode_rejected_writes_for_peer(
+        &self,
+        storage: &dyn StorageView,
+    ) -> Result<Vec<u8>, Failure> {
         let mut entries: Vec<Entry> = self.entries.lock().values().cloned().collect();
-        entries.extend(storage.out_of_order_warnings().into_iter().map(|warning| Entry {
-            cause: RejectionKey {
-                tenant: warning.tenant.to_string(),
-                reason: warning.reason.into(),
-                ..RejectionKey::default()
-            },
-            requests: warning.writes,
-            samples: warning.samples,
-            first_ms: warning.first_ms,
-            last_ms: warning.last_ms,
-            example: warning.example,
-            ..Entry::default()
-        }));
+        entries.extend(
+            storage
+                .out_of_order_warnings()
+                .into_iter()
+                .map(|warning| Entry {
+                    cause: RejectionKey {
+                        tenant: warning.tenant.to_string(),
+                        reason: warning.reason.into(),
+                        ..RejectionKey::default()
+                    },
+                    requests: warning.writes,
+                    samples: warning.samples,
+                    first_ms: warning.first_ms,
+                    last_ms: warning.last_ms,
+                    example: warning.example,
+                    ..Entry::default()
+                }),
+        );
         serde_json::to_vec(&entries).map_err(|error| Failure::internal(error.to_string()))
     }
 }
@@ -140,8 +160,17 @@ fn evict_oldest_rejected_write(entries: &mut HashMap<RejectionKey, Entry>) {
     for cause in entries.keys() {
         *counts.entry(&cause.tenant).or_default() += 1;
     }
-    let rank = |entry: &&Entry| (counts[&*entry.cause.tenant], std::cmp::Reverse(entry.last_ms));
-    if let Some(cause) = entries.values().max_by_key(rank).map(|entry| entry.cause.clone()) {
+    let rank = |entry: &&Entry| {
+        (
+            counts[&*entry.cause.tenant],
+            std::cmp::Reverse(entry.last_ms),
+        )
+    };
+    if let Some(cause) = entries
+        .values()
+        .max_by_key(rank)
+        .map(|entry| entry.cause.clone())
+    {
         entries.remove(&cause);
     }
 }
@@ -151,7 +180,11 @@ mod tests {
     use super::*;
 
     fn test_rejection_key(tenant: &str, address: usize) -> RejectionKey {
-        RejectionKey { tenant: tenant.into(), address: address.to_string(), ..RejectionKey::default() }
+        RejectionKey {
+            tenant: tenant.into(),
+            address: address.to_string(),
+            ..RejectionKey::default()
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -161,11 +194,16 @@ mod tests {
             .map(|now| rejections.record_rejection(&test_rejection_key("a", 0), 1, "", now));
         assert_eq!(logged, [Some(0), None, None, Some(2), None]);
         let lines = (1..100)
-            .filter_map(|address| rejections.record_rejection(&test_rejection_key("a", address), 1, "", 0))
+            .filter_map(|address| {
+                rejections.record_rejection(&test_rejection_key("a", address), 1, "", 0)
+            })
             .count();
         assert_eq!(lines, 48, "the rest of the burst");
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(rejections.record_rejection(&test_rejection_key("a", 99), 1, "", 0), Some(51));
+        assert_eq!(
+            rejections.record_rejection(&test_rejection_key("a", 99), 1, "", 0),
+            Some(51)
+        );
     }
 
     #[tokio::test]
@@ -173,7 +211,12 @@ mod tests {
         let rejections = Rejections::default();
         rejections.record_rejection(&test_rejection_key("quiet", 0), 1, "", 0);
         for address in 1..=2 * MAX_ENTRIES {
-            rejections.record_rejection(&test_rejection_key("noisy", address), 1, "", address as i64);
+            rejections.record_rejection(
+                &test_rejection_key("noisy", address),
+                1,
+                "",
+                address as i64,
+            );
         }
         let entries = rejections.entries.lock();
         let kept = [
@@ -182,7 +225,10 @@ mod tests {
             test_rejection_key("noisy", 2 * MAX_ENTRIES),
         ];
         assert_eq!(
-            (entries.len(), kept.map(|cause| entries.contains_key(&cause))),
+            (
+                entries.len(),
+                kept.map(|cause| entries.contains_key(&cause))
+            ),
             (MAX_ENTRIES, [true, false, true])
         );
     }

@@ -22,8 +22,8 @@ use crate::endpoints::{
 use crate::handlers::alertmanager::tenant_config;
 use crate::handlers::{
     admin, backfill, backup, cardinality, cluster, explain, features, federate, import, management,
-    notifications, otlp, query, region, remote_read, remote_write, rule_files, rules, search, status,
-    targets, ui, unimplemented,
+    notifications, otlp, query, region, remote_read, remote_write, rule_files, rules, search,
+    status, targets, ui, unimplemented,
 };
 use crate::http::access::{AccessLog, AccessScope};
 use crate::http::raw_urls::query_string;
@@ -32,28 +32,38 @@ use crate::state::{ApiState, Settings};
 use crate::write_protocol::OTLP_GRPC_PATH;
 use alerting::{add_alerting_routes, add_alertmanager_routes};
 use parameters::{
-    BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPLAIN, EXPRESSION, FEDERATE, ID, INSTANT, LABEL_NAMES,
-    LABEL_VALUES, LIMIT, METADATA, MOVE, NO_PARAMETERS, NODE, OWN_REGION_ONLY, POOL, PROFILE, RANGE,
-    REBALANCE, RECOVER, RELABEL, RULES, SEARCH, SEARCH_VALUES, SERIES, SETTINGS, SNAPSHOT, TARGETS,
-    TARGETS_METADATA, TRANSFER,
+    BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPLAIN, EXPRESSION, FEDERATE, ID, INSTANT,
+    LABEL_NAMES, LABEL_VALUES, LIMIT, METADATA, MOVE, NO_PARAMETERS, NODE, OWN_REGION_ONLY, POOL,
+    PROFILE, RANGE, REBALANCE, RECOVER, RELABEL, RULES, SEARCH, SEARCH_VALUES, SERIES, SETTINGS,
+    SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER,
 };
 
 /// Builds the router of the whole HTTP interface. Must be called inside a Tokio runtime.
 pub fn build_router(state: ApiState) -> Router {
     let prefix = state.settings.route_prefix.clone();
     let state = Arc::new(state);
-    let guard = admission::Guard { state: Arc::clone(&state), access_log: Arc::new(AccessLog::default()) };
+    let guard = admission::Guard {
+        state: Arc::clone(&state),
+        access_log: Arc::new(AccessLog::default()),
+    };
     guard.init_web_config_reload_reporting();
-    tokio::spawn(region::silence_repair::run_silence_repair_loop(Arc::downgrade(&state)));
+    tokio::spawn(region::silence_repair::run_silence_repair_loop(
+        Arc::downgrade(&state),
+    ));
 
-    let gate = middleware::from_fn_with_state(Arc::clone(&state), layers::reject_requests_unless_ready);
+    let gate =
+        middleware::from_fn_with_state(Arc::clone(&state), layers::reject_requests_unless_ready);
     let served = readiness_gated_routes()
         .into_parts()
         .1
         .layer(gate.clone())
         .merge(routes_served_before_ready().into_parts().1)
         .merge(ui::asset_router(&state));
-    let prefixed = if prefix.is_empty() { served } else { nest_routes_under_prefix(&prefix, served) };
+    let prefixed = if prefix.is_empty() {
+        served
+    } else {
+        nest_routes_under_prefix(&prefix, served)
+    };
     // The gRPC routes are served without the route prefix, because a gRPC client cannot add one to
     // the path.
     prefixed
@@ -63,9 +73,18 @@ pub fn build_router(state: ApiState) -> Router {
             Arc::clone(&state),
             region::validate_frontend_request_and_add_cluster_id_header,
         ))
-        .layer(middleware::from_fn_with_state(guard, admission::admission_middleware))
-        .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::add_cors_gzip_and_nosniff))
-        .layer(middleware::from_fn_with_state(Arc::clone(&state), layers::record_request_metrics))
+        .layer(middleware::from_fn_with_state(
+            guard,
+            admission::admission_middleware,
+        ))
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(&state),
+            layers::add_cors_gzip_and_nosniff,
+        ))
+        .layer(middleware::from_fn_with_state(
+            Arc::clone(&state),
+            layers::record_request_metrics,
+        ))
         .with_state(state)
 }
 
@@ -82,9 +101,13 @@ type Routes = Router<Arc<ApiState>>;
 /// Nests the `served` routes under the route prefix, and redirects the root path to that prefix.
 fn nest_routes_under_prefix(prefix: &str, served: Routes) -> Routes {
     let target = format!("{prefix}/");
-    let home = async move |State(state): State<Arc<ApiState>>| ui::redirect_to_page(&state, "graph", None);
+    let home =
+        async move |State(state): State<Arc<ApiState>>| ui::redirect_to_page(&state, "graph", None);
     let redirect = async move || Redirect::to(&target);
-    Router::new().nest(prefix, served).route(&format!("{prefix}/"), get(home)).route("/", get(redirect))
+    Router::new()
+        .nest(prefix, served)
+        .route(&format!("{prefix}/"), get(home))
+        .route("/", get(redirect))
 }
 
 async fn serve_openapi_yaml(State(state): State<Arc<ApiState>>) -> Response {
@@ -93,14 +116,26 @@ async fn serve_openapi_yaml(State(state): State<Arc<ApiState>>) -> Response {
     (StatusCode::OK, headers, text).into_response()
 }
 
-/// Redirects a path with doubled or trailing slashes, as Prometheus does. Serving it directly would bypass the rules of a proxy
-/// that match paths.
-async fn redirect_to_clean_path_or_404(State(state): State<Arc<ApiState>>, request: Parts) -> Response {
+/// Redirects a path with doubled or trailing slashes, as Prometheus does. Serving it directly would
+/// bypass the rules of a proxy that match paths.
+async fn redirect_to_clean_path_or_404(
+    State(state): State<Arc<ApiState>>,
+    request: Parts,
+) -> Response {
     let path = request.uri.path();
-    let clean: String =
-        path.split('/').filter(|part| !part.is_empty()).flat_map(|part| ["/", part]).collect();
-    let Settings { route_prefix, external_path, .. } = &state.settings;
-    let route = clean.strip_prefix(route_prefix).filter(|route| route.is_empty() || route.starts_with('/'));
+    let clean: String = path
+        .split('/')
+        .filter(|part| !part.is_empty())
+        .flat_map(|part| ["/", part])
+        .collect();
+    let Settings {
+        route_prefix,
+        external_path,
+        ..
+    } = &state.settings;
+    let route = clean
+        .strip_prefix(route_prefix)
+        .filter(|route| route.is_empty() || route.starts_with('/'));
     // Avoid an open redirect: browsers treat a backslash as a slash, and `//host` as another
     // server.
     let Some(route) = route.filter(|_| clean != path && !path.contains('\\')) else {
@@ -133,7 +168,8 @@ where
 
 /// Returns the routes that respond with 503 during startup and shutdown.
 fn readiness_gated_routes() -> RouteTable {
-    let table = cardinality::add_cardinality_routes(add_query_routes(RouteTable::with_path_prefix("")));
+    let table =
+        cardinality::add_cardinality_routes(add_query_routes(RouteTable::with_path_prefix("")));
     let table = import::add_import_routes(add_write_routes(table));
     let table = ui::add_ui_routes(add_status_routes(table));
     let table = add_rule_and_alert_routes(table);
@@ -329,19 +365,21 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
         )
 }
 
-/// Returns the OTLP gRPC route. It is not part of [`all_http_endpoints`], which lists only plain HTTP
-/// endpoints.
+/// Returns the OTLP gRPC route. It is not part of [`all_http_endpoints`], which lists only plain
+/// HTTP endpoints.
 fn grpc_routes() -> RouteTable {
     let summary = "OTLP metrics receiver over gRPC";
     let handler = post(otlp::grpc::receive_otlp_grpc_metrics);
-    RouteTable::with_path_prefix("").with_access_scope(AccessScope::TenantWrite).add_route(
-        OTLP_GRPC_PATH,
-        POST,
-        NO_PARAMETERS,
-        ResponseMedia::Protobuf,
-        summary,
-        handler,
-    )
+    RouteTable::with_path_prefix("")
+        .with_access_scope(AccessScope::TenantWrite)
+        .add_route(
+            OTLP_GRPC_PATH,
+            POST,
+            NO_PARAMETERS,
+            ResponseMedia::Protobuf,
+            summary,
+            handler,
+        )
 }
 
 fn add_status_routes(table: RouteTable) -> RouteTable {
@@ -796,6 +834,13 @@ fn routes_served_before_ready() -> RouteTable {
             get(ui::redirect_to_home),
         );
     ui::PAGES.iter().fold(table, |table, (path, summary)| {
-        table.add_route(path, GET, NO_PARAMETERS, ResponseMedia::Html, summary, get(ui::serve_web_ui_html))
+        table.add_route(
+            path,
+            GET,
+            NO_PARAMETERS,
+            ResponseMedia::Html,
+            summary,
+            get(ui::serve_web_ui_html),
+        )
     })
 }

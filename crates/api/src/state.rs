@@ -64,8 +64,9 @@ pub struct RecoverRequest {
 
 /// A callback that recovers the cluster from the loss of nodes, and returns a line of text for each
 /// step.
-pub type RecoverFn =
-    Arc<dyn Fn(RecoverRequest) -> BoxFuture<'static, Result<Vec<String>, model::Failure>> + Send + Sync>;
+pub type RecoverFn = Arc<
+    dyn Fn(RecoverRequest) -> BoxFuture<'static, Result<Vec<String>, model::Failure>> + Send + Sync,
+>;
 
 /// The state that all HTTP handlers share.
 #[derive(Clone)]
@@ -126,7 +127,8 @@ pub struct ApiState {
     pub rejections: Arc<Rejections>,
     /// The record of the queries that clients sent recently.
     pub recent_queries: Arc<RecentQueries>,
-    /// The disk use and ingestion rate of the nodes; `None` in a process that belongs to no cluster.
+    /// The disk use and ingestion rate of the nodes; `None` in a process that belongs to no
+    /// cluster.
     pub usage: Option<Arc<dyn PeerLists>>,
     /// The files, dashboards and settings of the web UI; `None` serves no web UI.
     pub ui: Option<Arc<dyn UiSource>>,
@@ -277,7 +279,8 @@ pub enum ReadyState {
 #[derive(Debug, Default)]
 pub struct Readiness(AtomicU8, ArcSwap<TenancyConflict>);
 
-/// The requests that a node rejects because its tenancy settings differ from its cluster's, each with the reason.
+/// The requests that a node rejects because its tenancy settings differ from its cluster's, each
+/// with the reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TenancyConflict {
     /// The reason for rejecting requests that name a tenant: this node would attribute them to the
@@ -293,7 +296,10 @@ impl TenancyConflict {
     /// `None`. Returns `None` if the request may be served.
     pub(crate) fn rejection_reason(&self, tenant: Option<&TenantId>) -> Option<&str> {
         match tenant {
-            Some(tenant) => self.named.as_deref().filter(|_| *tenant != TenantId::anonymous()),
+            Some(tenant) => self
+                .named
+                .as_deref()
+                .filter(|_| *tenant != TenantId::anonymous()),
             None => self.default.as_deref(),
         }
     }

@@ -1,7 +1,8 @@
 //! The protocols of write requests, and the paths by which middleware recognizes them.
 
 /// The path of the gRPC method that receives OTLP metrics.
-pub(crate) const OTLP_GRPC_PATH: &str = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
+pub(crate) const OTLP_GRPC_PATH: &str =
+    "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
 
 /// The protocol of a write request.
 #[derive(Clone, Copy, Debug)]
@@ -14,8 +15,9 @@ impl Protocol {
     /// Returns the write protocol that `path` serves under any route prefix, or `None` if it is not
     /// a write endpoint.
     pub(crate) fn from_path(path: &str) -> Option<Self> {
-        let is_remote_write =
-            ["/api/v1/write", "/api/v1/push", "/api/v1/receive"].iter().any(|end| path.ends_with(end));
+        let is_remote_write = ["/api/v1/write", "/api/v1/push", "/api/v1/receive"]
+            .iter()
+            .any(|end| path.ends_with(end));
         if is_remote_write {
             Some(Self::RemoteWrite)
         } else {

@@ -10,7 +10,9 @@ use std::collections::BTreeMap;
 use futures::{StreamExt as _, stream};
 use model::Failure;
 
-use crate::manifest::{BACKUPS, Header, backup_manifest_key, backup_name_from_key, backup_name_prefix};
+use crate::manifest::{
+    BACKUPS, Header, backup_manifest_key, backup_name_from_key, backup_name_prefix,
+};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
 
@@ -52,20 +54,25 @@ impl Catalog {
         let objects = repository.list_objects(BACKUPS).await?;
         let listed: Vec<(String, i64)> = objects
             .iter()
-            .filter_map(|(key, object)| Some((backup_name_from_key(key)?.to_owned(), object.modified_ms)))
+            .filter_map(|(key, object)| {
+                Some((backup_name_from_key(key)?.to_owned(), object.modified_ms))
+            })
             .collect();
-        let mut manifests =
-            stream::iter(listed)
-                .map(|(name, modified_ms)| async move {
-                    (repository.read_manifest(&name).await, name, modified_ms)
-                })
-                .buffered(CONCURRENCY);
+        let mut manifests = stream::iter(listed)
+            .map(|(name, modified_ms)| async move {
+                (repository.read_manifest(&name).await, name, modified_ms)
+            })
+            .buffered(CONCURRENCY);
 
         let mut catalog = Self::default();
         while let Some((stored, name, modified_ms)) = manifests.next().await {
             match stored? {
                 StoredManifest::Intact(manifest) => {
-                    catalog.backups.push(CatalogEntry { name, header: manifest.header, modified_ms });
+                    catalog.backups.push(CatalogEntry {
+                        name,
+                        header: manifest.header,
+                        modified_ms,
+                    });
                 }
                 StoredManifest::Corrupt { reason, cluster_id } => {
                     catalog.corrupt.insert(name, reason);
@@ -89,21 +96,50 @@ impl Catalog {
             }
         }
 
-        self.backups.sort_by_cached_key(|CatalogEntry { name, header, modified_ms }| {
-            if header.sequence > 0 {
-                return (header.sequence, true, header.running_predecessors, String::new(), name.clone());
-            }
-            // The backup's name gives its start time, which a wrong clock may have put in the
-            // future. Cap it at the time at which the manifest was stored.
-            let began = backup_name_prefix(*modified_ms).min(name.clone());
-            (successors.get(name).copied().unwrap_or(u64::MAX), false, 0, began, name.clone())
-        });
+        self.backups.sort_by_cached_key(
+            |CatalogEntry {
+                 name,
+                 header,
+                 modified_ms,
+             }| {
+                if header.sequence > 0 {
+                    return (
+                        header.sequence,
+                        true,
+                        header.running_predecessors,
+                        String::new(),
+                        name.clone(),
+                    );
+                }
+                // The backup's name gives its start time, which a wrong clock may have put in the
+                // future. Cap it at the time at which the manifest was stored.
+                let began = backup_name_prefix(*modified_ms).min(name.clone());
+                (
+                    successors.get(name).copied().unwrap_or(u64::MAX),
+                    false,
+                    0,
+                    began,
+                    name.clone(),
+                )
+            },
+        );
     }
 
     /// Builds the manifest header, with the next sequence number, for a backup that begins now.
-    pub(crate) fn header_for_next_backup(&self, cluster_id: String, running_predecessors: usize) -> Header {
-        let newest = self.backups.iter().map(|entry| &entry.header).rfind(|header| header.sequence > 0);
-        let unnumbered = self.backups.iter().filter(|entry| entry.header.sequence == 0);
+    pub(crate) fn header_for_next_backup(
+        &self,
+        cluster_id: String,
+        running_predecessors: usize,
+    ) -> Header {
+        let newest = self
+            .backups
+            .iter()
+            .map(|entry| &entry.header)
+            .rfind(|header| header.sequence > 0);
+        let unnumbered = self
+            .backups
+            .iter()
+            .filter(|entry| entry.header.sequence == 0);
         Header {
             cluster_id,
             sequence: newest.map_or(1, |header| header.sequence + 1),

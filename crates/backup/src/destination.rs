@@ -111,7 +111,10 @@ impl Destination {
     /// Returns a string that identifies the destination and does not depend on its credentials.
     pub fn credential_independent_id(&self) -> String {
         match self {
-            Self::S3(s3) => format!("{self} at {}", s3.endpoint.as_deref().unwrap_or("the default endpoint")),
+            Self::S3(s3) => format!(
+                "{self} at {}",
+                s3.endpoint.as_deref().unwrap_or("the default endpoint")
+            ),
             Self::Directory(_) => self.to_string(),
         }
     }
@@ -126,9 +129,16 @@ impl Destination {
     ) -> Result<Self, String> {
         let with_url = |location: &str, config: S3Config| {
             let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-            Self::S3(Box::new(S3Config { bucket: bucket.to_owned(), prefix: prefix.to_owned(), ..config }))
+            Self::S3(Box::new(S3Config {
+                bucket: bucket.to_owned(),
+                prefix: prefix.to_owned(),
+                ..config
+            }))
         };
-        let mut destination = match (url.map(|url| url.split_once("://").unwrap_or(("", url))), configured) {
+        let mut destination = match (
+            url.map(|url| url.split_once("://").unwrap_or(("", url))),
+            configured,
+        ) {
             (None, Some(configured)) => configured,
             (Some(("file", path)), None) if path.starts_with('/') => Self::Directory(path.into()),
             (Some(("s3", location)), None) => with_url(location, S3Config::default()),
@@ -143,7 +153,10 @@ impl Destination {
 
         if let Self::S3(s3) = &mut destination {
             if s3.bucket.is_empty()
-                || !s3.bucket.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
+                || !s3
+                    .bucket
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
             {
                 return Err("the name of the bucket is missing or invalid".to_owned());
             }

@@ -51,13 +51,22 @@ pub async fn restore_backup(
         // A failure to write the marker object, which protects the backup from pruning, is not
         // fatal: a restore must work with read-only credentials.
         let marker =
-            Marker::create_auto_renewed_marker(repository, &Activity::Restore(name.clone()), &[]).await;
+            Marker::create_auto_renewed_marker(repository, &Activity::Restore(name.clone()), &[])
+                .await;
         if let Err(failure) = &marker {
             tracing::warn!(error = %failure, "the backup is not protected from pruning during this restore");
         }
 
-        let progress = BackupProgress { name, ..BackupProgress::default() };
-        let mut download = Download { repository, options, progress, on_progress };
+        let progress = BackupProgress {
+            name,
+            ..BackupProgress::default()
+        };
+        let mut download = Download {
+            repository,
+            options,
+            progress,
+            on_progress,
+        };
         let was_found = download.restore_if_manifest_exists(dir).await;
         if let Ok(marker) = marker {
             marker.delete_marker().await;
@@ -80,7 +89,10 @@ async fn find_newest_backup(repository: &Repository) -> Result<String, Failure> 
     let mut catalog = Catalog::read_backup_catalog(repository).await?;
     catalog.log_corrupt_manifests();
     let Some(newest) = catalog.backups.pop().map(|entry| entry.name) else {
-        return Err(Failure::invalid(format!("{} holds no complete backup", repository.name)));
+        return Err(Failure::invalid(format!(
+            "{} holds no complete backup",
+            repository.name
+        )));
     };
 
     match catalog.corrupt.keys().rfind(|name| **name > newest) {
@@ -101,22 +113,34 @@ struct Download<'a, 'p> {
 impl Download<'_, '_> {
     async fn restore_if_manifest_exists(&mut self, dir: &Path) -> Result<bool, Failure> {
         match self.repository.read_manifest(&self.progress.name).await? {
-            StoredManifest::Intact(manifest) => self.restore_raft_groups(&manifest, dir).await.map(|()| true),
+            StoredManifest::Intact(manifest) => self
+                .restore_raft_groups(&manifest, dir)
+                .await
+                .map(|()| true),
             StoredManifest::Corrupt { reason, .. } => Err(self.invalid_manifest_error(&reason)),
             StoredManifest::Foreign | StoredManifest::Missing => Ok(false),
         }
     }
 
     fn invalid_manifest_error(&self, reason: &str) -> Failure {
-        self.repository.operation_error("decode", &backup_manifest_key(&self.progress.name), &reason)
+        self.repository.operation_error(
+            "decode",
+            &backup_manifest_key(&self.progress.name),
+            &reason,
+        )
     }
 
-    async fn restore_raft_groups(&mut self, manifest: &Manifest, dir: &Path) -> Result<(), Failure> {
+    async fn restore_raft_groups(
+        &mut self,
+        manifest: &Manifest,
+        dir: &Path,
+    ) -> Result<(), Failure> {
         let dir = RestoreDir::open(dir)?;
         let RestoreOptions { part, mode, .. } = self.options;
         let mut groups: Vec<&GroupManifest> = manifest.groups.iter().collect();
         groups.retain(|group| {
-            Subject::from_raft_group_number(group.group).is_none_or(|subject| part.holds_raft_group(subject))
+            Subject::from_raft_group_number(group.group)
+                .is_none_or(|subject| part.holds_raft_group(subject))
         });
 
         self.progress.groups.1 = groups.len();
@@ -131,23 +155,34 @@ impl Download<'_, '_> {
         manifest: &GroupManifest,
         dir: &RestoreDir,
     ) -> Result<(), Failure> {
-        let invalid = || self.invalid_manifest_error(&format!("group {} is invalid", manifest.group));
+        let invalid =
+            || self.invalid_manifest_error(&format!("group {} is invalid", manifest.group));
         let subject = Subject::from_raft_group_number(manifest.group).ok_or_else(invalid)?;
-        let begin = BASE64_STANDARD.decode(&manifest.begin).map_err(|_| invalid())?;
-        let end = BASE64_STANDARD.decode(&manifest.end).map_err(|_| invalid())?;
+        let begin = BASE64_STANDARD
+            .decode(&manifest.begin)
+            .map_err(|_| invalid())?;
+        let end = BASE64_STANDARD
+            .decode(&manifest.end)
+            .map_err(|_| invalid())?;
 
         let mut incoming = dir.open_download_staging_area(subject)?;
         incoming.restart_snapshot_transfer()?;
         incoming.receive_snapshot_piece(&begin)?;
-        let corrupt = self.download_backup_objects(manifest, &mut incoming).await?;
+        let corrupt = self
+            .download_backup_objects(manifest, &mut incoming)
+            .await?;
 
         if corrupt.is_empty() {
             incoming.receive_snapshot_piece(&end)?;
         } else {
             let is_lost = |position: &usize| {
-                corrupt.contains(&Content::Records(manifest.group, manifest.records[*position].0))
+                corrupt.contains(&Content::Records(
+                    manifest.group,
+                    manifest.records[*position].0,
+                ))
             };
-            let lost_pieces: BTreeSet<usize> = (0..manifest.records.len()).filter(is_lost).collect();
+            let lost_pieces: BTreeSet<usize> =
+                (0..manifest.records.len()).filter(is_lost).collect();
             let Some(skipped) =
                 incoming.finish_incomplete_snapshot_transfer(&lost_pieces, manifest.days.len())?
             else {
@@ -162,8 +197,11 @@ impl Download<'_, '_> {
         }
 
         self.progress.groups.0 += 1;
-        self.progress.day_files.1 +=
-            manifest.days.iter().filter(|day| incoming.has_complete_day_file(day.0)).count();
+        self.progress.day_files.1 += manifest
+            .days
+            .iter()
+            .filter(|day| incoming.has_complete_day_file(day.0))
+            .count();
         Ok(())
     }
 
@@ -178,14 +216,19 @@ impl Download<'_, '_> {
         for content in manifest.day_files_and_snapshot_records() {
             if !matches!(content, Content::DayFile(_, id) if incoming.has_complete_day_file(id)) {
                 objects.extend(
-                    content.object_keys_and_offsets().into_iter().map(|(key, offset)| (content, key, offset)),
+                    content
+                        .object_keys_and_offsets()
+                        .into_iter()
+                        .map(|(key, offset)| (content, key, offset)),
                 );
             }
         }
 
         let repository = self.repository;
         let mut objects = stream::iter(objects)
-            .map(|(content, key, offset)| async move { (content, offset, repository.get_object(&key).await) })
+            .map(|(content, key, offset)| async move {
+                (content, offset, repository.get_object(&key).await)
+            })
             .buffered(CONCURRENCY);
 
         let mut corrupt = HashSet::new();
@@ -208,7 +251,11 @@ impl Download<'_, '_> {
     }
 
     async fn skip_corrupt_object_or_fail(&mut self, content: Content) -> Result<(), Failure> {
-        let reason = if self.repository.get_object(&backup_manifest_key(&self.progress.name)).await?.is_none()
+        let reason = if self
+            .repository
+            .get_object(&backup_manifest_key(&self.progress.name))
+            .await?
+            .is_none()
         {
             "the backup was deleted during the restore"
         } else if self.options.skip_corrupt {
@@ -218,7 +265,9 @@ impl Download<'_, '_> {
             "it is corrupt or missing. If the cluster still runs, `isobar tsdb backup --verify` uploads it again; \
              otherwise --skip-corrupt restores the other days"
         };
-        Err(self.repository.operation_error("restore", &content.to_string(), &reason))
+        Err(self
+            .repository
+            .operation_error("restore", &content.to_string(), &reason))
     }
 }
 

@@ -76,7 +76,11 @@ impl fmt::Display for BackupProgress {
             "{done} of {groups} groups, {mib:.1} MiB and {transferred} day files transferred, {unchanged} day files unchanged"
         )?;
         if self.verified_bytes > 0 {
-            write!(f, ", {:.1} MiB verified", self.verified_bytes as f64 / f64::from(1 << 20))?;
+            write!(
+                f,
+                ", {:.1} MiB verified",
+                self.verified_bytes as f64 / f64::from(1 << 20)
+            )?;
         }
         if self.corrupt_objects > 0 {
             write!(f, ", {} corrupt objects replaced", self.corrupt_objects)?;

@@ -90,7 +90,9 @@ impl TryFrom<String> for PieceName {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        u128::from_str_radix(&text, 16).map(Self).map_err(|_| format!("invalid hash {text:?}"))
+        u128::from_str_radix(&text, 16)
+            .map(Self)
+            .map_err(|_| format!("invalid hash {text:?}"))
     }
 }
 
@@ -110,23 +112,34 @@ impl TryFrom<String> for DayName {
 
     fn try_from(text: String) -> Result<Self, String> {
         let id = |(hash, size): (&str, &str)| {
-            Some(FileId { hash: u128::from_str_radix(hash, 16).ok()?, size: size.parse().ok()? })
+            Some(FileId {
+                hash: u128::from_str_radix(hash, 16).ok()?,
+                size: size.parse().ok()?,
+            })
         };
-        let id = text.split_once('-').and_then(id).filter(|id| id.size < 1 << 44);
-        id.map(Self).ok_or_else(|| format!("invalid day file {text:?}"))
+        let id = text
+            .split_once('-')
+            .and_then(id)
+            .filter(|id| id.size < 1 << 44);
+        id.map(Self)
+            .ok_or_else(|| format!("invalid day file {text:?}"))
     }
 }
 
 /// Returns the name prefix of a backup started at `timestamp_ms`, such as `20260131T120000.000Z`.
 pub(crate) fn backup_name_prefix(timestamp_ms: i64) -> String {
-    let time: String =
-        model::time::format_rfc3339(timestamp_ms).chars().take(19).filter(|c| !"-:".contains(*c)).collect();
+    let time: String = model::time::format_rfc3339(timestamp_ms)
+        .chars()
+        .take(19)
+        .filter(|c| !"-:".contains(*c))
+        .collect();
     format!("{time}.{:03}Z", timestamp_ms.rem_euclid(1000))
 }
 
 /// Returns whether `name` starts with a timestamp in the format of [`backup_name_prefix`].
 pub(crate) fn is_generated_backup_name(name: &str) -> bool {
-    name.replace(|c: char| c.is_ascii_digit(), "0").starts_with("00000000T000000.000Z")
+    name.replace(|c: char| c.is_ascii_digit(), "0")
+        .starts_with("00000000T000000.000Z")
 }
 
 pub(crate) fn backup_manifest_key(name: &str) -> String {
@@ -135,7 +148,9 @@ pub(crate) fn backup_manifest_key(name: &str) -> String {
 
 /// Extracts the backup name from a key built by [`backup_manifest_key`].
 pub(crate) fn backup_name_from_key(key: &str) -> Option<&str> {
-    key.strip_prefix("backups/")?.strip_suffix(".json").filter(|name| !name.contains('/'))
+    key.strip_prefix("backups/")?
+        .strip_suffix(".json")
+        .filter(|name| !name.contains('/'))
 }
 
 pub(crate) fn snapshot_records_object_key(group: u64, hash: u128) -> String {
@@ -143,7 +158,10 @@ pub(crate) fn snapshot_records_object_key(group: u64, hash: u128) -> String {
 }
 
 pub(crate) fn day_file_part_key(group: u64, id: FileId, offset: u64) -> String {
-    format!("{GROUPS}/{group}/days/{}-{offset}", String::from(DayName(id)))
+    format!(
+        "{GROUPS}/{group}/days/{}-{offset}",
+        String::from(DayName(id))
+    )
 }
 
 pub(crate) fn day_file_part_offsets(id: FileId) -> impl Iterator<Item = u64> {
@@ -190,14 +208,16 @@ impl Content {
         self,
         stored: &BTreeMap<String, ObjectInfo>,
     ) -> Option<u64> {
-        self.object_keys_and_offsets().into_iter().find_map(|(key, offset)| {
-            let size = stored.get(&key).map_or(0, |object| object.size);
-            let is_missing = match self {
-                Self::Records(..) => size == 0,
-                Self::DayFile(_, id) => size != day_file_part_size(id, offset),
-            };
-            is_missing.then_some(offset)
-        })
+        self.object_keys_and_offsets()
+            .into_iter()
+            .find_map(|(key, offset)| {
+                let size = stored.get(&key).map_or(0, |object| object.size);
+                let is_missing = match self {
+                    Self::Records(..) => size == 0,
+                    Self::DayFile(_, id) => size != day_file_part_size(id, offset),
+                };
+                is_missing.then_some(offset)
+            })
     }
 
     pub(crate) fn is_completely_stored(self, stored: &BTreeMap<String, ObjectInfo>) -> bool {
@@ -212,7 +232,9 @@ impl fmt::Display for Content {
             Self::DayFile(group, id) if id.size <= PART_BYTES => {
                 f.write_str(&day_file_part_key(group, id, 0))
             }
-            Self::DayFile(group, id) => write!(f, "{} or a later part", day_file_part_key(group, id, 0)),
+            Self::DayFile(group, id) => {
+                write!(f, "{} or a later part", day_file_part_key(group, id, 0))
+            }
         }
     }
 }
@@ -238,7 +260,10 @@ impl ObjectKind {
             }
             [GROUPS, _, "days", part] => {
                 let (day, offset) = part.rsplit_once('-')?;
-                Some(Self::Part(DayName::try_from(day.to_owned()).ok()?.0, offset.parse().ok()?))
+                Some(Self::Part(
+                    DayName::try_from(day.to_owned()).ok()?.0,
+                    offset.parse().ok()?,
+                ))
             }
             _ => None,
         }
@@ -248,18 +273,34 @@ impl ObjectKind {
 impl GroupManifest {
     /// Returns the day files of the Raft group, followed by its snapshot records in stream order.
     pub(crate) fn day_files_and_snapshot_records(&self) -> Vec<Content> {
-        let days = self.days.iter().map(|day| Content::DayFile(self.group, day.0));
-        days.chain(self.records.iter().map(|piece| Content::Records(self.group, piece.0))).collect()
+        let days = self
+            .days
+            .iter()
+            .map(|day| Content::DayFile(self.group, day.0));
+        days.chain(
+            self.records
+                .iter()
+                .map(|piece| Content::Records(self.group, piece.0)),
+        )
+        .collect()
     }
 }
 
 impl Manifest {
     pub(crate) fn new(header: Header) -> Self {
-        Self { version: VERSION, checksum: String::new(), header, groups: Vec::new() }
+        Self {
+            version: VERSION,
+            checksum: String::new(),
+            header,
+            groups: Vec::new(),
+        }
     }
 
     pub(crate) fn day_files_and_snapshot_records(&self) -> Vec<Content> {
-        self.groups.iter().flat_map(GroupManifest::day_files_and_snapshot_records).collect()
+        self.groups
+            .iter()
+            .flat_map(GroupManifest::day_files_and_snapshot_records)
+            .collect()
     }
 
     pub(crate) fn encode(mut self) -> serde_json::Result<Vec<u8>> {
@@ -271,11 +312,12 @@ impl Manifest {
     pub(crate) fn decode(text: &str) -> Result<Self, ManifestError> {
         let corrupt = |error: serde_json::Error| ManifestError::Corrupt(error.to_string());
         let json: serde_json::Value = serde_json::from_str(text).map_err(corrupt)?;
-        if json["checksum"]
-            .as_str()
-            .is_some_and(|stated| stated != compute_manifest_checksum(&text.replacen(stated, "", 1)))
-        {
-            return Err(ManifestError::Corrupt("its content does not match its checksum".to_owned()));
+        if json["checksum"].as_str().is_some_and(|stated| {
+            stated != compute_manifest_checksum(&text.replacen(stated, "", 1))
+        }) {
+            return Err(ManifestError::Corrupt(
+                "its content does not match its checksum".to_owned(),
+            ));
         }
 
         match json["version"].as_u64() {

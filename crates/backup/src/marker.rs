@@ -54,16 +54,25 @@ impl Activity {
             Self::Restore(name) => format!("restore.{name}"),
             Self::Prune => "prune.objects".to_owned(),
         };
-        format!("{BACKUPS}/{:016x}.{description}{MARKER_SUFFIX}", RandomState::new().hash_one(0))
+        format!(
+            "{BACKUPS}/{:016x}.{description}{MARKER_SUFFIX}",
+            RandomState::new().hash_one(0)
+        )
     }
 
     fn from_marker_key(key: &str) -> Option<Self> {
-        Some(match key.strip_suffix(MARKER_SUFFIX)?.splitn(3, '.').collect::<Vec<_>>()[..] {
-            [_, "backup", cluster_id] => Self::Backup(Some(cluster_id.to_owned())),
-            [_, "restore", name] => Self::Restore(name.to_owned()),
-            [_, "prune", _] => Self::Prune,
-            _ => Self::Backup(None),
-        })
+        Some(
+            match key
+                .strip_suffix(MARKER_SUFFIX)?
+                .splitn(3, '.')
+                .collect::<Vec<_>>()[..]
+            {
+                [_, "backup", cluster_id] => Self::Backup(Some(cluster_id.to_owned())),
+                [_, "restore", name] => Self::Restore(name.to_owned()),
+                [_, "prune", _] => Self::Prune,
+                _ => Self::Backup(None),
+            },
+        )
     }
 }
 
@@ -86,18 +95,31 @@ impl Marker {
         let content = (lines.join("\n") + "\n").into_bytes();
         repository.put_object(&key, content.clone()).await?;
 
-        let renewal =
-            tokio::spawn(renew_marker_periodically(repository.clone(), key.clone(), content.clone()));
-        Ok(Self { repository: repository.clone(), key, content, renewal })
+        let renewal = tokio::spawn(renew_marker_periodically(
+            repository.clone(),
+            key.clone(),
+            content.clone(),
+        ));
+        Ok(Self {
+            repository: repository.clone(),
+            key,
+            content,
+            renewal,
+        })
     }
 
-    /// Writes the marker again, in case it has expired while the process or the storage was stalled.
+    /// Writes the marker again, in case it has expired while the process or the storage was
+    /// stalled.
     pub(crate) async fn renew_marker(&self) -> Result<(), Failure> {
-        self.repository.put_object(&self.key, self.content.clone()).await
+        self.repository
+            .put_object(&self.key, self.content.clone())
+            .await
     }
 
     /// Lists the marker keys and activities of the other running processes.
-    pub(crate) async fn list_markers_of_other_processes(&self) -> Result<Vec<(String, Activity)>, Failure> {
+    pub(crate) async fn list_markers_of_other_processes(
+        &self,
+    ) -> Result<Vec<(String, Activity)>, Failure> {
         list_markers_of_running_backup_operations(&self.repository, &self.key).await
     }
 
@@ -137,8 +159,11 @@ pub(crate) async fn list_markers_of_running_backup_operations(
     let mut running = Vec::new();
     let mut current_notes = Vec::new();
     for (key, object) in &objects {
-        let Some(activity) = Activity::from_marker_key(key) else { continue };
-        let looks_expired = recent_ms.is_some_and(|recent_ms| is_backup_marker_expired_at(object, recent_ms));
+        let Some(activity) = Activity::from_marker_key(key) else {
+            continue;
+        };
+        let looks_expired =
+            recent_ms.is_some_and(|recent_ms| is_backup_marker_expired_at(object, recent_ms));
         if looks_expired && is_backup_marker_abandoned(repository, key, object, &objects).await? {
             delete_object_or_warn(repository, key).await;
         } else {
@@ -147,7 +172,10 @@ pub(crate) async fn list_markers_of_running_backup_operations(
         }
     }
 
-    for key in objects.keys().filter(|key| key.ends_with(NOTE_SUFFIX) && !current_notes.contains(key)) {
+    for key in objects
+        .keys()
+        .filter(|key| key.ends_with(NOTE_SUFFIX) && !current_notes.contains(key))
+    {
         delete_object_or_warn(repository, key).await;
     }
     Ok(running)
@@ -174,8 +202,9 @@ async fn is_backup_marker_abandoned(
     listed: &BTreeMap<String, ObjectInfo>,
 ) -> Result<bool, Failure> {
     let note_key = key_of_backup_marker_expiry_record(key, marker);
-    if let Some(note) =
-        listed.get(&note_key).filter(|note| is_backup_marker_expired_at(marker, note.modified_ms))
+    if let Some(note) = listed
+        .get(&note_key)
+        .filter(|note| is_backup_marker_expired_at(marker, note.modified_ms))
     {
         // Read the object storage's current time from a newly written probe object. The
         // modification time of an existing object is unreliable, because the storage's clock may
@@ -184,10 +213,14 @@ async fn is_backup_marker_abandoned(
         let current = repository.list_objects(BACKUPS).await?;
         delete_object_or_warn(repository, CLOCK_PROBE).await;
 
-        let is_renewed = current.get(key).is_some_and(|current| current.modified_ms != marker.modified_ms);
+        let is_renewed = current
+            .get(key)
+            .is_some_and(|current| current.modified_ms != marker.modified_ms);
         // Another process may have deleted the clock probe object, in which case the current time
         // is unknown.
-        let Some(probe) = current.get(CLOCK_PROBE) else { return Ok(false) };
+        let Some(probe) = current.get(CLOCK_PROBE) else {
+            return Ok(false);
+        };
         if let Ok(waited_ms) = u64::try_from(probe.modified_ms - note.modified_ms) {
             return Ok(!is_renewed && Duration::from_millis(waited_ms) >= GRACE_PERIOD);
         }

@@ -10,7 +10,9 @@ use futures::future::try_join_all;
 use model::Failure;
 
 use crate::catalog::Catalog;
-use crate::manifest::{BACKUPS, GROUPS, Header, ObjectKind, backup_manifest_key, backup_name_from_key};
+use crate::manifest::{
+    BACKUPS, GROUPS, Header, ObjectKind, backup_manifest_key, backup_name_from_key,
+};
 use crate::marker::{self, Activity, Marker};
 use crate::repository::StoredManifest;
 use crate::{CONCURRENCY, Repository};
@@ -23,41 +25,66 @@ impl Repository {
     /// Keeps the newest `keep` backups up to and including `latest` (all if `keep` is 0), and
     /// deletes the cluster's older backups. Returns the names of the deleted backups.
     pub async fn prune_backups(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
-        let deleted = if keep == 0 { Vec::new() } else { self.delete_old_manifests(latest, keep).await? };
+        let deleted = if keep == 0 {
+            Vec::new()
+        } else {
+            self.delete_old_manifests(latest, keep).await?
+        };
 
         let (backups, unused) = self.find_unreferenced_backup_objects().await?;
         if !unused.is_empty() {
-            let marker = Marker::create_auto_renewed_marker(self, &Activity::Prune, &unused).await?;
-            let result = self.delete_unreferenced_backup_objects(&marker, &backups, &unused).await;
+            let marker =
+                Marker::create_auto_renewed_marker(self, &Activity::Prune, &unused).await?;
+            let result = self
+                .delete_unreferenced_backup_objects(&marker, &backups, &unused)
+                .await;
             marker.delete_marker().await;
             result?;
         }
         Ok(deleted)
     }
 
-    async fn delete_old_manifests(&self, latest: &str, keep: usize) -> Result<Vec<String>, Failure> {
+    async fn delete_old_manifests(
+        &self,
+        latest: &str,
+        keep: usize,
+    ) -> Result<Vec<String>, Failure> {
         let backups = Catalog::read_backup_catalog(self).await?.backups;
         // If the backup `latest` is missing, a newer backup's pruning has already deleted it.
         let Some(position) = backups.iter().position(|entry| entry.name == latest) else {
             return Ok(Vec::new());
         };
 
-        let Header { cluster_id, sequence, .. } = &backups[position].header;
-        let mut old: Vec<_> =
-            backups[..=position].iter().filter(|entry| entry.header.cluster_id == *cluster_id).collect();
+        let Header {
+            cluster_id,
+            sequence,
+            ..
+        } = &backups[position].header;
+        let mut old: Vec<_> = backups[..=position]
+            .iter()
+            .filter(|entry| entry.header.cluster_id == *cluster_id)
+            .collect();
         old.truncate(old.len().saturating_sub(keep));
         // Keep backups that ran concurrently with `latest`, because they may have newer samples of
         // some shards.
         old.retain(|entry| entry.header.sequence < *sequence);
 
         let running =
-            marker::list_markers_of_running_backup_operations(self, &backup_manifest_key(latest)).await?;
+            marker::list_markers_of_running_backup_operations(self, &backup_manifest_key(latest))
+                .await?;
         let mut deleted = Vec::new();
         for entry in old {
-            if running.iter().any(|(_, activity)| *activity == Activity::Restore(entry.name.clone())) {
-                tracing::warn!(backup = entry.name, "keeping an old backup while it is being restored");
+            if running
+                .iter()
+                .any(|(_, activity)| *activity == Activity::Restore(entry.name.clone()))
+            {
+                tracing::warn!(
+                    backup = entry.name,
+                    "keeping an old backup while it is being restored"
+                );
             } else {
-                self.delete_object(&backup_manifest_key(&entry.name)).await?;
+                self.delete_object(&backup_manifest_key(&entry.name))
+                    .await?;
                 deleted.push(entry.name.clone());
             }
         }
@@ -75,13 +102,18 @@ impl Repository {
     }
 
     /// Returns the names of the backups, and the keys of the objects that none of them references.
-    async fn find_unreferenced_backup_objects(&self) -> Result<(HashSet<String>, Vec<String>), Failure> {
+    async fn find_unreferenced_backup_objects(
+        &self,
+    ) -> Result<(HashSet<String>, Vec<String>), Failure> {
         let mut backups = HashSet::new();
         let mut used = HashSet::new();
         for name in self.list_manifest_names().await? {
             match self.read_manifest(&name).await? {
                 StoredManifest::Intact(manifest) => used.extend(
-                    manifest.day_files_and_snapshot_records().iter().map(|content| content.content_hash()),
+                    manifest
+                        .day_files_and_snapshot_records()
+                        .iter()
+                        .map(|content| content.content_hash()),
                 ),
                 // Delete no objects, because a corrupt backup manifest may reference any of them
                 // and may still be recoverable: the read may have been faulty, or an intact earlier
@@ -102,7 +134,8 @@ impl Repository {
 
         let mut unused: Vec<String> = self.list_objects(GROUPS).await?.into_keys().collect();
         unused.retain(|key| {
-            ObjectKind::from_object_key(key).is_some_and(|object| !used.contains(&object.content_hash()))
+            ObjectKind::from_object_key(key)
+                .is_some_and(|object| !used.contains(&object.content_hash()))
         });
         Ok((backups, unused))
     }
@@ -114,7 +147,10 @@ impl Repository {
         unused: &[String],
     ) -> Result<(), Failure> {
         for batch in unused.chunks(DELETE_BATCH_SIZE) {
-            if let Some(other) = self.find_concurrent_backup_or_restore(marker, backups).await? {
+            if let Some(other) = self
+                .find_concurrent_backup_or_restore(marker, backups)
+                .await?
+            {
                 tracing::warn!(
                     other,
                     "another backup or restore may need the unused objects; a later backup deletes them"
@@ -145,6 +181,10 @@ impl Repository {
 
         // List the backup manifests again: a listing is not atomic, so a single listing could miss
         // both the in-progress marker and the manifest of a backup that is just finishing.
-        Ok(self.list_manifest_names().await?.into_iter().find(|name| !backups.contains(name)))
+        Ok(self
+            .list_manifest_names()
+            .await?
+            .into_iter()
+            .find(|name| !backups.contains(name)))
     }
 }

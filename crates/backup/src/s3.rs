@@ -33,8 +33,14 @@ pub(crate) struct S3Store {
 
 impl S3Store {
     pub(crate) fn open(config: &S3Config) -> Result<Self, String> {
-        let segments = config.prefix.split('/').filter(|segment| !segment.is_empty());
-        if segments.clone().any(|segment| matches!(segment, "." | "..")) {
+        let segments = config
+            .prefix
+            .split('/')
+            .filter(|segment| !segment.is_empty());
+        if segments
+            .clone()
+            .any(|segment| matches!(segment, "." | ".."))
+        {
             return Err("the prefix must not contain the segments . and ..".to_owned());
         }
 
@@ -51,9 +57,16 @@ impl S3Store {
     }
 
     fn build_object_request(&self, method: Method, key: &str) -> S3Request {
-        let path =
-            format!("{}{key}", self.prefix).split('/').map(percent_encode).collect::<Vec<_>>().join("/");
-        S3Request { method, target: format!("/{path}"), ..S3Request::default() }
+        let path = format!("{}{key}", self.prefix)
+            .split('/')
+            .map(percent_encode)
+            .collect::<Vec<_>>()
+            .join("/");
+        S3Request {
+            method,
+            target: format!("/{path}"),
+            ..S3Request::default()
+        }
     }
 
     fn parse_listing_entry(&self, entry: &Value) -> Option<(String, ObjectInfo)> {
@@ -68,18 +81,30 @@ impl S3Store {
 impl Store for S3Store {
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
         let prefix = percent_encode(&format!("{}{directory}/", self.prefix));
-        let mut parameters = if self.list_objects_v1 { "" } else { "&list-type=2" }.to_owned();
+        let mut parameters = if self.list_objects_v1 {
+            ""
+        } else {
+            "&list-type=2"
+        }
+        .to_owned();
         let mut objects = BTreeMap::new();
 
         loop {
-            let request =
-                S3Request { target: format!("?prefix={prefix}{parameters}"), ..S3Request::default() };
-            let body = self.client.send_with_retries(&request).await?.ok_or("the bucket does not exist")?;
+            let request = S3Request {
+                target: format!("?prefix={prefix}{parameters}"),
+                ..S3Request::default()
+            };
+            let body = self
+                .client
+                .send_with_retries(&request)
+                .await?
+                .ok_or("the bucket does not exist")?;
             let page = xml::parse_xml_to_json(&String::from_utf8_lossy(&body))?;
             let entries = xml::xml_elements_at_path(&page, "/Contents");
             for entry in entries {
-                let (key, info) =
-                    self.parse_listing_entry(entry).ok_or("the listing has an invalid entry")?;
+                let (key, info) = self
+                    .parse_listing_entry(entry)
+                    .ok_or("the listing has an invalid entry")?;
                 objects.insert(key, info);
             }
 
@@ -90,28 +115,39 @@ impl Store for S3Store {
                 Some("true") => {}
                 _ => return Err("the response is not a listing".to_owned()),
             }
-            let next = next_s3_listing_page_parameters(&page, entries).filter(|next| *next != parameters);
+            let next =
+                next_s3_listing_page_parameters(&page, entries).filter(|next| *next != parameters);
             parameters = next.ok_or("the listing is truncated and cannot be continued")?;
         }
     }
 
     async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
-        let request =
-            S3Request { headers: self.get_headers.clone(), ..self.build_object_request(Method::GET, key) };
+        let request = S3Request {
+            headers: self.get_headers.clone(),
+            ..self.build_object_request(Method::GET, key)
+        };
         self.client.send_with_retries(&request).await
     }
 
     async fn put(&self, key: &str, body: Bytes) -> Result<(), String> {
         let mut headers = self.put_headers.clone();
         if self.send_content_md5 {
-            headers::insert_sensitive_header(&mut headers, "content-md5", &headers::md5_base64(&body))?;
+            headers::insert_sensitive_header(
+                &mut headers,
+                "content-md5",
+                &headers::md5_base64(&body),
+            )?;
         }
         if let Some(algorithm) = self.checksum {
             let (name, value) = checksum::checksum_header(algorithm, &body);
             headers::insert_sensitive_header(&mut headers, name, &value)?;
         }
 
-        let request = S3Request { headers, body, ..self.build_object_request(Method::PUT, key) };
+        let request = S3Request {
+            headers,
+            body,
+            ..self.build_object_request(Method::PUT, key)
+        };
         self.client
             .send_with_retries(&request)
             .await?
@@ -120,7 +156,10 @@ impl Store for S3Store {
     }
 
     async fn delete(&self, key: &str) -> Result<(), String> {
-        self.client.send_with_retries(&self.build_object_request(Method::DELETE, key)).await.map(drop)
+        self.client
+            .send_with_retries(&self.build_object_request(Method::DELETE, key))
+            .await
+            .map(drop)
     }
 }
 
@@ -129,7 +168,10 @@ impl Store for S3Store {
 fn next_s3_listing_page_parameters(page: &Value, entries: &[Value]) -> Option<String> {
     let field = |name: &str| page[name].as_str().filter(|text| !text.is_empty());
     if let Some(token) = field("NextContinuationToken") {
-        return Some(format!("&list-type=2&continuation-token={}", percent_encode(token)));
+        return Some(format!(
+            "&list-type=2&continuation-token={}",
+            percent_encode(token)
+        ));
     }
     let marker = field("NextMarker").or_else(|| entries.last()?["Key"].as_str())?;
     Some(format!("&marker={}", percent_encode(marker)))

@@ -43,7 +43,8 @@ pub struct BackupSchedule {
 
 /// Builds a destination from a URL and an object storage configuration file. Also returns the keys
 /// of the file that have no effect.
-pub type LoadDestination = fn(Option<&str>, Option<&Path>) -> Result<(Destination, Vec<String>), String>;
+pub type LoadDestination =
+    fn(Option<&str>, Option<&Path>) -> Result<(Destination, Vec<String>), String>;
 
 #[derive(Default)]
 struct BackupMetrics {
@@ -97,7 +98,9 @@ impl BackupMetrics {
     }
 
     fn set_last_successful_backup_metric(&self, trigger: BackupTrigger, ms: i64) {
-        self.last_success.get_or_create(&[("trigger", trigger.as_str())]).set(ms / 1000);
+        self.last_success
+            .get_or_create(&[("trigger", trigger.as_str())])
+            .set(ms / 1000);
     }
 }
 
@@ -120,7 +123,13 @@ impl BackupScheduler {
         clock: Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
-        Self { replication, is_storage_node, load_destination, clock, metrics: BackupMetrics::new(registry) }
+        Self {
+            replication,
+            is_storage_node,
+            load_destination,
+            clock,
+            metrics: BackupMetrics::new(registry),
+        }
     }
 
     /// Waits for [`CHECK_INTERVAL`], updates the metrics, and returns the active schedule if this
@@ -136,7 +145,11 @@ impl BackupScheduler {
             }
         }
         let schedule = active_schedule();
-        self.metrics.interval.set(schedule.as_ref().map_or(0, |schedule| schedule.interval_ms / 1000));
+        self.metrics.interval.set(
+            schedule
+                .as_ref()
+                .map_or(0, |schedule| schedule.interval_ms / 1000),
+        );
         schedule.filter(|_| self.is_storage_node)
     }
 
@@ -193,19 +206,27 @@ impl BackupScheduler {
     /// there is none.
     async fn last_backup_time(&self, destination: &Destination) -> Result<i64, Failure> {
         let identity = destination.credential_independent_id();
-        let last = self.replication.last_backup_time(BackupTrigger::Schedule)?.unwrap_or(0);
+        let last = self
+            .replication
+            .last_backup_time(BackupTrigger::Schedule)?
+            .unwrap_or(0);
         let last = match self.replication.backup_destination()? {
             Some(recorded) if recorded == identity => return Ok(last),
             // Earlier Isobar versions recorded the time of the last backup but not its destination.
             // Trust that time only if the current destination contains backups.
             None if last != 0
-                && !Repository::open_or_create(destination)?.list_backups().await?.is_empty() =>
+                && !Repository::open_or_create(destination)?
+                    .list_backups()
+                    .await?
+                    .is_empty() =>
             {
                 last
             }
             _ => 0,
         };
-        self.replication.record_backup_destination(&identity, last).await?;
+        self.replication
+            .record_backup_destination(&identity, last)
+            .await?;
         Ok(last)
     }
 
@@ -218,7 +239,9 @@ impl BackupScheduler {
         let now = self.replication.cluster_wall_clock().now_ms();
         // Use the absolute difference, because a last backup time far in the future was recorded by
         // a wrong clock.
-        if self.last_backup_time(&destination).await?.abs_diff(now) < schedule.interval_ms.unsigned_abs() {
+        if self.last_backup_time(&destination).await?.abs_diff(now)
+            < schedule.interval_ms.unsigned_abs()
+        {
             return Ok(());
         }
 
@@ -227,16 +250,34 @@ impl BackupScheduler {
         let repository = Repository::open_or_create(&destination)?;
         let verify_share = f64::from(schedule.verify_percent) / 100.0;
         let mut on_progress = self.backup_progress_reporter();
-        let done =
-            create_backup(&*self.replication, &repository, now, verify_share, &mut on_progress).await?;
-        tracing::info!(backup = done.progress.name, "backup complete: {}", done.progress);
-        self.replication.record_backup(BackupTrigger::Schedule).await?;
+        let done = create_backup(
+            &*self.replication,
+            &repository,
+            now,
+            verify_share,
+            &mut on_progress,
+        )
+        .await?;
+        tracing::info!(
+            backup = done.progress.name,
+            "backup complete: {}",
+            done.progress
+        );
+        self.replication
+            .record_backup(BackupTrigger::Schedule)
+            .await?;
 
-        for name in repository.prune_backups(&done.progress.name, schedule.keep).await? {
+        for name in repository
+            .prune_backups(&done.progress.name, schedule.keep)
+            .await?
+        {
             tracing::info!(backup = name, "deleted an old backup");
         }
 
-        for problem in done.verify_other_backups(&repository, &mut on_progress).await? {
+        for problem in done
+            .verify_other_backups(&repository, &mut on_progress)
+            .await?
+        {
             tracing::error!(problem, "an older backup is corrupt and cannot be repaired");
             self.metrics.corruptions.inc();
         }
@@ -247,9 +288,15 @@ impl BackupScheduler {
         let mut last_logged = self.clock.monotonic_time();
         let mut counted = BackupProgress::default();
         move |progress| {
-            self.metrics.uploaded_bytes.inc_by(progress.bytes - counted.bytes);
-            self.metrics.verified_bytes.inc_by(progress.verified_bytes - counted.verified_bytes);
-            self.metrics.corruptions.inc_by(progress.corrupt_objects - counted.corrupt_objects);
+            self.metrics
+                .uploaded_bytes
+                .inc_by(progress.bytes - counted.bytes);
+            self.metrics
+                .verified_bytes
+                .inc_by(progress.verified_bytes - counted.verified_bytes);
+            self.metrics
+                .corruptions
+                .inc_by(progress.corrupt_objects - counted.corrupt_objects);
             counted.clone_from(progress);
 
             if self.clock.monotonic_time() >= last_logged + PROGRESS_INTERVAL {

@@ -55,15 +55,25 @@ fn parse_object_key_as_path(key: &str) -> Result<object_store::path::Path, Strin
 #[async_trait::async_trait]
 impl Store for DirectoryStore {
     async fn list(&self, directory: &str) -> Result<BTreeMap<String, ObjectInfo>, String> {
-        let objects = self.0.list(Some(&parse_object_key_as_path(directory)?)).map_ok(|object| {
-            let info = ObjectInfo { size: object.size, modified_ms: object.last_modified.timestamp_millis() };
-            (object.location.to_string(), info)
-        });
-        objects.try_collect().await.map_err(|error| error.to_string())
+        let objects = self
+            .0
+            .list(Some(&parse_object_key_as_path(directory)?))
+            .map_ok(|object| {
+                let info = ObjectInfo {
+                    size: object.size,
+                    modified_ms: object.last_modified.timestamp_millis(),
+                };
+                (object.location.to_string(), info)
+            });
+        objects
+            .try_collect()
+            .await
+            .map_err(|error| error.to_string())
     }
 
     async fn get(&self, key: &str) -> Result<Option<Bytes>, String> {
-        let Some(object) = none_if_not_found(self.0.get(&parse_object_key_as_path(key)?).await)? else {
+        let Some(object) = none_if_not_found(self.0.get(&parse_object_key_as_path(key)?).await)?
+        else {
             return Ok(None);
         };
         none_if_not_found(object.bytes().await)

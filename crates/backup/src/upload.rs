@@ -49,7 +49,9 @@ impl CompleteBackup {
         repository: &Repository,
         on_progress: &mut OnProgress<'_>,
     ) -> Result<Vec<String>, Failure> {
-        self.verifier.describe_other_unrestorable_backups(repository, &mut self.progress, on_progress).await
+        self.verifier
+            .describe_other_unrestorable_backups(repository, &mut self.progress, on_progress)
+            .await
     }
 }
 
@@ -64,14 +66,20 @@ pub async fn create_backup(
     on_progress: &mut OnProgress<'_>,
 ) -> Result<CompleteBackup, Failure> {
     let BackupPlan { cluster_id, groups } = source.fetch_cluster_identity_and_raft_groups().await?;
-    let name =
-        format!("{}-{:08x}", manifest::backup_name_prefix(now_ms), RandomState::new().hash_one(0) as u32);
+    let name = format!(
+        "{}-{:08x}",
+        manifest::backup_name_prefix(now_ms),
+        RandomState::new().hash_one(0) as u32
+    );
 
     // Check that the destination can be listed before writing anything to it.
     repository.list_objects(manifest::BACKUPS).await?;
-    let marker =
-        Marker::create_auto_renewed_marker(repository, &Activity::Backup(Some(cluster_id.clone())), &[])
-            .await?;
+    let marker = Marker::create_auto_renewed_marker(
+        repository,
+        &Activity::Backup(Some(cluster_id.clone())),
+        &[],
+    )
+    .await?;
 
     let backup = Box::pin(async {
         let running = marker.list_markers_of_other_processes().await?;
@@ -79,7 +87,9 @@ pub async fn create_backup(
         catalog.log_corrupt_manifests();
         reject_backup_repository_of_other_cluster(repository, &catalog, &running, &cluster_id)?;
 
-        let running_backups = running.iter().filter(|(_, activity)| matches!(activity, Activity::Backup(_)));
+        let running_backups = running
+            .iter()
+            .filter(|(_, activity)| matches!(activity, Activity::Backup(_)));
         let mut header = catalog.header_for_next_backup(cluster_id, running_backups.count());
         let verifier = Verifier::new(header.verify_position, verify_fraction);
         header.verify_position = verifier.first_object_hash_for_next_backup_to_verify();
@@ -91,11 +101,20 @@ pub async fn create_backup(
             verifier,
             corrupt: HashSet::new(),
             requests: JoinSet::new(),
-            progress: BackupProgress { name, groups: (0, groups.len()), ..BackupProgress::default() },
+            progress: BackupProgress {
+                name,
+                groups: (0, groups.len()),
+                ..BackupProgress::default()
+            },
             on_progress,
         };
-        upload.upload_raft_groups_and_manifest(Manifest::new(header), groups).await?;
-        Ok(CompleteBackup { progress: upload.progress, verifier: upload.verifier })
+        upload
+            .upload_raft_groups_and_manifest(Manifest::new(header), groups)
+            .await?;
+        Ok(CompleteBackup {
+            progress: upload.progress,
+            verifier: upload.verifier,
+        })
     });
     let result = backup.await;
     marker.delete_marker().await;
@@ -112,12 +131,13 @@ fn reject_backup_repository_of_other_cluster(
 ) -> Result<(), Failure> {
     let is_foreign = match catalog.backups.last() {
         Some(newest) => newest.header.cluster_id != cluster_id,
-        None if !catalog.corrupt_cluster_ids.is_empty() => {
-            !catalog.corrupt_cluster_ids.iter().any(|owner| cluster_ids_nearly_match(owner, cluster_id))
-        }
-        None => running
+        None if !catalog.corrupt_cluster_ids.is_empty() => !catalog
+            .corrupt_cluster_ids
             .iter()
-            .any(|(_, activity)| matches!(activity, Activity::Backup(Some(id)) if id != cluster_id)),
+            .any(|owner| cluster_ids_nearly_match(owner, cluster_id)),
+        None => running.iter().any(
+            |(_, activity)| matches!(activity, Activity::Backup(Some(id)) if id != cluster_id),
+        ),
     };
 
     if is_foreign {
@@ -162,10 +182,14 @@ impl Upload<'_, '_> {
 
         for attempt in 0..=REPAIR_ATTEMPTS {
             self.corrupt = self.find_corrupt_backup_objects(&manifest).await?;
-            let Some(first) = self.corrupt.iter().next() else { break };
+            let Some(first) = self.corrupt.iter().next() else {
+                break;
+            };
             if attempt == REPAIR_ATTEMPTS {
                 let reason = "it is still corrupt or missing after it was uploaded again";
-                return Err(self.repository.operation_error("store", &first.to_string(), &reason));
+                return Err(self
+                    .repository
+                    .operation_error("store", &first.to_string(), &reason));
             }
             self.reupload_corrupt_raft_groups(&mut manifest).await?;
         }
@@ -173,12 +197,16 @@ impl Upload<'_, '_> {
         // Verify the uploaded manifest by reading it back, because older backups are deleted once
         // it exists.
         let key = manifest::backup_manifest_key(&self.progress.name);
-        let json = manifest.encode().map_err(|error| Failure::internal(error.to_string()))?;
+        let json = manifest
+            .encode()
+            .map_err(|error| Failure::internal(error.to_string()))?;
         self.repository.put_object(&key, json.clone()).await?;
         match self.repository.get_object(&key).await? {
-            Some(stored) if stored != json => {
-                Err(self.repository.operation_error("store", &key, &"it was read back with other content"))
-            }
+            Some(stored) if stored != json => Err(self.repository.operation_error(
+                "store",
+                &key,
+                &"it was read back with other content",
+            )),
             // If the manifest is missing, a newer backup has already pruned this backup, which is
             // not an error.
             _ => Ok(()),
@@ -206,10 +234,17 @@ impl Upload<'_, '_> {
 
     /// Waits for processes that began to prune old backups before this backup started, if they are
     /// deleting objects of `contents`. Such a process stops after its current batch of deletions.
-    async fn wait_for_concurrent_backup_pruning(&mut self, contents: &[Content]) -> Result<(), Failure> {
-        let needed: HashSet<u128> = contents.iter().map(|content| content.content_hash()).collect();
+    async fn wait_for_concurrent_backup_pruning(
+        &mut self,
+        contents: &[Content],
+    ) -> Result<(), Failure> {
+        let needed: HashSet<u128> = contents
+            .iter()
+            .map(|content| content.content_hash())
+            .collect();
         let is_needed = |key: &str| {
-            ObjectKind::from_object_key(key).is_some_and(|object| needed.contains(&object.content_hash()))
+            ObjectKind::from_object_key(key)
+                .is_some_and(|object| needed.contains(&object.content_hash()))
         };
         let deadline = tokio::time::Instant::now() + 2 * marker::MARKER_EXPIRY;
 
@@ -222,8 +257,16 @@ impl Upload<'_, '_> {
                 continue;
             }
 
-            tracing::warn!(marker = key, "waiting for another process that deletes objects of this backup");
-            while self.marker.list_markers_of_other_processes().await?.iter().any(|(other, _)| *other == key)
+            tracing::warn!(
+                marker = key,
+                "waiting for another process that deletes objects of this backup"
+            );
+            while self
+                .marker
+                .list_markers_of_other_processes()
+                .await?
+                .iter()
+                .any(|(other, _)| *other == key)
             {
                 if tokio::time::Instant::now() > deadline {
                     return Err(self.repository.operation_error(
@@ -238,7 +281,10 @@ impl Upload<'_, '_> {
         Ok(())
     }
 
-    async fn reupload_corrupt_raft_groups(&mut self, manifest: &mut Manifest) -> Result<(), Failure> {
+    async fn reupload_corrupt_raft_groups(
+        &mut self,
+        manifest: &mut Manifest,
+    ) -> Result<(), Failure> {
         for content in &self.corrupt {
             tracing::warn!(object = %content, "an object is corrupt or missing; exporting its group again");
             self.progress.corrupt_objects += 1;
@@ -251,7 +297,10 @@ impl Upload<'_, '_> {
             // Always upload the meta group again: it comes last, and its copy in the backup must
             // not be older than that of any shard.
             if group == Subject::Meta.raft_group_number()
-                || self.corrupt.iter().any(|content| content.raft_group_id() == group)
+                || self
+                    .corrupt
+                    .iter()
+                    .any(|content| content.raft_group_id() == group)
             {
                 *uploaded = self.upload_raft_group_with_retries(group).await?;
             }
@@ -259,7 +308,10 @@ impl Upload<'_, '_> {
         Ok(())
     }
 
-    async fn upload_raft_group_with_retries(&mut self, group: u64) -> Result<GroupManifest, Failure> {
+    async fn upload_raft_group_with_retries(
+        &mut self,
+        group: u64,
+    ) -> Result<GroupManifest, Failure> {
         let mut delays = RETRY_DELAYS_SECONDS.into_iter();
         loop {
             let uploaded = self.upload_raft_group(group).await;
@@ -275,9 +327,13 @@ impl Upload<'_, '_> {
     }
 
     /// Lists the hashes of the Raft group's snapshot messages and day files that the backup
-    /// repository already has in whole or in part, in the form that `export_raft_group_snapshot` expects.
+    /// repository already has in whole or in part, in the form that `export_raft_group_snapshot`
+    /// expects.
     async fn list_hashes_in_backup_repository(&mut self, group: u64) -> Result<Vec<u128>, Failure> {
-        let stored = self.repository.list_objects(&format!("{GROUPS}/{group}")).await?;
+        let stored = self
+            .repository
+            .list_objects(&format!("{GROUPS}/{group}"))
+            .await?;
         let hashes = stored.keys().filter_map(|key| {
             let content = match ObjectKind::from_object_key(key)? {
                 ObjectKind::Records(hash) => Content::Records(group, hash),
@@ -299,7 +355,10 @@ impl Upload<'_, '_> {
             .source
             .export_raft_group_snapshot(group, self.list_hashes_in_backup_repository(group).await?)
             .await?;
-        let mut manifest = GroupManifest { group, ..GroupManifest::default() };
+        let mut manifest = GroupManifest {
+            group,
+            ..GroupManifest::default()
+        };
         let mut part = Vec::new();
         let mut reused = Vec::new();
 
@@ -311,7 +370,8 @@ impl Upload<'_, '_> {
                     manifest.records.push(PieceName(hash));
                 }
                 Piece::Records(hash) => {
-                    self.spawn_upload(manifest::snapshot_records_object_key(group, hash), piece).await?;
+                    self.spawn_upload(manifest::snapshot_records_object_key(group, hash), piece)
+                        .await?;
                     manifest.records.push(PieceName(hash));
                 }
                 Piece::File(id, offset, bytes) if offset % PART_BYTES == part.len() as u64 => {
@@ -331,19 +391,26 @@ impl Upload<'_, '_> {
                     for content in reused.into_iter().rev().take(ALWAYS_VERIFIED_PIECES) {
                         self.verifier.force_object_verification(content);
                     }
-                    return Ok(GroupManifest { end: BASE64_STANDARD.encode(&piece), ..manifest });
+                    return Ok(GroupManifest {
+                        end: BASE64_STANDARD.encode(&piece),
+                        ..manifest
+                    });
                 }
                 Piece::File(..) | Piece::End(_) => break,
             }
         }
-        Err(Failure::new(Code::Unavailable, format!("the export of group {group} is incomplete")))
+        Err(Failure::new(
+            Code::Unavailable,
+            format!("the export of group {group} is incomplete"),
+        ))
     }
 
     async fn spawn_upload(&mut self, key: String, bytes: Vec<u8>) -> Result<(), Failure> {
         self.wait_for_uploads(CONCURRENCY - 1).await?;
         let repository = self.repository.clone();
         let size = bytes.len() as u64;
-        self.requests.spawn(async move { repository.put_object(&key, bytes).await.map(|()| size) });
+        self.requests
+            .spawn(async move { repository.put_object(&key, bytes).await.map(|()| size) });
         Ok(())
     }
 
@@ -352,7 +419,8 @@ impl Upload<'_, '_> {
         while self.requests.len() > max_in_flight
             && let Some(joined) = self.requests.join_next().await
         {
-            self.progress.bytes += joined.map_err(|error| Failure::internal(error.to_string()))??;
+            self.progress.bytes +=
+                joined.map_err(|error| Failure::internal(error.to_string()))??;
             (self.on_progress)(&self.progress);
         }
         Ok(())

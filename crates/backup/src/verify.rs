@@ -32,7 +32,12 @@ impl Verifier {
     /// beginning at `start`.
     pub(crate) fn new(start: u32, fraction: f64) -> Self {
         let length = (fraction * 2f64.powi(32)).ceil() as u64;
-        Self { start, length, required: HashSet::new(), results: HashMap::new() }
+        Self {
+            start,
+            length,
+            required: HashSet::new(),
+            results: HashMap::new(),
+        }
     }
 
     /// Returns the object hash at which the next backup starts verifying stored objects: the end of
@@ -49,7 +54,8 @@ impl Verifier {
     }
 
     fn needs_object_verification(&self, content: Content) -> bool {
-        let is_in_range = u64::from((content.content_hash() as u32).wrapping_sub(self.start)) < self.length;
+        let is_in_range =
+            u64::from((content.content_hash() as u32).wrapping_sub(self.start)) < self.length;
         (is_in_range || self.required.contains(&content)) && !self.results.contains_key(&content)
     }
 
@@ -64,10 +70,18 @@ impl Verifier {
         progress: &mut BackupProgress,
         on_progress: &mut OnProgress<'_>,
     ) -> Result<Vec<Content>, Failure> {
-        let selected: Vec<Content> =
-            contents.iter().copied().filter(|content| self.needs_object_verification(*content)).collect();
+        let selected: Vec<Content> = contents
+            .iter()
+            .copied()
+            .filter(|content| self.needs_object_verification(*content))
+            .collect();
         let mut results = stream::iter(selected)
-            .map(|content| async move { (content, verify_stored_content_hash(repository, content).await) })
+            .map(|content| async move {
+                (
+                    content,
+                    verify_stored_content_hash(repository, content).await,
+                )
+            })
             .buffer_unordered(CONCURRENCY);
         while let Some((content, size)) = results.next().await {
             let size = size?;
@@ -107,15 +121,20 @@ impl Verifier {
                 StoredManifest::Foreign | StoredManifest::Missing => continue,
             };
 
-            let corrupt =
-                self.find_corrupt_contents(repository, &stored, contents, progress, on_progress).await?;
+            let corrupt = self
+                .find_corrupt_contents(repository, &stored, contents, progress, on_progress)
+                .await?;
             // Another process may have pruned the backup in the meantime.
             if let Some(first) = corrupt.first()
-                && repository.get_object(&backup_manifest_key(name)).await?.is_some()
+                && repository
+                    .get_object(&backup_manifest_key(name))
+                    .await?
+                    .is_some()
             {
                 let count = corrupt.len();
-                problems
-                    .push(format!("backup {name} has {count} corrupt or missing objects, such as {first}"));
+                problems.push(format!(
+                    "backup {name} has {count} corrupt or missing objects, such as {first}"
+                ));
             }
         }
         Ok(problems)
@@ -135,7 +154,9 @@ async fn verify_stored_content_hash(
     let mut hasher = Box::new(Xxh3::new());
     let mut size = 0;
     for (key, _) in content.object_keys_and_offsets() {
-        let Some(bytes) = repository.get_object(&key).await? else { return Ok(None) };
+        let Some(bytes) = repository.get_object(&key).await? else {
+            return Ok(None);
+        };
         size += bytes.len() as u64;
         match content {
             Content::Records(_, hash) => {

@@ -36,13 +36,30 @@ struct ShardRequest {
 impl ShardRequest {
     fn to_select_request(&self) -> Option<SelectRequest> {
         let parse_matcher = |[name, op, value]: &[String; 3]| {
-            let ops = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::NotRegex];
-            Matcher::new(name, ops.into_iter().find(|candidate| candidate.as_str() == op)?, value).ok()
+            let ops = [
+                MatchOp::Equal,
+                MatchOp::NotEqual,
+                MatchOp::Regex,
+                MatchOp::NotRegex,
+            ];
+            Matcher::new(
+                name,
+                ops.into_iter().find(|candidate| candidate.as_str() == op)?,
+                value,
+            )
+            .ok()
         };
         Some(SelectRequest {
             tenant: TenantId::new(&self.tenant).ok()?,
-            matchers: self.matchers.iter().map(parse_matcher).collect::<Option<_>>()?,
-            range: TimeRange { after: self.range.0, until: self.range.1 },
+            matchers: self
+                .matchers
+                .iter()
+                .map(parse_matcher)
+                .collect::<Option<_>>()?,
+            range: TimeRange {
+                after: self.range.0,
+                until: self.range.1,
+            },
             budget: QueryBudget::unlimited(),
         })
     }
@@ -60,16 +77,36 @@ impl Explorer {
     pub fn start_cardinality_explorer(replication: &Arc<Replication>) -> Arc<Self> {
         let requests = FairSemaphore::new(CONCURRENCY);
         let scans = FairSemaphore::new(CONCURRENCY);
-        let explorer = Arc::new(Self { replication: Arc::downgrade(replication), requests, scans });
-        replication.coordinator().register_peer_request_handler(TOPIC, Arc::clone(&explorer) as _);
+        let explorer = Arc::new(Self {
+            replication: Arc::downgrade(replication),
+            requests,
+            scans,
+        });
+        replication
+            .coordinator()
+            .register_peer_request_handler(TOPIC, Arc::clone(&explorer) as _);
         explorer
     }
 
     /// Counts the series that match `request` across all shards. Fails if a shard is unavailable.
-    pub async fn count_series(&self, request: CardinalityRequest) -> Result<CardinalityReport, Failure> {
-        let CardinalityRequest { tenant, matchers, range, count_by, with_labels, with_bytes, focus } =
-            request;
-        let _permit = self.requests.request_permit(&tenant).wait_until_granted().await;
+    pub async fn count_series(
+        &self,
+        request: CardinalityRequest,
+    ) -> Result<CardinalityReport, Failure> {
+        let CardinalityRequest {
+            tenant,
+            matchers,
+            range,
+            count_by,
+            with_labels,
+            with_bytes,
+            focus,
+        } = request;
+        let _permit = self
+            .requests
+            .request_permit(&tenant)
+            .wait_until_granted()
+            .await;
         let shards = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
             .shard_map()
             .load()
@@ -83,13 +120,23 @@ impl Explorer {
                 .map(|m| [m.name(), m.match_op().as_str(), m.value()].map(str::to_owned))
                 .collect(),
             range: (range.after, range.until),
-            options: CountingOptions { count_by, with_labels, with_bytes, focus },
+            options: CountingOptions {
+                count_by,
+                with_labels,
+                with_bytes,
+                focus,
+            },
         };
 
         let count_shard = |shard: ShardId| {
-            self.count_series_on_any_replica(ShardRequest { shard: shard.0, ..request.clone() })
+            self.count_series_on_any_replica(ShardRequest {
+                shard: shard.0,
+                ..request.clone()
+            })
         };
-        let mut shard_results = futures::stream::iter(shards).map(count_shard).buffered(CONCURRENCY);
+        let mut shard_results = futures::stream::iter(shards)
+            .map(count_shard)
+            .buffered(CONCURRENCY);
         let mut sum = CardinalitySum::default();
         while let Some(shard_result) = shard_results.next().await.transpose()? {
             sum = run_on_blocking_thread(move || sum.add_shard_cardinality(shard_result)).await?;
@@ -97,7 +144,10 @@ impl Explorer {
         run_on_blocking_thread(|| sum.into_report()).await
     }
 
-    async fn count_series_on_any_replica(&self, request: ShardRequest) -> Result<ShardCardinality, Failure> {
+    async fn count_series_on_any_replica(
+        &self,
+        request: ShardRequest,
+    ) -> Result<ShardCardinality, Failure> {
         let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
         let mut reason = "it has no replica that is ready".to_owned();
         for node in replication.replica_nodes(ShardId(request.shard)) {
@@ -119,18 +169,29 @@ impl Explorer {
         }
 
         Err(Failure::unavailable(
-            format!("failed to count the series of shard {}: {reason}", request.shard),
+            format!(
+                "failed to count the series of shard {}: {reason}",
+                request.shard
+            ),
             RETRY_AFTER,
         ))
     }
 
-    async fn count_series_in_local_shard(&self, request: ShardRequest) -> Result<ShardCardinality, Failure> {
-        let selection =
-            request.to_select_request().ok_or_else(|| Failure::invalid("invalid tenant or selector"))?;
+    async fn count_series_in_local_shard(
+        &self,
+        request: ShardRequest,
+    ) -> Result<ShardCardinality, Failure> {
+        let selection = request
+            .to_select_request()
+            .ok_or_else(|| Failure::invalid("invalid tenant or selector"))?;
         let shard = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
             .wait_for_current_replica(ShardId(request.shard))
             .await?;
-        let permit = self.scans.request_permit(&selection.tenant).wait_until_granted().await;
+        let permit = self
+            .scans
+            .request_permit(&selection.tenant)
+            .wait_until_granted()
+            .await;
         run_on_blocking_thread(move || {
             let _permit = permit;
             ShardCardinality::count_shard_series(&shard, &selection, &request.options)
@@ -142,7 +203,9 @@ impl Explorer {
 impl Responder for Explorer {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            let tally = self.count_series_in_local_shard(decode_json_message(&request)?).await?;
+            let tally = self
+                .count_series_in_local_shard(decode_json_message(&request)?)
+                .await?;
             run_on_blocking_thread(move || encode_json_message(&tally)).await?
         })
     }

@@ -30,7 +30,9 @@ use serde::de::DeserializeOwned;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 fn upgrade_weak_ref_unless_node_is_stopping<T>(component: &Weak<T>) -> Result<Arc<T>, Failure> {
-    component.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
+    component
+        .upgrade()
+        .ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
 }
 
 /// Encodes a message for another node as JSON.

@@ -122,17 +122,36 @@ impl Limiter {
             is_over_memory: Gauge::default(),
         });
 
-        let help = "Series and metadata that a limit rejected, and samples that the rate limit deferred";
-        registry.register("isobar_tenant_limit_rejections", help, limiter.rejected.clone());
+        let help =
+            "Series and metadata that a limit rejected, and samples that the rate limit deferred";
+        registry.register(
+            "isobar_tenant_limit_rejections",
+            help,
+            limiter.rejected.clone(),
+        );
         let help = "Writes whose limits were checked without the usage of the whole cluster";
-        registry.register("isobar_tenant_limit_fallbacks", help, limiter.fallbacks.0.clone());
+        registry.register(
+            "isobar_tenant_limit_fallbacks",
+            help,
+            limiter.fallbacks.0.clone(),
+        );
         let help = "Series that were not created because they had only staleness markers";
-        registry.register("isobar_tenant_limit_lone_markers", help, limiter.lone_staleness_markers.clone());
+        registry.register(
+            "isobar_tenant_limit_lone_markers",
+            help,
+            limiter.lone_staleness_markers.clone(),
+        );
         let help = "Whether this node is above --ingest.memory-limit";
-        registry.register("isobar_ingest_memory_limit_exceeded", help, limiter.is_over_memory.clone());
+        registry.register(
+            "isobar_ingest_memory_limit_exceeded",
+            help,
+            limiter.is_over_memory.clone(),
+        );
         registry.register_collector(Box::new(metrics::UsageCollector(Arc::downgrade(&limiter))));
 
-        replication.coordinator().register_peer_request_handler(TOPIC, Arc::clone(&limiter) as _);
+        replication
+            .coordinator()
+            .register_peer_request_handler(TOPIC, Arc::clone(&limiter) as _);
         replication.coordinator().register_peer_request_handler(
             status::TOPIC,
             Arc::new(status::UsageResponder(Arc::downgrade(&limiter))),
@@ -141,7 +160,10 @@ impl Limiter {
 
         let background_limiter = Arc::clone(&limiter);
         tokio::spawn(async move {
-            while background_limiter.check_memory_and_report_shard_usage().is_ok() {
+            while background_limiter
+                .check_memory_and_report_shard_usage()
+                .is_ok()
+            {
                 tokio::time::sleep(TICK_INTERVAL).await;
             }
         });
@@ -161,7 +183,9 @@ impl Limiter {
         let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
         let now = self.clock.monotonic_time();
         self.check_memory_limit(&replication)?;
-        self.growth_sketches.lock().retain(|_, sketch| !sketch.is_expired(now));
+        self.growth_sketches
+            .lock()
+            .retain(|_, sketch| !sketch.is_expired(now));
         self.pressure_allowance.lock().reset_allowance_if_due(now);
 
         let mut led_shards = self.led_shards.lock();
@@ -173,13 +197,20 @@ impl Limiter {
             tokio::spawn(async move {
                 // Give up if the shard's series counts stay locked: the next periodic check tries
                 // again, and these reporting tasks must not pile up behind a slow request.
-                let account =
-                    tokio::time::timeout(REQUEST_TIMEOUT / 2, Arc::clone(&led.account).lock_owned()).await;
+                let account = tokio::time::timeout(
+                    REQUEST_TIMEOUT / 2,
+                    Arc::clone(&led.account).lock_owned(),
+                )
+                .await;
                 let Ok(account) = account else { return };
-                if let Err(error) = limiter.report_shard_usage(account, &led.known, &shard, term).await {
+                if let Err(error) = limiter
+                    .report_shard_usage(account, &led.known, &shard, term)
+                    .await
+                {
                     tracing::warn!(shard = shard.id().0, %error, "failed to count the active series");
-                } else if let Err(error) =
-                    limiter.save_which_series_rules_or_scrapes_write(&led, shard.id()).await
+                } else if let Err(error) = limiter
+                    .save_which_series_rules_or_scrapes_write(&led, shard.id())
+                    .await
                 {
                     tracing::info!(shard = shard.id().0, %error, "failed to save the origins of series");
                 }
@@ -209,8 +240,10 @@ impl Limiter {
 
     fn record_fallback_to_local_limits(&self, error: &Failure) {
         self.fallbacks.0.inc();
-        if let Some(writes) =
-            self.fallbacks.1.record_events_and_take_count_to_log(1, tokio::time::Instant::now().into_std())
+        if let Some(writes) = self
+            .fallbacks
+            .1
+            .record_events_and_take_count_to_log(1, tokio::time::Instant::now().into_std())
         {
             tracing::warn!(writes, %error, "the cluster's usage of tenant limits is unavailable; enforcing local shares");
         }
@@ -234,17 +267,23 @@ impl Limiter {
                     .await?,
             )
         };
-        let timed_out = |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
-        tokio::time::timeout(REQUEST_TIMEOUT, response).await.map_err(timed_out)?
+        let timed_out =
+            |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
+        tokio::time::timeout(REQUEST_TIMEOUT, response)
+            .await
+            .map_err(timed_out)?
     }
 
     /// Locks the usage ledger, and resets it if the meta group's Raft term has changed. Fails
     /// unless this node leads the meta group.
     fn lock_tenant_usage_ledger(&self) -> Result<MutexGuard<'_, Ledger>, Failure> {
         let replication = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?;
-        let local_leader = replication.meta_leader().filter(|(node, _)| *node == replication.node_id());
-        let (_, term) = local_leader
-            .ok_or_else(|| Failure::unavailable("the meta group has another leader", RETRY_AFTER))?;
+        let local_leader = replication
+            .meta_leader()
+            .filter(|(node, _)| *node == replication.node_id());
+        let (_, term) = local_leader.ok_or_else(|| {
+            Failure::unavailable("the meta group has another leader", RETRY_AFTER)
+        })?;
 
         let mut ledger = self.ledger.lock();
         if ledger.term < term {
@@ -255,10 +294,12 @@ impl Limiter {
 
     async fn handle_peer_limit_request(&self, request: Request) -> Result<Vec<u64>, Failure> {
         match request {
-            Request::Report(from, counts) => {
-                self.lock_tenant_usage_ledger()?.replace_shard_series_counts(from, counts)?
+            Request::Report(from, counts) => self
+                .lock_tenant_usage_ledger()?
+                .replace_shard_series_counts(from, counts)?,
+            Request::Reserve(reservation) => {
+                return self.reserve_capacity_for_new_series(&reservation).await;
             }
-            Request::Reserve(reservation) => return self.reserve_capacity_for_new_series(&reservation).await,
             Request::Samples(tenant, claim) => {
                 let wait = self
                     .lock_tenant_usage_ledger()?
@@ -269,18 +310,29 @@ impl Limiter {
                     .take_tokens(claim, self.clock.monotonic_time());
                 return Ok(wait.into_iter().collect());
             }
-            Request::Memory(node, description) => self.record_memory_pressure(NodeId(node), description),
+            Request::Memory(node, description) => {
+                self.record_memory_pressure(NodeId(node), description)
+            }
         }
         Ok(Vec::new())
     }
 
-    async fn reserve_capacity_for_new_series(&self, request: &Reservation) -> Result<Vec<u64>, Failure> {
+    async fn reserve_capacity_for_new_series(
+        &self,
+        request: &Reservation,
+    ) -> Result<Vec<u64>, Failure> {
         let tenant = request.tenant.as_str();
         let shards = self.shard_count()?;
         let now = self.clock.monotonic_time();
-        let Some((_, limit)) = request.claims.scopes.iter().find(|(scope, _)| *scope == Scope::CreatedToday)
+        let Some((_, limit)) = request
+            .claims
+            .scopes
+            .iter()
+            .find(|(scope, _)| *scope == Scope::CreatedToday)
         else {
-            return self.lock_tenant_usage_ledger()?.reserve_series_capacity(request, shards, now);
+            return self
+                .lock_tenant_usage_ledger()?
+                .reserve_series_capacity(request, shards, now);
         };
 
         let (stored, headroom, created) = {
@@ -289,14 +341,20 @@ impl Limiter {
                 tenant,
                 &mut ledger.tenants.entry_ref(tenant).or_default().created,
             )?;
-            (stored, ledger.reserve_series_capacity(request, shards, now)?, ledger.tenants[tenant].created)
+            (
+                stored,
+                ledger.reserve_series_capacity(request, shards, now)?,
+                ledger.tenants[tenant].created,
+            )
         };
 
         // Persist the number of series created today before responding, so that the next meta group
         // leader undercounts it by no more than `limit / TOLERANCE_DIVISOR`.
         if created.series - stored > limit / usage::TOLERANCE_DIVISOR {
-            let write =
-                (format!("{CREATED_KEY_PREFIX}{tenant}").into_bytes(), Some(encode_json_message(&created)?));
+            let write = (
+                format!("{CREATED_KEY_PREFIX}{tenant}").into_bytes(),
+                Some(encode_json_message(&created)?),
+            );
             upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
                 .coordinator()
                 .compare_and_set(Vec::new(), vec![write])
@@ -308,14 +366,25 @@ impl Limiter {
     /// Updates `created`, a tenant's count of series created today: resets it if it is from another
     /// day, and raises it to at least today's count in the coordination store. Returns that stored
     /// count.
-    fn restore_series_created_today(&self, tenant: &str, created: &mut DailyCount) -> Result<u64, Failure> {
+    fn restore_series_created_today(
+        &self,
+        tenant: &str,
+        created: &mut DailyCount,
+    ) -> Result<u64, Failure> {
         let record = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
             .coordinator()
             .get(format!("{CREATED_KEY_PREFIX}{tenant}").as_bytes())?;
         let day = self.clock.now_ms().div_euclid(DAY_MS);
         let todays_series = |count: DailyCount| if count.day == day { count.series } else { 0 };
-        let stored = record.as_deref().map(decode_json_message).transpose()?.map_or(0, todays_series);
-        *created = DailyCount { day, series: todays_series(*created).max(stored) };
+        let stored = record
+            .as_deref()
+            .map(decode_json_message)
+            .transpose()?
+            .map_or(0, todays_series);
+        *created = DailyCount {
+            day,
+            series: todays_series(*created).max(stored),
+        };
         Ok(stored)
     }
 
@@ -347,7 +416,11 @@ impl Limiter {
 impl Responder for Limiter {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            encode_json_message(&self.handle_peer_limit_request(decode_json_message(&request)?).await?)
+            encode_json_message(
+                &self
+                    .handle_peer_limit_request(decode_json_message(&request)?)
+                    .await?,
+            )
         })
     }
 }

@@ -26,18 +26,30 @@ pub struct Roots {
 impl Roots {
     /// Parses the certificates in `pem`. Fails if there are none, or if one cannot be parsed.
     pub fn from_pem(pem: &str) -> Result<Self, String> {
-        let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-        let certificates = certificates.map_err(|error| format!("no certificates in PEM: {error}"))?;
+        let certificates: Result<Vec<_>, _> =
+            CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+        let certificates =
+            certificates.map_err(|error| format!("no certificates in PEM: {error}"))?;
         if certificates.is_empty() {
             return Err("no certificate in PEM".into());
         }
-        if let Some(index) = certificates.iter().position(|der| ParsedCert::new(der).is_none()) {
-            return Err(format!("failed to parse certificate {} of {}", index + 1, certificates.len()));
+        if let Some(index) = certificates
+            .iter()
+            .position(|der| ParsedCert::new(der).is_none())
+        {
+            return Err(format!(
+                "failed to parse certificate {} of {}",
+                index + 1,
+                certificates.len()
+            ));
         }
 
         let mut rustls_store = RootCertStore::empty();
         rustls_store.add_parsable_certificates(certificates.iter().cloned());
-        Ok(Self { certificates: certificates.into(), rustls_store: Arc::new(rustls_store) })
+        Ok(Self {
+            certificates: certificates.into(),
+            rustls_store: Arc::new(rustls_store),
+        })
     }
 
     /// Verifies that `leaf` is valid for `usage` at `now`, and that it is one of these roots or
@@ -57,14 +69,19 @@ impl Roots {
             return Err("certificate specifies an incompatible key usage".into());
         }
 
-        let roots: Vec<ParsedCert<'_>> =
-            self.certificates.iter().filter_map(|der| ParsedCert::new(der)).collect();
+        let roots: Vec<ParsedCert<'_>> = self
+            .certificates
+            .iter()
+            .filter_map(|der| ParsedCert::new(der))
+            .collect();
         if roots.iter().any(|root| root.der == leaf.der) {
             return Ok(());
         }
 
-        let intermediates: Vec<ParsedCert<'_>> =
-            intermediates.iter().filter_map(|der| ParsedCert::new(der)).collect();
+        let intermediates: Vec<ParsedCert<'_>> = intermediates
+            .iter()
+            .filter_map(|der| ParsedCert::new(der))
+            .collect();
         let mut search = ChainSearch {
             roots: &roots,
             intermediates: &intermediates,
@@ -105,7 +122,10 @@ impl<'a, 'c> ChainSearch<'a, 'c> {
 
         // Accept only intermediates that are declared CAs, as Go does. Otherwise the holder of any
         // version 1 certificate could issue further certificates.
-        for intermediate in intermediates.iter().filter(|intermediate| intermediate.is_declared_ca()) {
+        for intermediate in intermediates
+            .iter()
+            .filter(|intermediate| intermediate.is_declared_ca())
+        {
             if chain.iter().any(|seen| seen.der == intermediate.der)
                 || !self.is_valid_issuer(chain, intermediate)
             {
@@ -122,7 +142,9 @@ impl<'a, 'c> ChainSearch<'a, 'c> {
 
     /// Whether `issuer` is allowed to sign the last certificate of `chain`, and did sign it.
     fn is_valid_issuer(&mut self, chain: &[&'a ParsedCert<'c>], issuer: &ParsedCert<'c>) -> bool {
-        let Some(last) = chain.last() else { return false };
+        let Some(last) = chain.last() else {
+            return false;
+        };
         let is_eligible = issuer.is_named_as_issuer(last)
             && issuer.can_sign_certificates()
             && issuer.allows_intermediate_cert_count(chain.len() - 1)

@@ -21,19 +21,28 @@ pub fn load_cert_and_key(
     provider: &CryptoProvider,
 ) -> Result<Arc<SingleCertAndKey>, String> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(cert.as_bytes()).collect();
-    let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or("cert: no certificate in PEM")?;
+    let chain = chain
+        .ok()
+        .filter(|chain| !chain.is_empty())
+        .ok_or("cert: no certificate in PEM")?;
 
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| "key: not a private key in PEM")?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+        .map_err(|_| "key: not a private key in PEM")?;
     let key = provider
         .key_provider
         .load_private_key(key)
         .map_err(|error| format!("key: {error} (RSA keys need 2048 to 8192 bits)"))?;
 
     let key_matches = ParsedCert::new(&chain[0])
-        .map(|leaf| key.public_key().is_none_or(|public| public.as_ref() == leaf.public_key_info()))
+        .map(|leaf| {
+            key.public_key()
+                .is_none_or(|public| public.as_ref() == leaf.public_key_info())
+        })
         .ok_or("cert: failed to parse the first certificate")?;
     if !key_matches {
         return Err("certificate and key do not match".into());
     }
-    Ok(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))))
+    Ok(Arc::new(SingleCertAndKey::from(CertifiedKey::new(
+        chain, key,
+    ))))
 }

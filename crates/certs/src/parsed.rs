@@ -34,7 +34,9 @@ fn split_der_element(der: &[u8]) -> Option<(&[u8], &[u8])> {
         let (length_bytes, after) = rest
             .split_at_checked(length & 0x7f)
             .filter(|(length_bytes, _)| (1..=4).contains(&length_bytes.len()))?;
-        length = length_bytes.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
+        length = length_bytes
+            .iter()
+            .fold(0, |sum, byte| sum << 8 | usize::from(*byte));
         rest = after;
     }
     rest.split_at_checked(length)
@@ -49,13 +51,21 @@ impl<'a> ParsedCert<'a> {
         let (signature_algorithm, _) = split_der_element(after_tbs)?;
         let (key, _) = split_der_element(certificate.tbs_certificate.subject_pki.raw)?;
         let (key_algorithm, _) = split_der_element(key)?;
-        Some(Self { der, certificate, signature_algorithm, key_algorithm })
+        Some(Self {
+            der,
+            certificate,
+            signature_algorithm,
+            key_algorithm,
+        })
     }
 
     pub(crate) fn check_validity_period(&self, now_seconds: i64) -> Result<(), String> {
         let validity = self.certificate.validity();
         if now_seconds < validity.not_before.timestamp() {
-            return Err(format!("certificate is not yet valid: it begins at {}", validity.not_before));
+            return Err(format!(
+                "certificate is not yet valid: it begins at {}",
+                validity.not_before
+            ));
         }
         if now_seconds > validity.not_after.timestamp() {
             return Err(format!("certificate has expired at {}", validity.not_after));
@@ -80,7 +90,11 @@ impl<'a> ParsedCert<'a> {
 
     /// Whether the basic constraints declare this certificate a CA.
     pub(crate) fn is_declared_ca(&self) -> bool {
-        self.certificate.basic_constraints().ok().flatten().is_some_and(|found| found.value.ca)
+        self.certificate
+            .basic_constraints()
+            .ok()
+            .flatten()
+            .is_some_and(|found| found.value.ca)
     }
 
     /// Whether this certificate may sign others if it is trusted. Version 3 must declare that it is
@@ -102,7 +116,9 @@ impl<'a> ParsedCert<'a> {
     /// Whether the extended key usage allows `usage`. A certificate without that extension allows
     /// any usage.
     pub(crate) fn allows_extended_key_usage(&self, usage: Usage) -> bool {
-        let Ok(key_usage) = self.certificate.extended_key_usage() else { return false };
+        let Ok(key_usage) = self.certificate.extended_key_usage() else {
+            return false;
+        };
         key_usage.is_none_or(|key_usage| {
             key_usage.value.any
                 || match usage {
@@ -139,7 +155,12 @@ impl<'a> ParsedCert<'a> {
     ) -> bool {
         let message = self.certificate.tbs_certificate.as_ref();
         let signature = &self.certificate.signature_value.data;
-        let key = &issuer.certificate.tbs_certificate.subject_pki.subject_public_key.data;
+        let key = &issuer
+            .certificate
+            .tbs_certificate
+            .subject_pki
+            .subject_public_key
+            .data;
         algorithms
             .iter()
             .filter(|algorithm| algorithm.signature_alg_id().as_ref() == self.signature_algorithm)
@@ -155,18 +176,27 @@ impl<'a> ParsedCert<'a> {
         signature: &[u8],
         algorithm: &dyn SignatureVerificationAlgorithm,
     ) -> bool {
-        let key = &self.certificate.tbs_certificate.subject_pki.subject_public_key.data;
+        let key = &self
+            .certificate
+            .tbs_certificate
+            .subject_pki
+            .subject_public_key
+            .data;
         algorithm.public_key_alg_id().as_ref() == self.key_algorithm
             && algorithm.verify_signature(key, message, signature).is_ok()
     }
 
     fn subject_alt_names(&self) -> Vec<String> {
-        let Ok(Some(names)) = self.certificate.subject_alternative_name() else { return Vec::new() };
+        let Ok(Some(names)) = self.certificate.subject_alternative_name() else {
+            return Vec::new();
+        };
         let text = |name: &GeneralName<'_>| match name {
             GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text) => {
                 Some((*text).to_owned())
             }
-            GeneralName::IPAddress(bytes) => ip_address_from_octets(bytes).map(|address| address.to_string()),
+            GeneralName::IPAddress(bytes) => {
+                ip_address_from_octets(bytes).map(|address| address.to_string())
+            }
             _ => None,
         };
         names.value.general_names.iter().filter_map(text).collect()
@@ -177,7 +207,9 @@ fn ip_address_from_octets(bytes: &[u8]) -> Option<IpAddr> {
     if let Ok(octets) = <[u8; 4]>::try_from(bytes) {
         return Some(Ipv4Addr::from(octets).into());
     }
-    <[u8; 16]>::try_from(bytes).ok().map(|octets| Ipv6Addr::from(octets).into())
+    <[u8; 16]>::try_from(bytes)
+        .ok()
+        .map(|octets| Ipv6Addr::from(octets).into())
 }
 
 /// Returns the DNS names and the IP addresses among the subject alternative names of the
@@ -203,14 +235,23 @@ pub(crate) fn certificate_dns_names_and_ip_addresses(der: &[u8]) -> (Vec<String>
 /// Returns the subject alternative names (DNS names, email addresses, URIs and IP addresses) of the
 /// certificate `der`. The list is empty if `der` is not a certificate.
 pub fn certificate_subject_alt_names(der: &[u8]) -> Vec<String> {
-    ParsedCert::new(der).map(|parsed| parsed.subject_alt_names()).unwrap_or_default()
+    ParsedCert::new(der)
+        .map(|parsed| parsed.subject_alt_names())
+        .unwrap_or_default()
 }
 
 /// Returns a human-readable name for the certificate `der`: its common name, else its first
 /// alternative name, else its subject.
 pub fn certificate_display_name(der: &[u8]) -> String {
-    let Some(parsed) = ParsedCert::new(der) else { return String::new() };
+    let Some(parsed) = ParsedCert::new(der) else {
+        return String::new();
+    };
     let subject = parsed.certificate.subject();
-    let common = subject.iter_common_name().find_map(|name| name.as_str().ok()).map(str::to_owned);
-    common.or_else(|| parsed.subject_alt_names().into_iter().next()).unwrap_or_else(|| subject.to_string())
+    let common = subject
+        .iter_common_name()
+        .find_map(|name| name.as_str().ok())
+        .map(str::to_owned);
+    common
+        .or_else(|| parsed.subject_alt_names().into_iter().next())
+        .unwrap_or_else(|| subject.to_string())
 }

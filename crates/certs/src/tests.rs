@@ -9,7 +9,8 @@ use rcgen::{
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{
-    ClientConfig, ClientConnection, ServerConfig, ServerConnection, SupportedProtocolVersion, version,
+    ClientConfig, ClientConnection, ServerConfig, ServerConnection, SupportedProtocolVersion,
+    version,
 };
 
 use crate::parsed::ParsedCert;
@@ -39,7 +40,10 @@ fn build_certificate_params(name: &str, is_ca: bool) -> CertificateParams {
 fn self_signed_cert(name: &str, is_ca: bool) -> CertAndKey {
     let key = KeyPair::generate().unwrap();
     CertAndKey {
-        cert: build_certificate_params(name, is_ca).self_signed(&key).unwrap().pem(),
+        cert: build_certificate_params(name, is_ca)
+            .self_signed(&key)
+            .unwrap()
+            .pem(),
         key: key.serialize_pem(),
     }
 }
@@ -56,7 +60,10 @@ impl CertificateAuthority {
 
     fn issue_certificate(&self, params: &CertificateParams) -> CertAndKey {
         let key = KeyPair::generate().unwrap();
-        CertAndKey { cert: params.signed_by(&key, &self.0).unwrap().pem(), key: key.serialize_pem() }
+        CertAndKey {
+            cert: params.signed_by(&key, &self.0).unwrap().pem(),
+            key: key.serialize_pem(),
+        }
     }
 
     /// Issues a version 1 certificate without extensions, as `openssl x509 -req` does. It is valid
@@ -78,12 +85,21 @@ impl CertificateAuthority {
         let key = KeyPair::generate().unwrap();
 
         // The signature algorithm identifier, with the OID of ecdsa-with-SHA256.
-        let algorithm =
-            encode_der_element(0x30, &[&encode_der_element(6, &[&[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2]])]);
-        let time = |year: &str| encode_der_element(0x18, &[format!("{year}0101000000Z").as_bytes()]);
+        let algorithm = encode_der_element(
+            0x30,
+            &[&encode_der_element(
+                6,
+                &[&[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2]],
+            )],
+        );
+        let time =
+            |year: &str| encode_der_element(0x18, &[format!("{year}0101000000Z").as_bytes()]);
         let common_name = encode_der_element(
             0x30,
-            &[&encode_der_element(6, &[&[0x55, 4, 3]]), &encode_der_element(0x0c, &[b"old"])],
+            &[
+                &encode_der_element(6, &[&[0x55, 4, 3]]),
+                &encode_der_element(0x0c, &[b"old"]),
+            ],
         );
         let body = encode_der_element(
             0x30,
@@ -98,26 +114,45 @@ impl CertificateAuthority {
         );
 
         let signature = self.0.key().sign(&body).unwrap();
-        let der = encode_der_element(0x30, &[&body, &algorithm, &encode_der_element(3, &[&[0], &signature])]);
+        let der = encode_der_element(
+            0x30,
+            &[
+                &body,
+                &algorithm,
+                &encode_der_element(3, &[&[0], &signature]),
+            ],
+        );
         let text = der_to_pem(&der);
-        CertAndKey { cert: text, key: key.serialize_pem() }
+        CertAndKey {
+            cert: text,
+            key: key.serialize_pem(),
+        }
     }
 }
 
 fn pem_to_der(text: &str) -> Vec<u8> {
     use rustls_pki_types::pem::PemObject as _;
-    rustls_pki_types::CertificateDer::from_pem_slice(text.as_bytes()).unwrap().to_vec()
+    rustls_pki_types::CertificateDer::from_pem_slice(text.as_bytes())
+        .unwrap()
+        .to_vec()
 }
 
 fn der_to_pem(der: &[u8]) -> String {
-    const BASE64_ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    const BASE64_ALPHABET: &[u8; 64] =
+        b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut out = String::from("-----BEGIN CERTIFICATE-----\n");
     for chunk in der.chunks(3) {
-        let bits =
-            chunk.iter().fold(0u32, |sum, byte| sum << 8 | u32::from(*byte)) << (8 * (3 - chunk.len()));
+        let bits = chunk
+            .iter()
+            .fold(0u32, |sum, byte| sum << 8 | u32::from(*byte))
+            << (8 * (3 - chunk.len()));
         for index in 0..4 {
             let letter = BASE64_ALPHABET[(bits >> (18 - 6 * index)) as usize & 63];
-            out.push(if index <= chunk.len() { letter.into() } else { '=' });
+            out.push(if index <= chunk.len() {
+                letter.into()
+            } else {
+                '='
+            });
         }
     }
     out + "\n-----END CERTIFICATE-----\n"
@@ -140,7 +175,9 @@ fn run_in_memory_tls_handshake(
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
             server.read_tls(&mut rest).unwrap();
-            server.process_new_packets().map_err(|error| format!("server: {error}"))?;
+            server
+                .process_new_packets()
+                .map_err(|error| format!("server: {error}"))?;
         }
 
         let mut bytes = Vec::new();
@@ -150,7 +187,9 @@ fn run_in_memory_tls_handshake(
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
             client.read_tls(&mut rest).unwrap();
-            client.process_new_packets().map_err(|error| format!("client: {error}"))?;
+            client
+                .process_new_packets()
+                .map_err(|error| format!("client: {error}"))?;
         }
 
         if !client.is_handshaking() && !server.is_handshaking() && !client.wants_write() {
@@ -201,13 +240,23 @@ fn client_certificates_are_verified_as_in_go() {
     let pinned = other_ca.issue_certificate(&build_certificate_params("pinned", false));
     let mut server_only_params = build_certificate_params("x", false);
     server_only_params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let ca_file =
-        [&ca.1, &self_signed_ca.cert, &self_signed_leaf.cert, &pinned.cert].map(String::as_str).concat();
-    let verifier = client_verifier(Roots::from_pem(&ca_file).unwrap(), true, &crypto_provider()).unwrap();
+    let ca_file = [
+        &ca.1,
+        &self_signed_ca.cert,
+        &self_signed_leaf.cert,
+        &pinned.cert,
+    ]
+    .map(String::as_str)
+    .concat();
+    let verifier =
+        client_verifier(Roots::from_pem(&ca_file).unwrap(), true, &crypto_provider()).unwrap();
     let check = |cert: &CertAndKey| handshake_with_client_cert(cert, &verifier);
 
     for (good, case) in [
-        (ca.issue_certificate(&build_certificate_params("x", false)), "signed by an authority"),
+        (
+            ca.issue_certificate(&build_certificate_params("x", false)),
+            "signed by an authority",
+        ),
         (self_signed_ca.clone(), "self-signed CA"),
         (self_signed_leaf, "self-signed, not a CA"),
         (pinned, "pinned"),
@@ -217,19 +266,40 @@ fn client_certificates_are_verified_as_in_go() {
     }
 
     for (bad, expected_error) in [
-        (other_ca.issue_certificate(&build_certificate_params("x", false)), "signed by unknown authority"),
-        (other_ca.issue_v1_certificate(["2020", "2120"]), "signed by unknown authority"),
-        (self_signed_cert("client", true), "signed by unknown authority"),
-        (ca.issue_v1_certificate(["2020", "2021"]), "certificate has expired"),
-        (ca.issue_v1_certificate(["2119", "2120"]), "certificate is not yet valid"),
-        (ca.issue_certificate(&server_only_params), "incompatible key usage"),
+        (
+            other_ca.issue_certificate(&build_certificate_params("x", false)),
+            "signed by unknown authority",
+        ),
+        (
+            other_ca.issue_v1_certificate(["2020", "2120"]),
+            "signed by unknown authority",
+        ),
+        (
+            self_signed_cert("client", true),
+            "signed by unknown authority",
+        ),
+        (
+            ca.issue_v1_certificate(["2020", "2021"]),
+            "certificate has expired",
+        ),
+        (
+            ca.issue_v1_certificate(["2119", "2120"]),
+            "certificate is not yet valid",
+        ),
+        (
+            ca.issue_certificate(&server_only_params),
+            "incompatible key usage",
+        ),
     ] {
         let error = check(&bad).unwrap_err();
         assert!(error.contains(expected_error), "{expected_error}: {error}");
     }
 
     // A trusted certificate cannot be loaded with a private key that does not match it.
-    let stolen = CertAndKey { key: self_signed_cert("x", false).key, ..self_signed_ca };
+    let stolen = CertAndKey {
+        key: self_signed_cert("x", false).key,
+        ..self_signed_ca
+    };
     assert_eq!(
         load_cert_and_key(&stolen.cert, &stolen.key, &crypto_provider()).unwrap_err(),
         "certificate and key do not match"
@@ -260,7 +330,11 @@ fn a_version_1_certificate_can_be_a_root_but_not_an_intermediate() {
     };
 
     assert_eq!(handshake(&v1_cert.cert), Ok(()));
-    assert!(handshake(&ca.1).unwrap_err().contains("signed by unknown authority"));
+    assert!(
+        handshake(&ca.1)
+            .unwrap_err()
+            .contains("signed by unknown authority")
+    );
 }
 
 /// Connects a client that trusts `roots` (any server if empty) to a server named `name` that
@@ -276,7 +350,9 @@ fn handshake_with_server_cert(
             .with_protocol_versions(&[version])
             .unwrap()
             .with_no_client_auth()
-            .with_cert_resolver(load_cert_and_key(&server_cert.cert, &server_cert.key, &provider).unwrap());
+            .with_cert_resolver(
+                load_cert_and_key(&server_cert.cert, &server_cert.key, &provider).unwrap(),
+            );
 
         let verifier = match roots {
             "" => accept_any_server_cert(&provider),
@@ -303,9 +379,18 @@ fn server_certificates_are_verified_as_in_go() {
     let v1_cert = ca.issue_v1_certificate(["2020", "2120"]);
     let wildcard = self_signed_cert("*.example", true);
 
-    assert_eq!(handshake_with_server_cert(&self_signed_ca, "a.example", &self_signed_ca.cert), Ok(()));
-    assert_eq!(handshake_with_server_cert(&ip_cert, "127.0.0.1", &ip_cert.cert), Ok(()));
-    assert_eq!(handshake_with_server_cert(&wildcard, "b.example", &wildcard.cert), Ok(()));
+    assert_eq!(
+        handshake_with_server_cert(&self_signed_ca, "a.example", &self_signed_ca.cert),
+        Ok(())
+    );
+    assert_eq!(
+        handshake_with_server_cert(&ip_cert, "127.0.0.1", &ip_cert.cert),
+        Ok(())
+    );
+    assert_eq!(
+        handshake_with_server_cert(&wildcard, "b.example", &wildcard.cert),
+        Ok(())
+    );
     assert_eq!(
         handshake_with_server_cert(
             &ca.issue_certificate(&build_certificate_params("a.example", false)),
@@ -323,9 +408,24 @@ fn server_certificates_are_verified_as_in_go() {
             &self_signed_ca.cert,
             "certificate is valid for a.example, not b.example",
         ),
-        (&wildcard, "b.c.example", &wildcard.cert, "certificate is valid for *.example, not b.c.example"),
-        (&self_signed_ca, "a.example", &ca.1, "signed by unknown authority"),
-        (&v1_cert, "old", &ca.1, "certificate has no subject alternative names"),
+        (
+            &wildcard,
+            "b.c.example",
+            &wildcard.cert,
+            "certificate is valid for *.example, not b.c.example",
+        ),
+        (
+            &self_signed_ca,
+            "a.example",
+            &ca.1,
+            "signed by unknown authority",
+        ),
+        (
+            &v1_cert,
+            "old",
+            &ca.1,
+            "certificate has no subject alternative names",
+        ),
     ] {
         let error = handshake_with_server_cert(cert, name, roots).unwrap_err();
         assert!(error.contains(expected_error), "{expected_error}: {error}");
@@ -335,31 +435,66 @@ fn server_certificates_are_verified_as_in_go() {
 #[test]
 fn server_name_matches_only_alternative_names_of_its_type() {
     for (alt_name, server_name) in [
-        (rcgen::SanType::URI("b.example".try_into().unwrap()), "b.example"),
-        (rcgen::SanType::Rfc822Name("b.example".try_into().unwrap()), "b.example"),
-        (rcgen::SanType::DnsName("127.0.0.1".try_into().unwrap()), "127.0.0.1"),
+        (
+            rcgen::SanType::URI("b.example".try_into().unwrap()),
+            "b.example",
+        ),
+        (
+            rcgen::SanType::Rfc822Name("b.example".try_into().unwrap()),
+            "b.example",
+        ),
+        (
+            rcgen::SanType::DnsName("127.0.0.1".try_into().unwrap()),
+            "127.0.0.1",
+        ),
     ] {
         let mut params = build_certificate_params("a.example", true);
         params.subject_alt_names.push(alt_name);
         let key = KeyPair::generate().unwrap();
-        let cert = CertAndKey { cert: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() };
+        let cert = CertAndKey {
+            cert: params.self_signed(&key).unwrap().pem(),
+            key: key.serialize_pem(),
+        };
 
-        assert_eq!(handshake_with_server_cert(&cert, "a.example", &cert.cert), Ok(()));
-        assert!(handshake_with_server_cert(&cert, server_name, &cert.cert).is_err(), "{server_name}");
+        assert_eq!(
+            handshake_with_server_cert(&cert, "a.example", &cert.cert),
+            Ok(())
+        );
+        assert!(
+            handshake_with_server_cert(&cert, server_name, &cert.cert).is_err(),
+            "{server_name}"
+        );
     }
 }
 
 #[test]
 fn certificate_names_are_extracted_and_corrupt_certificates_never_panic() {
     let mut all_name_kinds = build_certificate_params("first", false);
-    all_name_kinds.subject_alt_names.push(rcgen::SanType::URI("spiffe://x/y".try_into().unwrap()));
-    all_name_kinds.subject_alt_names.push(rcgen::SanType::Rfc822Name("a@b.c".try_into().unwrap()));
-    all_name_kinds.subject_alt_names.push(rcgen::SanType::IpAddress("::1".parse().unwrap()));
-    let der = all_name_kinds.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec();
+    all_name_kinds
+        .subject_alt_names
+        .push(rcgen::SanType::URI("spiffe://x/y".try_into().unwrap()));
+    all_name_kinds
+        .subject_alt_names
+        .push(rcgen::SanType::Rfc822Name("a@b.c".try_into().unwrap()));
+    all_name_kinds
+        .subject_alt_names
+        .push(rcgen::SanType::IpAddress("::1".parse().unwrap()));
+    let der = all_name_kinds
+        .self_signed(&KeyPair::generate().unwrap())
+        .unwrap()
+        .der()
+        .to_vec();
 
-    assert_eq!(certificate_subject_alt_names(&der), ["first", "spiffe://x/y", "a@b.c", "::1"]);
+    assert_eq!(
+        certificate_subject_alt_names(&der),
+        ["first", "spiffe://x/y", "a@b.c", "::1"]
+    );
     assert_eq!(certificate_display_name(&der), "first");
-    assert!(Roots::from_pem("nothing").unwrap_err().contains("no certificate"));
+    assert!(
+        Roots::from_pem("nothing")
+            .unwrap_err()
+            .contains("no certificate")
+    );
 
     for index in 0..der.len() {
         let mut corrupt = der.clone();

@@ -34,7 +34,9 @@ impl fmt::Display for Refused {
 impl std::error::Error for Refused {}
 
 fn invalid_certificate_error(reason: impl Into<String>) -> Error {
-    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Refused(reason.into())))))
+    Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(Refused(
+        reason.into(),
+    )))))
 }
 
 /// Verifies client certificates against the roots, or accepts any certificate if there are no
@@ -59,12 +61,19 @@ pub fn client_verifier(
     let webpki_verifier: Arc<dyn ClientCertVerifier> = if roots.rustls_store.is_empty() {
         accept_any_client_cert(mandatory, provider)
     } else {
-        WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots.rustls_store), Arc::clone(provider))
-            .build()
-            .map_err(|error| error.to_string())?
+        WebPkiClientVerifier::builder_with_provider(
+            Arc::clone(&roots.rustls_store),
+            Arc::clone(provider),
+        )
+        .build()
+        .map_err(|error| error.to_string())?
     };
     let algorithms = provider.signature_verification_algorithms;
-    Ok(Arc::new(ClientVerifier { trust: Some((roots, webpki_verifier)), mandatory, algorithms }))
+    Ok(Arc::new(ClientVerifier {
+        trust: Some((roots, webpki_verifier)),
+        mandatory,
+        algorithms,
+    }))
 }
 
 /// Returns a verifier that accepts any client certificate whose private key the client holds. With
@@ -74,7 +83,11 @@ pub fn accept_any_client_cert(
     provider: &Arc<CryptoProvider>,
 ) -> Arc<dyn ClientCertVerifier> {
     let algorithms = provider.signature_verification_algorithms;
-    Arc::new(ClientVerifier { trust: None, mandatory, algorithms })
+    Arc::new(ClientVerifier {
+        trust: None,
+        mandatory,
+        algorithms,
+    })
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -94,7 +107,9 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let Some((roots, webpki_verifier)) = &self.trust else { return Ok(ClientCertVerified::assertion()) };
+        let Some((roots, webpki_verifier)) = &self.trust else {
+            return Ok(ClientCertVerified::assertion());
+        };
         if !roots.rustls_store.is_empty()
             && let Ok(verified) = webpki_verifier.verify_client_cert(leaf, intermediates, now)
         {
@@ -157,14 +172,20 @@ pub fn server_verifier(
         Some(builder.build().map_err(|error| error.to_string())?)
     };
     let algorithms = provider.signature_verification_algorithms;
-    Ok(Arc::new(ServerVerifier { trust: Some((roots, webpki_verifier)), algorithms }))
+    Ok(Arc::new(ServerVerifier {
+        trust: Some((roots, webpki_verifier)),
+        algorithms,
+    }))
 }
 
 /// Returns a verifier that accepts every server (`insecure_skip_verify`). A man in the middle could
 /// present any certificate, so the handshake signature proves nothing and is not checked. Key types
 /// and certificate versions that rustls does not support are therefore accepted too.
 pub fn accept_any_server_cert(provider: &Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
-    Arc::new(ServerVerifier { trust: None, algorithms: provider.signature_verification_algorithms })
+    Arc::new(ServerVerifier {
+        trust: None,
+        algorithms: provider.signature_verification_algorithms,
+    })
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -176,9 +197,12 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some((roots, webpki_verifier)) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
+        let Some((roots, webpki_verifier)) = &self.trust else {
+            return Ok(ServerCertVerified::assertion());
+        };
         if let Some(webpki_verifier) = webpki_verifier
-            && let Ok(verified) = webpki_verifier.verify_server_cert(leaf, intermediates, name, ocsp, now)
+            && let Ok(verified) =
+                webpki_verifier.verify_server_cert(leaf, intermediates, name, ocsp, now)
         {
             return Ok(verified);
         }
@@ -226,7 +250,9 @@ fn check_server_name(leaf: &[u8], name: &ServerName<'_>) -> Result<(), String> {
     let expected = name.to_str();
     let is_match = match name {
         ServerName::IpAddress(address) => addresses.contains(&(*address).into()),
-        _ => hosts.iter().any(|host| certificate_name_matches_host(host, &expected)),
+        _ => hosts
+            .iter()
+            .any(|host| certificate_name_matches_host(host, &expected)),
     };
     if is_match {
         return Ok(());
@@ -238,7 +264,10 @@ fn check_server_name(leaf: &[u8], name: &ServerName<'_>) -> Result<(), String> {
             "certificate has no subject alternative names (the common name is ignored), expected {expected}"
         )
     } else {
-        format!("certificate is valid for {}, not {expected}", names.join(", "))
+        format!(
+            "certificate is valid for {}, not {expected}",
+            names.join(", ")
+        )
     })
 }
 
@@ -264,11 +293,18 @@ fn check_tls12_signature(
     let (Err(error), Some(parsed)) = (&rustls_result, ParsedCert::new(certificate)) else {
         return rustls_result;
     };
-    let matching_schemes = algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+    let matching_schemes = algorithms
+        .mapping
+        .iter()
+        .filter(|(scheme, _)| *scheme == signed.scheme);
     let is_valid = matching_schemes
         .flat_map(|(_, candidates)| candidates.iter())
         .any(|algorithm| parsed.is_valid_signature(message, signed.signature(), *algorithm));
-    if is_valid { Ok(HandshakeSignatureValid::assertion()) } else { Err(error.clone()) }
+    if is_valid {
+        Ok(HandshakeSignatureValid::assertion())
+    } else {
+        Err(error.clone())
+    }
 }
 
 fn check_tls13_signature(
@@ -278,7 +314,9 @@ fn check_tls13_signature(
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, Error> {
     let rustls_result = verify_tls13_signature(message, certificate, signed, algorithms);
-    let (Err(_), Some(parsed)) = (&rustls_result, ParsedCert::new(certificate)) else { return rustls_result };
+    let (Err(_), Some(parsed)) = (&rustls_result, ParsedCert::new(certificate)) else {
+        return rustls_result;
+    };
     let key = SubjectPublicKeyInfoDer::from(parsed.public_key_info());
     verify_tls13_signature_with_raw_key(message, &key, signed, algorithms).or(rustls_result)
 }

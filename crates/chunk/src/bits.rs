@@ -1,8 +1,8 @@
 //! Bit-packing of up to 32 unsigned integers of equal width, little endian with the lowest bits
 //! first.
 //!
-//! A full mini-block of width `w` is exactly `4 w` bytes. Unpacking is unrolled for each width, with constant
-//! offsets and without reading beyond those bytes.
+//! A full mini-block of width `w` is exactly `4 w` bytes. Unpacking is unrolled for each width,
+//! with constant offsets and without reading beyond those bytes.
 
 /// The number of integers in a full mini-block, the unit that is bit-packed with one width.
 pub(crate) const BLOCK_LEN: usize = 32;
@@ -28,7 +28,11 @@ pub(crate) fn pack_bits(values: &[u64], width: u32, out: &mut Vec<u8>) {
         if filled >= 64 {
             out.extend_from_slice(&word.to_le_bytes());
             filled -= 64;
-            word = if filled == 0 { 0 } else { value >> (width - filled) };
+            word = if filled == 0 {
+                0
+            } else {
+                value >> (width - filled)
+            };
         }
     }
 
@@ -38,10 +42,14 @@ pub(crate) fn pack_bits(values: &[u64], width: u32, out: &mut Vec<u8>) {
     out.truncate(end);
 }
 
-/// Unpacks `count` (at most 32) integers of `width` (1 to 64) bits; `bytes` has exactly [`packed_len`] bytes.
-/// The rest of `out` is left undefined.
+/// Unpacks `count` (at most 32) integers of `width` (1 to 64) bits; `bytes` has exactly
+/// [`packed_len`] bytes. The rest of `out` is left undefined.
 pub(crate) fn unpack_bits(bytes: &[u8], count: usize, width: u32, out: &mut Block) {
-    debug_assert_eq!(bytes.len(), packed_len(count, width), "the caller cut the bytes");
+    debug_assert_eq!(
+        bytes.len(),
+        packed_len(count, width),
+        "the caller cut the bytes"
+    );
     if count == BLOCK_LEN {
         return unpack_full_block(bytes, width, out);
     }
@@ -66,7 +74,11 @@ fn unpack_integers_up_to_57_bits<const W: usize>(bytes: &[u8], out: &mut Block) 
     let bytes = &bytes[..4 * W];
     let mask = (1u64 << W) - 1;
     let mut unpack_one = |i: usize| {
-        let offset = if i * W / 8 < 4 * W - 8 { i * W / 8 } else { 4 * W - 8 };
+        let offset = if i * W / 8 < 4 * W - 8 {
+            i * W / 8
+        } else {
+            4 * W - 8
+        };
         let mut word = [0; 8];
         word.copy_from_slice(&bytes[offset..offset + 8]);
         out[i] = (u64::from_le_bytes(word) >> (i * W - offset * 8)) & mask;
@@ -84,9 +96,16 @@ fn unpack_integers_over_57_bits(bytes: &[u8], width: usize, out: &mut Block) {
         let mut word = [0; 16];
         word.copy_from_slice(&padded[offset..offset + 16]);
         let bits = u128::from_le_bytes(word) >> shift;
-        #[allow(clippy::cast_possible_truncation, reason = "only the low bits are needed")]
+        #[allow(
+            clippy::cast_possible_truncation,
+            reason = "only the low bits are needed"
+        )]
         let low = bits as u64;
-        *value = if width == 64 { low } else { low & ((1 << width) - 1) };
+        *value = if width == 64 {
+            low
+        } else {
+            low & ((1 << width) - 1)
+        };
     }
 }
 

@@ -22,7 +22,10 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn read_bytes(&mut self, len: usize) -> Result<&'a [u8], ChunkError> {
-        let end = self.position.checked_add(len).filter(|end| *end <= self.bytes.len());
+        let end = self
+            .position
+            .checked_add(len)
+            .filter(|end| *end <= self.bytes.len());
         let end = end.ok_or(ChunkError::Truncated(self.position))?;
         let part = &self.bytes[self.position..end];
         self.position = end;
@@ -30,7 +33,10 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn read_u8(&mut self) -> Result<u8, ChunkError> {
-        let byte = *self.bytes.get(self.position).ok_or(ChunkError::Truncated(self.position))?;
+        let byte = *self
+            .bytes
+            .get(self.position)
+            .ok_or(ChunkError::Truncated(self.position))?;
         self.position += 1;
         Ok(byte)
     }
@@ -67,7 +73,10 @@ impl<'a> Reader<'a> {
         limit: usize,
         field: &'static str,
     ) -> Result<usize, ChunkError> {
-        usize::try_from(self.read_varint()?).ok().filter(|n| *n <= limit).ok_or(ChunkError::Invalid(field))
+        usize::try_from(self.read_varint()?)
+            .ok()
+            .filter(|n| *n <= limit)
+            .ok_or(ChunkError::Invalid(field))
     }
 
     pub(crate) fn read_zigzag(&mut self) -> Result<i64, ChunkError> {
@@ -83,7 +92,11 @@ impl<'a> Reader<'a> {
 }
 
 pub(crate) fn reject_trailing_bytes(bytes: &[u8]) -> Result<(), ChunkError> {
-    if bytes.is_empty() { Ok(()) } else { Err(ChunkError::Trailing(bytes.len())) }
+    if bytes.is_empty() {
+        Ok(())
+    } else {
+        Err(ChunkError::Trailing(bytes.len()))
+    }
 }
 
 pub(crate) fn push_zigzag_varint(out: &mut Vec<u8>, value: i64) {

@@ -1,15 +1,16 @@
 //! Lossless conversion between integers and floats that are short decimals:
 //! `value = integer / 10^exponent`.
 //!
-//! The integers stay below 2^51, so that adding 1.5 × 2^52 rounds to the nearest integer and also converts
-//! between integer and float, without instructions that the oldest x86-64 lacks.
+//! The integers stay below 2^51, so that adding 1.5 × 2^52 rounds to the nearest integer and also
+//! converts between integer and float, without instructions that the oldest x86-64 lacks.
 
 /// The largest number of decimal places that is tried when floats are scaled to integers.
 pub(crate) const MAX_EXPONENT: u8 = 12;
 
 /// The powers of ten by exponent. All of them are exact as floats.
-pub(crate) const POWERS_OF_TEN: [f64; MAX_EXPONENT as usize + 1] =
-    [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12];
+pub(crate) const POWERS_OF_TEN: [f64; MAX_EXPONENT as usize + 1] = [
+    1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12,
+];
 
 const ROUNDER: f64 = 1.5 * (1u64 << 52) as f64;
 const INTEGER_LIMIT: f64 = (1u64 << 51) as f64;
@@ -21,11 +22,17 @@ fn scale_float_to_decimal_integer(value: f64, power: f64) -> (i64, bool) {
     let shifted = value * power + ROUNDER;
     let restored = (shifted - ROUNDER) / power;
     let exact = (restored.to_bits() == value.to_bits()) & ((value * power).abs() < INTEGER_LIMIT);
-    (shifted.to_bits().wrapping_sub(ROUNDER.to_bits()).cast_signed(), exact)
+    (
+        shifted
+            .to_bits()
+            .wrapping_sub(ROUNDER.to_bits())
+            .cast_signed(),
+        exact,
+    )
 }
 
-/// Converts an integer from [`scale_float_to_decimal_integer`] to a float, which the caller still has to divide
-/// by the power of ten.
+/// Converts an integer from [`scale_float_to_decimal_integer`] to a float, which the caller still
+/// has to divide by the power of ten.
 #[inline(always)]
 pub(crate) fn scaled_integer_to_float(integer: i64) -> f64 {
     f64::from_bits(ROUNDER.to_bits().wrapping_add(integer.cast_unsigned())) - ROUNDER
@@ -115,14 +122,21 @@ pub(crate) fn detect_decimal_exponent(
 
     // A value that cannot be scaled to an integer repeats the previous integer. At the start there
     // is none, so such values repeat the first scaled integer.
-    let leading = exception_rows.iter().enumerate().take_while(|(i, row)| *i == **row as usize).count();
+    let leading = exception_rows
+        .iter()
+        .enumerate()
+        .take_while(|(i, row)| *i == **row as usize)
+        .count();
     if let Some(&first) = ints.get(leading) {
         ints[..leading].fill(first);
     }
     Some(exponent)
 }
 
-#[allow(clippy::cast_possible_truncation, reason = "columns have at most 2^16 rows")]
+#[allow(
+    clippy::cast_possible_truncation,
+    reason = "columns have at most 2^16 rows"
+)]
 fn scale_floats_to_decimal_integers(
     values: &[f64],
     exponent: u8,
@@ -163,17 +177,27 @@ fn scale_floats_to_decimal_integers(
 mod tests {
     use super::*;
 
-    fn assert_detected_decimal_exponent_and_integers(values: &[f64], expected: Option<(u8, &[i64], &[u32])>) {
+    fn assert_detected_decimal_exponent_and_integers(
+        values: &[f64],
+        expected: Option<(u8, &[i64], &[u32])>,
+    ) {
         let mut ints = Vec::new();
         let mut exception_rows = Vec::new();
         let found = detect_decimal_exponent(values, &mut ints, &mut exception_rows);
-        assert_eq!(found.map(|e| (e, &ints[..], &exception_rows[..])), expected, "{values:?}");
+        assert_eq!(
+            found.map(|e| (e, &ints[..], &exception_rows[..])),
+            expected,
+            "{values:?}"
+        );
     }
 
     #[test]
     fn decimal_floats_scale_to_integers_and_nan_or_infinity_are_listed_separately() {
         assert_detected_decimal_exponent_and_integers(&[1.0, 2.0, 0.0], Some((0, &[1, 2, 0], &[])));
-        assert_detected_decimal_exponent_and_integers(&[0.1, 2.0, 0.25], Some((2, &[10, 200, 25], &[])));
+        assert_detected_decimal_exponent_and_integers(
+            &[0.1, 2.0, 0.25],
+            Some((2, &[10, 200, 25], &[])),
+        );
         assert_detected_decimal_exponent_and_integers(
             &[f64::NAN, -0.0, 7.0, f64::INFINITY, 8.5],
             Some((1, &[70, 70, 70, 70, 85], &[0, 1, 3])),
@@ -191,14 +215,20 @@ mod tests {
             &[2_251_799_813_685_247.0],
             Some((0, &[2_251_799_813_685_247], &[])),
         );
-        assert_detected_decimal_exponent_and_integers(&[f64::NAN, f64::NAN], Some((0, &[0, 0], &[0, 1])));
+        assert_detected_decimal_exponent_and_integers(
+            &[f64::NAN, f64::NAN],
+            Some((0, &[0, 0], &[0, 1])),
+        );
     }
 
     #[test]
     fn integers_of_up_to_51_bits_round_trip_through_floats() {
         for integer in [0, 1, -1, 12_345, (1 << 51) - 1, -(1 << 51) + 1] {
             assert_eq!(scaled_integer_to_float(integer), integer as f64);
-            assert_eq!(scale_float_to_decimal_integer(integer as f64, 1.0), (integer, true));
+            assert_eq!(
+                scale_float_to_decimal_integer(integer as f64, 1.0),
+                (integer, true)
+            );
         }
     }
 }

@@ -61,7 +61,9 @@ const EXCEPTION_KINDS: [u64; 8] = [
 ];
 
 pub(crate) fn encode_float_column(encoder: &mut Encoder, values: &[f64], out: &mut Vec<u8>) -> Tag {
-    let Some(first) = values.first().map(|v| v.to_bits()) else { return Tag::Constant };
+    let Some(first) = values.first().map(|v| v.to_bits()) else {
+        return Tag::Constant;
+    };
     if values.iter().all(|v| v.to_bits() == first) {
         out.push(Tag::Constant as u8);
         let bytes = first.to_be_bytes();
@@ -73,28 +75,37 @@ pub(crate) fn encode_float_column(encoder: &mut Encoder, values: &[f64], out: &m
     let start = out.len();
     let mut exception_rows = std::mem::take(&mut encoder.exception_rows);
     let mut tag = Tag::Raw;
-    if let Some(exponent) = decimal::detect_decimal_exponent(values, &mut encoder.ints, &mut exception_rows) {
+    if let Some(exponent) =
+        decimal::detect_decimal_exponent(values, &mut encoder.ints, &mut exception_rows)
+    {
         tag = Tag::Decimal;
         encoder.write_packed_column(values, &exception_rows, tag, exponent, out);
     }
 
-    if tag == Tag::Raw || out.len() - start > 5 * values.len() || exception_rows.len() > values.len() / 8 {
+    if tag == Tag::Raw
+        || out.len() - start > 5 * values.len()
+        || exception_rows.len() > values.len() / 8
+    {
         // The decimal encoding failed or is large, so try the other encodings.
         let mut candidate_bytes = std::mem::take(&mut encoder.candidate_bytes);
-        let mut keep_smaller = |candidate: Tag, candidate_bytes: &mut Vec<u8>, out: &mut Vec<u8>| {
-            if tag == Tag::Raw || candidate_bytes.len() < out.len() - start {
-                tag = candidate;
-                out.truncate(start);
-                out.extend_from_slice(candidate_bytes);
-            }
-            candidate_bytes.clear();
-        };
+        let mut keep_smaller =
+            |candidate: Tag, candidate_bytes: &mut Vec<u8>, out: &mut Vec<u8>| {
+                if tag == Tag::Raw || candidate_bytes.len() < out.len() - start {
+                    tag = candidate;
+                    out.truncate(start);
+                    out.extend_from_slice(candidate_bytes);
+                }
+                candidate_bytes.clear();
+            };
 
         candidate_bytes.clear();
         let mut distances = std::mem::take(&mut encoder.distances);
-        if let Some(exponent) =
-            approximate_floats_as_decimals(values, &mut encoder.ints, &mut distances, &mut exception_rows)
-        {
+        if let Some(exponent) = approximate_floats_as_decimals(
+            values,
+            &mut encoder.ints,
+            &mut distances,
+            &mut exception_rows,
+        ) {
             encoder.write_packed_column(
                 values,
                 &exception_rows,
@@ -102,13 +113,25 @@ pub(crate) fn encode_float_column(encoder: &mut Encoder, values: &[f64], out: &m
                 exponent,
                 &mut candidate_bytes,
             );
-            encoder.packer.encode(&distances, Tag::Integers as u8, 0, &[], &mut candidate_bytes);
+            encoder.packer.encode(
+                &distances,
+                Tag::Integers as u8,
+                0,
+                &[],
+                &mut candidate_bytes,
+            );
             keep_smaller(Tag::NearDecimal, &mut candidate_bytes, out);
         }
         encoder.distances = distances;
 
         convert_floats_to_sortable_integers(values, &mut encoder.ints, &mut exception_rows);
-        encoder.write_packed_column(values, &exception_rows, Tag::OrderedBits, 0, &mut candidate_bytes);
+        encoder.write_packed_column(
+            values,
+            &exception_rows,
+            Tag::OrderedBits,
+            0,
+            &mut candidate_bytes,
+        );
         keep_smaller(Tag::OrderedBits, &mut candidate_bytes, out);
         encoder.candidate_bytes = candidate_bytes;
     }
@@ -137,14 +160,21 @@ impl Encoder {
         for &row in exception_rows {
             let (row, bits) = (row as usize, values[row as usize].to_bits());
             match self.exceptions.last_mut() {
-                Some(last) if last.first_row + last.len == row && last.bits == bits => last.len += 1,
-                _ => self.exceptions.push(Exception { first_row: row, len: 1, bits }),
+                Some(last) if last.first_row + last.len == row && last.bits == bits => {
+                    last.len += 1
+                }
+                _ => self.exceptions.push(Exception {
+                    first_row: row,
+                    len: 1,
+                    bits,
+                }),
             }
         }
 
         self.exception_bytes.clear();
         encode_special_float_value_runs(&self.exceptions, &mut self.exception_bytes);
-        self.packer.encode(&self.ints, tag as u8, exponent, &self.exception_bytes, out);
+        self.packer
+            .encode(&self.ints, tag as u8, exponent, &self.exception_bytes, out);
     }
 }
 
@@ -155,7 +185,10 @@ const MAX_DECIMAL_ULPS: u64 = 1 << 10;
 /// Finds a common exponent at which `values` are close to decimals. Fills `ints` with the nearest
 /// decimals, `distances` with the errors in ULPs, and `exception_rows` with the values that have no
 /// decimal. Returns `None` if the values are not near decimals.
-#[allow(clippy::cast_possible_truncation, reason = "columns have at most 2^16 rows")]
+#[allow(
+    clippy::cast_possible_truncation,
+    reason = "columns have at most 2^16 rows"
+)]
 fn approximate_floats_as_decimals(
     values: &[f64],
     ints: &mut Vec<i64>,
@@ -172,8 +205,9 @@ fn approximate_floats_as_decimals(
     for i in 0..values.len().min(8) {
         let value = values[i * values.len() / values.len().min(8)];
         let fits = |e: &u8| {
-            decimal::round_to_scaled_decimal_integer(value, *e)
-                .is_some_and(|(_, decimal)| distance(value, decimal).unsigned_abs() <= MAX_DECIMAL_ULPS)
+            decimal::round_to_scaled_decimal_integer(value, *e).is_some_and(|(_, decimal)| {
+                distance(value, decimal).unsigned_abs() <= MAX_DECIMAL_ULPS
+            })
         };
         if value.is_finite() && !fits(&exponent) {
             match (exponent..=decimal::MAX_EXPONENT).find(fits) {
@@ -208,12 +242,21 @@ fn approximate_floats_as_decimals(
 
 /// Fills `ints` with integers that sort like the floats in `values`. Values that are not finite are
 /// listed in `exception_rows` and repeat a neighbour's integer.
-#[allow(clippy::cast_possible_truncation, reason = "columns have at most 2^16 rows")]
-fn convert_floats_to_sortable_integers(values: &[f64], ints: &mut Vec<i64>, exception_rows: &mut Vec<u32>) {
+#[allow(
+    clippy::cast_possible_truncation,
+    reason = "columns have at most 2^16 rows"
+)]
+fn convert_floats_to_sortable_integers(
+    values: &[f64],
+    ints: &mut Vec<i64>,
+    exception_rows: &mut Vec<u32>,
+) {
     ints.clear();
     exception_rows.clear();
-    let mut last =
-        values.iter().find(|v| v.is_finite()).map_or(0, |v| float_bits_to_sortable_integer(v.to_bits()));
+    let mut last = values
+        .iter()
+        .find(|v| v.is_finite())
+        .map_or(0, |v| float_bits_to_sortable_integer(v.to_bits()));
     for (row, value) in values.iter().enumerate() {
         if value.is_finite() {
             last = float_bits_to_sortable_integer(value.to_bits());
@@ -263,7 +306,8 @@ fn decode_special_float_value_runs(
     reader: &mut Reader<'_>,
     count: usize,
 ) -> Result<Vec<Exception>, ChunkError> {
-    let runs = reader.read_bounded_len(count.min(reader.remaining_bytes()), "number of exceptions")?;
+    let runs =
+        reader.read_bounded_len(count.min(reader.remaining_bytes()), "number of exceptions")?;
     let mut exceptions = Vec::with_capacity(runs);
     let mut end = 0usize;
     for _ in 0..runs {
@@ -276,16 +320,20 @@ fn decode_special_float_value_runs(
 
         let bits = match header & 15 {
             0 => reader.read_u64_le()?,
-            kind => {
-                *EXCEPTION_KINDS.get(usize::from(kind)).ok_or(ChunkError::Invalid("kind of exception"))?
-            }
+            kind => *EXCEPTION_KINDS
+                .get(usize::from(kind))
+                .ok_or(ChunkError::Invalid("kind of exception"))?,
         };
 
         end = first_row + len;
         if end > count {
             return Err(ChunkError::Invalid("length of an exception"));
         }
-        exceptions.push(Exception { first_row, len, bits });
+        exceptions.push(Exception {
+            first_row,
+            len,
+            bits,
+        });
     }
     Ok(exceptions)
 }
@@ -322,7 +370,9 @@ pub(crate) fn decode_float_column(
             let values = reader.read_bytes(8 * count)?;
             for run in runs {
                 out.extend(
-                    values.as_chunks().0[run.clone()].iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))),
+                    values.as_chunks().0[run.clone()]
+                        .iter()
+                        .map(|v| f64::from_bits(u64::from_le_bytes(*v))),
                 );
             }
             return reader.ensure_no_trailing_bytes();
@@ -331,8 +381,11 @@ pub(crate) fn decode_float_column(
     }
 
     let header = pack::Header::read(&mut reader)?;
-    let exceptions =
-        if header.has_exceptions { decode_special_float_value_runs(&mut reader, count)? } else { Vec::new() };
+    let exceptions = if header.has_exceptions {
+        decode_special_float_value_runs(&mut reader, count)?
+    } else {
+        Vec::new()
+    };
     let mut start = out.len();
     out.reserve(rows);
 
@@ -342,8 +395,9 @@ pub(crate) fn decode_float_column(
     let runs_to_end = (header.tag == Tag::NearDecimal as u8)
         .then(|| [runs, std::slice::from_ref(&(count..count))].concat());
     let runs = runs_to_end.as_deref().unwrap_or(runs);
-    let power =
-        *decimal::POWERS_OF_TEN.get(usize::from(header.exponent)).ok_or(ChunkError::Invalid("exponent"))?;
+    let power = *decimal::POWERS_OF_TEN
+        .get(usize::from(header.exponent))
+        .ok_or(ChunkError::Invalid("exponent"))?;
 
     if header.tag == Tag::OrderedBits as u8 {
         if header.exponent != 0 {
@@ -356,11 +410,19 @@ pub(crate) fn decode_float_column(
         })?;
     } else if header.exponent == 0 {
         pack::decode_bit_packed_integers(&header, &mut reader, (count, runs), |block| {
-            out.extend(block.iter().map(|int| decimal::scaled_integer_to_float(*int)));
+            out.extend(
+                block
+                    .iter()
+                    .map(|int| decimal::scaled_integer_to_float(*int)),
+            );
         })?;
     } else {
         pack::decode_bit_packed_integers(&header, &mut reader, (count, runs), |block| {
-            out.extend(block.iter().map(|int| decimal::scaled_integer_to_float(*int) / power));
+            out.extend(
+                block
+                    .iter()
+                    .map(|int| decimal::scaled_integer_to_float(*int) / power),
+            );
         })?;
     }
 
@@ -373,7 +435,9 @@ pub(crate) fn decode_float_column(
         pack::decode_bit_packed_integers(&header, &mut reader, (count, runs), |block| {
             for (distance, value) in block.iter().zip(values.by_ref()) {
                 let bits = float_bits_to_sortable_integer(value.to_bits()).wrapping_add(*distance);
-                *value = f64::from_bits(float_bits_to_sortable_integer(bits.cast_unsigned()).cast_unsigned());
+                *value = f64::from_bits(
+                    float_bits_to_sortable_integer(bits.cast_unsigned()).cast_unsigned(),
+                );
             }
         })?;
     }
@@ -386,5 +450,9 @@ pub(crate) fn decode_float_column(
         }
         start += rows.len();
     }
-    if rows == count { reader.ensure_no_trailing_bytes() } else { Ok(()) }
+    if rows == count {
+        reader.ensure_no_trailing_bytes()
+    } else {
+        Ok(())
+    }
 }

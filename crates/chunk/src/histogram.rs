@@ -47,15 +47,19 @@ pub(crate) fn encode_native_histograms<H: Borrow<Histogram>>(
     for histogram in &borrowed {
         // Search from the end, because a histogram nearly always has the bucket layout of the
         // previous one.
-        let existing = layouts.iter().rposition(|layout| have_same_bucket_layout(layout, histogram));
+        let existing = layouts
+            .iter()
+            .rposition(|layout| have_same_bucket_layout(layout, histogram));
         layout_indices.push(existing.unwrap_or_else(|| {
             layouts.push(histogram);
             layouts.len() - 1
         }));
     }
 
-    let cells: usize =
-        borrowed.iter().map(|h| span_count(h) + h.positive_buckets.len() + h.negative_buckets.len()).sum();
+    let cells: usize = borrowed
+        .iter()
+        .map(|h| span_count(h) + h.positive_buckets.len() + h.negative_buckets.len())
+        .sum();
     if cells > MAX_CELLS || layouts.len() > 16 && layouts.len() > borrowed.len() / 2 {
         out.push(ONE_BY_ONE);
         for histogram in borrowed {
@@ -80,7 +84,11 @@ pub(crate) fn encode_native_histograms<H: Borrow<Histogram>>(
 
     let mut writer = PartWriter { encoder, out };
     if layouts.len() > 1 {
-        writer.write_integer_column(layout_indices.iter().map(|n| i64::try_from(*n).unwrap_or(i64::MAX)));
+        writer.write_integer_column(
+            layout_indices
+                .iter()
+                .map(|n| i64::try_from(*n).unwrap_or(i64::MAX)),
+        );
     }
     writer.write_integer_column(borrowed.iter().map(|h| h.reset_hint as i64));
     writer.write_float_column(borrowed.iter().map(|h| h.zero_count));
@@ -88,8 +96,13 @@ pub(crate) fn encode_native_histograms<H: Borrow<Histogram>>(
     writer.write_float_column(borrowed.iter().map(|h| h.sum));
 
     for (layout_index, layout) in layouts.iter().enumerate() {
-        let rows =
-            || borrowed.iter().zip(&layout_indices).filter(|(_, n)| **n == layout_index).map(|(h, _)| *h);
+        let rows = || {
+            borrowed
+                .iter()
+                .zip(&layout_indices)
+                .filter(|(_, n)| **n == layout_index)
+                .map(|(h, _)| *h)
+        };
         for bucket in 0..layout.positive_buckets.len() {
             writer.write_float_column(rows().map(|h| h.positive_buckets[bucket]));
         }
@@ -137,9 +150,9 @@ pub fn encode_histogram_bucket_layout(histogram: &Histogram, out: &mut Vec<u8>) 
     write_histogram_bucket_layout(histogram, out);
 }
 
-/// Decodes the output of [`encode_histogram_bucket_layout`] at the start of `bytes`. Returns a histogram of that
-/// layout with all buckets 0, and the number of bytes consumed. More than `max_buckets` positive or
-/// negative buckets are rejected before they are allocated.
+/// Decodes the output of [`encode_histogram_bucket_layout`] at the start of `bytes`. Returns a
+/// histogram of that layout with all buckets 0, and the number of bytes consumed. More than
+/// `max_buckets` positive or negative buckets are rejected before they are allocated.
 pub fn decode_histogram_bucket_layout(
     bytes: &[u8],
     max_buckets: usize,
@@ -215,37 +228,57 @@ struct Layout {
 
 /// Reads a histogram's bucket layout, and checks that the remaining input has at least
 /// `bucket_bytes` per bucket. If `bucket_bytes` is 0, the caller must bound the number of buckets.
-fn read_histogram_bucket_layout(reader: &mut Reader<'_>, bucket_bytes: usize) -> Result<Layout, ChunkError> {
+fn read_histogram_bucket_layout(
+    reader: &mut Reader<'_>,
+    bucket_bytes: usize,
+) -> Result<Layout, ChunkError> {
     let flags = reader.read_u8()?;
     if flags > 3 {
         return Err(ChunkError::Invalid("flag of a histogram"));
     }
 
-    let mut template = Histogram { integer: flags & 1 != 0, ..Histogram::default() };
+    let mut template = Histogram {
+        integer: flags & 1 != 0,
+        ..Histogram::default()
+    };
     template.schema = reader.read_u8()?.cast_signed();
     template.zero_threshold = f64::from_bits(reader.read_u64_le()?);
     for spans in [&mut template.positive_spans, &mut template.negative_spans] {
         let len = reader.read_bounded_len(reader.remaining_bytes() / 2, "number of spans")?;
         spans.reserve_exact(len);
         for _ in 0..len {
-            let offset = i32::try_from(reader.read_zigzag()?).map_err(|_| ChunkError::Invalid("span"))?;
-            let length = u32::try_from(reader.read_varint()?).map_err(|_| ChunkError::Invalid("span"))?;
+            let offset =
+                i32::try_from(reader.read_zigzag()?).map_err(|_| ChunkError::Invalid("span"))?;
+            let length =
+                u32::try_from(reader.read_varint()?).map_err(|_| ChunkError::Invalid("span"))?;
             spans.push(Span { offset, length });
         }
     }
 
-    let max_buckets =
-        |reader: &Reader<'_>| reader.remaining_bytes().checked_div(bucket_bytes).unwrap_or(usize::MAX);
+    let max_buckets = |reader: &Reader<'_>| {
+        reader
+            .remaining_bytes()
+            .checked_div(bucket_bytes)
+            .unwrap_or(usize::MAX)
+    };
     let positive = reader.read_bounded_len(max_buckets(reader), "number of buckets")?;
     let negative = reader.read_bounded_len(max_buckets(reader), "number of buckets")?;
 
     if flags & 2 != 0 {
         let len = reader.read_bounded_len(reader.remaining_bytes() / 8, "number of boundaries")?;
         let values = reader.read_bytes(8 * len)?.as_chunks().0;
-        template.custom_values =
-            Some(values.iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))).collect());
+        template.custom_values = Some(
+            values
+                .iter()
+                .map(|v| f64::from_bits(u64::from_le_bytes(*v)))
+                .collect(),
+        );
     }
-    Ok(Layout { template, positive, negative })
+    Ok(Layout {
+        template,
+        positive,
+        negative,
+    })
 }
 
 fn decode_reset_hint(number: i64) -> Result<ResetHint, ChunkError> {
@@ -292,7 +325,11 @@ fn decode_single_histogram(reader: &mut Reader<'_>) -> Result<Histogram, ChunkEr
         (&mut histogram.negative_buckets, layout.negative),
     ] {
         let values = reader.read_bytes(8 * len)?.as_chunks().0;
-        buckets.extend(values.iter().map(|v| f64::from_bits(u64::from_le_bytes(*v))));
+        buckets.extend(
+            values
+                .iter()
+                .map(|v| f64::from_bits(u64::from_le_bytes(*v))),
+        );
     }
     Ok(histogram)
 }
@@ -310,7 +347,11 @@ fn decode_columnar_histograms(
 
     let mut layout_indices = Vec::new();
     if len > 1 {
-        decode_timestamp_column(read_length_prefixed_column(reader)?, count, &mut layout_indices)?;
+        decode_timestamp_column(
+            read_length_prefixed_column(reader)?,
+            count,
+            &mut layout_indices,
+        )?;
     } else {
         layout_indices.resize(count, 0);
     }
@@ -328,10 +369,13 @@ fn decode_columnar_histograms(
         let number = usize::try_from(*number).ok().filter(|n| *n < layouts.len());
         rows[number.ok_or(ChunkError::Invalid("layout number"))?].push(row);
     }
-    let cells = layouts.iter().zip(&rows).try_fold(0usize, |sum, (layout, rows)| {
-        let cells_per_row = span_count(&layout.template) + layout.positive + layout.negative;
-        sum.checked_add(cells_per_row.checked_mul(rows.len())?)
-    });
+    let cells = layouts
+        .iter()
+        .zip(&rows)
+        .try_fold(0usize, |sum, (layout, rows)| {
+            let cells_per_row = span_count(&layout.template) + layout.positive + layout.negative;
+            sum.checked_add(cells_per_row.checked_mul(rows.len())?)
+        });
     if cells.is_none_or(|cells| cells > MAX_CELLS) {
         return Err(ChunkError::Invalid("number of buckets"));
     }
@@ -341,12 +385,20 @@ fn decode_columnar_histograms(
     for (layout, rows) in layouts.iter().zip(&rows) {
         for &row in rows {
             histograms[row] = layout.template.clone();
-            histograms[row].positive_buckets.reserve_exact(layout.positive);
-            histograms[row].negative_buckets.reserve_exact(layout.negative);
+            histograms[row]
+                .positive_buckets
+                .reserve_exact(layout.positive);
+            histograms[row]
+                .negative_buckets
+                .reserve_exact(layout.negative);
         }
         for bucket in 0..layout.positive + layout.negative {
             bucket_counts.clear();
-            decode_float_column(read_length_prefixed_column(reader)?, rows.len(), &mut bucket_counts)?;
+            decode_float_column(
+                read_length_prefixed_column(reader)?,
+                rows.len(),
+                &mut bucket_counts,
+            )?;
             for (&row, &value) in rows.iter().zip(&bucket_counts) {
                 let histogram = &mut histograms[row];
                 if bucket < layout.positive {
@@ -360,7 +412,8 @@ fn decode_columnar_histograms(
 
     for (row, mut histogram) in histograms.into_iter().enumerate() {
         histogram.reset_hint = decode_reset_hint(hints[row])?;
-        (histogram.zero_count, histogram.count, histogram.sum) = (zero_counts[row], counts[row], sums[row]);
+        (histogram.zero_count, histogram.count, histogram.sum) =
+            (zero_counts[row], counts[row], sums[row]);
         out.push(Arc::new(histogram));
     }
     Ok(())

@@ -93,19 +93,28 @@ impl Encoder {
     /// regular intervals take no space per row. An empty column takes no bytes.
     pub fn encode_timestamp_column(&mut self, timestamps: &[i64], out: &mut Vec<u8>) {
         if !timestamps.is_empty() {
-            self.packer.encode(timestamps, Tag::Integers as u8, 0, &[], out);
+            self.packer
+                .encode(timestamps, Tag::Integers as u8, 0, &[], out);
         }
     }
 
     /// Appends the encoded column of `histograms` to `out`. An empty column takes no bytes.
-    pub fn encode_histogram_column<H: Borrow<Histogram>>(&mut self, histograms: &[H], out: &mut Vec<u8>) {
+    pub fn encode_histogram_column<H: Borrow<Histogram>>(
+        &mut self,
+        histograms: &[H],
+        out: &mut Vec<u8>,
+    ) {
         histogram::encode_native_histograms(self, histograms, out);
     }
 }
 
 /// Decodes a column of `count` floats and appends them to `out`. After an error, `out` may hold
 /// some of them.
-pub fn decode_float_column(bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), ChunkError> {
+pub fn decode_float_column(
+    bytes: &[u8],
+    count: usize,
+    out: &mut Vec<f64>,
+) -> Result<(), ChunkError> {
     decode_float_column_range(bytes, count, 0..count, out)
 }
 
@@ -119,7 +128,12 @@ pub fn decode_float_column_range(
     out: &mut Vec<f64>,
 ) -> Result<(), ChunkError> {
     let end = rows.end.min(count);
-    decode_float_column_ranges(bytes, count, std::slice::from_ref(&(rows.start.min(end)..end)), out)
+    decode_float_column_ranges(
+        bytes,
+        count,
+        std::slice::from_ref(&(rows.start.min(end)..end)),
+        out,
+    )
 }
 
 /// Decodes several index ranges of a compressed column of floats, like
@@ -136,7 +150,11 @@ pub fn decode_float_column_ranges(
 
 /// Decodes a column of `count` integers and appends them to `out`. After an error, `out` may hold
 /// some of them.
-pub fn decode_timestamp_column(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), ChunkError> {
+pub fn decode_timestamp_column(
+    bytes: &[u8],
+    count: usize,
+    out: &mut Vec<i64>,
+) -> Result<(), ChunkError> {
     if ensure_row_count_within_limit(count)? == 0 {
         return bytes::reject_trailing_bytes(bytes);
     }
@@ -171,5 +189,9 @@ pub fn decode_histogram_column(
 }
 
 fn ensure_row_count_within_limit(count: usize) -> Result<usize, ChunkError> {
-    if count > MAX_ROWS { Err(ChunkError::TooManyRows(count)) } else { Ok(count) }
+    if count > MAX_ROWS {
+        Err(ChunkError::TooManyRows(count))
+    } else {
+        Ok(count)
+    }
 }

@@ -42,8 +42,12 @@ enum DeltaKind {
     DeltaOfDelta = 3,
 }
 
-const DELTA_KINDS: [DeltaKind; 4] =
-    [DeltaKind::FromMinimum, DeltaKind::Delta, DeltaKind::DeltaAboveMinimum, DeltaKind::DeltaOfDelta];
+const DELTA_KINDS: [DeltaKind; 4] = [
+    DeltaKind::FromMinimum,
+    DeltaKind::Delta,
+    DeltaKind::DeltaAboveMinimum,
+    DeltaKind::DeltaOfDelta,
+];
 
 impl DeltaKind {
     /// Returns the number of leading values that this delta encoding does not bit-pack, because
@@ -60,8 +64,8 @@ impl DeltaKind {
 /// The possible widths in bits of a patch (the high bits of an outlier, stored separately), indexed
 /// by their 5-bit code.
 const PATCH_WIDTHS: [u8; 32] = [
-    1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 28, 32, 36, 40,
-    45, 50, 57, 64,
+    1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 28, 32,
+    36, 40, 45, 50, 57, 64,
 ];
 /// The maximum number of outliers in a block of 32 bit-packed integers. An outlier's high bits are
 /// stored separately, as a patch.
@@ -97,7 +101,11 @@ struct Plan {
 }
 
 fn encoded_size_of_outlier_positions(patches: u32) -> usize {
-    if patches >= MIN_PATCHES_FOR_MASK { 4 } else { (patches as usize * 5).div_ceil(8) }
+    if patches >= MIN_PATCHES_FOR_MASK {
+        4
+    } else {
+        (patches as usize * 5).div_ceil(8)
+    }
 }
 
 /// Returns the bit width and outlier encoding that pack a block of at most 32 `values` into the
@@ -119,7 +127,12 @@ fn choose_smallest_bit_packing_for_block(values: &[u64]) -> Plan {
 
     let longest = 64 - lengths.leading_zeros();
     let bytes_at = |width: u32| bits::packed_len(values.len(), width) + 1;
-    let mut best = Plan { bytes: bytes_at(longest) as u16, width: longest as u8, patches: 0, patch_code: 0 };
+    let mut best = Plan {
+        bytes: bytes_at(longest) as u16,
+        width: longest as u8,
+        patches: 0,
+        patch_code: 0,
+    };
     let mut width = longest;
     let mut patches = 0u32;
     while width > 0 {
@@ -139,7 +152,12 @@ fn choose_smallest_bit_packing_for_block(values: &[u64]) -> Plan {
             + encoded_size_of_outlier_positions(patches)
             + bits::packed_len(patches as usize, patch_width);
         if bytes < usize::from(best.bytes) {
-            best = Plan { bytes: bytes as u16, width: width as u8, patches: patches as u8, patch_code };
+            best = Plan {
+                bytes: bytes as u16,
+                width: width as u8,
+                patches: patches as u8,
+                patch_code,
+            };
         }
     }
     best
@@ -178,7 +196,11 @@ fn write_bit_packed_block(values: &[u64], plan: Plan, scratch: &mut Block, out: 
     for (high, i) in scratch.iter_mut().zip(positions_of_set_bits(mask)) {
         *high = values[i as usize] >> width;
     }
-    bits::pack_bits(&scratch[..patches as usize], u32::from(PATCH_WIDTHS[usize::from(plan.patch_code)]), out);
+    bits::pack_bits(
+        &scratch[..patches as usize],
+        u32::from(PATCH_WIDTHS[usize::from(plan.patch_code)]),
+        out,
+    );
 }
 
 /// Iterates over the positions of the set bits in ascending order.
@@ -245,7 +267,10 @@ impl Packer {
         exceptions: &[u8],
         out: &mut Vec<u8>,
     ) {
-        debug_assert!(tag < 16 && exponent < 16, "tag and exponent have four bits each");
+        debug_assert!(
+            tag < 16 && exponent < 16,
+            "tag and exponent have four bits each"
+        );
         let (first, min, divisor) = self.subtract_minimum_and_divide_by_gcd(values);
         self.compute_residuals_for_each_delta_encoding();
 
@@ -273,7 +298,11 @@ impl Packer {
 
         let kind = DELTA_KINDS[best.0];
         let chosen = &self.candidates[best.0];
-        let base = zigzag(if kind == DeltaKind::FromMinimum { min } else { first });
+        let base = zigzag(if kind == DeltaKind::FromMinimum {
+            min
+        } else {
+            first
+        });
         let base_len = (64 - base.leading_zeros()).div_ceil(8) as u8;
 
         let flags = u8::from(divisor > 1) << 6 | u8::from(!exceptions.is_empty()) << 7;
@@ -318,7 +347,8 @@ impl Packer {
         }
 
         self.scaled.clear();
-        self.scaled.extend(values.iter().map(|v| v.wrapping_sub(min)));
+        self.scaled
+            .extend(values.iter().map(|v| v.wrapping_sub(min)));
         // Divide the values by a common divisor only if they span less than 2^61. With a wider
         // range, deltas of deltas could overflow, and wrapped results decode correctly only if
         // nothing was divided.
@@ -334,7 +364,8 @@ impl Packer {
             return (first, min, 1);
         }
 
-        // Exact division by an odd number is multiplication with its inverse modulo 2^64 (Newton's iteration).
+        // Exact division by an odd number is multiplication with its inverse modulo 2^64 (Newton's
+        // iteration).
         let mut inverse = odd;
         for _ in 0..5 {
             inverse = inverse.wrapping_mul(2u64.wrapping_sub(odd.wrapping_mul(inverse)));
@@ -367,25 +398,38 @@ impl Packer {
     fn compute_residuals_for_each_delta_encoding(&mut self) {
         let scaled = &self.scaled[..];
         let [from_minimum, deltas, above_minimum, delta_of_deltas] = &mut self.candidates;
-        for candidate in [&mut *from_minimum, &mut *deltas, &mut *above_minimum, &mut *delta_of_deltas] {
+        for candidate in [
+            &mut *from_minimum,
+            &mut *deltas,
+            &mut *above_minimum,
+            &mut *delta_of_deltas,
+        ] {
             candidate.residuals.clear();
             candidate.parameter = 0;
         }
 
-        from_minimum.residuals.extend(scaled.iter().map(|v| v.cast_unsigned()));
+        from_minimum
+            .residuals
+            .extend(scaled.iter().map(|v| v.cast_unsigned()));
         let delta = |pair: &[i64]| pair[1].wrapping_sub(pair[0]);
-        deltas.residuals.extend(scaled.windows(2).map(|pair| zigzag(delta(pair))));
+        deltas
+            .residuals
+            .extend(scaled.windows(2).map(|pair| zigzag(delta(pair))));
 
         let smallest = scaled.windows(2).map(delta).min().unwrap_or(0);
         above_minimum.parameter = smallest;
-        above_minimum
-            .residuals
-            .extend(scaled.windows(2).map(|pair| delta(pair).wrapping_sub(smallest).cast_unsigned()));
+        above_minimum.residuals.extend(
+            scaled
+                .windows(2)
+                .map(|pair| delta(pair).wrapping_sub(smallest).cast_unsigned()),
+        );
 
         if let [first, second, ..] = scaled {
             delta_of_deltas.parameter = second.wrapping_sub(*first);
             delta_of_deltas.residuals.extend(
-                scaled.windows(3).map(|three| zigzag(delta(&three[1..]).wrapping_sub(delta(&three[..2])))),
+                scaled
+                    .windows(3)
+                    .map(|three| zigzag(delta(&three[1..]).wrapping_sub(delta(&three[..2])))),
             );
         }
     }
@@ -423,14 +467,26 @@ impl Header {
         }
 
         let base = unzigzag(reader.read_uint_le(base_len)?);
-        let divisor = if first & 0x40 != 0 { reader.read_varint()?.cast_signed() } else { 1 };
+        let divisor = if first & 0x40 != 0 {
+            reader.read_varint()?.cast_signed()
+        } else {
+            1
+        };
         let parameter = match kind {
             DeltaKind::FromMinimum | DeltaKind::Delta => 0,
             DeltaKind::DeltaAboveMinimum | DeltaKind::DeltaOfDelta => reader.read_zigzag()?,
         };
 
         let has_exceptions = first & 0x80 != 0;
-        Ok(Self { tag: first & 15, exponent: second & 15, has_exceptions, kind, base, divisor, parameter })
+        Ok(Self {
+            tag: first & 15,
+            exponent: second & 15,
+            has_exceptions,
+            kind,
+            base,
+            divisor,
+            parameter,
+        })
     }
 }
 
@@ -457,17 +513,32 @@ impl<'a> PackedBlock<'a> {
             _ => {
                 let second = reader.read_u8()?;
                 let patches = usize::from((header >> 6 & 1) << 3 | second >> 5) + 1;
-                (u32::from(header & 0x3f), patches, u32::from(PATCH_WIDTHS[usize::from(second & 31)]))
+                (
+                    u32::from(header & 0x3f),
+                    patches,
+                    u32::from(PATCH_WIDTHS[usize::from(second & 31)]),
+                )
             }
         };
 
         let bits = reader.read_bytes(bits::packed_len(count, width))?;
         let positions = reader.read_bytes(encoded_size_of_outlier_positions(patches as u32))?;
         let patch_bits = reader.read_bytes(bits::packed_len(patches, patch_width))?;
-        Ok(Self { width, bits, patches, positions, patch_width, patch_bits })
+        Ok(Self {
+            width,
+            bits,
+            patches,
+            positions,
+            patch_width,
+            patch_bits,
+        })
     }
 
-    fn unpack_integers_with_outliers(&self, count: usize, out: &mut Block) -> Result<(), ChunkError> {
+    fn unpack_integers_with_outliers(
+        &self,
+        count: usize,
+        out: &mut Block,
+    ) -> Result<(), ChunkError> {
         match self.width {
             0 => out.fill(0),
             width => bits::unpack_bits(self.bits, count, width, out),
@@ -478,10 +549,18 @@ impl<'a> PackedBlock<'a> {
 
         let mut highs = [0u64; BLOCK_LEN];
         bits::unpack_bits(self.patch_bits, self.patches, self.patch_width, &mut highs);
-        let positions = self.positions.iter().rfold(0u32, |word, byte| word << 8 | u32::from(*byte));
-        let patch = |(position, high): (u32, &u64)| out[position as usize % BLOCK_LEN] |= high << self.width;
+        let positions = self
+            .positions
+            .iter()
+            .rfold(0u32, |word, byte| word << 8 | u32::from(*byte));
+        let patch = |(position, high): (u32, &u64)| {
+            out[position as usize % BLOCK_LEN] |= high << self.width
+        };
         if (self.patches as u32) < MIN_PATCHES_FOR_MASK {
-            (0..self.patches).map(|index| positions >> (5 * index)).zip(&highs).for_each(patch);
+            (0..self.patches)
+                .map(|index| positions >> (5 * index))
+                .zip(&highs)
+                .for_each(patch);
         } else if positions.count_ones() as usize == self.patches {
             positions_of_set_bits(positions).zip(&highs).for_each(patch);
         } else {
@@ -504,7 +583,9 @@ pub(crate) fn decode_bit_packed_integers(
     mut sink: impl FnMut(&[i64]),
 ) -> Result<(), ChunkError> {
     let implicit = header.kind.implicit_value_count();
-    let packed = count.checked_sub(implicit).ok_or(ChunkError::Invalid("number of rows"))?;
+    let packed = count
+        .checked_sub(implicit)
+        .ok_or(ChunkError::Invalid("number of rows"))?;
     let blocks = packed.div_ceil(BLOCK_LEN);
     let bitmap = reader.read_bytes(nonzero_block_bitmap_size(blocks))?;
 
@@ -531,7 +612,11 @@ pub(crate) fn decode_bit_packed_integers(
         let Some(run) = runs.first() else { break };
 
         let is_zero = blocks >= 2 && bitmap[block / 8] >> (block % 8) & 1 == 0;
-        let packed = if is_zero { None } else { Some(PackedBlock::read(reader, len)?) };
+        let packed = if is_zero {
+            None
+        } else {
+            Some(PackedBlock::read(reader, len)?)
+        };
         let is_before = first + len <= run.start;
         if run.start == count || is_before && header.kind == DeltaKind::FromMinimum {
             continue;
@@ -553,13 +638,19 @@ pub(crate) fn decode_bit_packed_integers(
 
         packed.unpack_integers_with_outliers(len, &mut words)?;
         let sum = |decode_word: fn(u64) -> i64| {
-            words[..len].iter().fold(0i64, |sum, word| sum.wrapping_add(decode_word(*word)))
+            words[..len]
+                .iter()
+                .fold(0i64, |sum, word| sum.wrapping_add(decode_word(*word)))
         };
         match header.kind {
-            DeltaKind::Delta if is_before => value = value.wrapping_add(sum(unzigzag).wrapping_mul(divisor)),
+            DeltaKind::Delta if is_before => {
+                value = value.wrapping_add(sum(unzigzag).wrapping_mul(divisor))
+            }
             DeltaKind::DeltaAboveMinimum if is_before => {
                 let above = sum(u64::cast_signed).wrapping_mul(divisor);
-                value = value.wrapping_add(step.wrapping_mul(len as i64)).wrapping_add(above);
+                value = value
+                    .wrapping_add(step.wrapping_mul(len as i64))
+                    .wrapping_add(above);
             }
             DeltaKind::FromMinimum if divisor == 1 => {
                 for (int, word) in ints.iter_mut().zip(&words) {
@@ -606,7 +697,13 @@ mod tests {
         let mut bytes = Vec::new();
         Packer::default().encode(values, 3, 0, &[], &mut bytes);
         let count = values.len();
-        for rows in [0..count, count / 2..count, count - 1..count, count / 3..count / 2, 0..1] {
+        for rows in [
+            0..count,
+            count / 2..count,
+            count - 1..count,
+            count / 3..count / 2,
+            0..1,
+        ] {
             let mut reader = Reader::new(&bytes);
             let header = Header::read(&mut reader).unwrap();
             let mut out = Vec::new();

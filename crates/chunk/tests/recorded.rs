@@ -11,7 +11,12 @@ use chunk::{Encoder, decode_float_column};
 
 fn read_u64_words(path: &Path) -> Vec<u64> {
     let bytes = fs::read(path).expect("the file is readable");
-    bytes.as_chunks().0.iter().map(|w| u64::from_le_bytes(*w)).collect()
+    bytes
+        .as_chunks()
+        .0
+        .iter()
+        .map(|w| u64::from_le_bytes(*w))
+        .collect()
 }
 
 #[test]
@@ -28,7 +33,9 @@ fn real_exporter_values_round_trip_and_compress_well() {
         let mut samples = 0usize;
         let mut size = 0usize;
         let mut by_tag = [(0usize, 0usize); 16];
-        let files = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
+        let files = fs::read_dir(&dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
         for path in files.filter(|path| path.extension() == Some(OsStr::new("f64"))) {
             let words = read_u64_words(&path);
             let rows = words[0] as usize;
@@ -46,7 +53,12 @@ fn real_exporter_values_round_trip_and_compress_well() {
                     out.clear();
                     let tag = encoder.encode_float_column(block, &mut bytes) as usize;
                     decode_float_column(&bytes, block.len(), &mut out).unwrap();
-                    assert!(block.iter().zip(&out).all(|(a, b)| a.to_bits() == b.to_bits()));
+                    assert!(
+                        block
+                            .iter()
+                            .zip(&out)
+                            .all(|(a, b)| a.to_bits() == b.to_bits())
+                    );
                     samples += block.len();
                     size += bytes.len();
                     by_tag[tag].0 += block.len();
@@ -61,6 +73,9 @@ fn real_exporter_values_round_trip_and_compress_well() {
             "blocks of {rows_per_block}: {samples} samples, {per_sample:.4} bytes a sample, by tag {by_tag:?}"
         );
         let limit = if rows_per_block >= 480 { 0.20 } else { 0.30 };
-        assert!(per_sample < limit, "{per_sample} bytes a sample in blocks of {rows_per_block}");
+        assert!(
+            per_sample < limit,
+            "{per_sample} bytes a sample in blocks of {rows_per_block}"
+        );
     }
 }

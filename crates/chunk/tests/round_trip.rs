@@ -20,21 +20,32 @@ fn assert_floats_round_trip(values: &[f64]) -> (Tag, usize) {
     let bits = |values: &[f64]| values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
     assert_eq!(bits(&out[1..]), bits(values));
 
-    for (from, to) in (0..values.len()).step_by(11).flat_map(|from| [(from, from + 40), (from / 2, from)]) {
+    for (from, to) in (0..values.len())
+        .step_by(11)
+        .flat_map(|from| [(from, from + 40), (from / 2, from)])
+    {
         out.truncate(1);
         decode_float_column_range(&bytes, values.len(), from..to, &mut out)
             .expect("a row range of a valid column decodes");
-        assert_eq!(bits(&out[1..]), bits(&values[from..to.min(values.len())]), "rows {from} to {to}");
+        assert_eq!(
+            bits(&out[1..]),
+            bits(&values[from..to.min(values.len())]),
+            "rows {from} to {to}"
+        );
     }
 
     for (step, width) in [(2, 1), (7, 0), (33, 33), (70, 5)] {
-        let runs: Vec<_> =
-            (1..=values.len()).step_by(step).map(|from| from..values.len().min(from + width)).collect();
+        let runs: Vec<_> = (1..=values.len())
+            .step_by(step)
+            .map(|from| from..values.len().min(from + width))
+            .collect();
         out.truncate(1);
         decode_float_column_ranges(&bytes, values.len(), &runs, &mut out)
             .expect("row ranges of a valid column decode");
         assert!(
-            runs.into_iter().flat_map(|run| bits(&values[run])).eq(bits(&out[1..])),
+            runs.into_iter()
+                .flat_map(|run| bits(&values[run]))
+                .eq(bits(&out[1..])),
             "{width} rows of {step}"
         );
     }
@@ -42,7 +53,10 @@ fn assert_floats_round_trip(values: &[f64]) -> (Tag, usize) {
     for cut in 0..bytes.len() {
         // A truncated constant column is still a valid column.
         let result = decode_float_column(&bytes[..cut], values.len(), &mut Vec::new());
-        assert!(tag == Tag::Constant || result.is_err(), "a truncated column decoded");
+        assert!(
+            tag == Tag::Constant || result.is_err(),
+            "a truncated column decoded"
+        );
     }
     (tag, bytes.len())
 }
@@ -103,8 +117,14 @@ fn chunk_decoder_rejects_too_many_samples_before_allocating() {
         decode_timestamp_column(&[8], usize::MAX, &mut Vec::new()),
         Err(ChunkError::TooManyRows(usize::MAX))
     );
-    assert_eq!(decode_float_column(&[9], 1, &mut Vec::new()), Err(ChunkError::UnknownTag(9)));
-    assert_eq!(decode_float_column(&[0; 10], 1, &mut Vec::new()), Err(ChunkError::Trailing(1)));
+    assert_eq!(
+        decode_float_column(&[9], 1, &mut Vec::new()),
+        Err(ChunkError::UnknownTag(9))
+    );
+    assert_eq!(
+        decode_float_column(&[0; 10], 1, &mut Vec::new()),
+        Err(ChunkError::Trailing(1))
+    );
 }
 
 fn arbitrary_edge_case_float() -> impl Strategy<Value = f64> {
@@ -158,7 +178,14 @@ fn arbitrary_float_column() -> impl Strategy<Value = Vec<f64>> {
 
     (
         ordinary,
-        prop::collection::vec((any::<prop::sample::Index>(), 1usize..40, arbitrary_edge_case_float()), 0..6),
+        prop::collection::vec(
+            (
+                any::<prop::sample::Index>(),
+                1usize..40,
+                arbitrary_edge_case_float(),
+            ),
+            0..6,
+        ),
     )
         .prop_map(|(mut values, specials): (Vec<f64>, _)| {
             for (start, len, value) in specials {
@@ -174,40 +201,60 @@ fn arbitrary_histogram() -> impl Strategy<Value = Histogram> {
     let spans = || prop::collection::vec((any::<i32>(), any::<u32>()), 0..3);
     let count = || prop_oneof![(0u32..50).prop_map(f64::from), arbitrary_edge_case_float()];
     let buckets = move || prop::collection::vec(count(), 0..5);
-    let rest =
-        (any::<bool>(), 0u8..4, prop::sample::select(vec![-53i8, -4, 0, 3, 8]), arbitrary_edge_case_float());
+    let rest = (
+        any::<bool>(),
+        0u8..4,
+        prop::sample::select(vec![-53i8, -4, 0, 3, 8]),
+        arbitrary_edge_case_float(),
+    );
     let numbers = (count(), count(), arbitrary_edge_case_float());
     let custom = prop::option::of(prop::collection::vec(arbitrary_edge_case_float(), 0..4));
 
-    (rest, numbers, spans(), buckets(), spans(), buckets(), custom).prop_map(
-        |(
-            (integer, hint, schema, zero_threshold),
-            (zero_count, count, sum),
-            positive_spans,
-            positive,
-            negative_spans,
-            negative,
-            custom,
-        )| {
-            let spans =
-                |s: Vec<(i32, u32)>| s.into_iter().map(|(offset, length)| Span { offset, length }).collect();
-            Histogram {
-                integer,
-                reset_hint: [ResetHint::Unknown, ResetHint::Reset, ResetHint::NotReset, ResetHint::Gauge]
-                    [usize::from(hint)],
-                schema,
-                zero_threshold,
-                zero_count,
-                count,
-                sum,
-                positive_spans: spans(positive_spans),
-                positive_buckets: positive,
-                negative_spans: spans(negative_spans),
-                negative_buckets: negative,
-                custom_values: custom.map(Arc::from),
-            }
-        },
+    (
+        rest,
+        numbers,
+        spans(),
+        buckets(),
+        spans(),
+        buckets(),
+        custom,
     )
+        .prop_map(
+            |(
+                (integer, hint, schema, zero_threshold),
+                (zero_count, count, sum),
+                positive_spans,
+                positive,
+                negative_spans,
+                negative,
+                custom,
+            )| {
+                let spans = |s: Vec<(i32, u32)>| {
+                    s.into_iter()
+                        .map(|(offset, length)| Span { offset, length })
+                        .collect()
+                };
+                Histogram {
+                    integer,
+                    reset_hint: [
+                        ResetHint::Unknown,
+                        ResetHint::Reset,
+                        ResetHint::NotReset,
+                        ResetHint::Gauge,
+                    ][usize::from(hint)],
+                    schema,
+                    zero_threshold,
+                    zero_count,
+                    count,
+                    sum,
+                    positive_spans: spans(positive_spans),
+                    positive_buckets: positive,
+                    negative_spans: spans(negative_spans),
+                    negative_buckets: negative,
+                    custom_values: custom.map(Arc::from),
+                }
+            },
+        )
 }
 
 fn assert_histograms_round_trip(histograms: &[Histogram]) -> usize {
@@ -231,7 +278,10 @@ fn histograms_with_one_layout_encode_compactly() {
             zero_threshold: 2f64.powi(-128),
             count: f64::from(i * 20),
             sum: f64::from(i) * 0.5,
-            positive_spans: vec![Span { offset: -2, length: 20 }],
+            positive_spans: vec![Span {
+                offset: -2,
+                length: 20,
+            }],
             positive_buckets: vec![f64::from(i); 20],
             ..Histogram::default()
         })

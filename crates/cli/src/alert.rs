@@ -1,5 +1,6 @@
-//! `isobar alert`: alerts, silences and routes from the command line. Subcommands, flags, output and exit codes are amtool's
-//! (`amtool alert query` is `isobar alert query`), against Isobar or an Alertmanager.
+//! `isobar alert`: alerts, silences and routes from the command line. Subcommands, flags, output
+//! and exit codes are amtool's (`amtool alert query` is `isobar alert query`), against Isobar or an
+//! Alertmanager.
 
 mod client;
 mod print;
@@ -61,7 +62,8 @@ struct CommonFlags {
     /// Timeout for requests to the server.
     #[arg(long, default_value = "30s", global = true)]
     timeout: String,
-    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's
+    /// http_config.
     #[arg(long = "http.config.file", value_name = "FILE", global = true)]
     http_config: Option<PathBuf>,
 }
@@ -151,7 +153,11 @@ enum ConfigCommand {
 
 /// Runs `isobar alert` with the arguments that follow the command name. Exits with 0 on success,
 /// and with 1 on a failure or usage error.
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 pub fn run_alert_command(args: Vec<String>) -> ExitCode {
     let command: AlertCommand = match crate::parse_command_args("isobar alert", args, 1) {
         Ok(parsed) => parsed,
@@ -172,10 +178,19 @@ pub fn run_alert_command(args: Vec<String>) -> ExitCode {
 }
 
 async fn execute_alert_subcommand(command: AlertCommand, out: &mut String) -> Result<(), String> {
-    let AlertCommand { common, what: subcommand } = command;
+    let AlertCommand {
+        common,
+        what: subcommand,
+    } = command;
     let client = Client::new(&common)?;
     match subcommand {
-        AlertSubcommand::Query { inhibited, silenced, active, receiver, matchers } => {
+        AlertSubcommand::Query {
+            inhibited,
+            silenced,
+            active,
+            receiver,
+            matchers,
+        } => {
             let active = active || !(inhibited || silenced);
             let mut path = format!(
                 "/api/v2/alerts?active={active}&inhibited={inhibited}&silenced={silenced}&unprocessed=false&receiver={}",
@@ -185,7 +200,13 @@ async fn execute_alert_subcommand(command: AlertCommand, out: &mut String) -> Re
             let alerts = client.get_json(&path).await?;
             print::write_alerts_as_table_or_json(out, &common, alerts)?;
         }
-        AlertSubcommand::Add { generator_url, start, end, annotation, labels } => {
+        AlertSubcommand::Add {
+            generator_url,
+            start,
+            end,
+            annotation,
+            labels,
+        } => {
             let alert = json!({
                 "labels": parse_key_value_pairs(convert_bare_alert_name_to_matcher(labels), "labels")?,
                 "annotations": parse_key_value_pairs(annotation, "annotations")?,
@@ -193,7 +214,9 @@ async fn execute_alert_subcommand(command: AlertCommand, out: &mut String) -> Re
                 "endsAt": format_api_time(end.as_deref())?,
                 "generatorURL": generator_url,
             });
-            client.send_json_request(Method::POST, "/api/v2/alerts", Some(&json!([alert]))).await?;
+            client
+                .send_json_request(Method::POST, "/api/v2/alerts", Some(&json!([alert])))
+                .await?;
         }
         AlertSubcommand::Silence(silences) => {
             silences::run_silence_command(silences, &client, &common, out).await?
@@ -202,14 +225,24 @@ async fn execute_alert_subcommand(command: AlertCommand, out: &mut String) -> Re
             let status = client.get_json("/api/v2/status").await?;
             print::write_alertmanager_config(out, common.output, &status);
         }
-        AlertSubcommand::Config(ConfigCommand::Routes(routes)) | AlertSubcommand::Routes(routes) => {
+        AlertSubcommand::Config(ConfigCommand::Routes(routes))
+        | AlertSubcommand::Routes(routes) => {
             routes::run_alert_routes_command(routes, &client, out).await?;
         }
-        AlertSubcommand::CheckConfig { files } => routes::validate_alertmanager_config_files(&files, out)?,
-        AlertSubcommand::Template(command) => template::run_template_command(command, now_ms(), out)?,
-        AlertSubcommand::Log { failed, limit, words } => {
+        AlertSubcommand::CheckConfig { files } => {
+            routes::validate_alertmanager_config_files(&files, out)?
+        }
+        AlertSubcommand::Template(command) => {
+            template::run_template_command(command, now_ms(), out)?
+        }
+        AlertSubcommand::Log {
+            failed,
+            limit,
+            words,
+        } => {
             let search = percent_encode(&words.join(" "));
-            let path = format!("/api/v1/notification_log?limit={limit}&failed={failed}&search={search}");
+            let path =
+                format!("/api/v1/notification_log?limit={limit}&failed={failed}&search={search}");
             let log = client.get_json(&path).await?;
             print::write_notification_log(out, &common, &log["data"]);
         }
@@ -254,7 +287,9 @@ fn parse_key_value_pairs(texts: Vec<String>, kind: &str) -> Result<Map<String, V
 
 /// Normalizes an RFC 3339 time for the API. `None` becomes Go's zero time.
 fn format_api_time(text: Option<&str>) -> Result<String, String> {
-    let Some(text) = text else { return Ok("0001-01-01T00:00:00.000Z".into()) };
+    let Some(text) = text else {
+        return Ok("0001-01-01T00:00:00.000Z".into());
+    };
     parse_rfc3339(text)
         .map(model::time::format_rfc3339)
         .ok_or_else(|| format!("cannot parse {text:?} as an RFC 3339 time"))
@@ -282,20 +317,46 @@ mod tests {
     #[test]
     fn alert_command_accepts_amtool_arguments() {
         let parse = |args: &[&str]| {
-            AlertCommand::try_parse_from(std::iter::once("isobar alert").chain(args.iter().copied()))
+            AlertCommand::try_parse_from(
+                std::iter::once("isobar alert").chain(args.iter().copied()),
+            )
         };
 
         for args in [
-            &["query", "-s", "-r", "team.*", "Down", "job=~a.*", "-o", "extended"][..],
-            &["add", "Down", "job=a", "--annotation=summary=it is", "--end=2030-01-01T00:00:00Z"],
-            &["silence", "add", "-c", "work", "-d", "2h", "Down", "--alertmanager.url=http://x"],
+            &[
+                "query", "-s", "-r", "team.*", "Down", "job=~a.*", "-o", "extended",
+            ][..],
+            &[
+                "add",
+                "Down",
+                "job=a",
+                "--annotation=summary=it is",
+                "--end=2030-01-01T00:00:00Z",
+            ],
+            &[
+                "silence",
+                "add",
+                "-c",
+                "work",
+                "-d",
+                "2h",
+                "Down",
+                "--alertmanager.url=http://x",
+            ],
             &["silence", "query", "--expired", "--within=2h", "-q"],
             &["silence", "expire", "a", "b"],
             &["silence", "update", "-d", "1h", "a"],
             &["silence", "import", "-f", "file"],
             &["config", "show"],
             &["config", "routes", "show", "--config.file=a.yml"],
-            &["config", "routes", "test", "--tree", "--verify.receivers=a,b", "job=a"],
+            &[
+                "config",
+                "routes",
+                "test",
+                "--tree",
+                "--verify.receivers=a,b",
+                "job=a",
+            ],
             &["route", "test", "job=a"],
             &["check-config", "a.yml"],
             &[

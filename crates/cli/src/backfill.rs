@@ -1,5 +1,6 @@
-//! `isobar backfill rules`: makes a server evaluate recording rules over a past time range, like promtool's
-//! `tsdb create-blocks-from rules`. Existing samples are kept. Exit codes: 0 success, 1 failure, 2 usage error.
+//! `isobar backfill rules`: makes a server evaluate recording rules over a past time range, like
+//! promtool's `tsdb create-blocks-from rules`. Existing samples are kept. Exit codes: 0 success, 1
+//! failure, 2 usage error.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -39,7 +40,8 @@ struct Backfill {
     /// Header to send, name=value; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
-    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's
+    /// http_config.
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
     /// Start (RFC 3339 or unix seconds).
@@ -61,15 +63,23 @@ struct Backfill {
 
 /// Parses a timestamp flag, in RFC 3339 or Unix seconds, into milliseconds.
 pub(crate) fn parse_timestamp_flag(text: &str) -> Result<i64, String> {
-    let seconds = number::parse_float(text).ok().filter(|seconds| seconds.abs() < 9e15);
-    let ms = seconds.map(|seconds| (seconds * 1000.0).round() as i64).or_else(|| time::parse_rfc3339(text));
+    let seconds = number::parse_float(text)
+        .ok()
+        .filter(|seconds| seconds.abs() < 9e15);
+    let ms = seconds
+        .map(|seconds| (seconds * 1000.0).round() as i64)
+        .or_else(|| time::parse_rfc3339(text));
     ms.ok_or_else(|| format!("cannot parse {text:?} to a valid timestamp"))
 }
 
 /// Parses a flag that must be a positive duration into milliseconds.
 pub(crate) fn parse_interval_flag(text: &str) -> Result<i64, String> {
     let ms = time::parse_duration(text).map_err(|error| error.to_string())?;
-    if ms > 0 { Ok(ms) } else { Err("must be positive".to_owned()) }
+    if ms > 0 {
+        Ok(ms)
+    } else {
+        Err("must be positive".to_owned())
+    }
 }
 
 /// Runs `isobar backfill rules` with the arguments that follow the command name.
@@ -90,33 +100,52 @@ pub fn run_backfill_command(args: Vec<String>) -> ExitCode {
 
 #[allow(clippy::print_stdout, reason = "this is the command line")]
 async fn backfill_rules(command: Backfill) -> Result<(), String> {
-    let end = command.end.unwrap_or_else(|| SystemClock::new().now_ms() - DEFAULT_END_OFFSET_MS);
+    let end = command
+        .end
+        .unwrap_or_else(|| SystemClock::new().now_ms() - DEFAULT_END_OFFSET_MS);
     if end <= command.start {
         return Err("the start time is not before the end time".to_owned());
     }
 
-    let server = Server { http_config: command.http_config, server: command.url, headers: command.headers };
+    let server = Server {
+        http_config: command.http_config,
+        server: command.url,
+        headers: command.headers,
+    };
     for file in &command.files {
         let name = file.to_string_lossy();
         let text = std::fs::read_to_string(file).map_err(|error| format!("{name}: {error}"))?;
         let rules = ruler::parse_rule_file(&text, false, &ParseOptions::default())
             .map_err(|e| format!("{name}: {}", e.join("; ")))?;
 
-        let intervals = rules
-            .groups
-            .iter()
-            .map(|group| if group.interval > 0 { group.interval } else { command.interval });
-        let max_request_range_ms =
-            intervals.min().unwrap_or(command.interval).saturating_mul(MAX_POINTS_PER_REQUEST);
+        let intervals = rules.groups.iter().map(|group| {
+            if group.interval > 0 {
+                group.interval
+            } else {
+                command.interval
+            }
+        });
+        let max_request_range_ms = intervals
+            .min()
+            .unwrap_or(command.interval)
+            .saturating_mul(MAX_POINTS_PER_REQUEST);
 
         let mut from = command.start;
         while from <= end {
             let until = from.saturating_add(max_request_range_ms).min(end);
             // Global rules use a separate parameter, so that an older server does not backfill them
             // as local rules.
-            let rules = (if command.global { "global_rules" } else { "rules" }, text.as_str());
+            let rules = (
+                if command.global {
+                    "global_rules"
+                } else {
+                    "rules"
+                },
+                text.as_str(),
+            );
             let summary =
-                send_rule_backfill_request(&server, &name, rules, command.interval, from, until).await?;
+                send_rule_backfill_request(&server, &name, rules, command.interval, from, until)
+                    .await?;
 
             let count = |key: &str| summary[key].as_u64().unwrap_or_default();
             let samples = count("samples");
@@ -146,7 +175,11 @@ async fn send_rule_backfill_request(
     until: i64,
 ) -> Result<Value, String> {
     let base = server.server.trim_end_matches('/');
-    let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
+    let base = if base.contains("://") {
+        base.to_owned()
+    } else {
+        format!("http://{base}")
+    };
 
     let seconds = |ms: i64| number::format_float(ms as f64 / 1000.0);
     let pairs = [
@@ -156,14 +189,28 @@ async fn send_rule_backfill_request(
         ("end", &seconds(until)),
         ("interval", &seconds(interval)),
     ];
-    let form = pairs.map(|(name, value)| format!("{name}={}", percent_encode(value))).join("&");
+    let form = pairs
+        .map(|(name, value)| format!("{name}={}", percent_encode(value)))
+        .join("&");
 
-    let (status, body) =
-        server.send_form(&Method::POST, &format!("{base}/api/v1/rules_backfill"), &form).await?;
-    let response: Value = serde_json::from_slice(&body)
-        .map_err(|_| format!("the server returned {status}: {}", String::from_utf8_lossy(&body).trim()))?;
+    let (status, body) = server
+        .send_form(
+            &Method::POST,
+            &format!("{base}/api/v1/rules_backfill"),
+            &form,
+        )
+        .await?;
+    let response: Value = serde_json::from_slice(&body).map_err(|_| {
+        format!(
+            "the server returned {status}: {}",
+            String::from_utf8_lossy(&body).trim()
+        )
+    })?;
     if response["status"] != "success" {
-        return Err(response["error"].as_str().unwrap_or("the server failed").to_owned());
+        return Err(response["error"]
+            .as_str()
+            .unwrap_or("the server failed")
+            .to_owned());
     }
     Ok(response["data"].clone())
 }
@@ -174,10 +221,19 @@ mod tests {
 
     #[test]
     fn invalid_backfill_arguments_are_rejected() {
-        let parse =
-            |args: &[&str]| Backfill::try_parse_from([&["x"], args].concat()).map_err(|e| e.to_string());
-        let command = parse(&["--start=2026-01-01T00:00:00Z", "--eval-interval=30s", "r.yml"]).unwrap();
-        assert_eq!((command.start, command.end, command.interval), (1_767_225_600_000, None, 30_000));
+        let parse = |args: &[&str]| {
+            Backfill::try_parse_from([&["x"], args].concat()).map_err(|e| e.to_string())
+        };
+        let command = parse(&[
+            "--start=2026-01-01T00:00:00Z",
+            "--eval-interval=30s",
+            "r.yml",
+        ])
+        .unwrap();
+        assert_eq!(
+            (command.start, command.end, command.interval),
+            (1_767_225_600_000, None, 30_000)
+        );
         for invalid in [
             &["r.yml"][..],
             &["--start=x", "r.yml"],

@@ -38,7 +38,8 @@ struct Options {
     /// Check only the syntax, ignoring referenced files.
     #[arg(long)]
     syntax_only: bool,
-    /// Only warn about missing files outside the directory of the configuration file, such as secrets that are mounted later.
+    /// Only warn about missing files outside the directory of the configuration file, such as
+    /// secrets that are mounted later.
     #[arg(long)]
     allow_missing_external_files: bool,
     /// Check the configuration for agent mode.
@@ -68,7 +69,11 @@ struct WebOptions {
 }
 
 /// Runs `isobar check` with the arguments that follow the command name.
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 pub fn run_check_command(args: Vec<String>) -> ExitCode {
     let mut args = args.into_iter();
     match args.next().as_deref() {
@@ -87,7 +92,8 @@ pub fn run_check_command(args: Vec<String>) -> ExitCode {
         }
     }
 
-    let options: Options = match crate::parse_command_args("isobar check config", args.collect(), 2) {
+    let options: Options = match crate::parse_command_args("isobar check config", args.collect(), 2)
+    {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
@@ -96,7 +102,10 @@ pub fn run_check_command(args: Vec<String>) -> ExitCode {
         eprintln!("isobar: {warning}");
     }
 
-    #[allow(clippy::disallowed_methods, reason = "the server reads the environment too")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the server reads the environment too"
+    )]
     let env = |name: &str| std::env::var(name).ok();
     let mut all_valid = true;
     let mut has_lint_findings = false;
@@ -116,7 +125,11 @@ pub fn run_check_command(args: Vec<String>) -> ExitCode {
 }
 
 /// Runs `isobar check web-config`.
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 fn check_web_config(args: Vec<String>) -> ExitCode {
     let WebOptions { files } = match crate::parse_command_args("isobar check web-config", args, 2) {
         Ok(parsed) => parsed,
@@ -133,7 +146,11 @@ fn check_web_config(args: Vec<String>) -> ExitCode {
             }
         }
     }
-    if all_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if all_valid {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// The result and the output of checking one configuration file.
@@ -166,7 +183,11 @@ fn check_config_file(
         }
     };
 
-    if let Some(error) = options.agent.then(|| config::check_agent_config(&loaded).err()).flatten() {
+    if let Some(error) = options
+        .agent
+        .then(|| config::check_agent_config(&loaded).err())
+        .flatten()
+    {
         report.add_failure(&error);
     }
     if let Err(error) = config::flags::check_config_file_flags(&loaded.isobar.flags) {
@@ -196,12 +217,13 @@ fn check_config_file(
         }
 
         let dir = path.parent().unwrap_or(Path::new(""));
-        let is_optional = |file: &Path| options.allow_missing_external_files && !is_inside_dir(file, dir);
+        let is_optional =
+            |file: &Path| options.allow_missing_external_files && !is_inside_dir(file, dir);
         rule_files = check_referenced_files(&loaded, is_optional, &mut report);
         match loaded.check_slo_files(parser) {
-            Ok(warnings) => {
-                warnings.iter().for_each(|warning| report.add_output_line(&format!("  WARNING: {warning}")))
-            }
+            Ok(warnings) => warnings
+                .iter()
+                .for_each(|warning| report.add_output_line(&format!("  WARNING: {warning}"))),
             Err(error) => report.add_failure(&error),
         }
         for file in loaded.isobar.ui.read_dashboard_files() {
@@ -225,11 +247,16 @@ fn check_config_file(
     for setting in &loaded.unsupported {
         report.add_failure(setting);
     }
-    loaded.inactive_keys.iter().for_each(|setting| report.report_inactive_setting(setting));
+    loaded
+        .inactive_keys
+        .iter()
+        .for_each(|setting| report.report_inactive_setting(setting));
 
     if report.is_valid {
-        report
-            .add_output_line(&format!(" SUCCESS: {} is valid prometheus config file syntax", path.display()));
+        report.add_output_line(&format!(
+            " SUCCESS: {} is valid prometheus config file syntax",
+            path.display()
+        ));
     }
     report.add_output_line("");
 
@@ -261,14 +288,23 @@ fn collect_rule_warnings(
     mut groups: Vec<ruler::Group>,
     parser: &ParseOptions,
 ) -> Vec<String> {
-    let mut warnings: Vec<String> = groups.iter().flat_map(ruler::Group::region_label_warnings).collect();
+    let mut warnings: Vec<String> = groups
+        .iter()
+        .flat_map(ruler::Group::region_label_warnings)
+        .collect();
     // The error for an invalid SLO file is dropped here, because `check_config_file` has already
     // reported it.
     drop(loaded.load_slos(&mut groups, parser));
 
-    let tenant = loaded.isobar.default_tenant.clone().unwrap_or_else(model::TenantId::anonymous);
-    let mut groups: Vec<ruler::Group> =
-        groups.into_iter().map(|group| group.with_tenant(tenant.clone())).collect();
+    let tenant = loaded
+        .isobar
+        .default_tenant
+        .clone()
+        .unwrap_or_else(model::TenantId::anonymous);
+    let mut groups: Vec<ruler::Group> = groups
+        .into_iter()
+        .map(|group| group.with_tenant(tenant.clone()))
+        .collect();
     for entry in &loaded.isobar.aggregations {
         match entry.to_rule_group(&tenant) {
             Ok(group) => groups.push(group),
@@ -281,9 +317,17 @@ fn collect_rule_warnings(
 }
 
 /// Checks a rule file, including its expressions and templates.
-fn check_rule_file(path: &Path, options: &Options, parser: &ParseOptions, report: &mut CheckReport) {
+fn check_rule_file(
+    path: &Path,
+    options: &Options,
+    parser: &ParseOptions,
+    report: &mut CheckReport,
+) {
     let name = path.to_string_lossy();
-    let should_lint = options.lint.iter().any(|name| name == "all" || name == "duplicate-rules");
+    let should_lint = options
+        .lint
+        .iter()
+        .any(|name| name == "all" || name == "duplicate-rules");
     let result = ruler::check_rule_file_text(
         &name,
         &name,
@@ -299,7 +343,8 @@ fn check_rule_file(path: &Path, options: &Options, parser: &ParseOptions, report
 }
 
 fn is_inside_dir(file: &Path, dir: &Path) -> bool {
-    file.strip_prefix(dir).is_ok_and(|rest| rest.is_relative() && !rest.starts_with(".."))
+    file.strip_prefix(dir)
+        .is_ok_and(|rest| rest.is_relative() && !rest.starts_with(".."))
 }
 
 /// Checks that the files referenced by a configuration exist, and returns the paths of its rule
@@ -337,7 +382,9 @@ fn check_referenced_files(
                 );
             }
             Ok(paths) => rule_files.extend(paths),
-            Err(error) => report.add_failure(&format!("error checking rule file {pattern:?}: {error}")),
+            Err(error) => {
+                report.add_failure(&format!("error checking rule file {pattern:?}: {error}"))
+            }
         }
     }
 
@@ -354,7 +401,9 @@ impl CheckReport {
     }
 
     fn report_inactive_setting(&mut self, setting: &str) {
-        self.add_output_line(&format!("  NOTE: {setting} is accepted but has no effect yet"));
+        self.add_output_line(&format!(
+            "  NOTE: {setting} is accepted but has no effect yet"
+        ));
     }
 
     fn add_failure(&mut self, message: &str) {
@@ -385,17 +434,30 @@ mod tests {
             |expr: &str| format!("groups: [{{name: g, rules: [{{record: a, expr: '{expr}'}}]}}]\n");
 
         let good = check_rules(&rule_file_text("sum(up)"));
-        assert!(good.is_valid && good.stdout.contains("SUCCESS: 1 rules found"), "{good:?}");
+        assert!(
+            good.is_valid && good.stdout.contains("SUCCESS: 1 rules found"),
+            "{good:?}"
+        );
 
         let bad = check_rules(&rule_file_text("sum(up"));
-        assert!(!bad.is_valid && bad.stderr.contains("rules.yml") && bad.stderr.contains("parse"), "{bad:?}");
+        assert!(
+            !bad.is_valid && bad.stderr.contains("rules.yml") && bad.stderr.contains("parse"),
+            "{bad:?}"
+        );
 
         let unknown = check_rules("groups: [{name: g, rule: []}]\n");
-        assert!(!unknown.is_valid && unknown.stderr.contains("field rule not found"), "{unknown:?}");
+        assert!(
+            !unknown.is_valid && unknown.stderr.contains("field rule not found"),
+            "{unknown:?}"
+        );
 
-        let duplicate =
-            check_rules("groups: [{name: g, rules: [{record: a, expr: up}, {record: a, expr: down}]}]\n");
-        assert!(duplicate.is_valid && duplicate.has_lint_findings, "{duplicate:?}");
+        let duplicate = check_rules(
+            "groups: [{name: g, rules: [{record: a, expr: up}, {record: a, expr: down}]}]\n",
+        );
+        assert!(
+            duplicate.is_valid && duplicate.has_lint_findings,
+            "{duplicate:?}"
+        );
     }
 
     #[test]
@@ -406,28 +468,44 @@ mod tests {
         let good = "rule_files: [rules.yml]\nscrape_configs:\n- job_name: a\n  file_sd_configs:\n  - files: [targets.json, none.json]\n";
         let report = check_config_text(dir.path(), good);
         assert!(report.is_valid, "{report:?}");
-        for part in ["SUCCESS: 1 rule files found", "WARNING: file ", "is valid prometheus config"] {
+        for part in [
+            "SUCCESS: 1 rule files found",
+            "WARNING: file ",
+            "is valid prometheus config",
+        ] {
             assert!(report.stdout.contains(part), "{part}: {}", report.stdout);
         }
 
         let alerting = "isobar: {alertmanager_file: am.yml, alerting: {fallback: {a: [b]}}}\n";
         for (receivers, expected) in [
             ("[{name: c}]", "undefined receiver \"a\""),
-            ("[{name: a, webhook_configs: [{url: 'http://x', http_config: {nope: 1}}]}]", "webhook[0]: "),
+            (
+                "[{name: a, webhook_configs: [{url: 'http://x', http_config: {nope: 1}}]}]",
+                "webhook[0]: ",
+            ),
             ("[{name: a}]", "undefined receiver \"b\""),
         ] {
             let text = format!("route: {{receiver: a}}\nreceivers: {receivers}\ntracing: {{}}\n");
             std::fs::write(dir.path().join("am.yml"), text).unwrap();
             let report = check_config_text(dir.path(), alerting);
-            assert!(!report.is_valid && report.stderr.contains(expected), "{report:?}");
+            assert!(
+                !report.is_valid && report.stderr.contains(expected),
+                "{report:?}"
+            );
         }
         let report = check_config_text(dir.path(), "isobar: {alertmanager_file: am.yml}\n");
-        assert!(report.is_valid && report.stdout.contains("NOTE: tracing"), "{report:?}");
+        assert!(
+            report.is_valid && report.stdout.contains("NOTE: tracing"),
+            "{report:?}"
+        );
 
         let missing = "scrape_configs:\n- job_name: a\n  authorization: {credentials_file: nope}\n";
         let report = check_config_text(dir.path(), missing);
         assert!(
-            !report.is_valid && report.stderr.contains("error checking authorization credentials file"),
+            !report.is_valid
+                && report
+                    .stderr
+                    .contains("error checking authorization credentials file"),
             "{report:?}"
         );
 
@@ -438,24 +516,40 @@ mod tests {
         ] {
             let unusable = format!("scrape_configs:\n- job_name: a\n  {http}\n");
             let report = check_config_text(dir.path(), &unusable);
-            assert!(!report.is_valid && report.stderr.contains(expected), "{report:?}");
+            assert!(
+                !report.is_valid && report.stderr.contains(expected),
+                "{report:?}"
+            );
         }
 
-        std::fs::write(dir.path().join("targets.json"), r#"[{"targets": ["http://a/"]}]"#).unwrap();
+        std::fs::write(
+            dir.path().join("targets.json"),
+            r#"[{"targets": ["http://a/"]}]"#,
+        )
+        .unwrap();
         let report = check_config_text(dir.path(), good);
-        assert!(!report.is_valid && report.stderr.contains("is not a valid hostname"), "{report:?}");
+        assert!(
+            !report.is_valid && report.stderr.contains("is not a valid hostname"),
+            "{report:?}"
+        );
     }
 
     #[test]
     fn check_config_allows_missing_files_only_outside_the_config_dir() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("prometheus.yml");
-        let options = Options::parse_from(["check", "--allow-missing-external-files", "prometheus.yml"]);
-        for (file, is_accepted) in
-            [("/nonexistent/a.yml", true), ("../nonexistent/a.yml", true), ("a.yml", false)]
-        {
-            std::fs::write(&path, format!("rule_files: [{file}]\nisobar: {{alertmanager_file: {file}}}\n"))
-                .unwrap();
+        let options =
+            Options::parse_from(["check", "--allow-missing-external-files", "prometheus.yml"]);
+        for (file, is_accepted) in [
+            ("/nonexistent/a.yml", true),
+            ("../nonexistent/a.yml", true),
+            ("a.yml", false),
+        ] {
+            std::fs::write(
+                &path,
+                format!("rule_files: [{file}]\nisobar: {{alertmanager_file: {file}}}\n"),
+            )
+            .unwrap();
             let report = check_config_file(&path, &options, &ParseOptions::default(), &|_| None);
             assert_eq!(
                 (report.is_valid, report.stdout.contains("WARNING")),
@@ -468,10 +562,15 @@ mod tests {
     #[test]
     fn check_config_errors_include_file_line_and_column() {
         let dir = tempfile::tempdir().unwrap();
-        let report = check_config_text(dir.path(), "scrape_configs:\n- job_name: a\n  scrap_interval: 1s\n");
+        let report = check_config_text(
+            dir.path(),
+            "scrape_configs:\n- job_name: a\n  scrap_interval: 1s\n",
+        );
         assert!(!report.is_valid);
         assert!(
-            report.stderr.contains("prometheus.yml:3:3: field scrap_interval not found"),
+            report
+                .stderr
+                .contains("prometheus.yml:3:3: field scrap_interval not found"),
             "{}",
             report.stderr
         );

@@ -1,6 +1,6 @@
-//! `isobar cluster status|targets|settings|move|drain|rebalance|…`: manages a cluster through a node's HTTP API.
-//! `isobar cluster recover` without `--lost` works on the data directory of a stopped node.
-//! Exit codes: 0 success, 1 failure, 2 usage error.
+//! `isobar cluster status|targets|settings|move|drain|rebalance|…`: manages a cluster through a
+//! node's HTTP API. `isobar cluster recover` without `--lost` works on the data directory of a
+//! stopped node. Exit codes: 0 success, 1 failure, 2 usage error.
 //!
 //! This module defines the command-line arguments and sends the requests. `cluster/render.rs` and
 //! `cluster/targets.rs` format responses, and `cluster/moves.rs` waits for replica moves.
@@ -28,7 +28,11 @@ use crate::query::Server;
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Parser, Debug)]
-#[command(name = "isobar cluster", about = "Inspect and manage a cluster", disable_version_flag = true)]
+#[command(
+    name = "isobar cluster",
+    about = "Inspect and manage a cluster",
+    disable_version_flag = true
+)]
 struct ClusterCommand {
     #[command(subcommand)]
     what: ClusterSubcommand,
@@ -39,7 +43,8 @@ struct ServerFlags {
     /// A node of the cluster.
     #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
     server: String,
-    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's
+    /// http_config.
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
     /// Header to send, name=value; may be repeated.
@@ -64,7 +69,8 @@ enum ClusterSubcommand {
     Targets {
         #[command(flatten)]
         at: ServerFlags,
-        /// Show only targets whose last scrape failed or lost samples, or that have not been scraped yet.
+        /// Show only targets whose last scrape failed or lost samples, or that have not been
+        /// scraped yet.
         #[arg(long)]
         unhealthy: bool,
         /// Show only the targets of this job.
@@ -102,8 +108,8 @@ enum ClusterSubcommand {
         /// Name or ID of the destination node.
         to: String,
     },
-    /// Move all replicas off a node, and wait for the moves and for its remote write queue. The node gets no new replicas until
-    /// it is undrained. Can be interrupted and repeated.
+    /// Move all replicas off a node, and wait for the moves and for its remote write queue. The
+    /// node gets no new replicas until it is undrained. Can be interrupted and repeated.
     Drain {
         #[command(flatten)]
         at: ServerFlags,
@@ -136,33 +142,45 @@ enum ClusterSubcommand {
         #[arg(value_name = "DURATION", value_parser = parse_maintenance_duration)]
         duration: i64,
     },
-    /// Allow a node that starts with this name and an empty data directory to replace the lost node.
+    /// Allow a node that starts with this name and an empty data directory to replace the lost
+    /// node.
     Replace {
         #[command(flatten)]
         at: ServerFlags,
         /// Name or ID of the node.
         node: String,
     },
-    /// Recover from the permanent loss of nodes. With --lost, the running cluster continues from its surviving replicas; without
-    /// it, a stopped node becomes a single-node cluster. Data that only the other nodes had is lost.
+    /// Recover from the permanent loss of nodes. With --lost, the running cluster continues from
+    /// its surviving replicas; without it, a stopped node becomes a single-node cluster. Data that
+    /// only the other nodes had is lost.
     #[command(group = clap::ArgGroup::new("online").args(["server", "allow_empty_shards"]).multiple(true).requires("lost"))]
     Recover {
         #[command(flatten)]
         at: ServerFlags,
         /// Names or IDs of all lost nodes.
-        #[arg(long, value_name = "NODE,NODE", value_delimiter = ',', conflicts_with = "data_dir")]
+        #[arg(
+            long,
+            value_name = "NODE,NODE",
+            value_delimiter = ',',
+            conflicts_with = "data_dir"
+        )]
         lost: Vec<String>,
         /// With --lost: start shards that have no surviving replica without their data.
         #[arg(long)]
         allow_empty_shards: bool,
         /// Data directory of the stopped node.
-        #[arg(long = "storage.tsdb.path", value_name = "DIR", default_value = "data/")]
+        #[arg(
+            long = "storage.tsdb.path",
+            value_name = "DIR",
+            default_value = "data/"
+        )]
         data_dir: PathBuf,
         /// Required: confirms that the other nodes can never rejoin with their data.
         #[arg(long)]
         accept_data_loss: bool,
     },
-    /// Create a Kubernetes Secret with a cluster secret and a ten-year peer certificate, unless it exists.
+    /// Create a Kubernetes Secret with a cluster secret and a ten-year peer certificate, unless it
+    /// exists.
     CreateSecret(secret::SecretOptions),
     /// Permanently remove a drained node; it can never rejoin with the same ID.
     Remove {
@@ -183,8 +201,9 @@ fn parse_maintenance_duration(text: &str) -> Result<i64, String> {
 }
 
 fn parse_key_value_argument(text: &str) -> Result<(String, String), String> {
-    let (key, value) =
-        text.split_once('=').ok_or_else(|| format!("{text:?} is not of the form KEY=VALUE"))?;
+    let (key, value) = text
+        .split_once('=')
+        .ok_or_else(|| format!("{text:?} is not of the form KEY=VALUE"))?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
@@ -197,7 +216,11 @@ pub fn run_cluster_command(args: Vec<String>) -> ExitCode {
 
 /// Parses the arguments of the command `name`, passes them to `execute`, and prints the output or
 /// error that it returns.
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 fn parse_and_run_cli_command<C: Parser>(
     name: &str,
     args: Vec<String>,
@@ -222,7 +245,11 @@ fn parse_and_run_cli_command<C: Parser>(
 #[allow(clippy::print_stdout, reason = "this is the command line")]
 async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, String> {
     match subcommand {
-        ClusterSubcommand::Status { at: server, watch: true, .. } => loop {
+        ClusterSubcommand::Status {
+            at: server,
+            watch: true,
+            ..
+        } => loop {
             let screen = match request_api_data(server, &Method::GET, "cluster/status", "").await {
                 Ok(status) => render::render_cluster_status(&status),
                 Err(message) => format!("{message}\n"),
@@ -231,12 +258,26 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
             print!("\x1b[2J\x1b[H{screen}");
             tokio::time::sleep(WATCH_INTERVAL).await;
         },
-        ClusterSubcommand::Status { at: server, json, .. } => {
+        ClusterSubcommand::Status {
+            at: server, json, ..
+        } => {
             let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
-            Ok(if *json { format!("{status:#}\n") } else { render::render_cluster_status(&status) })
+            Ok(if *json {
+                format!("{status:#}\n")
+            } else {
+                render::render_cluster_status(&status)
+            })
         }
-        ClusterSubcommand::Targets { at: server, unhealthy, job, json } => {
-            let query = format!("targets?own=true&state=active&scrapePool={}", percent_encode(job));
+        ClusterSubcommand::Targets {
+            at: server,
+            unhealthy,
+            job,
+            json,
+        } => {
+            let query = format!(
+                "targets?own=true&state=active&scrapePool={}",
+                percent_encode(job)
+            );
             let response = request_api_json(server, &Method::GET, &query, "").await?;
             Ok(if *json {
                 format!("{:#}\n", response["data"])
@@ -244,28 +285,45 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
                 targets::render_targets(&response, *unhealthy)
             })
         }
-        ClusterSubcommand::Settings { at: server, changes } if changes.is_empty() => {
+        ClusterSubcommand::Settings {
+            at: server,
+            changes,
+        } if changes.is_empty() => {
             let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
             Ok(render::render_cluster_settings(&status))
         }
-        ClusterSubcommand::Settings { at: server, changes } => {
-            let form: Vec<_> =
-                changes.iter().map(|(k, v)| format!("{}={}", percent_encode(k), percent_encode(v))).collect();
+        ClusterSubcommand::Settings {
+            at: server,
+            changes,
+        } => {
+            let form: Vec<_> = changes
+                .iter()
+                .map(|(k, v)| format!("{}={}", percent_encode(k), percent_encode(v)))
+                .collect();
             request_api_data(server, &Method::POST, "cluster/settings", &form.join("&")).await?;
             let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
             Ok(render::render_cluster_settings(&status))
         }
-        ClusterSubcommand::TransferLeader { at: server, shard, node } => {
+        ClusterSubcommand::TransferLeader {
+            at: server,
+            shard,
+            node,
+        } => {
             let form = format!("shard={shard}&node={}", percent_encode(node));
             request_api_data(server, &Method::POST, "cluster/transfer_leader", &form).await?;
             Ok(format!("transferred the leadership of shard {shard}\n"))
         }
-        ClusterSubcommand::Move { at: server, shard, from, to } => {
-            moves::move_replica(server, *shard, from, to).await
-        }
-        ClusterSubcommand::Drain { at: server, node, fewer_zones } => {
-            moves::drain_node(server, node, *fewer_zones).await
-        }
+        ClusterSubcommand::Move {
+            at: server,
+            shard,
+            from,
+            to,
+        } => moves::move_replica(server, *shard, from, to).await,
+        ClusterSubcommand::Drain {
+            at: server,
+            node,
+            fewer_zones,
+        } => moves::drain_node(server, node, *fewer_zones).await,
         ClusterSubcommand::Undrain { at: server, node } => {
             request_api_data(
                 server,
@@ -276,10 +334,14 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
             .await?;
             Ok(format!("{node} accepts replicas again\n"))
         }
-        ClusterSubcommand::Rebalance { at: server, dry_run } => {
-            moves::rebalance_replicas(server, *dry_run).await
-        }
-        ClusterSubcommand::Maintenance { at: server, duration } => {
+        ClusterSubcommand::Rebalance {
+            at: server,
+            dry_run,
+        } => moves::rebalance_replicas(server, *dry_run).await,
+        ClusterSubcommand::Maintenance {
+            at: server,
+            duration,
+        } => {
             let until = match duration {
                 0 => "0".to_owned(),
                 ms => model::time::format_rfc3339(SystemClock::new().now_ms().saturating_add(*ms)),
@@ -308,10 +370,19 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
                 "{node} is considered lost: a node that joins with an empty data directory and --node.name={node} replaces it\n"
             ))
         }
-        ClusterSubcommand::Recover { lost, data_dir, accept_data_loss, .. } if lost.is_empty() => {
-            recover_stopped_node(data_dir, *accept_data_loss).await
-        }
-        ClusterSubcommand::Recover { at: server, lost, accept_data_loss, allow_empty_shards, .. } => {
+        ClusterSubcommand::Recover {
+            lost,
+            data_dir,
+            accept_data_loss,
+            ..
+        } if lost.is_empty() => recover_stopped_node(data_dir, *accept_data_loss).await,
+        ClusterSubcommand::Recover {
+            at: server,
+            lost,
+            accept_data_loss,
+            allow_empty_shards,
+            ..
+        } => {
             let lost = percent_encode(&lost.join(","));
             let form = format!(
                 "lost={lost}&accept_data_loss={accept_data_loss}&allow_empty_shards={allow_empty_shards}"
@@ -320,14 +391,19 @@ async fn execute_subcommand(subcommand: &ClusterSubcommand) -> Result<String, St
                 "checking the surviving replicas; a recovery can take a minute\n",
             );
 
-            let response = request_api_data(server, &Method::POST, "cluster/recover", &form).await?;
-            let steps = render::json_array_field(&response, "steps").iter().filter_map(Value::as_str);
+            let response =
+                request_api_data(server, &Method::POST, "cluster/recover", &form).await?;
+            let steps = render::json_array_field(&response, "steps")
+                .iter()
+                .filter_map(Value::as_str);
             Ok(steps.map(|step| format!("{step}\n")).collect())
         }
-        ClusterSubcommand::CreateSecret(options) => {
-            secret::create_secret(options).await.map_err(|error| error.to_string())
+        ClusterSubcommand::CreateSecret(options) => secret::create_secret(options)
+            .await
+            .map_err(|error| error.to_string()),
+        ClusterSubcommand::Remove { at: server, node } => {
+            moves::remove_node_from_cluster(server, node).await
         }
-        ClusterSubcommand::Remove { at: server, node } => moves::remove_node_from_cluster(server, node).await,
     }
 }
 
@@ -342,10 +418,16 @@ async fn recover_stopped_node(data_dir: &Path, accept_data_loss: bool) -> Result
     }
 
     crate::logging::init_logging("warn", "logfmt");
-    let config = ReplicationConfig { data_dir: data_dir.to_path_buf(), ..ReplicationConfig::default() };
+    let config = ReplicationConfig {
+        data_dir: data_dir.to_path_buf(),
+        ..ReplicationConfig::default()
+    };
     let recovered =
-        tokio::task::spawn_blocking(move || Replication::recover_as_single_node_cluster(&config)).await;
-    let steps = recovered.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+        tokio::task::spawn_blocking(move || Replication::recover_as_single_node_cluster(&config))
+            .await;
+    let steps = recovered
+        .map_err(|error| error.to_string())?
+        .map_err(|error| error.to_string())?;
     Ok(steps.iter().map(|line| format!("{line}\n")).collect())
 }
 
@@ -372,14 +454,21 @@ async fn request_api_json(
         http_config: flags.http_config.clone(),
     };
     let base = flags.server.trim_end_matches('/');
-    let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
+    let base = if base.contains("://") {
+        base.to_owned()
+    } else {
+        format!("http://{base}")
+    };
     let url = format!("{base}/api/v1/{path}");
 
     let (status, body) = server.send_form(method, &url, form).await?;
     let response: Value = serde_json::from_slice(&body)
         .map_err(|_| format!("{url}: {status}: {}", String::from_utf8_lossy(&body).trim()))?;
     if status != StatusCode::OK {
-        return Err(response["error"].as_str().unwrap_or("the server gave no reason").to_owned());
+        return Err(response["error"]
+            .as_str()
+            .unwrap_or("the server gave no reason")
+            .to_owned());
     }
     Ok(response)
 }
@@ -400,18 +489,25 @@ mod tests {
             ClusterSubcommand::Status { watch: true, .. }
         ));
         let settings =
-            parse_cluster_args(&["settings", "replication-factor=3", "--server=http://x:1"]).unwrap();
-        assert!(matches!(&settings.what, ClusterSubcommand::Settings { changes, at }
-            if changes[0].1 == "3" && at.server == "http://x:1"));
+            parse_cluster_args(&["settings", "replication-factor=3", "--server=http://x:1"])
+                .unwrap();
+        assert!(
+            matches!(&settings.what, ClusterSubcommand::Settings { changes, at }
+            if changes[0].1 == "3" && at.server == "http://x:1")
+        );
         assert!(parse_cluster_args(&["settings", "replication-factor"]).is_err());
 
         assert!(matches!(
-            parse_cluster_args(&["transfer-leader", "3", "b"]).unwrap().what,
+            parse_cluster_args(&["transfer-leader", "3", "b"])
+                .unwrap()
+                .what,
             ClusterSubcommand::TransferLeader { shard: 3, .. }
         ));
         assert!(parse_cluster_args(&["transfer-leader", "x", "b"]).is_err());
 
-        let targets = parse_cluster_args(&["targets", "--unhealthy", "--job=node"]).unwrap().what;
+        let targets = parse_cluster_args(&["targets", "--unhealthy", "--job=node"])
+            .unwrap()
+            .what;
         assert!(
             matches!(targets, ClusterSubcommand::Targets { unhealthy: true, json: false, job, .. } if job == "node")
         );
@@ -422,10 +518,15 @@ mod tests {
         ));
         assert!(matches!(
             parse_cluster_args(&["drain", "b"]).unwrap().what,
-            ClusterSubcommand::Drain { fewer_zones: false, .. }
+            ClusterSubcommand::Drain {
+                fewer_zones: false,
+                ..
+            }
         ));
         assert!(matches!(
-            parse_cluster_args(&["rebalance", "--dry-run"]).unwrap().what,
+            parse_cluster_args(&["rebalance", "--dry-run"])
+                .unwrap()
+                .what,
             ClusterSubcommand::Rebalance { dry_run: true, .. }
         ));
 
@@ -433,17 +534,29 @@ mod tests {
             ClusterSubcommand::Maintenance { duration, .. } => Ok(duration),
             other => Err(format!("{other:?}")),
         };
-        assert_eq!((maintenance_ms("2h"), maintenance_ms("off")), (Ok(7_200_000), Ok(0)));
+        assert_eq!(
+            (maintenance_ms("2h"), maintenance_ms("off")),
+            (Ok(7_200_000), Ok(0))
+        );
         assert!(maintenance_ms("soon").is_err());
 
         assert!(
             matches!(parse_cluster_args(&["replace", "b"]).unwrap().what, ClusterSubcommand::Replace { node, .. } if node == "b")
         );
         let recover =
-            parse_cluster_args(&["recover", "--storage.tsdb.path=x", "--accept-data-loss"]).unwrap();
-        assert!(matches!(recover.what, ClusterSubcommand::Recover { accept_data_loss: true, .. }));
+            parse_cluster_args(&["recover", "--storage.tsdb.path=x", "--accept-data-loss"])
+                .unwrap();
+        assert!(matches!(
+            recover.what,
+            ClusterSubcommand::Recover {
+                accept_data_loss: true,
+                ..
+            }
+        ));
         let online = parse_cluster_args(&["recover", "--lost=a,b"]).unwrap();
-        assert!(matches!(online.what, ClusterSubcommand::Recover { lost, .. } if lost == ["a", "b"]));
+        assert!(
+            matches!(online.what, ClusterSubcommand::Recover { lost, .. } if lost == ["a", "b"])
+        );
         assert!(parse_cluster_args(&["recover", "--lost=a", "--storage.tsdb.path=x"]).is_err());
         assert!(parse_cluster_args(&["recover", "--server=x", "--accept-data-loss"]).is_err());
     }

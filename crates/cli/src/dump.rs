@@ -1,5 +1,5 @@
-//! `isobar tsdb dump`: writes the samples of a server as OpenMetrics, from which promtool creates blocks. Exit codes:
-//! 0 success, 1 failure, 2 usage error.
+//! `isobar tsdb dump`: writes the samples of a server as OpenMetrics, from which promtool creates
+//! blocks. Exit codes: 0 success, 1 failure, 2 usage error.
 //!
 //! The command reads one metric at a time through remote read, in time windows that are resized to
 //! keep each response below a size limit. `dump/openmetrics.rs` writes the text.
@@ -60,7 +60,8 @@ struct Dump {
     /// Header to send, such as X-Scope-OrgID=TENANT; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
-    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's
+    /// http_config.
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
     /// Series selector; may be repeated. Defaults to all series.
@@ -82,12 +83,15 @@ struct Selector {
 }
 
 fn parse_series_selector_flag(text: &str) -> Result<Selector, String> {
-    let matchers =
-        promql::parse_selector(text, &ParseOptions::default()).map_err(|error| error.to_string())?;
+    let matchers = promql::parse_selector(text, &ParseOptions::default())
+        .map_err(|error| error.to_string())?;
     if matchers.iter().all(Matcher::matches_empty) {
         return Err("a selector must contain at least one non-empty matcher".to_owned());
     }
-    Ok(Selector { text: text.to_owned(), matchers })
+    Ok(Selector {
+        text: text.to_owned(),
+        matchers,
+    })
 }
 
 /// Runs `isobar tsdb dump` with the arguments that follow the command name.
@@ -116,8 +120,18 @@ pub(crate) fn run_dump_command(args: Vec<String>) -> ExitCode {
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
 async fn dump_samples_as_openmetrics(command: Dump, start: i64, end: i64) -> Result<(), String> {
-    let Dump { server, headers, http_config, mut selectors, .. } = command;
-    let client = Client::new(&Server { http_config, server, headers })?;
+    let Dump {
+        server,
+        headers,
+        http_config,
+        mut selectors,
+        ..
+    } = command;
+    let client = Client::new(&Server {
+        http_config,
+        server,
+        headers,
+    })?;
     if selectors.is_empty() {
         selectors.push(Selector::default());
     }
@@ -126,15 +140,24 @@ async fn dump_samples_as_openmetrics(command: Dump, start: i64, end: i64) -> Res
     // label API omits a series whose only sample in the requested range is a staleness marker.
     let mut metrics: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (index, selector) in selectors.iter().enumerate() {
-        for name in
-            fetch_metric_names(&client, selector, (start.min(EARLIEST_TIMESTAMP_MS), end), None).await?
+        for name in fetch_metric_names(
+            &client,
+            selector,
+            (start.min(EARLIEST_TIMESTAMP_MS), end),
+            None,
+        )
+        .await?
         {
             metrics.entry(name).or_default().push(index);
         }
     }
 
     let data_start = find_approximate_oldest_sample_time(&client, start, end).await?;
-    eprintln!("dumping {} metrics up to {}", metrics.len(), format_rfc3339(end));
+    eprintln!(
+        "dumping {} metrics up to {}",
+        metrics.len(),
+        format_rfc3339(end)
+    );
     let mut writer = DumpWriter::new(BufWriter::with_capacity(1 << 20, std::io::stdout().lock()));
     let mut last_progress = Instant::now();
 
@@ -150,8 +173,10 @@ async fn dump_samples_as_openmetrics(command: Dump, start: i64, end: i64) -> Res
                 end,
                 window_ms: INITIAL_WINDOW_MS,
             };
-            while let Some(batch) =
-                reader.read_next_batch().await.map_err(|error| format!("failed to read {name}: {error}"))?
+            while let Some(batch) = reader
+                .read_next_batch()
+                .await
+                .map_err(|error| format!("failed to read {name}: {error}"))?
             {
                 write_series_batch_to_dump(&mut writer, &batch, &selectors[..index])?;
                 if last_progress.elapsed() >= PROGRESS_INTERVAL {
@@ -168,7 +193,10 @@ async fn dump_samples_as_openmetrics(command: Dump, start: i64, end: i64) -> Res
         }
     }
 
-    for line in writer.finish_dump().map_err(|error| format_write_error(&error))? {
+    for line in writer
+        .finish_dump()
+        .map_err(|error| format_write_error(&error))?
+    {
         eprintln!("{}", escape_for_terminal(&line));
     }
     Ok(())
@@ -191,12 +219,18 @@ fn write_series_batch_to_dump(
             .series_labels(series, &mut builder)
             .map_err(|error| format!("invalid labels in a response: {error}"))?;
         let matches = |matcher: &Matcher| matcher.matches(labels.get(matcher.name()).unwrap_or(""));
-        if earlier.iter().any(|selector| selector.matchers.iter().all(matches)) {
+        if earlier
+            .iter()
+            .any(|selector| selector.matchers.iter().all(matches))
+        {
             continue;
         }
         let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
-        let histograms = &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
-        writer.write_series(&labels, samples, histograms).map_err(|error| format_write_error(&error))?;
+        let histograms =
+            &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
+        writer
+            .write_series(&labels, samples, histograms)
+            .map_err(|error| format_write_error(&error))?;
     }
     Ok(())
 }
@@ -224,18 +258,27 @@ async fn fetch_metric_names(
         .await
         .map_err(|error| format_error(&error.message))?;
     if let (None, Some(warning)) = (limit, response["warnings"][0].as_str()) {
-        return Err(format_error(&format!("the list may be incomplete: {warning}")));
+        return Err(format_error(&format!(
+            "the list may be incomplete: {warning}"
+        )));
     }
-    serde_json::from_value(response["data"].clone()).map_err(|error| format_error(&error.to_string()))
+    serde_json::from_value(response["data"].clone())
+        .map_err(|error| format_error(&error.to_string()))
 }
 
 /// Finds, by bisection, a time shortly before the oldest sample at or after `start`.
-async fn find_approximate_oldest_sample_time(client: &Client, start: i64, end: i64) -> Result<i64, String> {
+async fn find_approximate_oldest_sample_time(
+    client: &Client,
+    start: i64,
+    end: i64,
+) -> Result<i64, String> {
     let mut empty_until = start.max(EARLIEST_TIMESTAMP_MS);
     let mut has_data_by = end;
     while has_data_by.saturating_sub(empty_until) > INITIAL_WINDOW_MS {
         let middle = empty_until.midpoint(has_data_by);
-        if fetch_metric_names(client, &Selector::default(), (empty_until, middle), Some(1)).await?.is_empty()
+        if fetch_metric_names(client, &Selector::default(), (empty_until, middle), Some(1))
+            .await?
+            .is_empty()
         {
             empty_until = middle;
         } else {
@@ -274,16 +317,23 @@ impl MetricReader<'_> {
         while self.from <= self.end {
             let begin = self.from.max(self.data_start).min(self.end);
             let until = begin.saturating_add(self.window_ms - 1).min(self.end);
-            match self.remote_read_range(TimeRange::from_inclusive_bounds(self.from, until)).await {
+            match self
+                .remote_read_range(TimeRange::from_inclusive_bounds(self.from, until))
+                .await
+            {
                 Ok(response) => {
                     let bytes = response.batch.buffer.len() as i64;
                     if !has_shrunk && bytes * 2 * WINDOW_FACTOR < MAX_RESPONSE_BYTES as i64 {
                         // Once reading has passed the current time, let the time window of a
                         // request grow without limit, so that an end time in the far future does
                         // not cost one request per month.
-                        let max_window =
-                            if until > SystemClock::new().now_ms() { i64::MAX } else { MAX_WINDOW_MS };
-                        self.window_ms = self.window_ms.saturating_mul(WINDOW_FACTOR).min(max_window);
+                        let max_window = if until > SystemClock::new().now_ms() {
+                            i64::MAX
+                        } else {
+                            MAX_WINDOW_MS
+                        };
+                        self.window_ms =
+                            self.window_ms.saturating_mul(WINDOW_FACTOR).min(max_window);
                     }
                     self.from = until + 1;
                     return Ok(Some(response.batch));
@@ -300,7 +350,9 @@ impl MetricReader<'_> {
                     tokio::time::sleep(Duration::from_secs(1 << retries)).await;
                     retries += 1;
                 }
-                Err(ReadError::Transient(reason) | ReadError::Permanent(reason)) => return Err(reason),
+                Err(ReadError::Transient(reason) | ReadError::Permanent(reason)) => {
+                    return Err(reason);
+                }
             }
 
             // Shrink the window after a transient failure too, because it may have been a timeout.
@@ -314,15 +366,26 @@ impl MetricReader<'_> {
         let request = remote_read::encode_remote_read_request(range, &self.matchers)
             .map_err(|error| ReadError::Permanent(error.to_string()))?;
         let headers = vec![
-            (CONTENT_TYPE, HeaderValue::from_static(remote_read::SAMPLES_CONTENT_TYPE)),
+            (
+                CONTENT_TYPE,
+                HeaderValue::from_static(remote_read::SAMPLES_CONTENT_TYPE),
+            ),
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
         ];
 
         // With `own=true`, the server returns only the series of its own region, as they are
         // stored, without external labels.
         let url = self.client.api_url("read?own=true");
-        let result =
-            self.client.send_request(&Method::POST, &url, headers, request.into(), MAX_RESPONSE_BYTES).await;
+        let result = self
+            .client
+            .send_request(
+                &Method::POST,
+                &url,
+                headers,
+                request.into(),
+                MAX_RESPONSE_BYTES,
+            )
+            .await;
         let (status, body) = result.map_err(ReadError::Transient)?;
 
         if !status.is_success() {
@@ -339,16 +402,20 @@ impl MetricReader<'_> {
         }
 
         if body.len() >= MAX_RESPONSE_BYTES {
-            return Err(ReadError::TooLarge(format!("the response exceeds {MAX_RESPONSE_BYTES} bytes")));
+            return Err(ReadError::TooLarge(format!(
+                "the response exceeds {MAX_RESPONSE_BYTES} bytes"
+            )));
         }
-        remote_read::decode_remote_read_response(&body, MAX_RESPONSE_BYTES).map_err(|error| match error {
-            DecodeError::TooLarge { .. } | DecodeError::Expansion { .. } => {
-                ReadError::TooLarge(error.to_string())
+        remote_read::decode_remote_read_response(&body, MAX_RESPONSE_BYTES).map_err(|error| {
+            match error {
+                DecodeError::TooLarge { .. } | DecodeError::Expansion { .. } => {
+                    ReadError::TooLarge(error.to_string())
+                }
+                // The HTTP client does not report a truncated body as an error, so invalid Snappy data
+                // may be transient and is retried.
+                DecodeError::Snappy(_) => ReadError::Transient(error.to_string()),
+                _ => ReadError::Permanent(error.to_string()),
             }
-            // The HTTP client does not report a truncated body as an error, so invalid Snappy data
-            // may be transient and is retried.
-            DecodeError::Snappy(_) => ReadError::Transient(error.to_string()),
-            _ => ReadError::Permanent(error.to_string()),
         })
     }
 }

@@ -63,8 +63,16 @@ Commands that contact a node take --server URL and --http.config.file FILE. Ever
 
 /// Parses the arguments of the command `name`. The error is the exit code: 0 after printing help,
 /// `usage_code` after printing a usage error.
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
-fn parse_command_args<T: Parser>(name: &str, args: Vec<String>, usage_code: u8) -> Result<T, ExitCode> {
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
+fn parse_command_args<T: Parser>(
+    name: &str,
+    args: Vec<String>,
+    usage_code: u8,
+) -> Result<T, ExitCode> {
     T::try_parse_from(std::iter::once(name.to_owned()).chain(args)).map_err(|error| {
         if error.use_stderr() {
             eprint!("{error}");
@@ -81,15 +89,23 @@ fn is_help_argument(arg: &str) -> bool {
 
 /// Runs the future `work` to completion on a single-threaded Tokio runtime.
 fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| format!("starting: {error}"))?.block_on(work)
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    runtime
+        .map_err(|error| format!("starting: {error}"))?
+        .block_on(work)
 }
 
 /// Runs the command in `args`, whose first element is the name of the binary.
 ///
 /// Returns the exit code: 0 on success, 1 on failure, 2 on a usage error (1 for `query` and
 /// `alert`), and 3 for lint findings of `check`, as in promtool.
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 pub fn run_command_line(args: &[String], run_node: Serve) -> ExitCode {
     let command = args.get(1).map_or("serve", String::as_str).to_owned();
     let args_from = |skip: usize| args.iter().skip(skip).cloned().collect::<Vec<_>>();
@@ -149,7 +165,10 @@ fn run_serve_command(args: Vec<String>, run_node: Serve) -> ExitCode {
         tracing::warn!("{warning}");
     }
 
-    match merge_flags_from_config_file(flags, &kept_args).map_err(anyhow::Error::msg).and_then(run_node) {
+    match merge_flags_from_config_file(flags, &kept_args)
+        .map_err(anyhow::Error::msg)
+        .and_then(run_node)
+    {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("isobar: {error:#}");

@@ -25,9 +25,20 @@ pub(crate) fn init_logging(level: &str, format: &str) {
     let base = tracing_subscriber::registry().with(filter);
     let writer = std::io::stderr;
     let installed = if format == "json" {
-        base.with(tracing_subscriber::fmt::layer().json().flatten_event(true).with_writer(writer)).try_init()
+        base.with(
+            tracing_subscriber::fmt::layer()
+                .json()
+                .flatten_event(true)
+                .with_writer(writer),
+        )
+        .try_init()
     } else {
-        base.with(tracing_subscriber::fmt::layer().event_format(Logfmt).with_writer(writer)).try_init()
+        base.with(
+            tracing_subscriber::fmt::layer()
+                .event_format(Logfmt)
+                .with_writer(writer),
+        )
+        .try_init()
     };
     if let Err(error) = installed {
         tracing::debug!(%error, "a log writer is already installed");
@@ -41,10 +52,17 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(
+        &self,
+        _: &FmtContext<'_, S, N>,
+        mut out: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
         let mut line = LogLine::default();
         event.record(&mut line);
-        let now = model::time::format_rfc3339(model::seam::Clock::now_ms(&model::seam::SystemClock::new()));
+        let now = model::time::format_rfc3339(model::seam::Clock::now_ms(
+            &model::seam::SystemClock::new(),
+        ));
         let level = event.metadata().level();
         let target = event.metadata().target();
         write!(
@@ -68,7 +86,12 @@ impl Visit for LogLine {
             value.clone_into(&mut self.message);
         } else {
             // Writing to a String does not fail.
-            let _ = write!(self.fields, " {}={}", field.name(), quote_logfmt_value_if_needed(value));
+            let _ = write!(
+                self.fields,
+                " {}={}",
+                field.name(),
+                quote_logfmt_value_if_needed(value)
+            );
         }
     }
 
@@ -79,9 +102,15 @@ impl Visit for LogLine {
 
 /// Formats a logfmt value: bare if it is unambiguous, otherwise quoted and escaped.
 fn quote_logfmt_value_if_needed(value: &str) -> String {
-    let is_unambiguous =
-        !value.is_empty() && value.chars().all(|c| c.is_ascii_graphic() && !"\"=\\".contains(c));
-    if is_unambiguous { value.to_owned() } else { format!("{value:?}") }
+    let is_unambiguous = !value.is_empty()
+        && value
+            .chars()
+            .all(|c| c.is_ascii_graphic() && !"\"=\\".contains(c));
+    if is_unambiguous {
+        value.to_owned()
+    } else {
+        format!("{value:?}")
+    }
 }
 
 #[cfg(test)]
@@ -92,7 +121,10 @@ mod tests {
     fn ambiguous_logfmt_values_are_quoted() {
         assert_eq!(quote_logfmt_value_if_needed("plain/path:1"), "plain/path:1");
         assert_eq!(quote_logfmt_value_if_needed("two words"), "\"two words\"");
-        assert_eq!(quote_logfmt_value_if_needed("\u{1b}[31m\nforged=1"), "\"\\u{1b}[31m\\nforged=1\"");
+        assert_eq!(
+            quote_logfmt_value_if_needed("\u{1b}[31m\nforged=1"),
+            "\"\\u{1b}[31m\\nforged=1\""
+        );
         assert_eq!(quote_logfmt_value_if_needed(""), "\"\"");
     }
 }

@@ -1,5 +1,5 @@
-//! `isobar query instant|range|series|labels`: queries a server through its HTTP API. Arguments, output and exit codes are
-//! promtool's (`cmd/promtool/query.go`).
+//! `isobar query instant|range|series|labels`: queries a server through its HTTP API. Arguments,
+//! output and exit codes are promtool's (`cmd/promtool/query.go`).
 //!
 //! This module defines the command-line arguments; `query/client.rs` sends the requests, and
 //! `query/print.rs` prints the results. `isobar query compare`, which promtool lacks, is in
@@ -28,12 +28,17 @@ use client::{Client, Form};
 const DEFAULT_RANGE_OFFSET_MS: i64 = 9_999 * 3_600_000;
 
 #[derive(Parser, Debug)]
-#[command(name = "isobar query", about = "Run a query against a server", disable_version_flag = true)]
+#[command(
+    name = "isobar query",
+    about = "Run a query against a server",
+    disable_version_flag = true
+)]
 struct QueryCommand {
     /// Output format of the query.
     #[arg(short = 'o', long, value_enum, default_value_t = Format::Promql, global = true)]
     format: Format,
-    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's
+    /// http_config.
     #[arg(long = "http.config.file", value_name = "FILE", global = true)]
     http_config: Option<PathBuf>,
     /// URL of the server, in place of the SERVER argument.
@@ -135,11 +140,12 @@ struct TimeRangeFlags {
     end: Option<String>,
 }
 
-/// Rewrites `--server URL` as promtool's positional argument. An optional positional before the expression would be ambiguous,
-/// because an expression may start with a hyphen.
+/// Rewrites `--server URL` as promtool's positional argument. An optional positional before the
+/// expression would be ambiguous, because an expression may start with a hyphen.
 fn move_server_flag_to_positional(mut args: Vec<String>) -> Vec<String> {
     let mut flags = args.iter().take_while(|arg| *arg != "--");
-    let Some(index) = flags.position(|arg| arg == "--server" || arg.starts_with("--server=")) else {
+    let Some(index) = flags.position(|arg| arg == "--server" || arg.starts_with("--server="))
+    else {
         return args;
     };
     let (url, arg_count) = match (args[index].split_once('='), args.get(index + 1)) {
@@ -149,14 +155,20 @@ fn move_server_flag_to_positional(mut args: Vec<String>) -> Vec<String> {
     };
 
     args.drain(index..index + arg_count);
-    let subcommand = args.iter().position(|arg| <Action as Subcommand>::has_subcommand(arg));
+    let subcommand = args
+        .iter()
+        .position(|arg| <Action as Subcommand>::has_subcommand(arg));
     args.insert(subcommand.map_or(args.len(), |index| index + 1), url);
     args
 }
 
 /// Runs `isobar query` with the arguments that follow the command name. Exits with 0 on success,
 /// and with 1 on a failure or usage error.
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 pub fn run_query_command(args: Vec<String>) -> ExitCode {
     let command: QueryCommand =
         match crate::parse_command_args("isobar query", move_server_flag_to_positional(args), 1) {
@@ -168,7 +180,11 @@ pub fn run_query_command(args: Vec<String>) -> ExitCode {
     let mut query = match command.action {
         Action::Query(query) => query,
         Action::Compare(compare) => {
-            return compare::run_query_compare_command(&compare, command.http_config.as_deref(), json);
+            return compare::run_query_compare_command(
+                &compare,
+                command.http_config.as_deref(),
+                json,
+            );
         }
     };
 
@@ -178,7 +194,11 @@ pub fn run_query_command(args: Vec<String>) -> ExitCode {
     | QueryKind::Labels { server, .. }) = &mut query;
     server.http_config = command.http_config;
 
-    match crate::block_on(send_cli_query_to_server(&query, json, SystemClock::new().now_ms())) {
+    match crate::block_on(send_cli_query_to_server(
+        &query,
+        json,
+        SystemClock::new().now_ms(),
+    )) {
         Ok(output) => {
             for warning in &output.warnings {
                 eprintln!("query warning: {}", escape_for_terminal(warning));
@@ -199,7 +219,11 @@ struct QueryOutput {
     warnings: Vec<String>,
 }
 
-async fn send_cli_query_to_server(query: &QueryKind, json: bool, now_ms: i64) -> Result<QueryOutput, String> {
+async fn send_cli_query_to_server(
+    query: &QueryKind,
+    json: bool,
+    now_ms: i64,
+) -> Result<QueryOutput, String> {
     let mut form = Form::default();
     let (server, path, method) = match query {
         QueryKind::Instant { server, expr, time } => {
@@ -208,14 +232,22 @@ async fn send_cli_query_to_server(query: &QueryKind, json: bool, now_ms: i64) ->
             form.append_form_parameter("time", &format_ms_as_seconds(eval_time));
             (server, "query".to_owned(), Method::POST)
         }
-        QueryKind::Range { server, expr, start, end, step } => {
+        QueryKind::Range {
+            server,
+            expr,
+            start,
+            end,
+            step,
+        } => {
             let end = parse_time_or_default(end.as_deref(), now_ms, "end time")?;
             let start = parse_time_or_default(start.as_deref(), end - 300_000, "start time")?;
             if start >= end {
                 return Err("start time is not before end time".into());
             }
             let step_ms = match step {
-                Some(text) => time::parse_duration(text).map_err(|e| format!("error parsing step: {e}"))?,
+                Some(text) => {
+                    time::parse_duration(text).map_err(|e| format!("error parsing step: {e}"))?
+                }
                 None => ((end - start) / 1000 / 250).max(1) * 1000,
             };
             form.append_form_parameter("query", expr);
@@ -224,29 +256,52 @@ async fn send_cli_query_to_server(query: &QueryKind, json: bool, now_ms: i64) ->
             form.append_form_parameter("step", &format_ms_as_seconds(step_ms));
             (server, "query_range".to_owned(), Method::POST)
         }
-        QueryKind::Series { server, selectors, range } => {
+        QueryKind::Series {
+            server,
+            selectors,
+            range,
+        } => {
             form.add_selectors_and_time_range(selectors, range, now_ms)?;
             (server, "series".to_owned(), Method::POST)
         }
-        QueryKind::Labels { server, name, selectors, range } => {
+        QueryKind::Labels {
+            server,
+            name,
+            selectors,
+            range,
+        } => {
             form.add_selectors_and_time_range(selectors, range, now_ms)?;
-            (server, format!("label/{}/values", percent_encode(name)), Method::GET)
+            (
+                server,
+                format!("label/{}/values", percent_encode(name)),
+                Method::GET,
+            )
         }
     };
 
-    let response =
-        Client::new(server)?.call_api(method, &path, &form).await.map_err(|error| error.message)?;
+    let response = Client::new(server)?
+        .call_api(method, &path, &form)
+        .await
+        .map_err(|error| error.message)?;
     let data = response.get("data").unwrap_or(&Value::Null);
     let text = match query {
-        QueryKind::Instant { .. } | QueryKind::Range { .. } => print::render_query_result(data, json),
+        QueryKind::Instant { .. } | QueryKind::Range { .. } => {
+            print::render_query_result(data, json)
+        }
         QueryKind::Series { .. } => print::render_label_sets(data, json),
         QueryKind::Labels { .. } => print::render_label_values(data, json),
     };
 
     // promtool shows warnings only for label queries.
-    let raw_warnings =
-        matches!(query, QueryKind::Labels { .. }).then(|| response["warnings"].as_array()).flatten();
-    let warnings = raw_warnings.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
+    let raw_warnings = matches!(query, QueryKind::Labels { .. })
+        .then(|| response["warnings"].as_array())
+        .flatten();
+    let warnings = raw_warnings
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .map(str::to_owned)
+        .collect();
     Ok(QueryOutput { text, warnings })
 }
 
@@ -260,9 +315,16 @@ impl Form {
         for selector in selectors {
             self.append_form_parameter("match[]", selector);
         }
-        let start =
-            parse_time_or_default(range.start.as_deref(), now_ms - DEFAULT_RANGE_OFFSET_MS, "start time")?;
-        let end = parse_time_or_default(range.end.as_deref(), now_ms + DEFAULT_RANGE_OFFSET_MS, "end time")?;
+        let start = parse_time_or_default(
+            range.start.as_deref(),
+            now_ms - DEFAULT_RANGE_OFFSET_MS,
+            "start time",
+        )?;
+        let end = parse_time_or_default(
+            range.end.as_deref(),
+            now_ms + DEFAULT_RANGE_OFFSET_MS,
+            "end time",
+        )?;
         self.append_form_parameter("start", &format_ms_as_seconds(start));
         self.append_form_parameter("end", &format_ms_as_seconds(end));
         Ok(())
@@ -273,14 +335,22 @@ pub(crate) fn format_ms_as_seconds(ms: i64) -> String {
     number::format_float(ms as f64 / 1000.0)
 }
 
-fn parse_time_or_default(text: Option<&str>, default: i64, description: &str) -> Result<i64, String> {
-    let Some(text) = text.filter(|t| !t.is_empty()) else { return Ok(default) };
+fn parse_time_or_default(
+    text: Option<&str>,
+    default: i64,
+    description: &str,
+) -> Result<i64, String> {
+    let Some(text) = text.filter(|t| !t.is_empty()) else {
+        return Ok(default);
+    };
     let parsed = match number::parse_float(text) {
         Ok(seconds) if seconds.abs() < 9e15 => Some((seconds * 1000.0).round() as i64),
         Ok(_) => None,
         Err(_) => time::parse_rfc3339(text),
     };
-    parsed.ok_or_else(|| format!("error parsing {description}: cannot parse {text:?} to a valid timestamp"))
+    parsed.ok_or_else(|| {
+        format!("error parsing {description}: cannot parse {text:?} to a valid timestamp")
+    })
 }
 
 impl Server {
@@ -308,14 +378,17 @@ mod tests {
     #[test]
     fn accepts_promtool_arguments() {
         let instant =
-            parse_query_args(&["instant", "-o", "json", "http://x:9090", "up", "--time=5"]).unwrap();
+            parse_query_args(&["instant", "-o", "json", "http://x:9090", "up", "--time=5"])
+                .unwrap();
         assert_eq!(instant.format, Format::Json);
         assert!(
             matches!(&instant.action, Action::Query(QueryKind::Instant { expr, time: Some(t), .. }) if expr == "up" && t == "5")
         );
 
         let negative = parse_query_args(&["instant", "http://x:9090", "-up"]).unwrap();
-        assert!(matches!(&negative.action, Action::Query(QueryKind::Instant { expr, .. }) if expr == "-up"));
+        assert!(
+            matches!(&negative.action, Action::Query(QueryKind::Instant { expr, .. }) if expr == "-up")
+        );
         assert!(
             parse_query_args(&[
                 "--format=json",
@@ -329,11 +402,16 @@ mod tests {
             .is_ok()
         );
         assert!(parse_query_args(&["series", "--match=up", "--match=down", "http://x"]).is_ok());
-        assert!(parse_query_args(&["labels", "http://x", "job", "--match=up", "--header=a=b"]).is_ok());
+        assert!(
+            parse_query_args(&["labels", "http://x", "job", "--match=up", "--header=a=b"]).is_ok()
+        );
 
-        for invalid in
-            [&["instant", "http://x"][..], &["series", "http://x"], &["labels", "http://x"], &["nothing"]]
-        {
+        for invalid in [
+            &["instant", "http://x"][..],
+            &["series", "http://x"],
+            &["labels", "http://x"],
+            &["nothing"],
+        ] {
             assert!(parse_query_args(invalid).is_err(), "{invalid:?}");
         }
     }
@@ -341,7 +419,10 @@ mod tests {
     #[test]
     fn query_command_parses_time_flags_and_percent_encodes_parameters() {
         assert_eq!(parse_time_or_default(Some("1.5"), 0, "t"), Ok(1_500));
-        assert_eq!(parse_time_or_default(Some("1970-01-01T00:00:01Z"), 0, "t"), Ok(1_000));
+        assert_eq!(
+            parse_time_or_default(Some("1970-01-01T00:00:01Z"), 0, "t"),
+            Ok(1_000)
+        );
         assert_eq!(parse_time_or_default(None, 7, "t"), Ok(7));
         assert_eq!(
             parse_time_or_default(Some("x"), 0, "start time").unwrap_err(),

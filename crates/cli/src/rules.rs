@@ -21,7 +21,11 @@ const LINT_EXIT_CODE: u8 = 3;
 const MAX_QUERY_MEMORY_BYTES: u64 = 1 << 30;
 
 #[derive(Parser, Debug)]
-#[command(name = "isobar check rules", about = "Check rule files", disable_version_flag = true)]
+#[command(
+    name = "isobar check rules",
+    about = "Check rule files",
+    disable_version_flag = true
+)]
 struct CheckRulesCommand {
     /// The rule files; defaults to standard input.
     files: Vec<String>,
@@ -40,7 +44,11 @@ struct CheckRulesCommand {
 }
 
 #[derive(Parser, Debug)]
-#[command(name = "isobar test rules", about = "Run unit tests of rules", disable_version_flag = true)]
+#[command(
+    name = "isobar test rules",
+    about = "Run unit tests of rules",
+    disable_version_flag = true
+)]
 struct TestRulesCommand {
     /// The unit test files.
     #[arg(required = true)]
@@ -77,19 +85,29 @@ fn parse_feature_flags(names: &[String]) -> (ParseOptions, Features) {
 }
 
 /// Runs `isobar check rules` with the arguments that follow the command name.
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 pub fn run_check_rules_command(args: Vec<String>) -> ExitCode {
-    let command: CheckRulesCommand = match crate::parse_command_args("isobar check rules", args, 2) {
+    let command: CheckRulesCommand = match crate::parse_command_args("isobar check rules", args, 2)
+    {
         Ok(command) => command,
         Err(code) => return code,
     };
-    if let Some(unknown) =
-        command.lint.iter().find(|name| !["all", "duplicate-rules", "none", ""].contains(&name.as_str()))
+    if let Some(unknown) = command
+        .lint
+        .iter()
+        .find(|name| !["all", "duplicate-rules", "none", ""].contains(&name.as_str()))
     {
         println!("WARNING: unknown lint option: {unknown:?}");
     }
 
-    let should_lint = command.lint.iter().any(|name| name == "all" || name == "duplicate-rules");
+    let should_lint = command
+        .lint
+        .iter()
+        .any(|name| name == "all" || name == "duplicate-rules");
     let (options, _) = parse_feature_flags(&command.enable_feature);
     let ignore_unknown_fields = command.ignore_unknown_fields;
 
@@ -104,8 +122,10 @@ pub fn run_check_rules_command(args: Vec<String>) -> ExitCode {
 
     if command.files.is_empty() {
         let mut text = String::new();
-        let text =
-            std::io::stdin().read_to_string(&mut text).map(|_| text).map_err(|error| error.to_string());
+        let text = std::io::stdin()
+            .read_to_string(&mut text)
+            .map(|_| text)
+            .map_err(|error| error.to_string());
         print_report(ruler::check_rule_file_text(
             "standard input",
             "",
@@ -135,7 +155,11 @@ pub fn run_check_rules_command(args: Vec<String>) -> ExitCode {
 }
 
 /// Runs `isobar test rules` with the arguments that follow the command name.
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 pub fn run_rule_tests(args: Vec<String>) -> ExitCode {
     let command: TestRulesCommand = match crate::parse_command_args("isobar test rules", args, 2) {
         Ok(command) => command,
@@ -152,7 +176,11 @@ pub fn run_rule_tests(args: Vec<String>) -> ExitCode {
             }
         },
     };
-    let selected = |name: &str| name_pattern.as_ref().is_none_or(|pattern| pattern.is_match(name));
+    let selected = |name: &str| {
+        name_pattern
+            .as_ref()
+            .is_none_or(|pattern| pattern.is_match(name))
+    };
 
     let (options, features) = parse_feature_flags(&command.enable_feature);
     let engine = LocalEngine { options, features };
@@ -191,7 +219,11 @@ pub fn run_rule_tests(args: Vec<String>) -> ExitCode {
         eprintln!("isobar: --junit {}: {error}", file.display());
         return ExitCode::FAILURE;
     }
-    if all_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if all_passed {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 /// Renders the test results of one file as a JUnit `testsuite` element.
@@ -199,13 +231,22 @@ fn render_junit_suite(file: &str, results: &[TestGroupResult]) -> String {
     let escape_xml = |text: &str| {
         let is_allowed = |c: char| c == '\n' || c == '\t' || !c.is_control();
         let text: String = text.chars().filter(|c| is_allowed(*c)).collect();
-        text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;")
+        text.replace('&', "&amp;")
+            .replace('<', "&lt;")
+            .replace('>', "&gt;")
+            .replace('"', "&#34;")
     };
 
     let failures: usize = results.iter().map(|(_, errors)| errors.len()).sum();
     let cases = results.iter().map(|(name, errors)| {
-        let errors: String = errors.iter().map(|e| format!("<failure>{}</failure>", escape_xml(e))).collect();
-        format!(r#"<testcase name="{}">{errors}</testcase>"#, escape_xml(name))
+        let errors: String = errors
+            .iter()
+            .map(|e| format!("<failure>{}</failure>", escape_xml(e)))
+            .collect();
+        format!(
+            r#"<testcase name="{}">{errors}</testcase>"#,
+            escape_xml(name)
+        )
     });
     format!(
         r#"<testsuite name="{}" tests="{}" failures="{failures}" errors="0" skipped="0" timestamp="">{}</testsuite>"#,
@@ -218,7 +259,11 @@ fn render_junit_suite(file: &str, results: &[TestGroupResult]) -> String {
 /// Runs the tests in `file`. A problem with the file itself is reported as a failed test named
 /// "unknown".
 #[allow(clippy::print_stderr, reason = "this is the command line")]
-fn run_test_file(file: &Path, test_options: TestOptions<'_>, engine: &LocalEngine) -> Vec<TestGroupResult> {
+fn run_test_file(
+    file: &Path,
+    test_options: TestOptions<'_>,
+    engine: &LocalEngine,
+) -> Vec<TestGroupResult> {
     let file_failure = |errors: Vec<String>| vec![("unknown".to_owned(), errors)];
     let text = match ruler::read_rule_file_text(file) {
         Ok(text) => text,
@@ -230,10 +275,16 @@ fn run_test_file(file: &Path, test_options: TestOptions<'_>, engine: &LocalEngin
     };
 
     let mut files = Vec::new();
-    let local = tests.rule_files.iter().map(|pattern| (pattern, ruler::RuleScope::Local));
-    for (pattern, scope) in
-        local.chain(tests.global_rule_files.iter().map(|pattern| (pattern, ruler::RuleScope::Global)))
-    {
+    let local = tests
+        .rule_files
+        .iter()
+        .map(|pattern| (pattern, ruler::RuleScope::Local));
+    for (pattern, scope) in local.chain(
+        tests
+            .global_rule_files
+            .iter()
+            .map(|pattern| (pattern, ruler::RuleScope::Global)),
+    ) {
         let pattern = file.parent().unwrap_or(Path::new("")).join(pattern);
         let found = match golang::glob::expand_file_glob(&pattern.to_string_lossy()) {
             Ok(found) => found,
@@ -273,12 +324,18 @@ impl Engine for LocalEngine {
                 QueryBudget::new(MAX_QUERY_MEMORY_BYTES),
             )
         };
-        let result = evaluate_promql_query(&tree, StepGrid::for_instant_query(time), data, &context)
-            .map_err(|error| error.to_string())?;
+        let result =
+            evaluate_promql_query(&tree, StepGrid::for_instant_query(time), data, &context)
+                .map_err(|error| error.to_string())?;
         to_instant_vector(result.value).map_err(|error| error.message)
     }
 
-    fn combine_histograms(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
+    fn combine_histograms(
+        &self,
+        a: &Histogram,
+        b: &Histogram,
+        subtract: bool,
+    ) -> Result<Histogram, String> {
         histograms::add_or_subtract_histograms(a, b, subtract).map_err(|error| error.to_string())
     }
 }

@@ -35,7 +35,11 @@ corrupt records, and lists the discarded data. Changes nothing if there is no co
 ";
 
 /// Runs `isobar tsdb` with the arguments that follow the command name.
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 pub fn run_tsdb_command(args: &[String]) -> ExitCode {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     match words.first() {
@@ -47,7 +51,14 @@ pub fn run_tsdb_command(args: &[String]) -> ExitCode {
     }
 
     if words.iter().any(|word| matches!(*word, "--help" | "-h")) || words == ["help"] {
-        print!("{}", if words[0] == "salvage" { SALVAGE_USAGE } else { USAGE });
+        print!(
+            "{}",
+            if words[0] == "salvage" {
+                SALVAGE_USAGE
+            } else {
+                USAGE
+            }
+        );
         return ExitCode::SUCCESS;
     }
 
@@ -67,12 +78,17 @@ pub fn run_tsdb_command(args: &[String]) -> ExitCode {
     };
 
     if !Path::new(dir).join("NODE").is_file() {
-        eprintln!("isobar: {dir} is not a data directory: it has no NODE file (see --storage.tsdb.path)");
+        eprintln!(
+            "isobar: {dir} is not a data directory: it has no NODE file (see --storage.tsdb.path)"
+        );
         return ExitCode::FAILURE;
     }
 
     crate::logging::init_logging("warn", "logfmt");
-    let config = ReplicationConfig { data_dir: dir.into(), ..ReplicationConfig::default() };
+    let config = ReplicationConfig {
+        data_dir: dir.into(),
+        ..ReplicationConfig::default()
+    };
     match Replication::salvage_corrupt_wal(&config) {
         Ok(lines) if lines.is_empty() => {
             println!("no corruption found");

@@ -12,15 +12,21 @@ const DEFAULT_FALLBACK_AFTER_MS: i64 = 120_000;
 /// Reads `isobar.alerting`. The receiver names are validated later, against the Alertmanager
 /// configuration.
 pub(crate) fn read_receiver_fallback_and_delivery_config(block: &mut Section<'_>) -> Extras {
-    let mut extras = Extras { fallback_after: DEFAULT_FALLBACK_AFTER_MS, ..Extras::default() };
-    let Some(mut section) = block.subsection("alerting") else { return extras };
+    let mut extras = Extras {
+        fallback_after: DEFAULT_FALLBACK_AFTER_MS,
+        ..Extras::default()
+    };
+    let Some(mut section) = block.subsection("alerting") else {
+        return extras;
+    };
 
     if let Some(mut fallback) = section.subsection("fallback") {
         extras.fallback_after = fallback.read_duration_or("after", DEFAULT_FALLBACK_AFTER_MS);
         for name in fallback.keys_matching(|name| name != "after") {
             let fallback_receivers = fallback.read_text_list(name);
             if fallback_receivers.is_empty() {
-                fallback.report_validation_error(name, format!("{name:?} lists no fallback receiver"));
+                fallback
+                    .report_validation_error(name, format!("{name:?} lists no fallback receiver"));
             }
             extras.fallback.insert(name.to_owned(), fallback_receivers);
         }

@@ -19,27 +19,35 @@ pub fn load_alertmanager_config(
     load_alertmanager_config_with_cached_files(&ConfigSources::default(), file, parts)
 }
 
-/// Loads the Alertmanager configuration like [`load_alertmanager_config`], but takes files that are cached in
-/// `sources` from there instead of from disk.
+/// Loads the Alertmanager configuration like [`load_alertmanager_config`], but takes files that are
+/// cached in `sources` from there instead of from disk.
 pub fn load_alertmanager_config_with_cached_files(
     sources: &ConfigSources,
     file: Option<&Path>,
     parts: &[String],
 ) -> Result<(Config, NotificationTemplates), String> {
     let read = |path: &Path| sources.read_file_cached(path, Config::read_config_text);
-    let config = Config::load_with_fragments(file, parts, read).map_err(|error| error.to_string())?;
-    config.templates.iter().try_for_each(|pattern| patterns::check_glob_pattern(pattern))?;
+    let config =
+        Config::load_with_fragments(file, parts, read).map_err(|error| error.to_string())?;
+    config
+        .templates
+        .iter()
+        .try_for_each(|pattern| patterns::check_glob_pattern(pattern))?;
     check_http_configs(&config)?;
     let templates = load_templates(sources, &config.templates)?;
     Ok((config, templates))
 }
 
 /// Loads the template files that match `patterns`. The last component of a pattern may contain `*`.
-pub fn load_templates(sources: &ConfigSources, patterns: &[String]) -> Result<NotificationTemplates, String> {
+pub fn load_templates(
+    sources: &ConfigSources,
+    patterns: &[String],
+) -> Result<NotificationTemplates, String> {
     let mut templates: Vec<(String, String)> = Vec::new();
     for pattern in patterns {
-        let paths =
-            sources.expand_glob_cached(pattern).map_err(|error| format!("templates: {pattern}: {error}"))?;
+        let paths = sources
+            .expand_glob_cached(pattern)
+            .map_err(|error| format!("templates: {pattern}: {error}"))?;
         for path in paths {
             templates.push((
                 path.to_string_lossy().into_owned(),
@@ -47,8 +55,11 @@ pub fn load_templates(sources: &ConfigSources, patterns: &[String]) -> Result<No
             ));
         }
     }
-    let parsed =
-        NotificationTemplates::new(templates.iter().map(|(name, text)| (name.as_str(), text.as_str())));
+    let parsed = NotificationTemplates::new(
+        templates
+            .iter()
+            .map(|(name, text)| (name.as_str(), text.as_str())),
+    );
     parsed.map_err(|error| error.to_string())
 }
 
@@ -64,17 +75,21 @@ fn read_template_file(path: &Path) -> Result<String, String> {
 /// Validates every `http_config`, without opening the files that it refers to.
 fn check_http_configs(config: &Config) -> Result<(), String> {
     http_configs(config).try_for_each(|(name, http)| {
-        parse_http_config(http).map(drop).map_err(|error| format!("{name}: {error}"))
+        parse_http_config(http)
+            .map(drop)
+            .map_err(|error| format!("{name}: {error}"))
     })
 }
 
 /// Returns the name and the `http_config` of each HTTP-based integration.
 pub fn http_configs(config: &Config) -> impl Iterator<Item = (String, &alert::HttpConfigYaml)> {
     config.receivers.values().flat_map(|receiver| {
-        let uses_http =
-            |integration: &&alert::Integration| !matches!(integration.service, alert::Service::Email(_));
-        let name =
-            |integration: &alert::Integration| format!("receiver {:?}, {}", receiver.name, integration.name);
+        let uses_http = |integration: &&alert::Integration| {
+            !matches!(integration.service, alert::Service::Email(_))
+        };
+        let name = |integration: &alert::Integration| {
+            format!("receiver {:?}, {}", receiver.name, integration.name)
+        };
         receiver
             .integrations
             .iter()
@@ -85,11 +100,16 @@ pub fn http_configs(config: &Config) -> impl Iterator<Item = (String, &alert::Ht
 
 /// Parses an `http_config` into HTTP client settings.
 pub fn parse_http_config(http: &alert::HttpConfigYaml) -> Result<http_client::HttpConfig, String> {
-    #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "configuration comes from the environment"
+    )]
     let env = |name: &str| std::env::var(name).ok();
     let client = crate::load_http_client(http.http_config_yaml(), Path::new(""), &env)
         .map_err(|error| error.to_string())?;
-    let Some(sigv4) = http.sigv4_yaml() else { return Ok(client) };
+    let Some(sigv4) = http.sigv4_yaml() else {
+        return Ok(client);
+    };
     crate::load_standalone_yaml_mapping(sigv4, "sigv4", Path::new(""), &env, |section| {
         crate::cloud_auth::read_sns_auth(section, client)
     })

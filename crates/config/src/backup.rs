@@ -13,15 +13,22 @@ use crate::section::Section;
 pub(crate) fn read_backup_schedule(block: &mut Section<'_>) -> Option<BackupSchedule> {
     let mut section = block.subsection("backup")?;
     let schedule = BackupSchedule {
-        destination: section.read_text("destination").filter(|url| !url.is_empty()),
-        objstore_config_file: section.read_file_path("objstore_config_file", "object storage configuration"),
+        destination: section
+            .read_text("destination")
+            .filter(|url| !url.is_empty()),
+        objstore_config_file: section
+            .read_file_path("objstore_config_file", "object storage configuration"),
         interval_ms: section.read_duration_or("interval", 86_400_000),
         keep: section.read_number_or("keep", 7) as usize,
-        verify_percent: section.read_number_or("verify_percent", 10).try_into().unwrap_or(u8::MAX),
+        verify_percent: section
+            .read_number_or("verify_percent", 10)
+            .try_into()
+            .unwrap_or(u8::MAX),
     };
 
     if schedule.verify_percent > 100 {
-        section.report_validation_error("verify_percent", "verify_percent must be between 0 and 100");
+        section
+            .report_validation_error("verify_percent", "verify_percent must be between 0 and 100");
     }
     if schedule.interval_ms < 1000 {
         section.report_validation_error("interval", "the interval of backups must be at least 1s");
@@ -34,7 +41,11 @@ pub(crate) fn read_backup_schedule(block: &mut Section<'_>) -> Option<BackupSche
         && let Err(error) = load_backup_destination(schedule.destination.as_deref(), file)
     {
         section.report_validation_error(
-            if file.is_some() { "objstore_config_file" } else { "destination" },
+            if file.is_some() {
+                "objstore_config_file"
+            } else {
+                "destination"
+            },
             error,
         );
     }
@@ -49,7 +60,10 @@ pub fn load_backup_destination(
     url: Option<&str>,
     file: Option<&Path>,
 ) -> Result<(Destination, Vec<String>), String> {
-    #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "configuration comes from the environment"
+    )]
     let env = |name: &str| std::env::var(name).ok();
     load_backup_destination_with_env(url, file, &env)
 }
@@ -77,7 +91,10 @@ mod tests {
 
     use super::*;
 
-    fn parse_backup_destination(url: Option<&str>, yaml: &str) -> Result<(String, Vec<String>), String> {
+    fn parse_backup_destination(
+        url: Option<&str>,
+        yaml: &str,
+    ) -> Result<(String, Vec<String>), String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, yaml).unwrap();
         let result = load_backup_destination(url, (!yaml.is_empty()).then(|| file.path()));
@@ -91,17 +108,26 @@ mod tests {
             parse_backup_destination(None, s3),
             Ok(("s3://b/p".into(), vec!["config.part_size".into()]))
         );
-        assert_eq!(parse_backup_destination(Some("s3://c/d/e"), s3).unwrap().0, "s3://c/d/e");
+        assert_eq!(
+            parse_backup_destination(Some("s3://c/d/e"), s3).unwrap().0,
+            "s3://c/d/e"
+        );
         let with_hedging = "{type: S3, hedging_config: {enabled: true}, config: {bucket: b, endpoint: 'h/', bucket_lookup_type: Path}}";
         assert_eq!(
             parse_backup_destination(None, with_hedging),
             Ok(("s3://b/".into(), vec!["hedging_config".into()]))
         );
-        assert_eq!(parse_backup_destination(Some("file:///a b"), "").unwrap().0, "/a b");
         assert_eq!(
-            parse_backup_destination(None, "{type: FILESYSTEM, prefix: p, config: {directory: /d}}")
-                .unwrap()
-                .0,
+            parse_backup_destination(Some("file:///a b"), "").unwrap().0,
+            "/a b"
+        );
+        assert_eq!(
+            parse_backup_destination(
+                None,
+                "{type: FILESYSTEM, prefix: p, config: {directory: /d}}"
+            )
+            .unwrap()
+            .0,
             "/d/p"
         );
     }
@@ -109,10 +135,17 @@ mod tests {
     /// Loads a file of type S3 with `settings`, in an environment that has only `KEY=expanded`.
     fn load_s3_config(settings: &str) -> S3Config {
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, format!("{{type: S3, config: {{bucket: b, {settings}}}}}")).unwrap();
+        std::fs::write(
+            &file,
+            format!("{{type: S3, config: {{bucket: b, {settings}}}}}"),
+        )
+        .unwrap();
 
         let env = |name: &str| (name == "KEY").then(|| "expanded".to_owned());
-        match load_backup_destination_with_env(None, Some(file.path()), &env).unwrap().0 {
+        match load_backup_destination_with_env(None, Some(file.path()), &env)
+            .unwrap()
+            .0
+        {
             Destination::S3(config) => *config,
             other => panic!("{other}"),
         }
@@ -131,7 +164,10 @@ mod tests {
         assert_eq!(config.put_user_metadata["Team"], "db");
 
         let (access_key, secret_key) = config.account.keys.as_ref().unwrap();
-        assert_eq!([access_key.expose(), secret_key.expose()], ["expanded", "s"]);
+        assert_eq!(
+            [access_key.expose(), secret_key.expose()],
+            ["expanded", "s"]
+        );
         assert_eq!(config.session_token.as_ref().map(Secret::expose), Some("t"));
 
         assert!(load_s3_config("").account.keys.is_none());
@@ -141,8 +177,9 @@ mod tests {
 
     #[test]
     fn thanos_objstore_config_sets_s3_server_side_encryption() {
-        let kms =
-            load_s3_config("sse_config: {type: SSE-KMS, kms_key_id: k, kms_encryption_context: {a: b}}");
+        let kms = load_s3_config(
+            "sse_config: {type: SSE-KMS, kms_key_id: k, kms_encryption_context: {a: b}}",
+        );
         assert!(matches!(kms.encryption, Some(Encryption::Kms)));
         assert_eq!(kms.kms_key_id.as_deref(), Some("k"));
         assert_eq!(kms.kms_context["a"], "b");
@@ -161,15 +198,38 @@ mod tests {
         for (url, yaml, expected) in [
             (Some("file://relative"), "", "expected file:///"),
             (Some("s3://key:hunter2@b"), "", "bucket"),
-            (None, "type: $(ISOBAR_UNSET)", "line 1: the environment variable ISOBAR_UNSET is not set"),
-            (None, "type: GCS", "`type: S3` with `endpoint: storage.googleapis.com`"),
-            (None, "{type: S3, config: {bucket: b, secret_key: hunter2}}", "must be set together"),
-            (None, "{type: S3, config: {bucket: b, endpoint: 'http://h'}}", "HOST:PORT"),
-            (None, "{type: S3, config: {bucket: b, sse_config: {type: SSE-C}}}", "SSE-C"),
+            (
+                None,
+                "type: $(ISOBAR_UNSET)",
+                "line 1: the environment variable ISOBAR_UNSET is not set",
+            ),
+            (
+                None,
+                "type: GCS",
+                "`type: S3` with `endpoint: storage.googleapis.com`",
+            ),
+            (
+                None,
+                "{type: S3, config: {bucket: b, secret_key: hunter2}}",
+                "must be set together",
+            ),
+            (
+                None,
+                "{type: S3, config: {bucket: b, endpoint: 'http://h'}}",
+                "HOST:PORT",
+            ),
+            (
+                None,
+                "{type: S3, config: {bucket: b, sse_config: {type: SSE-C}}}",
+                "SSE-C",
+            ),
             (None, "{type: S3, config: {buckit: b}}", "buckit"),
         ] {
             let error = parse_backup_destination(url, yaml).unwrap_err();
-            assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+            assert!(
+                error.contains(expected) && !error.contains("hunter2"),
+                "{error}"
+            );
         }
     }
 }

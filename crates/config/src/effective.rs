@@ -2,7 +2,8 @@
 //! insert `<secret>` instead. Secrets in URLs can occur in any string and are masked on output.
 
 use http_client::{
-    MASK, is_secret_parameter, is_secret_url_parameter_label, redact_relabel_replacement, redact_urls,
+    MASK, is_secret_parameter, is_secret_url_parameter_label, redact_relabel_replacement,
+    redact_urls,
 };
 use serde::ser::{Serialize, SerializeMap as _, SerializeSeq as _, Serializer};
 
@@ -35,9 +36,16 @@ impl EffectiveValue {
     /// Appends each list in the map `other` to the list with the same key in this map. Other
     /// entries are added.
     pub(crate) fn append_lists(&mut self, other: Self) {
-        let (Self::Map(entries), Self::Map(other)) = (self, other) else { return };
+        let (Self::Map(entries), Self::Map(other)) = (self, other) else {
+            return;
+        };
         for (key, value) in other {
-            match (entries.iter_mut().find(|(existing_key, _)| *existing_key == key), value) {
+            match (
+                entries
+                    .iter_mut()
+                    .find(|(existing_key, _)| *existing_key == key),
+                value,
+            ) {
                 (Some((_, Self::List(items))), Self::List(added)) => items.extend(added),
                 (_, value) => entries.push((key, value)),
             }
@@ -46,7 +54,12 @@ impl EffectiveValue {
 
     /// Builds a YAML sequence with one string item for each of `texts`.
     pub(crate) fn from_string_list<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> Self {
-        Self::List(texts.into_iter().map(|t| Self::Text(t.as_ref().to_owned())).collect())
+        Self::List(
+            texts
+                .into_iter()
+                .map(|t| Self::Text(t.as_ref().to_owned()))
+                .collect(),
+        )
     }
 
     /// Renders the effective configuration as YAML.
@@ -76,13 +89,15 @@ fn mask_secret_parameters(
                     },
                 )
             };
-            Some(EffectiveValue::Map(params.iter().map(mask_parameter).collect()))
+            Some(EffectiveValue::Map(
+                params.iter().map(mask_parameter).collect(),
+            ))
         }
         ("replacement", EffectiveValue::Text(text)) => {
             match siblings.iter().find(|(key, _)| key == "target_label")? {
-                (_, EffectiveValue::Text(label)) => {
-                    Some(EffectiveValue::Text(redact_relabel_replacement(label, text).into_owned()))
-                }
+                (_, EffectiveValue::Text(label)) => Some(EffectiveValue::Text(
+                    redact_relabel_replacement(label, text).into_owned(),
+                )),
                 _ => None,
             }
         }
@@ -102,7 +117,9 @@ impl Serialize for EffectiveValue {
                 for (key, value) in pairs {
                     map.serialize_entry(
                         key,
-                        mask_secret_parameters(pairs, key, value).as_ref().unwrap_or(value),
+                        mask_secret_parameters(pairs, key, value)
+                            .as_ref()
+                            .unwrap_or(value),
                     )?;
                 }
                 map.end()

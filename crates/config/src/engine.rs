@@ -23,7 +23,9 @@ pub struct FileRetention {
 
 /// Validates the `runtime` section, none of whose keys has an effect in Isobar.
 pub(crate) fn read_runtime_section(top: &mut Section<'_>) {
-    let Some(mut runtime) = top.subsection("runtime") else { return };
+    let Some(mut runtime) = top.subsection("runtime") else {
+        return;
+    };
     runtime.record_key_without_effect("gogc");
     runtime.record_key_without_effect("log_level");
     runtime.read_unvalidated_value("gogc");
@@ -46,13 +48,19 @@ pub struct Storage {
 impl Default for Storage {
     fn default() -> Self {
         // The default of `max_exemplars` is the same as in Prometheus.
-        Self { retention: None, max_exemplars: 100_000, out_of_order_window_ms: None }
+        Self {
+            retention: None,
+            max_exemplars: 100_000,
+            out_of_order_window_ms: None,
+        }
     }
 }
 
 pub(crate) fn read_storage_section(top: &mut Section<'_>) -> Storage {
     let mut settings = Storage::default();
-    let Some(mut storage) = top.subsection("storage") else { return settings };
+    let Some(mut storage) = top.subsection("storage") else {
+        return settings;
+    };
 
     if let Some(mut tsdb) = storage.subsection("tsdb") {
         for key in ["stale_series_compaction_threshold", "chunk_encoding"] {
@@ -65,7 +73,10 @@ pub(crate) fn read_storage_section(top: &mut Section<'_>) -> Storage {
         let window = tsdb.read_raw_duration(key).unwrap_or(0);
         if tsdb.has_value(key) {
             settings.out_of_order_window_ms = Some(window);
-            tsdb.record_effective_value(key, EffectiveValue::Text(model::time::format_duration(window)));
+            tsdb.record_effective_value(
+                key,
+                EffectiveValue::Text(model::time::format_duration(window)),
+            );
         }
 
         tsdb.read_float("stale_series_compaction_threshold");
@@ -86,17 +97,24 @@ pub(crate) fn read_storage_section(top: &mut Section<'_>) -> Storage {
     if let Some(mut exemplars) = storage.subsection("exemplars") {
         // As in Prometheus, `max_exemplars` is 0 if it is negative or missing from the `exemplars`
         // section.
-        let max = exemplars.read_raw_text("max_exemplars").filter(|text| !text.is_empty());
-        let max = max.map_or(Ok(0), |text| text.parse::<i64>()).unwrap_or_else(|_| {
-            exemplars.report_validation_error(
-                "max_exemplars",
-                "storage.exemplars.max_exemplars must be an integer",
-            );
-            0
-        });
+        let max = exemplars
+            .read_raw_text("max_exemplars")
+            .filter(|text| !text.is_empty());
+        let max = max
+            .map_or(Ok(0), |text| text.parse::<i64>())
+            .unwrap_or_else(|_| {
+                exemplars.report_validation_error(
+                    "max_exemplars",
+                    "storage.exemplars.max_exemplars must be an integer",
+                );
+                0
+            });
         settings.max_exemplars = usize::try_from(max).unwrap_or(0);
         if max > 0 {
-            exemplars.record_effective_value("max_exemplars", EffectiveValue::Number(max.unsigned_abs()));
+            exemplars.record_effective_value(
+                "max_exemplars",
+                EffectiveValue::Number(max.unsigned_abs()),
+            );
         }
         let effective = exemplars.into_effective_config();
         storage.record_effective_value("exemplars", effective);
@@ -107,11 +125,15 @@ pub(crate) fn read_storage_section(top: &mut Section<'_>) -> Storage {
     settings
 }
 
-fn read_retention(mut retention: Section<'_>, file_retention: &mut Option<FileRetention>) -> EffectiveValue {
+fn read_retention(
+    mut retention: Section<'_>,
+    file_retention: &mut Option<FileRetention>,
+) -> EffectiveValue {
     let percentage = retention.read_float("percentage").unwrap_or(0.0);
     if !(0.0..=100.0).contains(&percentage) {
-        let message =
-            format!("'storage.tsdb.retention.percentage' must be in the range [0, 100], got {percentage}");
+        let message = format!(
+            "'storage.tsdb.retention.percentage' must be in the range [0, 100], got {percentage}"
+        );
         retention.report_validation_error("percentage", message);
     }
     *file_retention = Some(FileRetention {
@@ -124,19 +146,26 @@ fn read_retention(mut retention: Section<'_>, file_retention: &mut Option<FileRe
 
 pub(crate) fn read_otlp_section(top: &mut Section<'_>, scheme: NameScheme) -> OtlpSettings {
     let mut settings = OtlpSettings::default();
-    let Some(mut otlp) = top.subsection("otlp") else { return settings };
+    let Some(mut otlp) = top.subsection("otlp") else {
+        return settings;
+    };
 
     let promote_all = otlp.read_bool_or_false("promote_all_resource_attributes");
     let promoted = otlp.read_text_list("promote_resource_attributes");
     let ignored = otlp.read_text_list("ignore_resource_attributes");
-    for (key, names) in [("promote_resource_attributes", &promoted), ("ignore_resource_attributes", &ignored)]
-    {
+    for (key, names) in [
+        ("promote_resource_attributes", &promoted),
+        ("ignore_resource_attributes", &ignored),
+    ] {
         let mut seen = BTreeSet::new();
         for name in names.iter().map(|name| name.trim()) {
             if name.is_empty() {
                 otlp.report_validation_error(key, "empty OTel resource attribute");
             } else if !seen.insert(name) {
-                otlp.report_validation_error(key, format!("duplicated OTel resource attribute {name:?}"));
+                otlp.report_validation_error(
+                    key,
+                    format!("duplicated OTel resource attribute {name:?}"),
+                );
             }
         }
     }
@@ -159,10 +188,13 @@ pub(crate) fn read_otlp_section(top: &mut Section<'_>, scheme: NameScheme) -> Ot
 
     let names = OtlpStrategy::ALL.map(OtlpStrategy::name);
     if let Some(name) = otlp.read_enum_string("translation_strategy", &names) {
-        settings.strategy =
-            OtlpStrategy::ALL.into_iter().find(|strategy| strategy.name() == name).unwrap_or_default();
+        settings.strategy = OtlpStrategy::ALL
+            .into_iter()
+            .find(|strategy| strategy.name() == name)
+            .unwrap_or_default();
         if !settings.strategy.escapes_names() && scheme == NameScheme::Legacy {
-            let message = format!("OTLP translation strategy {name:?} is not allowed when UTF8 is disabled");
+            let message =
+                format!("OTLP translation strategy {name:?} is not allowed when UTF8 is disabled");
             otlp.report_validation_error("translation_strategy", message);
         }
     }

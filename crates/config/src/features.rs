@@ -71,7 +71,11 @@ const WITHOUT_EFFECT: &[&str] = &[
 pub fn parse_feature_flags(names: &[String]) -> (EnabledFeatures, Vec<String>) {
     let mut enabled = EnabledFeatures::default();
     let mut warnings = Vec::new();
-    for name in names.iter().map(|name| name.trim()).filter(|name| !name.is_empty()) {
+    for name in names
+        .iter()
+        .map(|name| name.trim())
+        .filter(|name| !name.is_empty())
+    {
         match name {
             "promql-experimental-functions" => enabled.parser.experimental_functions = true,
             "promql-binop-fill-modifiers" => enabled.parser.fill_modifiers = true,
@@ -83,10 +87,13 @@ pub fn parse_feature_flags(names: &[String]) -> (EnabledFeatures, Vec<String>) {
             "otlp-native-delta-ingestion" => enabled.otlp_native_delta = true,
             "auto-reload-config" => {
                 enabled.auto_reload = true;
-                warnings.push("feature auto-reload-config is now a flag: --config.auto-reload".into());
+                warnings
+                    .push("feature auto-reload-config is now a flag: --config.auto-reload".into());
             }
             feature if ALWAYS_ON.contains(&feature) => {
-                warnings.push(format!("feature {feature} is always enabled: the name has no effect"));
+                warnings.push(format!(
+                    "feature {feature} is always enabled: the name has no effect"
+                ));
             }
             feature if WITHOUT_EFFECT.contains(&feature) => {
                 warnings.push(format!("feature {feature} has no effect"));
@@ -110,10 +117,19 @@ mod tests {
             [false, true].map(|is_agent| enabled.otlp_delta_mode(is_agent).ok())
         };
         for names in ["", "otlp-deltatocumulative"] {
-            assert_eq!(modes(names), [Some(OtlpDeltaMode::Accumulate), Some(OtlpDeltaMode::Reject)]);
+            assert_eq!(
+                modes(names),
+                [Some(OtlpDeltaMode::Accumulate), Some(OtlpDeltaMode::Reject)]
+            );
         }
-        assert_eq!(modes("otlp-native-delta-ingestion"), [Some(OtlpDeltaMode::Native); 2]);
-        assert_eq!(modes("otlp-native-delta-ingestion,otlp-deltatocumulative"), [None; 2]);
+        assert_eq!(
+            modes("otlp-native-delta-ingestion"),
+            [Some(OtlpDeltaMode::Native); 2]
+        );
+        assert_eq!(
+            modes("otlp-native-delta-ingestion,otlp-deltatocumulative"),
+            [None; 2]
+        );
     }
 
     #[test]

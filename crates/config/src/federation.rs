@@ -1,4 +1,5 @@
-//! `isobar.federation`: the regions that this node queries, and the rules that it evaluates over them.
+//! `isobar.federation`: the regions that this node queries, and the rules that it evaluates over
+//! them.
 
 use std::time::Duration;
 
@@ -19,7 +20,9 @@ const DEFAULT_TIMEOUT_MS: i64 = 30_000;
 /// files.
 pub(crate) fn read_federation_config(block: &mut Section<'_>, isobar: &mut crate::Isobar) {
     let mut regions: Vec<RegionConfig> = Vec::new();
-    let Some(mut federation) = block.subsection("federation") else { return };
+    let Some(mut federation) = block.subsection("federation") else {
+        return;
+    };
     let region_label = federation.read_text_or("region_label", query::REGION_LABEL);
     if !["", query::REGION_LABEL].contains(&region_label.as_str()) {
         // Only the default `region_label` is supported: any other label name could collide with a
@@ -99,12 +102,14 @@ pub(crate) fn read_federation_config(block: &mut Section<'_>, isobar: &mut crate
         region.into_effective_config()
     });
 
-    for (key, patterns) in
-        [("rule_files", &mut isobar.global_rule_files), ("slo_files", &mut isobar.slo_files)]
-    {
+    for (key, patterns) in [
+        ("rule_files", &mut isobar.global_rule_files),
+        ("slo_files", &mut isobar.slo_files),
+    ] {
         let files = read_global_rule_patterns(&mut federation, key);
         if regions.is_empty() && !files.is_empty() {
-            federation.report_validation_error(key, "global rules require isobar.federation.regions");
+            federation
+                .report_validation_error(key, "global rules require isobar.federation.regions");
         }
         patterns.extend(files);
     }
@@ -116,9 +121,15 @@ pub(crate) fn read_federation_config(block: &mut Section<'_>, isobar: &mut crate
 
 fn read_pushdown_mode(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
     if kind.is_isobar() && region.has_value("pushdown") {
-        region.report_validation_error("pushdown", "pushdown applies only to stores other than Isobar");
+        region.report_validation_error(
+            "pushdown",
+            "pushdown applies only to stores other than Isobar",
+        );
     }
-    match region.read_enum_string("pushdown", &["exact", "always", "never"]).as_deref() {
+    match region
+        .read_enum_string("pushdown", &["exact", "always", "never"])
+        .as_deref()
+    {
         Some("always") => StorePushdown::Always,
         Some("never") => StorePushdown::Never,
         _ => StorePushdown::Exact,
@@ -127,17 +138,30 @@ fn read_pushdown_mode(region: &mut Section<'_>, kind: StoreKind) -> StorePushdow
 
 /// Reads a list of global rule or SLO files. Each entry is a pattern, or a mapping with `path` and
 /// `partial_response`.
-pub(crate) fn read_global_rule_patterns(federation: &mut Section<'_>, key: &str) -> Vec<(String, RuleScope)> {
+pub(crate) fn read_global_rule_patterns(
+    federation: &mut Section<'_>,
+    key: &str,
+) -> Vec<(String, RuleScope)> {
     let mut files = Vec::new();
     let mut effective = Vec::new();
     for (index, item) in federation.read_list_items(key).into_iter().enumerate() {
         let mut entry = match item.scalar_text() {
             Some(_) => federation.empty_subsection(key),
-            None => Section::new(federation.reader, item, format!("{}[{index}]", federation.key_path(key))),
+            None => Section::new(
+                federation.reader,
+                item,
+                format!("{}[{index}]", federation.key_path(key)),
+            ),
         };
         let path = entry.read_text_or("path", item.scalar_text().unwrap_or_default());
-        if path.is_empty() || path.find('*').is_some_and(|star| path[star..].contains('/')) {
-            federation.reader.report_validation_error(item, format!("invalid rule file path {path:?}"));
+        if path.is_empty()
+            || path
+                .find('*')
+                .is_some_and(|star| path[star..].contains('/'))
+        {
+            federation
+                .reader
+                .report_validation_error(item, format!("invalid rule file path {path:?}"));
         }
 
         let scope = if entry.read_bool_or("partial_response", false) {
@@ -145,7 +169,14 @@ pub(crate) fn read_global_rule_patterns(federation: &mut Section<'_>, key: &str)
         } else {
             RuleScope::Global
         };
-        files.push((federation.reader.resolve_path(&path).to_string_lossy().into_owned(), scope));
+        files.push((
+            federation
+                .reader
+                .resolve_path(&path)
+                .to_string_lossy()
+                .into_owned(),
+            scope,
+        ));
         effective.push(entry.into_effective_config());
     }
 
@@ -171,9 +202,15 @@ pub fn validate_query_frontend_config(loaded: &crate::LoadedConfig) -> Result<()
         ("rule_files", !loaded.rule_files.is_empty()),
         ("alerting", loaded.alerting != Default::default()),
         ("remote_write", !loaded.remote_write.is_empty()),
-        ("isobar.federation.rule_files", !isobar.global_rule_files.is_empty()),
+        (
+            "isobar.federation.rule_files",
+            !isobar.global_rule_files.is_empty(),
+        ),
         ("slo_files", !isobar.slo_files.is_empty()),
-        ("isobar.alertmanager_file", isobar.alertmanager_file.is_some()),
+        (
+            "isobar.alertmanager_file",
+            isobar.alertmanager_file.is_some(),
+        ),
         ("isobar.stream_aggregation", !isobar.aggregations.is_empty()),
         ("isobar.prometheus_operator", isobar.operator.is_some()),
         ("isobar.backup", isobar.backup.is_some()),
@@ -195,8 +232,11 @@ fn resolve_copies_of_key_to_region_label(
     earlier_regions: &[RegionConfig],
 ) -> Option<String> {
     let names = region.read_text_list("copies_of");
-    let source_region = earlier_regions.iter().find(|other| names == [other.name.as_str()]);
-    let source_region = source_region.filter(|other| ![kind, other.kind].contains(&StoreKind::Federation));
+    let source_region = earlier_regions
+        .iter()
+        .find(|other| names == [other.name.as_str()]);
+    let source_region =
+        source_region.filter(|other| ![kind, other.kind].contains(&StoreKind::Federation));
     if source_region.is_none() && !names.is_empty() {
         region.record_key_without_effect("copies_of");
     }

@@ -23,34 +23,48 @@ mod sizes;
 
 /// The flags of `isobar serve`.
 #[derive(Parser, Debug, Clone)]
-#[command(name = "isobar serve", disable_version_flag = true, about = "Run a node")]
+#[command(
+    name = "isobar serve",
+    disable_version_flag = true,
+    about = "Run a node"
+)]
 pub struct ServeFlags {
-    /// Configuration file in Prometheus's format. Without it, and with no prometheus.yml in the working directory, a built-in
-    /// configuration scrapes this node itself.
+    /// Configuration file in Prometheus's format. Without it, and with no prometheus.yml in the
+    /// working directory, a built-in configuration scrapes this node itself.
     #[arg(long = "config.file", value_name = "FILE")]
     pub config_file: Option<PathBuf>,
-    /// Reload the configuration when its file, or a rule, scrape configuration or Alertmanager file changes.
+    /// Reload the configuration when its file, or a rule, scrape configuration or Alertmanager file
+    /// changes.
     #[arg(long = "config.auto-reload")]
     pub auto_reload: bool,
     /// Interval between checks for configuration changes.
     #[arg(long = "config.auto-reload-interval", value_name = "DURATION", default_value = "30s", value_parser = parse_duration_flag)]
     pub auto_reload_interval: Millis,
     /// Data directory; created if missing.
-    #[arg(long = "storage.tsdb.path", value_name = "DIR", default_value = "data/")]
+    #[arg(
+        long = "storage.tsdb.path",
+        value_name = "DIR",
+        default_value = "data/"
+    )]
     pub data_dir: PathBuf,
-    /// How long to retain samples, for example 30d; 0 = forever. If omitted, the cluster's setting is unchanged; a new cluster
-    /// retains 15d, or as much as --storage.tsdb.retention.size allows.
+    /// How long to retain samples, for example 30d; 0 = forever. If omitted, the cluster's setting
+    /// is unchanged; a new cluster retains 15d, or as much as --storage.tsdb.retention.size allows.
     #[arg(long = "storage.tsdb.retention.time", value_name = "DURATION", value_parser = parse_duration_flag)]
     pub retention: Option<Millis>,
-    /// Maximum number of bytes that a node retains, for example 512GB; the oldest whole days are deleted first. 0 = no limit.
+    /// Maximum number of bytes that a node retains, for example 512GB; the oldest whole days are
+    /// deleted first. 0 = no limit.
     #[arg(long = "storage.tsdb.retention.size", value_name = "SIZE", value_parser = parse_byte_size)]
     pub retention_size: Option<Bytes>,
     /// Run in agent mode: store no samples and forward all of them to the remote_write endpoints.
     #[arg(long = "agent")]
     pub agent: bool,
-    /// Directory for an agent's remote write queue; created if missing. A node that stores samples keeps the queue in its data
-    /// directory.
-    #[arg(long = "storage.agent.path", value_name = "DIR", default_value = "data-agent/")]
+    /// Directory for an agent's remote write queue; created if missing. A node that stores samples
+    /// keeps the queue in its data directory.
+    #[arg(
+        long = "storage.agent.path",
+        value_name = "DIR",
+        default_value = "data-agent/"
+    )]
     pub agent_dir: PathBuf,
     /// Maximum time that unsent samples stay in the remote write queue, with or without --agent.
     #[arg(long = "storage.agent.retention.max-time", value_name = "DURATION", default_value = "4h", value_parser = parse_duration_flag)]
@@ -58,13 +72,16 @@ pub struct ServeFlags {
     /// Maximum size of the remote write queue; the oldest samples are dropped first.
     #[arg(long = "storage.agent.retention.size", value_name = "SIZE", default_value = "8GiB", value_parser = parse_byte_size)]
     pub queue_size: Bytes,
-    /// Reject writes while free disk space is below this size, for example 5GiB. 0 means the smaller of 5 % and 5 GiB.
+    /// Reject writes while free disk space is below this size, for example 5GiB. 0 means the
+    /// smaller of 5 % and 5 GiB.
     #[arg(long = "storage.min-free", value_name = "SIZE", default_value = "0", value_parser = parse_byte_size)]
     pub min_free: Bytes,
-    /// Interval at which all stored data is checked for corruption and compared with the replicas on other nodes; 0 = never.
+    /// Interval at which all stored data is checked for corruption and compared with the replicas
+    /// on other nodes; 0 = never.
     #[arg(long = "storage.scrub-interval", value_name = "DURATION", default_value = "7d", value_parser = parse_duration_flag)]
     pub scrub_interval: Millis,
-    /// Newest data format that this node agrees to. While any node has 2, an upgraded cluster can be rolled back.
+    /// Newest data format that this node agrees to. While any node has 2, an upgraded cluster can
+    /// be rolled back.
     #[arg(long = "storage.format", value_name = "N", default_value = "3", value_parser = clap::value_parser!(u32).range(2..=3))]
     pub storage_format: u32,
     /// Caches, buffers and thread pools.
@@ -91,7 +108,8 @@ pub struct ServeFlags {
     /// Origins allowed by CORS, a fully anchored regular expression; empty = none.
     #[arg(long = "web.cors.origin", value_name = "REGEX", default_value = "")]
     pub cors_origin: String,
-    /// Maximum number of simultaneous HTTP connections; at the limit, the longest-idle connection is closed.
+    /// Maximum number of simultaneous HTTP connections; at the limit, the longest-idle connection
+    /// is closed.
     #[arg(long = "web.max-connections", value_name = "N", default_value_t = 512)]
     pub max_connections: usize,
     /// Timeout for reading request headers, and for closing idle connections.
@@ -125,10 +143,18 @@ pub struct ServeFlags {
     #[arg(long = "query.max-operators", value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub query_operators: u16,
     /// Maximum number of samples in a non-streamed remote read response; 0 = no limit.
-    #[arg(long = "storage.remote.read-sample-limit", value_name = "N", default_value_t = 50_000_000)]
+    #[arg(
+        long = "storage.remote.read-sample-limit",
+        value_name = "N",
+        default_value_t = 50_000_000
+    )]
     pub read_samples: u64,
     /// Maximum number of concurrent remote reads; further reads wait. 0 = no limit.
-    #[arg(long = "storage.remote.read-concurrent-limit", value_name = "N", default_value_t = 10)]
+    #[arg(
+        long = "storage.remote.read-concurrent-limit",
+        value_name = "N",
+        default_value_t = 10
+    )]
     pub read_concurrency: usize,
     /// Target size of a frame in a streamed remote read response, in bytes.
     #[arg(long = "storage.remote.read-max-bytes-in-frame", value_name = "BYTES", default_value_t = 1 << 20)]
@@ -145,21 +171,23 @@ pub struct ServeFlags {
     /// Maximum number of independent rules evaluated concurrently.
     #[arg(long = "rules.max-concurrent-evals", value_name = "N", default_value_t = 4, value_parser = parse_positive_number)]
     pub rules_concurrency: usize,
-    /// Capacity of the alert queue for each configured Alertmanager; when it is full, the oldest alerts are dropped.
+    /// Capacity of the alert queue for each configured Alertmanager; when it is full, the oldest
+    /// alerts are dropped.
     #[arg(long = "alertmanager.notification-queue-capacity", value_name = "N", default_value_t = 10_000, value_parser = parse_positive_number)]
     pub alert_queue: usize,
     /// Maximum number of alerts per request to an Alertmanager.
     #[arg(long = "alertmanager.notification-batch-size", value_name = "N", default_value_t = 256, value_parser = parse_positive_number)]
     pub alert_batch: usize,
-    /// Roles of this node: `all`, or a list of `store`, `scrape`, `rule` and `alert`; every node has `query`. Without `store` the
-    /// node keeps no data, may join and leave freely, and requires --cluster.join. `scrape` alone without --cluster.join is the
-    /// same as --agent.
+    /// Roles of this node: `all`, or a list of `store`, `scrape`, `rule` and `alert`; every node
+    /// has `query`. Without `store` the node keeps no data, may join and leave freely, and
+    /// requires --cluster.join. `scrape` alone without --cluster.join is the same as --agent.
     #[arg(long = "role", value_name = "ROLES", default_value = "all")]
     pub role: String,
     /// Node identity and cluster membership.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Region name of this cluster; requests from a frontend that lists it under another name are rejected.
+    /// Region name of this cluster; requests from a frontend that lists it under another name are
+    /// rejected.
     #[arg(long, value_name = "NAME")]
     pub region: Option<String>,
     /// Enable multi-tenancy: read the tenant from the X-Scope-OrgID header.
@@ -171,7 +199,8 @@ pub struct ServeFlags {
     /// Log format: logfmt or json.
     #[arg(long = "log.format", value_name = "FORMAT", default_value = "logfmt", value_parser = ["logfmt", "json"])]
     pub log_format: String,
-    /// The flag values that the configuration file had at startup, whether or not the command line overrides them.
+    /// The flag values that the configuration file had at startup, whether or not the command line
+    /// overrides them.
     #[arg(skip)]
     pub file_values: BTreeMap<&'static str, String>,
 }
@@ -180,8 +209,9 @@ impl ServeFlags {
     /// Returns the path of the configuration file: `--config.file`, or else `prometheus.yml` in the
     /// working directory if it exists.
     pub fn config_path(&self) -> Option<PathBuf> {
-        let default =
-            || Some(PathBuf::from("prometheus.yml")).filter(|file| file.try_exists().unwrap_or(true));
+        let default = || {
+            Some(PathBuf::from("prometheus.yml")).filter(|file| file.try_exists().unwrap_or(true))
+        };
         self.config_file.clone().or_else(default)
     }
 }
@@ -195,12 +225,16 @@ pub struct Millis(pub i64);
 pub struct Bytes(pub u64);
 
 fn parse_duration_flag(text: &str) -> Result<Millis, String> {
-    model::time::parse_duration(text).map(Millis).map_err(|e| e.to_string())
+    model::time::parse_duration(text)
+        .map(Millis)
+        .map_err(|e| e.to_string())
 }
 
 /// Parses a size as Prometheus does (`512MiB`, `5GB`), or a plain number of bytes (`1024`).
 fn parse_byte_size(text: &str) -> Result<Bytes, String> {
-    text.parse().or_else(|_| model::size::parse_byte_size(text)).map(Bytes)
+    text.parse()
+        .or_else(|_| model::size::parse_byte_size(text))
+        .map(Bytes)
 }
 
 /// Parses the size limit of a write request, which is capped because offsets into a request have 32
@@ -215,26 +249,38 @@ fn parse_request_size(text: &str) -> Result<Bytes, String> {
 }
 
 fn parse_positive_number(text: &str) -> Result<usize, String> {
-    text.parse().ok().filter(|n| *n > 0).ok_or_else(|| format!("{text:?} is not a positive number"))
+    text.parse()
+        .ok()
+        .filter(|n| *n > 0)
+        .ok_or_else(|| format!("{text:?} is not a positive number"))
 }
 
 /// Parses `0.0.0.0:9090`, `:9090`, `localhost:9090` or `[::1]:9090`, and resolves other host names.
 fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
-    let host_port = if text.starts_with(':') { format!("0.0.0.0{text}") } else { text.to_owned() };
+    let host_port = if text.starts_with(':') {
+        format!("0.0.0.0{text}")
+    } else {
+        text.to_owned()
+    };
     let host_port = host_port.replacen("localhost:", "127.0.0.1:", 1);
     if let Ok(address) = host_port.parse() {
         return Ok(address);
     }
 
-    let port =
-        host_port.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
+    let port = host_port
+        .rsplit_once(':')
+        .filter(|(host, _)| !host.is_empty())
+        .map(|(_, port)| port.parse::<u16>());
     if !matches!(port, Some(Ok(_))) {
         return Err(format!("{text:?} is not an address of the form HOST:PORT"));
     }
 
-    let mut addresses =
-        host_port.to_socket_addrs().map_err(|error| format!("resolving {text:?}: {error}"))?;
-    addresses.next().ok_or_else(|| format!("{text:?} has no address"))
+    let mut addresses = host_port
+        .to_socket_addrs()
+        .map_err(|error| format!("resolving {text:?}: {error}"))?;
+    addresses
+        .next()
+        .ok_or_else(|| format!("{text:?} has no address"))
 }
 
 #[cfg(test)]
@@ -264,9 +310,14 @@ mod tests {
         use clap::CommandFactory as _;
         let page = include_str!("../../../docs/reference/flags.md");
         let command = ServeFlags::command();
-        let defined: Vec<&str> = command.get_arguments().filter_map(clap::Arg::get_long).collect();
+        let defined: Vec<&str> = command
+            .get_arguments()
+            .filter_map(clap::Arg::get_long)
+            .collect();
         let rows = page.lines().filter_map(|line| line.strip_prefix("| `--"));
-        let documented: Vec<&str> = rows.filter_map(|row| row.split(['=', '`']).next()).collect();
+        let documented: Vec<&str> = rows
+            .filter_map(|row| row.split(['=', '`']).next())
+            .collect();
 
         let difference = |left: &[&str], right: &[&str]| -> Vec<String> {
             left.iter()
@@ -275,7 +326,10 @@ mod tests {
                 .collect()
         };
         assert_eq!(
-            (difference(&defined, &documented), difference(&documented, &defined)),
+            (
+                difference(&defined, &documented),
+                difference(&documented, &defined)
+            ),
             (Vec::new(), Vec::new())
         );
     }
@@ -295,12 +349,22 @@ mod tests {
         assert_eq!(flags.min_free, Bytes(5 << 30));
         assert_eq!(flags.features, ["a", "b", "c"]);
         assert_eq!(
-            parse_serve_flags(&["--storage.tsdb.retention.size=1.5GB"]).unwrap().retention_size,
+            parse_serve_flags(&["--storage.tsdb.retention.size=1.5GB"])
+                .unwrap()
+                .retention_size,
             Some(Bytes(3 << 29))
         );
 
-        assert!(parse_serve_flags(&["--storage.min-free=5X"]).unwrap_err().contains("unknown unit"));
-        assert!(parse_serve_flags(&["--web.listen-address=nowhere"]).unwrap_err().contains("HOST:PORT"));
+        assert!(
+            parse_serve_flags(&["--storage.min-free=5X"])
+                .unwrap_err()
+                .contains("unknown unit")
+        );
+        assert!(
+            parse_serve_flags(&["--web.listen-address=nowhere"])
+                .unwrap_err()
+                .contains("HOST:PORT")
+        );
         assert!(
             parse_serve_flags(&["--web.max-write-request-size=0"])
                 .unwrap_err()
@@ -319,7 +383,10 @@ mod tests {
         let cluster = flags.unwrap().cluster;
         assert_eq!(cluster.join, ["a:1", "dns+b:2", "[::1]:3"]);
         assert_eq!(cluster.replication_factor, ReplicationFactorFlag(Some(3)));
-        assert_eq!(parse_serve_flags(&[]).unwrap().cluster.replication_factor, ReplicationFactorFlag(None));
+        assert_eq!(
+            parse_serve_flags(&[]).unwrap().cluster.replication_factor,
+            ReplicationFactorFlag(None)
+        );
 
         for bad in [
             "--cluster.join=nowhere",

@@ -100,7 +100,9 @@ const CLUSTER_FILE_KEYS: [(&str, &str); 4] = [
 /// Reads the `isobar:` block. Keys that the server does not use are reported as inactive.
 pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
     let mut isobar = Isobar::default();
-    let Some(mut block) = top.subsection("isobar") else { return isobar };
+    let Some(mut block) = top.subsection("isobar") else {
+        return isobar;
+    };
 
     isobar.region = block.read_text("region");
     read_cluster_section(&mut block, &mut isobar);
@@ -125,18 +127,22 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
         item.into_effective_config()
     });
 
-    isobar.aggregations = crate::aggregation::read_stream_aggregation_configs(&mut block, &isobar.retention);
+    isobar.aggregations =
+        crate::aggregation::read_stream_aggregation_configs(&mut block, &isobar.retention);
     isobar.backup = crate::backup::read_backup_schedule(&mut block);
     isobar.ha = read_ha_section(&mut block);
     read_query_section(&mut block, &mut isobar);
 
     let slo_files = crate::read_file_globs_from_config(&mut block, "slo_files", "SLO").into_iter();
-    isobar.slo_files = slo_files.map(|pattern| (pattern, ruler::RuleScope::Local)).collect();
+    isobar.slo_files = slo_files
+        .map(|pattern| (pattern, ruler::RuleScope::Local))
+        .collect();
     isobar.slo_period = crate::slo_files::read_default_slo_period(&mut block);
     crate::federation::read_federation_config(&mut block, &mut isobar);
     isobar.ui = crate::ui::read_ui_config(&mut block);
     isobar.operator = crate::operator::read_prometheus_operator_config(&mut block);
-    isobar.alertmanager_file = block.read_file_path("alertmanager_file", "alertmanager configuration");
+    isobar.alertmanager_file =
+        block.read_file_path("alertmanager_file", "alertmanager configuration");
     isobar.alerting = crate::alerting::read_receiver_fallback_and_delivery_config(&mut block);
 
     let effective = block.into_effective_config();
@@ -155,13 +161,19 @@ fn read_retention_rule(item: &mut Section<'_>) -> RetentionRule {
         item.report_validation_error("time", "a retention rule requires a time");
     }
 
-    let matchers =
-        selector.map(|text| promql::parse_selector(&text, &promql::ParseOptions::default())).transpose();
+    let matchers = selector
+        .map(|text| promql::parse_selector(&text, &promql::ParseOptions::default()))
+        .transpose();
     let matchers = matchers.map_err(|error| {
-        item.report_validation_error("match", format!("invalid selector in a retention rule: {error}"))
+        item.report_validation_error(
+            "match",
+            format!("invalid selector in a retention rule: {error}"),
+        )
     });
     let tenant = tenant.and_then(|name| {
-        TenantId::new(&name).map_err(|error| item.report_validation_error("tenant", error)).ok()
+        TenantId::new(&name)
+            .map_err(|error| item.report_validation_error("tenant", error))
+            .ok()
     });
 
     RetentionRule {
@@ -173,11 +185,17 @@ fn read_retention_rule(item: &mut Section<'_>) -> RetentionRule {
 }
 
 fn read_ha_section(block: &mut Section<'_>) -> HaConfig {
-    let Some(mut section) = block.subsection("ha") else { return HaConfig::default() };
+    let Some(mut section) = block.subsection("ha") else {
+        return HaConfig::default();
+    };
     let ha = HaConfig {
         enabled: section.read_bool_or("enabled", false),
-        cluster_label: section.read_text("cluster_label").filter(|name| !name.is_empty()),
-        replica_label: section.read_text("replica_label").filter(|name| !name.is_empty()),
+        cluster_label: section
+            .read_text("cluster_label")
+            .filter(|name| !name.is_empty()),
+        replica_label: section
+            .read_text("replica_label")
+            .filter(|name| !name.is_empty()),
     };
 
     match ha.replica_label.as_deref().filter(|_| ha.enabled) {
@@ -202,14 +220,21 @@ fn read_ha_section(block: &mut Section<'_>) -> HaConfig {
 }
 
 fn read_cluster_section(block: &mut Section<'_>, isobar: &mut Isobar) {
-    let Some(mut cluster) = block.subsection("cluster") else { return };
-    let join = match cluster.consume_non_null_yaml_value("join").map(|node| &node.kind) {
+    let Some(mut cluster) = block.subsection("cluster") else {
+        return;
+    };
+    let join = match cluster
+        .consume_non_null_yaml_value("join")
+        .map(|node| &node.kind)
+    {
         Some(golang::yaml::Kind::List(_)) => Some(cluster.read_text_list("join").join(",")),
         _ => cluster.read_text("join"),
     };
     let plain = CLUSTER_KEYS.map(|(key, flag)| (key, flag, cluster.read_text(key)));
     for (key, flag, value) in plain.into_iter().chain([("join", "cluster.join", join)]) {
-        let Some(value) = value.filter(|value| !value.is_empty()) else { continue };
+        let Some(value) = value.filter(|value| !value.is_empty()) else {
+            continue;
+        };
         match crate::flags::validate_command_line_flag_value(flag, &value) {
             Ok(()) => drop(isobar.flags.insert(flag, value)),
             Err(error) => cluster.report_validation_error(key, error),
@@ -218,7 +243,9 @@ fn read_cluster_section(block: &mut Section<'_>, isobar: &mut Isobar) {
 
     for (key, flag) in CLUSTER_FILE_KEYS {
         let path = cluster.read_file_path(key, "cluster credentials");
-        isobar.flags.extend(path.map(|path| (flag, path.to_string_lossy().into_owned())));
+        isobar
+            .flags
+            .extend(path.map(|path| (flag, path.to_string_lossy().into_owned())));
     }
     if cluster.read_bool("insecure") == Some(true) {
         isobar.flags.insert("cluster.insecure", true.to_string());
@@ -229,7 +256,9 @@ fn read_cluster_section(block: &mut Section<'_>, isobar: &mut Isobar) {
 }
 
 fn read_tenancy_section(block: &mut Section<'_>, isobar: &mut Isobar) {
-    let Some(mut tenancy) = block.subsection("tenancy") else { return };
+    let Some(mut tenancy) = block.subsection("tenancy") else {
+        return;
+    };
 
     isobar.tenancy_enabled = tenancy.read_bool("enabled");
     if let Some(name) = tenancy.read_text("default") {
@@ -238,24 +267,53 @@ fn read_tenancy_section(block: &mut Section<'_>, isobar: &mut Isobar) {
             Err(error) => tenancy.report_validation_error("default", error),
         }
     }
-    isobar.limits = Arc::new(crate::limits::read_default_and_per_tenant_limits(&mut tenancy));
+    isobar.limits = Arc::new(crate::limits::read_default_and_per_tenant_limits(
+        &mut tenancy,
+    ));
     let effective = tenancy.into_effective_config();
     block.record_effective_value("tenancy", effective);
 }
 
 fn read_query_section(block: &mut Section<'_>, isobar: &mut Isobar) {
-    let Some(mut query) = block.subsection("query") else { return };
+    let Some(mut query) = block.subsection("query") else {
+        return;
+    };
     let flags = [
-        ("query.timeout", format_duration(query.read_duration_or("timeout", 0))),
-        ("query.lookback-delta", format_duration(query.read_duration_or("lookback_delta", 0))),
-        ("query.max-memory", query.read_size_or("max_memory", 0).to_string()),
-        ("query.max-concurrency", query.read_number_or("max_concurrency", 0).to_string()),
-        ("query.max-length", query.read_number_or("max_text_bytes", 0).to_string()),
+        (
+            "query.timeout",
+            format_duration(query.read_duration_or("timeout", 0)),
+        ),
+        (
+            "query.lookback-delta",
+            format_duration(query.read_duration_or("lookback_delta", 0)),
+        ),
+        (
+            "query.max-memory",
+            query.read_size_or("max_memory", 0).to_string(),
+        ),
+        (
+            "query.max-concurrency",
+            query.read_number_or("max_concurrency", 0).to_string(),
+        ),
+        (
+            "query.max-length",
+            query.read_number_or("max_text_bytes", 0).to_string(),
+        ),
     ];
     // As elsewhere in the configuration file, zero selects the default, so it sets no flag.
-    isobar.flags.extend(flags.into_iter().filter(|(_, value)| value != "0" && value != "0s"));
+    isobar.flags.extend(
+        flags
+            .into_iter()
+            .filter(|(_, value)| value != "0" && value != "0s"),
+    );
 
-    for key in ["split_interval", "cache_max_freshness", "cache_size", "max_series", "partial_response"] {
+    for key in [
+        "split_interval",
+        "cache_max_freshness",
+        "cache_size",
+        "max_series",
+        "partial_response",
+    ] {
         query.record_key_without_effect(key);
     }
     query.read_duration_or("split_interval", 0);

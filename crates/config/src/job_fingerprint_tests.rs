@@ -1,7 +1,8 @@
-//! Pins the `Debug` output of scrape jobs. Nodes compare its hash, and share discovery only if it is equal.
+//! Pins the `Debug` output of scrape jobs. Nodes compare its hash, and share discovery only if it
+//! is equal.
 //!
-//! A failure means that nodes of different versions would report differing jobs. Restore the output, as the `Debug`
-//! implementation of `OAuth2` does, instead of updating the expected text.
+//! A failure means that nodes of different versions would report differing jobs. Restore the
+//! output, as the `Debug` implementation of `OAuth2` does, instead of updating the expected text.
 
 use std::path::Path;
 
@@ -72,7 +73,8 @@ scrape_configs:
 
 #[test]
 fn debug_output_used_for_job_fingerprints_is_stable() {
-    let loaded = crate::load_config_from_str(JOBS, "p.yml", Path::new("/etc/p"), &|_| None).unwrap();
+    let loaded =
+        crate::load_config_from_str(JOBS, "p.yml", Path::new("/etc/p"), &|_| None).unwrap();
     let mut lines = Vec::new();
     for mut job in loaded.scrape.jobs {
         let sources = std::mem::take(&mut job.discovery);

@@ -80,7 +80,11 @@ impl ConfigError {
     fn without_line_position(file: &str, message: impl Into<String>) -> Self {
         Self {
             file: file.to_owned(),
-            problems: vec![Problem { line: 0, column: 0, message: message.into() }],
+            problems: vec![Problem {
+                line: 0,
+                column: 0,
+                message: message.into(),
+            }],
         }
     }
 }
@@ -91,7 +95,11 @@ impl fmt::Display for ConfigError {
             let newline = if i > 0 { "\n" } else { "" };
             match problem.line {
                 0 => write!(f, "{newline}{}: {}", self.file, problem.message)?,
-                line => write!(f, "{newline}{}:{line}:{}: {}", self.file, problem.column, problem.message)?,
+                line => write!(
+                    f,
+                    "{newline}{}:{line}:{}: {}",
+                    self.file, problem.column, problem.message
+                )?,
             }
         }
         Ok(())
@@ -157,7 +165,13 @@ impl LoadedConfig {
     ///
     /// # Errors
     /// Returns all problems in one message.
-    pub fn add_jobs(&mut self, title: &str, text: &str, access: &Access, env: Env<'_>) -> Result<(), String> {
+    pub fn add_jobs(
+        &mut self,
+        title: &str,
+        text: &str,
+        access: &Access,
+        env: Env<'_>,
+    ) -> Result<(), String> {
         let tree = parse_yaml(text).map_err(|problem| problem.message)?;
         let reader = Reader::new(Path::new(""), env);
         let mut top = Section::new(&reader, &tree, "");
@@ -169,7 +183,9 @@ impl LoadedConfig {
         let mut errors = reader.take_unsupported_messages();
         let (problems, ..) = reader.into_diagnostics_and_files();
         errors.extend(problems.into_iter().map(|problem| problem.message));
-        let duplicates = job_yaml.keys().filter(|name| self.job_yaml.contains_key(*name));
+        let duplicates = job_yaml
+            .keys()
+            .filter(|name| self.job_yaml.contains_key(*name));
         errors.extend(duplicates.map(|name| format!("another job is already named {name:?}")));
         if !errors.is_empty() {
             return Err(errors.join("; "));
@@ -218,14 +234,17 @@ pub fn load_config_using_cached_files(
     let (mut loaded, patterns) =
         parse_main_config_file(&text, &file, path.parent().unwrap_or(Path::new("")), env)?;
     loaded.sources = sources;
-    patterns.iter().try_for_each(|pattern| load_scrape_config_files(pattern, &file, &mut loaded, env))?;
+    patterns
+        .iter()
+        .try_for_each(|pattern| load_scrape_config_files(pattern, &file, &mut loaded, env))?;
     for warning in &loaded.warnings {
         tracing::warn!("{warning}");
     }
     Ok(loaded)
 }
 
-/// Loads the text of a configuration file called `file`; relative paths in it are relative to `dir`.
+/// Loads the text of a configuration file called `file`; relative paths in it are relative to
+/// `dir`.
 pub fn load_config_from_str(
     text: &str,
     file: &str,
@@ -257,7 +276,10 @@ fn load_standalone_yaml_mapping<T>(
     env: Env<'_>,
     read: impl FnOnce(&mut Section<'_>) -> T,
 ) -> Result<T, ConfigError> {
-    let error = |problems| ConfigError { file: name.to_owned(), problems };
+    let error = |problems| ConfigError {
+        file: name.to_owned(),
+        problems,
+    };
     let tree = parse_yaml(text).map_err(|problem| error(vec![problem]))?;
     let reader = Reader::new(dir, env);
     let mut section = Section::new(&reader, &tree, "");
@@ -268,7 +290,11 @@ fn load_standalone_yaml_mapping<T>(
     for key in inactive_keys {
         tracing::warn!(block = name, key, "this key has no effect");
     }
-    if problems.is_empty() { Ok(value) } else { Err(error(problems)) }
+    if problems.is_empty() {
+        Ok(value)
+    } else {
+        Err(error(problems))
+    }
 }
 
 /// Loads an HTTP client configuration from a separate file (`--http.config.file`).
@@ -276,7 +302,8 @@ pub fn load_http_client_file(path: &Path) -> Result<HttpConfig, ConfigError> {
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
     let file = path.to_string_lossy().into_owned();
-    let text = read_text_file(path).map_err(|message| ConfigError::without_line_position(&file, message))?;
+    let text = read_text_file(path)
+        .map_err(|message| ConfigError::without_line_position(&file, message))?;
     load_http_client(&text, path.parent().unwrap_or(Path::new("")), &env)
         .map_err(|error| ConfigError { file, ..error })
 }
@@ -285,11 +312,16 @@ pub fn load_http_client_file(path: &Path) -> Result<HttpConfig, ConfigError> {
 /// itself, at `scheme` and `port`. The metrics are collected in-process, so passwords and client
 /// certificates of the web configuration do not matter.
 pub fn builtin_config(scheme: &str, port: u16) -> Result<LoadedConfig, ConfigError> {
-    let scheme = if scheme == "http" { String::new() } else { format!("    scheme: {scheme}\n") };
+    let scheme = if scheme == "http" {
+        String::new()
+    } else {
+        format!("    scheme: {scheme}\n")
+    };
     let text = format!(
         "global:\n  scrape_interval: 5s\n  scrape_timeout: 5s\nscrape_configs:\n  - job_name: isobar\n{scheme}    static_configs:\n      - targets: ['localhost:{port}']\n"
     );
-    let mut loaded = load_config_from_str(&text, "built-in configuration", Path::new(""), &|_| None)?;
+    let mut loaded =
+        load_config_from_str(&text, "built-in configuration", Path::new(""), &|_| None)?;
     for job in &mut loaded.scrape.jobs {
         job.own = true;
     }
@@ -315,7 +347,10 @@ fn parse_main_config_file(
     dir: &Path,
     env: Env<'_>,
 ) -> Result<(LoadedConfig, Vec<String>), ConfigError> {
-    let error = |problems| ConfigError { file: file.to_owned(), problems };
+    let error = |problems| ConfigError {
+        file: file.to_owned(),
+        problems,
+    };
     let tree = parse_yaml(text).map_err(|problem| error(vec![problem]))?;
     let reader = Reader::new(dir, env);
     let mut top = Section::new(&reader, &tree, "");
@@ -341,8 +376,11 @@ fn parse_main_config_file(
     let effective = top.into_effective_config();
 
     let warnings = reader.take_warnings();
-    let unsupported =
-        reader.take_unsupported_messages().iter().map(|entry| format!("{file}:{entry}")).collect();
+    let unsupported = reader
+        .take_unsupported_messages()
+        .iter()
+        .map(|entry| format!("{file}:{entry}"))
+        .collect();
     let (mut problems, mut inactive_keys, files) = reader.into_diagnostics_and_files();
     if !problems.is_empty() {
         problems.sort_by_key(|p| (p.line, p.column));
@@ -355,8 +393,11 @@ fn parse_main_config_file(
     let second_document = golang::yaml::first_yaml_document_text(text).1;
     let second_document = second_document
         .map(|line| format!("line {line}: another document begins; only the first one is read"));
-    let warnings: Vec<String> =
-        warnings.into_iter().chain(second_document).map(|warning| format!("{file}: {warning}")).collect();
+    let warnings: Vec<String> = warnings
+        .into_iter()
+        .chain(second_document)
+        .map(|warning| format!("{file}: {warning}"))
+        .collect();
 
     let loaded = LoadedConfig {
         scrape,
@@ -390,32 +431,42 @@ fn read_scrape_configs(
     file: &str,
 ) {
     let reader = top.reader;
-    top.read_subsections("scrape_configs", "empty or null scrape config section", |section| {
-        let position = section.value_position("job_name");
-        let (job, effective) = scrape_job::read_scrape_job(section, global);
-        let Some(job) = job else { return effective };
-        if jobs.iter().any(|other| other.job_name == job.job_name) {
-            reader.report_validation_error(
-                position,
-                format!("found multiple scrape configs with job name {:?} in {file}", job.job_name),
-            );
-        }
+    top.read_subsections(
+        "scrape_configs",
+        "empty or null scrape config section",
+        |section| {
+            let position = section.value_position("job_name");
+            let (job, effective) = scrape_job::read_scrape_job(section, global);
+            let Some(job) = job else { return effective };
+            if jobs.iter().any(|other| other.job_name == job.job_name) {
+                reader.report_validation_error(
+                    position,
+                    format!(
+                        "found multiple scrape configs with job name {:?} in {file}",
+                        job.job_name
+                    ),
+                );
+            }
 
-        job_yaml.insert(job.job_name.clone(), effective.to_yaml());
-        jobs.push(job);
-        effective
-    });
+            job_yaml.insert(job.job_name.clone(), effective.to_yaml());
+            jobs.push(job);
+            effective
+        },
+    );
 }
 
 fn read_file_globs_from_config(top: &mut Section<'_>, key: &str, file_kind: &str) -> Vec<String> {
     let names = top.read_raw_text_list(key);
-    if let Some(invalid) =
-        names.iter().find(|name| name.find('*').is_some_and(|star| name[star..].contains('/')))
-    {
+    if let Some(invalid) = names.iter().find(|name| {
+        name.find('*')
+            .is_some_and(|star| name[star..].contains('/'))
+    }) {
         top.report_validation_error(key, format!("invalid {file_kind} file path {invalid:?}"));
     }
-    let patterns: Vec<String> =
-        names.iter().map(|name| top.reader.resolve_path(name).to_string_lossy().into_owned()).collect();
+    let patterns: Vec<String> = names
+        .iter()
+        .map(|name| top.reader.resolve_path(name).to_string_lossy().into_owned())
+        .collect();
     if !patterns.is_empty() {
         top.record_effective_value(key, EffectiveValue::from_string_list(&patterns));
     }
@@ -442,12 +493,21 @@ fn load_scrape_config_files(
             .sources
             .read_file_cached(&path, read_text_file)
             .map_err(|message| ConfigError::without_line_position(&file, message))?;
-        let error = |problems| ConfigError { file: file.clone(), problems };
+        let error = |problems| ConfigError {
+            file: file.clone(),
+            problems,
+        };
         let tree = parse_yaml(&text).map_err(|problem| error(vec![problem]))?;
 
         let reader = Reader::new(path.parent().unwrap_or(Path::new("")), env);
         let mut top = Section::new(&reader, &tree, "");
-        read_scrape_configs(&mut top, &loaded.global, &mut loaded.scrape.jobs, &mut loaded.job_yaml, &file);
+        read_scrape_configs(
+            &mut top,
+            &loaded.global,
+            &mut loaded.scrape.jobs,
+            &mut loaded.job_yaml,
+            &file,
+        );
         top.into_effective_config();
 
         let warnings = reader.take_warnings();
@@ -458,8 +518,14 @@ fn load_scrape_config_files(
         }
 
         loaded.inactive_keys.extend(inactive_keys);
-        loaded.warnings.extend(warnings.into_iter().map(|warning| format!("{file}: {warning}")));
-        loaded.unsupported.extend(unsupported.iter().map(|entry| format!("{file}:{entry}")));
+        loaded.warnings.extend(
+            warnings
+                .into_iter()
+                .map(|warning| format!("{file}: {warning}")),
+        );
+        loaded
+            .unsupported
+            .extend(unsupported.iter().map(|entry| format!("{file}:{entry}")));
         loaded.files.extend(files);
     }
     Ok(())
@@ -488,14 +554,18 @@ pub fn check_agent_config(loaded: &LoadedConfig) -> Result<(), String> {
 
 /// Validates the static and file-discovered targets, and the certificates and proxies that jobs
 /// use. Returns the problems, and warnings about missing discovery files.
-pub fn validate_scrape_targets_and_http_clients(loaded: &LoadedConfig) -> (Vec<String>, Vec<String>) {
+pub fn validate_scrape_targets_and_http_clients(
+    loaded: &LoadedConfig,
+) -> (Vec<String>, Vec<String>) {
     let mut problems = Vec::new();
     let mut warnings = Vec::new();
     for job in &loaded.scrape.jobs {
         problems.extend(scrape_job::validate_static_scrape_targets(job).err());
         problems.extend(find_scrape_job_http_client_errors(job));
         for source in &job.discovery {
-            let Discovery::File { patterns, .. } = source else { continue };
+            let Discovery::File { patterns, .. } = source else {
+                continue;
+            };
             for pattern in patterns {
                 check_file_sd_targets(pattern, job, &mut problems, &mut warnings);
             }
@@ -515,9 +585,10 @@ pub fn validate_scrape_targets_and_http_clients(loaded: &LoadedConfig) -> (Vec<S
 /// Returns the error that makes an HTTP client unusable, if any. Missing files are ignored, because
 /// they are reported together with all other missing files.
 fn find_http_client_config_error(http: &HttpConfig) -> Option<ClientError> {
-    let error = RequestClient::new(http, "", Arc::new(SystemClock::new())).check_config().err()?;
-    let is_missing =
-        matches!(&error, ClientError::File { source, .. } if source.kind() == io::ErrorKind::NotFound);
+    let error = RequestClient::new(http, "", Arc::new(SystemClock::new()))
+        .check_config()
+        .err()?;
+    let is_missing = matches!(&error, ClientError::File { source, .. } if source.kind() == io::ErrorKind::NotFound);
     (!is_missing).then_some(error)
 }
 
@@ -525,9 +596,15 @@ fn find_http_client_config_error(http: &HttpConfig) -> Option<ClientError> {
 /// targets.
 fn find_scrape_job_http_client_errors(job: &JobConfig) -> impl Iterator<Item = String> {
     let discovery_clients = job.discovery.iter().filter_map(Discovery::http_config);
-    std::iter::once(&job.http).chain(discovery_clients).filter_map(|http| {
-        Some(format!("scrape job {:?}: {}", job.job_name, find_http_client_config_error(http)?))
-    })
+    std::iter::once(&job.http)
+        .chain(discovery_clients)
+        .filter_map(|http| {
+            Some(format!(
+                "scrape job {:?}: {}",
+                job.job_name,
+                find_http_client_config_error(http)?
+            ))
+        })
 }
 
 fn check_file_sd_targets(
@@ -540,7 +617,9 @@ fn check_file_sd_targets(
         Err(error) => problems.push(format!("checking SD file {pattern:?}: {error}")),
         Ok(paths) if paths.is_empty() => {
             let job = &job.job_name;
-            warnings.push(format!("file {pattern:?} for file_sd in scrape job {job:?} does not exist"));
+            warnings.push(format!(
+                "file {pattern:?} for file_sd in scrape job {job:?} does not exist"
+            ));
         }
         Ok(paths) => {
             for path in paths {
@@ -549,7 +628,11 @@ fn check_file_sd_targets(
                     Ok(groups) => sd_configs::validate_target_groups(&groups, job),
                     Err(error) => Err(error.to_string()),
                 };
-                problems.extend(checked.err().map(|e| format!("checking SD file {:?}: {e}", path.display())));
+                problems.extend(
+                    checked
+                        .err()
+                        .map(|e| format!("checking SD file {:?}: {e}", path.display())),
+                );
             }
         }
     }

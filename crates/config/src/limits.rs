@@ -20,10 +20,19 @@ const MIMIR_KEYS: [(&str, &str); 13] = [
     ("ruler_min_rule_evaluation_interval", "min_rule_interval"),
     ("alertmanager_max_alerts_count", "max_alerts"),
     ("alertmanager_max_silences_count", "max_silences"),
-    ("max_estimated_memory_consumption_per_query", "max_query_memory"),
+    (
+        "max_estimated_memory_consumption_per_query",
+        "max_query_memory",
+    ),
     ("accept_ha_samples", "isobar.ha.enabled"),
-    ("compactor_blocks_retention_period", "a rule in isobar.retention"),
-    ("out_of_order_time_window", "storage.tsdb.out_of_order_time_window"),
+    (
+        "compactor_blocks_retention_period",
+        "a rule in isobar.retention",
+    ),
+    (
+        "out_of_order_time_window",
+        "storage.tsdb.out_of_order_time_window",
+    ),
 ];
 
 pub(crate) fn read_default_and_per_tenant_limits(tenancy: &mut Section<'_>) -> LimitTable {
@@ -72,27 +81,55 @@ fn read_size_limit(section: &mut Section<'_>, key: &str) -> Option<u64> {
 }
 
 /// Returns the tenant `limits`, updated with the values in the subsection `key`.
-fn read_tenant_limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLimits) -> TenantLimits {
-    let Some(mut section) = parent.subsection(key) else { return limits };
+fn read_tenant_limits(
+    parent: &mut Section<'_>,
+    key: &str,
+    mut limits: TenantLimits,
+) -> TenantLimits {
+    let Some(mut section) = parent.subsection(key) else {
+        return limits;
+    };
 
     // Where a limit has two keys, the second is Mimir's name for it.
     let numbers: [(&[&str], _); 13] = [
-        (&["max_series", "max_global_series_per_user"], &mut limits.max_series),
-        (&["max_series_per_metric", "max_global_series_per_metric"], &mut limits.max_series_per_metric),
-        (&["max_new_series_per_day"], &mut limits.max_new_series_per_day),
+        (
+            &["max_series", "max_global_series_per_user"],
+            &mut limits.max_series,
+        ),
+        (
+            &["max_series_per_metric", "max_global_series_per_metric"],
+            &mut limits.max_series_per_metric,
+        ),
+        (
+            &["max_new_series_per_day"],
+            &mut limits.max_new_series_per_day,
+        ),
         (&["reserved_series"], &mut limits.reserved_series),
         (&["max_metadata"], &mut limits.max_metadata),
-        (&["max_samples_per_second"], &mut limits.max_samples_per_second),
+        (
+            &["max_samples_per_second"],
+            &mut limits.max_samples_per_second,
+        ),
         (&["max_samples_burst"], &mut limits.max_samples_burst),
         (&["max_label_names"], &mut limits.max_label_names),
-        (&["max_label_name_length"], &mut limits.max_label_name_length),
-        (&["max_label_value_length"], &mut limits.max_label_value_length),
+        (
+            &["max_label_name_length"],
+            &mut limits.max_label_name_length,
+        ),
+        (
+            &["max_label_value_length"],
+            &mut limits.max_label_value_length,
+        ),
         (&["max_query_samples"], &mut limits.max_query_samples),
         (&["max_rule_groups"], &mut limits.max_rule_groups),
         (&["max_rules_per_group"], &mut limits.max_rules_per_group),
     ];
     for (keys, limit) in numbers {
-        match keys.iter().filter_map(|key| read_number_limit(&mut section, key)).collect::<Vec<_>>()[..] {
+        match keys
+            .iter()
+            .filter_map(|key| read_number_limit(&mut section, key))
+            .collect::<Vec<_>>()[..]
+        {
             [] => {}
             [value] => *limit = value,
             _ => section.report_validation_error(
@@ -110,7 +147,10 @@ fn read_tenant_limits(parent: &mut Section<'_>, key: &str, mut limits: TenantLim
         read_duration_limit(&mut section, "query_timeout").unwrap_or(limits.query_timeout_ms);
     limits.max_query_memory =
         read_size_limit(&mut section, "max_query_memory").unwrap_or(limits.max_query_memory);
-    if section.consume_non_null_yaml_value("limits_per_label_set").is_some() {
+    if section
+        .consume_non_null_yaml_value("limits_per_label_set")
+        .is_some()
+    {
         limits.limits_per_label_set = read_label_set_limits(&mut section);
     }
 
@@ -147,13 +187,19 @@ fn read_ha_labels(section: &mut Section<'_>, limits: &mut TenantLimits) {
         }
     }
 
-    let Some(name) = limits.ha_replica_label.as_deref().filter(|_| is_changed) else { return };
+    let Some(name) = limits.ha_replica_label.as_deref().filter(|_| is_changed) else {
+        return;
+    };
     if [model::METRIC_NAME, "job", "instance", "le", "quantile"].contains(&name) {
         section.report_validation_error(
             "ha_replica_label",
             format!("removing the label {name} would merge different series"),
         );
-    } else if limits.ha_config(&HaConfig::default()).cluster_labels().any(|cluster| cluster == name) {
+    } else if limits
+        .ha_config(&HaConfig::default())
+        .cluster_labels()
+        .any(|cluster| cluster == name)
+    {
         section.report_validation_error(
             "ha_replica_label",
             format!("the label {name} cannot name both the pair and the replica"),
@@ -189,19 +235,21 @@ fn read_label_set_limits(section: &mut Section<'_>) -> Vec<(Labels, u64)> {
             });
 
             match (
-                Labels::from_pairs(&pairs).ok().filter(|_| pairs.values().all(|value| !value.is_empty())),
+                Labels::from_pairs(&pairs)
+                    .ok()
+                    .filter(|_| pairs.values().all(|value| !value.is_empty())),
                 limit,
             ) {
-                (None, _) => {
-                    item.report_validation_error("label_set", "label_set must not have empty names or values")
-                }
+                (None, _) => item.report_validation_error(
+                    "label_set",
+                    "label_set must not have empty names or values",
+                ),
                 (_, None) => item.report_validation_error(
                     "limits",
                     "an entry of limits_per_label_set requires limits.max_series",
                 ),
-                (Some(set), _) if sets.iter().any(|(earlier, _)| *earlier == set) => {
-                    item.report_validation_error("label_set", format!("duplicate label_set {set:?}"))
-                }
+                (Some(set), _) if sets.iter().any(|(earlier, _)| *earlier == set) => item
+                    .report_validation_error("label_set", format!("duplicate label_set {set:?}")),
                 (Some(set), Some(limit)) => sets.push((set, limit)),
             }
             item.into_effective_config()
@@ -213,8 +261,13 @@ fn read_label_set_limits(section: &mut Section<'_>) -> Vec<(Labels, u64)> {
 #[cfg(test)]
 mod tests {
     fn load_tenancy_section(tenancy: &str) -> Result<crate::LoadedConfig, String> {
-        crate::load_config_from_str(&format!("isobar: {{tenancy: {tenancy}}}"), "f", "".as_ref(), &|_| None)
-            .map_err(|e| e.to_string())
+        crate::load_config_from_str(
+            &format!("isobar: {{tenancy: {tenancy}}}"),
+            "f",
+            "".as_ref(),
+            &|_| None,
+        )
+        .map_err(|e| e.to_string())
     }
 
     #[test]
@@ -222,35 +275,55 @@ mod tests {
         let loaded = load_tenancy_section("{limits: {max_global_series_per_user: 5, max_alerts: 7}, overrides: {a: {max_series: 0, min_rule_interval: 0}}}").unwrap();
         let limits_of = |tenant| loaded.isobar.limits.for_tenant(tenant);
         assert_eq!(
-            (limits_of("a").max_series, limits_of("a").max_alerts, limits_of("a").min_rule_interval),
+            (
+                limits_of("a").max_series,
+                limits_of("a").max_alerts,
+                limits_of("a").min_rule_interval
+            ),
             (0, Some(7), 0)
         );
-        assert_eq!((limits_of("b").max_series, limits_of("b").min_rule_interval), (5, 1000));
+        assert_eq!(
+            (limits_of("b").max_series, limits_of("b").min_rule_interval),
+            (5, 1000)
+        );
         assert_eq!(loaded.inactive_keys, [""; 0]);
     }
 
     #[test]
     fn query_limits_are_inherited() {
         let limits = "{query_timeout: 30s, max_query_samples: 7, max_query_memory: 1MiB}";
-        let loaded =
-            load_tenancy_section(&format!("{{limits: {limits}, overrides: {{a: {{max_query_memory: 0}}}}}}"))
-                .unwrap();
+        let loaded = load_tenancy_section(&format!(
+            "{{limits: {limits}, overrides: {{a: {{max_query_memory: 0}}}}}}"
+        ))
+        .unwrap();
         let a = loaded.isobar.limits.for_tenant("a");
         let b = loaded.isobar.limits.for_tenant("b");
-        assert_eq!((a.query_timeout_ms, a.max_query_samples, a.max_query_memory), (30_000, 7, 0));
+        assert_eq!(
+            (a.query_timeout_ms, a.max_query_samples, a.max_query_memory),
+            (30_000, 7, 0)
+        );
         assert_eq!(b.max_query_memory, 1 << 20);
     }
 
     #[test]
     fn invalid_tenant_limit_settings_are_reported() {
         for (limits, expected) in [
-            ("max_series: 1, max_global_series_per_user: 2", "at most one of max_series and"),
-            ("limits_per_label_set: [{label_set: {a: b}}]", "requires limits.max_series"),
+            (
+                "max_series: 1, max_global_series_per_user: 2",
+                "at most one of max_series and",
+            ),
+            (
+                "limits_per_label_set: [{label_set: {a: b}}]",
+                "requires limits.max_series",
+            ),
             (
                 "limits_per_label_set: [{label_set: {a: ''}, limits: {max_series: 1}}]",
                 "empty names or values",
             ),
-            ("allowed_receiver_networks: [10.0.0.0/33]", "is not a network"),
+            (
+                "allowed_receiver_networks: [10.0.0.0/33]",
+                "is not a network",
+            ),
             ("ingestion_rate: 1", "in Isobar, use max_samples_per_second"),
             ("ha_replica_label: job", "would merge different series"),
             ("ha_replica_label: cluster", "both the pair and the replica"),

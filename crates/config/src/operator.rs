@@ -1,4 +1,5 @@
-//! `isobar.prometheus_operator`: which objects of the Prometheus Operator belong to the configuration.
+//! `isobar.prometheus_operator`: which objects of the Prometheus Operator belong to the
+//! configuration.
 
 use discovery::kubernetes::Access;
 use operator::{ConvertedObject, OperatorConfig};
@@ -11,7 +12,10 @@ use crate::{Env, LoadedConfig, http};
 /// Splits a Kubernetes `NAMESPACE/NAME` into its two parts, and validates their characters.
 pub(crate) fn parse_namespaced_name(text: &str) -> Result<(String, String), String> {
     let is_name = |name: &str| {
-        !name.is_empty() && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
+        !name.is_empty()
+            && name
+                .bytes()
+                .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.'))
     };
     match text.split_once('/') {
         Some((namespace, name)) if is_name(namespace) && is_name(name) => {
@@ -41,7 +45,13 @@ pub(crate) fn read_prometheus_operator_config(block: &mut Section<'_>) -> Option
 
     let effective = section.into_effective_config();
     block.record_effective_value("prometheus_operator", effective);
-    Some(OperatorConfig { access: access?, namespaces, selector, allow_files, kubelet_service })
+    Some(OperatorConfig {
+        access: access?,
+        namespaces,
+        selector,
+        allow_files,
+        kubelet_service,
+    })
 }
 
 impl LoadedConfig {
@@ -59,7 +69,8 @@ impl LoadedConfig {
         match converted {
             ConvertedObject::Jobs(text) => self.add_jobs(title, &text, access, env),
             ConvertedObject::Rules(text) => {
-                ruler::parse_rule_file(&text, false, options).map_err(|errors| errors.join("; "))?;
+                ruler::parse_rule_file(&text, false, options)
+                    .map_err(|errors| errors.join("; "))?;
                 self.rule_texts.push((title.to_owned(), text));
                 Ok(())
             }

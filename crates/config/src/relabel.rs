@@ -17,7 +17,9 @@ pub(crate) fn read_relabel_rules(
         let defaults = RelabelConfig::default();
         let source_labels = item.read_text_list("source_labels");
         let separator = item.read_text_or("separator", &defaults.separator);
-        let regex = item.read_raw_text("regex").unwrap_or_else(|| DEFAULT_REGEX.to_owned());
+        let regex = item
+            .read_raw_text("regex")
+            .unwrap_or_else(|| DEFAULT_REGEX.to_owned());
         if regex != DEFAULT_REGEX {
             item.record_effective_value("regex", EffectiveValue::Text(regex.clone()));
         }
@@ -25,7 +27,10 @@ pub(crate) fn read_relabel_rules(
         let target_label = item.read_text("target_label").unwrap_or_default();
         let replacement = item.read_text_or("replacement", &defaults.replacement);
 
-        let action = match item.read_raw_text("action").map(|name| Action::parse(&name)) {
+        let action = match item
+            .read_raw_text("action")
+            .map(|name| Action::parse(&name))
+        {
             None => Action::Replace,
             Some(_) if !item.has_value("action") => {
                 item.report_validation_error("action", "relabel action cannot be empty");
@@ -39,12 +44,23 @@ pub(crate) fn read_relabel_rules(
         };
         item.record_effective_value("action", EffectiveValue::Text(action.to_string()));
 
-        let config =
-            RelabelConfig { source_labels, separator, regex, modulus, target_label, replacement, action };
+        let config = RelabelConfig {
+            source_labels,
+            separator,
+            regex,
+            modulus,
+            target_label,
+            replacement,
+            action,
+        };
         match Rule::new(config, scheme) {
             Ok(rule) => rules.push(rule),
             Err(error) => {
-                let key = if matches!(error, model::relabel::RelabelError::Regex(_)) { "regex" } else { "" };
+                let key = if matches!(error, model::relabel::RelabelError::Regex(_)) {
+                    "regex"
+                } else {
+                    ""
+                };
                 item.report_validation_error(key, error.to_string());
             }
         }

@@ -37,74 +37,98 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
     let mut endpoints: Vec<RemoteWrite> = Vec::new();
     let external_labels = Labels::from_pairs(global.external_labels.iter()).unwrap_or_default();
 
-    top.read_subsections("remote_write", "empty or null remote write config section", |mut item| {
-        let url = read_required_url(&mut item, "remote_write");
-        let timeout = duration_from_ms(item.read_duration_or("remote_timeout", 30_000));
-        let headers = read_secret_headers(&mut item);
-        let relabel = read_relabel_rules(
-            &mut item,
-            "write_relabel_configs",
-            "relabeling rule in remote write config",
-            global.name_validation_scheme(),
-        );
-        let name = read_unique_remote_config_name(&mut item, &mut names, "remote write");
-        let send_exemplars = item.read_bool_or_false("send_exemplars");
-        let send_native_histograms = item.read_bool_or_false("send_native_histograms");
-        let any_address = item.read_bool_or_false("round_robin_dns");
-        let convert_nhcb_to_classic = item.read_bool_or_false("convert_nhcb_to_classic");
-
-        let versions = [Version::V1, Version::V2];
-        let message =
-            item.read_enum_string("protobuf_message", &versions.map(Version::protobuf_message_name));
-        let version =
-            versions.into_iter().find(|version| Some(version.protobuf_message_name()) == message.as_deref());
-        if message.is_none() {
-            item.record_effective_value(
-                "protobuf_message",
-                EffectiveValue::Text(Version::V1.protobuf_message_name().into()),
+    top.read_subsections(
+        "remote_write",
+        "empty or null remote write config section",
+        |mut item| {
+            let url = read_required_url(&mut item, "remote_write");
+            let timeout = duration_from_ms(item.read_duration_or("remote_timeout", 30_000));
+            let headers = read_secret_headers(&mut item);
+            let relabel = read_relabel_rules(
+                &mut item,
+                "write_relabel_configs",
+                "relabeling rule in remote write config",
+                global.name_validation_scheme(),
             );
-        }
-        let log_failed = item.read_bool_or_false("failed_request_logging");
+            let name = read_unique_remote_config_name(&mut item, &mut names, "remote write");
+            let send_exemplars = item.read_bool_or_false("send_exemplars");
+            let send_native_histograms = item.read_bool_or_false("send_native_histograms");
+            let any_address = item.read_bool_or_false("round_robin_dns");
+            let convert_nhcb_to_classic = item.read_bool_or_false("convert_nhcb_to_classic");
 
-        let mut http = HttpConfig { any_address, ..http::read_http_client_config(&mut item, false) };
-        let mut settings = Settings {
-            name: name.unwrap_or_default(),
-            url: String::new(),
-            version: version.unwrap_or_default(),
-            external_labels: external_labels.clone(),
-            relabel,
-            send_exemplars,
-            send_native_histograms,
-            convert_nhcb_to_classic,
-            log_failed,
-            ..Settings::default()
-        };
-        read_remote_write_queue_config(&mut item, &mut settings);
-        read_metadata_config(&mut item, &mut settings);
-        cloud_auth::read_remote_write_auth(&mut item, &mut http);
-
-        if let Some(url) = url {
-            settings.url = http_client::redact_url(url.expose());
-            if settings.name.is_empty() {
-                settings.name = default_remote_write_endpoint_name(url.expose(), &endpoints);
+            let versions = [Version::V1, Version::V2];
+            let message = item.read_enum_string(
+                "protobuf_message",
+                &versions.map(Version::protobuf_message_name),
+            );
+            let version = versions
+                .into_iter()
+                .find(|version| Some(version.protobuf_message_name()) == message.as_deref());
+            if message.is_none() {
+                item.record_effective_value(
+                    "protobuf_message",
+                    EffectiveValue::Text(Version::V1.protobuf_message_name().into()),
+                );
             }
-            endpoints.push(RemoteWrite { settings, url, http, headers, timeout });
-        }
-        item.into_effective_config()
-    });
+            let log_failed = item.read_bool_or_false("failed_request_logging");
+
+            let mut http = HttpConfig {
+                any_address,
+                ..http::read_http_client_config(&mut item, false)
+            };
+            let mut settings = Settings {
+                name: name.unwrap_or_default(),
+                url: String::new(),
+                version: version.unwrap_or_default(),
+                external_labels: external_labels.clone(),
+                relabel,
+                send_exemplars,
+                send_native_histograms,
+                convert_nhcb_to_classic,
+                log_failed,
+                ..Settings::default()
+            };
+            read_remote_write_queue_config(&mut item, &mut settings);
+            read_metadata_config(&mut item, &mut settings);
+            cloud_auth::read_remote_write_auth(&mut item, &mut http);
+
+            if let Some(url) = url {
+                settings.url = http_client::redact_url(url.expose());
+                if settings.name.is_empty() {
+                    settings.name = default_remote_write_endpoint_name(url.expose(), &endpoints);
+                }
+                endpoints.push(RemoteWrite {
+                    settings,
+                    url,
+                    http,
+                    headers,
+                    timeout,
+                });
+            }
+            item.into_effective_config()
+        },
+    );
     endpoints
 }
 
 /// Derives the name of an unnamed endpoint from its URL. The name must survive changes to other
 /// keys, because the queue identifies endpoints by it.
 fn default_remote_write_endpoint_name(url: &str, others: &[RemoteWrite]) -> String {
-    let same_url_count = others.iter().filter(|other| other.url.expose() == url).count().to_string();
-    let hash = Labels::from_pairs([("url", url), ("nth", &same_url_count)]).unwrap_or_default().hash128();
+    let same_url_count = others
+        .iter()
+        .filter(|other| other.url.expose() == url)
+        .count()
+        .to_string();
+    let hash = Labels::from_pairs([("url", url), ("nth", &same_url_count)])
+        .unwrap_or_default()
+        .hash128();
     format!("{:06x}", hash >> 104)
 }
 
 fn read_remote_write_queue_config(item: &mut Section<'_>, settings: &mut Settings) {
-    let Some(mut queue) = item.subsection("queue_config") else { return };
+    let Some(mut queue) = item.subsection("queue_config") else {
+        return;
+    };
     let fields = [
         ("capacity", &mut settings.capacity),
         ("max_shards", &mut settings.max_shards),
@@ -114,7 +138,10 @@ fn read_remote_write_queue_config(item: &mut Section<'_>, settings: &mut Setting
     for (key, field) in fields {
         if let Some(value) = queue.read_raw_number(key) {
             if value == 0 {
-                queue.report_validation_error(key, format!("remote write queue {key} must be positive"));
+                queue.report_validation_error(
+                    key,
+                    format!("remote write queue {key} must be positive"),
+                );
             }
             *field = usize::try_from(value).unwrap_or(usize::MAX);
         }
@@ -127,7 +154,8 @@ fn read_remote_write_queue_config(item: &mut Section<'_>, settings: &mut Setting
         );
     }
 
-    settings.batch_send_deadline = duration_from_ms(queue.read_duration_or("batch_send_deadline", 5000));
+    settings.batch_send_deadline =
+        duration_from_ms(queue.read_duration_or("batch_send_deadline", 5000));
     let min_backoff = queue.read_duration_or("min_backoff", 30);
     let max_backoff = queue.read_duration_or("max_backoff", 5000);
     if max_backoff < min_backoff {
@@ -145,12 +173,19 @@ fn read_remote_write_queue_config(item: &mut Section<'_>, settings: &mut Setting
 }
 
 fn read_metadata_config(item: &mut Section<'_>, settings: &mut Settings) {
-    let Some(mut metadata) = item.nullable_subsection("metadata_config") else { return };
+    let Some(mut metadata) = item.nullable_subsection("metadata_config") else {
+        return;
+    };
     // `metadata_config: null` zeroes the defaults, so `send` is then false.
     let send = metadata.read_bool_or("send", item.has_value("metadata_config"));
     let interval = duration_from_ms(metadata.read_duration_or("send_interval", 60_000));
     let max_per_send = metadata.read_number_or("max_samples_per_send", 2000);
-    settings.metadata = send.then(|| (interval, usize::try_from(max_per_send).unwrap_or(usize::MAX)));
+    settings.metadata = send.then(|| {
+        (
+            interval,
+            usize::try_from(max_per_send).unwrap_or(usize::MAX),
+        )
+    });
     let effective = metadata.into_effective_config();
     item.record_effective_value("metadata_config", effective);
 }
@@ -169,8 +204,9 @@ mod tests {
     #[test]
     fn a_null_metadata_config_sends_no_metadata() {
         let sends = |value: &str| {
-            let loaded =
-                load_config_text(&format!("remote_write: [{{url: 'http://h/', metadata_config: {value}}}]"));
+            let loaded = load_config_text(&format!(
+                "remote_write: [{{url: 'http://h/', metadata_config: {value}}}]"
+            ));
             loaded.to_yaml().contains("send: true")
         };
         assert_eq!(["null", "{}"].map(sends), [false, true]);
@@ -199,16 +235,24 @@ remote_write:
 ",
         );
 
-        let [minimal, full] = &loaded.remote_write[..] else { panic!("{:?}", loaded.remote_write) };
+        let [minimal, full] = &loaded.remote_write[..] else {
+            panic!("{:?}", loaded.remote_write)
+        };
         let external = Labels::from_pairs([("site", "north")]).unwrap();
-        let defaults = Settings { external_labels: external.clone(), ..Settings::default() };
+        let defaults = Settings {
+            external_labels: external.clone(),
+            ..Settings::default()
+        };
         let expected_minimal = Settings {
             name: minimal.settings.name.clone(),
             url: "http://u:xxxxx@h/w".into(),
             ..defaults.clone()
         };
         assert_eq!(minimal.settings, expected_minimal);
-        assert_eq!((minimal.settings.name.len(), minimal.timeout), (6, duration_from_ms(30_000)));
+        assert_eq!(
+            (minimal.settings.name.len(), minimal.timeout),
+            (6, duration_from_ms(30_000))
+        );
 
         let relabel = full.settings.relabel.clone();
         assert_eq!(relabel.len(), 1);
@@ -233,7 +277,10 @@ remote_write:
             external_labels: external,
         };
         assert_eq!(full.settings, expected_full);
-        assert_eq!((full.timeout, full.headers[0].1.expose()), (duration_from_ms(7000), "team"));
+        assert_eq!(
+            (full.timeout, full.headers[0].1.expose()),
+            (duration_from_ms(7000), "team")
+        );
         assert!(full.http.any_address && !minimal.http.any_address);
         assert!(loaded.inactive_keys.is_empty());
     }
@@ -249,6 +296,9 @@ remote_write:
         };
         let before = names("remote_write: [{url: 'http://h/'}, {url: 'http://h/'}]");
         assert_ne!(before[0], before[1]);
-        assert_eq!(names("remote_write: [{url: 'http://h/', send_exemplars: true}]"), before[..1]);
+        assert_eq!(
+            names("remote_write: [{url: 'http://h/', send_exemplars: true}]"),
+            before[..1]
+        );
     }
 }

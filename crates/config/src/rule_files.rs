@@ -11,13 +11,24 @@ use crate::LoadedConfig;
 impl LoadedConfig {
     /// Returns the patterns of all rule files, with their scopes.
     pub fn rule_file_patterns(&self) -> impl Iterator<Item = (&String, RuleScope)> {
-        let local = self.rule_files.iter().map(|pattern| (pattern, RuleScope::Local));
-        local.chain(self.isobar.global_rule_files.iter().map(|(pattern, scope)| (pattern, *scope)))
+        let local = self
+            .rule_files
+            .iter()
+            .map(|pattern| (pattern, RuleScope::Local));
+        local.chain(
+            self.isobar
+                .global_rule_files
+                .iter()
+                .map(|(pattern, scope)| (pattern, *scope)),
+        )
     }
 
     /// Returns the default interval and query offset of rule groups.
     pub fn rule_group_defaults(&self) -> Defaults {
-        Defaults { interval: self.global.evaluation_interval, query_offset: self.global.rule_query_offset }
+        Defaults {
+            interval: self.global.evaluation_interval,
+            query_offset: self.global.rule_query_offset,
+        }
     }
 
     /// Loads the rule files. Returns their paths, without duplicates, and their groups. Performs
@@ -54,7 +65,10 @@ impl LoadedConfig {
 
         let groups = ruler::Manager::load_rule_files(
             &files,
-            |path| self.sources.read_file_cached(path, ruler::read_rule_file_text),
+            |path| {
+                self.sources
+                    .read_file_cached(path, ruler::read_rule_file_text)
+            },
             self.rule_group_defaults(),
             options,
         );
@@ -63,7 +77,11 @@ impl LoadedConfig {
             let scope = scopes.get(&group.file).copied().unwrap_or(RuleScope::Local);
             group.with_region_scope(scope)
         };
-        let groups: Vec<Group> = groups.map_err(|error| error.to_string())?.into_iter().map(scoped).collect();
+        let groups: Vec<Group> = groups
+            .map_err(|error| error.to_string())?
+            .into_iter()
+            .map(scoped)
+            .collect();
         ruler::check_global_rule_names(&groups)?;
         Ok((files, groups))
     }

@@ -48,23 +48,35 @@ pub struct Global {
 
 /// Reads the `global` section, using defaults if it is absent, and records its effective values in
 /// `top`.
-pub(crate) fn read_global_section(top: &mut Section<'_>, env: &dyn Fn(&str) -> Option<String>) -> Global {
-    let mut section = top.nullable_subsection("global").unwrap_or_else(|| top.empty_subsection("global"));
+pub(crate) fn read_global_section(
+    top: &mut Section<'_>,
+    env: &dyn Fn(&str) -> Option<String>,
+) -> Global {
+    let mut section = top
+        .nullable_subsection("global")
+        .unwrap_or_else(|| top.empty_subsection("global"));
     let defaults = Global::default();
 
     let scrape_interval = section.read_duration_or("scrape_interval", defaults.scrape_interval);
     let timeout = section.read_raw_duration("scrape_timeout");
     if timeout.is_some_and(|timeout| timeout > scrape_interval) {
-        section
-            .report_validation_error("scrape_timeout", "global scrape timeout greater than scrape interval");
+        section.report_validation_error(
+            "scrape_timeout",
+            "global scrape timeout greater than scrape interval",
+        );
     }
     let scrape_timeout = timeout.unwrap_or_else(|| defaults.scrape_timeout.min(scrape_interval));
     section.put_effective_duration("scrape_timeout", scrape_timeout);
     let scrape_protocols = read_scrape_protocols(&mut section);
-    let evaluation_interval = section.read_duration_or("evaluation_interval", defaults.evaluation_interval);
+    let evaluation_interval =
+        section.read_duration_or("evaluation_interval", defaults.evaluation_interval);
 
-    for key in ["scrape_failure_log_file", "query_max_series", "query_max_samples_read", "query_max_duration"]
-    {
+    for key in [
+        "scrape_failure_log_file",
+        "query_max_series",
+        "query_max_samples_read",
+        "query_max_duration",
+    ] {
         section.record_key_without_effect(key);
     }
     section.read_number_or("query_max_series", 0);
@@ -72,7 +84,9 @@ pub(crate) fn read_global_section(top: &mut Section<'_>, env: &dyn Fn(&str) -> O
     section.read_duration_or("query_max_duration", 0);
 
     let rule_query_offset = section.read_duration_or("rule_query_offset", 0);
-    let query_log = section.read_raw_text("query_log_file").filter(|file| !file.is_empty());
+    let query_log = section
+        .read_raw_text("query_log_file")
+        .filter(|file| !file.is_empty());
     let query_log = query_log.map(|file| section.reader.resolve_path(&file));
     if let Some(file) = &query_log {
         section.record_effective_value(
@@ -172,9 +186,12 @@ impl ScrapeLimits {
             samples: section.read_number_or("sample_limit", global.sample_limit),
             targets: section.read_number_or("target_limit", global.target_limit),
             labels: section.read_number_or("label_limit", global.label_limit),
-            name_length: section.read_number_or("label_name_length_limit", global.label_name_length_limit),
-            value_length: section.read_number_or("label_value_length_limit", global.label_value_length_limit),
-            dropped_targets: section.read_number_or("keep_dropped_targets", global.keep_dropped_targets),
+            name_length: section
+                .read_number_or("label_name_length_limit", global.label_name_length_limit),
+            value_length: section
+                .read_number_or("label_value_length_limit", global.label_value_length_limit),
+            dropped_targets: section
+                .read_number_or("keep_dropped_targets", global.keep_dropped_targets),
         }
     }
 }
@@ -207,8 +224,10 @@ fn read_scrape_protocols(section: &mut Section<'_>) -> Option<Vec<ScrapeProtocol
     for name in section.read_raw_text_list(key) {
         match ScrapeProtocol::from_name(&name) {
             Some(protocol) if protocols.contains(&protocol) => {
-                section
-                    .report_validation_error(key, format!("duplicated protocol in scrape_protocols: {name}"));
+                section.report_validation_error(
+                    key,
+                    format!("duplicated protocol in scrape_protocols: {name}"),
+                );
             }
             Some(protocol) => protocols.push(protocol),
             None => section.report_validation_error(
@@ -222,13 +241,19 @@ fn read_scrape_protocols(section: &mut Section<'_>) -> Option<Vec<ScrapeProtocol
         section.report_validation_error(key, "scrape_protocols cannot be empty");
         return None;
     }
-    section.record_effective_value(key, EffectiveValue::from_string_list(protocols.iter().map(|p| p.name())));
+    section.record_effective_value(
+        key,
+        EffectiveValue::from_string_list(protocols.iter().map(|p| p.name())),
+    );
     Some(protocols)
 }
 
 fn unknown_protocol_message(name: &str) -> String {
     let names: Vec<&str> = ScrapeProtocol::ALL.iter().map(|p| p.name()).collect();
-    format!("unknown scrape protocol {name}, supported: [{}]", names.join(" "))
+    format!(
+        "unknown scrape protocol {name}, supported: [{}]",
+        names.join(" ")
+    )
 }
 
 fn read_name_validation_scheme(section: &mut Section<'_>) -> Option<NameScheme> {
@@ -272,7 +297,9 @@ fn read_external_labels(
 ) -> BTreeMap<String, String> {
     let key = "external_labels";
     let mut labels = BTreeMap::new();
-    let Some(mut configured) = section.subsection(key) else { return labels };
+    let Some(mut configured) = section.subsection(key) else {
+        return labels;
+    };
 
     for name in configured.keys_matching(|_| true) {
         if !scheme.is_valid_label_name(name) {
@@ -284,13 +311,17 @@ fn read_external_labels(
             let message = format!(
                 "external label {name:?}: the environment variable {variable:?} is not set; it expands to an empty string"
             );
-            configured.reader.report_warning(configured.value_position(name), &message);
+            configured
+                .reader
+                .report_warning(configured.value_position(name), &message);
         }
         labels.insert(name.to_owned(), value);
     }
 
-    let pairs =
-        labels.iter().map(|(name, value)| (name.clone(), EffectiveValue::Text(value.clone()))).collect();
+    let pairs = labels
+        .iter()
+        .map(|(name, value)| (name.clone(), EffectiveValue::Text(value.clone())))
+        .collect();
     section.record_effective_value(key, EffectiveValue::Map(pairs));
     labels
 }
@@ -308,7 +339,9 @@ fn expand_env_variables(text: &str, env: &dyn Fn(&str) -> Option<String>) -> (St
             Some(inner) => inner.split_once('}').unwrap_or(("", inner)),
             None if rest.starts_with('$') => ("$", &rest[1..]),
             None => {
-                let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
+                let end = rest
+                    .find(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+                    .unwrap_or(rest.len());
                 rest.split_at(end)
             }
         };
@@ -353,12 +386,21 @@ pub(crate) fn read_scrape_job(
         }
         job_value.unwrap_or(global)
     };
-    job.scrape_native_histograms =
-        inherit("scrape_native_histograms", histograms.native, global.native_histograms);
-    job.convert_classic_histograms =
-        inherit("convert_classic_histograms_to_nhcb", histograms.convert, global.convert_classic);
-    job.always_scrape_classic_histograms =
-        inherit("always_scrape_classic_histograms", histograms.always_classic, global.always_classic);
+    job.scrape_native_histograms = inherit(
+        "scrape_native_histograms",
+        histograms.native,
+        global.native_histograms,
+    );
+    job.convert_classic_histograms = inherit(
+        "convert_classic_histograms_to_nhcb",
+        histograms.convert,
+        global.convert_classic,
+    );
+    job.always_scrape_classic_histograms = inherit(
+        "always_scrape_classic_histograms",
+        histograms.always_classic,
+        global.always_classic,
+    );
 
     job.protocols = read_scrape_protocols(&mut section).unwrap_or_else(|| {
         // Prefer protobuf if native histograms are scraped, because only protobuf carries them.
@@ -366,7 +408,10 @@ pub(crate) fn read_scrape_job(
             true => &ScrapeProtocol::PROTOBUF_FIRST,
             false => &ScrapeProtocol::DEFAULT,
         };
-        let inherited = global.scrape_protocols.clone().unwrap_or_else(|| default.to_vec());
+        let inherited = global
+            .scrape_protocols
+            .clone()
+            .unwrap_or_else(|| default.to_vec());
         section.record_effective_value(
             "scrape_protocols",
             EffectiveValue::from_string_list(inherited.iter().map(|p| p.name())),
@@ -376,7 +421,10 @@ pub(crate) fn read_scrape_job(
     if let Some(name) = section.read_text("fallback_scrape_protocol") {
         job.fallback_protocol = ScrapeProtocol::from_name(&name);
         if job.fallback_protocol.is_none() {
-            section.report_validation_error("fallback_scrape_protocol", unknown_protocol_message(&name));
+            section.report_validation_error(
+                "fallback_scrape_protocol",
+                unknown_protocol_message(&name),
+            );
         }
     }
 
@@ -395,15 +443,21 @@ pub(crate) fn read_scrape_job(
     job.label_value_length_limit = limits.value_length;
     job.keep_dropped_targets = limits.dropped_targets;
     job.native_histogram_bucket_limit = section.read_number_or("native_histogram_bucket_limit", 0);
-    job.native_histogram_min_bucket_factor =
-        section.read_float("native_histogram_min_bucket_factor").unwrap_or(0.0);
+    job.native_histogram_min_bucket_factor = section
+        .read_float("native_histogram_min_bucket_factor")
+        .unwrap_or(0.0);
 
     read_validation_and_escaping_schemes(&mut section, &mut job, global);
     // If `extra_scrape_metrics` is absent or null, the job inherits the global setting.
-    job.extra_scrape_metrics = section.read_bool("extra_scrape_metrics").unwrap_or_else(|| {
-        section.record_effective_value("extra_scrape_metrics", EffectiveValue::Bool(global.extra_metrics));
-        global.extra_metrics
-    });
+    job.extra_scrape_metrics = section
+        .read_bool("extra_scrape_metrics")
+        .unwrap_or_else(|| {
+            section.record_effective_value(
+                "extra_scrape_metrics",
+                EffectiveValue::Bool(global.extra_metrics),
+            );
+            global.extra_metrics
+        });
 
     job.http = http::read_http_client_config(&mut section, true);
     job.relabel = read_relabel_rules(
@@ -424,7 +478,9 @@ pub(crate) fn read_scrape_job(
 }
 
 fn read_scrape_url_params(section: &mut Section<'_>, job: &mut JobConfig) {
-    let Some(mut params) = section.subsection("params") else { return };
+    let Some(mut params) = section.subsection("params") else {
+        return;
+    };
     for name in params.keys_matching(|_| true) {
         let values = params.read_raw_text_list(name);
         params.record_effective_value(name, EffectiveValue::from_string_list(&values));
@@ -450,7 +506,11 @@ fn read_interval_and_timeout(section: &mut Section<'_>, job: &mut JobConfig, glo
 
 /// Reads the name validation scheme and the escaping scheme, whose default depends on the
 /// validation scheme.
-fn read_validation_and_escaping_schemes(section: &mut Section<'_>, job: &mut JobConfig, global: &Global) {
+fn read_validation_and_escaping_schemes(
+    section: &mut Section<'_>,
+    job: &mut JobConfig,
+    global: &Global,
+) {
     let job_scheme = read_name_validation_scheme(section);
     job.name_scheme = job_scheme.unwrap_or(global.name_scheme);
     section.record_effective_value(
@@ -466,7 +526,9 @@ fn read_validation_and_escaping_schemes(section: &mut Section<'_>, job: &mut Job
     job.escaping = match (read_escaping_scheme(section), job_scheme) {
         (Some(escaping), _) => escaping,
         (None, Some(job_scheme)) => default_escaping(job_scheme),
-        (None, None) => global.escaping.unwrap_or(default_escaping(global.name_scheme)),
+        (None, None) => global
+            .escaping
+            .unwrap_or(default_escaping(global.name_scheme)),
     };
     if !is_escaping_set {
         section.record_effective_value(
@@ -509,6 +571,9 @@ mod tests {
             assert_eq!(expand_env_variables(text, &env).0, want, "{text}");
         }
 
-        assert_eq!(expand_env_variables("${NONE} $HOST ${}", &env).1, ["NONE", ""]);
+        assert_eq!(
+            expand_env_variables("${NONE} $HOST ${}", &env).1,
+            ["NONE", ""]
+        );
     }
 }

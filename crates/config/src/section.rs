@@ -2,9 +2,9 @@
 //! it in the effective configuration; the `raw` methods do not record it. Any remaining key is
 //! unknown.
 //!
-//! A null is not absence. As in upstream's parser it means the empty string, 0, false or an empty list, and only a missing
-//! key means the default. Where upstream treats 0 or empty as the default, so does a null. Errors are collected, so that a
-//! check reports all of them.
+//! A null is not absence. As in upstream's parser it means the empty string, 0, false or an empty
+//! list, and only a missing key means the default. Where upstream treats 0 or empty as the default,
+//! so does a null. Errors are collected, so that a check reports all of them.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,11 +34,17 @@ pub struct Problem {
 
 /// Parses the first YAML document of `text`. Prometheus ignores further documents too.
 pub(crate) fn parse_yaml(text: &str) -> Result<Node, Problem> {
-    yaml::parse_yaml_document(text).map_err(|yaml::YamlError { line, column, message }| Problem {
-        line,
-        column,
-        message,
-    })
+    yaml::parse_yaml_document(text).map_err(
+        |yaml::YamlError {
+             line,
+             column,
+             message,
+         }| Problem {
+            line,
+            column,
+            message,
+        },
+    )
 }
 
 /// A line and column in a configuration file.
@@ -50,7 +56,10 @@ pub(crate) struct ConfigPosition {
 
 impl From<&Node> for ConfigPosition {
     fn from(node: &Node) -> Self {
-        Self { line: node.line, column: node.column }
+        Self {
+            line: node.line,
+            column: node.column,
+        }
     }
 }
 
@@ -91,7 +100,11 @@ impl<'a> Reader<'a> {
         let ConfigPosition { line, column } = position.into();
         let mut problems = self.problems.borrow_mut();
         if problems.len() < MAX_PROBLEMS {
-            problems.push(Problem { line, column, message: message.into() });
+            problems.push(Problem {
+                line,
+                column,
+                message: message.into(),
+            });
         }
     }
 
@@ -102,13 +115,17 @@ impl<'a> Reader<'a> {
 
     /// Records a warning about an accepted setting that is probably a mistake.
     pub(crate) fn report_warning(&self, position: ConfigPosition, message: &str) {
-        self.warnings.borrow_mut().push(format!("line {}: {message}", position.line));
+        self.warnings
+            .borrow_mut()
+            .push(format!("line {}: {message}", position.line));
     }
 
     /// Records a setting that Prometheus supports and Isobar does not. It fails configuration
     /// checks, but not loading.
     pub(crate) fn report_unsupported(&self, position: ConfigPosition, message: &str) {
-        self.unsupported.borrow_mut().push(format!("{}:{}: {message}", position.line, position.column));
+        self.unsupported
+            .borrow_mut()
+            .push(format!("{}:{}: {message}", position.line, position.column));
     }
 
     /// Records a file that the configuration refers to.
@@ -118,7 +135,11 @@ impl<'a> Reader<'a> {
 
     /// Resolves `path` against the configuration's directory. An empty path stays empty.
     pub(crate) fn resolve_path(&self, path: &str) -> PathBuf {
-        if path.is_empty() { PathBuf::new() } else { self.dir.join(path) }
+        if path.is_empty() {
+            PathBuf::new()
+        } else {
+            self.dir.join(path)
+        }
     }
 
     /// Removes and returns the warnings that were recorded about the configuration file.
@@ -133,11 +154,18 @@ impl<'a> Reader<'a> {
 
     /// Consumes the reader and returns the validation errors, the keys without effect, and the
     /// files that the configuration refers to.
-    #[allow(clippy::type_complexity, reason = "callers destructure the three lists immediately")]
+    #[allow(
+        clippy::type_complexity,
+        reason = "callers destructure the three lists immediately"
+    )]
     pub(crate) fn into_diagnostics_and_files(
         self,
     ) -> (Vec<Problem>, Vec<String>, Vec<(&'static str, PathBuf)>) {
-        (self.problems.into_inner(), self.inactive_keys.into_inner(), self.files.into_inner())
+        (
+            self.problems.into_inner(),
+            self.inactive_keys.into_inner(),
+            self.files.into_inner(),
+        )
     }
 }
 
@@ -171,7 +199,12 @@ impl<'a> Section<'a> {
         let path = path.into();
         let entry = |(key, value): &'a (Node, Node)| {
             let name = key.scalar_text().unwrap_or_default();
-            Entry { name, key, value, is_consumed: false }
+            Entry {
+                name,
+                key,
+                value,
+                is_consumed: false,
+            }
         };
 
         let entries = match &node.kind {
@@ -185,7 +218,14 @@ impl<'a> Section<'a> {
                 Vec::new()
             }
         };
-        Self { reader, path, position: node.into(), entries, absent_keys: Vec::new(), effective: Vec::new() }
+        Self {
+            reader,
+            path,
+            position: node.into(),
+            entries,
+            absent_keys: Vec::new(),
+            effective: Vec::new(),
+        }
     }
 
     /// Reports the keys that were never read as unknown, and returns the section's part of the
@@ -198,7 +238,10 @@ impl<'a> Section<'a> {
             };
             self.reader.report_validation_error(
                 *key,
-                format!("field {name} not found in {}{hint}", format_config_key_path(&self.path)),
+                format!(
+                    "field {name} not found in {}{hint}",
+                    format_config_key_path(&self.path)
+                ),
             );
         }
         EffectiveValue::Map(self.effective)
@@ -231,30 +274,41 @@ impl<'a> Section<'a> {
 
     /// Returns the section's keys that satisfy `predicate`, in file order.
     pub(crate) fn keys_matching(&self, predicate: impl Fn(&str) -> bool) -> Vec<&'a str> {
-        self.entries.iter().map(|entry| entry.name).filter(|key| predicate(key)).collect()
+        self.entries
+            .iter()
+            .map(|entry| entry.name)
+            .filter(|key| predicate(key))
+            .collect()
     }
 
     /// Whether `key` is present with a value that is neither null nor the empty string.
     pub(crate) fn has_value(&self, key: &str) -> bool {
         let is_set = |node: &Node| node.kind != Kind::Null && node.scalar_text() != Some("");
-        self.entries.iter().any(|entry| entry.name == key && is_set(entry.value))
+        self.entries
+            .iter()
+            .any(|entry| entry.name == key && is_set(entry.value))
     }
 
     /// Returns the position of the value of `key`, or of the section if the key is absent.
     pub(crate) fn value_position(&self, key: &str) -> ConfigPosition {
-        self.entries.iter().find(|entry| entry.name == key).map_or(self.position, |entry| entry.value.into())
+        self.entries
+            .iter()
+            .find(|entry| entry.name == key)
+            .map_or(self.position, |entry| entry.value.into())
     }
 
     /// Records a validation error at the value of `key`, or at the section if the key is absent.
     pub(crate) fn report_validation_error(&self, key: &str, message: impl Into<String>) {
-        self.reader.report_validation_error(self.value_position(key), message);
+        self.reader
+            .report_validation_error(self.value_position(key), message);
     }
 
     /// Records that the configuration key `key` is accepted but has no effect, if it has a value.
     pub(crate) fn record_key_without_effect(&self, key: &str) {
         if self.has_value(key) {
             let dot = if self.path.is_empty() { "" } else { "." };
-            self.reader.record_key_without_effect(format!("{}{dot}{key}", self.path));
+            self.reader
+                .record_key_without_effect(format!("{}{dot}{key}", self.path));
         }
     }
 
@@ -265,15 +319,22 @@ impl<'a> Section<'a> {
 
     /// Returns the dotted path of `key` from the root of the configuration, for error messages.
     pub(crate) fn key_path(&self, key: &str) -> String {
-        if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
+        if self.path.is_empty() {
+            key.to_owned()
+        } else {
+            format!("{}.{key}", self.path)
+        }
     }
 
     /// Reads a scalar as a string without recording it in the effective configuration. Returns
     /// `None` if the key is absent.
     pub(crate) fn read_raw_text(&mut self, key: &str) -> Option<String> {
-        let Some(node) = self.consume_yaml_key(key)? else { return Some(String::new()) };
+        let Some(node) = self.consume_yaml_key(key)? else {
+            return Some(String::new());
+        };
         if node.scalar_text().is_none() {
-            self.reader.report_validation_error(node, format!("{} must be a string", self.key_path(key)));
+            self.reader
+                .report_validation_error(node, format!("{} must be a string", self.key_path(key)));
         }
         node.scalar_text().map(str::to_owned)
     }
@@ -289,7 +350,9 @@ impl<'a> Section<'a> {
     /// Reads a string, or `default` if the key is absent, and always records it in the effective
     /// configuration.
     pub(crate) fn read_text_or(&mut self, key: &str, default: &str) -> String {
-        let text = self.read_raw_text(key).unwrap_or_else(|| default.to_owned());
+        let text = self
+            .read_raw_text(key)
+            .unwrap_or_else(|| default.to_owned());
         self.record_effective_value(key, EffectiveValue::Text(text.clone()));
         text
     }
@@ -329,7 +392,10 @@ impl<'a> Section<'a> {
         let text = self.read_raw_text(key).filter(|text| !text.is_empty())?;
         let path = self.reader.resolve_path(&text);
         self.reader.record_referenced_file(purpose, &path);
-        self.record_effective_value(key, EffectiveValue::Text(path.to_string_lossy().into_owned()));
+        self.record_effective_value(
+            key,
+            EffectiveValue::Text(path.to_string_lossy().into_owned()),
+        );
         Some(path)
     }
 
@@ -344,7 +410,9 @@ impl<'a> Section<'a> {
     /// Reads a boolean, or `default` if the key is absent, and always records it in the effective
     /// configuration.
     pub(crate) fn read_bool_or(&mut self, key: &str, default: bool) -> bool {
-        let value = self.read_raw_bool(key).map_or(default, |value| value.unwrap_or(false));
+        let value = self
+            .read_raw_bool(key)
+            .map_or(default, |value| value.unwrap_or(false));
         self.record_effective_value(key, EffectiveValue::Bool(value));
         value
     }
@@ -372,12 +440,16 @@ impl<'a> Section<'a> {
     /// Reads a boolean without recording it in the effective configuration. Returns `None` if it is
     /// absent or invalid, and `Some(None)` if it is null.
     fn read_raw_bool(&mut self, key: &str) -> Option<Option<bool>> {
-        let Some(node) = self.consume_yaml_key(key)? else { return Some(None) };
+        let Some(node) = self.consume_yaml_key(key)? else {
+            return Some(None);
+        };
         match &node.kind {
             Kind::Bool(value, _) => Some(Some(*value)),
             _ => {
-                self.reader
-                    .report_validation_error(node, format!("{} must be true or false", self.key_path(key)));
+                self.reader.report_validation_error(
+                    node,
+                    format!("{} must be true or false", self.key_path(key)),
+                );
                 None
             }
         }
@@ -386,7 +458,10 @@ impl<'a> Section<'a> {
     /// Reads an integer, or `default` if it is absent or 0. Records a non-zero result in the
     /// effective configuration.
     pub(crate) fn read_number_or(&mut self, key: &str, default: u64) -> u64 {
-        let value = self.read_raw_number(key).filter(|n| *n != 0).unwrap_or(default);
+        let value = self
+            .read_raw_number(key)
+            .filter(|n| *n != 0)
+            .unwrap_or(default);
         if value != 0 {
             self.record_effective_value(key, EffectiveValue::Number(value));
         }
@@ -395,7 +470,9 @@ impl<'a> Section<'a> {
 
     /// Reads an optional non-negative integer without recording it in the effective configuration.
     pub(crate) fn read_raw_number(&mut self, key: &str) -> Option<u64> {
-        let Some(node) = self.consume_yaml_key(key)? else { return Some(0) };
+        let Some(node) = self.consume_yaml_key(key)? else {
+            return Some(0);
+        };
         let value = node.as_integer();
         if value.is_none() {
             self.reader.report_validation_error(
@@ -412,9 +489,9 @@ impl<'a> Section<'a> {
         let value = node.as_float().filter(|value| value.is_finite());
         match value {
             Some(value) => self.record_effective_value(key, EffectiveValue::Float(value)),
-            None => {
-                self.reader.report_validation_error(node, format!("{} must be a number", self.key_path(key)))
-            }
+            None => self
+                .reader
+                .report_validation_error(node, format!("{} must be a number", self.key_path(key))),
         }
         value
     }
@@ -451,8 +528,11 @@ impl<'a> Section<'a> {
     /// Reads a size in bytes, or `default` if it is absent or 0. Records a non-zero result in the
     /// effective configuration.
     pub(crate) fn read_size_or(&mut self, key: &str, default: u64) -> u64 {
-        let text =
-            if self.consume_non_null_yaml_value(key).is_some() { self.read_raw_text(key) } else { None };
+        let text = if self.consume_non_null_yaml_value(key).is_some() {
+            self.read_raw_text(key)
+        } else {
+            None
+        };
         let parsed = text.map(|text| size::parse_byte_size(&text));
         let bytes = match parsed {
             Some(Err(error)) => {
@@ -471,11 +551,16 @@ impl<'a> Section<'a> {
 
     /// Returns the items of the YAML list under `key`. Reports an error if the value is not a list.
     pub(crate) fn read_list_items(&mut self, key: &str) -> Vec<&'a Node> {
-        let Some(node) = self.consume_non_null_yaml_value(key) else { return Vec::new() };
+        let Some(node) = self.consume_non_null_yaml_value(key) else {
+            return Vec::new();
+        };
         match &node.kind {
             Kind::List(items) => items.iter().collect(),
             _ => {
-                self.reader.report_validation_error(node, format!("{} must be a list", self.key_path(key)));
+                self.reader.report_validation_error(
+                    node,
+                    format!("{} must be a list", self.key_path(key)),
+                );
                 Vec::new()
             }
         }
@@ -515,7 +600,10 @@ impl<'a> Section<'a> {
             }
         }
         if !map.is_empty() {
-            let pairs = map.iter().map(|(k, v)| (k.clone(), EffectiveValue::Text(v.clone()))).collect();
+            let pairs = map
+                .iter()
+                .map(|(k, v)| (k.clone(), EffectiveValue::Text(v.clone())))
+                .collect();
             self.record_effective_value(key, EffectiveValue::Map(pairs));
         }
         map
@@ -524,7 +612,8 @@ impl<'a> Section<'a> {
     /// Returns a reader for the YAML mapping under `key`, or `None` if the key is absent or null.
     pub(crate) fn subsection(&mut self, key: &str) -> Option<Self> {
         let path = self.key_path(key);
-        self.consume_non_null_yaml_value(key).map(|node| Self::new(self.reader, node, path))
+        self.consume_non_null_yaml_value(key)
+            .map(|node| Self::new(self.reader, node, path))
     }
 
     /// Returns a reader for the YAML mapping under `key`, treating a null as an empty mapping.
@@ -562,7 +651,11 @@ impl<'a> Section<'a> {
                 self.reader.report_validation_error(item, null_message);
                 continue;
             }
-            effective_items.push(read(Self::new(self.reader, item, format!("{}[{i}]", self.key_path(key)))));
+            effective_items.push(read(Self::new(
+                self.reader,
+                item,
+                format!("{}[{i}]", self.key_path(key)),
+            )));
         }
         if !effective_items.is_empty() {
             self.record_effective_value(key, EffectiveValue::List(effective_items));
@@ -580,7 +673,11 @@ impl<'a> Section<'a> {
 }
 
 fn format_config_key_path(path: &str) -> &str {
-    if path.is_empty() { "the configuration" } else { path }
+    if path.is_empty() {
+        "the configuration"
+    } else {
+        path
+    }
 }
 
 /// Converts `node` to an effective value, masking scalars whose key suggests a secret.
@@ -591,13 +688,16 @@ fn mask_secrets(node: &Node, key: &str) -> EffectiveValue {
     };
     match &node.kind {
         Kind::Map(pairs) => EffectiveValue::Map(pairs.iter().map(mask_pair).collect()),
-        Kind::List(items) => EffectiveValue::List(items.iter().map(|item| mask_secrets(item, key)).collect()),
+        Kind::List(items) => {
+            EffectiveValue::List(items.iter().map(|item| mask_secrets(item, key)).collect())
+        }
         Kind::Null => EffectiveValue::Map(Vec::new()),
         _ if is_secret_key(key) => EffectiveValue::Text(REDACTED.into()),
         Kind::Bool(value, _) => EffectiveValue::Bool(*value),
-        Kind::Number(text) => {
-            text.parse().map_or_else(|_| EffectiveValue::Text(text.clone()), EffectiveValue::Number)
-        }
+        Kind::Number(text) => text.parse().map_or_else(
+            |_| EffectiveValue::Text(text.clone()),
+            EffectiveValue::Number,
+        ),
         Kind::Text(text) => EffectiveValue::Text(text.clone()),
     }
 }
@@ -605,7 +705,9 @@ fn mask_secrets(node: &Node, key: &str) -> EffectiveValue {
 fn is_secret_key(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
     let words = ["pass", "secret", "token", "credential", "key", "auth"];
-    let is_harmless =
-        key.ends_with("_file") || key.ends_with("_path") || key.ends_with("_url") || key.ends_with("_id");
+    let is_harmless = key.ends_with("_file")
+        || key.ends_with("_path")
+        || key.ends_with("_url")
+        || key.ends_with("_id");
     !is_harmless && words.iter().any(|word| key.contains(word)) && key != "authentication_method"
 }

@@ -32,7 +32,9 @@ pub fn slo_file_warnings(slos: &[Slo], options: &ParseOptions) -> Vec<String> {
     if slos.is_empty() {
         return vec!["the file defines no SLO".to_owned()];
     }
-    slos.iter().flat_map(|slo| slo.lint_warnings(options)).collect()
+    slos.iter()
+        .flat_map(|slo| slo.lint_warnings(options))
+        .collect()
 }
 
 impl LoadedConfig {
@@ -44,18 +46,21 @@ impl LoadedConfig {
         scope: RuleScope,
         options: &ParseOptions,
     ) -> Result<SloFiles, String> {
-        let slos =
-            ruler::parse_slos(text, self.isobar.slo_period, options).map_err(|errors| errors.join("; "))?;
+        let slos = ruler::parse_slos(text, self.isobar.slo_period, options)
+            .map_err(|errors| errors.join("; "))?;
 
         let mut parsed = SloFiles::default();
         for slo in &slos {
-            parsed
-                .groups
-                .insert(slo.id(), slo.to_rule_group(file, scope, self.rule_group_defaults(), options)?);
+            parsed.groups.insert(
+                slo.id(),
+                slo.to_rule_group(file, scope, self.rule_group_defaults(), options)?,
+            );
         }
-        parsed
-            .warnings
-            .extend(slo_file_warnings(&slos, options).iter().map(|warning| format!("{file}: {warning}")));
+        parsed.warnings.extend(
+            slo_file_warnings(&slos, options)
+                .iter()
+                .map(|warning| format!("{file}: {warning}")),
+        );
         Ok(parsed)
     }
 
@@ -66,12 +71,18 @@ impl LoadedConfig {
         text: &str,
         options: &ParseOptions,
     ) -> Result<(), String> {
-        let SloFiles { groups, warnings, .. } =
-            self.parse_slo_groups(title, text, RuleScope::Local, options)?;
-        if let Some((id, other)) = groups.keys().find_map(|id| self.slo_objects.get_key_value(id)) {
+        let SloFiles {
+            groups, warnings, ..
+        } = self.parse_slo_groups(title, text, RuleScope::Local, options)?;
+        if let Some((id, other)) = groups
+            .keys()
+            .find_map(|id| self.slo_objects.get_key_value(id))
+        {
             return Err(format!("the SLO {id} is also defined in {}", other.file));
         }
-        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        warnings
+            .iter()
+            .for_each(|warning| tracing::warn!("{warning}"));
         self.slo_objects.extend(groups);
         Ok(())
     }
@@ -97,7 +108,9 @@ impl LoadedConfig {
                 if !golang::glob::has_glob_metacharacter(pattern) {
                     return Err(format!("the SLO file {pattern} does not exist"));
                 }
-                loaded.warnings.push(format!("no SLO file matches {pattern}"));
+                loaded
+                    .warnings
+                    .push(format!("no SLO file matches {pattern}"));
             }
 
             for path in paths {
@@ -110,8 +123,13 @@ impl LoadedConfig {
 
                 for (id, group) in parsed.groups {
                     let other = loaded.groups.insert(id.clone(), group);
-                    if let Some(other) = other.filter(|other| other.file != file || other.scope != *scope) {
-                        return Err(format!("{file}: the SLO {id} is also defined in {}", other.file));
+                    if let Some(other) =
+                        other.filter(|other| other.file != file || other.scope != *scope)
+                    {
+                        return Err(format!(
+                            "{file}: the SLO {id} is also defined in {}",
+                            other.file
+                        ));
                     }
                 }
                 loaded.warnings.extend(parsed.warnings);
@@ -128,15 +146,24 @@ impl LoadedConfig {
         groups: &mut Vec<Group>,
         options: &ParseOptions,
     ) -> Result<BTreeSet<PathBuf>, String> {
-        let SloFiles { paths: files, groups: slos, warnings } = self.read_slo_files(options)?;
-        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        let SloFiles {
+            paths: files,
+            groups: slos,
+            warnings,
+        } = self.read_slo_files(options)?;
+        warnings
+            .iter()
+            .for_each(|warning| tracing::warn!("{warning}"));
 
         // Find the SLOs whose series a loaded rule group already records, so that they are skipped:
         // Sloth's controller may still generate rules from the same objects.
         let mut recording_file_by_slo = BTreeMap::new();
         for group in &*groups {
-            let labels =
-                group.rules.iter().filter(|rule| rule.name == "sloth_slo_info").flat_map(|rule| &rule.labels);
+            let labels = group
+                .rules
+                .iter()
+                .filter(|rule| rule.name == "sloth_slo_info")
+                .flat_map(|rule| &rule.labels);
             recording_file_by_slo.extend(
                 labels
                     .filter(|(name, _)| name == SLO_ID_LABEL)

@@ -56,7 +56,10 @@ impl ConfigSources {
             return Ok(paths.clone());
         }
         let paths = golang::glob::expand_file_glob(pattern)?;
-        self.0.lock().patterns.insert(pattern.to_owned(), paths.clone());
+        self.0
+            .lock()
+            .patterns
+            .insert(pattern.to_owned(), paths.clone());
         Ok(paths)
     }
 
@@ -69,8 +72,12 @@ impl ConfigSources {
         }
 
         let temporary = path.with_extension("new");
-        let mut file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&temporary)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
         std::fs::rename(&temporary, &path)?;
@@ -80,8 +87,13 @@ impl ConfigSources {
     /// Loads the last good configuration from `data_dir`, if it came from `config_file`.
     pub fn load_last_good_config(data_dir: &Path, config_file: &Path) -> Option<Self> {
         let path = data_dir.join(LAST_GOOD_FILE);
-        match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<CachedSources>(&bytes)?)) {
-            Ok(saved) => saved.files.contains_key(config_file).then(|| Self(Arc::new(Mutex::new(saved)))),
+        match std::fs::read(&path)
+            .and_then(|bytes| Ok(serde_json::from_slice::<CachedSources>(&bytes)?))
+        {
+            Ok(saved) => saved
+                .files
+                .contains_key(config_file)
+                .then(|| Self(Arc::new(Mutex::new(saved)))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
                 tracing::error!(file = %path.display(), %error, "failed to read the last good configuration");

@@ -20,8 +20,14 @@ fn load_valid_config(text: &str) -> LoadedConfig {
 }
 
 fn load_scrape_job(keys: &str) -> JobConfig {
-    let indented = keys.lines().map(|line| format!("  {line}\n")).collect::<String>();
-    load_valid_config(&format!("scrape_configs:\n- job_name: j\n{indented}")).scrape.jobs.remove(0)
+    let indented = keys
+        .lines()
+        .map(|line| format!("  {line}\n"))
+        .collect::<String>();
+    load_valid_config(&format!("scrape_configs:\n- job_name: j\n{indented}"))
+        .scrape
+        .jobs
+        .remove(0)
 }
 
 /// Asserts that loading `text` fails and that its first error, formatted as `line:column: message`,
@@ -39,10 +45,23 @@ fn jobs_inherit_global_settings_and_defaults() {
         "global:\n  scrape_interval: 5s\n  sample_limit: 10\n  keep_dropped_targets: 3\nscrape_configs:\n- job_name: a\n- job_name: b\n  scrape_interval: 1m\n  scrape_timeout: 20s\n  sample_limit: 5\n",
     );
 
-    let [a, b] = loaded.scrape.jobs.as_slice() else { panic!("two jobs") };
+    let [a, b] = loaded.scrape.jobs.as_slice() else {
+        panic!("two jobs")
+    };
     let secs = Duration::from_secs;
-    assert_eq!((a.interval, a.timeout, a.sample_limit, a.keep_dropped_targets), (secs(5), secs(5), 10, 3));
-    assert_eq!((b.interval, b.timeout, b.sample_limit), (secs(60), secs(20), 5));
+    assert_eq!(
+        (
+            a.interval,
+            a.timeout,
+            a.sample_limit,
+            a.keep_dropped_targets
+        ),
+        (secs(5), secs(5), 10, 3)
+    );
+    assert_eq!(
+        (b.interval, b.timeout, b.sample_limit),
+        (secs(60), secs(20), 5)
+    );
     assert_eq!(
         *a,
         JobConfig {
@@ -56,7 +75,10 @@ fn jobs_inherit_global_settings_and_defaults() {
 
     for empty in ["", "global:\n", "scrape_configs:\n", "# nothing\n"] {
         let loaded = load_valid_config(empty);
-        assert!(loaded.scrape.jobs.is_empty() && loaded.global == Global::default(), "{empty:?}");
+        assert!(
+            loaded.scrape.jobs.is_empty() && loaded.global == Global::default(),
+            "{empty:?}"
+        );
         assert_eq!(
             loaded.to_yaml(),
             "global:\n  scrape_interval: 1m\n  scrape_timeout: 10s\n  evaluation_interval: 1m\n"
@@ -123,11 +145,27 @@ http_sd_configs:
         ])
     );
 
-    assert_eq!((got.interval, got.timeout), (Duration::from_secs(30), Duration::from_secs(7)));
-    assert_eq!(got.protocols, [ScrapeProtocol::OpenMetricsText1_0_0, ScrapeProtocol::PrometheusText0_0_4]);
-    assert_eq!(got.fallback_protocol, Some(ScrapeProtocol::PrometheusText0_0_4));
     assert_eq!(
-        (got.metrics_path.as_str(), got.scheme.as_str(), got.body_size_limit),
+        (got.interval, got.timeout),
+        (Duration::from_secs(30), Duration::from_secs(7))
+    );
+    assert_eq!(
+        got.protocols,
+        [
+            ScrapeProtocol::OpenMetricsText1_0_0,
+            ScrapeProtocol::PrometheusText0_0_4
+        ]
+    );
+    assert_eq!(
+        got.fallback_protocol,
+        Some(ScrapeProtocol::PrometheusText0_0_4)
+    );
+    assert_eq!(
+        (
+            got.metrics_path.as_str(),
+            got.scheme.as_str(),
+            got.body_size_limit
+        ),
         ("/m", "https", 10 << 20)
     );
 
@@ -140,29 +178,53 @@ http_sd_configs:
         got.keep_dropped_targets,
     ];
     assert_eq!(limits, [1, 2, 3, 4, 5, 6]);
-    assert_eq!((got.name_scheme, got.escaping), (model::relabel::NameScheme::Legacy, Escaping::Dots));
+    assert_eq!(
+        (got.name_scheme, got.escaping),
+        (model::relabel::NameScheme::Legacy, Escaping::Dots)
+    );
     assert!(got.extra_scrape_metrics);
 
-    let Auth::Basic { username: Source::Inline(user), password: Source::File(file) } = &got.http.auth else {
+    let Auth::Basic {
+        username: Source::Inline(user),
+        password: Source::File(file),
+    } = &got.http.auth
+    else {
         panic!("basic")
     };
     assert_eq!((user.expose(), file.to_str()), ("u", Some("/etc/p/pw")));
-    assert!(!got.http.follow_redirects && !got.http.enable_http2 && got.http.tls.insecure_skip_verify);
-    assert_eq!(got.http.tls.ca, Some(http_client::Pem::File("/etc/p/ca.pem".into())));
+    assert!(
+        !got.http.follow_redirects && !got.http.enable_http2 && got.http.tls.insecure_skip_verify
+    );
+    assert_eq!(
+        got.http.tls.ca,
+        Some(http_client::Pem::File("/etc/p/ca.pem".into()))
+    );
     assert_eq!(got.http.headers["X-A"].len(), 3);
     assert_eq!(
-        got.http.proxy.as_ref().map(|p| (p.https.as_ref().unwrap().expose(), p.no_proxy.as_str())),
+        got.http
+            .proxy
+            .as_ref()
+            .map(|p| (p.https.as_ref().unwrap().expose(), p.no_proxy.as_str())),
         Some(("http://u:p@proxy:3128", "a.org"))
     );
 
     assert_eq!((got.relabel.len(), got.metric_relabel.len()), (1, 1));
     assert_eq!(got.relabel[0].config().replacement, "$1x");
     assert_eq!(got.discovery.len(), 3);
-    let Discovery::Static(groups) = &got.discovery[2] else { panic!("static") };
+    let Discovery::Static(groups) = &got.discovery[2] else {
+        panic!("static")
+    };
     assert_eq!(&groups[0].labels["v"], "1.10");
-    let Discovery::File { patterns, refresh } = &got.discovery[0] else { panic!("file") };
-    assert_eq!((patterns[0].as_str(), refresh.as_secs()), ("/etc/p/t/*.json", 60));
-    let Discovery::Http { url, http, .. } = &got.discovery[1] else { panic!("http") };
+    let Discovery::File { patterns, refresh } = &got.discovery[0] else {
+        panic!("file")
+    };
+    assert_eq!(
+        (patterns[0].as_str(), refresh.as_secs()),
+        ("/etc/p/t/*.json", 60)
+    );
+    let Discovery::Http { url, http, .. } = &got.discovery[1] else {
+        panic!("http")
+    };
     assert_eq!(url.expose(), "http://sd/");
     assert!(matches!(&http.auth, Auth::Header { kind, .. } if kind == "Bearer"));
 }
@@ -190,8 +252,14 @@ fn config_errors_report_line_and_column() {
         "scrape_configs:\n- job_name: a\n- job_name: a\n",
         "3:13: found multiple scrape configs with job name \"a\" in p.yml",
     );
-    assert_first_config_error("scrape_configs:\n- honor_labels: true\n", "2:3: job_name is empty");
-    assert_first_config_error("scrape_configs:\n-\n", "2:2: empty or null scrape config section");
+    assert_first_config_error(
+        "scrape_configs:\n- honor_labels: true\n",
+        "2:3: job_name is empty",
+    );
+    assert_first_config_error(
+        "scrape_configs:\n-\n",
+        "2:2: empty or null scrape config section",
+    );
     assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  static_configs:\n  - targets: [\"http://a/m\"]\n",
         "4:14: \"http://a/m\" is not a valid hostname",
@@ -203,7 +271,10 @@ fn config_errors_report_line_and_column() {
     );
     assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  relabel_configs:\n  - regex: '('\n    target_label: b\n",
-        &format!("4:12: {}", model::regex::Regex::compile_anchored("(").unwrap_err()),
+        &format!(
+            "4:12: {}",
+            model::regex::Regex::compile_anchored("(").unwrap_err()
+        ),
     );
     assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  scrape_interval: 5s\n  scrape_timeout: 10s\n",
@@ -219,7 +290,10 @@ fn config_errors_report_line_and_column() {
         "3:20: units: unknown unit \"Q\" in \"10Q\"",
     );
 
-    assert_first_config_error("scrape_configs: {}\n", "1:17: scrape_configs must be a list");
+    assert_first_config_error(
+        "scrape_configs: {}\n",
+        "1:17: scrape_configs must be a list",
+    );
     assert_first_config_error("a: 1\na: 2\n", "2:1: duplicate mapping key: a");
     assert_first_config_error("a: [\n", "1:4: unclosed bracket '['");
     assert_first_config_error(
@@ -230,9 +304,13 @@ fn config_errors_report_line_and_column() {
         "scrape_configs:\n- job_name: a\n  consul_sd_configs:\n  - sever: x\n",
         "4:5: field sever not found in scrape_configs[job_name=\"a\"].consul_sd_configs[0], did you mean server?",
     );
-    assert_first_config_error("remote_write:\n- name: x\n", "2:3: url for remote_write is empty");
+    assert_first_config_error(
+        "remote_write:\n- name: x\n",
+        "2:3: url for remote_write is empty",
+    );
 
-    let several = load_config_text("globl: 1\nscrape_configs:\n- job_name: a\n  nope: 1\n").unwrap_err();
+    let several =
+        load_config_text("globl: 1\nscrape_configs:\n- job_name: a\n  nope: 1\n").unwrap_err();
     assert_eq!(several.problems.len(), 2);
     assert!(several.to_string().starts_with("p.yml:1:1: field globl"));
 }
@@ -240,8 +318,7 @@ fn config_errors_report_line_and_column() {
 #[test]
 fn conflicting_or_invalid_http_client_keys_are_rejected() {
     let job_with = |keys: &str| format!("scrape_configs:\n- job_name: a\n  {keys}\n");
-    let conflict_message =
-        "at most one of basic_auth, authorization, oauth2, bearer_token, bearer_token_file is allowed";
+    let conflict_message = "at most one of basic_auth, authorization, oauth2, bearer_token, bearer_token_file is allowed";
     for (keys, want) in [
         (
             "bearer_token: x\n  bearer_token_file: y",
@@ -257,10 +334,19 @@ fn conflicting_or_invalid_http_client_keys_are_rejected() {
         ),
     ] {
         assert_first_config_error(&job_with(keys), &format!("{want}: {conflict_message}"));
-        assert_eq!(load_config_text(&job_with(keys)).unwrap_err().problems.len(), 1, "{keys}");
+        assert_eq!(
+            load_config_text(&job_with(keys))
+                .unwrap_err()
+                .problems
+                .len(),
+            1,
+            "{keys}"
+        );
     }
 
-    load_valid_config(&job_with("basic_auth: {username: a}\n  bearer_token: ''\n  authorization:"));
+    load_valid_config(&job_with(
+        "basic_auth: {username: a}\n  bearer_token: ''\n  authorization:",
+    ));
     assert_first_config_error(
         &job_with("authorization: {type: Basic}"),
         "3:25: authorization type cannot be set to \"basic\", use \"basic_auth\" instead",
@@ -283,10 +369,14 @@ fn conflicting_or_invalid_http_client_keys_are_rejected() {
         "1:51: Host is a reserved header. It must not be changed",
     );
 
-    let Auth::Header { kind, credentials } = load_scrape_job("bearer_token_file: t").http.auth else {
+    let Auth::Header { kind, credentials } = load_scrape_job("bearer_token_file: t").http.auth
+    else {
         panic!("header")
     };
-    assert_eq!((kind.as_str(), credentials), ("Bearer", Source::File("/etc/p/t".into())));
+    assert_eq!(
+        (kind.as_str(), credentials),
+        ("Bearer", Source::File("/etc/p/t".into()))
+    );
 }
 
 #[test]
@@ -338,21 +428,51 @@ file_sd_configs:
             && !got.http.enable_http2
     );
     assert_eq!((got.metrics_path.as_str(), got.scheme.as_str()), ("", ""));
-    assert_eq!((got.interval, got.timeout, &got.protocols), (want.interval, want.timeout, &want.protocols));
-    assert_eq!((got.sample_limit, got.body_size_limit, got.scrape_native_histograms), (0, 0, false));
+    assert_eq!(
+        (got.interval, got.timeout, &got.protocols),
+        (want.interval, want.timeout, &want.protocols)
+    );
+    assert_eq!(
+        (
+            got.sample_limit,
+            got.body_size_limit,
+            got.scrape_native_histograms
+        ),
+        (0, 0, false)
+    );
     assert_eq!(
         (&got.http.auth, &got.http.tls, &got.http.proxy),
         (&Auth::None, &http_client::TlsConfig::default(), &None)
     );
-    assert_eq!((got.params["a"].len(), got.params["b"].join(",").as_str()), (0, ",x"));
+    assert_eq!(
+        (got.params["a"].len(), got.params["b"].join(",").as_str()),
+        (0, ",x")
+    );
 
-    let rules: Vec<_> = got.relabel.iter().map(model::relabel::Rule::config).collect();
-    assert_eq!((rules[0].separator.as_str(), rules[0].replacement.as_str()), ("", ""));
-    assert_eq!((rules[1].regex.as_str(), rules[1].replacement.as_str()), ("", "$1"));
-    let Discovery::Static(groups) = &got.discovery[1] else { panic!("static") };
-    assert_eq!((&groups[0].labels["a"], &groups[0].labels["c"]), ("", "null"));
+    let rules: Vec<_> = got
+        .relabel
+        .iter()
+        .map(model::relabel::Rule::config)
+        .collect();
+    assert_eq!(
+        (rules[0].separator.as_str(), rules[0].replacement.as_str()),
+        ("", "")
+    );
+    assert_eq!(
+        (rules[1].regex.as_str(), rules[1].replacement.as_str()),
+        ("", "$1")
+    );
+    let Discovery::Static(groups) = &got.discovery[1] else {
+        panic!("static")
+    };
+    assert_eq!(
+        (&groups[0].labels["a"], &groups[0].labels["c"]),
+        ("", "null")
+    );
     assert!(groups[1].targets.is_empty() && groups[1].labels.iter().next().is_none());
-    assert!(matches!(&got.discovery[0], Discovery::File { refresh, .. } if refresh.as_secs() == 300));
+    assert!(
+        matches!(&got.discovery[0], Discovery::File { refresh, .. } if refresh.as_secs() == 300)
+    );
 
     assert_first_config_error(
         "scrape_configs:\n- job_name: a\n  relabel_configs: [{action: }]\n",
@@ -364,10 +484,20 @@ file_sd_configs:
 /// The expected values are those that Prometheus shows after loading the same configuration.
 #[test]
 fn numbers_and_strings_parse_as_in_go_yaml() {
-    for (written, want) in
-        [("1e3", 1_000), ("1.5", 1), ("10_000", 10_000), ("0x10", 16), ("010", 8), ("0b11", 3), ("+5", 5)]
-    {
-        assert_eq!(load_scrape_job(&format!("sample_limit: {written}")).sample_limit, want, "{written}");
+    for (written, want) in [
+        ("1e3", 1_000),
+        ("1.5", 1),
+        ("10_000", 10_000),
+        ("0x10", 16),
+        ("010", 8),
+        ("0b11", 3),
+        ("+5", 5),
+    ] {
+        assert_eq!(
+            load_scrape_job(&format!("sample_limit: {written}")).sample_limit,
+            want,
+            "{written}"
+        );
     }
 
     for written in ["'100'", "1,000", "-1", "true", "''"] {
@@ -378,9 +508,20 @@ fn numbers_and_strings_parse_as_in_go_yaml() {
         );
     }
 
-    for written in ["1.10", "010", "1_000", "12e4567", ".inf", "yes", "2020-01-01", "1:30"] {
+    for written in [
+        "1.10",
+        "010",
+        "1_000",
+        "12e4567",
+        ".inf",
+        "yes",
+        "2020-01-01",
+        "1:30",
+    ] {
         let got = load_scrape_job(&format!("static_configs: [{{labels: {{v: {written}}}}}]"));
-        let Discovery::Static(groups) = &got.discovery[0] else { panic!("static") };
+        let Discovery::Static(groups) = &got.discovery[0] else {
+            panic!("static")
+        };
         assert_eq!(&groups[0].labels["v"], written);
     }
 }
@@ -388,20 +529,29 @@ fn numbers_and_strings_parse_as_in_go_yaml() {
 #[test]
 fn large_realistic_config_files_hit_no_yaml_parser_limit() {
     let comments = "      # - old:9100\n".repeat(5_000);
-    let hosts =
-        |n: usize| (0..n).map(|i| format!("    - {{targets: ['h{i}:1'], labels: *l}}\n")).collect::<String>();
+    let hosts = |n: usize| {
+        (0..n)
+            .map(|i| format!("    - {{targets: ['h{i}:1'], labels: *l}}\n"))
+            .collect::<String>()
+    };
     let text = format!(
         "scrape_configs:\n- job_name: a\n  static_configs:\n    - targets:\n{comments}      - new:9100\n      labels: &l {{team: shop}}\n{}",
         hosts(25_000)
     );
     let loaded = load_valid_config(&text);
-    let Discovery::Static(groups) = &loaded.scrape.jobs[0].discovery[0] else { panic!("static") };
-    assert_eq!((groups.len(), &groups[25_000].labels["team"]), (25_001, "shop"));
+    let Discovery::Static(groups) = &loaded.scrape.jobs[0].discovery[0] else {
+        panic!("static")
+    };
+    assert_eq!(
+        (groups.len(), &groups[25_000].labels["team"]),
+        (25_001, "shop")
+    );
 }
 
 #[test]
 fn unset_environment_variables_cause_a_warning() {
-    let loaded = load_valid_config("global:\n  external_labels:\n    zone: ${ZONE}\n    host: x$HOSTNAME\n");
+    let loaded =
+        load_valid_config("global:\n  external_labels:\n    zone: ${ZONE}\n    host: x$HOSTNAME\n");
     assert_eq!(loaded.global.external_labels["host"], "x");
     assert_eq!(
         loaded.warnings,
@@ -425,9 +575,15 @@ fn passwords_in_addresses_are_rejected_and_masked() {
         "{error}"
     );
 
-    let probed = job_with("  relabel_configs: [{target_label: __address__, replacement: 'prober:1'}]\n");
-    let yaml = load_valid_config(&probed.replace("u:geheim@h:1", "https://u:geheim@h/")).to_yaml().to_owned();
-    assert!(yaml.contains("https://u:xxxxx@h/") && !yaml.contains("geheim"), "{yaml}");
+    let probed =
+        job_with("  relabel_configs: [{target_label: __address__, replacement: 'prober:1'}]\n");
+    let yaml = load_valid_config(&probed.replace("u:geheim@h:1", "https://u:geheim@h/"))
+        .to_yaml()
+        .to_owned();
+    assert!(
+        yaml.contains("https://u:xxxxx@h/") && !yaml.contains("geheim"),
+        "{yaml}"
+    );
 }
 
 #[test]
@@ -463,12 +619,26 @@ scrape_configs:
     );
 
     assert_eq!(loaded.global.external_labels["zone"], "z1");
-    let retention = FileRetention { time_ms: 86_400_000, size_bytes: 1 << 30, percentage: 0.0 };
+    let retention = FileRetention {
+        time_ms: 86_400_000,
+        size_bytes: 1 << 30,
+        percentage: 0.0,
+    };
     assert_eq!(
         loaded.storage,
-        Storage { retention: Some(retention), max_exemplars: 5, out_of_order_window_ms: Some(1_800_000) }
+        Storage {
+            retention: Some(retention),
+            max_exemplars: 5,
+            out_of_order_window_ms: Some(1_800_000)
+        }
     );
-    assert_eq!((loaded.isobar.tenancy_enabled, loaded.isobar.region.as_deref()), (Some(true), Some("eu")));
+    assert_eq!(
+        (
+            loaded.isobar.tenancy_enabled,
+            loaded.isobar.region.as_deref()
+        ),
+        (Some(true), Some("eu"))
+    );
     assert_eq!(loaded.isobar.default_tenant.unwrap().as_str(), "team-a");
     assert_eq!(loaded.rule_files, ["/etc/p/r.yml"]);
 }
@@ -566,8 +736,10 @@ scrape_configs:
 
     let loaded = load_valid_config(text);
     let shown = format!("{}\n{loaded:?}\n{:?}", loaded.to_yaml(), loaded.scrape);
-    let leaked: Vec<&str> =
-        shown.match_indices("CANARY").map(|(offset, _)| &shown[offset..offset + 8]).collect();
+    let leaked: Vec<&str> = shown
+        .match_indices("CANARY")
+        .map(|(offset, _)| &shown[offset..offset + 8])
+        .collect();
     assert!(leaked.is_empty(), "{leaked:?}\n{}", loaded.to_yaml());
     assert!(loaded.to_yaml().matches("<secret>").count() >= 20);
 
@@ -591,16 +763,25 @@ fn scrape_config_files_add_jobs() {
         "global: {scrape_interval: 7s}\nscrape_config_files: ['more/*.yml']\nscrape_configs:\n- job_name: a\n",
     );
     std::fs::create_dir(dir.path().join("more")).unwrap();
-    write("more/1.yml", "scrape_configs:\n- job_name: b\n  bearer_token_file: tok\n");
+    write(
+        "more/1.yml",
+        "scrape_configs:\n- job_name: b\n  bearer_token_file: tok\n",
+    );
 
     let load = || load_config_file(&dir.path().join("p.yml"), &|_| None);
     let loaded = load().unwrap();
     assert_eq!(loaded.scrape.jobs[1].interval, Duration::from_secs(7));
-    assert_eq!(loaded.files, [("bearer token", dir.path().join("more/tok"))]);
+    assert_eq!(
+        loaded.files,
+        [("bearer token", dir.path().join("more/tok"))]
+    );
 
     write("more/2.yml", "scrape_configs:\n- job_name: a\n");
     let error = load().unwrap_err().to_string();
-    assert!(error.contains("more/2.yml:2:13: found multiple scrape configs with job name \"a\""), "{error}");
+    assert!(
+        error.contains("more/2.yml:2:13: found multiple scrape configs with job name \"a\""),
+        "{error}"
+    );
     assert!(
         load_config_file(&dir.path().join("none.yml"), &|_| None)
             .unwrap_err()
@@ -614,7 +795,9 @@ fn the_builtin_configuration_scrapes_the_node_itself() {
     let loaded = builtin_config("http", 9091).unwrap();
     assert_eq!(loaded.scrape.jobs[0].interval, Duration::from_secs(5));
     assert!(loaded.inactive_keys.is_empty());
-    let Discovery::Static(groups) = &loaded.scrape.jobs[0].discovery[0] else { panic!("static") };
+    let Discovery::Static(groups) = &loaded.scrape.jobs[0].discovery[0] else {
+        panic!("static")
+    };
     assert_eq!(groups[0].targets, ["localhost:9091"]);
 }
 
@@ -623,10 +806,20 @@ fn alias_bombs_and_deep_nesting_are_rejected() {
     let mut bomb = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
     for i in 1..12 {
         let previous_alias = format!("*a{}", i - 1);
-        bomb.push_str(&format!("a{i}: &a{i} [{}]\n", vec![previous_alias; 10].join(", ")));
+        bomb.push_str(&format!(
+            "a{i}: &a{i} [{}]\n",
+            vec![previous_alias; 10].join(", ")
+        ));
     }
     assert!(load_config_text(&bomb).is_err());
-    assert!(load_config_text(&format!("a: {}{}\n", "[".repeat(10_000), "]".repeat(10_000))).is_err());
+    assert!(
+        load_config_text(&format!(
+            "a: {}{}\n",
+            "[".repeat(10_000),
+            "]".repeat(10_000)
+        ))
+        .is_err()
+    );
 }
 
 #[test]
@@ -634,15 +827,36 @@ fn oauth2_is_read_and_its_secrets_are_masked() {
     let text = "scrape_configs:\n- job_name: j\n  oauth2: {client_id: me, client_secret_file: cs, scopes: [a, b], token_url: 'http://u:p@t/x', \
                 endpoint_params: {audience: api, password: canary}, tls_config: {server_name: s}, proxy_url: 'http://proxy:1'}\n";
     let loaded = load_valid_config(text);
-    let Auth::OAuth2(got) = loaded.scrape.jobs[0].http.auth.clone() else { panic!("oauth2") };
-    assert_eq!((got.client_id.as_str(), got.client_secret), ("me", Source::File("/etc/p/cs".into())));
-    assert_eq!((got.scopes.join(","), got.token_url.expose()), ("a,b".into(), "http://u:p@t/x"));
-    assert_eq!((got.endpoint_params["audience"].expose(), got.tls.server_name.as_str()), ("api", "s"));
+    let Auth::OAuth2(got) = loaded.scrape.jobs[0].http.auth.clone() else {
+        panic!("oauth2")
+    };
+    assert_eq!(
+        (got.client_id.as_str(), got.client_secret),
+        ("me", Source::File("/etc/p/cs".into()))
+    );
+    assert_eq!(
+        (got.scopes.join(","), got.token_url.expose()),
+        ("a,b".into(), "http://u:p@t/x")
+    );
+    assert_eq!(
+        (
+            got.endpoint_params["audience"].expose(),
+            got.tls.server_name.as_str()
+        ),
+        ("api", "s")
+    );
     assert_eq!(got.proxy.unwrap().http.unwrap().expose(), "http://proxy:1");
-    assert!(loaded.inactive_keys.is_empty(), "{:?}", loaded.inactive_keys);
+    assert!(
+        loaded.inactive_keys.is_empty(),
+        "{:?}",
+        loaded.inactive_keys
+    );
 
     let yaml = loaded.to_yaml();
-    assert!(!yaml.contains("canary") && !yaml.contains("u:p@") && yaml.contains("audience: api"), "{yaml}");
+    assert!(
+        !yaml.contains("canary") && !yaml.contains("u:p@") && yaml.contains("audience: api"),
+        "{yaml}"
+    );
     assert_first_config_error(
         "scrape_configs:\n- job_name: j\n  oauth2: {client_id: me}\n",
         "3:11: oauth2 token_url must be configured",
@@ -652,7 +866,8 @@ fn oauth2_is_read_and_its_secrets_are_masked() {
 #[test]
 fn a_standalone_http_client_config_is_loaded() {
     let load = |text: &str| load_http_client(text, Path::new("/etc/p"), &|_| None);
-    let client = load("{basic_auth: {username: u, password_file: pw}, follow_redirects: false}").unwrap();
+    let client =
+        load("{basic_auth: {username: u, password_file: pw}, follow_redirects: false}").unwrap();
     assert!(
         matches!(client.auth, Auth::Basic { password: Source::File(file), .. } if file == Path::new("/etc/p/pw"))
     );
@@ -667,7 +882,12 @@ fn a_standalone_http_client_config_is_loaded() {
 fn proxy_from_environment_reads_the_proxy_variables() {
     let text = "scrape_configs:\n- job_name: j\n  proxy_from_environment: true\n";
     let proxy_with = |variables: &[(&str, &str)]| {
-        let env = |name: &str| variables.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned());
+        let env = |name: &str| {
+            variables
+                .iter()
+                .find(|(n, _)| *n == name)
+                .map(|(_, v)| (*v).to_owned())
+        };
         let loaded = load_config_from_str(text, "p.yml", Path::new("/"), &env).unwrap();
         assert!(loaded.inactive_keys.is_empty());
         loaded.scrape.jobs[0].http.proxy.clone()
@@ -682,7 +902,10 @@ fn proxy_from_environment_reads_the_proxy_variables() {
     .unwrap();
     assert!(got.of_environment);
     assert_eq!(got.http.unwrap().expose(), "proxy:3128");
-    assert_eq!((got.https.unwrap().expose(), got.no_proxy.as_str()), ("http://u:p@other", "a.org"));
+    assert_eq!(
+        (got.https.unwrap().expose(), got.no_proxy.as_str()),
+        ("http://u:p@other", "a.org")
+    );
 }
 
 #[test]
@@ -692,17 +915,37 @@ fn scraping_native_histograms_prefers_the_protobuf_protocol() {
     );
     assert!(got.scrape_native_histograms);
     assert_eq!(got.protocols, ScrapeProtocol::PROTOBUF_FIRST);
-    assert_eq!((got.native_histogram_bucket_limit, got.native_histogram_min_bucket_factor), (100, 1.1));
+    assert_eq!(
+        (
+            got.native_histogram_bucket_limit,
+            got.native_histogram_min_bucket_factor
+        ),
+        (100, 1.1)
+    );
 
-    let got = load_scrape_job("scrape_native_histograms: true\nscrape_protocols: [PrometheusText1.0.0]");
+    let got =
+        load_scrape_job("scrape_native_histograms: true\nscrape_protocols: [PrometheusText1.0.0]");
     assert_eq!(got.protocols, [ScrapeProtocol::PrometheusText1_0_0]);
 
     let loaded = load_valid_config(
         "global: {scrape_native_histograms: true, convert_classic_histograms_to_nhcb: true, always_scrape_classic_histograms: true}\nscrape_configs:\n- job_name: a\n- job_name: b\n  scrape_native_histograms: false\n",
     );
-    let [a, b] = loaded.scrape.jobs.as_slice() else { panic!("two jobs") };
-    assert!(a.scrape_native_histograms && a.convert_classic_histograms && a.always_scrape_classic_histograms);
-    assert_eq!((a.protocols.len(), b.protocols.len(), b.scrape_native_histograms), (5, 4, false));
+    let [a, b] = loaded.scrape.jobs.as_slice() else {
+        panic!("two jobs")
+    };
+    assert!(
+        a.scrape_native_histograms
+            && a.convert_classic_histograms
+            && a.always_scrape_classic_histograms
+    );
+    assert_eq!(
+        (
+            a.protocols.len(),
+            b.protocols.len(),
+            b.scrape_native_histograms
+        ),
+        (5, 4, false)
+    );
     assert!(loaded.inactive_keys.is_empty());
 }
 
@@ -751,7 +994,10 @@ fn fallback_receivers_and_delivery_modes_are_read() {
         (extras.fallback["pager"].as_slice(), extras.fallback_after),
         (&["mail".into(), "hook".into()][..], 90_000)
     );
-    assert_eq!(extras.no_duplicate.into_iter().collect::<Vec<_>>(), ["hook"]);
+    assert_eq!(
+        extras.no_duplicate.into_iter().collect::<Vec<_>>(),
+        ["hook"]
+    );
     assert_first_config_error(
         "isobar: {alerting: {fallback: {pager: []}}}",
         "1:39: \"pager\" lists no fallback receiver",
@@ -773,8 +1019,17 @@ fn unsupported_region_settings_load_and_are_listed_as_inactive() {
     );
 
     let regions = &loaded.isobar.regions;
-    assert!(regions.iter().filter_map(|region| region.label.as_deref()).eq(["a", "a", "c", "d"]));
+    assert!(
+        regions
+            .iter()
+            .filter_map(|region| region.label.as_deref())
+            .eq(["a", "a", "c", "d"])
+    );
     assert_eq!(regions[0].timeout, Duration::from_secs(30));
     let is_inactive = |key: &str| loaded.inactive_keys.iter().any(|line| line.ends_with(key));
-    assert!(is_inactive("region_label") && is_inactive("copies_of"), "{:?}", loaded.inactive_keys);
+    assert!(
+        is_inactive("region_label") && is_inactive("copies_of"),
+        "{:?}",
+        loaded.inactive_keys
+    );
 }

@@ -31,13 +31,21 @@ impl UiConfig {
         for pattern in &self.dashboards {
             match golang::glob::expand_file_glob(pattern) {
                 Ok(paths) if !paths.is_empty() => texts.extend(
-                    paths.iter().map(|path| (path.display().to_string(), crate::read_text_file(path))),
+                    paths
+                        .iter()
+                        .map(|path| (path.display().to_string(), crate::read_text_file(path))),
                 ),
                 Ok(_) => drop(texts.insert(pattern.clone(), Err("no file matches".into()))),
                 Err(error) => drop(texts.insert(pattern.clone(), Err(error.to_string()))),
             }
         }
-        texts.into_iter().map(|(source, text)| DashboardFile { source, text: text.map(Into::into) }).collect()
+        texts
+            .into_iter()
+            .map(|(source, text)| DashboardFile {
+                source,
+                text: text.map(Into::into),
+            })
+            .collect()
     }
 }
 
@@ -69,12 +77,21 @@ pub(crate) fn read_ui_config(block: &mut Section<'_>) -> UiConfig {
     let dashboards: Vec<String> = block
         .read_text_list("dashboards")
         .iter()
-        .map(|name| block.reader.resolve_path(name).to_string_lossy().into_owned())
+        .map(|name| {
+            block
+                .reader
+                .resolve_path(name)
+                .to_string_lossy()
+                .into_owned()
+        })
         .collect();
 
     let trace_url = block.read_text("trace_url");
     let is_valid = |url: &String| {
-        url.contains("{trace_id}") && ["http://", "https://"].iter().any(|scheme| url.starts_with(scheme))
+        url.contains("{trace_id}")
+            && ["http://", "https://"]
+                .iter()
+                .any(|scheme| url.starts_with(scheme))
     };
     if !trace_url.iter().all(is_valid) {
         block.report_validation_error(
@@ -84,10 +101,14 @@ pub(crate) fn read_ui_config(block: &mut Section<'_>) -> UiConfig {
     }
 
     let mut services = Vec::new();
-    block.read_subsections("services", "empty or null section in services", |mut entry| {
-        services.push(read_ui_service_metrics_config(&mut entry));
-        entry.into_effective_config()
-    });
+    block.read_subsections(
+        "services",
+        "empty or null section in services",
+        |mut entry| {
+            services.push(read_ui_service_metrics_config(&mut entry));
+            entry.into_effective_config()
+        },
+    );
     UiConfig {
         dashboards,
         config_maps: read_dashboard_config_maps(block),
@@ -117,7 +138,15 @@ fn read_ui_service_metrics_config(entry: &mut Section<'_>) -> ServiceMetrics {
                 format!("errors must be a selector such as {{result=\"failed\"}}: {error}"),
             )
         });
-        Some(format!("{{{}}}", matchers.ok()?.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")))
+        Some(format!(
+            "{{{}}}",
+            matchers
+                .ok()?
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>()
+                .join(", ")
+        ))
     });
 
     ServiceMetrics {
@@ -140,5 +169,9 @@ fn read_dashboard_config_maps(block: &mut Section<'_>) -> Option<DashboardConfig
     }
     let effective = section.into_effective_config();
     block.record_effective_value("dashboard_configmaps", effective);
-    Some(DashboardConfigMaps { access: access?, namespaces, selector })
+    Some(DashboardConfigMaps {
+        access: access?,
+        namespaces,
+        selector,
+    })
 }

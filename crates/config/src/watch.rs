@@ -51,10 +51,14 @@ pub fn config_fingerprint(path: &Path) -> Result<u64, String> {
 
     // A file with a syntax error still gets a fingerprint, so that it triggers a reload, which
     // reports the error.
-    let Ok(tree) = parse_yaml(&text) else { return Ok(hasher.finish()) };
+    let Ok(tree) = parse_yaml(&text) else {
+        return Ok(hasher.finish());
+    };
     let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
     let mut top = Section::new(&reader, &tree, "");
-    let names = ["rule_files", "scrape_config_files"].map(|key| top.read_raw_text_list(key)).concat();
+    let names = ["rule_files", "scrape_config_files"]
+        .map(|key| top.read_raw_text_list(key))
+        .concat();
     let mut patterns: Vec<PathBuf> = names.iter().map(|name| reader.resolve_path(name)).collect();
 
     if let Some(name) = top
@@ -72,19 +76,32 @@ pub fn config_fingerprint(path: &Path) -> Result<u64, String> {
         patterns.push(file);
     }
 
-    if let Some(mut federation) =
-        top.subsection("isobar").and_then(|mut block| block.subsection("federation"))
+    if let Some(mut federation) = top
+        .subsection("isobar")
+        .and_then(|mut block| block.subsection("federation"))
     {
         let files = ["rule_files", "slo_files"]
             .map(|key| crate::federation::read_global_rule_patterns(&mut federation, key));
-        patterns.extend(files.into_iter().flatten().map(|(pattern, _)| pattern.into()));
+        patterns.extend(
+            files
+                .into_iter()
+                .flatten()
+                .map(|(pattern, _)| pattern.into()),
+        );
     }
     if let Some(mut block) = top.subsection("isobar") {
-        patterns.extend(block.read_raw_text_list("slo_files").iter().map(|name| reader.resolve_path(name)));
+        patterns.extend(
+            block
+                .read_raw_text_list("slo_files")
+                .iter()
+                .map(|name| reader.resolve_path(name)),
+        );
     }
 
     for pattern in patterns {
-        for file in golang::glob::expand_file_glob(&pattern.to_string_lossy()).map_err(|e| e.to_string())? {
+        for file in
+            golang::glob::expand_file_glob(&pattern.to_string_lossy()).map_err(|e| e.to_string())?
+        {
             let content = std::fs::read(&file).map_err(|e| format!("{}: {e}", file.display()))?;
             for part in [file.as_os_str().as_encoded_bytes(), &content] {
                 hasher.write_usize(part.len());
@@ -114,7 +131,10 @@ mod tests {
             ("r.yml", "groups: []\n"),
             ("more1.yml", "scrape_configs: []\n"),
             ("more1.yml", "#\n"),
-            ("am.yml", "route: {receiver: a}\nreceivers: [{name: a}]\ntemplates: ['*.tmpl']\n"),
+            (
+                "am.yml",
+                "route: {receiver: a}\nreceivers: [{name: a}]\ntemplates: ['*.tmpl']\n",
+            ),
             ("a.tmpl", "x"),
             ("other", "x"),
         ] {
@@ -153,7 +173,10 @@ mod tests {
         std::fs::write(&path, "global: {}\n").unwrap();
         reloads.recv().await.unwrap();
         tokio::time::sleep(Duration::from_millis(350)).await;
-        assert!(reloads.try_recv().is_err(), "a failed reload is not retried until the next change");
+        assert!(
+            reloads.try_recv().is_err(),
+            "a failed reload is not retried until the next change"
+        );
         task.abort();
     }
 }

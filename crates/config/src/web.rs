@@ -1,8 +1,8 @@
 //! The web configuration file (`--web.config.file`) in exporter-toolkit's format, and the files
 //! that it refers to.
 //!
-//! Source: exporter-toolkit's `web/tls_config.go` and `docs/web-configuration.md`. `api::web` applies the values.
-//! Certificates and keys are read here, so that two loads can be compared.
+//! Source: exporter-toolkit's `web/tls_config.go` and `docs/web-configuration.md`. `api::web`
+//! applies the values. Certificates and keys are read here, so that two loads can be compared.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,7 +31,8 @@ const TLS_VERSIONS: [&str; 4] = ["TLS10", "TLS11", "TLS12", "TLS13"];
 /// certificate.
 pub fn load_web_config(path: &Path) -> Result<Web, ConfigError> {
     let file = path.to_string_lossy().into_owned();
-    let text = read_text_file(path).map_err(|message| ConfigError::without_line_position(&file, message))?;
+    let text = read_text_file(path)
+        .map_err(|message| ConfigError::without_line_position(&file, message))?;
     let dir = path.parent().unwrap_or(Path::new(""));
     let settings = parse_web_settings(&text, &file, dir)?;
     Web::new(settings).map_err(|message| ConfigError::without_line_position(&file, message))
@@ -39,19 +40,31 @@ pub fn load_web_config(path: &Path) -> Result<Web, ConfigError> {
 
 /// Parses the web settings in `text`. Relative paths are resolved against `dir`.
 fn parse_web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings, ConfigError> {
-    let error = |problems| ConfigError { file: file.to_owned(), problems };
+    let error = |problems| ConfigError {
+        file: file.to_owned(),
+        problems,
+    };
     let tree = parse_yaml(text).map_err(|problem| error(vec![problem]))?;
     let reader = Reader::new(dir, &|_| None);
     let mut top = Section::new(&reader, &tree, "");
 
-    let mut settings = WebSettings { tls: read_tls_server_config(&mut top), ..WebSettings::default() };
+    let mut settings = WebSettings {
+        tls: read_tls_server_config(&mut top),
+        ..WebSettings::default()
+    };
     read_http_server_config(&mut top, &mut settings);
 
     if let Some(mut users) = top.subsection("basic_auth_users") {
         for user in users.keys_matching(|_| true) {
-            let hash = users.read_secret(user).map(|hash| hash.expose().to_owned()).unwrap_or_default();
+            let hash = users
+                .read_secret(user)
+                .map(|hash| hash.expose().to_owned())
+                .unwrap_or_default();
             if let Err(reason) = validate_bcrypt_hash(&hash) {
-                users.report_validation_error(user, format!("basic_auth_users: user {user:?}: {reason}"));
+                users.report_validation_error(
+                    user,
+                    format!("basic_auth_users: user {user:?}: {reason}"),
+                );
             }
             settings.users.insert(user.to_owned(), hash);
         }
@@ -94,14 +107,22 @@ fn parse_web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings,
 fn read_tls_server_config(top: &mut Section<'_>) -> Option<TlsServerSettings> {
     let mut section = top.subsection("tls_server_config")?;
     let mut settings = TlsServerSettings::default();
-    let is_enabled =
-        ["cert", "cert_file", "key", "key_file", "client_ca", "client_ca_file", "client_auth_type"]
-            .iter()
-            .any(|key| section.has_value(key));
+    let is_enabled = [
+        "cert",
+        "cert_file",
+        "key",
+        "key_file",
+        "client_ca",
+        "client_ca_file",
+        "client_auth_type",
+    ]
+    .iter()
+    .any(|key| section.has_value(key));
 
     settings.cert = read_inline_or_file_pem(&mut section, "cert", "cert_file", "certificate");
     settings.key = read_inline_or_file_pem(&mut section, "key", "key_file", "key");
-    settings.client_ca = read_inline_or_file_pem(&mut section, "client_ca", "client_ca_file", "client CA");
+    settings.client_ca =
+        read_inline_or_file_pem(&mut section, "client_ca", "client_ca_file", "client CA");
     if is_enabled && settings.cert.is_empty() && !section.has_value("cert_file") {
         section.report_validation_error("", "missing one of cert or cert_file");
     }
@@ -109,7 +130,10 @@ fn read_tls_server_config(top: &mut Section<'_>) -> Option<TlsServerSettings> {
         section.report_validation_error("", "missing one of key or key_file");
     }
 
-    settings.client_auth = match section.read_enum_string("client_auth_type", &CLIENT_AUTH_TYPES).as_deref() {
+    settings.client_auth = match section
+        .read_enum_string("client_auth_type", &CLIENT_AUTH_TYPES)
+        .as_deref()
+    {
         Some("RequestClientCert") => ClientAuth::RequestClientCert,
         Some("RequireAnyClientCert" | "RequireClientCert") => ClientAuth::RequireAnyClientCert,
         Some("VerifyClientCertIfGiven") => ClientAuth::VerifyClientCertIfGiven,
@@ -120,26 +144,35 @@ fn read_tls_server_config(top: &mut Section<'_>) -> Option<TlsServerSettings> {
         settings.client_allowed_sans = Some(section.read_text_list("client_allowed_sans"));
     }
 
-    settings.min_version = read_tls_version(&mut section, "min_version").unwrap_or(settings.min_version);
-    settings.max_version = read_tls_version(&mut section, "max_version").unwrap_or(settings.max_version);
+    settings.min_version =
+        read_tls_version(&mut section, "min_version").unwrap_or(settings.min_version);
+    settings.max_version =
+        read_tls_version(&mut section, "max_version").unwrap_or(settings.max_version);
     settings.cipher_suites = section.read_text_list("cipher_suites");
-    if let Some(unknown) = settings.cipher_suites.iter().find(|name| !is_known_cipher_suite(name)) {
+    if let Some(unknown) = settings
+        .cipher_suites
+        .iter()
+        .find(|name| !is_known_cipher_suite(name))
+    {
         section.report_validation_error("cipher_suites", format!("unknown cipher: {unknown}"));
     }
     settings.curve_preferences = section.read_text_list("curve_preferences");
-    settings.prefer_server_cipher_suites = section.read_bool_or("prefer_server_cipher_suites", true);
+    settings.prefer_server_cipher_suites =
+        section.read_bool_or("prefer_server_cipher_suites", true);
 
     section.into_effective_config();
     is_enabled.then_some(settings)
 }
 
 fn read_tls_version(section: &mut Section<'_>, key: &str) -> Option<TlsVersion> {
-    Some(match section.read_enum_string(key, &TLS_VERSIONS)?.as_str() {
-        "TLS10" => TlsVersion::Tls10,
-        "TLS11" => TlsVersion::Tls11,
-        "TLS12" => TlsVersion::Tls12,
-        _ => TlsVersion::Tls13,
-    })
+    Some(
+        match section.read_enum_string(key, &TLS_VERSIONS)?.as_str() {
+            "TLS10" => TlsVersion::Tls10,
+            "TLS11" => TlsVersion::Tls11,
+            "TLS12" => TlsVersion::Tls12,
+            _ => TlsVersion::Tls13,
+        },
+    )
 }
 
 /// Returns the PEM text under `key`, or the content of the file that `file_key` names.
@@ -149,7 +182,9 @@ fn read_inline_or_file_pem(
     file_key: &str,
     purpose: &'static str,
 ) -> String {
-    let inline = section.read_secret(key).map(|text| text.expose().to_owned());
+    let inline = section
+        .read_secret(key)
+        .map(|text| text.expose().to_owned());
     let file = section.read_file_path(file_key, purpose);
     match (inline, file) {
         (Some(_), Some(_)) => {
@@ -175,9 +210,14 @@ fn read_inline_or_file_pem(
 }
 
 fn read_bearer_tokens(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
-    let Some(mut section) = isobar_block.subsection("bearer_tokens") else { return };
+    let Some(mut section) = isobar_block.subsection("bearer_tokens") else {
+        return;
+    };
     for name in section.keys_matching(|_| true) {
-        let text = section.read_raw_text(name).unwrap_or_default().to_ascii_lowercase();
+        let text = section
+            .read_raw_text(name)
+            .unwrap_or_default()
+            .to_ascii_lowercase();
         // Requiring the `sha256:` prefix keeps a hexadecimal token from being pasted in place of
         // its hash.
         let hash = text
@@ -187,25 +227,38 @@ fn read_bearer_tokens(isobar_block: &mut Section<'_>, settings: &mut WebSettings
         let problem = match hash {
             None => Some("must be sha256: and the 64 hexadecimal digits of the token's hash"),
             Some(_) if settings.has_user(name) => Some("has the name of another user"),
-            Some(hash) => {
-                settings.tokens.values().any(|other| other == hash).then_some("is the same as another token")
-            }
+            Some(hash) => settings
+                .tokens
+                .values()
+                .any(|other| other == hash)
+                .then_some("is the same as another token"),
         };
         if let Some(problem) = problem {
-            section.report_validation_error(name, format!("isobar.bearer_tokens: token {name:?} {problem}"));
+            section.report_validation_error(
+                name,
+                format!("isobar.bearer_tokens: token {name:?} {problem}"),
+            );
         }
 
-        settings.tokens.insert(name.to_owned(), hash.unwrap_or_default().to_owned());
+        settings
+            .tokens
+            .insert(name.to_owned(), hash.unwrap_or_default().to_owned());
     }
     section.into_effective_config();
 }
 
 fn read_user_roles(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
-    let Some(mut section) = isobar_block.subsection("user_roles") else { return };
+    let Some(mut section) = isobar_block.subsection("user_roles") else {
+        return;
+    };
     for user in section.keys_matching(|_| true) {
         let parse_role = |name: &String| Role::ALL.into_iter().find(|role| role.as_str() == name);
-        let roles: Vec<Role> =
-            section.read_text_list(user).iter().map(parse_role).collect::<Option<_>>().unwrap_or_default();
+        let roles: Vec<Role> = section
+            .read_text_list(user)
+            .iter()
+            .map(parse_role)
+            .collect::<Option<_>>()
+            .unwrap_or_default();
         if !settings.has_user(user) {
             section.report_validation_error(
                 user,
@@ -214,7 +267,9 @@ fn read_user_roles(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
         } else if roles.is_empty() {
             section.report_validation_error(
                 user,
-                format!("isobar.user_roles: the roles of {user:?} must be some of read, write and admin"),
+                format!(
+                    "isobar.user_roles: the roles of {user:?} must be some of read, write and admin"
+                ),
             );
         }
         settings.user_roles.insert(user.to_owned(), roles);
@@ -223,7 +278,9 @@ fn read_user_roles(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
 }
 
 fn read_user_tenants(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
-    let Some(mut section) = isobar_block.subsection("user_tenants") else { return };
+    let Some(mut section) = isobar_block.subsection("user_tenants") else {
+        return;
+    };
     for user in section.keys_matching(|_| true) {
         let names = section.read_text_list(user);
         if !settings.has_user(user) {
@@ -255,7 +312,9 @@ fn read_user_tenants(isobar_block: &mut Section<'_>, settings: &mut WebSettings)
 }
 
 fn read_http_server_config(top: &mut Section<'_>, settings: &mut WebSettings) {
-    let Some(mut section) = top.subsection("http_server_config") else { return };
+    let Some(mut section) = top.subsection("http_server_config") else {
+        return;
+    };
     settings.no_http2 = !section.read_bool_or("http2", true);
     if let Some(mut headers) = section.subsection("headers") {
         for name in headers.keys_matching(|_| true) {
@@ -277,8 +336,12 @@ fn read_http_server_config(top: &mut Section<'_>, settings: &mut WebSettings) {
 /// refers to.
 pub fn web_config_files(path: &Path) -> Vec<PathBuf> {
     let mut files = vec![path.to_owned()];
-    let Ok(text) = read_text_file(path) else { return files };
-    let Ok(tree) = parse_yaml(&text) else { return files };
+    let Ok(text) = read_text_file(path) else {
+        return files;
+    };
+    let Ok(tree) = parse_yaml(&text) else {
+        return files;
+    };
     let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
     let mut top = Section::new(&reader, &tree, "");
     if let Some(mut section) = top.subsection("tls_server_config") {
@@ -296,7 +359,8 @@ mod tests {
     use super::*;
 
     fn parse_test_web_settings(text: &str) -> Result<WebSettings, String> {
-        parse_web_settings(text, "web.yml", Path::new("/nowhere")).map_err(|error| error.to_string())
+        parse_web_settings(text, "web.yml", Path::new("/nowhere"))
+            .map_err(|error| error.to_string())
     }
 
     const HASH: &str = "$2y$10$QOauhQNbBCuQDKes6eFzPeMqBSjb7Mr5DUmpZ/VcEd00UAV/LDeSi";
@@ -314,19 +378,39 @@ mod tests {
 
         let settings = parse_test_web_settings(&text).unwrap();
         let tls = settings.tls.as_ref().unwrap();
-        assert_eq!((tls.cert.as_str(), tls.key.as_str(), tls.client_ca.as_str()), ("CERT", "KEY", "CA"));
+        assert_eq!(
+            (tls.cert.as_str(), tls.key.as_str(), tls.client_ca.as_str()),
+            ("CERT", "KEY", "CA")
+        );
         assert_eq!(tls.client_auth, ClientAuth::RequireAndVerifyClientCert);
-        assert_eq!(tls.client_allowed_sans.as_deref(), Some(["a.b".to_owned()].as_slice()));
-        assert_eq!((tls.min_version, tls.max_version), (TlsVersion::Tls13, TlsVersion::Tls13));
+        assert_eq!(
+            tls.client_allowed_sans.as_deref(),
+            Some(["a.b".to_owned()].as_slice())
+        );
+        assert_eq!(
+            (tls.min_version, tls.max_version),
+            (TlsVersion::Tls13, TlsVersion::Tls13)
+        );
         assert!(!tls.prefer_server_cipher_suites && settings.no_http2);
-        assert_eq!(settings.headers, [("X-Frame-Options".to_owned(), "deny".to_owned())]);
+        assert_eq!(
+            settings.headers,
+            [("X-Frame-Options".to_owned(), "deny".to_owned())]
+        );
         assert_eq!(settings.users["alice"], HASH);
-        let tenants: Vec<&str> = settings.user_tenants["alice"].iter().map(TenantId::as_str).collect();
+        let tenants: Vec<&str> = settings.user_tenants["alice"]
+            .iter()
+            .map(TenantId::as_str)
+            .collect();
         assert_eq!(tenants, ["team-a", "team-b"]);
         assert_eq!(settings.rate_limit, Some((Duration::from_millis(10), 5)));
 
         assert_eq!(parse_test_web_settings("").unwrap(), WebSettings::default());
-        assert!(parse_test_web_settings("tls_server_config: {min_version: TLS12}").unwrap().tls.is_none());
+        assert!(
+            parse_test_web_settings("tls_server_config: {min_version: TLS12}")
+                .unwrap()
+                .tls
+                .is_none()
+        );
         let debug = format!("{settings:?}");
         assert!(!debug.contains("KEY") && !debug.contains(HASH), "{debug}");
     }
@@ -334,20 +418,44 @@ mod tests {
     #[test]
     fn web_config_errors_have_a_position_and_leak_no_secret() {
         for (text, expected) in [
-            ("tls_server_config: {cert: x}", "web.yml:1:20: missing one of key or key_file"),
-            ("tls_server_config: {cert_file: no.pem, key: k}", "failed to read cert_file (/nowhere/no.pem)"),
-            ("tls_server_config: {client_auth_type: Maybe}", "client_auth_type"),
-            ("tls_server_config: {cipher_suites: [RC4]}", "unknown cipher: RC4"),
-            ("basic_auth_users: {bob: hunter2}", "user \"bob\": not a bcrypt hash"),
-            ("http_server_config: {headers: {Server: x}}", "HTTP header \"Server\" can not be configured"),
+            (
+                "tls_server_config: {cert: x}",
+                "web.yml:1:20: missing one of key or key_file",
+            ),
+            (
+                "tls_server_config: {cert_file: no.pem, key: k}",
+                "failed to read cert_file (/nowhere/no.pem)",
+            ),
+            (
+                "tls_server_config: {client_auth_type: Maybe}",
+                "client_auth_type",
+            ),
+            (
+                "tls_server_config: {cipher_suites: [RC4]}",
+                "unknown cipher: RC4",
+            ),
+            (
+                "basic_auth_users: {bob: hunter2}",
+                "user \"bob\": not a bcrypt hash",
+            ),
+            (
+                "http_server_config: {headers: {Server: x}}",
+                "HTTP header \"Server\" can not be configured",
+            ),
             ("rate_limit: {interval: 1s}", "burst must be at least 1"),
             ("basic_auth: {}", "field basic_auth not found"),
             (
                 "isobar: {user_tenants: {bob: [a]}}",
                 "isobar.user_tenants: basic_auth_users has no user \"bob\"",
             ),
-            ("isobar: {user_tenants: {bob: []}}", "user \"bob\" needs at least one tenant"),
-            ("isobar: {user_tenants: {bob: [a/b]}}", "tenant \"a/b\" of user \"bob\""),
+            (
+                "isobar: {user_tenants: {bob: []}}",
+                "user \"bob\" needs at least one tenant",
+            ),
+            (
+                "isobar: {user_tenants: {bob: [a/b]}}",
+                "tenant \"a/b\" of user \"bob\"",
+            ),
             ("isobar: {tenants: {}}", "field tenants not found"),
         ] {
             let error = parse_test_web_settings(text).unwrap_err();
@@ -355,10 +463,14 @@ mod tests {
             assert!(!error.contains("hunter2"), "{error}");
         }
 
-        let rejection =
-            Web::new(parse_test_web_settings("tls_server_config: {cert: x, key: hunter2}").unwrap())
-                .unwrap_err();
-        assert!(rejection.contains("no certificate in PEM") && !rejection.contains("hunter2"), "{rejection}");
+        let rejection = Web::new(
+            parse_test_web_settings("tls_server_config: {cert: x, key: hunter2}").unwrap(),
+        )
+        .unwrap_err();
+        assert!(
+            rejection.contains("no certificate in PEM") && !rejection.contains("hunter2"),
+            "{rejection}"
+        );
     }
 
     #[test]
@@ -379,7 +491,10 @@ mod tests {
             let error = parse_web_settings(&format!("isobar: {{{block}}}"), "f", Path::new(""))
                 .unwrap_err()
                 .to_string();
-            assert!(error.contains(expected) && !error.contains(&hash), "{error}");
+            assert!(
+                error.contains(expected) && !error.contains(&hash),
+                "{error}"
+            );
         }
     }
 }

@@ -9,7 +9,10 @@ pub fn is_loopback_host(host: &str) -> bool {
 
 /// Whether `address`, with or without a port, is a loopback address.
 pub fn is_loopback_address(address: &str) -> bool {
-    is_loopback_host(address) || address.rsplit_once(':').is_some_and(|(host, _)| is_loopback_host(host))
+    is_loopback_host(address)
+        || address
+            .rsplit_once(':')
+            .is_some_and(|(host, _)| is_loopback_host(host))
 }
 
 /// Validates a target address. Like Prometheus, rejects addresses with a slash, which are usually

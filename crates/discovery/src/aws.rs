@@ -18,17 +18,31 @@ struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    async fn authenticate(api: &'a Api, account: &Account, service: &'static str) -> Result<Self, ApiError> {
-        Ok(Self { api, service, credentials: account.discovery_credentials(api, service).await? })
+    async fn authenticate(
+        api: &'a Api,
+        account: &Account,
+        service: &'static str,
+    ) -> Result<Self, ApiError> {
+        Ok(Self {
+            api,
+            service,
+            credentials: account.discovery_credentials(api, service).await?,
+        })
     }
 
     /// Posts `fields` as a signed form to the AWS service and parses its XML response.
     async fn post_form(&self, fields: &[(&str, &str)]) -> Result<Value, ApiError> {
         let form = encode_url_query_string(fields.iter().copied());
-        let body =
-            self.send_signed_request("application/x-www-form-urlencoded; charset=utf-8", None, form).await?;
-        xml::parse_xml_to_json(&String::from_utf8_lossy(&body))
-            .map_err(|reason| ApiError::from_message(format!("{}: {reason}", self.credentials.endpoint)))
+        let body = self
+            .send_signed_request(
+                "application/x-www-form-urlencoded; charset=utf-8",
+                None,
+                form,
+            )
+            .await?;
+        xml::parse_xml_to_json(&String::from_utf8_lossy(&body)).map_err(|reason| {
+            ApiError::from_message(format!("{}: {reason}", self.credentials.endpoint))
+        })
     }
 
     async fn send_signed_request(
@@ -37,11 +51,20 @@ impl<'a> Session<'a> {
         target: Option<&str>,
         body: String,
     ) -> Result<Vec<u8>, ApiError> {
-        let mut request = Request::post(format!("{}/", self.credentials.endpoint), content_type, body);
+        let mut request = Request::post(
+            format!("{}/", self.credentials.endpoint),
+            content_type,
+            body,
+        );
         if let Some(target) = target {
             request = request.with_header("x-amz-target", target)?;
         }
-        let request = request.with_aws_signature(&self.credentials, self.service, self.api.now_ms())?;
-        Ok(retry::send_discovery_request_with_retries(self.api, request).await?.body)
+        let request =
+            request.with_aws_signature(&self.credentials, self.service, self.api.now_ms())?;
+        Ok(
+            retry::send_discovery_request_with_retries(self.api, request)
+                .await?
+                .body,
+        )
     }
 }

@@ -2,7 +2,9 @@
 //! `discovery/azure/azure.go`.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use http_client::api::{Api, ApiError, Request, json_scalar_to_string, parse_json_response, percent_encode};
+use http_client::api::{
+    Api, ApiError, Request, json_scalar_to_string, parse_json_response, percent_encode,
+};
 use http_client::auth::azure::{AzureAd, Cloud, Credential};
 use http_client::auth::environment::Environment;
 use http_client::{Secret, Url};
@@ -62,7 +64,12 @@ struct Machine {
 
 impl Azure {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let token = self.azure_ad_config().access_token(api).await?.expose().to_owned();
+        let token = self
+            .azure_ad_config()
+            .access_token(api)
+            .await?
+            .expose()
+            .to_owned();
 
         let mut machines: Vec<Machine> = Vec::new();
         let group_path = match self.resource_group.as_str() {
@@ -75,10 +82,17 @@ impl Azure {
         );
 
         for value in self
-            .list_all_pages(api, &token, &format!("{compute_path}/virtualMachines?{COMPUTE_API_VERSION}"))
+            .list_all_pages(
+                api,
+                &token,
+                &format!("{compute_path}/virtualMachines?{COMPUTE_API_VERSION}"),
+            )
             .await?
         {
-            machines.push(Machine { value, scale_set: String::new() });
+            machines.push(Machine {
+                value,
+                scale_set: String::new(),
+            });
         }
         for set in self
             .list_all_pages(
@@ -88,25 +102,45 @@ impl Azure {
             )
             .await?
         {
-            let path = format!("{}/virtualMachines?{COMPUTE_API_VERSION}", json_scalar_to_string(&set["id"]));
+            let path = format!(
+                "{}/virtualMachines?{COMPUTE_API_VERSION}",
+                json_scalar_to_string(&set["id"])
+            );
             for value in self.list_all_pages(api, &token, &path).await? {
-                machines.push(Machine { value, scale_set: json_scalar_to_string(&set["name"]) });
+                machines.push(Machine {
+                    value,
+                    scale_set: json_scalar_to_string(&set["name"]),
+                });
             }
         }
 
         let token = &token;
-        let target = |machine: Machine| async move { self.fetch_target(api, token, &machine).await };
-        let targets: Vec<Option<TargetGroup>> =
-            stream::iter(machines).map(target).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
+        let target =
+            |machine: Machine| async move { self.fetch_target(api, token, &machine).await };
+        let targets: Vec<Option<TargetGroup>> = stream::iter(machines)
+            .map(target)
+            .buffered(MAX_CONCURRENT_REQUESTS)
+            .try_collect()
+            .await?;
         Ok(targets.into_iter().flatten().collect())
     }
 
     async fn get_json(&self, api: &Api, token: &str, url: &str) -> Result<Value, ApiError> {
         let request = Request::get(url).with_header("authorization", &format!("Bearer {token}"))?;
-        parse_json_response(url, &retry::send_discovery_request_with_retries(api, request).await?.body)
+        parse_json_response(
+            url,
+            &retry::send_discovery_request_with_retries(api, request)
+                .await?
+                .body,
+        )
     }
 
-    async fn list_all_pages(&self, api: &Api, token: &str, path: &str) -> Result<Vec<Value>, ApiError> {
+    async fn list_all_pages(
+        &self,
+        api: &Api,
+        token: &str,
+        path: &str,
+    ) -> Result<Vec<Value>, ApiError> {
         let mut items = Vec::new();
         let mut url = format!("{}{path}", self.cloud.manager);
         while !url.is_empty() {
@@ -137,9 +171,16 @@ impl Azure {
         for interface in interfaces.into_iter().flatten() {
             // The network interfaces of a scale set are its sub-resources, which support only the
             // older API version.
-            let version = if machine.scale_set.is_empty() { "2024-05-01" } else { "2018-10-01" };
+            let version = if machine.scale_set.is_empty() {
+                "2024-05-01"
+            } else {
+                "2018-10-01"
+            };
             let id = json_scalar_to_string(&interface["id"]);
-            let url = format!("{}{id}?api-version={version}&{EXPAND_PUBLIC_IP}", self.cloud.manager);
+            let url = format!(
+                "{}{id}?api-version={version}&{EXPAND_PUBLIC_IP}",
+                self.cloud.manager
+            );
             let interface = match self.get_json(api, token, &url).await {
                 Err(error) if error.status() == Some(404) => return Ok(None),
                 outcome => outcome?,
@@ -152,7 +193,8 @@ impl Azure {
                 Some(true) => {
                     let ip = &properties["ipConfigurations"][0]["properties"];
                     let private = json_scalar_to_string(&ip["privateIPAddress"]);
-                    let public = json_scalar_to_string(&ip["publicIPAddress"]["properties"]["ipAddress"]);
+                    let public =
+                        json_scalar_to_string(&ip["publicIPAddress"]["properties"]["ipAddress"]);
                     if private.is_empty() {
                         let name = json_scalar_to_string(&value["name"]);
                         return Err(ApiError::from_message(format!(
@@ -161,8 +203,12 @@ impl Azure {
                     }
 
                     let mut labels = self.machine_labels(machine);
-                    labels.set("machine_public_ip", public).set("machine_private_ip", &*private);
-                    return Ok(Some(labels.into_target_group(join_host_port(&private, self.port), "Azure")));
+                    labels
+                        .set("machine_public_ip", public)
+                        .set("machine_private_ip", &*private);
+                    return Ok(Some(
+                        labels.into_target_group(join_host_port(&private, self.port), "Azure"),
+                    ));
                 }
                 _ => {}
             }
@@ -173,7 +219,9 @@ impl Azure {
     fn machine_labels(&self, machine: &Machine) -> MetaLabels {
         let Machine { value, scale_set } = machine;
         let id = json_scalar_to_string(&value["id"]);
-        let mut parts = id.split('/').skip_while(|part| !part.eq_ignore_ascii_case("resourceGroups"));
+        let mut parts = id
+            .split('/')
+            .skip_while(|part| !part.eq_ignore_ascii_case("resourceGroups"));
 
         let mut labels = MetaLabels::new("__meta_azure_");
         labels
@@ -187,8 +235,14 @@ impl Azure {
                     ("machine_id", "/id"),
                     ("machine_name", "/name"),
                     ("machine_location", "/location"),
-                    ("machine_computer_name", "/properties/osProfile/computerName"),
-                    ("machine_os_type", "/properties/storageProfile/osDisk/osType"),
+                    (
+                        "machine_computer_name",
+                        "/properties/osProfile/computerName",
+                    ),
+                    (
+                        "machine_os_type",
+                        "/properties/storageProfile/osDisk/osType",
+                    ),
                     ("machine_size", "/properties/hardwareProfile/vmSize"),
                 ],
             )

@@ -1,15 +1,20 @@
-//! Services of a Consul catalog (`consul_sd_configs`). A service whose request fails keeps its targets.
+//! Services of a Consul catalog (`consul_sd_configs`). A service whose request fails keeps its
+//! targets.
 //!
 //! Source: upstream `discovery/consul/consul.go`, for the label names and the requests per service.
 
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, stream};
-use http_client::api::{Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode};
+use http_client::api::{
+    Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode,
+};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings};
+use crate::meta_labels::{
+    MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
+};
 use crate::refresh::TargetsByQuery;
 
 /// The number of Consul services that are queried concurrently.
@@ -37,7 +42,10 @@ pub struct Consul {
 }
 
 impl Consul {
-    pub(crate) async fn fetch_targets_by_service(&self, api: &Api) -> Result<TargetsByQuery, ApiError> {
+    pub(crate) async fn fetch_targets_by_service(
+        &self,
+        api: &Api,
+    ) -> Result<TargetsByQuery, ApiError> {
         let fetch = |name: String| async move {
             let outcome = self.fetch_instances(api, &name).await;
             (name, outcome)
@@ -55,8 +63,11 @@ impl Consul {
             return Ok(self.services.clone());
         }
 
-        let url =
-            format!("{}/v1/catalog/services?{}", self.server, self.build_query_string(&[], &self.filter));
+        let url = format!(
+            "{}/v1/catalog/services?{}",
+            self.server,
+            self.build_query_string(&[], &self.filter)
+        );
         let catalog: BTreeMap<String, Option<Vec<String>>> = api.get_json(&url).await?;
         let select = |(name, tags): (String, Option<Vec<String>>)| {
             let tags = tags.unwrap_or_default();
@@ -68,19 +79,35 @@ impl Consul {
 
     async fn fetch_instances(&self, api: &Api, name: &str) -> Result<Vec<TargetGroup>, ApiError> {
         let query = self.build_query_string(&self.tags, &self.health_filter);
-        let url = format!("{}/v1/health/service/{}?{query}", self.server, percent_encode(name));
+        let url = format!(
+            "{}/v1/health/service/{}?{query}",
+            self.server,
+            percent_encode(name)
+        );
         let instances: Vec<Value> = api.get_json(&url).await?;
-        Ok(instances.iter().map(|instance| self.build_target(name, instance)).collect())
+        Ok(instances
+            .iter()
+            .map(|instance| self.build_target(name, instance))
+            .collect())
     }
 
     fn build_query_string(&self, tags: &[String], filter: &str) -> String {
-        let nodes: Vec<String> =
-            self.node_meta.iter().map(|(name, value)| format!("{name}:{value}")).collect();
-        let options = self.options.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let nodes: Vec<String> = self
+            .node_meta
+            .iter()
+            .map(|(name, value)| format!("{name}:{value}"))
+            .collect();
+        let options = self
+            .options
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str()));
         let tags = tags.iter().map(|tag| ("tag", tag.as_str()));
         let nodes = nodes.iter().map(|node| ("node-meta", node.as_str()));
         encode_url_query_string(
-            options.chain(tags).chain(nodes).chain((!filter.is_empty()).then_some(("filter", filter))),
+            options
+                .chain(tags)
+                .chain(nodes)
+                .chain((!filter.is_empty()).then_some(("filter", filter))),
         )
     }
 
@@ -106,7 +133,10 @@ impl Consul {
             .set("service", name)
             .set(
                 "tags",
-                join_with_enclosing_separators(&json_array_to_strings(&service["Tags"]), &self.tag_separator),
+                join_with_enclosing_separators(
+                    &json_array_to_strings(&service["Tags"]),
+                    &self.tag_separator,
+                ),
             )
             .set("health", aggregate_health(&instance["Checks"]))
             .set_labels_from_json_map("metadata_", &node["Meta"])
@@ -119,7 +149,10 @@ impl Consul {
         } else {
             service_address
         };
-        labels.into_target_group(join_host_port(&address, json_scalar_to_string(&service["Port"])), name)
+        labels.into_target_group(
+            join_host_port(&address, json_scalar_to_string(&service["Port"])),
+            name,
+        )
     }
 }
 
@@ -134,7 +167,13 @@ fn aggregate_health(checks: &Value) -> &'static str {
             _ => 0,
         }
     };
-    let worst = checks.as_array().into_iter().flatten().map(rank).max().unwrap_or(0);
+    let worst = checks
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(rank)
+        .max()
+        .unwrap_or(0);
     ["passing", "warning", "critical", "maintenance"][worst]
 }
 
@@ -172,7 +211,10 @@ mod tests {
     #[tokio::test]
     async fn all_consul_services_are_discovered_and_a_failing_one_is_reported() {
         let server = start_mock_service(&[
-            ("/v1/catalog/services?dc=dc1&stale=", r#"{"web": ["a"], "bad": [], "none": null}"#),
+            (
+                "/v1/catalog/services?dc=dc1&stale=",
+                r#"{"web": ["a"], "bad": [], "none": null}"#,
+            ),
             ("/v1/health/service/web?dc=dc1&stale=", WEB),
             ("/v1/health/service/none?dc=dc1&stale=", "[]"),
         ])
@@ -180,7 +222,10 @@ mod tests {
 
         let got = discover_and_format_targets(Kind::Consul(consul_config(server.url("")))).await;
         let (bad, rest) = got.split_once('\n').unwrap();
-        assert!(bad.contains("/v1/health/service/bad") && bad.contains("404"), "{bad}");
+        assert!(
+            bad.contains("/v1/health/service/bad") && bad.contains("404"),
+            "{bad}"
+        );
         assert_eq!(
             rest,
             "10.0.1.1:80 consul_address=10.0.0.1 consul_dc=dc1 consul_health=warning consul_metadata_rack_no=7 \
@@ -199,7 +244,10 @@ mod tests {
                 "/v1/catalog/services?dc=dc1&stale=&node-meta=rack%3A7&filter=a%20%3D%3D%20b",
                 r#"{"web": ["a", "b"], "other": ["b"], "half": ["a"]}"#,
             ),
-            ("/v1/health/service/web?dc=dc1&stale=&tag=a&tag=b&node-meta=rack%3A7&filter=c", "[]"),
+            (
+                "/v1/health/service/web?dc=dc1&stale=&tag=a&tag=b&node-meta=rack%3A7&filter=c",
+                "[]",
+            ),
         ])
         .await;
 

@@ -20,14 +20,21 @@ pub struct Context {
 impl Context {
     /// Creates the context and registers the discovery metrics in `registry`.
     pub fn new(client: ClientContext, registry: &mut Registry) -> Self {
-        Self { client, metrics: Metrics::new(registry), clusters: Arc::default() }
+        Self {
+            client,
+            metrics: Metrics::new(registry),
+            clusters: Arc::default(),
+        }
     }
 
     #[cfg(test)]
     pub(crate) fn for_tests() -> Self {
         let budget = Arc::new(http_client::BodyBudget::new(1 << 20));
         Self::new(
-            ClientContext { connection: http_client::test_server::test_connection_context(), budget },
+            ClientContext {
+                connection: http_client::test_server::test_connection_context(),
+                budget,
+            },
             &mut Registry::default(),
         )
     }

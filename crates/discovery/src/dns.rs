@@ -66,7 +66,9 @@ impl Dns {
             Record::A(ip) => join_host_port(&ip.to_string(), self.port),
             Record::Aaaa(ip) => join_host_port(&ip.to_string(), self.port),
             Record::Srv { target, port } => {
-                labels.set("srv_record_target", target).set("srv_record_port", port.to_string());
+                labels
+                    .set("srv_record_target", target)
+                    .set("srv_record_port", port.to_string());
                 join_host_port(&host(target), port)
             }
             Record::Mx(target) => {

@@ -1,5 +1,5 @@
-//! Containers of a Docker daemon (`docker_sd_configs`), and the services, tasks and nodes of a swarm
-//! (`dockerswarm_sd_configs`, in `swarm`).
+//! Containers of a Docker daemon (`docker_sd_configs`), and the services, tasks and nodes of a
+//! swarm (`dockerswarm_sd_configs`, in `swarm`).
 //!
 //! Source: upstream `discovery/moby`.
 
@@ -52,19 +52,28 @@ async fn fetch_docker_objects(
 ) -> Result<Vec<Value>, ApiError> {
     let mut filter_map: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
     for filter in filters {
-        let values = filter.values.iter().map(|value| (value.clone(), Value::Bool(true)));
+        let values = filter
+            .values
+            .iter()
+            .map(|value| (value.clone(), Value::Bool(true)));
         filter_map.entry(&filter.name).or_default().extend(values);
     }
 
     let path = match filter_map.is_empty() {
         true => path.to_owned(),
-        false => format!("{path}?filters={}", percent_encode(&json!(filter_map).to_string())),
+        false => format!(
+            "{path}?filters={}",
+            percent_encode(&json!(filter_map).to_string())
+        ),
     };
 
     let host = host.expose().trim_end_matches('/');
     match host.strip_prefix("unix://") {
         Some(file) => socket::fetch_json_over_unix_socket(file, &path).await,
-        None => api.get_json(&format!("{}{path}", host.replacen("tcp://", "http://", 1))).await,
+        None => {
+            api.get_json(&format!("{}{path}", host.replacen("tcp://", "http://", 1)))
+                .await
+        }
     }
 }
 
@@ -81,7 +90,11 @@ async fn fetch_network_labels(
         labels
             .set_labels_from_json_pointers(
                 network,
-                &[("network_id", "/Id"), ("network_name", "/Name"), ("network_scope", "/Scope")],
+                &[
+                    ("network_id", "/Id"),
+                    ("network_name", "/Name"),
+                    ("network_scope", "/Scope"),
+                ],
             )
             .set("network_internal", flag("Internal"))
             .set("network_ingress", flag("Ingress"))
@@ -92,13 +105,22 @@ async fn fetch_network_labels(
 }
 
 impl Docker {
-    pub(crate) async fn fetch_container_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let containers = fetch_docker_objects(api, &self.host, "/containers/json", &self.filters).await?;
+    pub(crate) async fn fetch_container_targets(
+        &self,
+        api: &Api,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
+        let containers =
+            fetch_docker_objects(api, &self.host, "/containers/json", &self.filters).await?;
         let networks = fetch_network_labels(api, &self.host, "__meta_docker_").await?;
-        let by_id: BTreeMap<String, &Value> =
-            containers.iter().map(|container| (json_scalar_to_string(&container["Id"]), container)).collect();
+        let by_id: BTreeMap<String, &Value> = containers
+            .iter()
+            .map(|container| (json_scalar_to_string(&container["Id"]), container))
+            .collect();
         let mut targets = Vec::new();
-        for container in containers.iter().filter(|container| !container["Names"][0].is_null()) {
+        for container in containers
+            .iter()
+            .filter(|container| !container["Names"][0].is_null())
+        {
             for network in self.attached_networks(container, &by_id) {
                 self.add_container_targets(container, network, &networks, &mut targets);
             }
@@ -114,7 +136,10 @@ impl Docker {
     ) -> Vec<&'a Value> {
         let mut owner = container;
         let mut hops = 0;
-        while owner["NetworkSettings"]["Networks"].as_object().is_none_or(Map::is_empty) {
+        while owner["NetworkSettings"]["Networks"]
+            .as_object()
+            .is_none_or(Map::is_empty)
+        {
             let mode = json_scalar_to_string(&owner["HostConfig"]["NetworkMode"]);
             let next = mode.strip_prefix("container:").and_then(|id| by_id.get(id));
             hops += 1;
@@ -126,9 +151,13 @@ impl Docker {
             }
         }
 
-        let networks = owner["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-        let mut networks: Vec<(&String, &Value)> =
-            networks.filter(|(_, network)| network.is_object()).collect();
+        let networks = owner["NetworkSettings"]["Networks"]
+            .as_object()
+            .into_iter()
+            .flatten();
+        let mut networks: Vec<(&String, &Value)> = networks
+            .filter(|(_, network)| network.is_object())
+            .collect();
         networks.sort_by_key(|(name, _)| *name);
         if self.match_first_network {
             networks.truncate(1);
@@ -158,7 +187,11 @@ impl Docker {
             .set_labels_from_json_map("container_label_", &container["Labels"]);
 
         let v4 = json_scalar_to_string(&attachment["IPAddress"]);
-        let ip = if v4.is_empty() { json_scalar_to_string(&attachment["GlobalIPv6Address"]) } else { v4 };
+        let ip = if v4.is_empty() {
+            json_scalar_to_string(&attachment["GlobalIPv6Address"])
+        } else {
+            v4
+        };
         common.set("network_ip", &*ip);
         if let Some(network) = networks.get(&json_scalar_to_string(&attachment["NetworkID"])) {
             common.merge_labels_from(network);
@@ -212,7 +245,10 @@ mod tests {
         r#"[{"Id": "n1", "Name": "a", "Scope": "local", "Internal": true, "Labels": {"k": "v"}}]"#;
     const PAGES: &[(&str, &str)] = &[
         ("/containers/json", CONTAINERS),
-        ("/containers/json?filters=%7B%22name%22%3A%7B%22a%22%3Atrue%2C%22b%22%3Atrue%7D%7D", "[]"),
+        (
+            "/containers/json?filters=%7B%22name%22%3A%7B%22a%22%3Atrue%2C%22b%22%3Atrue%7D%7D",
+            "[]",
+        ),
         ("/networks", NETWORKS),
     ];
 
@@ -220,7 +256,10 @@ mod tests {
     async fn docker_discovery_yields_a_target_per_container_port_and_network() {
         let server = start_mock_service(PAGES).await;
         let host = Secret::new(format!("tcp://{}", server.host_and_port()));
-        let docker = Docker { host, ..Docker::default() };
+        let docker = Docker {
+            host,
+            ..Docker::default()
+        };
 
         let network = "docker_network_id=n1 docker_network_ingress=false docker_network_internal=true \
                        docker_network_ip=10.1.0.1 docker_network_label_k=v docker_network_name=a docker_network_scope=local";
@@ -236,14 +275,29 @@ mod tests {
             "localhost docker_container_id=c3 docker_container_name=/host docker_container_network_mode=host\n".into(),
         ];
 
-        assert_eq!(discover_and_format_targets(Kind::Docker(docker.clone())).await, want.concat());
-        let all_networks = Docker { match_first_network: false, ..docker.clone() };
         assert_eq!(
-            discover_and_format_targets(Kind::Docker(all_networks)).await.matches("10.2.0.1:").count(),
+            discover_and_format_targets(Kind::Docker(docker.clone())).await,
+            want.concat()
+        );
+        let all_networks = Docker {
+            match_first_network: false,
+            ..docker.clone()
+        };
+        assert_eq!(
+            discover_and_format_targets(Kind::Docker(all_networks))
+                .await
+                .matches("10.2.0.1:")
+                .count(),
             3
         );
 
-        let filters = vec![Filter { name: "name".into(), values: vec!["a".into(), "b".into()] }];
-        assert_eq!(discover_and_format_targets(Kind::Docker(Docker { filters, ..docker })).await, "");
+        let filters = vec![Filter {
+            name: "name".into(),
+            values: vec!["a".into(), "b".into()],
+        }];
+        assert_eq!(
+            discover_and_format_targets(Kind::Docker(Docker { filters, ..docker })).await,
+            ""
+        );
     }
 }

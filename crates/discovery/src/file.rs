@@ -29,14 +29,20 @@ pub(crate) struct FileSource {
 
 impl FileSource {
     pub(crate) fn new(patterns: Vec<String>, refresh_interval: Duration, errors: Counter) -> Self {
-        Self { patterns, refresh_interval, files: BTreeMap::new(), errors }
+        Self {
+            patterns,
+            refresh_interval,
+            files: BTreeMap::new(),
+            errors,
+        }
     }
 
     /// Sends the target groups immediately and then after each change of the files. Runs until it
     /// is cancelled.
     pub(crate) async fn run(mut self, sender: &Sender) {
-        let mut poll =
-            tokio::time::interval(POLL_INTERVAL.min(self.refresh_interval.max(Duration::from_millis(100))));
+        let mut poll = tokio::time::interval(
+            POLL_INTERVAL.min(self.refresh_interval.max(Duration::from_millis(100))),
+        );
         let mut since_refresh = Duration::ZERO;
         let mut is_first = true;
 
@@ -52,7 +58,9 @@ impl FileSource {
                 let changed = self.reload_files(reload_all);
                 (self, changed)
             });
-            let Ok((source, changed)) = read.await else { return };
+            let Ok((source, changed)) = read.await else {
+                return;
+            };
             self = source;
 
             if changed || is_first {
@@ -82,7 +90,8 @@ impl FileSource {
         let mut changed = self.files.len() != count_before;
 
         for path in paths {
-            let version = std::fs::metadata(&path).map_or((None, 0), |m| (m.modified().ok(), m.len()));
+            let version =
+                std::fs::metadata(&path).map_or((None, 0), |m| (m.modified().ok(), m.len()));
             let cached = self.files.get(&path);
             if !reload_all && cached.is_some_and(|(old, _)| *old == version) {
                 continue;
@@ -90,8 +99,11 @@ impl FileSource {
 
             match read_target_groups_file(&path) {
                 Ok(groups) => {
-                    let groups =
-                        label_target_groups_with_origin(groups, "__meta_filepath", &path.to_string_lossy());
+                    let groups = label_target_groups_with_origin(
+                        groups,
+                        "__meta_filepath",
+                        &path.to_string_lossy(),
+                    );
                     changed |= cached.is_none_or(|(_, old)| *old != groups);
                     self.files.insert(path, (version, groups));
                 }
@@ -107,7 +119,10 @@ impl FileSource {
     }
 
     fn all_groups(&self) -> Vec<TargetGroup> {
-        self.files.values().flat_map(|(_, groups)| groups.iter().cloned()).collect()
+        self.files
+            .values()
+            .flat_map(|(_, groups)| groups.iter().cloned())
+            .collect()
     }
 }
 
@@ -121,9 +136,15 @@ mod tests {
         let path = |name: &str| dir.path().join(name);
         let write = |name: &str, text: &str| std::fs::write(path(name), text).unwrap();
         let pattern = format!("{}/*.json", dir.path().display());
-        let mut source = FileSource::new(vec![pattern], Duration::from_secs(60), Counter::default());
+        let mut source =
+            FileSource::new(vec![pattern], Duration::from_secs(60), Counter::default());
         let targets = |source: &FileSource| {
-            source.all_groups().iter().flat_map(|g| g.targets.clone()).collect::<Vec<_>>().join(" ")
+            source
+                .all_groups()
+                .iter()
+                .flat_map(|g| g.targets.clone())
+                .collect::<Vec<_>>()
+                .join(" ")
         };
 
         assert!(!source.reload_files(true));
@@ -131,7 +152,10 @@ mod tests {
         write("b.json", r#"[{"targets": ["b"]}]"#);
         assert!(source.reload_files(false));
         assert_eq!(targets(&source), "a b");
-        assert_eq!(&source.all_groups()[0].labels["__meta_filepath"], path("a.json").to_str().unwrap());
+        assert_eq!(
+            &source.all_groups()[0].labels["__meta_filepath"],
+            path("a.json").to_str().unwrap()
+        );
         assert!(!source.reload_files(false));
         assert!(!source.reload_files(true));
 

@@ -1,4 +1,5 @@
-//! Virtual machines of Google Compute Engine (`gce_sd_configs`). Source: upstream `discovery/gce/gce.go`.
+//! Virtual machines of Google Compute Engine (`gce_sd_configs`). Source: upstream
+//! `discovery/gce/gce.go`.
 
 use http_client::api::{
     Api, ApiError, Request, encode_url_query_string, json_scalar_to_string, percent_encode,
@@ -47,8 +48,11 @@ impl Gce {
     }
 
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let identity =
-            GoogleIam { credentials_file: None, scope: SCOPE, environment: self.environment.clone() };
+        let identity = GoogleIam {
+            credentials_file: None,
+            scope: SCOPE,
+            environment: self.environment.clone(),
+        };
         let (token, quota_project) = identity.access_token(api).await?;
 
         let url = format!(
@@ -62,16 +66,19 @@ impl Gce {
         let mut next_token = String::new();
         loop {
             let options = [("filter", &*self.filter), ("pageToken", &*next_token)];
-            let options = encode_url_query_string(options.into_iter().filter(|(_, value)| !value.is_empty()));
+            let options =
+                encode_url_query_string(options.into_iter().filter(|(_, value)| !value.is_empty()));
             let mut request = Request::get(format!("{url}?{options}"));
             if !quota_project.is_empty() {
                 request = request.with_header("x-goog-user-project", &quota_project)?;
             }
-            let request = request.with_header("authorization", &format!("Bearer {}", token.expose()))?;
+            let request =
+                request.with_header("authorization", &format!("Bearer {}", token.expose()))?;
 
             let page: Value = api.send_for_json(request).await?;
             let instances = page["items"].as_array().into_iter().flatten();
-            targets.extend(instances.filter_map(|instance| self.build_gce_instance_target(instance)));
+            targets
+                .extend(instances.filter_map(|instance| self.build_gce_instance_target(instance)));
             next_token = json_scalar_to_string(&page["nextPageToken"]);
             if next_token.is_empty() {
                 return Ok(targets);
@@ -80,21 +87,25 @@ impl Gce {
     }
 
     fn build_gce_instance_target(&self, instance: &Value) -> Option<TargetGroup> {
-        let interfaces = instance["networkInterfaces"].as_array().filter(|list| !list.is_empty())?;
+        let interfaces = instance["networkInterfaces"]
+            .as_array()
+            .filter(|list| !list.is_empty())?;
         let mut labels = MetaLabels::new("__meta_gce_");
-        labels.set("project", &*self.project).set_labels_from_json_pointers(
-            instance,
-            &[
-                ("zone", "/zone"),
-                ("instance_id", "/id"),
-                ("instance_name", "/name"),
-                ("instance_status", "/status"),
-                ("machine_type", "/machineType"),
-                ("network", "/networkInterfaces/0/network"),
-                ("subnetwork", "/networkInterfaces/0/subnetwork"),
-                ("private_ip", "/networkInterfaces/0/networkIP"),
-            ],
-        );
+        labels
+            .set("project", &*self.project)
+            .set_labels_from_json_pointers(
+                instance,
+                &[
+                    ("zone", "/zone"),
+                    ("instance_id", "/id"),
+                    ("instance_name", "/name"),
+                    ("instance_status", "/status"),
+                    ("machine_type", "/machineType"),
+                    ("network", "/networkInterfaces/0/network"),
+                    ("subnetwork", "/networkInterfaces/0/subnetwork"),
+                    ("private_ip", "/networkInterfaces/0/networkIP"),
+                ],
+            );
 
         for interface in interfaces {
             labels.set_label_with_sanitized_name(
@@ -105,9 +116,16 @@ impl Gce {
         }
         let tags = json_array_to_strings(&instance["tags"]["items"]);
         if !tags.is_empty() {
-            labels.set("tags", join_with_enclosing_separators(&tags, &self.tag_separator));
+            labels.set(
+                "tags",
+                join_with_enclosing_separators(&tags, &self.tag_separator),
+            );
         }
-        for entry in instance["metadata"]["items"].as_array().into_iter().flatten() {
+        for entry in instance["metadata"]["items"]
+            .as_array()
+            .into_iter()
+            .flatten()
+        {
             labels.set_label_with_sanitized_name(
                 "metadata_",
                 &json_scalar_to_string(&entry["key"]),
@@ -120,7 +138,11 @@ impl Gce {
         if access["type"] == "ONE_TO_ONE_NAT" {
             labels.set_labels_from_json_pointers(access, &[("public_ip", "/natIP")]);
         }
-        let address = format!("{}:{}", json_scalar_to_string(&interfaces[0]["networkIP"]), self.port);
+        let address = format!(
+            "{}:{}",
+            json_scalar_to_string(&interfaces[0]["networkIP"]),
+            self.port
+        );
         Some(labels.into_target_group(address, format!("GCE_{}_{}", self.project, self.zone)))
     }
 }

@@ -64,17 +64,26 @@ impl<'de> Visitor<'de> for GroupVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut group = RawGroup { targets: Vec::new(), labels: BTreeMap::new() };
+        let mut group = RawGroup {
+            targets: Vec::new(),
+            labels: BTreeMap::new(),
+        };
         while let Some(key) = map.next_key::<String>()? {
             match key.to_ascii_lowercase().as_str() {
                 "targets" => {
                     let targets: Option<Vec<Option<String>>> = map.next_value()?;
-                    group.targets = targets.into_iter().flatten().map(Option::unwrap_or_default).collect();
+                    group.targets = targets
+                        .into_iter()
+                        .flatten()
+                        .map(Option::unwrap_or_default)
+                        .collect();
                 }
                 "labels" => {
                     let labels: Option<BTreeMap<String, Option<String>>> = map.next_value()?;
                     let labels = labels.into_iter().flatten();
-                    group.labels.extend(labels.map(|(name, value)| (name, value.unwrap_or_default())));
+                    group
+                        .labels
+                        .extend(labels.map(|(name, value)| (name, value.unwrap_or_default())));
                 }
                 other => return Err(A::Error::unknown_field(other, &["targets", "labels"])),
             }
@@ -85,13 +94,15 @@ impl<'de> Visitor<'de> for GroupVisitor {
 
 /// Parses a JSON list of target groups.
 pub fn parse_target_groups_json(text: &[u8]) -> Result<Vec<TargetGroup>, GroupsError> {
-    let groups: Option<Vec<Option<RawGroup>>> = serde_json::from_str(&decode_utf8_or_utf16_text(text)?)?;
+    let groups: Option<Vec<Option<RawGroup>>> =
+        serde_json::from_str(&decode_utf8_or_utf16_text(text)?)?;
     validate_target_groups(groups)
 }
 
 /// Parses a YAML list of target groups.
 pub fn parse_target_groups_yaml(text: &str) -> Result<Vec<TargetGroup>, GroupsError> {
-    let root = yaml::parse_yaml_document(text).map_err(|error| GroupsError::Yaml(error.to_string()))?;
+    let root =
+        yaml::parse_yaml_document(text).map_err(|error| GroupsError::Yaml(error.to_string()))?;
     let mut decoder = Decoder::default();
     let items = decoder.list_items(&root, "[]*targetgroup.Group");
     let groups = items
@@ -106,7 +117,10 @@ pub fn parse_target_groups_yaml(text: &str) -> Result<Vec<TargetGroup>, GroupsEr
 
 fn decode_yaml_group(decoder: &mut Decoder, node: &yaml::Node) -> RawGroup {
     const TYPE: &str = "targetgroup.Group";
-    let mut group = RawGroup { targets: Vec::new(), labels: BTreeMap::new() };
+    let mut group = RawGroup {
+        targets: Vec::new(),
+        labels: BTreeMap::new(),
+    };
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.scalar_text() {
             Some("targets") => group.targets = decoder.decode_string_list(value),
@@ -123,7 +137,10 @@ pub fn read_target_groups_file(path: &Path) -> Result<Vec<TargetGroup>, GroupsEr
         return Err(GroupsError::TooLarge);
     }
     let content = std::fs::read(path)?;
-    let extension = path.extension().map(|e| e.to_string_lossy().to_ascii_lowercase()).unwrap_or_default();
+    let extension = path
+        .extension()
+        .map(|e| e.to_string_lossy().to_ascii_lowercase())
+        .unwrap_or_default();
     match extension.as_str() {
         "json" => parse_target_groups_json(&content),
         "yml" | "yaml" => parse_target_groups_yaml(&decode_utf8_or_utf16_text(&content)?),
@@ -131,7 +148,9 @@ pub fn read_target_groups_file(path: &Path) -> Result<Vec<TargetGroup>, GroupsEr
     }
 }
 
-fn validate_target_groups(groups: Option<Vec<Option<RawGroup>>>) -> Result<Vec<TargetGroup>, GroupsError> {
+fn validate_target_groups(
+    groups: Option<Vec<Option<RawGroup>>>,
+) -> Result<Vec<TargetGroup>, GroupsError> {
     let mut out = Vec::new();
     for (i, group) in groups.unwrap_or_default().into_iter().enumerate() {
         let group = group.ok_or(GroupsError::Null)?;
@@ -139,7 +158,11 @@ fn validate_target_groups(groups: Option<Vec<Option<RawGroup>>>) -> Result<Vec<T
         if let Some(name) = labels.keys().find(|name| name.is_empty()) {
             return Err(GroupsError::LabelName(name.clone()));
         }
-        out.push(TargetGroup { targets, labels: labels.into(), source: i.to_string() });
+        out.push(TargetGroup {
+            targets,
+            labels: labels.into(),
+            source: i.to_string(),
+        });
     }
     Ok(out)
 }
@@ -172,8 +195,12 @@ mod tests {
         assert_eq!(got.len(), 2);
         assert!(parse_target_groups_json(b"null").unwrap().is_empty());
         assert!(parse_target_groups_yaml("").unwrap().is_empty());
-        let numbers = parse_target_groups_yaml("- targets: [a]\n  labels: {port: 9090, on: true}\n").unwrap();
-        assert_eq!((&numbers[0].labels["port"], &numbers[0].labels["on"]), ("9090", "true"));
+        let numbers =
+            parse_target_groups_yaml("- targets: [a]\n  labels: {port: 9090, on: true}\n").unwrap();
+        assert_eq!(
+            (&numbers[0].labels["port"], &numbers[0].labels["on"]),
+            ("9090", "true")
+        );
     }
 
     #[test]
@@ -184,20 +211,43 @@ mod tests {
 
         let json = br#"[{"Targets": ["a:1"], "LABELS": {"dc": "north", "rack": null}}]"#;
         let got = parse_target_groups_json(json).unwrap().remove(0);
-        assert_eq!((got.targets.join(","), &got.labels["rack"]), ("a:1".into(), ""));
-        assert_eq!(parse_target_groups_yaml("- targets: ['a:1']#b\n").unwrap()[0].targets, ["a:1"]);
-        assert!(parse_target_groups_yaml("- Targets: []").is_err(), "as upstream");
+        assert_eq!(
+            (got.targets.join(","), &got.labels["rack"]),
+            ("a:1".into(), "")
+        );
+        assert_eq!(
+            parse_target_groups_yaml("- targets: ['a:1']#b\n").unwrap()[0].targets,
+            ["a:1"]
+        );
+        assert!(
+            parse_target_groups_yaml("- Targets: []").is_err(),
+            "as upstream"
+        );
         let latin = b"[{\"targets\": [\"a:1\"], \"labels\": {\"city\": \"M\xfcnchen\"}}]";
-        assert!(parse_target_groups_json(latin).unwrap_err().to_string().contains("save the file as UTF-8"));
+        assert!(
+            parse_target_groups_json(latin)
+                .unwrap_err()
+                .to_string()
+                .contains("save the file as UTF-8")
+        );
 
         let mut many = String::from("- {targets: [a0], labels: &l {team: shop}}\n");
         for i in 1..25_000 {
             many.push_str(&format!("- {{targets: ['a{i}'], labels: *l}}\n"));
         }
         let groups = parse_target_groups_yaml(&many).unwrap();
-        assert_eq!((groups.len(), &groups[24_999].labels["team"]), (25_000, "shop"));
-        let plain = (0..25_000).map(|i| format!("- targets:\n  - a{i}:1\n  labels:\n    n: {i}\n    m: x\n"));
-        assert_eq!(parse_target_groups_yaml(&plain.collect::<String>()).unwrap().len(), 25_000);
+        assert_eq!(
+            (groups.len(), &groups[24_999].labels["team"]),
+            (25_000, "shop")
+        );
+        let plain = (0..25_000)
+            .map(|i| format!("- targets:\n  - a{i}:1\n  labels:\n    n: {i}\n    m: x\n"));
+        assert_eq!(
+            parse_target_groups_yaml(&plain.collect::<String>())
+                .unwrap()
+                .len(),
+            25_000
+        );
     }
 
     #[test]
@@ -214,8 +264,14 @@ mod tests {
                 .to_string()
                 .contains("field target not found")
         );
-        assert!(matches!(parse_target_groups_json(b"[null]"), Err(GroupsError::Null)));
-        assert!(matches!(parse_target_groups_yaml("-\n"), Err(GroupsError::Null)));
+        assert!(matches!(
+            parse_target_groups_json(b"[null]"),
+            Err(GroupsError::Null)
+        ));
+        assert!(matches!(
+            parse_target_groups_yaml("-\n"),
+            Err(GroupsError::Null)
+        ));
         assert!(matches!(
             parse_target_groups_json(br#"[{"labels": {"": "x"}}]"#),
             Err(GroupsError::LabelName(_))

@@ -1,4 +1,5 @@
-//! Discovery at hosting providers, whose APIs are alike: a configured token, JSON and paginated lists.
+//! Discovery at hosting providers, whose APIs are alike: a configured token, JSON and paginated
+//! lists.
 
 pub mod digitalocean;
 pub mod hetzner;

@@ -30,7 +30,13 @@ impl HttpSource {
         failures: Counter,
     ) -> Self {
         let refresh_interval = refresh_interval.max(Duration::from_millis(100));
-        Self { url: url.clone(), refresh_interval, client, failures, health: SourceHealth::default() }
+        Self {
+            url: url.clone(),
+            refresh_interval,
+            client,
+            failures,
+            health: SourceHealth::default(),
+        }
     }
 
     /// Checks that the HTTP client settings, and the files that they name, are currently usable.
@@ -62,9 +68,11 @@ impl HttpSource {
                 Err(error) => {
                     self.failures.inc();
                     let url = http_client::redact_url(self.url.expose());
-                    let error =
-                        http_client::Redactor::new([self.url.expose()], &http_client::HttpConfig::default())
-                            .redact_secrets(&error);
+                    let error = http_client::Redactor::new(
+                        [self.url.expose()],
+                        &http_client::HttpConfig::default(),
+                    )
+                    .redact_secrets(&error);
                     tracing::error!(%url, %error, "unable to refresh target groups");
                 }
             }
@@ -77,7 +85,10 @@ impl HttpSource {
         let seconds = HeaderValue::from_str(&seconds).map_err(|e| e.to_string())?;
         let headers = [
             (ACCEPT, HeaderValue::from_static("application/json")),
-            (http::HeaderName::from_static("x-prometheus-refresh-interval-seconds"), seconds),
+            (
+                http::HeaderName::from_static("x-prometheus-refresh-interval-seconds"),
+                seconds,
+            ),
         ];
 
         let fetch = FetchRequest {
@@ -89,15 +100,26 @@ impl HttpSource {
         };
         let response = self.client.fetch(&fetch).await.map_err(|e| e.to_string())?;
 
-        let content_type = response.content_type.trim().to_ascii_lowercase().replace(' ', "");
-        let accepted_types =
-            ["application/json", "application/json;charset=utf-8", "application/json;charset=\"utf-8\""];
+        let content_type = response
+            .content_type
+            .trim()
+            .to_ascii_lowercase()
+            .replace(' ', "");
+        let accepted_types = [
+            "application/json",
+            "application/json;charset=utf-8",
+            "application/json;charset=\"utf-8\"",
+        ];
         if !accepted_types.contains(&content_type.as_str()) {
             let truncated: String = response.content_type.chars().take(200).collect();
             return Err(format!("unsupported content type {truncated:?}"));
         }
 
         let groups = parse_target_groups_json(&response.body).map_err(|e| e.to_string())?;
-        Ok(label_target_groups_with_origin(groups, "__meta_url", &url.redacted()))
+        Ok(label_target_groups_with_origin(
+            groups,
+            "__meta_url",
+            &url.redacted(),
+        ))
     }
 }

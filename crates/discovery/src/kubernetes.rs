@@ -1,8 +1,8 @@
 //! Targets from a Kubernetes cluster (`kubernetes_sd_configs`).
 //!
-//! `access` finds the API server, `client` lists and watches any resource of it, `cache` keeps the objects (in the form of
-//! `objects`) for all jobs together, and `labels` makes targets of them. Source of the behaviour: upstream
-//! `discovery/kubernetes`.
+//! `access` finds the API server, `client` lists and watches any resource of it, `cache` keeps the
+//! objects (in the form of `objects`) for all jobs together, and `labels` makes targets of them.
+//! Source of the behaviour: upstream `discovery/kubernetes`.
 
 mod access;
 mod cache;
@@ -67,8 +67,14 @@ pub enum Role {
 
 impl Role {
     /// All roles of Kubernetes discovery.
-    pub const ALL: [Self; 6] =
-        [Self::Node, Self::Pod, Self::Service, Self::Ingress, Self::Endpoints, Self::EndpointSlice];
+    pub const ALL: [Self; 6] = [
+        Self::Node,
+        Self::Pod,
+        Self::Service,
+        Self::Ingress,
+        Self::Endpoints,
+        Self::EndpointSlice,
+    ];
 
     /// Returns the name of the role in the configuration.
     pub fn as_str(self) -> &'static str {
@@ -96,7 +102,10 @@ pub struct Selector {
 
 /// The metadata of related objects to attach to targets (`attach_metadata`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "five switches of the configuration")]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "five switches of the configuration"
+)]
 pub struct Attach {
     /// Whether to attach the labels and annotations of the target's node.
     pub node: bool,
@@ -143,12 +152,22 @@ type NamespacedWatch<'a> = (&'a Option<String>, &'a dyn AnyWatch);
 
 impl<T: Object> Cache<T> {
     fn snapshot_objects(&self, skipped: &BTreeSet<Option<String>>) -> View<T> {
-        let used = self.0.iter().filter(|(namespace, _)| !skipped.contains(namespace));
-        View(used.map(|(_, watch)| watch.cached_kubernetes_objects()).collect())
+        let used = self
+            .0
+            .iter()
+            .filter(|(namespace, _)| !skipped.contains(namespace));
+        View(
+            used.map(|(_, watch)| watch.cached_kubernetes_objects())
+                .collect(),
+        )
     }
 
     fn append_kubernetes_watches_to<'a>(&'a self, watches: &mut Vec<NamespacedWatch<'a>>) {
-        watches.extend(self.0.iter().map(|(namespace, watch)| (namespace, &**watch as &dyn AnyWatch)));
+        watches.extend(
+            self.0
+                .iter()
+                .map(|(namespace, watch)| (namespace, &**watch as &dyn AnyWatch)),
+        );
     }
 }
 
@@ -169,14 +188,19 @@ struct Caches {
 
 impl KubernetesSource {
     pub(crate) fn new(config: &Kubernetes, context: &Context) -> Self {
-        Self { config: config.clone(), context: context.clone(), health: SourceHealth::default() }
+        Self {
+            config: config.clone(),
+            context: context.clone(),
+            health: SourceHealth::default(),
+        }
     }
 
     /// Sends the targets once the objects are listed, and then after changes. Never returns.
     pub(crate) async fn watch_and_send_targets(self, sender: &Sender) {
         let cluster = self.connect_with_retries().await;
         let caches = Arc::new(Caches::start_kubernetes_watches(&cluster, &self.config));
-        self.health.set_health_dependencies(caches.health_of_kubernetes_watches(&BTreeSet::new()));
+        self.health
+            .set_health_dependencies(caches.health_of_kubernetes_watches(&BTreeSet::new()));
 
         let mut states: Vec<_> = caches
             .all_kubernetes_watches()
@@ -185,7 +209,9 @@ impl KubernetesSource {
             .collect();
         for state in &mut states {
             // The wait cannot fail, because the channel's sender lives as long as the cache.
-            let _ = state.wait_for(ListState::is_initial_list_done_or_failing).await;
+            let _ = state
+                .wait_for(ListState::is_initial_list_done_or_failing)
+                .await;
         }
 
         let mut last_hash = None;
@@ -194,19 +220,21 @@ impl KubernetesSource {
             if let Some(skipped) = caches.namespaces_awaiting_initial_list() {
                 // Namespaces that cannot be listed do not count against the source's health,
                 // because other nodes could not list them either.
-                self.health.set_health_dependencies(caches.health_of_kubernetes_watches(&skipped));
+                self.health
+                    .set_health_dependencies(caches.health_of_kubernetes_watches(&skipped));
                 let started_at = Instant::now();
                 let current = Arc::clone(&caches);
-                let Ok(groups) =
-                    tokio::task::spawn_blocking(move || current.build_kubernetes_target_groups(&skipped))
-                        .await
+                let Ok(groups) = tokio::task::spawn_blocking(move || {
+                    current.build_kubernetes_target_groups(&skipped)
+                })
+                .await
                 else {
                     tracing::error!("failed to build Kubernetes targets");
                     return;
                 };
 
-                let delay =
-                    (started_at.elapsed() * DEBOUNCE_FACTOR).clamp(DEBOUNCE_RANGE.0, DEBOUNCE_RANGE.1);
+                let delay = (started_at.elapsed() * DEBOUNCE_FACTOR)
+                    .clamp(DEBOUNCE_RANGE.0, DEBOUNCE_RANGE.1);
                 let hash = hash_target_groups(&groups);
                 if last_hash != Some(hash) {
                     last_hash = Some(hash);
@@ -216,7 +244,8 @@ impl KubernetesSource {
                 tokio::time::sleep(delay).await;
             }
 
-            let (changed, ..) = select_all(states.iter_mut().map(|state| state.changed().boxed())).await;
+            let (changed, ..) =
+                select_all(states.iter_mut().map(|state| state.changed().boxed())).await;
             // The channels cannot close, because their senders live in `caches`, which outlives
             // this loop.
             debug_assert!(changed.is_ok());
@@ -224,7 +253,11 @@ impl KubernetesSource {
     }
 
     async fn connect_with_retries(&self) -> Arc<Cluster> {
-        let Context { client, clusters, metrics } = &self.context;
+        let Context {
+            client,
+            clusters,
+            metrics,
+        } = &self.context;
         loop {
             let outcome = clusters
                 .get_or_create_cluster_connection(&self.config.access, &client.connection, metrics)
@@ -247,7 +280,12 @@ impl KubernetesSource {
 fn hash_target_groups(groups: &[TargetGroup]) -> u64 {
     use std::hash::{DefaultHasher, Hash as _, Hasher as _};
     let mut hasher = DefaultHasher::new();
-    for TargetGroup { targets, labels, source } in groups {
+    for TargetGroup {
+        targets,
+        labels,
+        source,
+    } in groups
+    {
         (targets, labels, source).hash(&mut hasher);
     }
     hasher.finish()
@@ -269,26 +307,47 @@ impl CacheOpener<'_> {
         namespaces: &[Option<String>],
         (version, plural, name): (&'static str, &'static str, &'static str),
     ) -> Cache<T> {
-        let selector = self.selectors.iter().find(|selector| selector.role.as_str() == name);
+        let selector = self
+            .selectors
+            .iter()
+            .find(|selector| selector.role.as_str() == name);
         let watch_namespace = |namespace: &Option<String>| {
             let resource = Resource {
                 version,
                 plural,
                 namespace: namespace.clone(),
-                label_selector: selector.map(|selector| selector.label.clone()).unwrap_or_default(),
-                field_selector: selector.map(|selector| selector.field.clone()).unwrap_or_default(),
+                label_selector: selector
+                    .map(|selector| selector.label.clone())
+                    .unwrap_or_default(),
+                field_selector: selector
+                    .map(|selector| selector.field.clone())
+                    .unwrap_or_default(),
             };
-            (namespace.clone(), self.cluster.watch_kubernetes_resource(resource, name))
+            (
+                namespace.clone(),
+                self.cluster.watch_kubernetes_resource(resource, name),
+            )
         };
-        Cache(namespaces.iter().filter(|_| is_needed).map(watch_namespace).collect())
+        Cache(
+            namespaces
+                .iter()
+                .filter(|_| is_needed)
+                .map(watch_namespace)
+                .collect(),
+        )
     }
 }
 
 impl Caches {
     fn start_kubernetes_watches(cluster: &Cluster, config: &Kubernetes) -> Self {
         let own_namespace = cluster.own_namespace().filter(|_| config.own_namespace);
-        let scopes =
-            client::namespaces_to_watch(config.namespaces.iter().map(String::as_str).chain(own_namespace));
+        let scopes = client::namespaces_to_watch(
+            config
+                .namespaces
+                .iter()
+                .map(String::as_str)
+                .chain(own_namespace),
+        );
         let role = config.role;
         let attach = config.attach;
         let cluster_wide = [None];
@@ -299,7 +358,10 @@ impl Caches {
         let needs_nodes = role == Role::Node || (needs_pods && attach.node);
         let needs_namespaces = role != Role::Node && attach.namespace;
 
-        let opener = CacheOpener { cluster, selectors: &config.selectors };
+        let opener = CacheOpener {
+            cluster,
+            selectors: &config.selectors,
+        };
         Self {
             role,
             attach,
@@ -324,7 +386,11 @@ impl Caches {
                 &scopes,
                 ("discovery.k8s.io/v1", "endpointslices", "endpointslice"),
             ),
-            nodes: opener.open_kubernetes_object_cache(needs_nodes, &cluster_wide, ("v1", "nodes", "node")),
+            nodes: opener.open_kubernetes_object_cache(
+                needs_nodes,
+                &cluster_wide,
+                ("v1", "nodes", "node"),
+            ),
             namespaces: opener.open_kubernetes_object_cache(
                 needs_namespaces,
                 &cluster_wide,
@@ -347,17 +413,28 @@ impl Caches {
     /// therefore yield no targets. Returns `None` if no usable namespace remains.
     fn namespaces_awaiting_initial_list(&self) -> Option<BTreeSet<Option<String>>> {
         let watches = self.all_kubernetes_watches();
-        let unlisted = watches.iter().filter(|(_, watch)| !watch.has_initial_list_succeeded());
-        let unlisted: BTreeSet<_> = unlisted.map(|(namespace, _)| (*namespace).clone()).collect();
-        let is_usable =
-            |(namespace, _): &NamespacedWatch<'_>| namespace.is_some() && !unlisted.contains(*namespace);
-        let has_targets = unlisted.is_empty() || (!unlisted.contains(&None) && watches.iter().any(is_usable));
+        let unlisted = watches
+            .iter()
+            .filter(|(_, watch)| !watch.has_initial_list_succeeded());
+        let unlisted: BTreeSet<_> = unlisted
+            .map(|(namespace, _)| (*namespace).clone())
+            .collect();
+        let is_usable = |(namespace, _): &NamespacedWatch<'_>| {
+            namespace.is_some() && !unlisted.contains(*namespace)
+        };
+        let has_targets =
+            unlisted.is_empty() || (!unlisted.contains(&None) && watches.iter().any(is_usable));
         has_targets.then_some(unlisted)
     }
 
-    fn health_of_kubernetes_watches(&self, skipped: &BTreeSet<Option<String>>) -> Vec<SourceHealth> {
-        let used =
-            self.all_kubernetes_watches().into_iter().filter(|(namespace, _)| !skipped.contains(*namespace));
+    fn health_of_kubernetes_watches(
+        &self,
+        skipped: &BTreeSet<Option<String>>,
+    ) -> Vec<SourceHealth> {
+        let used = self
+            .all_kubernetes_watches()
+            .into_iter()
+            .filter(|(namespace, _)| !skipped.contains(*namespace));
         used.map(|(_, watch)| watch.api_server_health()).collect()
     }
 
@@ -375,7 +452,10 @@ impl Caches {
         watches
     }
 
-    fn build_kubernetes_target_groups(&self, skipped: &BTreeSet<Option<String>>) -> Vec<TargetGroup> {
+    fn build_kubernetes_target_groups(
+        &self,
+        skipped: &BTreeSet<Option<String>>,
+    ) -> Vec<TargetGroup> {
         let views = Views {
             pods: self.pods.snapshot_objects(skipped),
             services: self.services.snapshot_objects(skipped),

@@ -24,8 +24,14 @@ pub struct GroupLabels {
 
 impl GroupLabels {
     /// Creates a label set from shared `common` labels and the group's `own` labels.
-    pub(crate) fn with_common_labels(common: &Arc<[Pair]>, own: BTreeMap<Arc<str>, Arc<str>>) -> Self {
-        Self { common: Arc::clone(common), own: own.into_iter().collect() }
+    pub(crate) fn with_common_labels(
+        common: &Arc<[Pair]>,
+        own: BTreeMap<Arc<str>, Arc<str>>,
+    ) -> Self {
+        Self {
+            common: Arc::clone(common),
+            own: own.into_iter().collect(),
+        }
     }
 
     /// Sets the label `name` to `value` for this group only.
@@ -46,7 +52,10 @@ impl GroupLabels {
 
     /// Iterates over all labels in name order.
     pub fn iter(&self) -> Iter<'_> {
-        Iter { common: self.common.iter().peekable(), own: self.own.iter().peekable() }
+        Iter {
+            common: self.common.iter().peekable(),
+            own: self.own.iter().peekable(),
+        }
     }
 }
 
@@ -90,7 +99,10 @@ impl<N: AsRef<str>, V: AsRef<str>> FromIterator<(N, V)> for GroupLabels {
     fn from_iter<I: IntoIterator<Item = (N, V)>>(pairs: I) -> Self {
         let pair = |(name, value): (N, V)| (Arc::from(name.as_ref()), Arc::from(value.as_ref()));
         let own: BTreeMap<Arc<str>, Arc<str>> = pairs.into_iter().map(pair).collect();
-        Self { common: Arc::default(), own: own.into_iter().collect() }
+        Self {
+            common: Arc::default(),
+            own: own.into_iter().collect(),
+        }
     }
 }
 
@@ -105,7 +117,8 @@ impl Index<&str> for GroupLabels {
 
     /// Returns the value of the label `name`. Panics if the label does not exist.
     fn index(&self, name: &str) -> &str {
-        self.get(name).unwrap_or_else(|| panic!("no label {name:?}"))
+        self.get(name)
+            .unwrap_or_else(|| panic!("no label {name:?}"))
     }
 }
 
@@ -136,14 +149,22 @@ mod tests {
     #[test]
     fn a_groups_own_labels_override_common_labels() {
         let pairs = |names: &[(&str, &str)]| -> BTreeMap<Arc<str>, Arc<str>> {
-            names.iter().map(|(name, value)| (Arc::from(*name), Arc::from(*value))).collect()
+            names
+                .iter()
+                .map(|(name, value)| (Arc::from(*name), Arc::from(*value)))
+                .collect()
         };
-        let common: Arc<[Pair]> = pairs(&[("a", "1"), ("c", "1"), ("d", "1")]).into_iter().collect();
+        let common: Arc<[Pair]> = pairs(&[("a", "1"), ("c", "1"), ("d", "1")])
+            .into_iter()
+            .collect();
         let mut labels = GroupLabels::with_common_labels(&common, pairs(&[("b", "2"), ("c", "2")]));
         let want = [("a", "1"), ("b", "2"), ("c", "2"), ("d", "1")];
         assert!(labels.iter().eq(want));
         assert_eq!(labels, want.into_iter().collect());
-        assert_eq!((labels.get("c"), labels.get("d"), labels.get("e")), (Some("2"), Some("1"), None));
+        assert_eq!(
+            (labels.get("c"), labels.get("d"), labels.get("e")),
+            (Some("2"), Some("1"), None)
+        );
         labels.insert("d", "3");
         labels.insert("d", "4");
         assert_eq!(&labels["d"], "4");

@@ -33,7 +33,9 @@ mod subscription;
 pub use address::{check_target_address, is_loopback_address, is_loopback_host};
 pub use config::{Discovery, TargetGroup};
 pub use context::Context;
-pub use groups::{GroupsError, parse_target_groups_json, parse_target_groups_yaml, read_target_groups_file};
+pub use groups::{
+    GroupsError, parse_target_groups_json, parse_target_groups_yaml, read_target_groups_file,
+};
 pub use labels::GroupLabels;
 pub use refresh::{Filter, Kind, Refreshed};
 use source::Sender;

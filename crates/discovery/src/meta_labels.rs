@@ -34,7 +34,8 @@ pub(crate) struct MetaLabels {
     prefix: &'static str,
     /// The interner for label names, used by discovery mechanisms with many targets.
     interner: Option<Arc<LabelNameInterner>>,
-    /// The labels shared by all clones of this builder; see [`MetaLabels::share_labels_with_clones`].
+    /// The labels shared by all clones of this builder; see
+    /// [`MetaLabels::share_labels_with_clones`].
     common: Arc<[(Arc<str>, Arc<str>)]>,
     labels: BTreeMap<Arc<str>, Arc<str>>,
 }
@@ -42,12 +43,20 @@ pub(crate) struct MetaLabels {
 impl MetaLabels {
     /// Creates an empty builder whose label names start with `prefix`.
     pub(crate) fn new(prefix: &'static str) -> Self {
-        Self { prefix, interner: None, common: Arc::default(), labels: BTreeMap::new() }
+        Self {
+            prefix,
+            interner: None,
+            common: Arc::default(),
+            labels: BTreeMap::new(),
+        }
     }
 
     /// Creates an empty builder that interns its label names in `interner`.
     pub(crate) fn with_interner(prefix: &'static str, interner: &Arc<LabelNameInterner>) -> Self {
-        Self { interner: Some(Arc::clone(interner)), ..Self::new(prefix) }
+        Self {
+            interner: Some(Arc::clone(interner)),
+            ..Self::new(prefix)
+        }
     }
 
     /// Moves the current labels into storage that all clones share. These labels can be overridden
@@ -69,7 +78,10 @@ impl MetaLabels {
         key: &str,
         value: impl AsRef<str>,
     ) -> &mut Self {
-        self.set_unprefixed_label(&format!("{}{name_prefix}{}", self.prefix, sanitize_label_name(key)), value)
+        self.set_unprefixed_label(
+            &format!("{}{name_prefix}{}", self.prefix, sanitize_label_name(key)),
+            value,
+        )
     }
 
     /// Sets the label `name` without adding the prefix. An empty value removes the label.
@@ -78,7 +90,10 @@ impl MetaLabels {
         if value.is_empty() {
             self.labels.remove(name);
         } else {
-            let name = self.interner.as_ref().map_or_else(|| name.into(), |interner| interner.intern(name));
+            let name = self
+                .interner
+                .as_ref()
+                .map_or_else(|| name.into(), |interner| interner.intern(name));
             self.labels.insert(name, value.into());
         }
         self
@@ -92,13 +107,23 @@ impl MetaLabels {
         table: &[(&str, &str)],
     ) -> &mut Self {
         for (name, path) in table {
-            self.set(name, object.pointer(path).map(json_scalar_to_string).unwrap_or_default());
+            self.set(
+                name,
+                object
+                    .pointer(path)
+                    .map(json_scalar_to_string)
+                    .unwrap_or_default(),
+            );
         }
         self
     }
 
     /// Sets a label for each entry of a JSON object with user-defined keys.
-    pub(crate) fn set_labels_from_json_map(&mut self, name_prefix: &str, object: &Value) -> &mut Self {
+    pub(crate) fn set_labels_from_json_map(
+        &mut self,
+        name_prefix: &str,
+        object: &Value,
+    ) -> &mut Self {
         for (key, value) in object.as_object().into_iter().flatten() {
             self.set_label_with_sanitized_name(name_prefix, key, json_scalar_to_string(value));
         }
@@ -107,8 +132,13 @@ impl MetaLabels {
 
     /// Copies the labels of `other`, overriding labels with the same name.
     pub(crate) fn merge_labels_from(&mut self, other: &Self) -> &mut Self {
-        let pairs = other.common.iter().map(|(name, value)| (name, value)).chain(&other.labels);
-        self.labels.extend(pairs.map(|(name, value)| (Arc::clone(name), Arc::clone(value))));
+        let pairs = other
+            .common
+            .iter()
+            .map(|(name, value)| (name, value))
+            .chain(&other.labels);
+        self.labels
+            .extend(pairs.map(|(name, value)| (Arc::clone(name), Arc::clone(value))));
         self
     }
 
@@ -120,24 +150,39 @@ impl MetaLabels {
         source: impl Into<String>,
     ) -> TargetGroup {
         let labels = GroupLabels::with_common_labels(&self.common, self.labels);
-        TargetGroup { targets: vec![address.into()], labels, source: source.into() }
+        TargetGroup {
+            targets: vec![address.into()],
+            labels,
+            source: source.into(),
+        }
     }
 }
 
 /// Converts a JSON array of scalars to strings.
 pub(crate) fn json_array_to_strings(value: &Value) -> Vec<String> {
-    value.as_array().into_iter().flatten().map(json_scalar_to_string).collect()
+    value
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(json_scalar_to_string)
+        .collect()
 }
 
 /// Replaces each character that is invalid in a legacy label name with `_`, like upstream's
 /// `SanitizeLabelName`.
 pub(crate) fn sanitize_label_name(name: &str) -> String {
-    name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect()
+    name.chars()
+        .map(|c| if c.is_ascii_alphanumeric() { c } else { '_' })
+        .collect()
 }
 
 /// Formats `host:port`, with brackets around an IPv6 address.
 pub(crate) fn join_host_port(host: &str, port: impl std::fmt::Display) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 /// Joins `values` with the separator between and around them, so that a regex can match the first
@@ -150,9 +195,15 @@ pub(crate) fn join_with_enclosing_separators(values: &[String], separator: &str)
 #[cfg(test)]
 pub(crate) fn format_target_groups(groups: &[TargetGroup]) -> String {
     let line = |group: &TargetGroup| {
-        let labels =
-            group.labels.iter().map(|(n, v)| format!(" {}={v}", n.strip_prefix("__meta_").unwrap_or(n)));
-        format!("{}{}\n", group.targets.join(","), labels.collect::<String>())
+        let labels = group
+            .labels
+            .iter()
+            .map(|(n, v)| format!(" {}={v}", n.strip_prefix("__meta_").unwrap_or(n)));
+        format!(
+            "{}{}\n",
+            group.targets.join(","),
+            labels.collect::<String>()
+        )
     };
     groups.iter().map(line).collect()
 }

@@ -1,11 +1,15 @@
 //! Services of a Nomad cluster (`nomad_sd_configs`). Source: upstream `discovery/nomad/nomad.go`.
 
 use http_client::Secret;
-use http_client::api::{Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode};
+use http_client::api::{
+    Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode,
+};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings};
+use crate::meta_labels::{
+    MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
+};
 
 /// The settings of one `nomad_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,15 +35,22 @@ impl Nomad {
         }
 
         let server = self.server.expose().trim_end_matches('/');
-        let namespaces: Vec<Value> = api.get_json(&format!("{server}/v1/services?{options}")).await?;
-        let services = namespaces.iter().flat_map(|namespace| namespace["Services"].as_array()).flatten();
-        let names: Vec<String> =
-            services.map(|service| percent_encode(&json_scalar_to_string(&service["ServiceName"]))).collect();
+        let namespaces: Vec<Value> = api
+            .get_json(&format!("{server}/v1/services?{options}"))
+            .await?;
+        let services = namespaces
+            .iter()
+            .flat_map(|namespace| namespace["Services"].as_array())
+            .flatten();
+        let names: Vec<String> = services
+            .map(|service| percent_encode(&json_scalar_to_string(&service["ServiceName"])))
+            .collect();
 
         let mut targets = Vec::new();
         for name in names {
-            let instances: Vec<Value> =
-                api.get_json(&format!("{server}/v1/service/{name}?{options}")).await?;
+            let instances: Vec<Value> = api
+                .get_json(&format!("{server}/v1/service/{name}?{options}"))
+                .await?;
             targets.extend(instances.iter().map(|instance| self.build_target(instance)));
         }
         Ok(targets)
@@ -63,7 +74,10 @@ impl Nomad {
 
         let tags = json_array_to_strings(&instance["Tags"]);
         if !tags.is_empty() {
-            labels.set("tags", join_with_enclosing_separators(&tags, &self.tag_separator));
+            labels.set(
+                "tags",
+                join_with_enclosing_separators(&tags, &self.tag_separator),
+            );
         }
         labels.into_target_group(
             join_host_port(
@@ -112,6 +126,10 @@ mod tests {
             "10.0.0.1:8080 nomad_address=10.0.0.1 nomad_dc=dc1 nomad_namespace=default nomad_node_id=n nomad_service=web \
              nomad_service_address=10.0.0.1 nomad_service_id=_nomad-1 nomad_service_port=8080 nomad_tags=,a,b,\n"
         );
-        assert!(discover_and_format_targets(nomad("/other")).await.contains("404"));
+        assert!(
+            discover_and_format_targets(nomad("/other"))
+                .await
+                .contains("404")
+        );
     }
 }

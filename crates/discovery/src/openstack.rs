@@ -1,5 +1,5 @@
-//! Machines, hypervisors and load balancers of an OpenStack cloud (`openstack_sd_configs`). Source: upstream
-//! `discovery/openstack`.
+//! Machines, hypervisors and load balancers of an OpenStack cloud (`openstack_sd_configs`). Source:
+//! upstream `discovery/openstack`.
 
 mod identity;
 
@@ -28,7 +28,10 @@ pub enum Role {
 
 /// The credentials for the OpenStack identity service. Empty fields are not sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "named as in the configuration and in OpenStack's API")]
+#[allow(
+    missing_docs,
+    reason = "named as in the configuration and in OpenStack's API"
+)]
 pub struct Identity {
     /// The URL of the identity service.
     pub endpoint: String,
@@ -63,12 +66,17 @@ pub struct OpenStack {
 
 impl OpenStack {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let project = Project::authenticate(api, &self.identity, &self.region, &self.availability).await?;
+        let project =
+            Project::authenticate(api, &self.identity, &self.region, &self.availability).await?;
         match self.role {
             Role::Hypervisor => {
                 let url = format!("{}os-hypervisors/detail", project.service_url("compute")?);
-                let hypervisors = fetch_paginated_openstack_list(api, &project, &url, "hypervisors").await?;
-                Ok(hypervisors.iter().map(|hypervisor| self.build_hypervisor_target(hypervisor)).collect())
+                let hypervisors =
+                    fetch_paginated_openstack_list(api, &project, &url, "hypervisors").await?;
+                Ok(hypervisors
+                    .iter()
+                    .map(|hypervisor| self.build_hypervisor_target(hypervisor))
+                    .collect())
             }
             Role::Instance => self.fetch_instance_targets(api, &project).await,
             Role::LoadBalancer => self.fetch_load_balancer_targets(api, &project).await,
@@ -104,18 +112,29 @@ impl OpenStack {
         project: &Project,
     ) -> Result<Vec<TargetGroup>, ApiError> {
         let network = openstack_network_api_url(project)?;
-        let ports = fetch_paginated_openstack_list(api, project, &format!("{network}ports"), "ports").await?;
+        let ports =
+            fetch_paginated_openstack_list(api, project, &format!("{network}ports"), "ports")
+                .await?;
         let devices: BTreeMap<String, String> = ports
             .iter()
-            .map(|port| (json_scalar_to_string(&port["id"]), json_scalar_to_string(&port["device_id"])))
+            .map(|port| {
+                (
+                    json_scalar_to_string(&port["id"]),
+                    json_scalar_to_string(&port["device_id"]),
+                )
+            })
             .collect();
 
         // Floating IPs, keyed by instance ID and fixed IP.
         let mut floating_by_fixed = BTreeMap::new();
         let mut floating_ips = BTreeSet::new();
-        for ip in
-            fetch_paginated_openstack_list(api, project, &format!("{network}floatingips"), "floatingips")
-                .await?
+        for ip in fetch_paginated_openstack_list(
+            api,
+            project,
+            &format!("{network}floatingips"),
+            "floatingips",
+        )
+        .await?
         {
             let port = json_scalar_to_string(&ip["port_id"]);
             let fixed = json_scalar_to_string(&ip["fixed_ip_address"]);
@@ -126,11 +145,20 @@ impl OpenStack {
             }
         }
 
-        let tenants_param = if self.all_tenants { "?all_tenants=true" } else { "" };
-        let url = format!("{}servers/detail{tenants_param}", project.service_url("compute")?);
+        let tenants_param = if self.all_tenants {
+            "?all_tenants=true"
+        } else {
+            ""
+        };
+        let url = format!(
+            "{}servers/detail{tenants_param}",
+            project.service_url("compute")?
+        );
         let mut targets = Vec::new();
         for server in fetch_paginated_openstack_list(api, project, &url, "servers").await? {
-            let Some(common) = openstack_instance_labels(&server) else { continue };
+            let Some(common) = openstack_instance_labels(&server) else {
+                continue;
+            };
             for (pool, addresses) in server["addresses"].as_object().into_iter().flatten() {
                 for address in addresses.as_array().into_iter().flatten() {
                     let address = json_scalar_to_string(&address["addr"]);
@@ -138,18 +166,16 @@ impl OpenStack {
                         continue;
                     }
                     let mut labels = common.clone();
-                    let public =
-                        floating_by_fixed.get(&(json_scalar_to_string(&server["id"]), address.clone()));
+                    let public = floating_by_fixed
+                        .get(&(json_scalar_to_string(&server["id"]), address.clone()));
                     labels
                         .set("address_pool", &**pool)
                         .set("private_ip", &*address)
                         .set("public_ip", public.map_or("", String::as_str));
-                    targets.push(
-                        labels.into_target_group(
-                            join_host_port(&address, self.port),
-                            self.target_group_source(),
-                        ),
-                    );
+                    targets.push(labels.into_target_group(
+                        join_host_port(&address, self.port),
+                        self.target_group_source(),
+                    ));
                 }
             }
         }
@@ -189,7 +215,9 @@ impl OpenStack {
             let listener = listeners.iter().find(|listener| {
                 let attached = listener["loadbalancers"].as_array().into_iter().flatten();
                 listener["protocol"] == "PROMETHEUS"
-                    && attached.into_iter().any(|entry| entry["id"] == balancer["id"])
+                    && attached
+                        .into_iter()
+                        .any(|entry| entry["id"] == balancer["id"])
             })?;
 
             let mut labels = MetaLabels::new(PREFIX);
@@ -206,11 +234,15 @@ impl OpenStack {
                     ("project_id", "/project_id"),
                 ],
             );
-            labels.set("loadbalancer_tags", json_array_to_strings(&balancer["tags"]).join(","));
+            labels.set(
+                "loadbalancer_tags",
+                json_array_to_strings(&balancer["tags"]).join(","),
+            );
 
             let port = json_scalar_to_string(&balancer["vip_port_id"]);
-            if let Some(ip) =
-                floating.iter().find(|ip| !port.is_empty() && json_scalar_to_string(&ip["port_id"]) == port)
+            if let Some(ip) = floating
+                .iter()
+                .find(|ip| !port.is_empty() && json_scalar_to_string(&ip["port_id"]) == port)
             {
                 labels.set_labels_from_json_pointers(
                     ip,
@@ -234,7 +266,9 @@ fn openstack_network_api_url(project: &Project) -> Result<String, ApiError> {
 /// Returns the labels of an instance, or `None` if it has no flavor, as upstream does.
 fn openstack_instance_labels(server: &Value) -> Option<MetaLabels> {
     let flavor = &server["flavor"];
-    let flavor = flavor["original_name"].as_str().or_else(|| flavor["id"].as_str())?;
+    let flavor = flavor["original_name"]
+        .as_str()
+        .or_else(|| flavor["id"].as_str())?;
 
     let mut labels = MetaLabels::new(PREFIX);
     labels
@@ -264,19 +298,25 @@ async fn fetch_paginated_openstack_list(
     let mut items = Vec::new();
     let mut url = url.to_owned();
     loop {
-        let mut page: Value =
-            api.send_for_json(Request::get(&url).with_header("x-auth-token", &project.token)?).await?;
+        let mut page: Value = api
+            .send_for_json(Request::get(&url).with_header("x-auth-token", &project.token)?)
+            .await?;
         if let Value::Array(more) = page[name].take() {
             items.extend(more);
         }
-        let links = page[format!("{name}_links")].as_array().into_iter().flatten();
+        let links = page[format!("{name}_links")]
+            .as_array()
+            .into_iter()
+            .flatten();
         match links.into_iter().find(|link| link["rel"] == "next") {
             // Send the token only to servers in the service catalogue.
             Some(next) if project.is_catalog_origin(&json_scalar_to_string(&next["href"])) => {
                 url = json_scalar_to_string(&next["href"])
             }
             Some(_) => {
-                return Err(ApiError::from_message(format!("the next page of {name} is on another server")));
+                return Err(ApiError::from_message(format!(
+                    "the next page of {name} is on another server"
+                )));
             }
             None => return Ok(items),
         }

@@ -1,5 +1,6 @@
-//! The refresh loop for services that are polled for all their targets. It keeps the last targets when a request fails. Each
-//! mechanism has a file with its configuration and a pure function from response to targets.
+//! The refresh loop for services that are polled for all their targets. It keeps the last targets
+//! when a request fails. Each mechanism has a file with its configuration and a pure function from
+//! response to targets.
 //!
 //! Source: upstream `discovery/refresh/refresh.go`.
 
@@ -15,7 +16,8 @@ use crate::config::TargetGroup;
 use crate::context::Context;
 use crate::metrics::MechanismLabel;
 use crate::{
-    Sender, SourceHealth, aws, azure, consul, dns, docker, gce, hosting, nomad, openstack, registries,
+    Sender, SourceHealth, aws, azure, consul, dns, docker, gce, hosting, nomad, openstack,
+    registries,
 };
 
 /// The settings of a discovery mechanism that is polled for its targets.
@@ -160,14 +162,23 @@ pub(crate) struct RefreshedSource {
 impl RefreshedSource {
     pub(crate) fn new(config: &Refreshed, context: &Context) -> Self {
         let refresh = config.refresh.max(Duration::from_millis(100));
-        let config = Refreshed { refresh, ..config.clone() };
+        let config = Refreshed {
+            refresh,
+            ..config.clone()
+        };
 
         // Do not follow redirects if the discovery mechanism adds its own credentials, which could
         // otherwise leak to another server.
         let follow_redirects =
             config.http.follow_redirects && !config.kind.discovery_mechanism_adds_own_credentials();
-        let mut http = HttpConfig { follow_redirects, ..config.http.clone() };
-        if matches!(config.kind, Kind::Azure(_) | Kind::Ec2(_) | Kind::Lightsail(_)) {
+        let mut http = HttpConfig {
+            follow_redirects,
+            ..config.http.clone()
+        };
+        if matches!(
+            config.kind,
+            Kind::Azure(_) | Kind::Ec2(_) | Kind::Lightsail(_)
+        ) {
             // These discovery mechanisms set `Authorization` themselves, so the credentials in the
             // HTTP client settings are dropped. The configuration reports them as having no effect.
             http.auth = http_client::Auth::None;
@@ -190,11 +201,17 @@ impl RefreshedSource {
 
         loop {
             ticks.tick().await;
-            let results = match self.config.kind.fetch_discovered_target_groups(&self.api).await {
+            let results = match self
+                .config
+                .kind
+                .fetch_discovered_target_groups(&self.api)
+                .await
+            {
                 Ok(results) => results,
                 Err(error) => {
                     self.health.record_discovery_failure();
-                    self.report_discovery_failure_and_clear_cached_credentials(&error).await;
+                    self.report_discovery_failure_and_clear_cached_credentials(&error)
+                        .await;
                     continue;
                 }
             };
@@ -207,7 +224,8 @@ impl RefreshedSource {
                         current.insert(name, groups);
                     }
                     Err(error) => {
-                        self.report_discovery_failure_and_clear_cached_credentials(&error).await;
+                        self.report_discovery_failure_and_clear_cached_credentials(&error)
+                            .await;
                         let last = previous.as_ref().and_then(|previous| previous.get(&name));
                         current.extend(last.map(|groups| (name, groups.clone())));
                     }
@@ -215,7 +233,9 @@ impl RefreshedSource {
             }
 
             if previous.as_ref() != Some(&current) {
-                sender.send_target_groups(current.values().flatten().cloned().collect()).await;
+                sender
+                    .send_target_groups(current.values().flatten().cloned().collect())
+                    .await;
                 previous = Some(current);
             }
         }
@@ -224,7 +244,11 @@ impl RefreshedSource {
     async fn report_discovery_failure_and_clear_cached_credentials(&self, error: &ApiError) {
         self.api.clear_credentials().await;
         let mechanism = self.config.kind.name();
-        self.context.metrics.refresh_failures.get_or_create(&MechanismLabel { mechanism }).inc();
+        self.context
+            .metrics
+            .refresh_failures
+            .get_or_create(&MechanismLabel { mechanism })
+            .inc();
         let error = http_client::Redactor::new(self.config.kind.server_urls(), &self.config.http)
             .redact_secrets(&error.to_string());
         tracing::error!(%mechanism, %error, "unable to refresh target groups; keeping the known targets");
@@ -247,7 +271,9 @@ pub(crate) mod tests {
 
     /// Starts a mock server that serves `pages`, keyed by path and query, and responds with 404
     /// otherwise.
-    pub(crate) async fn start_mock_service(pages: &'static [(&'static str, &'static str)]) -> Server {
+    pub(crate) async fn start_mock_service(
+        pages: &'static [(&'static str, &'static str)],
+    ) -> Server {
         Server::start(|request| {
             let page = pages.iter().find(|(path, _)| *path == request.uri);
             let mut page = http_200_response("application/json", page.map_or("", |(_, body)| body));
@@ -262,13 +288,20 @@ pub(crate) mod tests {
     /// Runs one refresh of `kind`. Returns one line per target with its labels, or the error
     /// message.
     pub(crate) async fn discover_and_format_targets(kind: Kind) -> String {
-        let api = Api::new(&HttpConfig::default(), &test_connection_context(), Duration::from_secs(20));
+        let api = Api::new(
+            &HttpConfig::default(),
+            &test_connection_context(),
+            Duration::from_secs(20),
+        );
         match kind.fetch_discovered_target_groups(&api).await {
             Err(error) => error.to_string(),
             Ok(results) => results
                 .into_iter()
                 .map(|(_, outcome)| {
-                    outcome.map_or_else(|error| format!("{error}\n"), |groups| format_target_groups(&groups))
+                    outcome.map_or_else(
+                        |error| format!("{error}\n"),
+                        |groups| format_target_groups(&groups),
+                    )
                 })
                 .collect(),
         }
@@ -289,18 +322,30 @@ pub(crate) mod tests {
         })
         .await;
 
-        let docker =
-            docker::Docker { host: http_client::Secret::new(server.url("")), ..docker::Docker::default() };
+        let docker = docker::Docker {
+            host: http_client::Secret::new(server.url("")),
+            ..docker::Docker::default()
+        };
         let refresh = Duration::from_millis(100);
-        let config = Refreshed { kind: Kind::Docker(docker), refresh, http: HttpConfig::default() };
+        let config = Refreshed {
+            kind: Kind::Docker(docker),
+            refresh,
+            http: HttpConfig::default(),
+        };
         let context = Context::for_tests();
         let source = Source::new(&Discovery::Refreshed(Box::new(config)), &context);
         let (sender, mut updates) = mpsc::channel(1);
         let stop = CancellationToken::new();
         let running = tokio::spawn(source.run_service_discovery(0, sender, stop.clone()));
-        assert_eq!(updates.recv().await.unwrap().groups.len(), 0, "a container without a network is none");
+        assert_eq!(
+            updates.recv().await.unwrap().groups.len(),
+            0,
+            "a container without a network is none"
+        );
 
-        let label = MechanismLabel { mechanism: "docker" };
+        let label = MechanismLabel {
+            mechanism: "docker",
+        };
         let failures = || context.metrics.refresh_failures.get_or_create(&label).get();
         for error_status in [429, 500, 503] {
             status.store(error_status, Ordering::SeqCst);

@@ -18,9 +18,17 @@ pub(crate) async fn send_discovery_request_with_retries(
 ) -> Result<ApiResponse, ApiError> {
     for attempt in 0..MAX_RETRIES {
         let outcome = api.send(request.clone()).await;
-        let Err(ApiError::Status { status, retry_after, .. }) = &outcome else { return outcome };
-        let backoff =
-            retry_after.filter(|wait| !wait.is_zero()).unwrap_or(FIRST_BACKOFF * 2_u32.pow(attempt));
+        let Err(ApiError::Status {
+            status,
+            retry_after,
+            ..
+        }) = &outcome
+        else {
+            return outcome;
+        };
+        let backoff = retry_after
+            .filter(|wait| !wait.is_zero())
+            .unwrap_or(FIRST_BACKOFF * 2_u32.pow(attempt));
         if !matches!(status.as_u16(), 408 | 429 | 500 | 502..=504) || backoff > MAX_BACKOFF {
             return outcome;
         }

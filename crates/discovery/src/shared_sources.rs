@@ -88,6 +88,9 @@ mod tests {
 
     #[test]
     fn discovery_server_on_a_unix_socket_does_not_count_as_remote() {
-        assert!(!is_remote_server("unix:///var/run/docker.sock") && is_remote_server("tcp://10.0.0.1:2375"));
+        assert!(
+            !is_remote_server("unix:///var/run/docker.sock")
+                && is_remote_server("tcp://10.0.0.1:2375")
+        );
     }
 }

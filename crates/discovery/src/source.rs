@@ -56,7 +56,11 @@ impl Source {
     /// Checks that the source's HTTP client settings, and the files that they name, are usable.
     /// Reads those files.
     pub fn check_client_config(&self) -> Result<(), ClientError> {
-        if let Kind::Http(http) = &self.0 { http.check_client_config() } else { Ok(()) }
+        if let Kind::Http(http) = &self.0 {
+            http.check_client_config()
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns a handle to the health status of this discovery source.
@@ -84,7 +88,11 @@ impl Source {
                 Kind::File(file) => file.run(&sender).await,
                 Kind::Http(http) => http.run(&sender).await,
                 Kind::Kubernetes(cluster) => cluster.watch_and_send_targets(&sender).await,
-                Kind::Refreshed(service) => service.poll_discovery_and_send_changed_targets(&sender).await,
+                Kind::Refreshed(service) => {
+                    service
+                        .poll_discovery_and_send_changed_targets(&sender)
+                        .await
+                }
             }
         };
 
@@ -104,6 +112,12 @@ pub(crate) struct Sender {
 impl Sender {
     pub(crate) async fn send_target_groups(&self, groups: Vec<TargetGroup>) {
         // A send error is ignored: the channel closes only when the scrape job has been stopped.
-        let _ = self.updates.send(Update { source: self.source, groups }).await;
+        let _ = self
+            .updates
+            .send(Update {
+                source: self.source,
+                groups,
+            })
+            .await;
     }
 }

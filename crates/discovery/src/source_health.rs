@@ -39,7 +39,12 @@ impl SourceHealth {
     /// least `duration`.
     pub fn has_been_failing_for(&self, duration: Duration) -> bool {
         let state = self.0.lock();
-        state.bad_since.is_some_and(|since| since.elapsed() >= duration)
-            || state.others.iter().any(|dependency| dependency.has_been_failing_for(duration))
+        state
+            .bad_since
+            .is_some_and(|since| since.elapsed() >= duration)
+            || state
+                .others
+                .iter()
+                .any(|dependency| dependency.has_been_failing_for(duration))
     }
 }

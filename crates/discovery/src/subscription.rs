@@ -46,11 +46,18 @@ mod tests {
 
     #[tokio::test]
     async fn subscriber_receives_the_target_groups_of_all_discovery_sources() {
-        let group = |target: &str| TargetGroup { targets: vec![target.to_owned()], ..TargetGroup::default() };
+        let group = |target: &str| TargetGroup {
+            targets: vec![target.to_owned()],
+            ..TargetGroup::default()
+        };
         let sources = ["a:1", "b:1"].map(|target| Discovery::Static(vec![group(target)]));
         let stop = CancellationToken::new();
-        let mut subscriber = Context::for_tests().subscribe_to_discovered_targets(&sources, stop.clone());
-        subscriber.wait_for(|groups| groups.len() == 2).await.unwrap();
+        let mut subscriber =
+            Context::for_tests().subscribe_to_discovered_targets(&sources, stop.clone());
+        subscriber
+            .wait_for(|groups| groups.len() == 2)
+            .await
+            .unwrap();
         assert_eq!(*subscriber.borrow(), [group("a:1"), group("b:1")]);
         stop.cancel();
     }

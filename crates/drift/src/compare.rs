@@ -10,8 +10,11 @@ use serde::{Deserialize, Serialize};
 
 /// The node roles that are idle unless the configuration gives them work, each with a description
 /// of that work, such as "scrape jobs".
-pub(super) const WORK_ROLES: [(&str, &str); 3] =
-    [("scrape", "scrape jobs"), ("rule", "rule groups"), ("alert", "an Alertmanager configuration")];
+pub(super) const WORK_ROLES: [(&str, &str); 3] = [
+    ("scrape", "scrape jobs"),
+    ("rule", "rule groups"),
+    ("alert", "an Alertmanager configuration"),
+];
 
 const TENANCY: &str = "tenancy";
 const DEFAULT_TENANT: &str = "default-tenant";
@@ -83,21 +86,39 @@ pub(super) fn compare_node_settings_for_drift(
     let mut verdict = ComparisonResult::default();
 
     let enabled_text = |on: bool| if on { "enabled" } else { "disabled" };
-    let mut common =
-        BTreeMap::from([(TENANCY, enabled_text(with_tenancy.is_some())), (DEFAULT_TENANT, default_tenant)]);
-    for key in up().flat_map(|member| member.settings.values.keys()).collect::<BTreeSet<_>>() {
-        let values =
-            up().filter_map(|member| Some((member.settings.values.get(key)?.as_str(), &member.name)));
+    let mut common = BTreeMap::from([
+        (TENANCY, enabled_text(with_tenancy.is_some())),
+        (DEFAULT_TENANT, default_tenant),
+    ]);
+    for key in up()
+        .flat_map(|member| member.settings.values.keys())
+        .collect::<BTreeSet<_>>()
+    {
+        let values = up()
+            .filter_map(|member| Some((member.settings.values.get(key)?.as_str(), &member.name)));
         common.extend(most_common_value(values).map(|value| (key.as_str(), value)));
     }
 
     let mut drifting: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for Member { node, name, settings, .. } in up() {
-        let tenancy_values =
-            [(TENANCY, enabled_text(settings.tenancy)), (DEFAULT_TENANT, &settings.default_tenant)];
-        let values = settings.values.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        for (key, value) in
-            tenancy_values.into_iter().chain(values).filter(|(key, value)| common[key] != *value)
+    for Member {
+        node,
+        name,
+        settings,
+        ..
+    } in up()
+    {
+        let tenancy_values = [
+            (TENANCY, enabled_text(settings.tenancy)),
+            (DEFAULT_TENANT, &settings.default_tenant),
+        ];
+        let values = settings
+            .values
+            .iter()
+            .map(|(key, value)| (key.as_str(), value.as_str()));
+        for (key, value) in tenancy_values
+            .into_iter()
+            .chain(values)
+            .filter(|(key, value)| common[key] != *value)
         {
             let drift = (key.to_owned(), value.to_owned(), common[key].to_owned());
             verdict.findings.drift.entry(*node).or_default().push(drift);
@@ -114,7 +135,11 @@ pub(super) fn compare_node_settings_for_drift(
 
     for (role, work) in WORK_ROLES.into_iter().filter(|_| is_complete) {
         let names = |wanted: &dyn Fn(&Member) -> bool| {
-            members.iter().filter(|m| wanted(m)).map(|m| &*m.name).collect::<Vec<_>>()
+            members
+                .iter()
+                .filter(|m| wanted(m))
+                .map(|m| &*m.name)
+                .collect::<Vec<_>>()
         };
         let capable = names(&|m| m.settings.is_role_enabled_and_configured(role));
         let configured = names(&|m| m.is_up && m.settings.work.contains(role));
@@ -138,7 +163,9 @@ pub(super) fn compare_node_settings_for_drift(
 
     // If no node has an Alertmanager configuration, any node with the `alert` role may hold the
     // lease, so that alerts and silences are still kept.
-    let has_alerting = members.iter().any(|member| member.settings.is_role_enabled_and_configured("alert"));
+    let has_alerting = members
+        .iter()
+        .any(|member| member.settings.is_role_enabled_and_configured("alert"));
     verdict.may_alert = me.settings.is_role_enabled_and_configured("alert")
         || me.settings.roles.contains("alert") && !has_alerting;
 
@@ -164,21 +191,31 @@ pub(super) fn compare_node_settings_for_drift(
 /// Returns the most common default tenant among the storage nodes, so that no number of stateless
 /// nodes can change it. On a tie, the one that was set first wins.
 fn cluster_default_tenant(members: &[Member]) -> Option<&str> {
-    let storage_settings =
-        members.iter().filter(|member| member.is_storage_node).map(|member| &member.settings);
-    most_common_value(
-        storage_settings.map(|settings| (settings.default_tenant.as_str(), settings.default_tenant_since)),
-    )
+    let storage_settings = members
+        .iter()
+        .filter(|member| member.is_storage_node)
+        .map(|member| &member.settings);
+    most_common_value(storage_settings.map(|settings| {
+        (
+            settings.default_tenant.as_str(),
+            settings.default_tenant_since,
+        )
+    }))
 }
 
 /// Returns the most frequent value. On a tie, the value with the lowest rank wins.
-fn most_common_value<'v, R: Ord + Copy>(values: impl Iterator<Item = (&'v str, R)>) -> Option<&'v str> {
+fn most_common_value<'v, R: Ord + Copy>(
+    values: impl Iterator<Item = (&'v str, R)>,
+) -> Option<&'v str> {
     let mut counts: BTreeMap<&str, (usize, Reverse<R>)> = BTreeMap::new();
     for (value, rank) in values {
         let (count, lowest) = counts.entry(value).or_insert((0, Reverse(rank)));
         (*count, *lowest) = (*count + 1, Reverse(rank).max(*lowest));
     }
-    counts.into_iter().max_by_key(|(_, order)| *order).map(|(value, _)| value)
+    counts
+        .into_iter()
+        .max_by_key(|(_, order)| *order)
+        .map(|(value, _)| value)
 }
 
 /// Formats node names for a message, abbreviating a long list.
@@ -188,7 +225,11 @@ fn format_node_names(mut names: Vec<&str>) -> String {
     match names.len() {
         1 => format!("node {}", names[0]),
         ..=SHOWN => format!("nodes {}", names.join(", ")),
-        count => format!("nodes {} and {} more", names[..SHOWN].join(", "), count - SHOWN),
+        count => format!(
+            "nodes {} and {} more",
+            names[..SHOWN].join(", "),
+            count - SHOWN
+        ),
     }
 }
 
@@ -220,7 +261,10 @@ mod tests {
         members: &[Member],
         extract: impl Fn(ComparisonResult) -> T,
     ) -> Vec<T> {
-        members.iter().map(|me| extract(compare_settings_with_all_members(me, members))).collect()
+        members
+            .iter()
+            .map(|me| extract(compare_settings_with_all_members(me, members)))
+            .collect()
     }
 
     #[test]
@@ -228,24 +272,37 @@ mod tests {
         let mut members = test_cluster_members(4);
         assert_eq!(
             compare_settings_with_all_members(&members[0], &members),
-            ComparisonResult { may_alert: true, ..ComparisonResult::default() }
+            ComparisonResult {
+                may_alert: true,
+                ..ComparisonResult::default()
+            }
         );
 
         for (member, value) in members.iter_mut().zip(["x", "y", "y"]) {
-            member.settings.values.insert("external-labels".into(), value.into());
+            member
+                .settings
+                .values
+                .insert("external-labels".into(), value.into());
         }
         let verdict = compare_settings_with_all_members(&members[3], &members);
         let drift = ("external-labels".to_owned(), "x".to_owned(), "y".to_owned());
-        assert_eq!(verdict.findings.drift, BTreeMap::from([(NodeId(0), vec![drift])]));
+        assert_eq!(
+            verdict.findings.drift,
+            BTreeMap::from([(NodeId(0), vec![drift])])
+        );
         assert!(
-            verdict
-                .banners
-                .iter()
-                .eq(["Configuration drift: external-labels differs on node a. See the Cluster page."])
+            verdict.banners.iter().eq([
+                "Configuration drift: external-labels differs on node a. See the Cluster page."
+            ])
         );
 
         members[0].is_up = false;
-        assert!(compare_settings_with_all_members(&members[3], &members).findings.drift.is_empty());
+        assert!(
+            compare_settings_with_all_members(&members[3], &members)
+                .findings
+                .drift
+                .is_empty()
+        );
     }
 
     #[test]
@@ -266,7 +323,10 @@ mod tests {
     fn most_common_default_tenant_of_storage_nodes_wins_and_ties_go_to_the_older() {
         let mut members = test_cluster_members(5);
         for member in &mut members[1..] {
-            (member.settings.default_tenant, member.settings.default_tenant_since) = ("house".into(), 5);
+            (
+                member.settings.default_tenant,
+                member.settings.default_tenant_since,
+            ) = ("house".into(), 5);
             member.is_storage_node = member.name == "b";
         }
         assert_eq!(
@@ -285,11 +345,20 @@ mod tests {
     fn only_nodes_with_the_configuration_may_hold_the_alerting_lease() {
         let mut members = test_cluster_members(3);
         members[1].settings.work.insert("alert".into());
-        assert_eq!(extract_drift_result_for_each_node(&members, |v| v.may_alert), [false, true, false]);
+        assert_eq!(
+            extract_drift_result_for_each_node(&members, |v| v.may_alert),
+            [false, true, false]
+        );
 
         members[1].is_up = false;
-        assert_eq!(extract_drift_result_for_each_node(&members, |v| v.may_alert), [false, true, false]);
-        assert_eq!(compare_settings_with_all_members(&members[0], &members).unassigned, ["alert"]);
+        assert_eq!(
+            extract_drift_result_for_each_node(&members, |v| v.may_alert),
+            [false, true, false]
+        );
+        assert_eq!(
+            compare_settings_with_all_members(&members[0], &members).unassigned,
+            ["alert"]
+        );
     }
 
     #[test]
@@ -297,13 +366,25 @@ mod tests {
         for (role, _) in WORK_ROLES {
             let mut members = test_cluster_members(2);
             members[0].settings.work.insert(role.into());
-            assert!(compare_settings_with_all_members(&members[1], &members).unassigned.is_empty());
+            assert!(
+                compare_settings_with_all_members(&members[1], &members)
+                    .unassigned
+                    .is_empty()
+            );
 
             members[0].settings.roles.remove(role);
-            assert!(compare_node_settings_for_drift(&members[1], &members, false).unassigned.is_empty());
+            assert!(
+                compare_node_settings_for_drift(&members[1], &members, false)
+                    .unassigned
+                    .is_empty()
+            );
             let verdict = compare_settings_with_all_members(&members[1], &members);
             assert_eq!(
-                (verdict.unassigned, verdict.findings.notes.len(), verdict.banners.len()),
+                (
+                    verdict.unassigned,
+                    verdict.findings.notes.len(),
+                    verdict.banners.len()
+                ),
                 (vec![role], 1, 1)
             );
         }

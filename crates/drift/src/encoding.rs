@@ -1,7 +1,8 @@
 //! The encodings of the settings that nodes compare.
 //!
-//! Nodes of other versions compute the same bytes, so a change here is reported as drift during a rolling upgrade. To compare
-//! something new, publish a new key: a node that lacks a key does not drift.
+//! Nodes of other versions compute the same bytes, so a change here is reported as drift during a
+//! rolling upgrade. To compare something new, publish a new key: a node that lacks a key does not
+//! drift.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -31,7 +32,11 @@ pub(super) fn encode_alertmanager_config(
     parts: &[String],
     extras: &alert::Extras,
 ) -> String {
-    let alert::Extras { fallback, fallback_after, no_duplicate } = extras;
+    let alert::Extras {
+        fallback,
+        fallback_after,
+        no_duplicate,
+    } = extras;
     format!(
         "({files:?}, {parts:?}, Extras {{ fallback: {fallback:?}, fallback_after: {fallback_after}, \
          no_duplicate: {no_duplicate:?} }})"
@@ -47,7 +52,11 @@ pub(super) fn encode_stream_aggregations_for_drift_check(
 ) -> String {
     let encode_entry = |entry: &Aggregation| {
         let tenant = entry.tenant.as_ref().unwrap_or(default_tenant);
-        format!("{tenant} {} {}\n", entry.output_settings_hash(), entry.settle)
+        format!(
+            "{tenant} {} {}\n",
+            entry.output_settings_hash(),
+            entry.settle
+        )
     };
     let lines: BTreeSet<String> = aggregations.iter().map(encode_entry).collect();
     lines.into_iter().collect()
@@ -60,23 +69,38 @@ pub(super) fn retention_rules_for_config_drift_check(
     default_tenant: &TenantId,
 ) -> SelectorTable {
     let mut rows = Vec::new();
-    for entry in loaded.isobar.aggregations.iter().filter(|entry| entry.keep_input_for > 0) {
+    for entry in loaded
+        .isobar
+        .aggregations
+        .iter()
+        .filter(|entry| entry.keep_input_for > 0)
+    {
         let tenant = entry.tenant.as_ref().unwrap_or(default_tenant);
         for (_, matchers) in &entry.selectors {
             let mut matchers = matchers.clone();
-            if !matchers
-                .iter()
-                .any(|matcher| matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal)
-            {
-                matchers.extend(Matcher::new(METRIC_NAME, MatchOp::NotRegex, EARLIER_OUTPUT_NAMES).ok());
+            if !matchers.iter().any(|matcher| {
+                matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal
+            }) {
+                matchers.extend(
+                    Matcher::new(METRIC_NAME, MatchOp::NotRegex, EARLIER_OUTPUT_NAMES).ok(),
+                );
             }
-            rows.push((SeriesSelector { tenant: Some(tenant.clone()), matchers }, entry.keep_input_for));
+            rows.push((
+                SeriesSelector {
+                    tenant: Some(tenant.clone()),
+                    matchers,
+                },
+                entry.keep_input_for,
+            ));
         }
     }
     rows.sort_by_key(|(_, time_ms)| Reverse(*time_ms));
 
     for rule in &loaded.isobar.retention {
-        let selector = SeriesSelector { tenant: rule.tenant.clone(), matchers: rule.matchers.clone() };
+        let selector = SeriesSelector {
+            tenant: rule.tenant.clone(),
+            matchers: rule.matchers.clone(),
+        };
         rows.push((selector, rule.time_ms));
     }
     SelectorTable(rows)
@@ -92,8 +116,15 @@ mod tests {
 
     #[test]
     fn otlp_delta_modes_have_stable_encoded_names() {
-        let modes = [OtlpDeltaMode::Accumulate, OtlpDeltaMode::Native, OtlpDeltaMode::Reject];
-        assert_eq!(modes.map(encode_delta_mode), ["accumulate", "native", "reject"]);
+        let modes = [
+            OtlpDeltaMode::Accumulate,
+            OtlpDeltaMode::Native,
+            OtlpDeltaMode::Reject,
+        ];
+        assert_eq!(
+            modes.map(encode_delta_mode),
+            ["accumulate", "native", "reject"]
+        );
     }
 
     #[test]
@@ -104,7 +135,10 @@ mod tests {
             no_duplicate: ["d".to_owned()].into(),
         };
         let expected = r#"(["x\n"], ["y"], Extras { fallback: {"a": ["b", "c"]}, fallback_after: 5, no_duplicate: {"d"} })"#;
-        assert_eq!(encode_alertmanager_config(&["x\n".to_owned()], &["y".to_owned()], &extras), expected);
+        assert_eq!(
+            encode_alertmanager_config(&["x\n".to_owned()], &["y".to_owned()], &extras),
+            expected
+        );
     }
 
     #[test]
@@ -138,8 +172,15 @@ isobar:
                 &TenantId::anonymous(),
             )
         };
-        assert_eq!(encode(""), "anonymous c0b3c184776ffe87744f321c0e47ed23 10800000\n");
-        for keys in ["settle: 15m", "max_initial_value: 1", "drop_input_labels: [a]"] {
+        assert_eq!(
+            encode(""),
+            "anonymous c0b3c184776ffe87744f321c0e47ed23 10800000\n"
+        );
+        for keys in [
+            "settle: 15m",
+            "max_initial_value: 1",
+            "drop_input_labels: [a]",
+        ] {
             assert_ne!(encode(keys), encode(""), "{keys}");
         }
     }

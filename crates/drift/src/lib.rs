@@ -1,9 +1,9 @@
-//! Detects configuration mismatches: each node publishes the settings that must match in the meta group, and compares those
-//! of all nodes (`compare`).
+//! Detects configuration mismatches: each node publishes the settings that must match in the meta
+//! group, and compares those of all nodes (`compare`).
 //!
-//! The key `settings/NODE` holds a node's settings as JSON and is removed with the node. If a difference could mix tenants'
-//! data, the node rejects the affected requests. Any other difference is drift, shown in the status, the web UI and a
-//! metric.
+//! The key `settings/NODE` holds a node's settings as JSON and is removed with the node. If a
+//! difference could mix tenants' data, the node rejects the affected requests. Any other difference
+//! is drift, shown in the status, the web UI and a metric.
 //!
 //! [`ConfigComparison`] publishes the settings and applies the verdict. `compare` derives the
 //! verdict from the settings of all members, and `encoding` defines the bytes that are compared.
@@ -30,7 +30,9 @@ use ruler::Group;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use self::compare::{ComparisonResult, Member, NodeSettings, WORK_ROLES, compare_node_settings_for_drift};
+use self::compare::{
+    ComparisonResult, Member, NodeSettings, WORK_ROLES, compare_node_settings_for_drift,
+};
 
 /// The name of a lease whose holder does not matter: every node that compares its configuration
 /// with the others applies for it, so that the list of applicants shows which nodes are up.
@@ -94,15 +96,23 @@ fn meta_store_key_for_node_settings(node: NodeId) -> Vec<u8> {
 
 /// Returns a short hash of a configuration. The text itself may contain secrets.
 fn short_hash_of_config_text(text: &str) -> String {
-    format!("hash {:08x}", Labels::empty().with_label("text", text).hash128() as u32)
+    format!(
+        "hash {:08x}",
+        Labels::empty().with_label("text", text).hash128() as u32
+    )
 }
 
 /// Returns a digest of the rule groups from files, regardless of their order, or `None` if there
 /// are no groups.
 pub fn rule_files_digest(groups: &[Group]) -> Option<String> {
     let digests: BTreeSet<u128> = groups.iter().map(Group::content_digest).collect();
-    (!groups.is_empty())
-        .then(|| format!("{} groups, {}", groups.len(), short_hash_of_config_text(&format!("{digests:?}"))))
+    (!groups.is_empty()).then(|| {
+        format!(
+            "{} groups, {}",
+            groups.len(),
+            short_hash_of_config_text(&format!("{digests:?}"))
+        )
+    })
 }
 
 /// Returns a digest of the Alertmanager configuration in `loaded` and of the files that match
@@ -114,18 +124,29 @@ pub fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -> Optio
         return None;
     }
 
-    let templates =
-        templates.iter().flat_map(|pattern| loaded.sources.expand_glob_cached(pattern).unwrap_or_default());
+    let templates = templates.iter().flat_map(|pattern| {
+        loaded
+            .sources
+            .expand_glob_cached(pattern)
+            .unwrap_or_default()
+    });
     let texts: Vec<String> = file
         .into_iter()
         .chain(templates)
-        .map(|path| loaded.sources.read_file_cached(&path, config::read_text_file).unwrap_or_default())
+        .map(|path| {
+            loaded
+                .sources
+                .read_file_cached(&path, config::read_text_file)
+                .unwrap_or_default()
+        })
         .collect();
-    Some(short_hash_of_config_text(&encoding::encode_alertmanager_config(
-        &texts,
-        &loaded.alerting_parts,
-        &loaded.isobar.alerting,
-    )))
+    Some(short_hash_of_config_text(
+        &encoding::encode_alertmanager_config(
+            &texts,
+            &loaded.alerting_parts,
+            &loaded.isobar.alerting,
+        ),
+    ))
 }
 
 impl ConfigComparison {
@@ -204,8 +225,10 @@ impl ConfigComparison {
             }
         }
 
-        self.coordinator
-            .register_peer_request_handler(LEASE_NAME, Arc::new(SettingsResponder(Arc::downgrade(self))));
+        self.coordinator.register_peer_request_handler(
+            LEASE_NAME,
+            Arc::new(SettingsResponder(Arc::downgrade(self))),
+        );
         // Applying for the lease only announces that this node is up and compares its configuration
         // with those of the other nodes; holding the lease has no effect.
         drop(self.coordinator.offer_to_hold_lease(LEASE_NAME));
@@ -218,7 +241,9 @@ impl ConfigComparison {
             }
         };
         if timeout(START_TIMEOUT, published).await.is_err() {
-            tracing::warn!("this node's settings are not published yet: the meta group accepts no writes");
+            tracing::warn!(
+                "this node's settings are not published yet: the meta group accepts no writes"
+            );
         }
         self.refresh_settings_comparison();
 
@@ -226,8 +251,14 @@ impl ConfigComparison {
         let differs = |other: &NodeSettings| {
             (other.tenancy, &other.default_tenant) != (local.tenancy, &local.default_tenant)
         };
-        let others: Vec<Member> =
-            self.last_comparison.lock().1.iter().filter(|m| differs(&m.settings)).cloned().collect();
+        let others: Vec<Member> = self
+            .last_comparison
+            .lock()
+            .1
+            .iter()
+            .filter(|m| differs(&m.settings))
+            .cloned()
+            .collect();
 
         let request = serde_json::to_vec(&(self.node.0, &local)).unwrap_or_default();
         let acknowledgements = others.iter().map(|other| async {
@@ -246,18 +277,34 @@ impl ConfigComparison {
         summary: ConfigSummary,
         default_tenant: &TenantId,
     ) {
-        let Roles { store, scrape, rule, alert } = self.roles;
-        let window = loaded.storage.out_of_order_window_ms.map(model::time::format_duration);
+        let Roles {
+            store,
+            scrape,
+            rule,
+            alert,
+        } = self.roles;
+        let window = loaded
+            .storage
+            .out_of_order_window_ms
+            .map(model::time::format_duration);
         let none = || "none".to_owned();
-        let labels = loaded.global.external_labels.iter().map(|(name, value)| format!("{name}={value:?}"));
+        let labels = loaded
+            .global
+            .external_labels
+            .iter()
+            .map(|(name, value)| format!("{name}={value:?}"));
         let labels = Vec::from_iter(labels.collect::<BTreeSet<_>>());
         let url = Some(&self.external_url).filter(|url| !url.is_empty());
 
         let ha = &loaded.isobar.ha;
         let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
-        let retention = Some(encoding::retention_rules_for_config_drift_check(loaded, default_tenant))
-            .filter(|rules| !rules.0.is_empty());
-        let limits = Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
+        let retention = Some(encoding::retention_rules_for_config_drift_check(
+            loaded,
+            default_tenant,
+        ))
+        .filter(|rules| !rules.0.is_empty());
+        let limits =
+            Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
 
         // Earlier Isobar versions expand SLOs to different rules and set no retention for them.
         // They do not publish the SLO-related settings, so a cluster of mixed versions reports no
@@ -267,22 +314,42 @@ impl ConfigComparison {
         let aggregations = &loaded.isobar.aggregations;
         let expires_inputs = aggregations.iter().any(|entry| entry.keep_input_for > 0);
         let values = [
-            ("external-labels", scrape || rule || alert, format!("{{{}}}", labels.join(", "))),
+            (
+                "external-labels",
+                scrape || rule || alert,
+                format!("{{{}}}", labels.join(", ")),
+            ),
             // A URL with user information contains a secret, so only its hash is published.
             (
                 "external-url",
                 rule || alert,
                 url.map_or_else(none, |url| {
-                    if url.contains('@') { short_hash_of_config_text(url) } else { url.clone() }
+                    if url.contains('@') {
+                        short_hash_of_config_text(url)
+                    } else {
+                        url.clone()
+                    }
                 }),
             ),
-            ("out-of-order-time-window", store, window.unwrap_or_else(none)),
+            (
+                "out-of-order-time-window",
+                store,
+                window.unwrap_or_else(none),
+            ),
             (
                 "retention-rules",
                 store,
                 retention.map_or_else(none, |rules| format!("{:016x}", rules.fingerprint())),
             ),
-            ("ha", true, if ha.enabled { ha_labels.join(", ") } else { "off".to_owned() }),
+            (
+                "ha",
+                true,
+                if ha.enabled {
+                    ha_labels.join(", ")
+                } else {
+                    "off".to_owned()
+                },
+            ),
             (
                 "tenant-limits",
                 true,
@@ -290,10 +357,22 @@ impl ConfigComparison {
                     short_hash_of_config_text(&limits.format_for_config_drift_detection())
                 }),
             ),
-            ("otlp-deltas", true, encoding::encode_delta_mode(self.delta_mode).to_owned()),
+            (
+                "otlp-deltas",
+                true,
+                encoding::encode_delta_mode(self.delta_mode).to_owned(),
+            ),
             ("rule-files", rule && !has_slos, groups.clone()),
-            ("rule-and-slo-files", rule, if has_slos { groups } else { none() }),
-            ("slo-retention", store, if has_slos { "on" } else { "off" }.to_owned()),
+            (
+                "rule-and-slo-files",
+                rule,
+                if has_slos { groups } else { none() },
+            ),
+            (
+                "slo-retention",
+                store,
+                if has_slos { "on" } else { "off" }.to_owned(),
+            ),
             (
                 "stream-aggregation",
                 rule && !aggregations.is_empty() || store && expires_inputs,
@@ -302,13 +381,22 @@ impl ConfigComparison {
                     default_tenant,
                 )),
             ),
-            ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),
-            ("alertmanager-config", alert, summary.alertmanager.clone().unwrap_or_else(none)),
+            (
+                "external-alertmanagers",
+                rule,
+                loaded.alerting.sets.len().to_string(),
+            ),
+            (
+                "alertmanager-config",
+                alert,
+                summary.alertmanager.clone().unwrap_or_else(none),
+            ),
         ];
 
         let has_jobs = loaded.scrape.jobs.iter().any(|job| !job.own);
         let mut local = self.local_settings.lock();
-        local.work = selected_role_names([has_jobs, summary.has_groups, summary.alertmanager.is_some()]);
+        local.work =
+            selected_role_names([has_jobs, summary.has_groups, summary.alertmanager.is_some()]);
         local.values = values
             .into_iter()
             .filter(|(_, used, _)| *used)
@@ -355,7 +443,13 @@ impl ConfigComparison {
     }
 
     fn settings_published_by_node(&self, node: NodeId) -> Option<NodeSettings> {
-        serde_json::from_slice(&self.coordinator.get(&meta_store_key_for_node_settings(node)).ok()??).ok()
+        serde_json::from_slice(
+            &self
+                .coordinator
+                .get(&meta_store_key_for_node_settings(node))
+                .ok()??,
+        )
+        .ok()
     }
 
     /// Returns `true` if the local replica of the meta group has this node's current settings.
@@ -364,7 +458,9 @@ impl ConfigComparison {
         let encoded = serde_json::to_vec(&*self.local_settings.lock())
             .map_err(|error| Failure::internal(error.to_string()))?;
         let key = meta_store_key_for_node_settings(self.node);
-        let before = self.coordinator.get(&meta_store_key_for_node_settings(self.node))?;
+        let before = self
+            .coordinator
+            .get(&meta_store_key_for_node_settings(self.node))?;
         if before.as_ref() == Some(&encoded) {
             return Ok(true);
         }
@@ -377,8 +473,12 @@ impl ConfigComparison {
     /// Returns the members that have published their settings; nodes of older versions publish
     /// none. Returns `None` while this node is stopping.
     fn members_with_published_settings(&self, replication: &Replication) -> Option<Vec<Member>> {
-        let records: BTreeMap<Vec<u8>, Vec<u8>> =
-            self.coordinator.list_entries_with_key_prefix(PREFIX.as_bytes()).ok()?.into_iter().collect();
+        let records: BTreeMap<Vec<u8>, Vec<u8>> = self
+            .coordinator
+            .list_entries_with_key_prefix(PREFIX.as_bytes())
+            .ok()?
+            .into_iter()
+            .collect();
         let up = self.participants.borrow().clone();
 
         let member = |(node, name): (NodeId, String)| {
@@ -386,27 +486,46 @@ impl ConfigComparison {
             let settings = match is_me {
                 true => self.local_settings.lock().clone(),
                 false => {
-                    serde_json::from_slice(records.get(&meta_store_key_for_node_settings(node))?).ok()?
+                    serde_json::from_slice(records.get(&meta_store_key_for_node_settings(node))?)
+                        .ok()?
                 }
             };
             let is_up = is_me || up.iter().any(|participant| participant.node == node);
-            Some(Member { node, name, is_storage_node: replication.is_storage_node(node), is_up, settings })
+            Some(Member {
+                node,
+                name,
+                is_storage_node: replication.is_storage_node(node),
+                is_up,
+                settings,
+            })
         };
-        Some(replication.member_names().into_iter().filter_map(member).collect())
+        Some(
+            replication
+                .member_names()
+                .into_iter()
+                .filter_map(member)
+                .collect(),
+        )
     }
 
     /// Compares the published settings of all cluster members. If the result has changed, updates
     /// the web UI banners, the metrics, which requests this node rejects, and the watch channels.
     fn refresh_settings_comparison(&self) {
-        let Some(replication) = self.replication.upgrade() else { return };
+        let Some(replication) = self.replication.upgrade() else {
+            return;
+        };
         let mut last = self.last_comparison.lock();
-        let Some(members) = self.members_with_published_settings(&replication) else { return };
+        let Some(members) = self.members_with_published_settings(&replication) else {
+            return;
+        };
         let is_complete = members.len() == replication.member_names().len();
         if (&members, is_complete) == (&last.1, last.2) {
             return;
         }
 
-        let Some(me) = members.iter().find(|member| member.node == self.node) else { return };
+        let Some(me) = members.iter().find(|member| member.node == self.node) else {
+            return;
+        };
         let verdict = compare_node_settings_for_drift(me, &members, is_complete);
         let now = self.clock.now_ms();
         for resolved in last.0.banners.difference(&verdict.banners) {
@@ -430,9 +549,12 @@ impl ConfigComparison {
         }
 
         for (role, _) in WORK_ROLES {
-            self.unassigned.get_or_create(&[("role", role)]).set(verdict.unassigned.contains(&role).into());
+            self.unassigned
+                .get_or_create(&[("role", role)])
+                .set(verdict.unassigned.contains(&role).into());
         }
-        self.readiness.set_tenancy_conflict(verdict.conflict.clone());
+        self.readiness
+            .set_tenancy_conflict(verdict.conflict.clone());
         replication.set_config_mismatches(verdict.findings.clone());
 
         for (sender, value) in [
@@ -462,21 +584,29 @@ struct SettingsResponder(Weak<ConfigComparison>);
 impl Responder for SettingsResponder {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            let (node, settings): (u64, NodeSettings) =
-                serde_json::from_slice(&request).map_err(|error| Failure::invalid(error.to_string()))?;
+            let (node, settings): (u64, NodeSettings) = serde_json::from_slice(&request)
+                .map_err(|error| Failure::invalid(error.to_string()))?;
             let comparison = self
                 .0
                 .upgrade()
                 .ok_or_else(|| Failure::unavailable("the node is stopping", COMPARE_INTERVAL))?;
 
             let replicated = async {
-                while comparison.settings_published_by_node(NodeId(node)).as_ref() != Some(&settings) {
+                while comparison.settings_published_by_node(NodeId(node)).as_ref()
+                    != Some(&settings)
+                {
                     sleep(COMPARE_INTERVAL / 25).await;
                 }
             };
-            let timed_out =
-                |_| Failure::unavailable("this node's replica of the meta group is behind", COMPARE_INTERVAL);
-            timeout(START_TIMEOUT, replicated).await.map_err(timed_out)?;
+            let timed_out = |_| {
+                Failure::unavailable(
+                    "this node's replica of the meta group is behind",
+                    COMPARE_INTERVAL,
+                )
+            };
+            timeout(START_TIMEOUT, replicated)
+                .await
+                .map_err(timed_out)?;
 
             comparison.refresh_settings_comparison();
             Ok(Vec::new())

@@ -56,8 +56,11 @@ impl Annotation {
         let offset = (self.span.0 as usize).min(query.len());
         let before = &query.as_bytes()[..offset];
         let line = before.iter().filter(|b| **b == b'\n').count() + 1;
-        let column =
-            before.iter().rposition(|b| *b == b'\n').map_or(offset, |newline| offset - newline - 1) + 1;
+        let column = before
+            .iter()
+            .rposition(|b| *b == b'\n')
+            .map_or(offset, |newline| offset - newline - 1)
+            + 1;
 
         let detail = match &self.detail {
             Detail::None | Detail::Occurrences(0 | 1) => String::new(),
@@ -89,7 +92,9 @@ impl Annotation {
     /// Merges in the details of an earlier annotation with the same message.
     fn merge_annotation_details(&mut self, earlier: Self) {
         match (&mut self.detail, earlier.detail) {
-            (Detail::Occurrences(count), Detail::Occurrences(more)) => *count = count.saturating_add(more),
+            (Detail::Occurrences(count), Detail::Occurrences(more)) => {
+                *count = count.saturating_add(more)
+            }
             (
                 Detail::ForcedMonotonicity {
                     samples,
@@ -152,7 +157,8 @@ impl Annotations {
         let key = (annotation.kind, annotation.text.clone());
         if let Some(existing) = self.by_message.remove(&key) {
             let evaluation_order = |(start, end): (u32, u32)| (end, u32::MAX - start);
-            let existing_is_later = evaluation_order(existing.span) > evaluation_order(annotation.span);
+            let existing_is_later =
+                evaluation_order(existing.span) > evaluation_order(annotation.span);
             if existing_is_later != annotation.has_accumulated_details() {
                 annotation.span = existing.span;
             }
@@ -192,7 +198,9 @@ impl Annotations {
                     writer.write_varint(*samples);
                     writer.write_signed_varint(*first_ms);
                     writer.write_signed_varint(*last_ms);
-                    [lowest, highest, largest_difference].into_iter().for_each(|v| writer.write_float(*v));
+                    [lowest, highest, largest_difference]
+                        .into_iter()
+                        .for_each(|v| writer.write_float(*v));
                 }
             }
         }
@@ -202,7 +210,11 @@ impl Annotations {
     pub(crate) fn decode_from(reader: &mut Reader<'_>) -> Result<Self, Failure> {
         let mut annotations = Self::default();
         for _ in 0..reader.read_list_len(5)? {
-            let kind = if reader.read_flag()? { AnnotationKind::Warning } else { AnnotationKind::Info };
+            let kind = if reader.read_flag()? {
+                AnnotationKind::Warning
+            } else {
+                AnnotationKind::Info
+            };
             let text = reader.read_text()?;
             let mut read_offset = || {
                 let offset = reader.read_varint()?;
@@ -225,7 +237,12 @@ impl Annotations {
                 _ => return Err(reader.corruption_error("an annotation of an unknown kind")),
             };
 
-            annotations.insert(Annotation { kind, text, span, detail });
+            annotations.insert(Annotation {
+                kind,
+                text,
+                span,
+                detail,
+            });
         }
         Ok(annotations)
     }
@@ -253,7 +270,10 @@ fn format_two_significant_digits(value: f64) -> String {
     if magnitude.is_finite() && (10.0..1e6).contains(&rounded.abs()) && rounded.abs() >= 100.0 {
         let exponent = rounded.abs().log10().floor();
         let mantissa = rounded / 10f64.powf(exponent);
-        return format!("{}e+{exponent:02}", general((mantissa * 10.0).round() / 10.0));
+        return format!(
+            "{}e+{exponent:02}",
+            general((mantissa * 10.0).round() / 10.0)
+        );
     }
     general(rounded)
 }
@@ -287,7 +307,11 @@ fn append_metric_name_to_annotation(text: &str, name: &str) -> String {
 /// One method for each of Prometheus's annotations.
 impl Annotations {
     fn add_warning_annotation(&mut self, text: &str, span: Span) {
-        self.add(AnnotationKind::Warning, format!("PromQL warning: {text}"), span);
+        self.add(
+            AnnotationKind::Warning,
+            format!("PromQL warning: {text}"),
+            span,
+        );
     }
 
     fn add_info_annotation(&mut self, text: &str, span: Span) {
@@ -296,7 +320,10 @@ impl Annotations {
 
     pub(crate) fn add_invalid_quantile_warning(&mut self, q: f64, span: Span) {
         self.add_warning_annotation(
-            &format!("quantile value should be between 0 and 1, got {}", general(q)),
+            &format!(
+                "quantile value should be between 0 and 1, got {}",
+                general(q)
+            ),
             span,
         );
     }
@@ -312,52 +339,71 @@ impl Annotations {
 
     pub(crate) fn add_invalid_integral_method_warning(&mut self, got: f64, span: Span) {
         self.add_warning_annotation(
-            &format!("integral method should be 0, 1 or 2, got {}, using 2", general(got)),
+            &format!(
+                "integral method should be 0, 1 or 2, got {}, using 2",
+                general(got)
+            ),
             span,
         );
     }
 
     pub(crate) fn add_bad_bucket_label_warning(&mut self, name: &str, label: &str, span: Span) {
-        let text =
-            format!("bucket label \"le\" is missing or has a malformed value of {}", quote_go_string(label));
+        let text = format!(
+            "bucket label \"le\" is missing or has a malformed value of {}",
+            quote_go_string(label)
+        );
         self.add_warning_annotation(&append_metric_name_to_annotation(&text, name), span);
     }
 
     pub(crate) fn add_mixed_floats_histograms_warning(&mut self, name: &str, span: Span) {
         self.add_warning_annotation(
-            &format!("encountered a mix of histograms and floats for metric name {}", quote_go_string(name)),
+            &format!(
+                "encountered a mix of histograms and floats for metric name {}",
+                quote_go_string(name)
+            ),
             span,
         );
     }
 
     pub(crate) fn add_mixed_types_in_aggregation_warning(&mut self, span: Span) {
-        self.add_warning_annotation("encountered a mix of histograms and floats for aggregation", span);
+        self.add_warning_annotation(
+            "encountered a mix of histograms and floats for aggregation",
+            span,
+        );
     }
 
     pub(crate) fn add_mixed_classic_native_warning(&mut self, name: &str, span: Span) {
         self.add_warning_annotation(
-            &append_metric_name_to_annotation("vector contains a mix of classic and native histograms", name),
+            &append_metric_name_to_annotation(
+                "vector contains a mix of classic and native histograms",
+                name,
+            ),
             span,
         );
     }
 
     pub(crate) fn add_histogram_not_counter_warning(&mut self, name: &str, span: Span) {
         self.add_warning_annotation(
-            &format!("this native histogram metric is not a counter: {}", quote_go_string(name)),
+            &format!(
+                "this native histogram metric is not a counter: {}",
+                quote_go_string(name)
+            ),
             span,
         );
     }
 
     pub(crate) fn add_histogram_not_gauge_warning(&mut self, name: &str, span: Span) {
         self.add_warning_annotation(
-            &format!("this native histogram metric is not a gauge: {}", quote_go_string(name)),
+            &format!(
+                "this native histogram metric is not a gauge: {}",
+                quote_go_string(name)
+            ),
             span,
         );
     }
 
     pub(crate) fn add_mixed_bucket_schemas_warning(&mut self, name: &str, span: Span) {
-        let text =
-            "vector contains a mix of histograms with exponential and custom buckets schemas for metric name";
+        let text = "vector contains a mix of histograms with exponential and custom buckets schemas for metric name";
         self.add_warning_annotation(&format!("{text} {}", quote_go_string(name)), span);
     }
 
@@ -377,13 +423,17 @@ impl Annotations {
 
     pub(crate) fn add_counter_reset_collision_warning(&mut self, operation: Operation, span: Span) {
         self.add_warning_annotation(
-            &format!("conflicting counter resets during histogram {}", operation.as_str()),
+            &format!(
+                "conflicting counter resets during histogram {}",
+                operation.as_str()
+            ),
             span,
         );
     }
 
     pub(crate) fn add_start_time_overlap_warning(&mut self, name: &str, span: Span) {
-        let text = "PromQL warning: sample has start time that overlaps with previous sample timestamp";
+        let text =
+            "PromQL warning: sample has start time that overlaps with previous sample timestamp";
         self.insert(Annotation {
             kind: AnnotationKind::Warning,
             text: format!("{text} for metric {}", quote_go_string(name)),
@@ -393,14 +443,19 @@ impl Annotations {
     }
 
     pub(crate) fn add_possible_non_counter_info(&mut self, name: &str, span: Span) {
-        let text = "metric might not be a counter, name does not end in _total/_sum/_count/_bucket:";
+        let text =
+            "metric might not be a counter, name does not end in _total/_sum/_count/_bucket:";
         self.add_info_annotation(&format!("{text} {}", quote_go_string(name)), span);
     }
 
     pub(crate) fn add_non_counter_type_label_info(&mut self, name: &str, kind: &str, span: Span) {
         let text = "metric might not be a counter, __type__ label is not set to \"counter\" or \"histogram\"";
         self.add_info_annotation(
-            &format!("{text}, got {}: {}", quote_go_string(kind), quote_go_string(name)),
+            &format!(
+                "{text}, got {}: {}",
+                quote_go_string(kind),
+                quote_go_string(name)
+            ),
             span,
         );
     }
@@ -429,17 +484,34 @@ impl Annotations {
         });
     }
 
-    pub(crate) fn add_incompatible_types_info(&mut self, lhs: &str, operator: &str, rhs: &str, span: Span) {
+    pub(crate) fn add_incompatible_types_info(
+        &mut self,
+        lhs: &str,
+        operator: &str,
+        rhs: &str,
+        span: Span,
+    ) {
         let text = "incompatible sample types encountered for binary operator";
-        self.add_info_annotation(&format!("{text} \"{operator}\": {lhs} {operator} {rhs}"), span);
+        self.add_info_annotation(
+            &format!("{text} \"{operator}\": {lhs} {operator} {rhs}"),
+            span,
+        );
     }
 
-    pub(crate) fn add_histogram_ignored_in_aggregation_info(&mut self, aggregation: &str, span: Span) {
-        self.add_info_annotation(&format!("ignored histogram in {aggregation} aggregation"), span);
+    pub(crate) fn add_histogram_ignored_in_aggregation_info(
+        &mut self,
+        aggregation: &str,
+        span: Span,
+    ) {
+        self.add_info_annotation(
+            &format!("ignored histogram in {aggregation} aggregation"),
+            span,
+        );
     }
 
     pub(crate) fn add_histogram_ignored_in_range_info(&mut self, name: &str, span: Span) {
-        let text = "ignored histograms in a range containing both floats and histograms for metric name";
+        let text =
+            "ignored histograms in a range containing both floats and histograms for metric name";
         self.add_info_annotation(&format!("{text} {}", quote_go_string(name)), span);
     }
 
@@ -470,7 +542,10 @@ impl Annotations {
 
     pub(crate) fn add_mismatched_custom_buckets_info(&mut self, operation: Operation, span: Span) {
         self.add_info_annotation(
-            &format!("mismatched custom buckets were reconciled during {}", operation.as_str()),
+            &format!(
+                "mismatched custom buckets were reconciled during {}",
+                operation.as_str()
+            ),
             span,
         );
     }
@@ -485,7 +560,11 @@ mod tests {
         let span = |start, end| Span { start, end };
         // Of two equal annotations, the one with the enclosing span is kept, or else the one
         // further right.
-        for (a, b, kept) in [((10, 30), (15, 25), 10), ((10, 30), (40, 50), 40), ((10, 50), (40, 50), 10)] {
+        for (a, b, kept) in [
+            ((10, 30), (15, 25), 10),
+            ((10, 30), (40, 50), 40),
+            ((10, 50), (40, 50), 10),
+        ] {
             for (first, second) in [(a, b), (b, a)] {
                 let mut annotations = Annotations::default();
                 annotations.add(AnnotationKind::Info, "text", span(first.0, first.1));
@@ -500,8 +579,13 @@ mod tests {
 
         for spans in [[span(10, 30), span(40, 50)], [span(40, 50), span(10, 30)]] {
             let mut annotations = Annotations::default();
-            spans.into_iter().for_each(|span| annotations.add_start_time_overlap_warning("m", span));
-            assert_eq!(annotations.iter().map(|a| a.span.0).collect::<Vec<_>>(), [10]);
+            spans
+                .into_iter()
+                .for_each(|span| annotations.add_start_time_overlap_warning("m", span));
+            assert_eq!(
+                annotations.iter().map(|a| a.span.0).collect::<Vec<_>>(),
+                [10]
+            );
         }
     }
 }

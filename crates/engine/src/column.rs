@@ -41,7 +41,12 @@ pub(crate) enum Cell {
 impl Column {
     /// Creates a column without any values.
     pub(crate) fn new_empty(labels: Labels, steps: usize) -> Self {
-        Self { labels, drop_name: false, floats: vec![ABSENT; steps], histograms: Vec::new() }
+        Self {
+            labels,
+            drop_name: false,
+            floats: vec![ABSENT; steps],
+            histograms: Vec::new(),
+        }
     }
 
     /// Clears the column and resizes it to `steps` steps, keeping its allocations.
@@ -98,7 +103,8 @@ impl Column {
 
     /// Whether no step has a value.
     pub(crate) fn is_empty(&self) -> bool {
-        self.floats.iter().all(|v| is_missing_value_marker(*v)) && self.histograms.iter().all(Option::is_none)
+        self.floats.iter().all(|v| is_missing_value_marker(*v))
+            && self.histograms.iter().all(Option::is_none)
     }
 
     /// Returns the first step that has a value.
@@ -108,7 +114,12 @@ impl Column {
 
     /// Returns the memory size of the column in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let histograms: usize = self.histograms.iter().flatten().map(|h| histogram_bytes(h)).sum();
+        let histograms: usize = self
+            .histograms
+            .iter()
+            .flatten()
+            .map(|h| histogram_bytes(h))
+            .sum();
         (size_of::<Self>()
             + self.floats.len() * size_of::<f64>()
             + self.histograms.len() * size_of::<usize>()
@@ -134,7 +145,10 @@ pub(crate) struct Charge {
 impl Charge {
     /// Creates a reservation of zero bytes.
     pub(crate) fn new(budget: &Arc<QueryBudget>) -> Self {
-        Self { budget: Arc::clone(budget), bytes: 0 }
+        Self {
+            budget: Arc::clone(budget),
+            bytes: 0,
+        }
     }
 
     /// Reserves another `bytes` of memory from the query's budget. Fails if the budget is
@@ -175,7 +189,10 @@ pub(crate) struct Columns {
 impl Columns {
     /// Creates an empty list of columns whose memory is charged to `budget`.
     pub(crate) fn new(budget: &Arc<QueryBudget>) -> Self {
-        Self { list: Vec::new(), charge: Charge::new(budget) }
+        Self {
+            list: Vec::new(),
+            charge: Charge::new(budget),
+        }
     }
 
     /// Returns the columns (the values of each series at every query step). Their memory stays

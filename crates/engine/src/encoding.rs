@@ -1,9 +1,9 @@
 //! Encoding primitives for the query fragments and partial results that nodes exchange: integers,
 //! floats, runs of floats, labels and histograms.
 //!
-//! Integers are 7-bit varints, low bits first; signed ones use zigzag. A list begins with its length, which is checked
-//! against the remaining bytes (or its memory against the budget) before anything is allocated. `fragment.rs` and
-//! `partial.rs` define the meaning of the values.
+//! Integers are 7-bit varints, low bits first; signed ones use zigzag. A list begins with its
+//! length, which is checked against the remaining bytes (or its memory against the budget) before
+//! anything is allocated. `fragment.rs` and `partial.rs` define the meaning of the values.
 
 use std::sync::Arc;
 
@@ -16,7 +16,10 @@ use crate::column::{ABSENT, is_missing_value_marker};
 /// Creates the error for a corrupt encoding of a query fragment or partial result, detected at the
 /// byte `offset`.
 pub(crate) fn corruption_error(reason: &str, offset: usize) -> Failure {
-    Failure::new(Code::Invalid, format!("encoded query is corrupt at offset {offset}: {reason}"))
+    Failure::new(
+        Code::Invalid,
+        format!("encoded query is corrupt at offset {offset}: {reason}"),
+    )
 }
 
 /// Encodes values into a byte buffer.
@@ -96,9 +99,10 @@ impl Writer {
         self.write_u8(h.schema as u8);
         self.write_floats(&[h.zero_threshold, h.zero_count, h.count, h.sum]);
 
-        for (spans, buckets) in
-            [(&h.positive_spans, &h.positive_buckets), (&h.negative_spans, &h.negative_buckets)]
-        {
+        for (spans, buckets) in [
+            (&h.positive_spans, &h.positive_buckets),
+            (&h.negative_spans, &h.negative_buckets),
+        ] {
             self.write_varint(spans.len() as u64);
             for span in spans {
                 self.write_signed_varint(span.offset.into());
@@ -131,7 +135,10 @@ fn is_small_integer(value: f64) -> bool {
 /// Returns the encoding and length of the first run of floats in `values`, which must not be empty.
 fn choose_next_float_run_encoding(values: &[f64]) -> (RunKind, usize) {
     let first = values[0];
-    let repeats = values.iter().take_while(|v| v.to_bits() == first.to_bits()).count();
+    let repeats = values
+        .iter()
+        .take_while(|v| v.to_bits() == first.to_bits())
+        .count();
     if is_missing_value_marker(first) {
         return (RunKind::Absent, repeats);
     }
@@ -141,7 +148,9 @@ fn choose_next_float_run_encoding(values: &[f64]) -> (RunKind, usize) {
 
     let starts_equal_run = |index: usize| {
         values.len() - index >= 3
-            && values[index..index + 3].iter().all(|v| v.to_bits() == values[index].to_bits())
+            && values[index..index + 3]
+                .iter()
+                .all(|v| v.to_bits() == values[index].to_bits())
     };
     let is_integer = is_small_integer(first);
     let mut len = 1;
@@ -152,7 +161,14 @@ fn choose_next_float_run_encoding(values: &[f64]) -> (RunKind, usize) {
     {
         len += 1;
     }
-    (if is_integer { RunKind::Integer } else { RunKind::Bits }, len)
+    (
+        if is_integer {
+            RunKind::Integer
+        } else {
+            RunKind::Bits
+        },
+        len,
+    )
 }
 
 /// Decodes values from a byte slice.
@@ -177,11 +193,18 @@ impl<'b> Reader<'b> {
 
     /// Fails if there are unread bytes.
     pub(crate) fn ensure_no_trailing_bytes(&self) -> Result<(), Failure> {
-        if self.remaining_len() == 0 { Ok(()) } else { Err(self.corruption_error("trailing bytes")) }
+        if self.remaining_len() == 0 {
+            Ok(())
+        } else {
+            Err(self.corruption_error("trailing bytes"))
+        }
     }
 
     pub(crate) fn read_u8(&mut self) -> Result<u8, Failure> {
-        let byte = *self.bytes.get(self.position).ok_or_else(|| self.corruption_error("truncated"))?;
+        let byte = *self
+            .bytes
+            .get(self.position)
+            .ok_or_else(|| self.corruption_error("truncated"))?;
         self.position += 1;
         Ok(byte)
     }
@@ -224,8 +247,9 @@ impl<'b> Reader<'b> {
     }
 
     fn read_bytes(&mut self, len: usize) -> Result<&'b [u8], Failure> {
-        let bytes =
-            self.bytes[self.position..].get(..len).ok_or_else(|| self.corruption_error("truncated"))?;
+        let bytes = self.bytes[self.position..]
+            .get(..len)
+            .ok_or_else(|| self.corruption_error("truncated"))?;
         self.position += len;
         Ok(bytes)
     }
@@ -247,7 +271,8 @@ impl<'b> Reader<'b> {
 
     pub(crate) fn read_text(&mut self) -> Result<String, Failure> {
         let bytes = self.read_length_prefixed_bytes()?;
-        String::from_utf8(bytes.to_vec()).map_err(|_| self.corruption_error("text that is not UTF-8"))
+        String::from_utf8(bytes.to_vec())
+            .map_err(|_| self.corruption_error("text that is not UTF-8"))
     }
 
     pub(crate) fn read_labels(&mut self, previous: &Labels) -> Result<Labels, Failure> {
@@ -323,9 +348,15 @@ impl<'b> Reader<'b> {
             *buckets = self.read_float_list(MAX_BUCKETS)?;
         }
 
-        let custom_values: Option<Arc<[f64]>> =
-            if flags & 8 == 0 { None } else { Some(self.read_float_list(MAX_BUCKETS)?.into()) };
-        let [(positive_spans, positive_buckets), (negative_spans, negative_buckets)] = sides;
+        let custom_values: Option<Arc<[f64]>> = if flags & 8 == 0 {
+            None
+        } else {
+            Some(self.read_float_list(MAX_BUCKETS)?.into())
+        };
+        let [
+            (positive_spans, positive_buckets),
+            (negative_spans, negative_buckets),
+        ] = sides;
         Ok(Histogram {
             integer: flags & 4 != 0,
             reset_hint: match flags & 3 {

@@ -45,9 +45,10 @@ impl State {
     /// do not use an accumulator.
     pub(crate) fn new(op: AggregateOp, steps: usize) -> Self {
         match op {
-            AggregateOp::Sum | AggregateOp::Avg => {
-                Self::Sum { sums: ExactSums::new(steps), count: vec![0; steps] }
-            }
+            AggregateOp::Sum | AggregateOp::Avg => Self::Sum {
+                sums: ExactSums::new(steps),
+                count: vec![0; steps],
+            },
             AggregateOp::Min | AggregateOp::Max => Self::Extreme(vec![ABSENT; steps]),
             AggregateOp::Stddev | AggregateOp::Stdvar => Self::Moments(Moments::new(steps)),
             AggregateOp::Quantile => Self::Values(vec![Vec::new(); steps]),
@@ -83,8 +84,10 @@ impl State {
             Self::Count(count) => count_present_values_per_step(count, floats),
             Self::Moments(moments) => moments.add_series_values(floats),
             Self::Values(values) => {
-                for (values, value) in
-                    values.iter_mut().zip(floats).filter(|(_, v)| !is_missing_value_marker(**v))
+                for (values, value) in values
+                    .iter_mut()
+                    .zip(floats)
+                    .filter(|(_, v)| !is_missing_value_marker(**v))
                 {
                     values.push(*value);
                 }
@@ -94,7 +97,12 @@ impl State {
 
     /// Adds to an aggregation group the values that another query engine has already aggregated.
     /// `members` is the number of series that were aggregated into the value at each step.
-    pub(crate) fn add_preaggregated_values(&mut self, op: AggregateOp, floats: &[f64], members: &[u32]) {
+    pub(crate) fn add_preaggregated_values(
+        &mut self,
+        op: AggregateOp,
+        floats: &[f64],
+        members: &[u32],
+    ) {
         let count = match self {
             Self::Sum { sums, count } => {
                 sums.add_one_value_per_step(floats);
@@ -103,7 +111,10 @@ impl State {
             Self::Count(count) => count,
             _ => return self.accumulate_float_values(op, floats),
         };
-        count.iter_mut().zip(members).for_each(|(count, more)| *count = count.saturating_add(*more));
+        count
+            .iter_mut()
+            .zip(members)
+            .for_each(|(count, more)| *count = count.saturating_add(*more));
     }
 
     /// Merges in the state of the same group from another shard or node.
@@ -114,23 +125,34 @@ impl State {
             }
         };
         let add_counts = |into: &mut [u32], from: &[u32]| {
-            into.iter_mut().zip(from).for_each(|(a, b)| *a = a.saturating_add(*b));
+            into.iter_mut()
+                .zip(from)
+                .for_each(|(a, b)| *a = a.saturating_add(*b));
         };
 
         match (self, other) {
-            (Self::Sum { sums, count }, Self::Sum { sums: more, count: n }) => {
+            (
+                Self::Sum { sums, count },
+                Self::Sum {
+                    sums: more,
+                    count: n,
+                },
+            ) => {
                 merge_sums(sums, &more, &n);
                 add_counts(count, &n);
             }
             (Self::Extreme(best), Self::Extreme(more)) => {
-                best.iter_mut()
-                    .zip(more)
-                    .for_each(|(best, value)| *best = update_min_or_max_aggregate(op, *best, value));
+                best.iter_mut().zip(more).for_each(|(best, value)| {
+                    *best = update_min_or_max_aggregate(op, *best, value)
+                });
             }
             (Self::Count(count), Self::Count(n)) => add_counts(count, &n),
             (Self::Moments(moments), Self::Moments(more)) => moments.merge(&more),
             (Self::Values(values), Self::Values(more)) => {
-                values.iter_mut().zip(more).for_each(|(all, mut more)| all.append(&mut more));
+                values
+                    .iter_mut()
+                    .zip(more)
+                    .for_each(|(all, mut more)| all.append(&mut more));
             }
             // Accumulators of the same operator are always the same variant, so no other pairs
             // occur.
@@ -235,10 +257,12 @@ impl Groups {
                 self.charge.reserve_memory(
                     State::empty_accumulator_bytes(self.op, self.steps) + 2 * key.len() as u64 + 64,
                 )?;
-                let labels =
-                    Labels::from_canonical_bytes(key).map_err(|e| EvalError::Invalid(e.to_string()))?;
-                self.index_by_key.insert(key.to_vec(), self.accumulators.len());
-                self.accumulators.push(Accumulator::new(self.op, labels, self.steps));
+                let labels = Labels::from_canonical_bytes(key)
+                    .map_err(|e| EvalError::Invalid(e.to_string()))?;
+                self.index_by_key
+                    .insert(key.to_vec(), self.accumulators.len());
+                self.accumulators
+                    .push(Accumulator::new(self.op, labels, self.steps));
                 self.accumulators.len() - 1
             }
         };
@@ -269,7 +293,10 @@ impl Groups {
             return Ok(());
         }
         if let State::Count(count) = &mut group.state {
-            count.iter_mut().zip(&column.histograms).for_each(|(n, h)| *n += u32::from(h.is_some()));
+            count
+                .iter_mut()
+                .zip(&column.histograms)
+                .for_each(|(n, h)| *n += u32::from(h.is_some()));
             return Ok(());
         }
         if !matches!(op, AggregateOp::Sum | AggregateOp::Avg) {
@@ -279,8 +306,11 @@ impl Groups {
 
         let mut added_bytes = 0;
         let mut seen_bucket_kinds = [false; 2];
-        for (step, h) in
-            column.histograms.iter().enumerate().filter_map(|(step, h)| Some((step, h.as_ref()?)))
+        for (step, h) in column
+            .histograms
+            .iter()
+            .enumerate()
+            .filter_map(|(step, h)| Some((step, h.as_ref()?)))
         {
             seen_bucket_kinds[usize::from(h.has_custom_buckets())] = true;
             let sum = group.histograms.entry(step).or_default();
@@ -289,7 +319,10 @@ impl Groups {
             added_bytes += sum.memory_bytes().saturating_sub(bytes_before);
         }
 
-        for custom in [false, true].into_iter().filter(|custom| seen_bucket_kinds[usize::from(*custom)]) {
+        for custom in [false, true]
+            .into_iter()
+            .filter(|custom| seen_bucket_kinds[usize::from(*custom)])
+        {
             group.record_metric_name(custom, name);
         }
         Ok(self.charge.reserve_memory(added_bytes)?)
@@ -341,10 +374,23 @@ impl Groups {
         site: AggregationSite,
         annotations: &RefCell<Annotations>,
     ) -> impl Iterator<Item = Column> {
-        let Self { op, steps, accumulators, mut charge, .. } = self;
+        let Self {
+            op,
+            steps,
+            accumulators,
+            mut charge,
+            ..
+        } = self;
         accumulators.into_iter().map(move |group| {
             charge.release_memory(State::empty_accumulator_bytes(op, steps));
-            compute_aggregation_group_result(op, steps, group, quantiles, site, &mut annotations.borrow_mut())
+            compute_aggregation_group_result(
+                op,
+                steps,
+                group,
+                quantiles,
+                site,
+                &mut annotations.borrow_mut(),
+            )
         })
     }
 }
@@ -357,17 +403,31 @@ fn compute_aggregation_group_result(
     site: AggregationSite,
     annotations: &mut Annotations,
 ) -> Column {
-    let Accumulator { labels, drop_name, state, histograms, histogram_metric_names: names } = group;
-    let mut column = Column { labels, drop_name, ..Column::default() };
+    let Accumulator {
+        labels,
+        drop_name,
+        state,
+        histograms,
+        histogram_metric_names: names,
+    } = group;
+    let mut column = Column {
+        labels,
+        drop_name,
+        ..Column::default()
+    };
 
     let or_absent = |count: u32, value: f64| if count == 0 { ABSENT } else { value };
     column.floats = match state {
-        State::Sum { sums, count } if op == AggregateOp::Avg => {
-            (0..steps).map(|s| or_absent(count[s], sums.mean(s, f64::from(count[s])))).collect()
-        }
-        State::Sum { sums, count } => (0..steps).map(|s| or_absent(count[s], sums.rounded_sum(s))).collect(),
+        State::Sum { sums, count } if op == AggregateOp::Avg => (0..steps)
+            .map(|s| or_absent(count[s], sums.mean(s, f64::from(count[s]))))
+            .collect(),
+        State::Sum { sums, count } => (0..steps)
+            .map(|s| or_absent(count[s], sums.rounded_sum(s)))
+            .collect(),
         State::Extreme(best) => best,
-        State::Count(count) if op == AggregateOp::Group => count.iter().map(|n| or_absent(*n, 1.0)).collect(),
+        State::Count(count) if op == AggregateOp::Group => {
+            count.iter().map(|n| or_absent(*n, 1.0)).collect()
+        }
         State::Count(count) => count.iter().map(|n| or_absent(*n, f64::from(*n))).collect(),
         State::Moments(moments) => (0..steps)
             .map(|step| match moments.variance(step) {
@@ -381,7 +441,10 @@ fn compute_aggregation_group_result(
                 let count = u32::from(!values[s].is_empty());
                 or_absent(
                     count,
-                    quantile_of_values(quantiles.get(s).copied().unwrap_or(f64::NAN), &mut values[s]),
+                    quantile_of_values(
+                        quantiles.get(s).copied().unwrap_or(f64::NAN),
+                        &mut values[s],
+                    ),
                 )
             })
             .collect(),

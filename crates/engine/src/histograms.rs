@@ -1,4 +1,5 @@
-//! The arithmetic on native histograms that callers outside an evaluation need (stream aggregation, scripts that describe series).
+//! The arithmetic on native histograms that callers outside an evaluation need (stream aggregation,
+//! scripts that describe series).
 
 use model::Histogram;
 
@@ -44,7 +45,10 @@ pub fn compacted_histogram(h: &Histogram) -> Histogram {
 
 /// Returns a copy of the histogram `h` with all counts and the sum divided by `divisor`.
 pub fn divided_histogram(h: &Histogram, divisor: f64) -> Histogram {
-    let mut h = Histogram { integer: false, ..h.clone() };
+    let mut h = Histogram {
+        integer: false,
+        ..h.clone()
+    };
     histogram::divide_histogram(&mut h, divisor);
     h
 }

@@ -21,7 +21,11 @@ pub(crate) fn compensated_sum(values: &[f64]) -> f64 {
     for value in values {
         (total, c) = compensated_add(*value, total, c);
     }
-    if total.is_infinite() { total } else { total + c }
+    if total.is_infinite() {
+        total
+    } else {
+        total + c
+    }
 }
 
 /// Returns the mean of `values`, which must not be empty, as `avg_over_time` computes it: directly

@@ -27,7 +27,9 @@ pub(crate) fn format_labels(labels: &Labels) -> String {
 
 /// Iterates over the pairs of a label set as bytes, without validating their UTF-8 again.
 pub(crate) fn raw_label_pairs(labels: &Labels) -> RawPairs<'_> {
-    RawPairs { rest: labels.as_bytes() }
+    RawPairs {
+        rest: labels.as_bytes(),
+    }
 }
 
 /// An iterator over the labels of a label set as byte slices: the name, the value and the canonical

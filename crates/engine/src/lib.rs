@@ -11,8 +11,8 @@
 //!
 //! Aggregations fold columns as they arrive and declare the labels that they need (`Projection`).
 //! Parts that can be pushed down are evaluated shard by shard (`eval/shards.rs`).
-//! `distribute/global_rules.rs` handles the series of global rules, whose samples record which regions
-//! were missing when they were computed.
+//! `distribute/global_rules.rs` handles the series of global rules, whose samples record which
+//! regions were missing when they were computed.
 
 mod annotations;
 mod column;
@@ -53,7 +53,8 @@ use promql::ast::Expr;
 /// the parser.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Features {
-    /// `promql-delayed-name-removal`: drop `__name__` at the end of the evaluation instead of in each function.
+    /// `promql-delayed-name-removal`: drop `__name__` at the end of the evaluation instead of in
+    /// each function.
     pub delayed_name_removal: bool,
     /// `type-and-unit-labels`: series may carry `__type__` and `__unit__`, and `rate` recognizes
     /// counters by `__type__`. Both labels are dropped together with the metric name, even without
@@ -106,7 +107,10 @@ impl EvalContext {
 
     /// Creates the context of a range query that ends at `end_ms`, with Prometheus's defaults.
     pub fn for_range_query(tenant: TenantId, end_ms: i64, budget: Arc<QueryBudget>) -> Self {
-        Self { is_instant: false, ..Self::for_instant_query(tenant, end_ms, budget) }
+        Self {
+            is_instant: false,
+            ..Self::for_instant_query(tenant, end_ms, budget)
+        }
     }
 }
 
@@ -148,5 +152,8 @@ pub fn evaluate_promql_query(
         }
         .evaluate_root_expression(&plan)
     })?;
-    Ok(EvalResult { value, annotations: annotations.into_inner() })
+    Ok(EvalResult {
+        value,
+        annotations: annotations.into_inner(),
+    })
 }

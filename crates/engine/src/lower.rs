@@ -6,7 +6,8 @@
 
 use model::StepGrid;
 use promql::ast::{
-    Aggregate, AggregateOp, At, Binary, BinaryOp, DurationExpr, Expr, ExprKind, Modifiers, Selector, Subquery,
+    Aggregate, AggregateOp, At, Binary, BinaryOp, DurationExpr, Expr, ExprKind, Modifiers,
+    Selector, Subquery,
 };
 use promql::duration::QueryTimes;
 use promql::functions::{Action, Function, HistogramFn, QueryFn, RangeFn, TimeDependence};
@@ -21,7 +22,11 @@ use crate::{EvalContext, EvalError};
 const MAX_DEPTH: usize = 1250;
 
 /// Converts the parsed expression `expr` to a plan for a query over the steps of `grid`.
-pub(crate) fn lower_query_to_plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext) -> Result<Node, EvalError> {
+pub(crate) fn lower_query_to_plan(
+    expr: &Expr,
+    grid: StepGrid,
+    ctx: &EvalContext,
+) -> Result<Node, EvalError> {
     let lowering = Lowering {
         start: grid.start,
         end: ctx.end_ms,
@@ -35,9 +40,20 @@ pub(crate) fn lower_query_to_plan(expr: &Expr, grid: StepGrid, ctx: &EvalContext
 
 /// Converts a pushed-down subexpression to a plan. It was already lowered once within its query.
 /// `counts_only` is set if the enclosing expression needs only the counts and sums of histograms.
-pub(crate) fn lower_pushed_down_subexpression(expr: &Expr, counts_only: bool) -> Result<Node, EvalError> {
-    let lowering = Lowering { start: 0, end: 0, step: 0, subquery_step: 1 };
-    let position = ExprPosition { in_stats_function: counts_only, ..ExprPosition::default() };
+pub(crate) fn lower_pushed_down_subexpression(
+    expr: &Expr,
+    counts_only: bool,
+) -> Result<Node, EvalError> {
+    let lowering = Lowering {
+        start: 0,
+        end: 0,
+        step: 0,
+        subquery_step: 1,
+    };
+    let position = ExprPosition {
+        in_stats_function: counts_only,
+        ..ExprPosition::default()
+    };
     Ok(lowering.lower_expr_to_plan_node(expr, position)?.0)
 }
 
@@ -74,7 +90,10 @@ impl ExprPosition {
     /// Returns the nesting depth and the required histogram data for the operands of an expression
     /// of `kind`, given those of the expression itself.
     fn child_expression_context(self, kind: &ExprKind) -> Self {
-        let mut position = Self { depth: self.depth + 1, ..self };
+        let mut position = Self {
+            depth: self.depth + 1,
+            ..self
+        };
         match kind {
             ExprKind::Subquery(_) => position.needs_buckets = true,
             ExprKind::Call(call) => match call.function.action {
@@ -99,7 +118,10 @@ impl ExprPosition {
 }
 
 impl Invariance {
-    const VARIANT: Self = Self { invariant: false, evaluate_once: false };
+    const VARIANT: Self = Self {
+        invariant: false,
+        evaluate_once: false,
+    };
 }
 
 impl Lowering {
@@ -116,32 +138,59 @@ impl Lowering {
 
         let position = outer.child_expression_context(&expr.kind);
         let (kind, invariance) = match &expr.kind {
-            ExprKind::Number { value, .. } => {
-                (Kind::Number(*value), Invariance { invariant: true, evaluate_once: false })
-            }
-            ExprKind::String(text) => {
-                (Kind::Text(text.clone()), Invariance { invariant: true, evaluate_once: false })
-            }
-            ExprKind::Bytes(bytes) => {
-                (Kind::Bytes(bytes.clone()), Invariance { invariant: true, evaluate_once: false })
-            }
+            ExprKind::Number { value, .. } => (
+                Kind::Number(*value),
+                Invariance {
+                    invariant: true,
+                    evaluate_once: false,
+                },
+            ),
+            ExprKind::String(text) => (
+                Kind::Text(text.clone()),
+                Invariance {
+                    invariant: true,
+                    evaluate_once: false,
+                },
+            ),
+            ExprKind::Bytes(bytes) => (
+                Kind::Bytes(bytes.clone()),
+                Invariance {
+                    invariant: true,
+                    evaluate_once: false,
+                },
+            ),
             ExprKind::Selector(s) => {
                 let select = self.lower_selector(s, position)?;
                 let fixed = select.time.at.is_some();
-                (Kind::Select(select), Invariance { invariant: fixed, evaluate_once: fixed })
+                (
+                    Kind::Select(select),
+                    Invariance {
+                        invariant: fixed,
+                        evaluate_once: fixed,
+                    },
+                )
             }
             ExprKind::Matrix(m) => {
                 let select = self.lower_selector(&m.selector, position)?;
                 let range = self.resolve_duration(m.range_ms, m.range_expr.as_ref(), false)?;
                 let fixed = select.time.at.is_some();
-                (Kind::Matrix(select, range), Invariance { invariant: fixed, evaluate_once: false })
+                (
+                    Kind::Matrix(select, range),
+                    Invariance {
+                        invariant: fixed,
+                        evaluate_once: false,
+                    },
+                )
             }
             ExprKind::Subquery(s) => self.lower_subquery(s, position)?,
             ExprKind::Call(call) => {
                 if let Action::Query(function) = call.function.action {
                     (
                         Kind::Number(self.query_time_seconds(function)),
-                        Invariance { invariant: true, evaluate_once: false },
+                        Invariance {
+                            invariant: true,
+                            evaluate_once: false,
+                        },
                     )
                 } else {
                     self.lower_function_call(call.function, &call.args, position)?
@@ -151,11 +200,26 @@ impl Lowering {
             ExprKind::Binary(b) => self.lower_binary_expr(b, position)?,
             ExprKind::Unary(minus, inner) => {
                 let (inner, invariance) = self.lower_expr_to_plan_node(inner, position)?;
-                (if *minus { Kind::Negate(Box::new(inner)) } else { Kind::Plus(Box::new(inner)) }, invariance)
+                (
+                    if *minus {
+                        Kind::Negate(Box::new(inner))
+                    } else {
+                        Kind::Plus(Box::new(inner))
+                    },
+                    invariance,
+                )
             }
             ExprKind::Paren(inner) => return self.lower_expr_to_plan_node(inner, position),
         };
-        Ok((Node { kind, span: expr.span, evaluate_once: false, remote_part: None }, invariance))
+        Ok((
+            Node {
+                kind,
+                span: expr.span,
+                evaluate_once: false,
+                remote_part: None,
+            },
+            invariance,
+        ))
     }
 
     /// Returns the value of `start()`, `end()`, `range()` or `step()` in seconds.
@@ -189,7 +253,11 @@ impl Lowering {
         Ok(TimeShift { at, offset })
     }
 
-    fn lower_subquery(&self, s: &Subquery, position: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
+    fn lower_subquery(
+        &self,
+        s: &Subquery,
+        position: ExprPosition,
+    ) -> Result<(Kind, Invariance), EvalError> {
         let (mut inner, invariance) = self.lower_expr_to_plan_node(&s.expr, position)?;
         inner.evaluate_once = invariance.invariant;
         let range = self.resolve_duration(s.range_ms, s.range_expr.as_ref(), false)?;
@@ -200,8 +268,16 @@ impl Lowering {
         let time = self.resolve_offset_and_at_modifiers(&s.modifiers)?;
         let fixed = time.at.is_some();
         Ok((
-            Kind::Subquery(Box::new(SubqueryNode { inner, range, step, time })),
-            Invariance { invariant: fixed, evaluate_once: false },
+            Kind::Subquery(Box::new(SubqueryNode {
+                inner,
+                range,
+                step,
+                time,
+            })),
+            Invariance {
+                invariant: fixed,
+                evaluate_once: false,
+            },
         ))
     }
 
@@ -219,7 +295,8 @@ impl Lowering {
         for arg in args {
             let (node, invariance) = self.lower_expr_to_plan_node(arg, position)?;
             is_invariant &= invariance.invariant;
-            is_timestamp_of_fixed_selector &= invariance.invariant && matches!(node.kind, Kind::Select(_));
+            is_timestamp_of_fixed_selector &=
+                invariance.invariant && matches!(node.kind, Kind::Select(_));
             nodes.push(node);
             evaluate_once_flags.push(invariance.evaluate_once);
         }
@@ -227,19 +304,30 @@ impl Lowering {
         if function.action == Action::Info {
             // `info` reads its info series at the step's time, unless its argument is pinned with
             // `@`.
-            is_invariant &=
-                matches!(nodes.first().map(Node::selector_evaluation_time), Some(ReferenceTime::Fixed(_)));
+            is_invariant &= matches!(
+                nodes.first().map(Node::selector_evaluation_time),
+                Some(ReferenceTime::Fixed(_))
+            );
         }
 
         let invariance = if is_invariant || is_timestamp_of_fixed_selector {
-            Invariance { invariant: true, evaluate_once: true }
+            Invariance {
+                invariant: true,
+                evaluate_once: true,
+            }
         } else {
             for (node, evaluate_once) in nodes.iter_mut().zip(evaluate_once_flags) {
                 node.evaluate_once = evaluate_once;
             }
             Invariance::VARIANT
         };
-        Ok((Kind::Call(Call { function, args: nodes }), invariance))
+        Ok((
+            Kind::Call(Call {
+                function,
+                args: nodes,
+            }),
+            invariance,
+        ))
     }
 
     fn lower_aggregation(
@@ -253,7 +341,11 @@ impl Lowering {
             Some(param) => {
                 let (mut node, param_invariance) = self.lower_expr_to_plan_node(param, position)?;
                 // A parameter that varies by step makes the whole aggregation vary.
-                invariance = if param_invariance.invariant { invariance } else { Invariance::VARIANT };
+                invariance = if param_invariance.invariant {
+                    invariance
+                } else {
+                    Invariance::VARIANT
+                };
                 node.evaluate_once = param_invariance.evaluate_once && !invariance.invariant;
                 Some(node)
             }
@@ -262,23 +354,41 @@ impl Lowering {
         let mut labels = a.grouping.clone();
         labels.sort_unstable();
         Ok((
-            Kind::Aggregate(Box::new(AggregateNode { op: a.op, inner, param, labels, without: a.without })),
+            Kind::Aggregate(Box::new(AggregateNode {
+                op: a.op,
+                inner,
+                param,
+                labels,
+                without: a.without,
+            })),
             invariance,
         ))
     }
 
-    fn lower_binary_expr(&self, b: &Binary, position: ExprPosition) -> Result<(Kind, Invariance), EvalError> {
+    fn lower_binary_expr(
+        &self,
+        b: &Binary,
+        position: ExprPosition,
+    ) -> Result<(Kind, Invariance), EvalError> {
         let (mut lhs, left) = self.lower_expr_to_plan_node(&b.lhs, position)?;
         let (mut rhs, right) = self.lower_expr_to_plan_node(&b.rhs, position)?;
         let invariance = if left.invariant && right.invariant {
-            Invariance { invariant: true, evaluate_once: true }
+            Invariance {
+                invariant: true,
+                evaluate_once: true,
+            }
         } else {
             lhs.evaluate_once = left.evaluate_once;
             rhs.evaluate_once = right.evaluate_once;
             Invariance::VARIANT
         };
-        let node =
-            BinaryNode { op: b.op, lhs, rhs, matching: b.matching.clone(), return_bool: b.return_bool };
+        let node = BinaryNode {
+            op: b.op,
+            lhs,
+            rhs,
+            matching: b.matching.clone(),
+            return_bool: b.return_bool,
+        };
         Ok((Kind::Binary(Box::new(node)), invariance))
     }
 
@@ -290,7 +400,11 @@ impl Lowering {
         is_offset: bool,
     ) -> Result<i64, EvalError> {
         let Some(expr) = expr else { return Ok(literal) };
-        let times = QueryTimes { step_ms: self.step, range_ms: self.end - self.start };
-        expr.evaluate_ms(times, is_offset).map_err(|e| EvalError::Invalid(e.to_string()))
+        let times = QueryTimes {
+            step_ms: self.step,
+            range_ms: self.end - self.start,
+        };
+        expr.evaluate_ms(times, is_offset)
+            .map_err(|e| EvalError::Invalid(e.to_string()))
     }
 }

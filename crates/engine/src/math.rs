@@ -1,5 +1,5 @@
-//! Arithmetic where Go's rules for NaN, infinities and signed zeros differ from Rust's, and hyperbolic functions that
-//! Rust's library rounds badly or lets overflow.
+//! Arithmetic where Go's rules for NaN, infinities and signed zeros differ from Rust's, and
+//! hyperbolic functions that Rust's library rounds badly or lets overflow.
 
 use std::f64::consts::LN_2;
 
@@ -98,7 +98,8 @@ mod tests {
     fn inverse_hyperbolic_functions_match_go() {
         let check = |name: &str, f: fn(f64) -> f64, x: f64, expected: f64| {
             let actual = f(x);
-            let same = actual == expected && actual.is_sign_negative() == expected.is_sign_negative()
+            let same = actual == expected
+                && actual.is_sign_negative() == expected.is_sign_negative()
                 || actual.is_nan() && expected.is_nan()
                 || ((actual - expected) / expected).abs() < 1e-15;
             assert!(same, "{name}({x:e}): {actual:e}, not {expected:e}");

@@ -33,7 +33,12 @@ impl Moments {
     /// Creates an empty variance accumulator for `steps` steps.
     pub(crate) fn new(steps: usize) -> Self {
         let zeros = || ExactSums::new(steps);
-        Self { sums: zeros(), squares: zeros(), large_squares: None, count: vec![0; steps] }
+        Self {
+            sums: zeros(),
+            squares: zeros(),
+            large_squares: None,
+            count: vec![0; steps],
+        }
     }
 
     /// Returns the memory size in bytes of an empty variance accumulator for `steps` steps.
@@ -44,15 +49,25 @@ impl Moments {
     /// Adds the values of one series, one per query step, to the variance accumulator.
     pub(crate) fn add_series_values(&mut self, floats: &[f64]) {
         self.sums.add_one_value_per_step(floats);
-        for (step, value) in floats.iter().enumerate().filter(|(_, v)| !is_missing_value_marker(**v)) {
+        for (step, value) in floats
+            .iter()
+            .enumerate()
+            .filter(|(_, v)| !is_missing_value_marker(**v))
+        {
             self.count[step] += 1;
             // Infinities and NaN need no square: they are already in the sum of the values, which
             // makes the variance NaN.
             if value.abs() < LARGE_THRESHOLD {
                 add_square_to_exact_sum(&mut self.squares, step, *value);
             } else if value.is_finite() {
-                let large = self.large_squares.get_or_insert_with(|| ExactSums::new(floats.len()));
-                add_square_to_exact_sum(large, step, scale_by_power_of_two(*value, -LARGE_SCALE_BITS));
+                let large = self
+                    .large_squares
+                    .get_or_insert_with(|| ExactSums::new(floats.len()));
+                add_square_to_exact_sum(
+                    large,
+                    step,
+                    scale_by_power_of_two(*value, -LARGE_SCALE_BITS),
+                );
             }
         }
     }
@@ -60,8 +75,10 @@ impl Moments {
     /// Merges in the counts, sums and sums of squares from another shard or node.
     pub(crate) fn merge(&mut self, other: &Self) {
         for step in (0..self.count.len()).filter(|step| other.count[*step] > 0) {
-            self.sums.add_exact_sum_at_step(step, &other.sums.exact_sum_at_step(step));
-            self.squares.add_exact_sum_at_step(step, &other.squares.exact_sum_at_step(step));
+            self.sums
+                .add_exact_sum_at_step(step, &other.sums.exact_sum_at_step(step));
+            self.squares
+                .add_exact_sum_at_step(step, &other.squares.exact_sum_at_step(step));
             if let Some(more) = &other.large_squares {
                 self.merge_squares_of_large_values(step, &more.exact_sum_at_step(step));
             }
@@ -106,7 +123,11 @@ impl Moments {
             .squares
             .split_sum_into_floats(step, 0)
             .map(|part| scale_by_power_of_two(part, -2 * scale_bits));
-        for part in squares.into_iter().chain(large.into_iter().flatten()).filter(|part| *part != 0.0) {
+        for part in squares
+            .into_iter()
+            .chain(large.into_iter().flatten())
+            .filter(|part| *part != 0.0)
+        {
             add_product(n, part);
         }
         for (index, part) in sum.iter().enumerate().filter(|(_, part)| **part != 0.0) {
@@ -116,7 +137,10 @@ impl Moments {
             }
         }
 
-        Some(scale_by_power_of_two((total.rounded_sum() / n / n).max(0.0), 2 * scale_bits))
+        Some(scale_by_power_of_two(
+            (total.rounded_sum() / n / n).max(0.0),
+            2 * scale_bits,
+        ))
     }
 
     /// Returns the number of values at each step.
@@ -129,7 +153,11 @@ impl Moments {
         let steps = || (0..self.count.len()).filter(|step| self.count[*step] > 0);
         steps().for_each(|step| self.sums.exact_sum_at_step(step).write(writer));
         for step in steps() {
-            if let Some(large) = self.large_squares.as_ref().filter(|large| large.rounded_sum(step) != 0.0) {
+            if let Some(large) = self
+                .large_squares
+                .as_ref()
+                .filter(|large| large.rounded_sum(step) != 0.0)
+            {
                 writer.write_u8(LARGE_SQUARES_TAG);
                 large.exact_sum_at_step(step).write(writer);
             }
@@ -137,22 +165,34 @@ impl Moments {
         }
     }
 
-    /// Decodes the output of [`Moments::encode_sums_and_squares`]. `count` has the number of values at each step,
-    /// which that output does not include.
-    pub(crate) fn decode_sums_and_squares(count: Vec<u32>, reader: &mut Reader<'_>) -> Result<Self, Failure> {
-        let mut moments = Self { count, ..Self::new(0) };
+    /// Decodes the output of [`Moments::encode_sums_and_squares`]. `count` has the number of values
+    /// at each step, which that output does not include.
+    pub(crate) fn decode_sums_and_squares(
+        count: Vec<u32>,
+        reader: &mut Reader<'_>,
+    ) -> Result<Self, Failure> {
+        let mut moments = Self {
+            count,
+            ..Self::new(0)
+        };
         moments.sums = ExactSums::new(moments.count.len());
         moments.squares = ExactSums::new(moments.count.len());
 
-        let steps: Vec<usize> = (0..moments.count.len()).filter(|step| moments.count[*step] > 0).collect();
+        let steps: Vec<usize> = (0..moments.count.len())
+            .filter(|step| moments.count[*step] > 0)
+            .collect();
         for step in &steps {
-            moments.sums.add_exact_sum_at_step(*step, &ExactSum::read(reader)?);
+            moments
+                .sums
+                .add_exact_sum_at_step(*step, &ExactSum::read(reader)?);
         }
         for step in steps {
             if reader.skip_byte_if_equal(LARGE_SQUARES_TAG) {
                 moments.merge_squares_of_large_values(step, &ExactSum::read(reader)?);
             }
-            moments.squares.add_exact_sum_at_step(step, &ExactSum::read(reader)?);
+            moments
+                .squares
+                .add_exact_sum_at_step(step, &ExactSum::read(reader)?);
         }
         Ok(moments)
     }
@@ -172,7 +212,9 @@ mod tests {
 
     fn variance_of(values: &[f64]) -> f64 {
         let mut moments = Moments::new(1);
-        values.iter().for_each(|value| moments.add_series_values(&[*value]));
+        values
+            .iter()
+            .for_each(|value| moments.add_series_values(&[*value]));
         moments.variance(0).unwrap()
     }
 
@@ -227,7 +269,10 @@ mod tests {
             (&[f64::NAN, 1.0], f64::NAN),
         ] {
             let actual = variance_of(values);
-            assert!(actual == expected || actual.is_nan() && expected.is_nan(), "{values:?}: {actual:e}");
+            assert!(
+                actual == expected || actual.is_nan() && expected.is_nan(),
+                "{values:?}: {actual:e}"
+            );
         }
     }
 }

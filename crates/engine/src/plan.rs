@@ -146,7 +146,9 @@ impl Node {
     /// Scalars and the selector argument of `info` are ignored.
     pub(crate) fn selector_evaluation_time(&self) -> ReferenceTime {
         let shifted = |shift: TimeShift, before: i64| match shift.at {
-            Some(at) => ReferenceTime::Fixed(at.saturating_sub(shift.offset).saturating_sub(before)),
+            Some(at) => {
+                ReferenceTime::Fixed(at.saturating_sub(shift.offset).saturating_sub(before))
+            }
             None => ReferenceTime::Before(shift.offset.saturating_add(before)),
         };
 
@@ -165,8 +167,11 @@ impl Node {
             Kind::Negate(inner) | Kind::Plus(inner) => inner.selector_evaluation_time(),
             Kind::Call(_) if self.value_type() == ValueType::Scalar => ReferenceTime::None,
             Kind::Call(call) => {
-                let args =
-                    if call.function.action == Action::Info { &call.args[..1] } else { &call.args[..] };
+                let args = if call.function.action == Action::Info {
+                    &call.args[..1]
+                } else {
+                    &call.args[..]
+                };
                 match args.iter().fold(ReferenceTime::None, |combined, arg| {
                     combined.merge_evaluation_times(arg.selector_evaluation_time())
                 }) {

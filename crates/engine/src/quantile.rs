@@ -1,9 +1,11 @@
-//! Quantiles: of plain values, of classic histograms (with monotonicity fixing), of native histograms; and the
-//! inverse, the fraction of observations between two values.
+//! Quantiles: of plain values, of classic histograms (with monotonicity fixing), of native
+//! histograms; and the inverse, the fraction of observations between two values.
 
 use model::Histogram;
 
-use crate::histogram::{Bucket, fraction_of_bucket_below_value, histogram_buckets_in_ascending_order};
+use crate::histogram::{
+    Bucket, fraction_of_bucket_below_value, histogram_buckets_in_ascending_order,
+};
 
 /// The relative difference between the counts of neighbouring classic buckets below which it is
 /// treated as a rounding error.
@@ -37,7 +39,11 @@ pub(crate) fn quantile_of_values(q: f64, values: &mut [f64]) -> f64 {
 
     // The values in `above` are all at least `lower_value`, so their minimum is the next value in
     // sorted order.
-    let next = above.iter().copied().min_by(|a, b| compare_nan_first(*a, *b)).filter(|_| upper > lower);
+    let next = above
+        .iter()
+        .copied()
+        .min_by(|a, b| compare_nan_first(*a, *b))
+        .filter(|_| upper > lower);
     *lower_value * (1.0 - weight) + next.unwrap_or(*lower_value) * weight
 }
 
@@ -98,11 +104,15 @@ pub(crate) fn classic_histogram_quantile(
     }
 
     let mut rank = q * observations;
-    let index = buckets[..last].partition_point(|b| b.count < rank || b.count.is_nan() || rank.is_nan());
+    let index =
+        buckets[..last].partition_point(|b| b.count < rank || b.count.is_nan() || rank.is_nan());
     if index == last {
         return (buckets[last - 1].upper, forced);
     }
-    let ClassicBucket { upper: end, mut count } = buckets[index];
+    let ClassicBucket {
+        upper: end,
+        mut count,
+    } = buckets[index];
     if index == 0 && end <= 0.0 {
         return (end, forced);
     }
@@ -118,7 +128,11 @@ pub(crate) fn classic_histogram_quantile(
 }
 
 fn sort_by_upper_bound(buckets: &mut [ClassicBucket]) {
-    buckets.sort_by(|a, b| a.upper.partial_cmp(&b.upper).unwrap_or(std::cmp::Ordering::Equal));
+    buckets.sort_by(|a, b| {
+        a.upper
+            .partial_cmp(&b.upper)
+            .unwrap_or(std::cmp::Ordering::Equal)
+    });
 }
 
 /// Merges buckets with the same bound.
@@ -206,13 +220,22 @@ pub(crate) fn native_histogram_quantile(q: f64, h: &Histogram) -> (f64, NanEffec
     let custom = h.has_custom_buckets();
     let mut buckets = histogram_buckets_in_ascending_order(h);
     let forward = h.sum.is_nan() || q < 0.5;
-    let rank = if forward { q * h.count } else { (1.0 - q) * h.count };
+    let rank = if forward {
+        q * h.count
+    } else {
+        (1.0 - q) * h.count
+    };
     if !forward {
         buckets.reverse();
     }
 
-    let mut bucket =
-        Bucket { lower: 0.0, upper: 0.0, lower_inclusive: false, upper_inclusive: false, count: 0.0 };
+    let mut bucket = Bucket {
+        lower: 0.0,
+        upper: 0.0,
+        lower_inclusive: false,
+        upper_inclusive: false,
+        count: 0.0,
+    };
     let mut count = 0.0;
     let mut rest = buckets.iter();
     for next in rest.by_ref() {
@@ -249,7 +272,11 @@ pub(crate) fn native_histogram_quantile(q: f64, h: &Histogram) -> (f64, NanEffec
     }
 
     let mut nan_effect = NanEffect::None;
-    let rank_in_bucket = if forward { rank - (cumulative - bucket.count) } else { cumulative - rank };
+    let rank_in_bucket = if forward {
+        rank - (cumulative - bucket.count)
+    } else {
+        cumulative - rank
+    };
     if h.sum.is_nan() {
         let bucket_total: f64 = cumulative + rest.map(|b| b.count).sum::<f64>();
         if bucket_total < h.count {
@@ -259,7 +286,10 @@ pub(crate) fn native_histogram_quantile(q: f64, h: &Histogram) -> (f64, NanEffec
 
     let fraction = rank_in_bucket / bucket.count;
     if custom || (bucket.lower <= 0.0 && bucket.upper >= 0.0) {
-        return (bucket.lower + (bucket.upper - bucket.lower) * fraction, nan_effect);
+        return (
+            bucket.lower + (bucket.upper - bucket.lower) * fraction,
+            nan_effect,
+        );
     }
     let lower = bucket.lower.abs().log2();
     let upper = bucket.upper.abs().log2();
@@ -347,7 +377,11 @@ pub(crate) fn native_histogram_fraction(lower: f64, upper: f64, h: &Histogram) -
 
 /// Returns the fraction of a classic histogram's observations between `lower` and `upper`. Sorts
 /// and merges `buckets`.
-pub(crate) fn classic_histogram_fraction(lower: f64, upper: f64, buckets: &mut Vec<ClassicBucket>) -> f64 {
+pub(crate) fn classic_histogram_fraction(
+    lower: f64,
+    upper: f64,
+    buckets: &mut Vec<ClassicBucket>,
+) -> f64 {
     sort_by_upper_bound(buckets);
     if buckets.last().is_none_or(|b| b.upper != f64::INFINITY) {
         return f64::NAN;
@@ -365,7 +399,11 @@ pub(crate) fn classic_histogram_fraction(lower: f64, upper: f64, buckets: &mut V
     let mut rank = 0.0;
     let mut low: Option<f64> = None;
     let mut high: Option<f64> = None;
-    let mut start = if buckets[0].upper <= 0.0 { f64::NEG_INFINITY } else { 0.0 };
+    let mut start = if buckets[0].upper <= 0.0 {
+        f64::NEG_INFINITY
+    } else {
+        0.0
+    };
     for b in buckets.iter() {
         let rank_at = |value: f64| {
             if start == f64::NEG_INFINITY {

@@ -1,4 +1,5 @@
-//! Counts the samples that each step of a query sees. This has a cost, so it is done only on request.
+//! Counts the samples that each step of a query sees. This has a cost, so it is done only on
+//! request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,7 +16,10 @@ pub struct StepCounts {
 impl StepCounts {
     /// Creates zero counts for the steps of `grid`.
     pub fn new(grid: StepGrid) -> Self {
-        Self { step_grid: grid, counts: (0..grid.count).map(|_| Default::default()).collect() }
+        Self {
+            step_grid: grid,
+            counts: (0..grid.count).map(|_| Default::default()).collect(),
+        }
     }
 
     /// Returns the query's step grid.
@@ -64,7 +68,11 @@ mod tests {
         };
         for minute in 0..4 {
             source.push(&labels("m", &[]), minute * 60_000, 1.0);
-            source.push(&labels("target_info", &[("version", "1")]), minute * 60_000, 1.0);
+            source.push(
+                &labels("target_info", &[("version", "1")]),
+                minute * 60_000,
+                1.0,
+            );
         }
 
         let check = |query: &str, expected: &[(u64, u64)]| {

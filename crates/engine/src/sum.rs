@@ -27,7 +27,12 @@ struct WideSum {
 
 impl WideSum {
     fn new() -> Self {
-        Self { limbs: [0; LIMBS], plus_inf: false, minus_inf: false, nan: false }
+        Self {
+            limbs: [0; LIMBS],
+            plus_inf: false,
+            minus_inf: false,
+            nan: false,
+        }
     }
 
     fn add(&mut self, value: f64) {
@@ -41,8 +46,11 @@ impl WideSum {
         let bits = value.to_bits();
         let exponent = ((bits >> 52) & 0x7ff) as usize;
         let fraction = bits & ((1 << 52) - 1);
-        let (mantissa, shift) =
-            if exponent == 0 { (fraction, 0) } else { (fraction | 1 << 52, exponent - 1) };
+        let (mantissa, shift) = if exponent == 0 {
+            (fraction, 0)
+        } else {
+            (fraction | 1 << 52, exponent - 1)
+        };
 
         let limb = shift / 64;
         let bit = shift % 64;
@@ -69,7 +77,11 @@ impl WideSum {
 
     /// Divides the fixed-point sum by 2^`bits`. Bits that are shifted below bit 0 are lost.
     fn shift_right(&mut self, bits: usize) {
-        let sign = if self.limbs[LIMBS - 1] >> 63 == 1 { u64::MAX } else { 0 };
+        let sign = if self.limbs[LIMBS - 1] >> 63 == 1 {
+            u64::MAX
+        } else {
+            0
+        };
         let limb_shift = bits / 64;
         let bit_shift = bits % 64;
         let limb = |limbs: &[u64; LIMBS], index: usize| limbs.get(index).copied().unwrap_or(sign);
@@ -134,7 +146,9 @@ impl WideSum {
             }
         }
 
-        let Some(top) = limbs.iter().rposition(|l| *l != 0) else { return 0.0 };
+        let Some(top) = limbs.iter().rposition(|l| *l != 0) else {
+            return 0.0;
+        };
         let high = top * 64 + 63 - limbs[top].leading_zeros() as usize;
         let magnitude = if high < 53 {
             scale_by_power_of_two(limbs[0] as f64, -1074 - scale_bits)
@@ -157,7 +171,11 @@ fn extract_64_bits(limbs: &[u64; LIMBS], position: usize) -> u64 {
     let limb = position / 64;
     let bit = position % 64;
     let low = limbs[limb] >> bit;
-    if bit == 0 || limb + 1 == LIMBS { low } else { low | limbs[limb + 1] << (64 - bit) }
+    if bit == 0 || limb + 1 == LIMBS {
+        low
+    } else {
+        low | limbs[limb + 1] << (64 - bit)
+    }
 }
 
 /// Whether any bit below bit `position` is set.
@@ -193,7 +211,11 @@ pub(crate) struct ExactSums {
 impl ExactSums {
     /// Creates one exact sum for each of `steps` steps, all zero.
     pub(crate) fn new(steps: usize) -> Self {
-        Self { high: vec![0.0; steps], low: vec![0.0; steps], wide: Vec::new() }
+        Self {
+            high: vec![0.0; steps],
+            low: vec![0.0; steps],
+            wide: Vec::new(),
+        }
     }
 
     /// Returns the memory size of new sums for `steps` steps, in bytes.
@@ -219,7 +241,11 @@ impl ExactSums {
             let mut lows = [0.0; BLOCK];
             let mut fits = true;
             for i in 0..values.len() {
-                let value = if is_missing_value_marker(values[i]) { 0.0 } else { values[i] };
+                let value = if is_missing_value_marker(values[i]) {
+                    0.0
+                } else {
+                    values[i]
+                };
                 let (sum, error) = add_with_rounding_error(high[i], value);
                 let (new_low, spill) = add_with_rounding_error(low[i], error);
                 (sums[i], lows[i]) = (sum, new_low);
@@ -295,7 +321,11 @@ impl ExactSums {
     /// Returns a copy of the exact sum at `step`.
     pub(crate) fn exact_sum_at_step(&self, step: usize) -> ExactSum {
         let wide = self.wide.get(step).cloned().flatten();
-        ExactSum { high: self.high[step], low: self.low[step], wide }
+        ExactSum {
+            high: self.high[step],
+            low: self.low[step],
+            wide,
+        }
     }
 
     /// Adds the exact sum `other` to the sum at `step`, without rounding.
@@ -306,7 +336,9 @@ impl ExactSums {
             if self.wide.is_empty() {
                 self.wide.resize_with(self.high.len(), || None);
             }
-            self.wide[step].get_or_insert_with(|| Box::new(WideSum::new())).merge(more);
+            self.wide[step]
+                .get_or_insert_with(|| Box::new(WideSum::new()))
+                .merge(more);
         }
     }
 
@@ -382,7 +414,11 @@ impl ExactSum {
         } else {
             let mut wide = self.to_wide_sum();
             wide.add(value);
-            *self = Self { high: 0.0, low: 0.0, wide: Some(Box::new(wide)) };
+            *self = Self {
+                high: 0.0,
+                low: 0.0,
+                wide: Some(Box::new(wide)),
+            };
         }
     }
 
@@ -391,12 +427,17 @@ impl ExactSum {
         self.add(other.high);
         self.add(other.low);
         if let Some(more) = &other.wide {
-            self.wide.get_or_insert_with(|| Box::new(WideSum::new())).merge(more);
+            self.wide
+                .get_or_insert_with(|| Box::new(WideSum::new()))
+                .merge(more);
         }
     }
 
     fn to_wide_sum(&self) -> WideSum {
-        let mut total = self.wide.as_ref().map_or_else(WideSum::new, |wide| (**wide).clone());
+        let mut total = self
+            .wide
+            .as_ref()
+            .map_or_else(WideSum::new, |wide| (**wide).clone());
         total.add(self.high);
         total.add(self.low);
         total
@@ -483,7 +524,10 @@ impl ExactSum {
                 exact.add(reader.read_float()?);
                 exact
             }
-            form::WIDE => Self { wide: Some(Box::new(WideSum::read(reader)?)), ..Self::default() },
+            form::WIDE => Self {
+                wide: Some(Box::new(WideSum::read(reader)?)),
+                ..Self::default()
+            },
             form::PLUS_INF => Self::from_value(f64::INFINITY),
             form::MINUS_INF => Self::from_value(f64::NEG_INFINITY),
             form::NAN => Self::from_value(f64::NAN),
@@ -497,14 +541,25 @@ impl WideSum {
     /// Encodes the fixed-point sum as 64-bit words, omitting the low words that are zero and the
     /// high words that only repeat the sign.
     fn write(&self, writer: &mut Writer) {
-        let sign = if self.limbs[LIMBS - 1] >> 63 == 1 { u64::MAX } else { 0 };
+        let sign = if self.limbs[LIMBS - 1] >> 63 == 1 {
+            u64::MAX
+        } else {
+            0
+        };
         let low = self.limbs.iter().position(|l| *l != 0).unwrap_or(0);
-        let top = self.limbs.iter().rposition(|l| *l != sign).map_or(low, |index| index + 1).max(low);
+        let top = self
+            .limbs
+            .iter()
+            .rposition(|l| *l != sign)
+            .map_or(low, |index| index + 1)
+            .max(low);
         writer.write_u8(form::WIDE);
         writer.write_u8((sign & 1) as u8);
         writer.write_u8(low as u8);
         writer.write_u8((top - low) as u8);
-        self.limbs[low..top].iter().for_each(|limb| writer.bytes.extend_from_slice(&limb.to_le_bytes()));
+        self.limbs[low..top]
+            .iter()
+            .for_each(|limb| writer.bytes.extend_from_slice(&limb.to_le_bytes()));
     }
 
     fn read(reader: &mut Reader<'_>) -> Result<Self, Failure> {
@@ -516,7 +571,11 @@ impl WideSum {
         }
         let mut wide = Self::new();
         for (index, limb) in wide.limbs.iter_mut().enumerate().skip(low) {
-            *limb = if index < low + len { reader.read_float()?.to_bits() } else { sign };
+            *limb = if index < low + len {
+                reader.read_float()?.to_bits()
+            } else {
+                sign
+            };
         }
         Ok(wide)
     }
@@ -557,7 +616,10 @@ mod tests {
         assert_eq!(exact_sum(&[1e300, 1e-300, 1.0, -1e300, -1.0]), 1e-300);
         assert_eq!(exact_sum(&[f64::MAX, f64::MAX, -f64::MAX]), f64::MAX);
         assert_eq!(exact_sum(&[f64::MAX, f64::MAX]), f64::INFINITY);
-        assert_eq!(exact_sum(&[f64::MIN_POSITIVE / 4.0, 5e-324]), f64::MIN_POSITIVE / 4.0 + 5e-324);
+        assert_eq!(
+            exact_sum(&[f64::MIN_POSITIVE / 4.0, 5e-324]),
+            f64::MIN_POSITIVE / 4.0 + 5e-324
+        );
         assert_eq!(exact_sum(&[f64::INFINITY, 1.0]), f64::INFINITY);
         assert_eq!(exact_sum(&[f64::NEG_INFINITY, 1.0]), f64::NEG_INFINITY);
         assert!(exact_sum(&[f64::INFINITY, f64::NEG_INFINITY]).is_nan());

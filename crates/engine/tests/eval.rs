@@ -42,7 +42,11 @@ fn eval_context(grid: StepGrid, is_instant: bool) -> EvalContext {
     EvalContext {
         end_ms: grid.last_step_time(),
         is_instant,
-        ..EvalContext::for_instant_query(TenantId::anonymous(), grid.start, QueryBudget::unlimited())
+        ..EvalContext::for_instant_query(
+            TenantId::anonymous(),
+            grid.start,
+            QueryBudget::unlimited(),
+        )
     }
 }
 
@@ -73,7 +77,13 @@ fn format_query_result(value: &Value) -> String {
                     write!(out, " {}:{}", p.timestamp / 1000, p.value).unwrap();
                 }
                 for p in &s.histograms {
-                    write!(out, " {}:{}", p.timestamp / 1000, format_histogram(&p.histogram)).unwrap();
+                    write!(
+                        out,
+                        " {}:{}",
+                        p.timestamp / 1000,
+                        format_histogram(&p.histogram)
+                    )
+                    .unwrap();
                 }
                 out.push('\n');
             }
@@ -96,12 +106,19 @@ fn parse_and_evaluate_promql(
 /// immediately rather than delayed, which is Prometheus's default.
 fn assert_instant_query(lines: &[&str], minutes: i64, query: &str, expected: &str) {
     let grid = StepGrid::for_instant_query(minutes * 60_000);
-    let actual = match parse_and_evaluate_promql(&load_series(lines), query, grid, &eval_context(grid, true))
-    {
+    let actual = match parse_and_evaluate_promql(
+        &load_series(lines),
+        query,
+        grid,
+        &eval_context(grid, true),
+    ) {
         Ok(value) => format_query_result(&value),
         Err(error) => format!("error: {error}\n"),
     };
-    let expected: String = expected.lines().map(|l| format!("{}\n", l.trim())).collect();
+    let expected: String = expected
+        .lines()
+        .map(|l| format!("{}\n", l.trim()))
+        .collect();
     assert_eq!(actual, expected, "{query}");
 }
 
@@ -127,10 +144,25 @@ fn immediate_name_removal_fails_if_samples_collide() {
         "-{x=\"1\"}",
         "error: vector cannot contain metrics with the same labelset",
     );
-    assert_instant_query(TWO_NAMES, 5, "rate(a[5m])", "{\"x\": \"1\"} 0.016666666666666666");
+    assert_instant_query(
+        TWO_NAMES,
+        5,
+        "rate(a[5m])",
+        "{\"x\": \"1\"} 0.016666666666666666",
+    );
     assert_instant_query(TWO_NAMES, 5, "sum by (__name__) (abs(a))", "{} 5");
-    assert_instant_query(TWO_NAMES, 5, "sum by (__name__) (a)", "{\"__name__\": \"a\"} 5");
-    assert_instant_query(TWO_NAMES, 5, "a > 3", "{\"__name__\": \"a\", \"x\": \"1\"} 5");
+    assert_instant_query(
+        TWO_NAMES,
+        5,
+        "sum by (__name__) (a)",
+        "{\"__name__\": \"a\"} 5",
+    );
+    assert_instant_query(
+        TWO_NAMES,
+        5,
+        "a > 3",
+        "{\"__name__\": \"a\", \"x\": \"1\"} 5",
+    );
     assert_instant_query(TWO_NAMES, 5, "a > bool 3", "{\"x\": \"1\"} 1");
     assert_instant_query(
         TWO_NAMES,
@@ -144,7 +176,10 @@ fn immediate_name_removal_fails_if_samples_collide() {
 fn delayed_name_removal_keeps_names_readable_until_the_end() {
     let grid = StepGrid::for_instant_query(300_000);
     let ctx = EvalContext {
-        features: Features { delayed_name_removal: true, ..Features::default() },
+        features: Features {
+            delayed_name_removal: true,
+            ..Features::default()
+        },
         ..eval_context(grid, true)
     };
     let source = load_series(TWO_NAMES);
@@ -153,7 +188,10 @@ fn delayed_name_removal_keeps_names_readable_until_the_end() {
     // With delayed removal the metric name is available for grouping. It is still dropped at the
     // end, so the two groups collide.
     let error = parse_and_evaluate_promql(&source, query, grid, &ctx).unwrap_err();
-    assert_eq!(error.to_string(), "vector cannot contain metrics with the same labelset");
+    assert_eq!(
+        error.to_string(),
+        "vector cannot contain metrics with the same labelset"
+    );
 
     let query = "label_replace(abs({x=\"1\"}), \"y\", \"$1\", \"__name__\", \"(.*)\")";
     assert_eq!(
@@ -166,21 +204,40 @@ fn delayed_name_removal_keeps_names_readable_until_the_end() {
 fn queries_return_each_result_type() {
     assert_instant_query(TWO_NAMES, 5, "1 + 2 * 3", "7");
     assert_instant_query(TWO_NAMES, 5, "\"x\"", "\"x\"");
-    assert_instant_query(TWO_NAMES, 3, "a[2m]", "{\"__name__\": \"a\", \"x\": \"1\"} 120:2 180:3");
+    assert_instant_query(
+        TWO_NAMES,
+        3,
+        "a[2m]",
+        "{\"__name__\": \"a\", \"x\": \"1\"} 120:2 180:3",
+    );
     assert_instant_query(
         TWO_NAMES,
         3,
         "sort_desc(b)",
         "{\"__name__\": \"b\", \"x\": \"1\"} 6\n{\"__name__\": \"b\", \"x\": \"2\"} 5",
     );
-    assert_instant_query(TWO_NAMES, 3, "topk(1, {x=~\".+\"})", "{\"__name__\": \"b\", \"x\": \"1\"} 6");
+    assert_instant_query(
+        TWO_NAMES,
+        3,
+        "topk(1, {x=~\".+\"})",
+        "{\"__name__\": \"b\", \"x\": \"1\"} 6",
+    );
     assert_instant_query(TWO_NAMES, 3, "scalar(b)", "NaN");
-    assert_instant_query(TWO_NAMES, 3, "absent(nothing{x=\"1\", y=~\"2\"})", "{\"x\": \"1\"} 1");
+    assert_instant_query(
+        TWO_NAMES,
+        3,
+        "absent(nothing{x=\"1\", y=~\"2\"})",
+        "{\"x\": \"1\"} 1",
+    );
 
     let range = StepGrid::for_range_query(0, 60_000, 60_000);
-    let error =
-        parse_and_evaluate_promql(&load_series(TWO_NAMES), "a[5m]", range, &eval_context(range, false))
-            .unwrap_err();
+    let error = parse_and_evaluate_promql(
+        &load_series(TWO_NAMES),
+        "a[5m]",
+        range,
+        &eval_context(range, false),
+    )
+    .unwrap_err();
     assert!(matches!(error, EvalError::Invalid(_)), "{error}");
 }
 
@@ -189,25 +246,45 @@ fn queries_return_each_result_type() {
 /// time; otherwise they are merged.
 #[test]
 fn series_that_differ_only_in_type_are_merged() {
-    let overlapping =
-        ["a_total 1 2 3 4", r#"a_total{__type__="counter"} 5 6 7 8"#, r#"a_total{x="1"} 1 2 3 4"#];
-    let consecutive = ["a_total 1 2 3 4", r#"a_total{__type__="counter"} _ _ _ _ _ _ 5 6 7 8"#];
+    let overlapping = [
+        "a_total 1 2 3 4",
+        r#"a_total{__type__="counter"} 5 6 7 8"#,
+        r#"a_total{x="1"} 1 2 3 4"#,
+    ];
+    let consecutive = [
+        "a_total 1 2 3 4",
+        r#"a_total{__type__="counter"} _ _ _ _ _ _ 5 6 7 8"#,
+    ];
     let grid = StepGrid::for_instant_query(180_000);
 
     for type_and_unit_labels in [false, true] {
         let ctx = EvalContext {
-            features: Features { type_and_unit_labels, ..Features::default() },
+            features: Features {
+                type_and_unit_labels,
+                ..Features::default()
+            },
             ..eval_context(grid, true)
         };
-        for query in
-            ["rate(a_total[5m])", "sum(rate(a_total[5m]))", "count(-a_total)", "sum by (x) (abs(a_total))"]
-        {
-            let error = parse_and_evaluate_promql(&load_series(&overlapping), query, grid, &ctx).unwrap_err();
-            assert_eq!(error.to_string(), "vector cannot contain metrics with the same labelset", "{query}");
+        for query in [
+            "rate(a_total[5m])",
+            "sum(rate(a_total[5m]))",
+            "count(-a_total)",
+            "sum by (x) (abs(a_total))",
+        ] {
+            let error = parse_and_evaluate_promql(&load_series(&overlapping), query, grid, &ctx)
+                .unwrap_err();
+            assert_eq!(
+                error.to_string(),
+                "vector cannot contain metrics with the same labelset",
+                "{query}"
+            );
         }
 
         let range = StepGrid::for_range_query(0, 600_000, 60_000);
-        let ctx = EvalContext { features: ctx.features, ..eval_context(range, false) };
+        let ctx = EvalContext {
+            features: ctx.features,
+            ..eval_context(range, false)
+        };
         let merged = parse_and_evaluate_promql(
             &load_series(&consecutive),
             "count(increase(a_total[2m]))",
@@ -215,7 +292,10 @@ fn series_that_differ_only_in_type_are_merged() {
             &ctx,
         )
         .unwrap();
-        assert_eq!(format_query_result(&merged), "{} 60:1 120:1 180:1 420:1 480:1 540:1\n");
+        assert_eq!(
+            format_query_result(&merged),
+            "{} 60:1 120:1 180:1 420:1 480:1 540:1\n"
+        );
     }
 }
 
@@ -223,9 +303,16 @@ fn series_that_differ_only_in_type_are_merged() {
 fn queries_stop_on_memory_limit_step_limit_or_cancellation() {
     let source = load_series(TWO_NAMES);
     let grid = StepGrid::for_range_query(0, 600_000, 1000);
-    let small = EvalContext { budget: QueryBudget::new(1000), ..eval_context(grid, false) };
-    let error = parse_and_evaluate_promql(&source, "a + on (x) group_left () a", grid, &small).unwrap_err();
-    assert!(matches!(&error, EvalError::Source(f) if f.code == model::Code::TooMany), "{error}");
+    let small = EvalContext {
+        budget: QueryBudget::new(1000),
+        ..eval_context(grid, false)
+    };
+    let error =
+        parse_and_evaluate_promql(&source, "a + on (x) group_left () a", grid, &small).unwrap_err();
+    assert!(
+        matches!(&error, EvalError::Source(f) if f.code == model::Code::TooMany),
+        "{error}"
+    );
 
     let too_many_steps = "count_over_time(a[100y:1ms])";
     let error = parse_and_evaluate_promql(
@@ -240,7 +327,10 @@ fn queries_stop_on_memory_limit_step_limit_or_cancellation() {
     let ctx = eval_context(grid, false);
     ctx.budget.cancel();
     let error = parse_and_evaluate_promql(&source, "a", grid, &ctx).unwrap_err();
-    assert!(matches!(&error, EvalError::Source(f) if f.code == model::Code::Cancelled), "{error}");
+    assert!(
+        matches!(&error, EvalError::Source(f) if f.code == model::Code::Cancelled),
+        "{error}"
+    );
 
     let ctx = eval_context(grid, false);
     parse_and_evaluate_promql(&source, "sum(rate(a[5m])) / count(b)", grid, &ctx).unwrap();
@@ -275,11 +365,17 @@ fn query_can_be_cancelled_while_evaluating_one_series_or_aggregation_group() {
         let query_thread = std::thread::spawn(move || {
             let source = load_series(&["a 9.5-0.1x20", "h {{sum:1 count:1}}x20"]);
             let grid = StepGrid::for_range_query(600_000, 1_200_000, 1000);
-            let ctx = EvalContext { budget: BUDGET.with(Arc::clone), ..eval_context(grid, false) };
+            let ctx = EvalContext {
+                budget: BUDGET.with(Arc::clone),
+                ..eval_context(grid, false)
+            };
             parse_and_evaluate_promql(&source, text, grid, &ctx).err()
         });
         let error = query_thread.join().unwrap();
-        assert!(matches!(&error, Some(EvalError::Source(f)) if f.code == model::Code::Cancelled), "{text}");
+        assert!(
+            matches!(&error, Some(EvalError::Source(f)) if f.code == model::Code::Cancelled),
+            "{text}"
+        );
     }
 }
 
@@ -375,8 +471,17 @@ fn load_generated_series(series: &[Vec<(u8, i64, f64)>]) -> MemorySource {
 
 /// Returns the labels and value bits of a result's samples at `time`, sorted by labels, or its
 /// error as text.
-fn samples_at_time(result: Result<Value, EvalError>, time: i64) -> Result<Vec<(String, u64)>, String> {
-    let bits = |v: f64| if v.is_nan() { f64::NAN.to_bits() } else { v.to_bits() };
+fn samples_at_time(
+    result: Result<Value, EvalError>,
+    time: i64,
+) -> Result<Vec<(String, u64)>, String> {
+    let bits = |v: f64| {
+        if v.is_nan() {
+            f64::NAN.to_bits()
+        } else {
+            v.to_bits()
+        }
+    };
     let mut entries = match result.map_err(|e| e.to_string())? {
         Value::Scalar(p) => vec![(String::from("{}"), bits(p.value))],
         Value::String(..) => Vec::new(),

@@ -41,7 +41,10 @@ pub(crate) fn build_histogram_bucket_spans(
                 span.length += gap as u32 + 1;
                 counts.resize(counts.len() + gap as usize, 0.0);
             }
-            _ => spans.push(Span { offset: i32::try_from(gap).ok()?, length: 1 }),
+            _ => spans.push(Span {
+                offset: i32::try_from(gap).ok()?,
+                length: 1,
+            }),
         }
         counts.push(count);
         (last_index, next_index) = (index, index + 1);
@@ -81,8 +84,14 @@ pub fn reduce_histogram_resolution(histogram: &mut Histogram, schema: i8) {
         }
     };
 
-    reduce(&mut histogram.positive_spans, &mut histogram.positive_buckets);
-    reduce(&mut histogram.negative_spans, &mut histogram.negative_buckets);
+    reduce(
+        &mut histogram.positive_spans,
+        &mut histogram.positive_buckets,
+    );
+    reduce(
+        &mut histogram.negative_spans,
+        &mut histogram.negative_buckets,
+    );
     histogram.schema = schema;
 }
 
@@ -125,7 +134,11 @@ impl ClassicBuckets {
             return;
         }
         let position = self.buckets.partition_point(|(other, _)| *other < boundary);
-        if self.buckets.get(position).is_none_or(|(other, _)| *other != boundary) {
+        if self
+            .buckets
+            .get(position)
+            .is_none_or(|(other, _)| *other != boundary)
+        {
             self.buckets.insert(position, (boundary, count));
         }
     }
@@ -148,8 +161,14 @@ impl ClassicBuckets {
             return None;
         }
 
-        let count = self.count.or(self.buckets.last().map(|(_, count)| *count))?;
-        if self.buckets.last().is_none_or(|(boundary, _)| *boundary != f64::INFINITY) {
+        let count = self
+            .count
+            .or(self.buckets.last().map(|(_, count)| *count))?;
+        if self
+            .buckets
+            .last()
+            .is_none_or(|(boundary, _)| *boundary != f64::INFINITY)
+        {
             self.buckets.push((f64::INFINITY, count));
         }
         let inf_bucket_count = self.buckets.last().map(|(_, count)| *count)?;
@@ -168,7 +187,12 @@ impl ClassicBuckets {
         });
         let (positive_spans, positive_buckets) = build_histogram_bucket_spans(non_cumulative)?;
 
-        let boundaries: Vec<f64> = self.buckets.iter().map(|(b, _)| *b).filter(|b| b.is_finite()).collect();
+        let boundaries: Vec<f64> = self
+            .buckets
+            .iter()
+            .map(|(b, _)| *b)
+            .filter(|b| b.is_finite())
+            .collect();
         if boundaries.len() + 1 != self.buckets.len() {
             return None;
         }
@@ -193,22 +217,41 @@ mod tests {
     use super::*;
 
     fn format_buckets(histogram: &Histogram) -> String {
-        let pairs = iter_bucket_indexes_and_counts(&histogram.positive_spans, &histogram.positive_buckets)
-            .filter(|(_, count)| *count != 0.0)
-            .map(|(index, count)| format!("{index}:{count}"));
+        let pairs =
+            iter_bucket_indexes_and_counts(&histogram.positive_spans, &histogram.positive_buckets)
+                .filter(|(_, count)| *count != 0.0)
+                .map(|(index, count)| format!("{index}:{count}"));
         pairs.collect::<Vec<_>>().join(" ")
     }
 
     fn histogram_with_buckets(schema: i8, buckets: &[(i64, f64)]) -> Histogram {
         let (positive_spans, positive_buckets) =
             build_histogram_bucket_spans(buckets.iter().copied()).unwrap();
-        Histogram { schema, positive_spans, positive_buckets, ..Histogram::default() }
+        Histogram {
+            schema,
+            positive_spans,
+            positive_buckets,
+            ..Histogram::default()
+        }
     }
 
     #[test]
     fn large_bucket_gaps_start_new_spans() {
-        let histogram = histogram_with_buckets(0, &[(-3, 1.0), (-2, 0.0), (0, 2.0), (10, 3.0), (10, 4.0)]);
-        assert_eq!(histogram.positive_spans, [Span { offset: -3, length: 4 }, Span { offset: 9, length: 1 }]);
+        let histogram =
+            histogram_with_buckets(0, &[(-3, 1.0), (-2, 0.0), (0, 2.0), (10, 3.0), (10, 4.0)]);
+        assert_eq!(
+            histogram.positive_spans,
+            [
+                Span {
+                    offset: -3,
+                    length: 4
+                },
+                Span {
+                    offset: 9,
+                    length: 1
+                }
+            ]
+        );
         assert_eq!(histogram.positive_buckets, [1.0, 0.0, 0.0, 2.0, 7.0]);
         assert!(build_histogram_bucket_spans([(i64::from(i32::MAX) + 5, 1.0)]).is_none());
         assert_eq!(build_histogram_bucket_spans([]), Some((vec![], vec![])));
@@ -216,24 +259,47 @@ mod tests {
 
     #[test]
     fn reducing_resolution_merges_buckets() {
-        let mut histogram = histogram_with_buckets(2, &[(-3, 1.0), (0, 2.0), (1, 4.0), (4, 8.0), (5, 16.0)]);
+        let mut histogram =
+            histogram_with_buckets(2, &[(-3, 1.0), (0, 2.0), (1, 4.0), (4, 8.0), (5, 16.0)]);
         reduce_histogram_resolution(&mut histogram, 0);
-        assert_eq!((histogram.schema, format_buckets(&histogram).as_str()), (0, "0:3 1:12 2:16"));
+        assert_eq!(
+            (histogram.schema, format_buckets(&histogram).as_str()),
+            (0, "0:3 1:12 2:16")
+        );
         reduce_histogram_resolution(&mut histogram, 3);
         assert_eq!(histogram.schema, 0);
 
-        let mut histogram = histogram_with_buckets(8, &(1..=1000).map(|i| (i, 1.0)).collect::<Vec<_>>());
+        let mut histogram =
+            histogram_with_buckets(8, &(1..=1000).map(|i| (i, 1.0)).collect::<Vec<_>>());
         assert!(reduce_histogram_to_bucket_limit(&mut histogram, 10));
         assert_eq!(histogram.positive_buckets.iter().sum::<f64>(), 1000.0);
-        assert!(histogram.positive_buckets.len() <= 10 && histogram.schema == 1, "{}", histogram.schema);
-        assert!(!reduce_histogram_to_bucket_limit(&mut histogram_with_buckets(-4, &[(1, 1.0), (2, 1.0)]), 1));
+        assert!(
+            histogram.positive_buckets.len() <= 10 && histogram.schema == 1,
+            "{}",
+            histogram.schema
+        );
+        assert!(!reduce_histogram_to_bucket_limit(
+            &mut histogram_with_buckets(-4, &[(1, 1.0), (2, 1.0)]),
+            1
+        ));
     }
 
     #[test]
     fn histogram_schema_is_derived_from_bucket_growth_factor() {
-        for (factor, schema) in [(0.0, 8), (1.0, 8), (1.1, 2), (1.5, 0), (2.0, 0), (65536.0, -4), (1e300, -4)]
-        {
-            assert_eq!(histogram_schema_for_growth_factor(factor), schema, "{factor}");
+        for (factor, schema) in [
+            (0.0, 8),
+            (1.0, 8),
+            (1.1, 2),
+            (1.5, 0),
+            (2.0, 0),
+            (65536.0, -4),
+            (1e300, -4),
+        ] {
+            assert_eq!(
+                histogram_schema_for_growth_factor(factor),
+                schema,
+                "{factor}"
+            );
         }
     }
 
@@ -241,7 +307,9 @@ mod tests {
     fn classic_buckets_convert_to_custom_buckets() {
         let check = |buckets: &[(f64, f64)], count: Option<f64>, want: Option<&str>| {
             let mut classic = ClassicBuckets::default();
-            buckets.iter().for_each(|(boundary, count)| classic.add_bucket(*boundary, *count));
+            buckets
+                .iter()
+                .for_each(|(boundary, count)| classic.add_bucket(*boundary, *count));
             if let Some(count) = count {
                 classic.set_count(count);
             }
@@ -258,8 +326,16 @@ mod tests {
         };
 
         let inf = f64::INFINITY;
-        check(&[(1.0, 2.0), (2.0, 5.0), (inf, 6.0)], Some(6.0), Some("true 6 [1.0, 2.0] 0:2 1:3 2:1"));
-        check(&[(2.0, 5.0), (1.0, 2.0)], Some(6.0), Some("true 6 [1.0, 2.0] 0:2 1:3 2:1"));
+        check(
+            &[(1.0, 2.0), (2.0, 5.0), (inf, 6.0)],
+            Some(6.0),
+            Some("true 6 [1.0, 2.0] 0:2 1:3 2:1"),
+        );
+        check(
+            &[(2.0, 5.0), (1.0, 2.0)],
+            Some(6.0),
+            Some("true 6 [1.0, 2.0] 0:2 1:3 2:1"),
+        );
         check(&[(1.0, 0.5)], None, Some("false 0.5 [1.0] 0:0.5"));
         check(&[], Some(3.0), Some("true 3 [] 0:3"));
         check(&[], None, None);

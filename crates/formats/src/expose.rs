@@ -42,14 +42,16 @@ pub fn negotiate_federation_format(accept: &str) -> NegotiatedFormat {
     let mut open_metrics = None;
 
     for range in accept.split(',') {
-        let quality = find_header_parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
+        let quality =
+            find_header_parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
         if quality.is_nan() || quality <= 0.0 {
             continue;
         }
         let format = match parse_media_type(range).as_deref() {
             Some("application/vnd.google.protobuf") => {
-                let has_parameter =
-                    |name: &str, wanted: &str| find_header_parameter(range, name).as_deref() == Some(wanted);
+                let has_parameter = |name: &str, wanted: &str| {
+                    find_header_parameter(range, name).as_deref() == Some(wanted)
+                };
                 if !has_parameter("proto", "io.prometheus.client.MetricFamily")
                     || !has_parameter("encoding", "delimited")
                 {
@@ -69,7 +71,9 @@ pub fn negotiate_federation_format(accept: &str) -> NegotiatedFormat {
         }
     }
 
-    let (_, format, range) = best.or(open_metrics).unwrap_or((1.0, ExpositionFormat::Prometheus, ""));
+    let (_, format, range) =
+        best.or(open_metrics)
+            .unwrap_or((1.0, ExpositionFormat::Prometheus, ""));
     // Only an explicitly requested escaping scheme is used. Scrapers repeat it in each media range.
     let escaping = parse_name_escaping_from_accept_header(range)
         .or_else(|| parse_name_escaping_from_accept_header(accept))
@@ -78,7 +82,9 @@ pub fn negotiate_federation_format(accept: &str) -> NegotiatedFormat {
 }
 
 fn parse_name_escaping_from_accept_header(range: &str) -> Option<NameEscaping> {
-    let scheme = range.split([';', ',']).find_map(|part| part.trim().strip_prefix("escaping="))?;
+    let scheme = range
+        .split([';', ','])
+        .find_map(|part| part.trim().strip_prefix("escaping="))?;
     match scheme.trim_matches('"') {
         "allow-utf-8" => Some(NameEscaping::AllowUtf8),
         "underscores" => Some(NameEscaping::Underscores),
@@ -141,7 +147,9 @@ impl Exposition {
         };
         let media = match self.negotiated.format {
             ExpositionFormat::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
-            ExpositionFormat::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
+            ExpositionFormat::OpenMetrics => {
+                "application/openmetrics-text; version=1.0.0; charset=utf-8"
+            }
             ExpositionFormat::Protobuf => {
                 "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited"
             }
@@ -160,8 +168,9 @@ impl Exposition {
     ) {
         let escaping = self.negotiated.escaping;
         let name = escape_metric_or_label_name(name, escaping, true);
-        let labels: Vec<(String, &str)> =
-            labels.map(|(label, text)| (escape_metric_or_label_name(label, escaping, false), text)).collect();
+        let labels: Vec<(String, &str)> = labels
+            .map(|(label, text)| (escape_metric_or_label_name(label, escaping, false), text))
+            .collect();
         let kind = match value {
             Value::Float(_) => FamilyType::Untyped,
             Value::Histogram(histogram) if histogram.reset_hint == ResetHint::Gauge => {
@@ -172,7 +181,9 @@ impl Exposition {
 
         if self.negotiated.format == ExpositionFormat::Protobuf {
             self.begin_metric_family(&name, kind);
-            self.metrics.write_message(4, |out| write_protobuf_metric(out, &labels, value, timestamp));
+            self.metrics.write_message(4, |out| {
+                write_protobuf_metric(out, &labels, value, timestamp)
+            });
             return;
         }
 
@@ -228,7 +239,9 @@ impl Exposition {
         if self
             .family
             .as_ref()
-            .is_some_and(|(current_name, current_kind)| current_name == name && *current_kind == kind)
+            .is_some_and(|(current_name, current_kind)| {
+                current_name == name && *current_kind == kind
+            })
         {
             return;
         }
@@ -250,7 +263,9 @@ impl Exposition {
 
     /// Ends the current metric family. In protobuf, writes the family prefixed with its length.
     fn end_metric_family(&mut self) {
-        let Some((name, kind)) = self.family.take() else { return };
+        let Some((name, kind)) = self.family.take() else {
+            return;
+        };
         if self.negotiated.format != ExpositionFormat::Protobuf {
             return;
         }
@@ -268,7 +283,12 @@ impl Exposition {
 }
 
 /// Writes the fields of an `io.prometheus.client.Metric`.
-fn write_protobuf_metric(out: &mut WireWriter, labels: &[(String, &str)], value: Value<'_>, timestamp: i64) {
+fn write_protobuf_metric(
+    out: &mut WireWriter,
+    labels: &[(String, &str)],
+    value: Value<'_>,
+    timestamp: i64,
+) {
     for (name, text) in labels {
         out.write_message(1, |pair| {
             pair.write_bytes(1, name.as_bytes());
@@ -276,8 +296,12 @@ fn write_protobuf_metric(out: &mut WireWriter, labels: &[(String, &str)], value:
         });
     }
     match value {
-        Value::Float(value) => out.write_message(5, |untyped| untyped.write_double_always(1, value)),
-        Value::Histogram(histogram) => out.write_message(7, |out| write_protobuf_histogram(out, histogram)),
+        Value::Float(value) => {
+            out.write_message(5, |untyped| untyped.write_double_always(1, value))
+        }
+        Value::Histogram(histogram) => {
+            out.write_message(7, |out| write_protobuf_histogram(out, histogram))
+        }
     }
     out.write_uint_always(6, timestamp as u64);
 }
@@ -296,13 +320,26 @@ fn write_protobuf_histogram(out: &mut WireWriter, histogram: &Histogram) {
     }
 
     out.write_double_always(4, histogram.count);
-    out.write_uint_always(5, crate::wire_write::encode_zigzag(i64::from(histogram.schema)));
+    out.write_uint_always(
+        5,
+        crate::wire_write::encode_zigzag(i64::from(histogram.schema)),
+    );
     out.write_double_always(6, histogram.zero_threshold);
     out.write_double_always(8, histogram.zero_count);
 
     let sides = [
-        (9, 11, &histogram.negative_spans, &histogram.negative_buckets),
-        (12, 14, &histogram.positive_spans, &histogram.positive_buckets),
+        (
+            9,
+            11,
+            &histogram.negative_spans,
+            &histogram.negative_buckets,
+        ),
+        (
+            12,
+            14,
+            &histogram.positive_spans,
+            &histogram.positive_buckets,
+        ),
     ];
     for (span_field, count_field, spans, counts) in sides {
         for span in spans {
@@ -333,7 +370,10 @@ fn custom_buckets_to_cumulative_classic_buckets(histogram: &Histogram) -> Vec<(f
     for span in &histogram.positive_spans {
         index += i64::from(span.offset);
         for count in buckets.by_ref().take(span.length as usize) {
-            if let Some(slot) = usize::try_from(index).ok().and_then(|at| counts.get_mut(at)) {
+            if let Some(slot) = usize::try_from(index)
+                .ok()
+                .and_then(|at| counts.get_mut(at))
+            {
                 *slot = *count;
             }
             index += 1;
@@ -359,16 +399,19 @@ fn escape_metric_or_label_name(name: &str, escaping: NameEscaping, allow_colons:
             || (c == ':' && allow_colons)
             || (position > 0 && c.is_ascii_digit())
     };
-    let is_legacy_name =
-        !name.is_empty() && name.chars().enumerate().all(|(position, c)| is_legacy_char(position, c));
+    let is_legacy_name = !name.is_empty()
+        && name
+            .chars()
+            .enumerate()
+            .all(|(position, c)| is_legacy_char(position, c));
     let chars = || name.chars().enumerate();
 
     match escaping {
         NameEscaping::AllowUtf8 => name.to_owned(),
         NameEscaping::Underscores if is_legacy_name => name.to_owned(),
-        NameEscaping::Underscores => {
-            chars().map(|(position, c)| if is_legacy_char(position, c) { c } else { '_' }).collect()
-        }
+        NameEscaping::Underscores => chars()
+            .map(|(position, c)| if is_legacy_char(position, c) { c } else { '_' })
+            .collect(),
         // Legacy names are escaped too, so that `_` is not mistaken for an escape sequence.
         NameEscaping::Dots => chars().fold(String::new(), |mut out, (position, c)| {
             match c {
@@ -397,8 +440,7 @@ mod tests {
     use crate::wire::{Kind as WireKind, WireReader};
     use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 
-    const PROTOBUF: &str =
-        "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited";
+    const PROTOBUF: &str = "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited";
 
     #[test]
     fn accept_header_selects_format_and_escaping() {
@@ -422,10 +464,26 @@ mod tests {
             text,
             underscores,
         );
-        check("application/openmetrics-text;version=1.0.0", ExpositionFormat::OpenMetrics, underscores);
-        check(&format!("{PROTOBUF};q=0.6,text/plain;q=0.5"), ExpositionFormat::Protobuf, underscores);
-        check(&format!("{PROTOBUF};q=0.1,text/plain;q=0.5"), text, underscores);
-        check("application/vnd.google.protobuf;q=0.6,*/*;q=0.1", text, underscores);
+        check(
+            "application/openmetrics-text;version=1.0.0",
+            ExpositionFormat::OpenMetrics,
+            underscores,
+        );
+        check(
+            &format!("{PROTOBUF};q=0.6,text/plain;q=0.5"),
+            ExpositionFormat::Protobuf,
+            underscores,
+        );
+        check(
+            &format!("{PROTOBUF};q=0.1,text/plain;q=0.5"),
+            text,
+            underscores,
+        );
+        check(
+            "application/vnd.google.protobuf;q=0.6,*/*;q=0.1",
+            text,
+            underscores,
+        );
     }
 
     fn test_histogram(custom: bool, hint: ResetHint) -> Histogram {
@@ -434,7 +492,10 @@ mod tests {
             schema: if custom { CUSTOM_BUCKETS_SCHEMA } else { 1 },
             count: 4.0,
             sum: 9.5,
-            positive_spans: vec![Span { offset: 1, length: 2 }],
+            positive_spans: vec![Span {
+                offset: 1,
+                length: 2,
+            }],
             positive_buckets: vec![1.0, 3.0],
             custom_values: custom.then(|| [0.5, 1.0].as_slice().into()),
             ..Histogram::default()
@@ -443,7 +504,12 @@ mod tests {
 
     fn encode_test_series_as_exposition(accept: &str) -> Vec<u8> {
         let mut out = Exposition::new(negotiate_federation_format(accept));
-        out.add_series("a.b", [("c.d", "x\"\n")].into_iter(), Value::Float(1.5), 1_000);
+        out.add_series(
+            "a.b",
+            [("c.d", "x\"\n")].into_iter(),
+            Value::Float(1.5),
+            1_000,
+        );
         out.add_series(
             "h",
             [("k", "v")].into_iter(),
@@ -456,14 +522,21 @@ mod tests {
             Value::Histogram(&test_histogram(false, ResetHint::Gauge)),
             3_000,
         );
-        out.add_series("n", [("k", "v")].into_iter(), Value::Float(f64::INFINITY), 3_500);
+        out.add_series(
+            "n",
+            [("k", "v")].into_iter(),
+            Value::Float(f64::INFINITY),
+            3_500,
+        );
         out.finish()
     }
 
     #[test]
     fn text_formats_expose_floats_and_classic_histograms() {
-        let text =
-            String::from_utf8(encode_test_series_as_exposition("text/plain;escaping=allow-utf-8")).unwrap();
+        let text = String::from_utf8(encode_test_series_as_exposition(
+            "text/plain;escaping=allow-utf-8",
+        ))
+        .unwrap();
         assert_eq!(
             text,
             "# TYPE \"a.b\" untyped\n{\"a.b\",\"c.d\"=\"x\\\"\\n\"} 1.5 1000\n# TYPE h histogram\n\
@@ -473,21 +546,34 @@ mod tests {
         );
 
         let classic = String::from_utf8(encode_test_series_as_exposition("")).unwrap();
-        assert!(classic.starts_with("# TYPE a_b untyped\na_b{c_d=\"x\\\"\\n\"} 1.5 1000\n"), "{classic}");
+        assert!(
+            classic.starts_with("# TYPE a_b untyped\na_b{c_d=\"x\\\"\\n\"} 1.5 1000\n"),
+            "{classic}"
+        );
 
-        let openmetrics =
-            String::from_utf8(encode_test_series_as_exposition("application/openmetrics-text")).unwrap();
+        let openmetrics = String::from_utf8(encode_test_series_as_exposition(
+            "application/openmetrics-text",
+        ))
+        .unwrap();
         assert!(
             openmetrics.starts_with("# TYPE a_b unknown\na_b{c_d=\"x\\\"\\n\"} 1.5 1\n"),
             "{openmetrics}"
         );
-        assert!(openmetrics.ends_with("n{k=\"v\"} +Inf 3.5\n# EOF\n"), "{openmetrics}");
+        assert!(
+            openmetrics.ends_with("n{k=\"v\"} +Inf 3.5\n# EOF\n"),
+            "{openmetrics}"
+        );
 
         for scheme in ["dots", "values"] {
-            let text =
-                String::from_utf8(encode_test_series_as_exposition(&format!("text/plain;escaping={scheme}")))
-                    .unwrap();
-            let name = if scheme == "dots" { "a_dot_b" } else { "U__a_2e_b" };
+            let text = String::from_utf8(encode_test_series_as_exposition(&format!(
+                "text/plain;escaping={scheme}"
+            )))
+            .unwrap();
+            let name = if scheme == "dots" {
+                "a_dot_b"
+            } else {
+                "U__a_2e_b"
+            };
             assert!(text.contains(&format!("# TYPE {name} untyped\n")), "{text}");
         }
     }
@@ -517,6 +603,9 @@ mod tests {
             found.push((name, kind, metrics));
         }
 
-        assert_eq!(found, [("a_b", 3, 1), ("h", 4, 1), ("n", 5, 1), ("n", 3, 1)]);
+        assert_eq!(
+            found,
+            [("a_b", 3, 1), ("h", 4, 1), ("n", 5, 1), ("n", 3, 1)]
+        );
     }
 }

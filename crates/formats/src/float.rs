@@ -6,8 +6,9 @@
 /// the staleness marker.
 pub const NORMAL_NAN: f64 = f64::from_bits(0x7ff8_0000_0000_0001);
 
-const POWERS_OF_TEN: [f64; 17] =
-    [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16];
+const POWERS_OF_TEN: [f64; 17] = [
+    1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16,
+];
 
 /// Parses a float, or returns `None` if `text` is invalid. NaNs become [`NORMAL_NAN`]. As in Go,
 /// numbers too large for a float are rejected.
@@ -107,7 +108,11 @@ mod tests {
     fn float_parsing_matches_go() {
         let check = |text: &str, expected: Option<f64>| {
             let got = parse_float(text.as_bytes());
-            assert_eq!(got.map(f64::to_bits), expected.map(f64::to_bits), "{text}: {got:?}");
+            assert_eq!(
+                got.map(f64::to_bits),
+                expected.map(f64::to_bits),
+                "{text}: {got:?}"
+            );
         };
 
         check("1", Some(1.0));
@@ -128,8 +133,8 @@ mod tests {
         check("nan", Some(NORMAL_NAN));
 
         for bad in [
-            "", "-", "+", ".", "-.", "1e", "e5", "1e999", "-1e999", "+nan", "-NaN", "1_2", "0x1p-3", "0x10",
-            "1 ", "true", "１",
+            "", "-", "+", ".", "-.", "1e", "e5", "1e999", "-1e999", "+nan", "-NaN", "1_2",
+            "0x1p-3", "0x10", "1 ", "true", "１",
         ] {
             check(bad, None);
         }

@@ -24,12 +24,17 @@ pub fn decompress_gzip_with_limit(body: &[u8], limit: usize) -> Result<Vec<u8>, 
     if limit != 0 {
         // Allocate the uncompressed length from the gzip trailer up front to avoid reallocation. If
         // it is too large, the surplus capacity is never touched.
-        out.try_reserve_exact(declared + 1).map_err(out_of_memory_error)?;
+        out.try_reserve_exact(declared + 1)
+            .map_err(out_of_memory_error)?;
     }
 
     loop {
         let previous_len = out.len();
-        let step = if limit == 0 { STEP_BYTES } else { STEP_BYTES.min(limit + 1 - previous_len) };
+        let step = if limit == 0 {
+            STEP_BYTES
+        } else {
+            STEP_BYTES.min(limit + 1 - previous_len)
+        };
         out.try_reserve(step).map_err(out_of_memory_error)?;
         let read = decoder.by_ref().take(step as u64).read_to_end(&mut out);
         read.map_err(|error| DecodeError::Gzip(error.to_string()))?;
@@ -45,7 +50,10 @@ pub fn decompress_gzip_with_limit(body: &[u8], limit: usize) -> Result<Vec<u8>, 
 /// length.
 pub fn uncompressed_length_from_gzip_trailer(body: &[u8]) -> Option<u32> {
     let tail = body.len().checked_sub(4).and_then(|at| body.get(at..))?;
-    tail.try_into().ok().map(u32::from_le_bytes).filter(|length| *length as usize / MAX_RATIO <= body.len())
+    tail.try_into()
+        .ok()
+        .map(u32::from_le_bytes)
+        .filter(|length| *length as usize / MAX_RATIO <= body.len())
 }
 
 #[cfg(test)]
@@ -69,14 +77,26 @@ mod tests {
         let body = b"isobar ".repeat(100_000);
         let compressed = gzip_compress(&body);
         assert_eq!(decompress_gzip_with_limit(&compressed, 0).unwrap(), body);
-        assert_eq!(decompress_gzip_with_limit(&compressed, body.len()).unwrap(), body);
-        assert_eq!(uncompressed_length_from_gzip_trailer(&compressed), Some(body.len() as u32));
+        assert_eq!(
+            decompress_gzip_with_limit(&compressed, body.len()).unwrap(),
+            body
+        );
+        assert_eq!(
+            uncompressed_length_from_gzip_trailer(&compressed),
+            Some(body.len() as u32)
+        );
 
         let error = decompress_gzip_with_limit(&compressed, body.len() - 1).unwrap_err();
-        assert_eq!(error.to_string(), "decompressed body in bytes: 700000 is over the limit of 699999");
+        assert_eq!(
+            error.to_string(),
+            "decompressed body in bytes: 700000 is over the limit of 699999"
+        );
         let bomb = gzip_compress(&vec![0; 32 << 20]);
         assert!(bomb.len() < 40_000);
-        assert!(matches!(decompress_gzip_with_limit(&bomb, 1 << 20), Err(DecodeError::TooLarge { .. })));
+        assert!(matches!(
+            decompress_gzip_with_limit(&bomb, 1 << 20),
+            Err(DecodeError::TooLarge { .. })
+        ));
 
         let two_members = [gzip_compress(b"a"), gzip_compress(b"b")].concat();
         assert_eq!(decompress_gzip_with_limit(&two_members, 0).unwrap(), b"ab");
@@ -84,7 +104,10 @@ mod tests {
             decompress_gzip_with_limit(&compressed[..compressed.len() - 9], 0),
             Err(DecodeError::Gzip(_))
         ));
-        assert!(matches!(decompress_gzip_with_limit(b"no gzip", 0), Err(DecodeError::Gzip(_))));
+        assert!(matches!(
+            decompress_gzip_with_limit(b"no gzip", 0),
+            Err(DecodeError::Gzip(_))
+        ));
     }
 
     proptest! {

@@ -28,7 +28,8 @@ use model::{Histogram, Labels, STALE_NAN_BITS, Sample, TimeRange};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 pub use compare::{
-    Comparison, LOOKBACK_MS, compare_import_with_stored_samples, drop_already_stored_samples_from_import,
+    Comparison, LOOKBACK_MS, compare_import_with_stored_samples,
+    drop_already_stored_samples_from_import,
 };
 pub use counters::{CounterSample, find_counter_resets, non_stale_counter_samples};
 pub use replicas::{
@@ -57,8 +58,15 @@ const SAMPLE_BYTES: usize = 24;
 
 /// Estimates the memory size of `data` in bytes. The encoded size is less than twice the estimate.
 pub fn estimate_memory_bytes(data: &SeriesData) -> usize {
-    let histograms: usize = data.histograms.iter().map(|(_, histogram)| histogram.memory_bytes()).sum();
-    size_of::<Series>() + data.labels.as_bytes().len() + SAMPLE_BYTES * data.timestamps.len() + histograms
+    let histograms: usize = data
+        .histograms
+        .iter()
+        .map(|(_, histogram)| histogram.memory_bytes())
+        .sum();
+    size_of::<Series>()
+        + data.labels.as_bytes().len()
+        + SAMPLE_BYTES * data.timestamps.len()
+        + histograms
 }
 
 /// Returns the samples of `data` at `positions`, which must be ascending.
@@ -66,10 +74,14 @@ pub fn copy_samples_at_positions(
     data: &SeriesData,
     positions: impl IntoIterator<Item = usize>,
 ) -> SeriesData {
-    let mut out = SeriesData { labels: data.labels.clone(), ..SeriesData::default() };
+    let mut out = SeriesData {
+        labels: data.labels.clone(),
+        ..SeriesData::default()
+    };
     for position in positions {
         if let Some(histogram) = histogram_at_sample_position(data, position) {
-            out.histograms.push((out.timestamps.len() as u32, Arc::clone(histogram)));
+            out.histograms
+                .push((out.timestamps.len() as u32, Arc::clone(histogram)));
         }
         out.timestamps.push(data.timestamps[position]);
         out.values.push(data.values[position]);
@@ -80,14 +92,22 @@ pub fn copy_samples_at_positions(
 
 /// Returns the positions of the samples of `data` in `range`.
 pub fn sample_positions_in_time_range(data: &SeriesData, range: TimeRange) -> Range<usize> {
-    let first = data.timestamps.partition_point(|timestamp| *timestamp <= range.after);
-    first..data.timestamps.partition_point(|timestamp| *timestamp <= range.until).max(first)
+    let first = data
+        .timestamps
+        .partition_point(|timestamp| *timestamp <= range.after);
+    first
+        ..data
+            .timestamps
+            .partition_point(|timestamp| *timestamp <= range.until)
+            .max(first)
 }
 
 /// Returns whether the sample of `data` at index `position` is a staleness marker.
 pub fn is_staleness_marker_at_position(data: &SeriesData, position: usize) -> bool {
-    histogram_at_sample_position(data, position)
-        .map_or_else(|| data.values[position].to_bits() == STALE_NAN_BITS, |histogram| histogram.is_stale())
+    histogram_at_sample_position(data, position).map_or_else(
+        || data.values[position].to_bits() == STALE_NAN_BITS,
+        |histogram| histogram.is_stale(),
+    )
 }
 
 /// Appends the samples of `data` in `range` to `batch`, if there are any.
@@ -97,9 +117,11 @@ pub fn append_samples_to_write_batch(batch: &mut WriteBatch, data: &SeriesData, 
         return;
     }
 
-    let floats = positions.clone().filter(|position| histogram_at_sample_position(data, *position).is_none());
-    let histograms =
-        positions.filter_map(|position| Some((position, histogram_at_sample_position(data, position)?)));
+    let floats = positions
+        .clone()
+        .filter(|position| histogram_at_sample_position(data, *position).is_none());
+    let histograms = positions
+        .filter_map(|position| Some((position, histogram_at_sample_position(data, position)?)));
 
     let has_starts =
         !data.starts.is_empty() || !batch.starts.is_empty() || !batch.histogram_starts.is_empty();
@@ -108,12 +130,17 @@ pub fn append_samples_to_write_batch(batch: &mut WriteBatch, data: &SeriesData, 
         batch.starts.resize(batch.samples.len(), 0);
         batch.starts.extend(floats.clone().map(start));
         batch.histogram_starts.resize(batch.histograms.len(), 0);
-        batch.histogram_starts.extend(histograms.clone().map(|(position, _)| start(position)));
+        batch
+            .histogram_starts
+            .extend(histograms.clone().map(|(position, _)| start(position)));
     }
 
     batch.push(
         &data.labels,
-        floats.map(|position| Sample { timestamp: data.timestamps[position], value: data.values[position] }),
+        floats.map(|position| Sample {
+            timestamp: data.timestamps[position],
+            value: data.values[position],
+        }),
         histograms.map(|(position, histogram)| (data.timestamps[position], Arc::clone(histogram))),
     );
 }
@@ -133,14 +160,18 @@ pub fn extract_series_samples_from_batch(
         .iter()
         .map(|(timestamp, histogram)| (*timestamp, 0.0, Some(histogram)));
 
-    let mut samples: Vec<_> = floats.chain(histograms).filter(|sample| range.contains(sample.0)).collect();
+    let mut samples: Vec<_> = floats
+        .chain(histograms)
+        .filter(|sample| range.contains(sample.0))
+        .collect();
     samples.sort_by_key(|sample| sample.0);
     samples.dedup_by_key(|sample| sample.0);
 
     let mut data = SeriesData::default();
     for (timestamp, value, histogram) in samples {
-        data.histograms
-            .extend(histogram.map(|histogram| (data.timestamps.len() as u32, Arc::clone(histogram))));
+        data.histograms.extend(
+            histogram.map(|histogram| (data.timestamps.len() as u32, Arc::clone(histogram))),
+        );
         data.timestamps.push(timestamp);
         data.values.push(value);
     }
@@ -152,7 +183,10 @@ fn histogram_at_sample_position(data: &SeriesData, position: usize) -> Option<&A
     if data.histograms.is_empty() {
         return None;
     }
-    let found = data.histograms.binary_search_by_key(&position, |(other, _)| *other as usize).ok()?;
+    let found = data
+        .histograms
+        .binary_search_by_key(&position, |(other, _)| *other as usize)
+        .ok()?;
     Some(&data.histograms[found].1)
 }
 
@@ -166,9 +200,20 @@ fn sample_value_fingerprint(data: &SeriesData, position: usize) -> u64 {
         Some(histogram) if histogram.is_stale() => STALE_NAN_BITS,
         Some(histogram) => {
             let is_gauge = histogram.reset_hint == ResetHint::Gauge;
-            let reset_hint = if is_gauge { ResetHint::Gauge } else { ResetHint::Unknown };
+            let reset_hint = if is_gauge {
+                ResetHint::Gauge
+            } else {
+                ResetHint::Unknown
+            };
             let mut writer = WireWriter::default();
-            write_histogram_fields(&mut writer, 0, &Histogram { reset_hint, ..Histogram::clone(histogram) });
+            write_histogram_fields(
+                &mut writer,
+                0,
+                &Histogram {
+                    reset_hint,
+                    ..Histogram::clone(histogram)
+                },
+            );
             xxh3_64(&writer.out)
         }
     }
@@ -194,7 +239,10 @@ impl Digest {
     pub fn from_samples(data: &SeriesData, range: TimeRange) -> Self {
         let seed = xxh3_64(data.labels.as_bytes());
         let positions = sample_positions_in_time_range(data, range);
-        let mut digest = Self { samples: positions.len() as u64, checksum: 0 };
+        let mut digest = Self {
+            samples: positions.len() as u64,
+            checksum: 0,
+        };
 
         for position in positions {
             let words = [
@@ -220,9 +268,9 @@ impl AddAssign for Digest {
 pub fn encode_import_request(series: &[Series]) -> Vec<u8> {
     fn zigzag_deltas(column: &[i64]) -> impl Iterator<Item = u64> {
         let mut previous = 0;
-        column
-            .iter()
-            .map(move |value| encode_zigzag(value.wrapping_sub(std::mem::replace(&mut previous, *value))))
+        column.iter().map(move |value| {
+            encode_zigzag(value.wrapping_sub(std::mem::replace(&mut previous, *value)))
+        })
     }
 
     let mut writer = WireWriter::default();
@@ -235,7 +283,9 @@ pub fn encode_import_request(series: &[Series]) -> Vec<u8> {
             out.write_packed_doubles(5, &data.values);
             out.write_packed_varints(6, zigzag_deltas(&data.starts));
             for (position, histogram) in &data.histograms {
-                out.write_message(7, |out| write_histogram_fields(out, i64::from(*position), histogram));
+                out.write_message(7, |out| {
+                    write_histogram_fields(out, i64::from(*position), histogram)
+                });
             }
         });
     }
@@ -246,7 +296,10 @@ pub fn encode_import_request(series: &[Series]) -> Vec<u8> {
 ///
 /// # Errors
 /// Fails if the request is invalid or exceeds the limits.
-pub fn decode_import_request(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, DecodeError> {
+pub fn decode_import_request(
+    body: &[u8],
+    limits: &RequestLimits,
+) -> Result<Vec<Series>, DecodeError> {
     let mut wire = WireReader::new(body, "import request");
     let mut size = DecodedSize::new(limits);
     let mut series = Vec::new();
@@ -254,7 +307,10 @@ pub fn decode_import_request(body: &[u8], limits: &RequestLimits) -> Result<Vec<
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
                 size.count_decoded_bytes(size_of::<Series>())?;
-                series.push(decode_imported_series(wire.read_message("series")?, &mut size)?);
+                series.push(decode_imported_series(
+                    wire.read_message("series")?,
+                    &mut size,
+                )?);
             }
             // Reject unknown fields, so that samples in a field added by a later version are not
             // silently lost.
@@ -264,7 +320,10 @@ pub fn decode_import_request(body: &[u8], limits: &RequestLimits) -> Result<Vec<
     Ok(series)
 }
 
-fn decode_imported_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Series, DecodeError> {
+fn decode_imported_series(
+    mut wire: WireReader<'_>,
+    size: &mut DecodedSize,
+) -> Result<Series, DecodeError> {
     let mut range = TimeRange { after: 0, until: 0 };
     let mut data = SeriesData::default();
     while !wire.is_at_end() {
@@ -278,7 +337,11 @@ fn decode_imported_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> R
             (2, Kind::Varint) => range.after = crate::wire::decode_zigzag(wire.read_varint()?),
             (3, Kind::Varint) => range.until = crate::wire::decode_zigzag(wire.read_varint()?),
             (field @ (4 | 6), kind) => {
-                let column = if field == 4 { &mut data.timestamps } else { &mut data.starts };
+                let column = if field == 4 {
+                    &mut data.timestamps
+                } else {
+                    &mut data.starts
+                };
                 wire.try_read_varints(kind, |delta| {
                     let previous = column.last().copied().unwrap_or(0);
                     column.push(previous.wrapping_add(crate::wire::decode_zigzag(delta)));
@@ -291,10 +354,14 @@ fn decode_imported_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> R
                 size.count_decoded_bytes(8 * (data.values.len() - previous_len))?;
             }
             (7, Kind::Bytes) => {
-                let (histogram, position, _) =
-                    histogram::decode_native_histogram_protobuf(wire.read_message("series.histograms")?)?;
+                let (histogram, position, _) = histogram::decode_native_histogram_protobuf(
+                    wire.read_message("series.histograms")?,
+                )?;
                 size.add_histogram(&histogram)?;
-                data.histograms.push((u32::try_from(position).unwrap_or(u32::MAX), Arc::new(histogram)));
+                data.histograms.push((
+                    u32::try_from(position).unwrap_or(u32::MAX),
+                    Arc::new(histogram),
+                ));
             }
             _ => return Err(wire.error_at_position("unknown field")),
         }
@@ -306,11 +373,14 @@ fn decode_imported_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> R
         && data.timestamps.is_sorted_by(|a, b| a < b)
         && sample_positions_in_time_range(&data, range).len() == count
         && data.histograms.is_sorted_by(|a, b| a.0 < b.0)
-        && data.histograms.last().is_none_or(|(position, _)| (*position as usize) < count);
+        && data
+            .histograms
+            .last()
+            .is_none_or(|(position, _)| (*position as usize) < count);
     if !is_consistent {
-        return Err(
-            wire.error_at_position("columns that differ in length, do not ascend or leave the time range")
-        );
+        return Err(wire.error_at_position(
+            "columns that differ in length, do not ascend or leave the time range",
+        ));
     }
     Ok(Series { range, data })
 }

@@ -108,9 +108,17 @@ impl From<DecodeError> for model::Failure {
 }
 
 /// Fails if `found` exceeds `limit`. A limit of 0 disables the check.
-fn fail_if_over_decode_limit(what: &'static str, found: usize, limit: usize) -> Result<(), DecodeError> {
+fn fail_if_over_decode_limit(
+    what: &'static str,
+    found: usize,
+    limit: usize,
+) -> Result<(), DecodeError> {
     if limit != 0 && found > limit {
-        return Err(DecodeError::TooLarge { what, found: found as u64, limit: limit as u64 });
+        return Err(DecodeError::TooLarge {
+            what,
+            found: found as u64,
+            limit: limit as u64,
+        });
     }
     Ok(())
 }

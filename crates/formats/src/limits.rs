@@ -1,5 +1,5 @@
-//! Size limits of a write request. Only bytes count, both of the body and of its decoded form, since symbols,
-//! shared attributes and empty messages let a small body expand greatly.
+//! Size limits of a write request. Only bytes count, both of the body and of its decoded form,
+//! since symbols, shared attributes and empty messages let a small body expand greatly.
 
 use model::{Exemplar, Histogram, MetricMetadata};
 
@@ -19,14 +19,18 @@ impl RequestLimits {
     /// Returns the maximum size in bytes of a decoded request with all labels expanded, capped to
     /// fit 32-bit offsets.
     pub fn max_decoded_bytes(&self) -> usize {
-        self.max_bytes.saturating_mul(Self::MAX_EXPANSION).min(i32::MAX as usize)
+        self.max_bytes
+            .saturating_mul(Self::MAX_EXPANSION)
+            .min(i32::MAX as usize)
     }
 }
 
 impl Default for RequestLimits {
     /// Returns the default limit on the size of a request body, 32 MiB.
     fn default() -> Self {
-        Self { max_bytes: 32 << 20 }
+        Self {
+            max_bytes: 32 << 20,
+        }
     }
 }
 
@@ -45,27 +49,42 @@ impl DecodedSize {
     pub(crate) const SAMPLE_BYTES: usize = 24;
 
     pub(crate) fn new(limits: &RequestLimits) -> Self {
-        Self { bytes: 0, limit: limits.max_decoded_bytes() }
+        Self {
+            bytes: 0,
+            limit: limits.max_decoded_bytes(),
+        }
     }
 
     #[inline]
     pub(crate) fn count_decoded_bytes(&mut self, bytes: usize) -> Result<(), DecodeError> {
         self.bytes += bytes;
-        if self.bytes > self.limit { Err(DecodeError::Expansion { limit: self.limit }) } else { Ok(()) }
+        if self.bytes > self.limit {
+            Err(DecodeError::Expansion { limit: self.limit })
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn add_histogram(&mut self, histogram: &Histogram) -> Result<(), DecodeError> {
         let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
         let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
-        let bounds = histogram.custom_values.as_ref().map_or(0, |bounds| bounds.len());
-        self.count_decoded_bytes(Self::SAMPLE_BYTES + size_of::<Histogram>() + 8 * (spans + buckets + bounds))
+        let bounds = histogram
+            .custom_values
+            .as_ref()
+            .map_or(0, |bounds| bounds.len());
+        self.count_decoded_bytes(
+            Self::SAMPLE_BYTES + size_of::<Histogram>() + 8 * (spans + buckets + bounds),
+        )
     }
 
     pub(crate) fn add_exemplar(&mut self, exemplar: &Exemplar) -> Result<(), DecodeError> {
         self.count_decoded_bytes(size_of::<Exemplar>() + exemplar.labels.as_bytes().len())
     }
 
-    pub(crate) fn count_metadata_bytes(&mut self, item: &MetricMetadata) -> Result<(), DecodeError> {
+    pub(crate) fn count_metadata_bytes(
+        &mut self,
+        item: &MetricMetadata,
+    ) -> Result<(), DecodeError> {
         self.count_decoded_bytes(
             size_of::<MetricMetadata>() + item.family.len() + item.help.len() + item.unit.len(),
         )

@@ -1,6 +1,6 @@
-//! Content negotiation: `Accept` of an outgoing scrape, `Content-Type` of its response, `Accept` of an incoming scrape, and
-//! `Content-Type` of a remote write. Media types and weights are upstream's (`config/config.go`, `scrape/scrape.go`,
-//! `model/textparse/interface.go`).
+//! Content negotiation: `Accept` of an outgoing scrape, `Content-Type` of its response, `Accept` of
+//! an incoming scrape, and `Content-Type` of a remote write. Media types and weights are upstream's
+//! (`config/config.go`, `scrape/scrape.go`, `model/textparse/interface.go`).
 
 use model::text::first_chars;
 
@@ -51,7 +51,9 @@ impl ScrapeProtocol {
 
     /// Looks up a scrape protocol by its name in `scrape_protocols`.
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|protocol| protocol.name() == name)
+        Self::ALL
+            .into_iter()
+            .find(|protocol| protocol.name() == name)
     }
 
     /// Returns the scrape protocol's name as it is written in `scrape_protocols`.
@@ -82,7 +84,9 @@ impl ScrapeProtocol {
         match self {
             Self::PrometheusProto => ExpositionFormat::Protobuf,
             Self::PrometheusText0_0_4 | Self::PrometheusText1_0_0 => ExpositionFormat::Prometheus,
-            Self::OpenMetricsText0_0_1 | Self::OpenMetricsText1_0_0 => ExpositionFormat::OpenMetrics,
+            Self::OpenMetricsText0_0_1 | Self::OpenMetricsText1_0_0 => {
+                ExpositionFormat::OpenMetrics
+            }
         }
     }
 }
@@ -106,7 +110,10 @@ pub fn build_scrape_accept_header(protocols: &[ScrapeProtocol], escaping: &str) 
     let mut header = String::new();
     for protocol in protocols {
         header.push_str(protocol.media_range());
-        if matches!(protocol, ScrapeProtocol::PrometheusText1_0_0 | ScrapeProtocol::OpenMetricsText1_0_0) {
+        if matches!(
+            protocol,
+            ScrapeProtocol::PrometheusText1_0_0 | ScrapeProtocol::OpenMetricsText1_0_0
+        ) {
             header.push_str(";escaping=");
             header.push_str(escaping);
         }
@@ -141,7 +148,10 @@ pub fn detect_scrape_format(
     };
     match fallback {
         Some(protocol) => {
-            let warning = format!("{problem}, using fallback_scrape_protocol {:?}", protocol.name());
+            let warning = format!(
+                "{problem}, using fallback_scrape_protocol {:?}",
+                protocol.name()
+            );
             Ok((protocol.exposition_format(), Some(warning)))
         }
         None => Err(DecodeError::Header(format!(
@@ -160,7 +170,8 @@ pub fn negotiate_text_format(accept: &str) -> ExpositionFormat {
             Some("text/plain" | "text/*" | "*/*") => ExpositionFormat::Prometheus,
             _ => continue,
         };
-        let quality = find_header_parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
+        let quality =
+            find_header_parameter(range, "q").map_or(1.0, |q| q.parse::<f64>().unwrap_or(0.0));
         if quality > best.0 {
             best = (quality, format);
         }
@@ -171,7 +182,9 @@ pub fn negotiate_text_format(accept: &str) -> ExpositionFormat {
 /// Returns the `Content-Type` that Isobar sends with an exposition in `format`.
 pub fn exposition_content_type(format: ExpositionFormat) -> &'static str {
     match format {
-        ExpositionFormat::Prometheus => "text/plain; version=0.0.4; charset=utf-8; escaping=allow-utf-8",
+        ExpositionFormat::Prometheus => {
+            "text/plain; version=0.0.4; charset=utf-8; escaping=allow-utf-8"
+        }
         ExpositionFormat::OpenMetrics => {
             "application/openmetrics-text; version=1.0.0; charset=utf-8; escaping=allow-utf-8"
         }
@@ -216,9 +229,9 @@ pub fn parse_write_protocol(content_type: &str) -> Result<WriteProtocol, DecodeE
     match find_header_parameter(content_type, "proto").as_deref() {
         None | Some("prometheus.WriteRequest") => Ok(WriteProtocol::V1),
         Some("io.prometheus.write.v2.Request") => Ok(WriteProtocol::V2),
-        Some(_) => {
-            Err(DecodeError::Header(format!("got unknown remote write protobuf message in {excerpt:?}")))
-        }
+        Some(_) => Err(DecodeError::Header(format!(
+            "got unknown remote write protobuf message in {excerpt:?}"
+        ))),
     }
 }
 
@@ -228,7 +241,10 @@ pub(crate) fn parse_media_type(header: &str) -> Option<String> {
     let kind = header.split(';').next()?.trim();
     let (top_level_type, subtype) = kind.split_once('/')?;
     let is_token = |text: &str| {
-        !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic() && !b"()<>@,;:\\\"/[]?=".contains(&b))
+        !text.is_empty()
+            && text
+                .bytes()
+                .all(|b| b.is_ascii_graphic() && !b"()<>@,;:\\\"/[]?=".contains(&b))
     };
     (is_token(top_level_type) && is_token(subtype)).then(|| kind.to_ascii_lowercase())
 }
@@ -237,7 +253,9 @@ pub(crate) fn parse_media_type(header: &str) -> Option<String> {
 pub(crate) fn find_header_parameter(header: &str, name: &str) -> Option<String> {
     split_header_parameters(header).find_map(|part| {
         let (key, value) = part.split_once('=')?;
-        key.trim().eq_ignore_ascii_case(name).then(|| value.trim().trim_matches('"').to_owned())
+        key.trim()
+            .eq_ignore_ascii_case(name)
+            .then(|| value.trim().trim_matches('"').to_owned())
     })
 }
 
@@ -287,7 +305,11 @@ mod tests {
         let text = Some(ScrapeProtocol::PrometheusText0_0_4);
         check("text/plain; version=0.0.4", None, "Prometheus");
         check("TEXT/plain", None, "Prometheus");
-        check("application/openmetrics-text;version=1.0.0; charset=utf-8", text, "OpenMetrics");
+        check(
+            "application/openmetrics-text;version=1.0.0; charset=utf-8",
+            text,
+            "OpenMetrics",
+        );
         check("application/vnd.google.protobuf; proto=x", None, "Protobuf");
         check(
             "",
@@ -313,7 +335,9 @@ mod tests {
 
     #[test]
     fn text_format_follows_accept_header() {
-        let check = |accept: &str, expected| assert_eq!(negotiate_text_format(accept), expected, "{accept}");
+        let check = |accept: &str, expected| {
+            assert_eq!(negotiate_text_format(accept), expected, "{accept}")
+        };
         check("", ExpositionFormat::Prometheus);
         check("*/*", ExpositionFormat::Prometheus);
         check("text/html,*/*;q=0.8", ExpositionFormat::Prometheus);
@@ -325,13 +349,19 @@ mod tests {
             "text/plain;version=0.0.4;q=0.9,application/openmetrics-text;q=0.1",
             ExpositionFormat::Prometheus,
         );
-        check("application/openmetrics-text;q=0,text/plain;q=0.1", ExpositionFormat::Prometheus);
+        check(
+            "application/openmetrics-text;q=0,text/plain;q=0.1",
+            ExpositionFormat::Prometheus,
+        );
     }
 
     #[test]
     fn write_protocol_follows_content_type() {
         assert_eq!(parse_write_protocol(""), Ok(WriteProtocol::V1));
-        assert_eq!(parse_write_protocol("application/x-protobuf"), Ok(WriteProtocol::V1));
+        assert_eq!(
+            parse_write_protocol("application/x-protobuf"),
+            Ok(WriteProtocol::V1)
+        );
         assert_eq!(
             parse_write_protocol("application/x-protobuf;proto=prometheus.WriteRequest"),
             Ok(WriteProtocol::V1)
@@ -345,7 +375,11 @@ mod tests {
             "Application/X-Protobuf ; Proto = \"io.prometheus.write.v2.Request\" ;",
             "application/x-protobuf;a=\"b;\\\";proto=c\";proto=io.prometheus.write.v2.Request",
         ] {
-            assert_eq!(parse_write_protocol(header), Ok(WriteProtocol::V2), "{header}");
+            assert_eq!(
+                parse_write_protocol(header),
+                Ok(WriteProtocol::V2),
+                "{header}"
+            );
         }
 
         assert!(parse_write_protocol("application/x-protobuf;proto").is_err());

@@ -82,12 +82,18 @@ impl Strategy {
 
     /// Returns whether invalid characters in names are replaced with `_`.
     pub fn escapes_names(self) -> bool {
-        matches!(self, Self::UnderscoreEscapingWithSuffixes | Self::UnderscoreEscapingWithoutSuffixes)
+        matches!(
+            self,
+            Self::UnderscoreEscapingWithSuffixes | Self::UnderscoreEscapingWithoutSuffixes
+        )
     }
 
     /// Returns whether the unit and the type are appended to metric names.
     pub fn adds_unit_and_type_suffixes(self) -> bool {
-        matches!(self, Self::UnderscoreEscapingWithSuffixes | Self::NoUTF8EscapingWithSuffixes)
+        matches!(
+            self,
+            Self::UnderscoreEscapingWithSuffixes | Self::NoUTF8EscapingWithSuffixes
+        )
     }
 }
 

@@ -1,5 +1,5 @@
-//! Scrapes in delimited protobuf: `io.prometheus.client.MetricFamily`, with classic and native histograms, exemplars
-//! and start timestamps.
+//! Scrapes in delimited protobuf: `io.prometheus.client.MetricFamily`, with classic and native
+//! histograms, exemplars and start timestamps.
 //!
 //! The output, its order and the rejected inputs follow upstream's
 //! `model/textparse/protobufparse.go` (3.16), with two deliberate differences. As in the text
@@ -106,15 +106,29 @@ pub fn parse_exposition<E: From<DecodeError>>(
             match reader.read_tag()? {
                 (4, Kind::Bytes) => {
                     if !std::mem::replace(&mut is_family_emitted, true) {
-                        let Family { name, kind, help, unit } = family;
-                        on_item(Item::Family { name, kind: kind.to_metric_kind(), help, unit })?;
+                        let Family {
+                            name,
+                            kind,
+                            help,
+                            unit,
+                        } = family;
+                        on_item(Item::Family {
+                            name,
+                            kind: kind.to_metric_kind(),
+                            help,
+                            unit,
+                        })?;
                     }
                     let metric = Metric::decode(reader.read_message("metric")?)?;
                     metric.emit_samples(&family, histograms, &mut scratch, &mut |sample| {
                         on_item(Item::Sample(sample))
                     })?;
                 }
-                (4, _) => return Err(reader.error_at_position("wrong wire type for the field").into()),
+                (4, _) => {
+                    return Err(reader
+                        .error_at_position("wrong wire type for the field")
+                        .into());
+                }
                 (_, kind) => reader.skip_value(kind)?,
             }
         }
@@ -156,7 +170,12 @@ struct Family<'a> {
 
 /// Decodes all fields of a metric family except its metrics.
 fn decode_metric_family_metadata(mut wire: WireReader<'_>) -> Result<Family<'_>, DecodeError> {
-    let mut out = Family { name: "", help: "", kind: FamilyKind::Counter, unit: "" };
+    let mut out = Family {
+        name: "",
+        help: "",
+        kind: FamilyKind::Counter,
+        unit: "",
+    };
     let mut has_metrics = false;
     while !wire.is_at_end() {
         match wire.read_tag()? {

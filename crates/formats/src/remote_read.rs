@@ -1,6 +1,6 @@
-//! Remote read: the request and its two kinds of response (`prompb/remote.proto` and `storage/remote/codec.go` of
-//! Prometheus). A response is either all samples in one snappy block, or a stream of frames with chunks in Prometheus's
-//! encodings ([`mod@chunks`]).
+//! Remote read: the request and its two kinds of response (`prompb/remote.proto` and
+//! `storage/remote/codec.go` of Prometheus). A response is either all samples in one snappy block,
+//! or a stream of frames with chunks in Prometheus's encodings ([`mod@chunks`]).
 //!
 //! Series are encoded one at a time, so all samples and their encoding are never in memory
 //! together. Series selection, series limits and HTTP are handled elsewhere.
@@ -33,13 +33,21 @@ use crate::wire_write::{WireWriter, encode_zigzag};
 pub const SAMPLES_CONTENT_TYPE: &str = "application/x-protobuf";
 
 /// The `Content-Type` of a streamed remote read response with chunks.
-pub const CHUNKS_CONTENT_TYPE: &str = "application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse";
+pub const CHUNKS_CONTENT_TYPE: &str =
+    "application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse";
 
 /// Returns `labels` plus the `external` labels that the series does not already have, sorted by
 /// name.
-pub fn merge_external_labels<'l>(labels: &'l Labels, external: &'l Labels) -> Vec<(&'l str, &'l str)> {
+pub fn merge_external_labels<'l>(
+    labels: &'l Labels,
+    external: &'l Labels,
+) -> Vec<(&'l str, &'l str)> {
     let mut merged: Vec<(&str, &str)> = labels.iter().collect();
-    merged.extend(external.iter().filter(|(name, _)| labels.get(name).is_none()));
+    merged.extend(
+        external
+            .iter()
+            .filter(|(name, _)| labels.get(name).is_none()),
+    );
     merged.sort_unstable();
     merged
 }
@@ -51,7 +59,9 @@ pub fn encode_time_series(data: &SeriesData, external: &Labels) -> Vec<u8> {
     write_protobuf_labels(&mut writer, &merge_external_labels(&data.labels, external));
     let mut histograms = data.histograms.iter().peekable();
     for (index, (timestamp, value)) in data.timestamps.iter().zip(&data.values).enumerate() {
-        if let Some((_, histogram)) = histograms.next_if(|(position, _)| *position as usize == index) {
+        if let Some((_, histogram)) =
+            histograms.next_if(|(position, _)| *position as usize == index)
+        {
             writer.write_message(4, |out| write_histogram_fields(out, *timestamp, histogram));
             continue;
         }
@@ -65,10 +75,19 @@ pub fn encode_time_series(data: &SeriesData, external: &Labels) -> Vec<u8> {
 
 /// Encodes an uncompressed `prometheus.ReadResponse` from one list of encoded series per query.
 pub fn encode_remote_read_response(results: &[Vec<Vec<u8>>]) -> Vec<u8> {
-    let total: usize = results.iter().flatten().map(|series| series.len() + 6).sum();
-    let mut writer = WireWriter { out: Vec::with_capacity(total + 6 * results.len()) };
+    let total: usize = results
+        .iter()
+        .flatten()
+        .map(|series| series.len() + 6)
+        .sum();
+    let mut writer = WireWriter {
+        out: Vec::with_capacity(total + 6 * results.len()),
+    };
     for series in results {
-        let length: usize = series.iter().map(|encoded| 1 + varint_len(encoded.len()) + encoded.len()).sum();
+        let length: usize = series
+            .iter()
+            .map(|encoded| 1 + varint_len(encoded.len()) + encoded.len())
+            .sum();
         writer.write_varint(1 << 3 | 2);
         writer.write_varint(length as u64);
         for encoded in series {
@@ -89,7 +108,10 @@ pub fn write_chunked_frames(
 ) {
     let mut rest = chunks;
     while !rest.is_empty() {
-        let mut bytes: usize = labels.iter().map(|(name, value)| name.len() + value.len() + 6).sum();
+        let mut bytes: usize = labels
+            .iter()
+            .map(|(name, value)| name.len() + value.len() + 6)
+            .sum();
         let mut count = 0;
         while count < rest.len() && (count == 0 || bytes < max_frame_bytes) {
             bytes += rest[count].bytes.len() + 24;
@@ -98,7 +120,9 @@ pub fn write_chunked_frames(
         let (frame_chunks, remaining) = rest.split_at(count);
         rest = remaining;
 
-        let mut writer = WireWriter { out: Vec::with_capacity(bytes) };
+        let mut writer = WireWriter {
+            out: Vec::with_capacity(bytes),
+        };
         writer.write_message(1, |series| {
             write_protobuf_labels(series, labels);
             for chunk in frame_chunks {
@@ -136,7 +160,8 @@ fn write_protobuf_labels(writer: &mut WireWriter, labels: &[(&str, &str)]) {
 /// Returns whether the histogram can be encoded as an integer histogram: it is marked as one, and
 /// all counts are exact integers.
 fn is_integer_histogram(histogram: &Histogram) -> bool {
-    let is_integer = |value: f64| (0.0..=9_007_199_254_740_992.0).contains(&value) && value.fract() == 0.0;
+    let is_integer =
+        |value: f64| (0.0..=9_007_199_254_740_992.0).contains(&value) && value.fract() == 0.0;
     histogram.integer
         && is_integer(histogram.count)
         && is_integer(histogram.zero_count)
@@ -185,14 +210,20 @@ pub(crate) fn write_histogram_fields(out: &mut WireWriter, timestamp: i64, histo
     };
     write_spans(out, 8, &histogram.negative_spans);
     if is_integer {
-        out.write_packed_varints(9, bucket_deltas(&histogram.negative_buckets).map(encode_zigzag));
+        out.write_packed_varints(
+            9,
+            bucket_deltas(&histogram.negative_buckets).map(encode_zigzag),
+        );
     } else {
         out.write_packed_doubles(10, &histogram.negative_buckets);
     }
 
     write_spans(out, 11, &histogram.positive_spans);
     if is_integer {
-        out.write_packed_varints(12, bucket_deltas(&histogram.positive_buckets).map(encode_zigzag));
+        out.write_packed_varints(
+            12,
+            bucket_deltas(&histogram.positive_buckets).map(encode_zigzag),
+        );
     } else {
         out.write_packed_doubles(13, &histogram.positive_buckets);
     }

@@ -52,7 +52,8 @@ impl SkippedItems {
 
     fn record_error(&mut self, series_index: usize, problem: &str) {
         if self.messages.len() < Self::MAX_MESSAGES {
-            self.messages.push(format!("series {series_index} of the request: {problem}"));
+            self.messages
+                .push(format!("series {series_index} of the request: {problem}"));
         }
     }
 }
@@ -60,7 +61,8 @@ impl SkippedItems {
 /// Decodes a remote write 1.0 body (`prometheus.WriteRequest`) with the default limits. Invalid
 /// exemplars are skipped.
 pub fn decode_remote_write_v1(body: Vec<u8>, tenant: TenantId) -> Result<WriteBatch, DecodeError> {
-    v1::decode_remote_write_v1_request(body, tenant, &RequestLimits::default()).map(|decoded| decoded.batch)
+    v1::decode_remote_write_v1_request(body, tenant, &RequestLimits::default())
+        .map(|decoded| decoded.batch)
 }
 
 /// Decodes a remote write 1.0 body (`prometheus.WriteRequest`). Label regions hold the label fields

@@ -65,7 +65,10 @@ mod tests {
         assert_eq!(format_series("a", &[]), "a");
         assert_eq!(format_series("a", &[("b", "c\"\n\\")]), r#"a{b="c\"\n\\"}"#);
         assert_eq!(format_series("a.b", &[]), r#"{"a.b"}"#);
-        assert_eq!(format_series("a.b", &[("c", "d"), ("e.f", "g")]), r#"{"a.b",c="d","e.f"="g"}"#);
+        assert_eq!(
+            format_series("a.b", &[("c", "d"), ("e.f", "g")]),
+            r#"{"a.b",c="d","e.f"="g"}"#
+        );
     }
 
     proptest! {

@@ -13,7 +13,9 @@ const MAX_EXPANSION: usize = 22;
 /// (bytes, 0 = unlimited) and against the maximum that `body` can expand to.
 pub fn decompress_snappy_block(body: &[u8], limit: usize) -> Result<Vec<u8>, DecodeError> {
     if body.starts_with(FRAME_HEADER) {
-        return Err(DecodeError::Snappy("body is in the frame format, expected the block format".into()));
+        return Err(DecodeError::Snappy(
+            "body is in the frame format, expected the block format".into(),
+        ));
     }
 
     let length = snap::raw::decompress_len(body).map_err(to_decode_error)?;
@@ -26,17 +28,24 @@ pub fn decompress_snappy_block(body: &[u8], limit: usize) -> Result<Vec<u8>, Dec
     }
 
     let mut out = vec![0; length];
-    let n = snap::raw::Decoder::new().decompress(body, &mut out).map_err(to_decode_error)?;
+    let n = snap::raw::Decoder::new()
+        .decompress(body, &mut out)
+        .map_err(to_decode_error)?;
     out.truncate(n);
     Ok(out)
 }
 
 /// Compresses `body` into a snappy block. Fails if it exceeds the format's limit of 4 GiB.
 pub fn compress_snappy_block(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
-    snap::raw::Encoder::new().compress_vec(body).map_err(to_decode_error)
+    snap::raw::Encoder::new()
+        .compress_vec(body)
+        .map_err(to_decode_error)
 }
 
-#[allow(clippy::needless_pass_by_value, reason = "the signature that map_err requires")]
+#[allow(
+    clippy::needless_pass_by_value,
+    reason = "the signature that map_err requires"
+)]
 fn to_decode_error(error: snap::Error) -> DecodeError {
     let text = error.to_string();
     DecodeError::Snappy(text.strip_prefix("snappy: ").unwrap_or(&text).to_owned())
@@ -50,10 +59,17 @@ mod tests {
     #[test]
     fn snappy_blocks_round_trip() {
         let text = b"isobar ".repeat(1000);
-        assert_eq!(decompress_snappy_block(&compress_snappy_block(&text).unwrap(), 0).unwrap(), text);
-        assert_eq!(decompress_snappy_block(&compress_snappy_block(b"").unwrap(), 1).unwrap(), b"");
         assert_eq!(
-            decompress_snappy_block(&compress_snappy_block(&[7; 1 << 20]).unwrap(), 1 << 20).unwrap(),
+            decompress_snappy_block(&compress_snappy_block(&text).unwrap(), 0).unwrap(),
+            text
+        );
+        assert_eq!(
+            decompress_snappy_block(&compress_snappy_block(b"").unwrap(), 1).unwrap(),
+            b""
+        );
+        assert_eq!(
+            decompress_snappy_block(&compress_snappy_block(&[7; 1 << 20]).unwrap(), 1 << 20)
+                .unwrap(),
             vec![7; 1 << 20]
         );
     }
@@ -62,14 +78,34 @@ mod tests {
     fn declared_length_is_checked_before_decompressing() {
         let four_gib = [0xff, 0xff, 0xff, 0xff, 0x0f];
         let check = |body: &[u8], limit, expected: &str| {
-            assert_eq!(decompress_snappy_block(body, limit).unwrap_err().to_string(), expected);
+            assert_eq!(
+                decompress_snappy_block(body, limit)
+                    .unwrap_err()
+                    .to_string(),
+                expected
+            );
         };
-        check(&four_gib, 1 << 20, "decompressed body in bytes: 4294967295 is over the limit of 1048576");
-        check(&four_gib, 0, "snappy: block of 5 bytes declares 4294967295 bytes, more than it can hold");
+        check(
+            &four_gib,
+            1 << 20,
+            "decompressed body in bytes: 4294967295 is over the limit of 1048576",
+        );
+        check(
+            &four_gib,
+            0,
+            "snappy: block of 5 bytes declares 4294967295 bytes, more than it can hold",
+        );
         check(b"", 0, "snappy: corrupt input (empty)");
-        check(FRAME_HEADER, 0, "snappy: body is in the frame format, expected the block format");
+        check(
+            FRAME_HEADER,
+            0,
+            "snappy: body is in the frame format, expected the block format",
+        );
         let block = compress_snappy_block(&b"isobar ".repeat(100)).unwrap();
-        assert!(matches!(decompress_snappy_block(&block[..block.len() - 1], 0), Err(DecodeError::Snappy(_))));
+        assert!(matches!(
+            decompress_snappy_block(&block[..block.len() - 1], 0),
+            Err(DecodeError::Snappy(_))
+        ));
     }
 
     proptest! {

@@ -122,7 +122,11 @@ impl ExemplarEntry<'_> {
         let mut builder = LabelsBuilder::new();
         labels::decode_exemplar_labels(self.labels, &mut builder);
         let labels: Labels = builder.build()?;
-        Ok(Exemplar { labels, value: self.value, timestamp: self.timestamp.unwrap_or(now) })
+        Ok(Exemplar {
+            labels,
+            value: self.value,
+            timestamp: self.timestamp.unwrap_or(now),
+        })
     }
 }
 
@@ -138,12 +142,20 @@ pub struct Parser<'a> {
 impl<'a> Parser<'a> {
     /// Creates a parser that reads the exposition `body` in `format` from its start.
     pub fn new(body: &'a [u8], format: TextFormat) -> Self {
-        Self { cursor: Cursor::new(body), format, kind: MetricKind::Unknown, has_ended: false }
+        Self {
+            cursor: Cursor::new(body),
+            format,
+            kind: MetricKind::Unknown,
+            has_ended: false,
+        }
     }
 
     /// Returns the next entry, or `None` at the end. Comments are skipped. Fails on a syntax error,
     /// including an OpenMetrics text that does not end with `# EOF`.
-    #[allow(clippy::should_implement_trait, reason = "a fallible pull, not an iterator")]
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "a fallible pull, not an iterator"
+    )]
     pub fn next(&mut self) -> Result<Option<Entry<'a>>, DecodeError> {
         if self.has_ended {
             return Ok(None);

@@ -1,6 +1,6 @@
 //! Readers for the files of a Prometheus TSDB block ([`Meta`], [`Index`], [`Segment`] and
-//! [`Tombstones`]) and for the six chunk encodings ([`decode_tsdb_chunk`]), which streamed remote read
-//! also uses.
+//! [`Tombstones`]) and for the six chunk encodings ([`decode_tsdb_chunk`]), which streamed remote
+//! read also uses.
 //!
 //! Files are read incrementally through [`ReadAt`], so memory use does not grow with their size,
 //! and the checksum of every record read is verified. File paths and the grouping of blocks are

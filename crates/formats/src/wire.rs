@@ -28,7 +28,12 @@ pub(crate) struct WireReader<'a> {
 impl<'a> WireReader<'a> {
     /// Creates a reader over all of `buf`. `path` names the message in errors.
     pub(crate) fn new(buf: &'a [u8], path: &'static str) -> Self {
-        Self { buf, position: 0, end: buf.len(), path }
+        Self {
+            buf,
+            position: 0,
+            end: buf.len(),
+            path,
+        }
     }
 
     /// Creates a reader over `range`, which must be within `buf`.
@@ -37,7 +42,12 @@ impl<'a> WireReader<'a> {
             range.start <= range.end && range.end <= buf.len(),
             "the range must be within the buffer"
         );
-        Self { buf, position: range.start, end: range.end, path }
+        Self {
+            buf,
+            position: range.start,
+            end: range.end,
+            path,
+        }
     }
 
     #[inline]
@@ -47,7 +57,11 @@ impl<'a> WireReader<'a> {
 
     #[cold]
     pub(crate) fn error_at_position(&self, problem: &'static str) -> DecodeError {
-        DecodeError::Wire { place: self.path, offset: self.position, problem }
+        DecodeError::Wire {
+            place: self.path,
+            offset: self.position,
+            problem,
+        }
     }
 
     /// Reads the next field's number and wire type.
@@ -61,8 +75,8 @@ impl<'a> WireReader<'a> {
             5 => Kind::Fixed32,
             _ => return Err(self.error_at_position("unknown wire type")),
         };
-        let field =
-            u32::try_from(tag >> 3).map_err(|_| self.error_at_position("field number out of range"))?;
+        let field = u32::try_from(tag >> 3)
+            .map_err(|_| self.error_at_position("field number out of range"))?;
         if field == 0 {
             return Err(self.error_at_position("field number 0"));
         }
@@ -143,7 +157,8 @@ impl<'a> WireReader<'a> {
     /// Reads a length-prefixed UTF-8 string.
     pub(crate) fn read_string(&mut self) -> Result<&'a str, DecodeError> {
         let range = self.read_byte_range()?;
-        std::str::from_utf8(&self.buf[range]).map_err(|_| self.error_at_position("text that is not UTF-8"))
+        std::str::from_utf8(&self.buf[range])
+            .map_err(|_| self.error_at_position("text that is not UTF-8"))
     }
 
     /// Skips the value of an unknown field.
@@ -205,7 +220,10 @@ impl<'a> WireReader<'a> {
                         }
                         _ => {
                             packed.position = packed.end - rest.len();
-                            (packed.read_long_varint()?, &packed.buf[packed.position..packed.end])
+                            (
+                                packed.read_long_varint()?,
+                                &packed.buf[packed.position..packed.end],
+                            )
                         }
                     };
                     on_value(value)?;
@@ -238,7 +256,11 @@ impl<'a> WireReader<'a> {
                 }
                 fail_if_over_decode_limit(limit_name, out.len() + range.len() / 8, limit)?;
                 let values = self.buf[range].chunks_exact(8);
-                out.extend(values.filter_map(|b| b.try_into().ok()).map(f64::from_le_bytes));
+                out.extend(
+                    values
+                        .filter_map(|b| b.try_into().ok())
+                        .map(f64::from_le_bytes),
+                );
             }
             _ => return Err(self.error_at_position("wrong wire type for the field")),
         }
@@ -356,12 +378,21 @@ mod tests {
         let check = |bytes: &[u8], expected: &str| {
             let mut wire = WireReader::new(bytes, "message");
             let result = wire.read_tag().and_then(|(_, kind)| wire.skip_value(kind));
-            assert_eq!(result.unwrap_err().to_string(), format!("protobuf: {expected}"));
+            assert_eq!(
+                result.unwrap_err().to_string(),
+                format!("protobuf: {expected}")
+            );
         };
-        check(&[0x0a, 5, 1], "length beyond the end in message at offset 2");
+        check(
+            &[0x0a, 5, 1],
+            "length beyond the end in message at offset 2",
+        );
         check(&[0x0b], "unknown wire type in message at offset 1");
         check(&[0x02, 0], "field number 0 in message at offset 1");
-        check(&[0xff; 11], "varint of more than 10 bytes in message at offset 0");
+        check(
+            &[0xff; 11],
+            "varint of more than 10 bytes in message at offset 0",
+        );
         check(&[0x09, 1], "truncated value in message at offset 1");
         check(&[0x0d, 1], "truncated value in message at offset 1");
     }

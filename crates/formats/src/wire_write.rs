@@ -76,7 +76,11 @@ impl WireWriter {
     }
 
     /// Writes a packed varint field, unless it is empty.
-    pub(crate) fn write_packed_varints(&mut self, field: u32, values: impl IntoIterator<Item = u64>) {
+    pub(crate) fn write_packed_varints(
+        &mut self,
+        field: u32,
+        values: impl IntoIterator<Item = u64>,
+    ) {
         let mut inner = Self::default();
         for value in values {
             inner.write_varint(value);
@@ -132,8 +136,12 @@ mod tests {
 
         assert_eq!(wire.read_tag(), Ok((5, Kind::Bytes)));
         let mut doubles = Vec::new();
-        wire.read_doubles(Kind::Bytes, &mut doubles, "doubles", 0).unwrap();
-        assert_eq!(doubles.iter().map(|v| v.to_bits()).collect::<Vec<_>>(), [0.5f64.to_bits(), 1 << 63]);
+        wire.read_doubles(Kind::Bytes, &mut doubles, "doubles", 0)
+            .unwrap();
+        assert_eq!(
+            doubles.iter().map(|v| v.to_bits()).collect::<Vec<_>>(),
+            [0.5f64.to_bits(), 1 << 63]
+        );
 
         assert_eq!(wire.read_tag(), Ok((7, Kind::Fixed64)));
         assert_eq!(wire.read_double().unwrap().to_bits(), 1 << 63);

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use formats::import::{self, Comparison, Digest, Series};
-use formats::remote_read::{decode_remote_read_frame, encode_samples_as_chunks, write_chunked_frames};
+use formats::remote_read::{
+    decode_remote_read_frame, encode_samples_as_chunks, write_chunked_frames,
+};
 use formats::tsdb::{MAX_DECODED_CHUNK, decode_tsdb_chunk};
 use formats::{RequestLimits, snappy};
 use model::histogram::{ResetHint, Span};
@@ -15,11 +17,18 @@ use proptest::prelude::*;
 /// Builds a series with the value 1 at each of the timestamps, which are in seconds.
 fn series_of_ones_at_seconds(seconds: impl IntoIterator<Item = i64>) -> SeriesData {
     let timestamps: Vec<i64> = seconds.into_iter().map(|second| second * 1000).collect();
-    SeriesData { values: vec![1.0; timestamps.len()], timestamps, ..SeriesData::default() }
+    SeriesData {
+        values: vec![1.0; timestamps.len()],
+        timestamps,
+        ..SeriesData::default()
+    }
 }
 
 fn import_series_with_unbounded_time_range(data: SeriesData) -> Series {
-    Series { range: TimeRange::ALL, data }
+    Series {
+        range: TimeRange::ALL,
+        data,
+    }
 }
 
 fn digest_of_all_samples(data: &SeriesData) -> Digest {
@@ -28,8 +37,17 @@ fn digest_of_all_samples(data: &SeriesData) -> Digest {
 
 fn test_histogram(count: u32, integer: bool) -> Histogram {
     let count = f64::from(count);
-    let positive_spans = vec![Span { offset: -3, length: 1 }];
-    Histogram { integer, count, positive_spans, positive_buckets: vec![count], ..Histogram::default() }
+    let positive_spans = vec![Span {
+        offset: -3,
+        length: 1,
+    }];
+    Histogram {
+        integer,
+        count,
+        positive_spans,
+        positive_buckets: vec![count],
+        ..Histogram::default()
+    }
 }
 
 proptest! {
@@ -60,7 +78,10 @@ proptest! {
 #[test]
 fn unknown_chunk_encodings_and_invalid_import_requests_are_errors() {
     let unknown = decode_tsdb_chunk(255, &[], 0, &|_| true, &mut SeriesData::default());
-    assert_eq!(unknown.unwrap_err().to_string(), "chunk encoding 255 is not supported");
+    assert_eq!(
+        unknown.unwrap_err().to_string(),
+        "chunk encoding 255 is not supported"
+    );
     for invalid in [
         import_series_with_unbounded_time_range(series_of_ones_at_seconds([2, 1])),
         import_series_with_unbounded_time_range(SeriesData {
@@ -75,7 +96,10 @@ fn unknown_chunk_encodings_and_invalid_import_requests_are_errors() {
             histograms: vec![(1, Arc::default())],
             ..series_of_ones_at_seconds([1])
         }),
-        Series { range: TimeRange::from_inclusive_bounds(0, 999), data: series_of_ones_at_seconds([1]) },
+        Series {
+            range: TimeRange::from_inclusive_bounds(0, 999),
+            data: series_of_ones_at_seconds([1]),
+        },
     ] {
         assert!(
             import::decode_import_request(
@@ -93,7 +117,12 @@ fn import_checksum_covers_labels_and_samples_but_not_counter_reset_hints() {
         histograms: vec![(0, Arc::new(histogram))],
         ..series_of_ones_at_seconds([1])
     };
-    let with_hint = |reset_hint| with_histogram(Histogram { reset_hint, ..test_histogram(1, true) });
+    let with_hint = |reset_hint| {
+        with_histogram(Histogram {
+            reset_hint,
+            ..test_histogram(1, true)
+        })
+    };
     let different = [
         series_of_ones_at_seconds([1]),
         series_of_ones_at_seconds([2]),
@@ -101,17 +130,28 @@ fn import_checksum_covers_labels_and_samples_but_not_counter_reset_hints() {
             labels: model::Labels::from_pairs([("a", "b")]).unwrap(),
             ..series_of_ones_at_seconds([1])
         },
-        SeriesData { starts: vec![5], ..series_of_ones_at_seconds([1]) },
-        SeriesData { values: vec![f64::NAN], ..series_of_ones_at_seconds([1]) },
-        SeriesData { values: vec![stale_nan()], ..series_of_ones_at_seconds([1]) },
+        SeriesData {
+            starts: vec![5],
+            ..series_of_ones_at_seconds([1])
+        },
+        SeriesData {
+            values: vec![f64::NAN],
+            ..series_of_ones_at_seconds([1])
+        },
+        SeriesData {
+            values: vec![stale_nan()],
+            ..series_of_ones_at_seconds([1])
+        },
         with_histogram(test_histogram(1, false)),
         with_histogram(test_histogram(2, true)),
         with_hint(ResetHint::Unknown),
         with_hint(ResetHint::Gauge),
     ];
 
-    let checksums: std::collections::BTreeSet<u64> =
-        different.iter().map(|data| digest_of_all_samples(data).checksum).collect();
+    let checksums: std::collections::BTreeSet<u64> = different
+        .iter()
+        .map(|data| digest_of_all_samples(data).checksum)
+        .collect();
     assert_eq!(checksums.len(), different.len());
     assert_eq!(
         digest_of_all_samples(&with_hint(ResetHint::Unknown)),
@@ -122,10 +162,16 @@ fn import_checksum_covers_labels_and_samples_but_not_counter_reset_hints() {
 #[test]
 fn import_skips_only_samples_already_stored_or_covered_by_regular_scrapes() {
     let remaining = |stored: SeriesData| {
-        let mut series =
-            import_series_with_unbounded_time_range(series_of_ones_at_seconds((0..1000).step_by(100)));
+        let mut series = import_series_with_unbounded_time_range(series_of_ones_at_seconds(
+            (0..1000).step_by(100),
+        ));
         import::drop_already_stored_samples_from_import(&mut series, &stored);
-        series.data.timestamps.iter().map(|timestamp| timestamp / 100_000).collect::<Vec<_>>()
+        series
+            .data
+            .timestamps
+            .iter()
+            .map(|timestamp| timestamp / 100_000)
+            .collect::<Vec<_>>()
     };
     assert_eq!(
         remaining(series_of_ones_at_seconds([0, 100, 500])),
@@ -137,8 +183,16 @@ fn import_skips_only_samples_already_stored_or_covered_by_regular_scrapes() {
         [0, 1, 5, 6],
         "a scraper with an outage"
     );
-    assert_eq!(remaining(series_of_ones_at_seconds([250])).len(), 10, "a single sample");
-    assert_eq!(remaining(series_of_ones_at_seconds([250, 650])).len(), 10, "samples far apart");
+    assert_eq!(
+        remaining(series_of_ones_at_seconds([250])).len(),
+        10,
+        "a single sample"
+    );
+    assert_eq!(
+        remaining(series_of_ones_at_seconds([250, 650])).len(),
+        10,
+        "samples far apart"
+    );
 }
 
 #[test]
@@ -147,14 +201,25 @@ fn staleness_marker_dropped_by_storage_is_not_reported_as_missing() {
         values: vec![1.0, stale_nan()],
         ..series_of_ones_at_seconds([0, 15])
     });
-    let identical = Comparison { identical: 1, ..Comparison::default() };
+    let identical = Comparison {
+        identical: 1,
+        ..Comparison::default()
+    };
     assert_eq!(
         import::compare_import_with_stored_samples(&series, &series_of_ones_at_seconds([0, 315])),
-        Comparison { covered: 1, first_other: Some(315_000), ..identical }
+        Comparison {
+            covered: 1,
+            first_other: Some(315_000),
+            ..identical
+        }
     );
     assert_eq!(
         import::compare_import_with_stored_samples(&series, &series_of_ones_at_seconds([0, 316])),
-        Comparison { missing: 1, first_missing: Some(15_000), ..identical }
+        Comparison {
+            missing: 1,
+            first_missing: Some(15_000),
+            ..identical
+        }
     );
 }
 
@@ -197,7 +262,10 @@ fn series_that_ends_on_both_replicas_keeps_one_staleness_marker() {
     };
     let preferred = ending([0, 30, 60]);
     assert_eq!(
-        digest_of_all_samples(&import::fill_gaps_from_other_replica(&preferred, &ending([11, 41, 71]))),
+        digest_of_all_samples(&import::fill_gaps_from_other_replica(
+            &preferred,
+            &ending([11, 41, 71])
+        )),
         digest_of_all_samples(&preferred)
     );
 }
@@ -208,5 +276,8 @@ fn imported_replicas_with_shared_timestamps_merge_to_the_union_of_their_samples(
         &series_of_ones_at_seconds([0, 100, 200]),
         &series_of_ones_at_seconds([0, 100, 200, 210]),
     );
-    assert_eq!(merged.timestamps, series_of_ones_at_seconds([0, 100, 200, 210]).timestamps);
+    assert_eq!(
+        merged.timestamps,
+        series_of_ones_at_seconds([0, 100, 200, 210]).timestamps
+    );
 }

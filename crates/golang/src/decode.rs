@@ -18,7 +18,10 @@ pub struct Decoder {
 impl Decoder {
     /// Creates a YAML decoder. If `lenient` is set, it ignores unknown fields.
     pub fn new(lenient: bool) -> Self {
-        Self { lenient, ..Self::default() }
+        Self {
+            lenient,
+            ..Self::default()
+        }
     }
 
     /// Returns all recorded errors. If there are type mismatches, returns only those, as Go does,
@@ -27,7 +30,10 @@ impl Decoder {
         if self.mismatches.is_empty() {
             return self.errors;
         }
-        vec![format!("yaml: unmarshal errors:\n  {}", self.mismatches.join("\n  "))]
+        vec![format!(
+            "yaml: unmarshal errors:\n  {}",
+            self.mismatches.join("\n  ")
+        )]
     }
 
     /// Records that `node` does not have the Go type `expected`.
@@ -41,7 +47,8 @@ impl Decoder {
 
     /// Records an error about a YAML node that has the right type but an invalid value.
     pub fn record_invalid_value(&mut self, node: &Node, message: impl std::fmt::Display) {
-        self.errors.push(format!("{}:{}: {message}", node.line, node.column));
+        self.errors
+            .push(format!("{}:{}: {message}", node.line, node.column));
     }
 
     /// Returns the key-value pairs of a mapping. Null is an empty mapping, and any other node is a
@@ -74,7 +81,10 @@ impl Decoder {
     pub fn record_unknown_field(&mut self, key: &Node, type_name: &str) {
         if !self.lenient {
             let name = key.scalar_text().unwrap_or_default();
-            self.mismatches.push(format!("line {}: field {name} not found in type {type_name}", key.line));
+            self.mismatches.push(format!(
+                "line {}: field {name} not found in type {type_name}",
+                key.line
+            ));
         }
     }
 
@@ -88,7 +98,10 @@ impl Decoder {
 
     /// Decodes a list of strings.
     pub fn decode_string_list(&mut self, node: &Node) -> Vec<String> {
-        self.list_items(node, "[]string").iter().map(|item| self.decode_string(item)).collect()
+        self.list_items(node, "[]string")
+            .iter()
+            .map(|item| self.decode_string(item))
+            .collect()
     }
 
     /// Decodes a mapping from strings to strings.
@@ -96,7 +109,12 @@ impl Decoder {
         let pairs = self.mapping_pairs(node, "map[string]string");
         pairs
             .iter()
-            .map(|(key, value)| (key.scalar_text().unwrap_or_default().to_owned(), self.decode_string(value)))
+            .map(|(key, value)| {
+                (
+                    key.scalar_text().unwrap_or_default().to_owned(),
+                    self.decode_string(value),
+                )
+            })
             .collect()
     }
 

@@ -9,14 +9,20 @@ use std::path::{Path, PathBuf};
 pub fn expand_file_glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
     if !has_glob_metacharacter(pattern) {
         let exists = Path::new(pattern).try_exists()?;
-        return Ok(if exists { vec![PathBuf::from(pattern)] } else { Vec::new() });
+        return Ok(if exists {
+            vec![PathBuf::from(pattern)]
+        } else {
+            Vec::new()
+        });
     }
 
     let path = Path::new(pattern);
     let (Some(name), parent) = (path.file_name().and_then(|n| n.to_str()), path.parent()) else {
         return Ok(Vec::new());
     };
-    let parent = parent.map(|p| p.to_string_lossy().into_owned()).unwrap_or_default();
+    let parent = parent
+        .map(|p| p.to_string_lossy().into_owned())
+        .unwrap_or_default();
     let dirs = if has_glob_metacharacter(&parent) {
         expand_file_glob(&parent)?
     } else {
@@ -25,15 +31,30 @@ pub fn expand_file_glob(pattern: &str) -> io::Result<Vec<PathBuf>> {
 
     let mut paths = Vec::new();
     for dir in dirs {
-        let listed = if dir.as_os_str().is_empty() { Path::new(".") } else { dir.as_path() };
+        let listed = if dir.as_os_str().is_empty() {
+            Path::new(".")
+        } else {
+            dir.as_path()
+        };
         let entries = match std::fs::read_dir(listed) {
             Ok(entries) => entries,
-            Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => continue,
+            Err(e)
+                if matches!(
+                    e.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+                ) =>
+            {
+                continue;
+            }
             Err(e) => return Err(e),
         };
         for entry in entries {
             let entry = entry?;
-            if entry.file_name().to_str().is_some_and(|n| glob_matches_path_component(name, n)) {
+            if entry
+                .file_name()
+                .to_str()
+                .is_some_and(|n| glob_matches_path_component(name, n))
+            {
                 paths.push(dir.join(entry.file_name()));
             }
         }
@@ -89,7 +110,11 @@ fn glob_matches_path_component(pattern: &str, name: &str) -> bool {
 
 /// Returns the length of the character class at the start of `pattern` if the class matches `c`.
 fn match_character_class(pattern: &[char], c: char) -> Option<usize> {
-    let end = pattern.iter().skip(2).position(|c| *c == ']').map(|at| at + 2)?;
+    let end = pattern
+        .iter()
+        .skip(2)
+        .position(|c| *c == ']')
+        .map(|at| at + 2)?;
     let (negated, mut set) = match pattern.get(1) {
         Some('^') => (true, &pattern[2..end]),
         _ => (false, &pattern[1..end]),
@@ -133,10 +158,16 @@ mod tests {
         ];
 
         for (pattern, name) in matching {
-            assert!(glob_matches_path_component(pattern, name), "{pattern} {name}");
+            assert!(
+                glob_matches_path_component(pattern, name),
+                "{pattern} {name}"
+            );
         }
         for (pattern, name) in non_matching {
-            assert!(!glob_matches_path_component(pattern, name), "{pattern} {name}");
+            assert!(
+                !glob_matches_path_component(pattern, name),
+                "{pattern} {name}"
+            );
         }
     }
 
@@ -148,7 +179,10 @@ mod tests {
         }
         let list = |pattern: &str| {
             let found = expand_file_glob(&format!("{}/{pattern}", dir.path().display())).unwrap();
-            found.iter().map(|p| p.file_name().unwrap().to_str().unwrap().to_owned()).collect::<Vec<_>>()
+            found
+                .iter()
+                .map(|p| p.file_name().unwrap().to_str().unwrap().to_owned())
+                .collect::<Vec<_>>()
         };
         assert_eq!(list("*.json"), ["a.json", "b.json"]);
         assert_eq!(list("c.yml"), ["c.yml"]);

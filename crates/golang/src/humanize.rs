@@ -23,9 +23,15 @@ pub fn template_value_to_float(value: &Value) -> Result<f64, String> {
         Value::Int(number) | Value::Named("int64", number) => Ok(*number as f64),
         Value::Duration(nanos) => Ok(*nanos as f64 / 1e9),
         Value::Text(text) => parse_float(text).map_err(|error| {
-            let reason =
-                if matches!(error, NumberError::Range(_)) { "value out of range" } else { "invalid syntax" };
-            format!("strconv.ParseFloat: parsing {}: {reason}", crate::quote_go_string(text))
+            let reason = if matches!(error, NumberError::Range(_)) {
+                "value out of range"
+            } else {
+                "invalid syntax"
+            };
+            format!(
+                "strconv.ParseFloat: parsing {}: {reason}",
+                crate::quote_go_string(text)
+            )
         }),
         other => Err(format!("can't convert {} to float", other.type_name())),
     }
@@ -53,15 +59,27 @@ const SMALL_PREFIXES: [&str; 8] = ["m", "u", "n", "p", "f", "a", "z", "y"];
 /// Scales `value` and returns it with the matching unit prefix, such as `k` or `m`. If `unit` is
 /// above 1, divides by `unit` until the value is below it; otherwise multiplies by 1000 until the
 /// value is at least 1.
-fn scale_to_unit_prefix(mut value: f64, unit: f64, prefixes: &[&'static str]) -> (f64, &'static str) {
+fn scale_to_unit_prefix(
+    mut value: f64,
+    unit: f64,
+    prefixes: &[&'static str],
+) -> (f64, &'static str) {
     let mut prefix = "";
     for next in prefixes {
-        let done = if unit > 1.0 { value.abs() < unit } else { value.abs() >= 1.0 };
+        let done = if unit > 1.0 {
+            value.abs() < unit
+        } else {
+            value.abs() >= 1.0
+        };
         if done {
             break;
         }
         prefix = next;
-        value = if unit > 1.0 { value / unit } else { value * 1000.0 };
+        value = if unit > 1.0 {
+            value / unit
+        } else {
+            value * 1000.0
+        };
     }
     (value, prefix)
 }
@@ -146,7 +164,10 @@ mod tests {
             (f64::INFINITY, "+Inf", "+Inf", "+Inf"),
         ] {
             assert_eq!(
-                (humanize_with_si_prefix(value).as_str(), humanize_1024(value).as_str()),
+                (
+                    humanize_with_si_prefix(value).as_str(),
+                    humanize_1024(value).as_str()
+                ),
                 (decimal, binary),
                 "{value}"
             );
@@ -154,7 +175,10 @@ mod tests {
         }
 
         assert_eq!(humanize_percentage(0.1234), "12.34%");
-        assert_eq!(humanize_timestamp(1_435_065_584.128).unwrap(), "2015-06-23 13:19:44.128 +0000 UTC");
+        assert_eq!(
+            humanize_timestamp(1_435_065_584.128).unwrap(),
+            "2015-06-23 13:19:44.128 +0000 UTC"
+        );
         assert!(humanize_timestamp(1e300).is_err());
     }
 }

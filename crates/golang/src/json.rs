@@ -36,7 +36,10 @@ fn append_value_as_json(out: &mut String, value: &Value) -> Result<(), String> {
             }
         }
         Value::Float(number) => {
-            return Err(format!("json: unsupported value: {}", crate::format_value(&Value::Float(*number))));
+            return Err(format!(
+                "json: unsupported value: {}",
+                crate::format_value(&Value::Float(*number))
+            ));
         }
         Value::Text(text) | Value::Markup(_, text) => push_json_string(out, text),
         Value::Complex(..) => return Err("json: unsupported type: complex128".into()),
@@ -55,10 +58,13 @@ fn append_value_as_json(out: &mut String, value: &Value) -> Result<(), String> {
             }
             out.push(']');
         }
-        Value::Map(map) => {
-            push_json_object(out, map.entries.iter().map(|(key, value)| (key.as_str(), value)))?
+        Value::Map(map) => push_json_object(
+            out,
+            map.entries.iter().map(|(key, value)| (key.as_str(), value)),
+        )?,
+        Value::Struct(record) => {
+            push_json_object(out, record.fields.iter().map(|f| (f.json, &f.value)))?
         }
-        Value::Struct(record) => push_json_object(out, record.fields.iter().map(|f| (f.json, &f.value)))?,
     }
     Ok(())
 }
@@ -92,7 +98,9 @@ fn push_json_string(out: &mut String, text: &str) {
             '\t' => out.write_str("\\t"),
             '\x08' => out.write_str("\\b"),
             '\x0c' => out.write_str("\\f"),
-            '\0'..' ' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => write!(out, "\\u{:04x}", u32::from(c)),
+            '\0'..' ' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
+                write!(out, "\\u{:04x}", u32::from(c))
+            }
             c => out.write_char(c),
         };
     }

@@ -29,8 +29,11 @@ pub use print::{format_value, sprint, sprintf};
 pub use quote::{quote_go_string, unquote_go_string_literal};
 pub use strings::{base64_url_decode, lowercase_like_go, query_unescape, uppercase_like_go};
 pub use template::{
-    Budget, Functions, Limits, Mode, Param, Signature, TemplateError, Templates, validate_template_syntax,
+    Budget, Functions, Limits, Mode, Param, Signature, TemplateError, Templates,
+    validate_template_syntax,
 };
 pub use time::{Location, Time, format_go_duration, parse_go_duration, time_zone_exists};
 pub use title::to_title_case;
-pub use value::{Field, Kind, List, MAX_NESTING, Map, Markup, Method, STRING_MAP, STRINGS, Struct, Value};
+pub use value::{
+    Field, Kind, List, MAX_NESTING, Map, Markup, Method, STRING_MAP, STRINGS, Struct, Value,
+};

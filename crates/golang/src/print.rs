@@ -80,15 +80,30 @@ impl Verb {
 
     /// Appends `text` to `out`, padded to the width of this formatting directive.
     fn append_padded_to_width(self, out: &mut String, text: &str) {
-        let missing = if self.width == 0 { 0 } else { self.width.saturating_sub(text.chars().count()) };
-        let (before, after) = if self.minus { (0, missing) } else { (missing, 0) };
-        out.extend(std::iter::repeat_n(if self.zero { '0' } else { ' ' }, before));
+        let missing = if self.width == 0 {
+            0
+        } else {
+            self.width.saturating_sub(text.chars().count())
+        };
+        let (before, after) = if self.minus {
+            (0, missing)
+        } else {
+            (missing, 0)
+        };
+        out.extend(std::iter::repeat_n(
+            if self.zero { '0' } else { ' ' },
+            before,
+        ));
         out.push_str(text);
         out.extend(std::iter::repeat_n(' ', after));
     }
 
     fn push_padded_with_spaces(self, out: &mut String, text: &str) {
-        Self { zero: false, ..self }.append_padded_to_width(out, text);
+        Self {
+            zero: false,
+            ..self
+        }
+        .append_padded_to_width(out, text);
     }
 }
 
@@ -102,15 +117,23 @@ pub fn sprintf(layout: &str, values: &[Value]) -> String {
         has_explicit_index: false,
         has_bad_index: false,
     };
-    while let Some((text, rest)) =
-        printer.rest.split_once('%').filter(|_| printer.out.len() <= MAX_OUTPUT_BYTES)
+    while let Some((text, rest)) = printer
+        .rest
+        .split_once('%')
+        .filter(|_| printer.out.len() <= MAX_OUTPUT_BYTES)
     {
         printer.out.push_str(text);
         printer.rest = rest;
         printer.print_format_directive();
     }
 
-    let Printer { mut out, rest, next_operand: next, has_explicit_index: reordered, .. } = printer;
+    let Printer {
+        mut out,
+        rest,
+        next_operand: next,
+        has_explicit_index: reordered,
+        ..
+    } = printer;
     out.push_str(rest);
     if !reordered && next < values.len() {
         for (index, value) in values[next..].iter().enumerate() {
@@ -139,15 +162,29 @@ struct Printer<'a> {
 
 impl Printer<'_> {
     fn consume_char(&mut self, c: char) -> bool {
-        self.rest.strip_prefix(c).map(|rest| self.rest = rest).is_some()
+        self.rest
+            .strip_prefix(c)
+            .map(|rest| self.rest = rest)
+            .is_some()
     }
 
     /// Parses the directive after a `%` and prints its operand.
     fn print_format_directive(&mut self) {
-        let (flags, rest) =
-            self.rest.split_at(self.rest.find(|c| !"+-# 0".contains(c)).unwrap_or(self.rest.len()));
-        let [plus, minus, sharp, space, zero] = ['+', '-', '#', ' ', '0'].map(|flag| flags.contains(flag));
-        let mut verb = Verb { plus, minus, sharp, space, zero, ..Verb::V };
+        let (flags, rest) = self.rest.split_at(
+            self.rest
+                .find(|c| !"+-# 0".contains(c))
+                .unwrap_or(self.rest.len()),
+        );
+        let [plus, minus, sharp, space, zero] =
+            ['+', '-', '#', ' ', '0'].map(|flag| flags.contains(flag));
+        let mut verb = Verb {
+            plus,
+            minus,
+            sharp,
+            space,
+            zero,
+            ..Verb::V
+        };
         (self.rest, self.has_bad_index) = (rest, false);
 
         let mut indexed = self.parse_operand_index();
@@ -168,10 +205,15 @@ impl Printer<'_> {
             indexed = self.parse_operand_index();
             if self.consume_char('*') {
                 (verb.precision, indexed) = (
-                    self.take_width_or_precision_operand().and_then(|number| usize::try_from(number).ok()),
+                    self.take_width_or_precision_operand()
+                        .and_then(|number| usize::try_from(number).ok()),
                     false,
                 );
-                self.out.push_str(if verb.precision.is_none() { "%!(BADPREC)" } else { "" });
+                self.out.push_str(if verb.precision.is_none() {
+                    "%!(BADPREC)"
+                } else {
+                    ""
+                });
             } else {
                 verb.precision = Some(self.parse_width_or_precision().unwrap_or(0));
             }
@@ -180,11 +222,19 @@ impl Printer<'_> {
             self.parse_operand_index();
         }
 
-        let Some(letter) = self.rest.chars().next() else { return self.out.push_str("%!(NOVERB)") };
+        let Some(letter) = self.rest.chars().next() else {
+            return self.out.push_str("%!(NOVERB)");
+        };
         self.consume_char(letter);
         verb.letter = letter;
         if matches!(letter, 'v' | 'w') {
-            verb = Verb { field_names: plus, go_syntax: sharp, plus: false, sharp: false, ..verb };
+            verb = Verb {
+                field_names: plus,
+                go_syntax: sharp,
+                plus: false,
+                sharp: false,
+                ..verb
+            };
         }
 
         match self.values.get(self.next_operand) {
@@ -207,13 +257,22 @@ impl Printer<'_> {
 
         // The search for the closing `]` is bounded, so that a format string with many `%[` takes
         // linear time.
-        let end = self.rest.bytes().take(64).position(|byte| byte == b']').filter(|_| self.rest.len() > 1);
-        let digits = end.map(|end| &self.rest[..end]).filter(|digits| !digits.starts_with('+'));
+        let end = self
+            .rest
+            .bytes()
+            .take(64)
+            .position(|byte| byte == b']')
+            .filter(|_| self.rest.len() > 1);
+        let digits = end
+            .map(|end| &self.rest[..end])
+            .filter(|digits| !digits.starts_with('+'));
         let number = digits.and_then(|digits| digits.parse::<usize>().ok());
         self.rest = &self.rest[end.map_or(0, |end| end + 1)..];
 
         match number {
-            Some(number) if (1..=self.values.len()).contains(&number) => self.next_operand = number - 1,
+            Some(number) if (1..=self.values.len()).contains(&number) => {
+                self.next_operand = number - 1
+            }
             _ => self.has_bad_index = true,
         }
         number.is_some()
@@ -222,9 +281,18 @@ impl Printer<'_> {
     /// Consumes a literal width or precision of a formatting directive. A number that is far too
     /// large discards the rest of the format string.
     fn parse_width_or_precision(&mut self) -> Option<usize> {
-        let (digits, rest) = self.rest.split_at(self.rest.bytes().take_while(u8::is_ascii_digit).count());
-        let number = digits.parse::<usize>().ok().filter(|number| number / 10 <= MAX_WIDTH);
-        self.rest = if number.is_none() && !digits.is_empty() { "" } else { rest };
+        let (digits, rest) = self
+            .rest
+            .split_at(self.rest.bytes().take_while(u8::is_ascii_digit).count());
+        let number = digits
+            .parse::<usize>()
+            .ok()
+            .filter(|number| number / 10 <= MAX_WIDTH);
+        self.rest = if number.is_none() && !digits.is_empty() {
+            ""
+        } else {
+            rest
+        };
         number
     }
 
@@ -232,7 +300,9 @@ impl Printer<'_> {
     fn take_width_or_precision_operand(&mut self) -> Option<i64> {
         let value = self.values.get(self.next_operand)?;
         self.next_operand += 1;
-        value.as_integer().filter(|number| number.unsigned_abs() <= MAX_WIDTH as u64)
+        value
+            .as_integer()
+            .filter(|number| number.unsigned_abs() <= MAX_WIDTH as u64)
     }
 }
 
@@ -243,9 +313,18 @@ mod tests {
     #[test]
     fn sprintf_verbs_match_go() {
         let text = Value::new_text("aé");
-        let list = Value::new_untyped_list(vec![Value::Int(1), Value::Float(2.5), text.clone(), Value::Nil]);
+        let list = Value::new_untyped_list(vec![
+            Value::Int(1),
+            Value::Float(2.5),
+            text.clone(),
+            Value::Nil,
+        ]);
         for (layout, values, expected) in [
-            ("%v|%5d|%-5d|%05d|%+d|%x", vec![3, 3, 3, -3, 3, 255], "3|    3|3    |-0003|+3|ff"),
+            (
+                "%v|%5d|%-5d|%05d|%+d|%x",
+                vec![3, 3, 3, -3, 3, 255],
+                "3|    3|3    |-0003|+3|ff",
+            ),
             ("%c%q%U %b", vec![65, 65, 65, 5], "A'A'U+0041 101"),
             ("%s %d", vec![3], "%!s(int=3) %!d(MISSING)"),
             ("%d", vec![1, 2], "1%!(EXTRA int=2)"),
@@ -267,7 +346,11 @@ mod tests {
             ("%v", Value::Float(f64::INFINITY), "+Inf"),
             ("%f", Value::Float(f64::NEG_INFINITY), "-Inf"),
             ("%.4g", Value::Float(0.000_123_456), "0.0001235"),
-            ("%q|%5[1]s|%-5[1]s|%.1[1]s|%[x]s|%x", text, "\"aé\"|   aé|aé   |a|%!s(BADINDEX)|%!x(MISSING)"),
+            (
+                "%q|%5[1]s|%-5[1]s|%.1[1]s|%[x]s|%x",
+                text,
+                "\"aé\"|   aé|aé   |a|%!s(BADINDEX)|%!x(MISSING)",
+            ),
             ("%v", list, "[1 2.5 aé <nil>]"),
             ("%d", Value::Nil, "%!d(<nil>)"),
         ] {
@@ -277,7 +360,13 @@ mod tests {
 
     #[test]
     fn sprint_separates_operands_that_are_not_strings() {
-        let values = [Value::Int(1), Value::Int(2), Value::new_text("a"), Value::Int(3), Value::Bool(true)];
+        let values = [
+            Value::Int(1),
+            Value::Int(2),
+            Value::new_text("a"),
+            Value::Int(3),
+            Value::Bool(true),
+        ];
         assert_eq!(sprint(&values), "1 2a3 true");
     }
 

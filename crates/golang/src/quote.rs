@@ -14,12 +14,18 @@ pub fn unquote_go_string_literal(literal: &str) -> Option<String> {
 pub(crate) fn unquote_go_char_literal(literal: &str) -> Option<u32> {
     match unquote_go_literal_to_bytes(literal)?.as_slice() {
         [byte] => Some(u32::from(*byte)),
-        _ => unquote_go_string_literal(literal)?.chars().next().map(u32::from),
+        _ => unquote_go_string_literal(literal)?
+            .chars()
+            .next()
+            .map(u32::from),
     }
 }
 
 fn unquote_go_literal_to_bytes(literal: &str) -> Option<Vec<u8>> {
-    let quote = literal.chars().next().filter(|c| matches!(c, '"' | '`' | '\''))?;
+    let quote = literal
+        .chars()
+        .next()
+        .filter(|c| matches!(c, '"' | '`' | '\''))?;
     let inner = literal.get(1..)?.strip_suffix(quote)?;
     if quote == '`' {
         return (!inner.contains('`')).then(|| inner.replace('\r', "").into_bytes());
@@ -46,10 +52,18 @@ fn unquote_go_literal_to_bytes(literal: &str) -> Option<Vec<u8>> {
             'v' => out.push(11),
             '\\' => out.push(b'\\'),
             c @ ('"' | '\'') if c == quote => out.push(c as u8),
-            'x' => out.push(u8::try_from(parse_numeric_escape_sequence(&mut chars, 2, 16, 0)?).ok()?),
-            c @ '0'..='7' => {
-                out.push(u8::try_from(parse_numeric_escape_sequence(&mut chars, 2, 8, c.to_digit(8)?)?).ok()?)
+            'x' => {
+                out.push(u8::try_from(parse_numeric_escape_sequence(&mut chars, 2, 16, 0)?).ok()?)
             }
+            c @ '0'..='7' => out.push(
+                u8::try_from(parse_numeric_escape_sequence(
+                    &mut chars,
+                    2,
+                    8,
+                    c.to_digit(8)?,
+                )?)
+                .ok()?,
+            ),
             c @ ('u' | 'U') => {
                 let c = char::from_u32(parse_numeric_escape_sequence(
                     &mut chars,
@@ -71,7 +85,10 @@ fn parse_numeric_escape_sequence(
     base: u32,
     first: u32,
 ) -> Option<u32> {
-    (0..digits).try_fold(first, |code, _| code.checked_mul(base)?.checked_add(chars.next()?.to_digit(base)?))
+    (0..digits).try_fold(first, |code, _| {
+        code.checked_mul(base)?
+            .checked_add(chars.next()?.to_digit(base)?)
+    })
 }
 
 #[cfg(test)]
@@ -90,7 +107,10 @@ mod tests {
         }
 
         assert_eq!(unquote_go_string_literal("`a\\n`").as_deref(), Some("a\\n"));
-        assert_eq!(unquote_go_string_literal(r#""\xe2\x82\xac\101""#).as_deref(), Some("€A"));
+        assert_eq!(
+            unquote_go_string_literal(r#""\xe2\x82\xac\101""#).as_deref(),
+            Some("€A")
+        );
         for bad in [r#""\'""#, r#""\q""#, r#""\u12""#, "'ab'", "\"", "\"a", ""] {
             assert_eq!(unquote_go_string_literal(bad), None, "{bad}");
         }

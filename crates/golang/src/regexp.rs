@@ -13,7 +13,9 @@ pub fn compile_unanchored(pattern: &str) -> Result<Regex, RegexError> {
 /// refer to capture groups.
 pub fn replace_all_regex_matches(regex: &Regex, text: &str, replacement: &str) -> String {
     regex
-        .replace_all(text, |captures: &Captures<'_>| expand_capture_references(replacement, captures))
+        .replace_all(text, |captures: &Captures<'_>| {
+            expand_capture_references(replacement, captures)
+        })
         .into_owned()
 }
 
@@ -35,8 +37,11 @@ fn expand_capture_references(replacement: &str, captures: &Captures<'_>) -> Stri
 
         let is_number =
             name.bytes().all(|b| b.is_ascii_digit()) && (name.len() == 1 || !name.starts_with('0'));
-        let group =
-            if is_number { name.parse().ok().and_then(|n| captures.get(n)) } else { captures.name(name) };
+        let group = if is_number {
+            name.parse().ok().and_then(|n| captures.get(n))
+        } else {
+            captures.name(name)
+        };
         out.push_str(group.map_or("", |group| group.as_str()));
         rest = after;
     }
@@ -49,9 +54,15 @@ fn expand_capture_references(replacement: &str, captures: &Captures<'_>) -> Stri
 fn parse_group_reference(text: &str) -> Option<(&str, &str)> {
     let inner = text.strip_prefix('{');
     let name = inner.unwrap_or(text);
-    let end = name.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(name.len());
+    let end = name
+        .find(|c: char| !c.is_alphanumeric() && c != '_')
+        .unwrap_or(name.len());
     let (name, after) = name.split_at(end);
-    let after = if inner.is_some() { after.strip_prefix('}')? } else { after };
+    let after = if inner.is_some() {
+        after.strip_prefix('}')?
+    } else {
+        after
+    };
     (!name.is_empty()).then_some((name, after))
 }
 
@@ -73,7 +84,12 @@ mod tests {
         check("^a", "aaa", "", "aa");
         check("x*", "abc", "-", "-a-b-c-");
         check("b", "abc", "$", "a$c");
-        assert!(compile_unanchored("a**").unwrap_err().0.contains("invalid nested repetition operator"));
+        assert!(
+            compile_unanchored("a**")
+                .unwrap_err()
+                .0
+                .contains("invalid nested repetition operator")
+        );
         assert!(compile_unanchored("(a{1000}){1000}").is_err());
     }
 }

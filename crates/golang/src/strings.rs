@@ -25,7 +25,9 @@ pub fn uppercase_like_go(text: &str) -> String {
 /// Converts `text` to lower case like Go's `strings.ToLower`: each character maps to exactly one
 /// character, regardless of its position in a word.
 pub fn lowercase_like_go(text: &str) -> String {
-    text.chars().map(|c| c.to_lowercase().next().unwrap_or(c)).collect()
+    text.chars()
+        .map(|c| c.to_lowercase().next().unwrap_or(c))
+        .collect()
 }
 
 /// Replaces each invalid byte by U+FFFD, as Go does when it encodes a string as JSON.
@@ -48,12 +50,17 @@ pub(crate) fn parse_uint_with_base_prefix(text: &str) -> Option<u64> {
         [b'0', ..] => (8, text),
         _ => (10, text),
     };
-    u64::from_str_radix(digits, base).ok().filter(|_| !digits.starts_with('+'))
+    u64::from_str_radix(digits, base)
+        .ok()
+        .filter(|_| !digits.starts_with('+'))
 }
 
 /// Returns a base64 engine that ignores the unused bits of the last character, as Go's decoders do.
 pub(crate) fn go_base64_engine(alphabet: &Alphabet) -> GeneralPurpose {
-    GeneralPurpose::new(alphabet, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true))
+    GeneralPurpose::new(
+        alphabet,
+        GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
+    )
 }
 
 /// Decodes URL-safe base64 like Go's `base64.URLEncoding.DecodeString`, which skips line breaks.
@@ -78,7 +85,11 @@ pub fn query_unescape(text: &str) -> Result<String, String> {
             continue;
         }
 
-        let digit = |index: usize| after.get(index).and_then(|digit| char::from(*digit).to_digit(16));
+        let digit = |index: usize| {
+            after
+                .get(index)
+                .and_then(|digit| char::from(*digit).to_digit(16))
+        };
         let (Some(high), Some(low)) = (digit(0), digit(1)) else {
             return Err(format!(
                 "invalid URL escape {}",
@@ -104,8 +115,17 @@ mod tests {
     #[test]
     fn base64_and_url_query_decoding_match_go() {
         assert_eq!(base64_url_decode("YT8-\nYR==\n").as_deref(), Ok("a?>a"));
-        assert_eq!(base64_url_decode("YT8+").unwrap_err(), "illegal base64 data at input byte 3");
-        assert_eq!(query_unescape("a+%3c%e2%82").as_deref(), Ok("a <\u{fffd}\u{fffd}"));
-        assert_eq!(query_unescape("100%zzz").unwrap_err(), r#"invalid URL escape "%zz""#);
+        assert_eq!(
+            base64_url_decode("YT8+").unwrap_err(),
+            "illegal base64 data at input byte 3"
+        );
+        assert_eq!(
+            query_unescape("a+%3c%e2%82").as_deref(),
+            Ok("a <\u{fffd}\u{fffd}")
+        );
+        assert_eq!(
+            query_unescape("100%zzz").unwrap_err(),
+            r#"invalid URL escape "%zz""#
+        );
     }
 }

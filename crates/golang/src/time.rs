@@ -24,8 +24,15 @@ pub(crate) const MONTHS: [&str; 12] = [
     "November",
     "December",
 ];
-pub(crate) const DAYS: [&str; 7] =
-    ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
+pub(crate) const DAYS: [&str; 7] = [
+    "Sunday",
+    "Monday",
+    "Tuesday",
+    "Wednesday",
+    "Thursday",
+    "Friday",
+    "Saturday",
+];
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
@@ -41,7 +48,11 @@ pub struct Time {
 
 impl Time {
     /// Go's zero time: the start of the year 1.
-    pub const ZERO: Self = Self { seconds: -62_135_596_800, nanos: 0, location: Location::UTC };
+    pub const ZERO: Self = Self {
+        seconds: -62_135_596_800,
+        nanos: 0,
+        location: Location::UTC,
+    };
 
     /// Creates a time in UTC from Unix milliseconds.
     pub fn from_ms(ms: i64) -> Self {
@@ -50,7 +61,11 @@ impl Time {
 
     /// Creates a time in UTC from Unix seconds and the nanoseconds within the second.
     pub fn from_unix(seconds: i64, nanos: u32) -> Self {
-        Self { seconds, nanos, location: Location::UTC }
+        Self {
+            seconds,
+            nanos,
+            location: Location::UTC,
+        }
     }
 
     /// Whether this is [`Time::ZERO`], in any location.
@@ -60,7 +75,9 @@ impl Time {
 
     /// Returns the time in Unix milliseconds.
     pub fn unix_ms(&self) -> i64 {
-        self.seconds.saturating_mul(1000).saturating_add(i64::from(self.nanos / 1_000_000))
+        self.seconds
+            .saturating_mul(1000)
+            .saturating_add(i64::from(self.nanos / 1_000_000))
     }
 
     /// Returns the time in Unix nanoseconds.
@@ -96,8 +113,14 @@ impl Time {
     /// Returns the time `nanos` nanoseconds later.
     pub fn add_nanos(&self, nanos: i64) -> Self {
         let total = i128::from(self.nanos) + i128::from(nanos);
-        let seconds = self.seconds.saturating_add(total.div_euclid(NANOS_PER_SECOND) as i64);
-        Self { seconds, nanos: total.rem_euclid(NANOS_PER_SECOND) as u32, location: self.location.clone() }
+        let seconds = self
+            .seconds
+            .saturating_add(total.div_euclid(NANOS_PER_SECOND) as i64);
+        Self {
+            seconds,
+            nanos: total.rem_euclid(NANOS_PER_SECOND) as u32,
+            location: self.location.clone(),
+        }
     }
 
     /// Returns the remainder of dividing the nanoseconds since [`Time::ZERO`] by `unit`, which is
@@ -113,14 +136,19 @@ impl Time {
         let year = i128::from(civil.year) + i128::from(years);
         let month = i128::from(civil.month) + i128::from(months);
         let day = days_since_epoch(year, month, i128::from(civil.day) + i128::from(days));
-        let clock = i128::from(civil.hour) * 3600 + i128::from(civil.minute) * 60 + i128::from(civil.second);
+        let clock = i128::from(civil.hour) * 3600
+            + i128::from(civil.minute) * 60
+            + i128::from(civil.second);
 
         // The wall-clock seconds wrap on overflow, as in Go.
         let wall = (day * 86_400 + clock) as i64;
         // The UTC offset depends on the instant, so estimate the instant first. Near a time zone
         // transition, the offset at that estimate applies.
         let estimate = wall.wrapping_sub(self.location.utc_offset_at(wall).into());
-        Self { seconds: wall.wrapping_sub(self.location.utc_offset_at(estimate).into()), ..self.clone() }
+        Self {
+            seconds: wall.wrapping_sub(self.location.utc_offset_at(estimate).into()),
+            ..self.clone()
+        }
     }
 
     /// Formats the time like Go's `Time.String`.
@@ -130,7 +158,15 @@ impl Time {
 
     /// Formats the time like Go's `Time.GoString`.
     pub(crate) fn to_go_syntax(&self) -> String {
-        let CivilTime { year, month, day, hour, minute, second, .. } = self.to_civil();
+        let CivilTime {
+            year,
+            month,
+            day,
+            hour,
+            minute,
+            second,
+            ..
+        } = self.to_civil();
         let month = MONTHS[usize::from(month) - 1];
         let location = self.location.to_go_syntax();
         format!(
@@ -147,7 +183,11 @@ impl Time {
     /// Encodes the time like Go's `Time.MarshalBinary`.
     pub(crate) fn to_binary(&self) -> Vec<u8> {
         let offset = self.utc_offset();
-        let minutes = if self.location == Location::UTC { -1 } else { (offset / 60) as i16 };
+        let minutes = if self.location == Location::UTC {
+            -1
+        } else {
+            (offset / 60) as i16
+        };
         let mut bytes = vec![if offset % 60 == 0 { 1 } else { 2 }];
         bytes.extend(self.seconds.wrapping_sub(Self::ZERO.seconds).to_be_bytes());
         bytes.extend(self.nanos.to_be_bytes());
@@ -178,28 +218,51 @@ mod tests {
 
     #[test]
     fn time_formatting_with_layouts_matches_go() {
-        let time = Time::from_unix(1_766_080_513, 120_034_000).in_zone("Europe/Berlin").unwrap();
+        let time = Time::from_unix(1_766_080_513, 120_034_000)
+            .in_zone("Europe/Berlin")
+            .unwrap();
         for (layout, expected) in [
-            ("2006-01-02T15:04:05.999999999Z07:00", "2025-12-18T18:55:13.120034+01:00"),
-            ("Mon, 02 Jan 2006 15:04:05 MST", "Thu, 18 Dec 2025 18:55:13 CET"),
-            ("Monday January _2 3:04PM 06 -0700 .000", "Thursday December 18 6:55PM 25 +0100 .120"),
+            (
+                "2006-01-02T15:04:05.999999999Z07:00",
+                "2025-12-18T18:55:13.120034+01:00",
+            ),
+            (
+                "Mon, 02 Jan 2006 15:04:05 MST",
+                "Thu, 18 Dec 2025 18:55:13 CET",
+            ),
+            (
+                "Monday January _2 3:04PM 06 -0700 .000",
+                "Thursday December 18 6:55PM 25 +0100 .120",
+            ),
             ("Month 1/2 002 __2 Janus", "Month 12/18 352 352 Janus"),
         ] {
             assert_eq!(time.format(layout), expected, "{layout}");
         }
-        assert_eq!(Time::ZERO.format("2006-01-02T15:04:05Z07:00"), "0001-01-01T00:00:00Z");
+        assert_eq!(
+            Time::ZERO.format("2006-01-02T15:04:05Z07:00"),
+            "0001-01-01T00:00:00Z"
+        );
     }
 
     #[test]
     fn go_time_layouts_round_trip_and_reject_invalid_dates() {
         let time = Time::from_unix(1_766_080_513, 0);
-        for layout in
-            ["2006-01-02T15:04:05Z07:00", "02 Jan 06 15:04:05 MST", "Monday, 2 January 2006 3:04:05 PM -0700"]
-        {
-            assert_eq!(Time::parse(layout, &time.format(layout)).unwrap().seconds, time.seconds, "{layout}");
+        for layout in [
+            "2006-01-02T15:04:05Z07:00",
+            "02 Jan 06 15:04:05 MST",
+            "Monday, 2 January 2006 3:04:05 PM -0700",
+        ] {
+            assert_eq!(
+                Time::parse(layout, &time.format(layout)).unwrap().seconds,
+                time.seconds,
+                "{layout}"
+            );
         }
 
-        assert_eq!(Time::parse("15:04:05", "10:00:00.25").unwrap().nanos, 250_000_000);
+        assert_eq!(
+            Time::parse("15:04:05", "10:00:00.25").unwrap().nanos,
+            250_000_000
+        );
         for bad in ["2025-13-01", "2025-02-30", "2025-1-01", "2025-01-01 ", ""] {
             assert!(Time::parse("2006-01-02", bad).is_err(), "{bad}");
         }

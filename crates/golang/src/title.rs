@@ -36,13 +36,32 @@ mod tests {
         // The expected values come from golang.org/x/text 0.30.
         for (text, kept, lowered) in [
             ("hello wORLD", "Hello WORLD", "Hello World"),
-            ("1st foo_bar baz-qux", "1St Foo_bar Baz-Qux", "1St Foo_bar Baz-Qux"),
-            ("don't o’neil a.b a:b a,b 3.x", "Don't O’neil A.b A:b A,B 3.X", "Don't O’neil A.b A:b A,B 3.X"),
-            ("'quoted' _x a__b ß éa", "'Quoted' _X A__b Ss Éa", "'Quoted' _X A__b Ss Éa"),
-            ("http://foo.bar/baz a'1b 1'b", "Http://Foo.bar/Baz A'1b 1'B", "Http://Foo.bar/Baz A'1b 1'B"),
+            (
+                "1st foo_bar baz-qux",
+                "1St Foo_bar Baz-Qux",
+                "1St Foo_bar Baz-Qux",
+            ),
+            (
+                "don't o’neil a.b a:b a,b 3.x",
+                "Don't O’neil A.b A:b A,B 3.X",
+                "Don't O’neil A.b A:b A,B 3.X",
+            ),
+            (
+                "'quoted' _x a__b ß éa",
+                "'Quoted' _X A__b Ss Éa",
+                "'Quoted' _X A__b Ss Éa",
+            ),
+            (
+                "http://foo.bar/baz a'1b 1'b",
+                "Http://Foo.bar/Baz A'1b 1'B",
+                "Http://Foo.bar/Baz A'1b 1'B",
+            ),
         ] {
             assert_eq!(
-                (to_title_case(text, false).as_str(), to_title_case(text, true).as_str()),
+                (
+                    to_title_case(text, false).as_str(),
+                    to_title_case(text, true).as_str()
+                ),
                 (kept, lowered)
             );
         }

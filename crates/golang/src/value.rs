@@ -1,5 +1,5 @@
-//! Template values, with the properties that Go's reflection would report: type names, methods, and the result of a missing
-//! key.
+//! Template values, with the properties that Go's reflection would report: type names, methods, and
+//! the result of a missing key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,7 +86,13 @@ impl Eq for Kind {}
 impl Kind {
     /// Creates the description of a Go type that has no methods.
     pub const fn new_type_without_methods(name: &'static str, has_string_elements: bool) -> Self {
-        Self { name, underlying: name, methods: &[], string_method: None, has_string_elements }
+        Self {
+            name,
+            underlying: name,
+            methods: &[],
+            string_method: None,
+            has_string_elements,
+        }
     }
 }
 
@@ -154,7 +160,10 @@ struct ContentSummary {
 impl ContentSummary {
     fn from_elements<'a>(values: impl Iterator<Item = &'a Value>) -> Self {
         values.map(Value::nesting_and_bracket_summary).fold(
-            Self { nesting: 1, has_constant_bracket: false },
+            Self {
+                nesting: 1,
+                has_constant_bracket: false,
+            },
             |total, element| Self {
                 nesting: total.nesting.max(element.nesting + 1),
                 has_constant_bracket: total.has_constant_bracket || element.has_constant_bracket,
@@ -172,7 +181,11 @@ impl Value {
     /// Creates a slice of type `kind`.
     pub fn new_list(kind: &'static Kind, items: Vec<Self>) -> Self {
         let summary = ContentSummary::from_elements(items.iter());
-        Self::List(Arc::new(List { kind, items, summary }))
+        Self::List(Arc::new(List {
+            kind,
+            items,
+            summary,
+        }))
     }
 
     /// Creates a `[]interface {}`.
@@ -181,7 +194,10 @@ impl Value {
     }
 
     /// Creates a slice of strings, of type `kind`.
-    pub fn new_string_list<T: AsRef<str>>(kind: &'static Kind, items: impl IntoIterator<Item = T>) -> Self {
+    pub fn new_string_list<T: AsRef<str>>(
+        kind: &'static Kind,
+        items: impl IntoIterator<Item = T>,
+    ) -> Self {
         Self::new_list(kind, items.into_iter().map(Self::new_text).collect())
     }
 
@@ -189,7 +205,11 @@ impl Value {
     pub fn new_map(kind: &'static Kind, entries: BTreeMap<String, Self>) -> Self {
         let mut summary = ContentSummary::from_elements(entries.values());
         summary.has_constant_bracket |= entries.keys().any(|key| key.contains(CONSTANT_BRACKET));
-        Self::Map(Arc::new(Map { kind, entries, summary }))
+        Self::Map(Arc::new(Map {
+            kind,
+            entries,
+            summary,
+        }))
     }
 
     /// Creates a `map[string]interface {}`.
@@ -204,21 +224,39 @@ impl Value {
     ) -> Self {
         Self::new_map(
             kind,
-            pairs.into_iter().map(|(name, value)| (name.to_owned(), Self::new_text(value))).collect(),
+            pairs
+                .into_iter()
+                .map(|(name, value)| (name.to_owned(), Self::new_text(value)))
+                .collect(),
         )
     }
 
     /// Creates a struct of type `kind` from the name, JSON name and value of each field.
-    pub fn new_struct(kind: &'static Kind, fields: Vec<(&'static str, &'static str, Self)>) -> Self {
-        let fields: Vec<_> =
-            fields.into_iter().map(|(name, json, value)| Field { name, json, value }).collect();
+    pub fn new_struct(
+        kind: &'static Kind,
+        fields: Vec<(&'static str, &'static str, Self)>,
+    ) -> Self {
+        let fields: Vec<_> = fields
+            .into_iter()
+            .map(|(name, json, value)| Field { name, json, value })
+            .collect();
         let summary = ContentSummary::from_elements(fields.iter().map(|field| &field.value));
-        Self::Struct(Arc::new(Struct { kind, fields, summary }))
+        Self::Struct(Arc::new(Struct {
+            kind,
+            fields,
+            summary,
+        }))
     }
 
     /// Creates a `[]byte`.
     pub(crate) fn from_bytes(bytes: impl IntoIterator<Item = u8>) -> Self {
-        Self::new_list(&BYTES, bytes.into_iter().map(|byte| Self::Named(BYTE, byte.into())).collect())
+        Self::new_list(
+            &BYTES,
+            bytes
+                .into_iter()
+                .map(|byte| Self::Named(BYTE, byte.into()))
+                .collect(),
+        )
     }
 
     fn nesting_and_bracket_summary(&self) -> ContentSummary {
@@ -227,15 +265,24 @@ impl Value {
             Self::Map(map) => map.summary,
             Self::Struct(record) => record.summary,
             _ => {
-                let has_constant_bracket = self.as_text().is_some_and(|text| text.contains(CONSTANT_BRACKET));
-                ContentSummary { nesting: 0, has_constant_bracket }
+                let has_constant_bracket = self
+                    .as_text()
+                    .is_some_and(|text| text.contains(CONSTANT_BRACKET));
+                ContentSummary {
+                    nesting: 0,
+                    has_constant_bracket,
+                }
             }
         }
     }
 
     /// Returns the nesting depth of lists, maps and structs in this value.
     pub fn nesting_depth(&self) -> usize {
-        if self.go_type().is_some() { self.nesting_and_bracket_summary().nesting } else { 0 }
+        if self.go_type().is_some() {
+            self.nesting_and_bracket_summary().nesting
+        } else {
+            0
+        }
     }
 
     /// Whether any string in this value contains [`CONSTANT_BRACKET`], the marker of a `<` that
@@ -254,14 +301,24 @@ impl Value {
 
     /// Returns the bytes if this is a `[]byte`.
     pub(crate) fn as_bytes(&self) -> Option<Vec<u8>> {
-        let items = self.as_list_items().filter(|_| self.go_type() == Some(&BYTES))?;
-        Some(items.iter().filter_map(Self::as_integer).map(|byte| byte as u8).collect())
+        let items = self
+            .as_list_items()
+            .filter(|_| self.go_type() == Some(&BYTES))?;
+        Some(
+            items
+                .iter()
+                .filter_map(Self::as_integer)
+                .map(|byte| byte as u8)
+                .collect(),
+        )
     }
 
     /// Returns the result of the `String` method, if the type has one.
     pub(crate) fn call_string_method(&self) -> Option<String> {
         let name = |names: &[&str], first: i64, number: i64, kind: &str| {
-            let name = usize::try_from(number - first).ok().and_then(|index| names.get(index));
+            let name = usize::try_from(number - first)
+                .ok()
+                .and_then(|index| names.get(index));
             name.map_or_else(|| format!("%!{kind}({number})"), |name| (*name).to_owned())
         };
         match self {
@@ -332,7 +389,11 @@ impl Value {
     /// Returns the field `name` if this is a struct that has it.
     pub fn get_struct_field(&self, name: &str) -> Option<&Self> {
         match self {
-            Self::Struct(record) => record.fields.iter().find(|f| f.name == name).map(|f| &f.value),
+            Self::Struct(record) => record
+                .fields
+                .iter()
+                .find(|f| f.name == name)
+                .map(|f| &f.value),
             _ => None,
         }
     }

@@ -1,7 +1,9 @@
-//! YAML as go-yaml reads it, as a tree in which every node has a position and scalars keep their spelling.
+//! YAML as go-yaml reads it, as a tree in which every node has a position and scalars keep their
+//! spelling.
 //!
-//! go-yaml follows libyaml, which accepts more than YAML 1.2 allows. `scan` (with `cursor` and `scalar`) produces tokens,
-//! `syntax` parses them, and `expand` (with `resolve`) applies aliases, merge keys and types.
+//! go-yaml follows libyaml, which accepts more than YAML 1.2 allows. `scan` (with `cursor` and
+//! `scalar`) produces tokens, `syntax` parses them, and `expand` (with `resolve`) applies aliases,
+//! merge keys and types.
 
 mod cursor;
 mod expand;
@@ -97,11 +99,12 @@ pub fn parse_as_go_yaml_version(text: &str, version: Version) -> Result<Node, Ya
     expand::build_yaml_document_tree(&document, version)
 }
 
-/// Like [`parse_yaml_document`], but returns `None` unless all of `text` is one valid document. `[a] b` is not,
-/// although go-yaml reads it as `[a]`.
+/// Like [`parse_yaml_document`], but returns `None` unless all of `text` is one valid document.
+/// `[a] b` is not, although go-yaml reads it as `[a]`.
 pub fn parse_single_document(text: &str) -> Option<Node> {
-    let document =
-        syntax::parse_first_yaml_document(text).ok().filter(|document| document.ignored.is_none())?;
+    let document = syntax::parse_first_yaml_document(text)
+        .ok()
+        .filter(|document| document.ignored.is_none())?;
     expand::build_yaml_document_tree(&document, Version::V2).ok()
 }
 
@@ -110,33 +113,52 @@ pub fn parse_single_document(text: &str) -> Option<Node> {
 /// document.
 pub fn first_yaml_document_text(text: &str) -> (&str, Option<usize>) {
     match syntax::parse_first_yaml_document(text) {
-        Ok(document) => (&text[..document.end], document.ignored.map(|mark| mark.line + 1)),
+        Ok(document) => (
+            &text[..document.end],
+            document.ignored.map(|mark| mark.line + 1),
+        ),
         Err(_) => (text, None),
     }
 }
 
 impl Node {
     fn error_at_node(&self, message: impl Into<String>) -> YamlError {
-        YamlError { line: self.line, column: self.column, message: message.into() }
+        YamlError {
+            line: self.line,
+            column: self.column,
+            message: message.into(),
+        }
     }
 
     /// Returns a number as go-yaml decodes it into an integer field: a fraction is dropped.
     pub fn as_integer<T: TryFrom<i128>>(&self) -> Option<T> {
-        let Kind::Number(text) = &self.kind else { return None };
-        let whole = || self.as_float().filter(|number| number.is_finite()).map(|number| number as i128);
+        let Kind::Number(text) = &self.kind else {
+            return None;
+        };
+        let whole = || {
+            self.as_float()
+                .filter(|number| number.is_finite())
+                .map(|number| number as i128)
+        };
         T::try_from(resolve::parse_integer_literal(text).or_else(whole)?).ok()
     }
 
     /// Returns a number as go-yaml decodes it into a `float64`.
     pub fn as_float(&self) -> Option<f64> {
-        let Kind::Number(text) = &self.kind else { return None };
+        let Kind::Number(text) = &self.kind else {
+            return None;
+        };
         resolve::parse_float_literal(text)
     }
 
     /// Returns the value of `key` in a mapping, unless it is absent or null.
     pub fn get(&self, key: &str) -> Option<&Self> {
-        let Kind::Map(pairs) = &self.kind else { return None };
-        let pair = pairs.iter().find(|(name, _)| name.scalar_text() == Some(key))?;
+        let Kind::Map(pairs) = &self.kind else {
+            return None;
+        };
+        let pair = pairs
+            .iter()
+            .find(|(name, _)| name.scalar_text() == Some(key))?;
         (pair.1.kind != Kind::Null).then_some(&pair.1)
     }
 
@@ -160,7 +182,9 @@ impl Node {
         match &self.kind {
             Kind::Null => "!!null".into(),
             Kind::Bool(_, text) => scalar("!!bool", text),
-            Kind::Number(text) if resolve::parse_integer_literal(text).is_none() => scalar("!!float", text),
+            Kind::Number(text) if resolve::parse_integer_literal(text).is_none() => {
+                scalar("!!float", text)
+            }
             Kind::Number(text) => scalar("!!int", text),
             Kind::Text(text) => scalar("!!str", text),
             Kind::Map(_) => "!!map".into(),
@@ -176,7 +200,14 @@ impl Node {
             Kind::Bool(flag, _) => flag.to_string(),
             Kind::Number(text) | Kind::Text(text) => quote_scalar(text),
             Kind::List(items) => {
-                format!("[{}]", items.iter().map(Self::to_flow_yaml).collect::<Vec<_>>().join(", "))
+                format!(
+                    "[{}]",
+                    items
+                        .iter()
+                        .map(Self::to_flow_yaml)
+                        .collect::<Vec<_>>()
+                        .join(", ")
+                )
             }
             Kind::Map(pairs) => {
                 let pair = |(key, value): &(Self, Self)| {
@@ -186,7 +217,10 @@ impl Node {
                         value.to_flow_yaml()
                     )
                 };
-                format!("{{{}}}", pairs.iter().map(pair).collect::<Vec<_>>().join(", "))
+                format!(
+                    "{{{}}}",
+                    pairs.iter().map(pair).collect::<Vec<_>>().join(", ")
+                )
             }
         }
     }
@@ -216,11 +250,17 @@ impl Node {
             },
             Kind::Text(text) => Value::new_text(text),
             Kind::List(items) => Value::new_untyped_list(
-                items.iter().map(|item| item.to_value_with_key_filter(keep_key)).collect(),
+                items
+                    .iter()
+                    .map(|item| item.to_value_with_key_filter(keep_key))
+                    .collect(),
             ),
             Kind::Map(pairs) => {
                 let pair = |(key, value): &(Self, Self)| {
-                    Some((key.scalar_text()?.to_owned(), value.to_value_with_key_filter(keep_key)))
+                    Some((
+                        key.scalar_text()?.to_owned(),
+                        value.to_value_with_key_filter(keep_key),
+                    ))
                 };
                 Value::new_untyped_map(
                     pairs
@@ -237,5 +277,7 @@ impl Node {
 /// Quotes `text` as a YAML scalar. A JSON string is valid YAML once U+0085, which YAML treats as a
 /// line break, is escaped.
 fn quote_scalar(text: &str) -> String {
-    crate::encode_go_value_as_json(&Value::new_text(text)).unwrap_or_default().replace('\u{85}', "\\u0085")
+    crate::encode_go_value_as_json(&Value::new_text(text))
+        .unwrap_or_default()
+        .replace('\u{85}', "\\u0085")
 }

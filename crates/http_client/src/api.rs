@@ -110,31 +110,51 @@ impl ApiError {
 impl Request {
     /// Creates a GET request.
     pub fn get(url: impl Into<String>) -> Self {
-        Self { method: Method::GET, url: url.into(), headers: Vec::new(), body: Bytes::new() }
+        Self {
+            method: Method::GET,
+            url: url.into(),
+            headers: Vec::new(),
+            body: Bytes::new(),
+        }
     }
 
     /// Creates a PUT request without a body, which some services require.
     pub fn put(url: impl Into<String>) -> Self {
-        Self { method: Method::PUT, ..Self::get(url) }
+        Self {
+            method: Method::PUT,
+            ..Self::get(url)
+        }
     }
 
     /// Creates a POST request with a body of type `content_type`.
-    pub fn post(url: impl Into<String>, content_type: &'static str, body: impl Into<Bytes>) -> Self {
+    pub fn post(
+        url: impl Into<String>,
+        content_type: &'static str,
+        body: impl Into<Bytes>,
+    ) -> Self {
         let headers = vec![(CONTENT_TYPE, HeaderValue::from_static(content_type))];
-        Self { method: Method::POST, url: url.into(), headers, body: body.into() }
+        Self {
+            method: Method::POST,
+            url: url.into(),
+            headers,
+            body: body.into(),
+        }
     }
 
     /// Sets the `Accept` header, which defaults to JSON.
     pub fn with_accept(mut self, content_type: &'static str) -> Self {
-        self.headers.push((ACCEPT, HeaderValue::from_static(content_type)));
+        self.headers
+            .push((ACCEPT, HeaderValue::from_static(content_type)));
         self
     }
 
     /// Adds a header. Fails if the value is not valid in HTTP; the error does not include the
     /// value.
     pub fn with_header(mut self, name: &str, value: &str) -> Result<Self, ApiError> {
-        let header = HeaderName::try_from(name).map_err(|_| ClientError::Header(name.to_owned()))?;
-        self.headers.push((header, sensitive_header_value(name, value)?));
+        let header =
+            HeaderName::try_from(name).map_err(|_| ClientError::Header(name.to_owned()))?;
+        self.headers
+            .push((header, sensitive_header_value(name, value)?));
         Ok(self)
     }
 
@@ -148,10 +168,22 @@ impl Request {
         let url = Url::parse(&self.url).map_err(ApiError::Other)?;
         let url = build_sigv4_canonical_url(&url, url.uri().path())?;
         let headers = self.headers.iter().cloned().collect();
-        let input = SigningInput { method: &self.method, url: &url, headers: &headers, body: &self.body };
+        let input = SigningInput {
+            method: &self.method,
+            url: &url,
+            headers: &headers,
+            body: &self.body,
+        };
         let added = build_sigv4_signature_headers(&input, credentials, service, now)?;
-        self.headers.extend(added.iter().map(|(name, value)| (name.clone(), value.clone())));
-        Ok(Self { url: url.uri().to_string(), ..self })
+        self.headers.extend(
+            added
+                .iter()
+                .map(|(name, value)| (name.clone(), value.clone())),
+        );
+        Ok(Self {
+            url: url.uri().to_string(),
+            ..self
+        })
     }
 }
 
@@ -169,7 +201,14 @@ impl Api {
     /// Returns a client for the cloud metadata service of this host. It uses no proxy, because a
     /// proxy would reach the metadata service of its own host instead.
     pub(crate) fn cloud_metadata_client(&self, timeout: Duration) -> Self {
-        Self::new(&HttpConfig { follow_redirects: false, ..HttpConfig::default() }, &self.context, timeout)
+        Self::new(
+            &HttpConfig {
+                follow_redirects: false,
+                ..HttpConfig::default()
+            },
+            &self.context,
+            timeout,
+        )
     }
 
     /// Returns the current time in ms since the epoch, for signatures.
@@ -183,7 +222,9 @@ impl Api {
         &self,
         fetch: impl Future<Output = Result<(T, Duration), ApiError>>,
     ) -> Result<T, ApiError> {
-        self.credentials.get_or_fetch(&*self.context.clock, fetch).await
+        self.credentials
+            .get_or_fetch(&*self.context.clock, fetch)
+            .await
     }
 
     /// Drops the cached credentials, for example because they may have caused a request to fail.
@@ -197,19 +238,31 @@ impl Api {
         &self,
         request: Request,
     ) -> Result<(Response<Incoming>, Url), ApiError> {
-        let Request { method, url, mut headers, body } = request;
+        let Request {
+            method,
+            url,
+            mut headers,
+            body,
+        } = request;
         let url = Url::parse(&url).map_err(ApiError::Other)?;
         if headers.iter().all(|(name, _)| name != ACCEPT) {
             headers.push((ACCEPT, HeaderValue::from_static("application/json")));
         }
 
-        let session_request = SessionRequest { method, url: &url, headers: &headers, body, connection: None };
+        let session_request = SessionRequest {
+            method,
+            url: &url,
+            headers: &headers,
+            body,
+            connection: None,
+        };
         match tokio::time::timeout(self.timeout, self.session.send(session_request)).await {
             Err(_) => Err(self.timeout_error(&url)),
             Ok(Err(SessionError::Client(error))) => Err(error.into()),
-            Ok(Err(SessionError::Failed { url, reason })) => {
-                Err(ApiError::Failed { url: url.redacted(), reason })
-            }
+            Ok(Err(SessionError::Failed { url, reason })) => Err(ApiError::Failed {
+                url: url.redacted(),
+                reason,
+            }),
             Ok(Ok(response)) => Ok((response, url)),
         }
     }
@@ -224,21 +277,34 @@ impl Api {
         let status = response.status();
         let retry_after = parse_retry_after(response.headers());
         // If the body of an error response cannot be read, it is just omitted from the message.
-        let text =
-            self.read_body(response, &url).await.map(|page| error_excerpt(&page.body)).unwrap_or_default();
-        Err(ApiError::Status { url: url.redacted(), status, retry_after, text })
+        let text = self
+            .read_body(response, &url)
+            .await
+            .map(|page| error_excerpt(&page.body))
+            .unwrap_or_default();
+        Err(ApiError::Status {
+            url: url.redacted(),
+            status,
+            retry_after,
+            text,
+        })
     }
 
     /// Sends a request and reads the whole response.
     pub async fn send(&self, request: Request) -> Result<ApiResponse, ApiError> {
         let url = Url::parse(&request.url).map_err(ApiError::Other)?;
         let mut request = request;
-        request.headers.push((ACCEPT_ENCODING, HeaderValue::from_static("gzip")));
+        request
+            .headers
+            .push((ACCEPT_ENCODING, HeaderValue::from_static("gzip")));
         self.read_body(self.open_stream(request).await?, &url).await
     }
 
     /// Sends a request and parses the response as JSON.
-    pub async fn send_for_json<T: DeserializeOwned>(&self, request: Request) -> Result<T, ApiError> {
+    pub async fn send_for_json<T: DeserializeOwned>(
+        &self,
+        request: Request,
+    ) -> Result<T, ApiError> {
         let url = request.url.clone();
         parse_json_response(&url, &self.send(request).await?.body)
     }
@@ -248,8 +314,15 @@ impl Api {
         self.send_for_json(Request::get(url)).await
     }
 
-    async fn read_body(&self, response: Response<Incoming>, url: &Url) -> Result<ApiResponse, ApiError> {
-        let failed = |reason: String| ApiError::Failed { url: url.redacted(), reason };
+    async fn read_body(
+        &self,
+        response: Response<Incoming>,
+        url: &Url,
+    ) -> Result<ApiResponse, ApiError> {
+        let failed = |reason: String| ApiError::Failed {
+            url: url.redacted(),
+            reason,
+        };
         let (head, mut incoming) = response.into_parts();
         let limit = usize::try_from(MAX_BODY_BYTES).unwrap_or(usize::MAX);
         let too_large = || failed(format!("the response is larger than {limit} bytes"));
@@ -257,7 +330,10 @@ impl Api {
         let read_all = async {
             let mut body = Vec::new();
             while let Some(frame) = incoming.frame().await {
-                if let Ok(data) = frame.map_err(|error| failed(format_error_chain(&error)))?.into_data() {
+                if let Ok(data) = frame
+                    .map_err(|error| failed(format_error_chain(&error)))?
+                    .into_data()
+                {
                     body.extend_from_slice(&data);
                 }
                 if body.len() > limit {
@@ -266,10 +342,15 @@ impl Api {
             }
             Ok(body)
         };
-        let mut body =
-            tokio::time::timeout(self.timeout, read_all).await.map_err(|_| self.timeout_error(url))??;
+        let mut body = tokio::time::timeout(self.timeout, read_all)
+            .await
+            .map_err(|_| self.timeout_error(url))??;
 
-        if head.headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding == "gzip") {
+        if head
+            .headers
+            .get(CONTENT_ENCODING)
+            .is_some_and(|encoding| encoding == "gzip")
+        {
             let mut plain = Vec::new();
             let decoder = MultiGzDecoder::new(body.as_slice());
             decoder
@@ -278,11 +359,21 @@ impl Api {
                 .map_err(|error| failed(format!("gzip: {error}")))?;
             body = plain;
         }
-        if body.len() > limit { Err(too_large()) } else { Ok(ApiResponse { headers: head.headers, body }) }
+        if body.len() > limit {
+            Err(too_large())
+        } else {
+            Ok(ApiResponse {
+                headers: head.headers,
+                body,
+            })
+        }
     }
 
     fn timeout_error(&self, url: &Url) -> ApiError {
-        ApiError::Failed { url: url.redacted(), reason: format!("no response within {:?}", self.timeout) }
+        ApiError::Failed {
+            url: url.redacted(),
+            reason: format!("no response within {:?}", self.timeout),
+        }
     }
 }
 
@@ -290,13 +381,22 @@ impl Api {
 pub fn parse_json_response<T: DeserializeOwned>(url: &str, body: &[u8]) -> Result<T, ApiError> {
     serde_json::from_slice(body).map_err(|error| {
         let url = crate::redact::redact_urls(url).into_owned();
-        ApiError::Failed { url, reason: format!("unexpected response: {error}") }
+        ApiError::Failed {
+            url,
+            reason: format!("unexpected response: {error}"),
+        }
     })
 }
 
 /// Parses a `Retry-After` header given in seconds. The date form is not supported.
 fn parse_retry_after(headers: &HeaderMap) -> Option<Duration> {
-    let seconds = headers.get(http::header::RETRY_AFTER)?.to_str().ok()?.trim().parse().ok()?;
+    let seconds = headers
+        .get(http::header::RETRY_AFTER)?
+        .to_str()
+        .ok()?
+        .trim()
+        .parse()
+        .ok()?;
     Some(Duration::from_secs(seconds))
 }
 
@@ -304,7 +404,11 @@ fn error_excerpt(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(&body[..body.len().min(4 * MAX_EXCERPT_CHARS)]);
     let words: Vec<&str> = text.split_whitespace().collect();
     let text: String = words.join(" ").chars().take(MAX_EXCERPT_CHARS).collect();
-    if text.is_empty() { text } else { format!(": {text}") }
+    if text.is_empty() {
+        text
+    } else {
+        format!(": {text}")
+    }
 }
 
 /// Builds a query string such as `a=b&c=d`, percent-encoding names and values.
@@ -341,7 +445,8 @@ mod tests {
             "/busy" => {
                 let mut busy = http_200_response("text/plain", " slow\n down ");
                 *busy.status_mut() = StatusCode::TOO_MANY_REQUESTS;
-                busy.headers_mut().insert("retry-after", HeaderValue::from_static("7"));
+                busy.headers_mut()
+                    .insert("retry-after", HeaderValue::from_static("7"));
                 busy
             }
             "/endless" => response_with_endless_body(&[b' '; 1 << 16]),
@@ -350,18 +455,35 @@ mod tests {
         })
         .await;
 
-        let api = Api::new(&HttpConfig::default(), &test_connection_context(), Duration::from_secs(20));
-        assert_eq!(api.get_json::<Vec<u8>>(&server.url("/plain")).await.unwrap(), [1, 2]);
-        assert_eq!(api.get_json::<Vec<u8>>(&server.url("/gzip")).await.unwrap(), [3]);
+        let api = Api::new(
+            &HttpConfig::default(),
+            &test_connection_context(),
+            Duration::from_secs(20),
+        );
+        assert_eq!(
+            api.get_json::<Vec<u8>>(&server.url("/plain"))
+                .await
+                .unwrap(),
+            [1, 2]
+        );
+        assert_eq!(
+            api.get_json::<Vec<u8>>(&server.url("/gzip")).await.unwrap(),
+            [3]
+        );
         assert_eq!(server.take_requests()[0].header("accept-encoding"), "gzip");
 
-        let error = api.get_json::<Vec<u8>>(&server.url("/busy")).await.unwrap_err();
+        let error = api
+            .get_json::<Vec<u8>>(&server.url("/busy"))
+            .await
+            .unwrap_err();
         assert!(
             error
                 .to_string()
                 .ends_with("/busy: server returned HTTP status 429 Too Many Requests: slow down")
         );
-        assert!(matches!(error, ApiError::Status { retry_after: Some(wait), .. } if wait.as_secs() == 7));
+        assert!(
+            matches!(error, ApiError::Status { retry_after: Some(wait), .. } if wait.as_secs() == 7)
+        );
 
         let error = |path: &'static str, timeout| {
             let api = Api::new(&HttpConfig::default(), &test_connection_context(), timeout);
@@ -370,12 +492,23 @@ mod tests {
         };
         let long = Duration::from_secs(60);
         assert!(error("/endless", long).await.contains("larger than"));
-        assert!(error("/stuck", Duration::from_millis(50)).await.contains("no response within 50ms"));
-        assert!(error("/html", long).await.contains("unexpected response: expected value"));
+        assert!(
+            error("/stuck", Duration::from_millis(50))
+                .await
+                .contains("no response within 50ms")
+        );
+        assert!(
+            error("/html", long)
+                .await
+                .contains("unexpected response: expected value")
+        );
     }
 
     #[test]
     fn query_strings_are_percent_encoded() {
-        assert_eq!(encode_url_query_string([("a", "b c"), ("x/y", "ü&")]), "a=b%20c&x%2Fy=%C3%BC%26");
+        assert_eq!(
+            encode_url_query_string([("a", "b c"), ("x/y", "ü&")]),
+            "a=b%20c&x%2Fy=%C3%BC%26"
+        );
     }
 }

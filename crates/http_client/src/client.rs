@@ -1,4 +1,5 @@
-//! The HTTP client of scrapes and of HTTP discovery: credentials, headers, TLS, proxies, redirects, bounded bodies.
+//! The HTTP client of scrapes and of HTTP discovery: credentials, headers, TLS, proxies, redirects,
+//! bounded bodies.
 //!
 //! Each job has one client, which keeps and reuses its connections. A fetch is limited in time, in
 //! bytes after decompression, and by a memory budget that all fetches share.
@@ -69,7 +70,11 @@ impl FetchResponse {
     /// Creates a response from a body that this process produced itself, such as its own metrics.
     /// It takes nothing from the memory budget.
     pub fn from_local_body(content_type: String, body: Vec<u8>) -> Self {
-        Self { content_type, body, _permits: Vec::new() }
+        Self {
+            content_type,
+            body,
+            _permits: Vec::new(),
+        }
     }
 }
 
@@ -113,7 +118,10 @@ impl From<SessionError> for FetchError {
     fn from(error: SessionError) -> Self {
         match error {
             SessionError::Client(error) => Self::Client(error),
-            SessionError::Failed { url, reason } => Self::Transport { url: url.redacted(), reason },
+            SessionError::Failed { url, reason } => Self::Transport {
+                url: url.redacted(),
+                reason,
+            },
         }
     }
 }
@@ -122,7 +130,10 @@ impl HttpClient {
     /// Creates a client for `config`. Unusable settings or files make its fetches fail; see
     /// [`HttpClient::check_config_is_usable`].
     pub fn new(config: &HttpConfig, shared: &ClientContext) -> Self {
-        Self { session: Session::new(config, &shared.connection), shared: shared.clone() }
+        Self {
+            session: Session::new(config, &shared.connection),
+            shared: shared.clone(),
+        }
     }
 
     /// Fails if the client's settings, or the files that they name, are currently unusable.
@@ -143,11 +154,17 @@ impl HttpClient {
                 body: Bytes::new(),
                 connection: None,
             };
-            self.read_response(self.session.send(request).await?, fetch, &progress).await
+            self.read_response(self.session.send(request).await?, fetch, &progress)
+                .await
         };
-        tokio::time::timeout(fetch.timeout, work).await.unwrap_or_else(|_| {
-            Err(FetchError::Timeout { url: fetch.url.redacted(), read: progress.load(Ordering::Relaxed) })
-        })
+        tokio::time::timeout(fetch.timeout, work)
+            .await
+            .unwrap_or_else(|_| {
+                Err(FetchError::Timeout {
+                    url: fetch.url.redacted(),
+                    read: progress.load(Ordering::Relaxed),
+                })
+            })
     }
 
     /// Checks the status and reads the body. `progress` tracks the number of decoded bytes.
@@ -162,7 +179,12 @@ impl HttpClient {
         }
 
         let text = |name: HeaderName| -> String {
-            response.headers().get(name).and_then(|v| v.to_str().ok()).unwrap_or("").to_owned()
+            response
+                .headers()
+                .get(name)
+                .and_then(|v| v.to_str().ok())
+                .unwrap_or("")
+                .to_owned()
         };
         let content_type = text(CONTENT_TYPE);
         let gzip = text(CONTENT_ENCODING) == "gzip";
@@ -177,7 +199,11 @@ impl HttpClient {
             url,
         )
         .await?;
-        Ok(FetchResponse { content_type, body, _permits: permits })
+        Ok(FetchResponse {
+            content_type,
+            body,
+            _permits: permits,
+        })
     }
 }
 

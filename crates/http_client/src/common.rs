@@ -26,7 +26,8 @@ pub fn user_agent(text: &str) -> HeaderValue {
 }
 
 pub(crate) fn sensitive_header_value(name: &str, text: &str) -> Result<HeaderValue, ClientError> {
-    let mut value = HeaderValue::from_str(text).map_err(|_| ClientError::Header(name.to_owned()))?;
+    let mut value =
+        HeaderValue::from_str(text).map_err(|_| ClientError::Header(name.to_owned()))?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -40,7 +41,11 @@ pub(crate) async fn load_inline_or_file_setting(
     match source {
         Source::Inline(secret) => Ok(secret.expose().to_owned()),
         Source::File(path) => {
-            let error = |source| ClientError::File { what, path: path.clone(), source };
+            let error = |source| ClientError::File {
+                what,
+                path: path.clone(),
+                source,
+            };
             let bytes = tokio::fs::read(path).await.map_err(error)?;
             Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
         }

@@ -1,4 +1,5 @@
-//! Settings of an HTTP client, validated and with defaults applied. They follow Prometheus's `http_config`.
+//! Settings of an HTTP client, validated and with defaults applied. They follow Prometheus's
+//! `http_config`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -147,7 +148,8 @@ impl ProxyConfig {
     /// no proxy is set.
     pub fn from_environment(look_up: &dyn Fn(&str) -> Option<String>) -> Option<Self> {
         let non_empty = |name: &str| look_up(name).filter(|value| !value.is_empty());
-        let variable = |name: &str| non_empty(name).or_else(|| non_empty(&name.to_ascii_lowercase()));
+        let variable =
+            |name: &str| non_empty(name).or_else(|| non_empty(&name.to_ascii_lowercase()));
         let http = variable("HTTP_PROXY").map(Secret::new);
         let https = variable("HTTPS_PROXY").map(Secret::new);
         let no_proxy = variable("NO_PROXY").unwrap_or_default();

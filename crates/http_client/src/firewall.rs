@@ -24,7 +24,9 @@ impl Firewall {
     }
 
     pub(crate) fn check_address_is_allowed(&self, address: IpAddr) -> io::Result<()> {
-        let Some(allowed) = &self.0 else { return Ok(()) };
+        let Some(allowed) = &self.0 else {
+            return Ok(());
+        };
         let target = match address {
             // NAT64 and 6to4 addresses are checked as the IPv4 address that they embed, because
             // their traffic ends up there.
@@ -39,7 +41,10 @@ impl Firewall {
 
         let contains = |(network, bits)| is_in_same_ip_network(target, network, bits);
         if allowed.iter().copied().any(contains)
-            || !INTERNAL_NETWORKS.split(' ').filter_map(parse_cidr_network).any(contains)
+            || !INTERNAL_NETWORKS
+                .split(' ')
+                .filter_map(parse_cidr_network)
+                .any(contains)
         {
             return Ok(());
         }
@@ -57,10 +62,14 @@ impl Firewall {
         let mut blocked = None;
         let allowed: Vec<_> = addresses
             .filter(|address| {
-                self.check_address_is_allowed(address.ip()).map_err(|error| blocked = Some(error)).is_ok()
+                self.check_address_is_allowed(address.ip())
+                    .map_err(|error| blocked = Some(error))
+                    .is_ok()
             })
             .collect();
-        blocked.filter(|_| allowed.is_empty()).map_or(Ok(allowed), Err)
+        blocked
+            .filter(|_| allowed.is_empty())
+            .map_or(Ok(allowed), Err)
     }
 }
 
@@ -70,15 +79,29 @@ mod tests {
 
     #[test]
     fn internal_addresses_are_blocked_in_every_notation_unless_allowed() {
-        assert!(INTERNAL_NETWORKS.split(' ').all(|network| parse_cidr_network(network).is_some()));
-        let firewall = Firewall::allow_public_and_networks(&[parse_cidr_network("10.1.0.0/16").unwrap()]);
+        assert!(
+            INTERNAL_NETWORKS
+                .split(' ')
+                .all(|network| parse_cidr_network(network).is_some())
+        );
+        let firewall =
+            Firewall::allow_public_and_networks(&[parse_cidr_network("10.1.0.0/16").unwrap()]);
         let blocked = "0.0.0.0 127.0.0.2 10.2.0.1 172.31.0.1 192.168.1.1 169.254.1.1 :: ::1 fd00::1 fe80::1 ::ffff:127.0.0.1 64:ff9b::a02:1 2002:7f00:1::";
-        for (addresses, is_allowed) in
-            [(blocked, false), ("10.1.2.3 ::ffff:10.1.2.3 203.0.113.1 2001:db8::1", true)]
-        {
+        for (addresses, is_allowed) in [
+            (blocked, false),
+            ("10.1.2.3 ::ffff:10.1.2.3 203.0.113.1 2001:db8::1", true),
+        ] {
             for address in addresses.split(' ').map(|text| text.parse().unwrap()) {
-                assert_eq!(firewall.check_address_is_allowed(address).is_ok(), is_allowed, "{address}");
-                assert!(Firewall::default().check_address_is_allowed(address).is_ok());
+                assert_eq!(
+                    firewall.check_address_is_allowed(address).is_ok(),
+                    is_allowed,
+                    "{address}"
+                );
+                assert!(
+                    Firewall::default()
+                        .check_address_is_allowed(address)
+                        .is_ok()
+                );
             }
         }
     }

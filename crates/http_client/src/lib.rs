@@ -42,7 +42,9 @@ pub use redact::{
     MASK, Redactor, is_secret_parameter, is_secret_url_parameter_label, redact_relabel_replacement,
     redact_url, redact_urls,
 };
-pub use request_client::{CallError, OutboundRequest, OutboundResponse, RequestClient, StreamedResponse};
+pub use request_client::{
+    CallError, OutboundRequest, OutboundResponse, RequestClient, StreamedResponse,
+};
 pub use secret::{REDACTED, Secret, Source, redacted_address};
 pub use tls_client::TlsClient;
 pub use url::Url;

@@ -30,10 +30,20 @@ impl NoProxyList {
     /// Parses a comma-separated `no_proxy` list of host names, `.suffixes`, IP addresses, CIDR
     /// networks and `*`. Names and addresses may have a port.
     pub(crate) fn parse(text: &str, matches_loopback: bool) -> Self {
-        let mut list = Self { matches_loopback, ..Self::default() };
-        for entry in text.split(',').map(|e| e.trim().to_ascii_lowercase()).filter(|e| !e.is_empty()) {
+        let mut list = Self {
+            matches_loopback,
+            ..Self::default()
+        };
+        for entry in text
+            .split(',')
+            .map(|e| e.trim().to_ascii_lowercase())
+            .filter(|e| !e.is_empty())
+        {
             if entry == "*" {
-                return Self { matches_all: true, ..list };
+                return Self {
+                    matches_all: true,
+                    ..list
+                };
             }
             if let Some(network) = parse_cidr_network(&entry) {
                 list.networks.push(network);
@@ -47,10 +57,21 @@ impl NoProxyList {
             if let Ok(ip) = host.parse::<IpAddr>() {
                 list.addresses.push((ip.to_canonical(), port));
             } else if !host.is_empty() {
-                let host = host.strip_prefix('*').filter(|rest| rest.starts_with('.')).unwrap_or(host);
+                let host = host
+                    .strip_prefix('*')
+                    .filter(|rest| rest.starts_with('.'))
+                    .unwrap_or(host);
                 let matches_domain_itself = !host.starts_with('.');
-                let suffix = if matches_domain_itself { format!(".{host}") } else { host.to_owned() };
-                list.names.push(DomainEntry { suffix, matches_domain_itself, port });
+                let suffix = if matches_domain_itself {
+                    format!(".{host}")
+                } else {
+                    host.to_owned()
+                };
+                list.names.push(DomainEntry {
+                    suffix,
+                    matches_domain_itself,
+                    port,
+                });
             }
         }
         list
@@ -58,7 +79,8 @@ impl NoProxyList {
 
     /// Returns whether `host` (in lower case, without brackets) at `port` bypasses the proxy.
     pub(crate) fn bypasses_proxy(&self, host: &str, port: u16) -> bool {
-        let port_matches = |wanted: &Option<String>| wanted.as_ref().is_none_or(|p| *p == port.to_string());
+        let port_matches =
+            |wanted: &Option<String>| wanted.as_ref().is_none_or(|p| *p == port.to_string());
         if self.matches_all {
             return true;
         }
@@ -66,8 +88,14 @@ impl NoProxyList {
         if let Ok(ip) = host.parse::<IpAddr>() {
             let ip = ip.to_canonical();
             return (self.matches_loopback && ip.is_loopback())
-                || self.networks.iter().any(|(network, bits)| is_in_same_ip_network(ip, *network, *bits))
-                || self.addresses.iter().any(|(wanted, port)| *wanted == ip && port_matches(port));
+                || self
+                    .networks
+                    .iter()
+                    .any(|(network, bits)| is_in_same_ip_network(ip, *network, *bits))
+                || self
+                    .addresses
+                    .iter()
+                    .any(|(wanted, port)| *wanted == ip && port_matches(port));
         }
 
         (self.matches_loopback && host == "localhost")
@@ -140,10 +168,17 @@ mod tests {
             ("x", "127.0.0.1", false),
             ("127.0.0.1:9090", "127.0.0.1", true),
         ] {
-            assert_eq!(NoProxyList::parse(list, false).bypasses_proxy(host, 9090), want, "{list} {host}");
+            assert_eq!(
+                NoProxyList::parse(list, false).bypasses_proxy(host, 9090),
+                want,
+                "{list} {host}"
+            );
         }
         for host in ["localhost", "127.0.0.1", "127.9.9.9", "::1"] {
-            assert!(NoProxyList::parse("x", true).bypasses_proxy(host, 80), "{host}");
+            assert!(
+                NoProxyList::parse("x", true).bypasses_proxy(host, 80),
+                "{host}"
+            );
         }
         assert!(!NoProxyList::parse("x", true).bypasses_proxy("10.0.0.1", 80));
     }

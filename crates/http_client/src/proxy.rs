@@ -55,7 +55,8 @@ pub(crate) fn build_https_connector(
     tls: ClientConfig,
     firewall: &Firewall,
 ) -> Result<HttpsConnector, ClientError> {
-    let mut http = HttpConnector::new_with_resolver(Resolver::new(config.any_address, firewall.clone()));
+    let mut http =
+        HttpConnector::new_with_resolver(Resolver::new(config.any_address, firewall.clone()));
     http.enforce_http(false);
     http.set_nodelay(true);
     http.set_connect_timeout(Some(CONNECT_TIMEOUT));
@@ -63,13 +64,13 @@ pub(crate) fn build_https_connector(
     http.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
     http.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
 
-    let server_name = match config.tls.server_name.as_str() {
-        "" => None,
-        name => Some(
-            ServerName::try_from(name.to_owned())
-                .map_err(|_| ClientError::Tls(format!("server_name {name:?} is not a valid name")))?,
-        ),
-    };
+    let server_name =
+        match config.tls.server_name.as_str() {
+            "" => None,
+            name => Some(ServerName::try_from(name.to_owned()).map_err(|_| {
+                ClientError::Tls(format!("server_name {name:?} is not a valid name"))
+            })?),
+        };
 
     let connector = Connector {
         http,
@@ -79,7 +80,9 @@ pub(crate) fn build_https_connector(
         server_name: server_name.clone(),
     };
 
-    let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
+    let builder = HttpsConnectorBuilder::new()
+        .with_tls_config(tls)
+        .https_or_http();
     let builder = match server_name {
         None => builder,
         Some(name) => builder.with_server_name_resolver(FixedServerNameResolver::new(name)),
@@ -132,7 +135,11 @@ impl ProxyServer {
         };
 
         let parse = |rest: &str| {
-            let scheme = if kind == ProxyKind::Https { "https" } else { "http" };
+            let scheme = if kind == ProxyKind::Https {
+                "https"
+            } else {
+                "http"
+            };
             Url::parse(&format!("{scheme}://{rest}")).map_err(ClientError::Proxy)
         };
         let mut url = parse(rest)?;
@@ -148,22 +155,30 @@ impl ProxyServer {
                 &format!("Basic {}", STANDARD.encode(user)),
             )?),
         };
-        Ok(Self { kind, url, authorization })
+        Ok(Self {
+            kind,
+            url,
+            authorization,
+        })
     }
 }
 
 impl Proxy {
     pub(crate) fn new(config: &ProxyConfig) -> Result<Self, ClientError> {
         let server = |url: &Option<crate::secret::Secret>| {
-            url.as_ref().map(|url| ProxyServer::new(url.expose())).transpose()
+            url.as_ref()
+                .map(|url| ProxyServer::new(url.expose()))
+                .transpose()
         };
         let mut connect_headers = HeaderMap::new();
         for (name, values) in &config.connect_headers {
-            let header =
-                HeaderName::try_from(name.as_str()).map_err(|_| ClientError::Header(name.clone()))?;
+            let header = HeaderName::try_from(name.as_str())
+                .map_err(|_| ClientError::Header(name.clone()))?;
             for value in values {
-                connect_headers
-                    .append(header.clone(), crate::common::sensitive_header_value(name, value.expose())?);
+                connect_headers.append(
+                    header.clone(),
+                    crate::common::sensitive_header_value(name, value.expose())?,
+                );
             }
         }
 
@@ -192,8 +207,14 @@ impl Proxy {
 
     /// Returns the proxy for `url`, or `None` if it is reached directly.
     fn proxy_server_for_url(&self, url: &Url) -> Option<&ProxyServer> {
-        let server = if url.is_https() { &self.https } else { &self.http };
-        server.as_ref().filter(|_| !self.exempt.bypasses_proxy(&url.host(), url.port()))
+        let server = if url.is_https() {
+            &self.https
+        } else {
+            &self.http
+        };
+        server
+            .as_ref()
+            .filter(|_| !self.exempt.bypasses_proxy(&url.host(), url.port()))
     }
 }
 
@@ -220,32 +241,57 @@ impl Service<Uri> for Connector {
     fn call(&mut self, target: Uri) -> Self::Future {
         // Use the instance that `poll_ready` was called on, and leave a clone in its place.
         let fresh = self.clone();
-        let Self { mut http, firewall, proxy, tls, server_name } = std::mem::replace(self, fresh);
+        let Self {
+            mut http,
+            firewall,
+            proxy,
+            tls,
+            server_name,
+        } = std::mem::replace(self, fresh);
         Box::pin(async move {
             let url = Url::parse(&target.to_string())?;
-            let route = proxy.as_ref().and_then(|proxy| Some((proxy, proxy.proxy_server_for_url(&url)?)));
+            let route = proxy
+                .as_ref()
+                .and_then(|proxy| Some((proxy, proxy.proxy_server_for_url(&url)?)));
 
             // hyper does not pass IP literals to the resolver, so check them against the firewall
             // here.
             let dialed = route.map_or_else(|| target.clone(), |(_, server)| server.url.uri());
-            if let Ok(address) = dialed.host().unwrap_or_default().trim_matches(['[', ']']).parse() {
+            if let Ok(address) = dialed
+                .host()
+                .unwrap_or_default()
+                .trim_matches(['[', ']'])
+                .parse()
+            {
                 firewall.check_address_is_allowed(address)?;
             }
             let Some((proxy, server)) = route else {
-                return Ok(Stream::new(Box::new(http.call(target).await?.into_inner()), false));
+                return Ok(Stream::new(
+                    Box::new(http.call(target).await?.into_inner()),
+                    false,
+                ));
             };
 
             let failed = |e: &dyn std::error::Error| {
                 format!("proxyconnect tcp: {}", crate::common::format_error_chain(e))
             };
-            let io = http.call(server.url.uri()).await.map_err(|e| failed(&e))?.into_inner();
+            let io = http
+                .call(server.url.uri())
+                .await
+                .map_err(|e| failed(&e))?
+                .into_inner();
             let mut io: Box<dyn Socket> = match server.kind {
                 ProxyKind::Https => {
                     let name = match server_name {
                         Some(name) => name,
                         None => ServerName::try_from(server.url.host())?,
                     };
-                    Box::new(TlsConnector::from(tls).connect(name, io).await.map_err(|e| failed(&e))?)
+                    Box::new(
+                        TlsConnector::from(tls)
+                            .connect(name, io)
+                            .await
+                            .map_err(|e| failed(&e))?,
+                    )
                 }
                 ProxyKind::Http | ProxyKind::Socks => Box::new(io),
             };
@@ -271,10 +317,17 @@ async fn open_http_connect_tunnel(
     headers: &HeaderMap,
 ) -> Result<(), BoxError> {
     let host = url.host();
-    let bracketed = if host.contains(':') { format!("[{host}]") } else { host };
+    let bracketed = if host.contains(':') {
+        format!("[{host}]")
+    } else {
+        host
+    };
     let target = format!("{bracketed}:{}", url.port());
     let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n").into_bytes();
-    let authorization = server.authorization.iter().map(|value| (&PROXY_AUTHORIZATION, value));
+    let authorization = server
+        .authorization
+        .iter()
+        .map(|value| (&PROXY_AUTHORIZATION, value));
     for (name, value) in authorization.chain(headers) {
         request.extend_from_slice(name.as_str().as_bytes());
         request.extend_from_slice(b": ");
@@ -298,10 +351,11 @@ async fn open_http_connect_tunnel(
     let status = head.lines().next().unwrap_or("").to_owned();
     match status.split(' ').nth(1) {
         Some(code) if code.starts_with('2') => Ok(()),
-        _ => {
-            Err(format!("proxy rejected the connection: {}", status.chars().take(200).collect::<String>())
-                .into())
-        }
+        _ => Err(format!(
+            "proxy rejected the connection: {}",
+            status.chars().take(200).collect::<String>()
+        )
+        .into()),
     }
 }
 
@@ -333,13 +387,19 @@ pub(crate) struct Stream {
 
 impl Stream {
     fn new(io: Box<dyn Socket>, proxied: bool) -> Self {
-        Self { io: TokioIo::new(io), proxied, reused: ConnectionReused::default() }
+        Self {
+            io: TokioIo::new(io),
+            proxied,
+            reused: ConnectionReused::default(),
+        }
     }
 }
 
 impl Connection for Stream {
     fn connected(&self) -> Connected {
-        Connected::new().proxy(self.proxied).extra(self.reused.clone())
+        Connected::new()
+            .proxy(self.proxied)
+            .extra(self.reused.clone())
     }
 }
 

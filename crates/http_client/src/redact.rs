@@ -20,10 +20,25 @@ const MIN_SECRET_WORD_LEN: usize = 6;
 /// Returns whether the name of a query parameter suggests a secret.
 pub fn is_secret_parameter(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    let is_word = |word| ["key", "sig", "pw", "pwd", "pass", "jwt", "auth", "code", "apikey"].contains(&word);
-    let parts = ["token", "secret", "passw", "credential", "signature", "authoriz", "bearer", "session"];
+    let is_word = |word| {
+        [
+            "key", "sig", "pw", "pwd", "pass", "jwt", "auth", "code", "apikey",
+        ]
+        .contains(&word)
+    };
+    let parts = [
+        "token",
+        "secret",
+        "passw",
+        "credential",
+        "signature",
+        "authoriz",
+        "bearer",
+        "session",
+    ];
     let suffixes = ["apikey", "accesskey", "authkey", "licensekey", "privatekey"];
-    name.split(|c: char| !c.is_ascii_alphanumeric()).any(is_word)
+    name.split(|c: char| !c.is_ascii_alphanumeric())
+        .any(is_word)
         || parts.iter().any(|part| name.contains(part))
         || suffixes.iter().any(|end| name.ends_with(end))
 }
@@ -31,13 +46,25 @@ pub fn is_secret_parameter(name: &str) -> bool {
 /// Splits a URL into the scheme, the user information and the rest. The scheme may be missing, as
 /// in a proxy URL.
 fn split_user_info(url: &str) -> (&str, Option<&str>, &str) {
-    let start = url.find("://").filter(|at| !url[..*at].contains(['/', '?', '@'])).map_or(0, |at| at + 3);
+    let start = url
+        .find("://")
+        .filter(|at| !url[..*at].contains(['/', '?', '@']))
+        .map_or(0, |at| at + 3);
     let (scheme, rest) = url.split_at(start);
     let authority = &rest[..rest.find(['/', '?', '#']).unwrap_or(rest.len())];
     // An invalid port is taken as the beginning of a password that contains an unescaped slash.
-    let port = authority.rsplit_once(':').filter(|_| !authority.contains(['@', '['])).map(|(_, port)| port);
+    let port = authority
+        .rsplit_once(':')
+        .filter(|_| !authority.contains(['@', '[']))
+        .map(|(_, port)| port);
     let has_slash_in_password = port.is_some_and(|port| port.parse::<u16>().is_err());
-    match if has_slash_in_password { rest } else { authority }.rfind('@') {
+    match if has_slash_in_password {
+        rest
+    } else {
+        authority
+    }
+    .rfind('@')
+    {
         Some(at) => (scheme, Some(&rest[..at]), &rest[at + 1..]),
         None => (scheme, None, rest),
     }
@@ -46,7 +73,9 @@ fn split_user_info(url: &str) -> (&str, Option<&str>, &str) {
 fn redact_single_url(url: &str, is_secret: fn(&str) -> bool) -> String {
     let (scheme, user, rest) = split_user_info(url);
     let user = user.map_or(String::new(), |user| match user.split_once(':') {
-        Some((name, password)) if !["", "x-oauth-basic"].contains(&password) => format!("{name}:{MASK}@"),
+        Some((name, password)) if !["", "x-oauth-basic"].contains(&password) => {
+            format!("{name}:{MASK}@")
+        }
         // A user name without a password is treated as an access token, and is redacted.
         _ => format!("{MASK}@"),
     });
@@ -63,11 +92,18 @@ fn redact_single_url(url: &str, is_secret: fn(&str) -> bool) -> String {
         Some((name, value)) if value.contains("%3F") || value.contains("%40") => {
             let plain = percent_decode(value);
             let redacted = redact_urls(&plain);
-            if redacted == plain { pair.to_owned() } else { format!("{name}={}", query_escape(&redacted)) }
+            if redacted == plain {
+                pair.to_owned()
+            } else {
+                format!("{name}={}", query_escape(&redacted))
+            }
         }
         _ => mask_url_passwords(pair).into_owned(),
     };
-    format!("{scheme}{user}{path}?{}", query.split('&').map(pair).collect::<Vec<_>>().join("&"))
+    format!(
+        "{scheme}{user}{path}?{}",
+        query.split('&').map(pair).collect::<Vec<_>>().join("&")
+    )
 }
 
 /// Redacts the password and all query values from the URL of a service.
@@ -104,7 +140,8 @@ pub fn redact_relabel_replacement<'r>(target_label: &str, replacement: &'r str) 
 
 /// Returns whether a label becomes a query parameter whose name suggests a secret.
 pub fn is_secret_url_parameter_label(name: &str) -> bool {
-    name.strip_prefix("__param_").is_some_and(is_secret_parameter)
+    name.strip_prefix("__param_")
+        .is_some_and(is_secret_parameter)
 }
 
 /// Redacts the secrets of a client from server responses, because error pages repeat the URL and
@@ -119,26 +156,54 @@ impl Redactor {
     /// Creates a redactor for the secrets in `urls` and in the settings `http`.
     pub fn new<'u>(urls: impl IntoIterator<Item = &'u str>, http: &'u HttpConfig) -> Self {
         let mut redactor = Self::default();
-        let proxies = http.proxy.iter().flat_map(|proxy| [&proxy.http, &proxy.https]).flatten();
-        let token_url = if let Auth::OAuth2(oauth2) = &http.auth { Some(&oauth2.token_url) } else { None };
-        for url in urls.into_iter().chain(proxies.chain(token_url).map(crate::secret::Secret::expose)) {
+        let proxies = http
+            .proxy
+            .iter()
+            .flat_map(|proxy| [&proxy.http, &proxy.https])
+            .flatten();
+        let token_url = if let Auth::OAuth2(oauth2) = &http.auth {
+            Some(&oauth2.token_url)
+        } else {
+            None
+        };
+        for url in urls
+            .into_iter()
+            .chain(proxies.chain(token_url).map(crate::secret::Secret::expose))
+        {
             let (_, user, rest) = split_user_info(url);
             if let Some(user) = user {
-                let password = user.split_once(':').map(|(_, password)| password).filter(|it| !it.is_empty());
+                let password = user
+                    .split_once(':')
+                    .map(|(_, password)| password)
+                    .filter(|it| !it.is_empty());
                 redactor.add_secret(password.unwrap_or(user.trim_end_matches(':')));
                 redactor.add_secret(&STANDARD.encode(percent_decode(user)));
             }
-            for pair in rest.split_once('?').into_iter().flat_map(|(_, query)| query.split('&')) {
+            for pair in rest
+                .split_once('?')
+                .into_iter()
+                .flat_map(|(_, query)| query.split('&'))
+            {
                 redactor.add_secret(pair.split_once('=').map_or(pair, |(_, value)| value));
             }
         }
 
         match &http.auth {
-            Auth::Basic { username: Source::Inline(user), password: Source::Inline(password) } => {
+            Auth::Basic {
+                username: Source::Inline(user),
+                password: Source::Inline(password),
+            } => {
                 redactor.add_secret(password.expose());
-                redactor.add_secret(&STANDARD.encode(format!("{}:{}", user.expose(), password.expose())));
+                redactor.add_secret(&STANDARD.encode(format!(
+                    "{}:{}",
+                    user.expose(),
+                    password.expose()
+                )));
             }
-            Auth::Header { credentials: Source::Inline(token), .. } => redactor.add_secret(token.expose()),
+            Auth::Header {
+                credentials: Source::Inline(token),
+                ..
+            } => redactor.add_secret(token.expose()),
             _ => {}
         }
         redactor
@@ -153,7 +218,9 @@ impl Redactor {
             .split(|c: char| !c.is_ascii_alphanumeric())
             .filter(|word| word.len() >= MIN_SECRET_WORD_LEN);
         let whole = [secret.to_owned(), query_escape(&plain), plain.clone()];
-        let whole = whole.into_iter().filter(|spelling| spelling.len() >= MIN_SECRET_LEN);
+        let whole = whole
+            .into_iter()
+            .filter(|spelling| spelling.len() >= MIN_SECRET_LEN);
         self.secrets.extend(whole.chain(words.map(str::to_owned)));
         self.secrets.sort_by(|a, b| (b.len(), b).cmp(&(a.len(), a)));
         self.secrets.dedup();
@@ -168,10 +235,12 @@ impl Redactor {
         }
 
         let starts_secret = |at: &usize| {
-            text.get(*at..).is_some_and(|end| self.secrets.iter().any(|secret| secret.starts_with(end)))
+            text.get(*at..)
+                .is_some_and(|end| self.secrets.iter().any(|secret| secret.starts_with(end)))
         };
         let longest = self.secrets.first().map_or(0, String::len);
-        if let Some(at) = (text.len().saturating_sub(longest)..text.len().saturating_sub(MIN_SECRET_LEN - 1))
+        if let Some(at) = (text.len().saturating_sub(longest)
+            ..text.len().saturating_sub(MIN_SECRET_LEN - 1))
             .find(starts_secret)
         {
             text.replace_range(at.., MASK);
@@ -189,7 +258,10 @@ mod tests {
     #[test]
     fn service_urls_have_passwords_tokens_and_query_values_redacted() {
         for (url, shown) in [
-            ("http://u:p@h/w?db=a&p=b&c&d=", "http://u:xxxxx@h/w?db=xxxxx&p=xxxxx&xxxxx&d="),
+            (
+                "http://u:p@h/w?db=a&p=b&c&d=",
+                "http://u:xxxxx@h/w?db=xxxxx&p=xxxxx&xxxxx&d=",
+            ),
             ("https://token@h:1/a@b", "https://xxxxx@h:1/a@b"),
             ("https://token:@h", "https://xxxxx@h"),
             ("http://u:p/a?s#s@h/w", "http://u:xxxxx@h/w"),
@@ -204,8 +276,14 @@ mod tests {
     #[test]
     fn target_urls_keep_non_secret_parameters() {
         for (text, shown) in [
-            ("http://h/probe?module=a&api_key=b", "http://h/probe?module=a&api_key=xxxxx"),
-            ("Get \"http://u:p@h/?accessToken=a\": no", "Get \"http://u:xxxxx@h/?accessToken=xxxxx\": no"),
+            (
+                "http://h/probe?module=a&api_key=b",
+                "http://h/probe?module=a&api_key=xxxxx",
+            ),
+            (
+                "Get \"http://u:p@h/?accessToken=a\": no",
+                "Get \"http://u:xxxxx@h/?accessToken=xxxxx\": no",
+            ),
             (
                 "http://h/?target=https%3A%2F%2Fu%3Ap%40site%2F%3Ftoken%3Da",
                 "http://h/?target=https%3A%2F%2Fu%3Axxxxx%40site%2F%3Ftoken%3Dxxxxx",
@@ -219,10 +297,15 @@ mod tests {
 
     #[test]
     fn every_encoding_of_a_secret_is_redacted_from_an_error_page() {
-        let redactor =
-            Redactor::new(["http://u:hunter%262@h/w?t=abcdef%2Fghijkl&v=1"], &HttpConfig::default());
+        let redactor = Redactor::new(
+            ["http://u:hunter%262@h/w?t=abcdef%2Fghijkl&v=1"],
+            &HttpConfig::default(),
+        );
         for (page, shown) in [
-            ("Cannot POST /w?t=abcdef%2Fghijkl&v=1", "Cannot POST /w?t=xxxxx&v=1"),
+            (
+                "Cannot POST /w?t=abcdef%2Fghijkl&v=1",
+                "Cannot POST /w?t=xxxxx&v=1",
+            ),
             ("bad abcdef/ghijkl, hunter&2", "bad xxxxx, xxxxx"),
             ("abcdef&#x2F;ghijkl", "xxxxx&#x2F;xxxxx"),
             ("Basic dTpodW50ZXImMg==", "Basic xxxxx"),

@@ -18,8 +18,8 @@ use crate::secret::Secret;
 use crate::session::{ConnectionSlot, SentCredentials, Session, SessionError, SessionRequest};
 use crate::url::Url;
 
-/// How long [`RequestClient::send_request_ignoring_body_errors`] waits for the response body after receiving the
-/// status.
+/// How long [`RequestClient::send_request_ignoring_body_errors`] waits for the response body after
+/// receiving the status.
 const BODY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Sends requests with one configuration, reusing connections. Share it in an `Arc`.
@@ -72,9 +72,12 @@ impl StreamedResponse {
     /// stalls.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
         match tokio::time::timeout(self.timeout, self.body.frame()).await {
-            Ok(Some(frame)) => {
-                Ok(Some(frame.map_err(|error| format_error_chain(&error))?.into_data().unwrap_or_default()))
-            }
+            Ok(Some(frame)) => Ok(Some(
+                frame
+                    .map_err(|error| format_error_chain(&error))?
+                    .into_data()
+                    .unwrap_or_default(),
+            )),
             Ok(None) => Ok(None),
             Err(_) => Err(format!("the response stalled for {:?}", self.timeout)),
         }
@@ -117,9 +120,14 @@ impl RequestClient {
         user_agent: &str,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let context =
-            ConnectionContext { user_agent: crate::common::user_agent(user_agent), clock, firewall };
-        Self { session: Session::new(config, &context) }
+        let context = ConnectionContext {
+            user_agent: crate::common::user_agent(user_agent),
+            clock,
+            firewall,
+        };
+        Self {
+            session: Session::new(config, &context),
+        }
     }
 
     /// Fails if the client's settings, or the files that they name, are currently unusable.
@@ -135,8 +143,13 @@ impl RequestClient {
 
     /// Sends a request and reads the response. Redirects are followed as by Go's client: 307 and
     /// 308 send the body again, and the others become a GET.
-    pub async fn send_request(&self, call: OutboundRequest<'_>) -> Result<OutboundResponse, CallError> {
-        self.send_request_and_read_response(call, false).await.map(|(response, _)| response)
+    pub async fn send_request(
+        &self,
+        call: OutboundRequest<'_>,
+    ) -> Result<OutboundResponse, CallError> {
+        self.send_request_and_read_response(call, false)
+            .await
+            .map(|(response, _)| response)
     }
 
     /// Like [`RequestClient::send_request`], but for a request that must not be repeated once the
@@ -148,8 +161,15 @@ impl RequestClient {
         request: OutboundRequest<'_>,
     ) -> Result<(OutboundResponse, Vec<Secret>), CallError> {
         let (response, credentials) = self.send_request_and_read_response(request, true).await?;
-        let values = credentials.iter().flat_map(|credentials| credentials.0.values());
-        Ok((response, values.map(|value| Secret::new(String::from_utf8_lossy(value.as_bytes()))).collect()))
+        let values = credentials
+            .iter()
+            .flat_map(|credentials| credentials.0.values());
+        Ok((
+            response,
+            values
+                .map(|value| Secret::new(String::from_utf8_lossy(value.as_bytes())))
+                .collect(),
+        ))
     }
 
     /// Like [`RequestClient::send_request`], but streams a response body of any length. The timeout
@@ -158,14 +178,32 @@ impl RequestClient {
         &self,
         request: OutboundRequest<'_>,
     ) -> Result<StreamedResponse, String> {
-        let OutboundRequest { method, url, headers, body, timeout, .. } = request;
+        let OutboundRequest {
+            method,
+            url,
+            headers,
+            body,
+            timeout,
+            ..
+        } = request;
         let url = Url::parse(url.expose())?;
-        let session_request = SessionRequest { method, url: &url, headers: &headers, body, connection: None };
+        let session_request = SessionRequest {
+            method,
+            url: &url,
+            headers: &headers,
+            body,
+            connection: None,
+        };
         let response = tokio::time::timeout(timeout, self.session.send(session_request)).await;
         match response.map_err(|_| format!("no response within {timeout:?}"))? {
             Ok(response) => {
                 let (head, body) = response.into_parts();
-                Ok(StreamedResponse { status: head.status.as_u16(), headers: head.headers, body, timeout })
+                Ok(StreamedResponse {
+                    status: head.status.as_u16(),
+                    headers: head.headers,
+                    body,
+                    timeout,
+                })
             }
             Err(SessionError::Client(error)) => Err(error.to_string()),
             Err(SessionError::Failed { reason, .. }) => Err(reason),
@@ -177,7 +215,14 @@ impl RequestClient {
         request: OutboundRequest<'_>,
         ignore_body_errors: bool,
     ) -> Result<(OutboundResponse, Option<SentCredentials>), CallError> {
-        let OutboundRequest { method, url, headers, body, response_limit, timeout } = request;
+        let OutboundRequest {
+            method,
+            url,
+            headers,
+            body,
+            response_limit,
+            timeout,
+        } = request;
         let url = Url::parse(url.expose()).map_err(|reason| CallError {
             server: String::new(),
             reason,
@@ -192,7 +237,11 @@ impl RequestClient {
                 .as_ref()
                 .is_some_and(|connection| connection.connection_metadata().is_some())
         };
-        let error = |url: &Url, reason: String| CallError { server: url.origin(), reason, sent: is_sent() };
+        let error = |url: &Url, reason: String| CallError {
+            server: url.origin(),
+            reason,
+            sent: is_sent(),
+        };
         let timed_out = || {
             // An HTTP/2 connection stays in the pool after a request times out. Poison it, so that
             // a retry does not use a connection that may be dead.
@@ -205,18 +254,27 @@ impl RequestClient {
         };
 
         let deadline = Instant::now() + timeout.min(Duration::from_secs(u32::MAX.into()));
-        let session_request =
-            SessionRequest { method, url: &url, headers: &headers, body, connection: Some(&connection_slot) };
-        let response =
-            timeout_at(deadline, self.session.send(session_request)).await.map_err(|_| timed_out())?;
+        let session_request = SessionRequest {
+            method,
+            url: &url,
+            headers: &headers,
+            body,
+            connection: Some(&connection_slot),
+        };
+        let response = timeout_at(deadline, self.session.send(session_request))
+            .await
+            .map_err(|_| timed_out())?;
         let response = response.map_err(|failed| match failed {
             SessionError::Client(failed) => error(&url, failed.to_string()),
             SessionError::Failed { url, reason } => error(&url, reason),
         })?;
 
         let (mut head, mut incoming) = response.into_parts();
-        let deadline =
-            if ignore_body_errors { deadline.min(Instant::now() + BODY_TIMEOUT) } else { deadline };
+        let deadline = if ignore_body_errors {
+            deadline.min(Instant::now() + BODY_TIMEOUT)
+        } else {
+            deadline
+        };
         let mut body = Vec::new();
         while body.len() < response_limit {
             match timeout_at(deadline, incoming.frame()).await {
@@ -234,7 +292,11 @@ impl RequestClient {
         }
 
         Ok((
-            OutboundResponse { status: head.status.as_u16(), headers: head.headers, body },
+            OutboundResponse {
+                status: head.status.as_u16(),
+                headers: head.headers,
+                body,
+            },
             head.extensions.remove(),
         ))
     }

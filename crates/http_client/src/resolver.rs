@@ -24,7 +24,11 @@ pub(crate) struct Resolver {
 impl Resolver {
     /// Creates a resolver. With `pick_random` it returns a single random address.
     pub(crate) fn new(pick_random: bool, firewall: Firewall) -> Self {
-        Self { system: GaiResolver::new(), pick_random, firewall }
+        Self {
+            system: GaiResolver::new(),
+            pick_random,
+            firewall,
+        }
     }
 }
 
@@ -44,7 +48,10 @@ impl Service<Name> for Resolver {
         Box::pin(async move {
             let mut addresses = firewall.filter_allowed_addresses(lookup.await?)?;
             if pick_random && !addresses.is_empty() {
-                addresses = vec![pick_socket_address_by_modulo(&addresses, RandomState::new().hash_one(0))];
+                addresses = vec![pick_socket_address_by_modulo(
+                    &addresses,
+                    RandomState::new().hash_one(0),
+                )];
             }
             Ok(addresses.into_iter())
         })
@@ -64,12 +71,17 @@ mod tests {
 
     #[tokio::test]
     async fn random_dns_resolution_returns_one_address_and_can_pick_each() {
-        let addresses: Vec<SocketAddr> = (1..4).map(|n| SocketAddr::from(([127, 0, 0, n], 80))).collect();
-        let chosen: BTreeSet<SocketAddr> =
-            (0..9).map(|number| pick_socket_address_by_modulo(&addresses, number)).collect();
+        let addresses: Vec<SocketAddr> = (1..4)
+            .map(|n| SocketAddr::from(([127, 0, 0, n], 80)))
+            .collect();
+        let chosen: BTreeSet<SocketAddr> = (0..9)
+            .map(|number| pick_socket_address_by_modulo(&addresses, number))
+            .collect();
         assert_eq!(chosen.into_iter().collect::<Vec<_>>(), addresses);
-        let found =
-            Resolver::new(true, Firewall::default()).call("localhost".parse().unwrap()).await.unwrap();
+        let found = Resolver::new(true, Firewall::default())
+            .call("localhost".parse().unwrap())
+            .await
+            .unwrap();
         assert_eq!(found.len(), 1);
     }
 }

@@ -9,8 +9,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::header::{
-    AUTHORIZATION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_LENGTH, CONTENT_LOCATION, CONTENT_TYPE,
-    COOKIE, HeaderName, LOCATION, PROXY_AUTHORIZATION, USER_AGENT,
+    AUTHORIZATION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_LENGTH, CONTENT_LOCATION,
+    CONTENT_TYPE, COOKIE, HeaderName, LOCATION, PROXY_AUTHORIZATION, USER_AGENT,
 };
 use http::{HeaderMap, HeaderValue, Method, Request, Response};
 use http_body_util::Full;
@@ -87,7 +87,11 @@ impl From<ClientError> for SessionError {
 impl Session {
     /// Creates a session without connecting or reading files.
     pub(crate) fn new(config: &HttpConfig, context: &ConnectionContext) -> Self {
-        Self { config: config.clone(), context: context.clone(), state: Mutex::default() }
+        Self {
+            config: config.clone(),
+            context: context.clone(),
+            state: Mutex::default(),
+        }
     }
 
     /// Fails if the client's settings, or the files that they name, are currently unusable.
@@ -126,18 +130,29 @@ impl Session {
         session_request: SessionRequest<'_>,
     ) -> Result<Response<Incoming>, SessionError> {
         let state = self.get_or_init_pool_and_credentials().await?;
-        let mut credential_headers = self.headers_for_configured_host(&state, session_request.url).await?;
+        let mut credential_headers = self
+            .headers_for_configured_host(&state, session_request.url)
+            .await?;
         let grant = match &state.cloud {
             Some(cloud) => Some(cloud.current_credentials().await?),
             None => None,
         };
 
-        let SessionRequest { mut method, url: origin, headers, mut body, connection } = session_request;
+        let SessionRequest {
+            mut method,
+            url: origin,
+            headers,
+            mut body,
+            connection,
+        } = session_request;
         let mut headers = headers.to_vec();
         let mut url = origin.clone();
         let mut is_trusted = true;
         for _ in 0..MAX_REQUESTS {
-            let failed = |reason: String| SessionError::Failed { url: url.clone(), reason };
+            let failed = |reason: String| SessionError::Failed {
+                url: url.clone(),
+                reason,
+            };
             let mut request = Request::new(Full::new(body.clone()));
             (*request.method_mut(), *request.uri_mut()) = (method.clone(), url.uri());
 
@@ -162,15 +177,24 @@ impl Session {
             if let Some(slot) = connection {
                 *slot.lock() = Some(capture_connection(&mut request));
             }
-            let mut response = state.transport.send(&url, request).await.map_err(|error| match error {
-                SendError::Client(error) => SessionError::Client(error),
-                SendError::Failed(reason) => failed(reason),
-            })?;
+            let mut response =
+                state
+                    .transport
+                    .send(&url, request)
+                    .await
+                    .map_err(|error| match error {
+                        SendError::Client(error) => SessionError::Client(error),
+                        SendError::Failed(reason) => failed(reason),
+                    })?;
 
             let Some(location) = self.redirect_location(&response) else {
-                state.transport.add_proxy_headers(&url, &mut credential_headers);
+                state
+                    .transport
+                    .add_proxy_headers(&url, &mut credential_headers);
                 credential_headers.extend(secret_header);
-                response.extensions_mut().insert(SentCredentials(credential_headers));
+                response
+                    .extensions_mut()
+                    .insert(SentCredentials(credential_headers));
                 return Ok(response);
             };
 
@@ -184,11 +208,16 @@ impl Session {
             // if they return to that host.
             is_trusted &= next.may_share_credentials_of(origin);
             if !is_trusted {
-                headers.retain(|(name, _)| ![AUTHORIZATION, PROXY_AUTHORIZATION, COOKIE].contains(name));
+                headers.retain(|(name, _)| {
+                    ![AUTHORIZATION, PROXY_AUTHORIZATION, COOKIE].contains(name)
+                });
             }
             url = next;
         }
-        Err(SessionError::Failed { url, reason: format!("stopped after {MAX_REQUESTS} redirects") })
+        Err(SessionError::Failed {
+            url,
+            reason: format!("stopped after {MAX_REQUESTS} redirects"),
+        })
     }
 
     /// Returns the `Location` of `response` if it is a redirect that this session follows.
@@ -210,7 +239,9 @@ impl Session {
         let mut headers = HeaderMap::new();
         let authorization = match &self.config.auth {
             Auth::OAuth2(_) | Auth::Cloud(_) => None,
-            Auth::None => url.user_info().map(|user| format!("Basic {}", STANDARD.encode(user))),
+            Auth::None => url
+                .user_info()
+                .map(|user| format!("Basic {}", STANDARD.encode(user))),
             Auth::Basic { username, password } => {
                 let pair = format!(
                     "{}:{}",
@@ -230,16 +261,22 @@ impl Session {
             None => authorization,
         };
         if let Some(text) = authorization {
-            headers.insert(AUTHORIZATION, sensitive_header_value("Authorization", &text)?);
+            headers.insert(
+                AUTHORIZATION,
+                sensitive_header_value("Authorization", &text)?,
+            );
         }
 
         for (name, values) in &self.config.headers {
-            let header =
-                HeaderName::try_from(name.as_str()).map_err(|_| ClientError::Header(name.clone()))?;
+            let header = HeaderName::try_from(name.as_str())
+                .map_err(|_| ClientError::Header(name.clone()))?;
             for value in values {
                 headers.append(
                     header.clone(),
-                    sensitive_header_value(name, &load_inline_or_file_setting(value, "headers").await?)?,
+                    sensitive_header_value(
+                        name,
+                        &load_inline_or_file_setting(value, "headers").await?,
+                    )?,
                 );
             }
         }
@@ -260,14 +297,25 @@ impl SessionState {
             Auth::Cloud(auth) => Some(CloudSession::new(auth, context)),
             _ => None,
         };
-        Ok(Self { transport: Transport::new(config, context)?, tokens, cloud })
+        Ok(Self {
+            transport: Transport::new(config, context)?,
+            tokens,
+            cloud,
+        })
     }
 }
 
 /// Returns whether a header describes the request body. Such headers are removed when a redirect
 /// drops the body.
 fn is_body_header(name: &HeaderName) -> bool {
-    [CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_LENGTH, CONTENT_LOCATION, CONTENT_TYPE].contains(name)
+    [
+        CONTENT_ENCODING,
+        CONTENT_LANGUAGE,
+        CONTENT_LENGTH,
+        CONTENT_LOCATION,
+        CONTENT_TYPE,
+    ]
+    .contains(name)
 }
 
 /// Rejects a redirect to a link-local address, where cloud metadata services are, unless the origin
@@ -288,7 +336,11 @@ mod tests {
         let check = |from: &str, to: &str| {
             check_redirect_target(&Url::parse(from).unwrap(), &Url::parse(to).unwrap())
         };
-        assert!(check("http://a/", "http://169.254.0.1/").unwrap_err().contains("link-local"));
+        assert!(
+            check("http://a/", "http://169.254.0.1/")
+                .unwrap_err()
+                .contains("link-local")
+        );
         assert!(check("http://10.0.0.1/", "http://[fe80::1]/").is_err());
         assert!(check("http://169.254.0.2/", "http://169.254.0.1/").is_ok());
         assert!(check("http://a/", "http://10.0.0.1/").is_ok());

@@ -16,7 +16,11 @@ pub(crate) async fn connect_through_socks(
     url: &Url,
     user: Option<&str>,
 ) -> Result<(), BoxError> {
-    let greeting: &[u8] = if user.is_some() { &[VERSION, 2, 0, 2] } else { &[VERSION, 1, 0] };
+    let greeting: &[u8] = if user.is_some() {
+        &[VERSION, 2, 0, 2]
+    } else {
+        &[VERSION, 1, 0]
+    };
     io.write_all(greeting).await?;
     let mut chosen_method = [0; 2];
     io.read_exact(&mut chosen_method).await?;
@@ -51,9 +55,11 @@ pub(crate) async fn connect_through_socks(
     let mut reply = [0; 4];
     io.read_exact(&mut reply).await?;
     if reply[1] != 0 {
-        return Err(
-            format!("the SOCKS proxy could not connect: {}", socks_reply_code_message(reply[1])).into()
-        );
+        return Err(format!(
+            "the SOCKS proxy could not connect: {}",
+            socks_reply_code_message(reply[1])
+        )
+        .into());
     }
     let address_len = match reply[3] {
         1 => 4,
@@ -75,7 +81,11 @@ async fn authenticate_with_password(
     io.write_all(&request).await?;
     let mut reply = [0; 2];
     io.read_exact(&mut reply).await?;
-    if reply[1] == 0 { Ok(()) } else { Err("the SOCKS proxy rejected the user or the password".into()) }
+    if reply[1] == 0 {
+        Ok(())
+    } else {
+        Err("the SOCKS proxy rejected the user or the password".into())
+    }
 }
 
 fn push_length_prefixed_socks_string(request: &mut Vec<u8>, text: &str) -> Result<(), BoxError> {

@@ -1,4 +1,5 @@
-//! A small HTTP server for tests: responds through a closure, records requests and optionally uses TLS.
+//! A small HTTP server for tests: responds through a closure, records requests and optionally uses
+//! TLS.
 
 #![allow(missing_docs, clippy::unwrap_used, reason = "test code")]
 
@@ -58,7 +59,9 @@ impl Drop for Server {
 }
 
 impl Server {
-    pub async fn start(handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static) -> Self {
+    pub async fn start(
+        handler: impl Fn(&RecordedRequest) -> TestResponse + Send + Sync + 'static,
+    ) -> Self {
         Self::start_with_tls(None, handler).await
     }
 
@@ -91,17 +94,24 @@ impl Server {
                 let acceptor = acceptor.clone();
                 tokio::spawn(async move {
                     match acceptor {
-                        None => serve_and_record_http_requests(Box::new(stream), log, handler).await,
+                        None => {
+                            serve_and_record_http_requests(Box::new(stream), log, handler).await
+                        }
                         Some(acceptor) => {
                             if let Ok(stream) = acceptor.accept(stream).await {
-                                serve_and_record_http_requests(Box::new(stream), log, handler).await;
+                                serve_and_record_http_requests(Box::new(stream), log, handler)
+                                    .await;
                             }
                         }
                     }
                 });
             }
         });
-        Self { address, requests, task }
+        Self {
+            address,
+            requests,
+            task,
+        }
     }
 
     /// Returns and clears the requests received so far.
@@ -143,20 +153,33 @@ async fn serve_and_record_http_requests(
         let handler = Arc::clone(&handler);
         async move {
             let (parts, body) = request.into_parts();
-            let body = body.collect().await.map(|body| body.to_bytes().to_vec()).unwrap_or_default();
-            let recorded = RecordedRequest { uri: parts.uri.to_string(), headers: parts.headers, body };
+            let body = body
+                .collect()
+                .await
+                .map(|body| body.to_bytes().to_vec())
+                .unwrap_or_default();
+            let recorded = RecordedRequest {
+                uri: parts.uri.to_string(),
+                headers: parts.headers,
+                body,
+            };
             log.lock().push(recorded.clone());
             Ok::<_, Infallible>(handler(&recorded))
         }
     });
     // A client that disconnects early does not fail the test.
-    let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(io), service).await;
+    let _ = hyper::server::conn::http1::Builder::new()
+        .serve_connection(TokioIo::new(io), service)
+        .await;
 }
 
 /// Returns a response with the given content type and body.
 pub fn http_200_response(content_type: &str, body: impl Into<Bytes>) -> TestResponse {
     let body = Full::new(body.into()).boxed();
-    Response::builder().header("content-type", content_type).body(body).unwrap()
+    Response::builder()
+        .header("content-type", content_type)
+        .body(body)
+        .unwrap()
 }
 
 /// Returns a response with the content type of Prometheus's text format.
@@ -168,7 +191,9 @@ pub fn prometheus_text_format_response(body: impl Into<Bytes>) -> TestResponse {
 pub fn redirect_response(location: &str) -> TestResponse {
     let mut response = prometheus_text_format_response("");
     *response.status_mut() = http::StatusCode::FOUND;
-    response.headers_mut().insert("location", location.parse().unwrap());
+    response
+        .headers_mut()
+        .insert("location", location.parse().unwrap());
     response
 }
 
@@ -176,8 +201,8 @@ pub fn redirect_response(location: &str) -> TestResponse {
 pub fn response_with_endless_body(piece: &[u8]) -> TestResponse {
     let piece = Bytes::from(piece.repeat(1_000));
     let frames = futures::stream::repeat_with(move || Ok(http_body::Frame::data(piece.clone())));
-    let mut response =
-        prometheus_text_format_response("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)));
+    let mut response = prometheus_text_format_response("")
+        .map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)));
     response.headers_mut().remove("content-length");
     response
 }
@@ -185,7 +210,8 @@ pub fn response_with_endless_body(piece: &[u8]) -> TestResponse {
 /// Returns a response whose body never arrives.
 pub fn response_whose_body_never_arrives() -> TestResponse {
     let frames = futures::stream::pending::<Result<http_body::Frame<Bytes>, Infallible>>();
-    prometheus_text_format_response("").map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)))
+    prometheus_text_format_response("")
+        .map(|_| BoxBody::new(http_body_util::StreamBody::new(frames)))
 }
 
 /// Returns a response with `body` compressed by gzip.
@@ -194,7 +220,9 @@ pub fn response_with_gzipped_body(body: &[u8]) -> TestResponse {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     encoder.write_all(body).unwrap();
     let mut response = prometheus_text_format_response(encoder.finish().unwrap());
-    response.headers_mut().insert("content-encoding", "gzip".parse().unwrap());
+    response
+        .headers_mut()
+        .insert("content-encoding", "gzip".parse().unwrap());
     response
 }
 

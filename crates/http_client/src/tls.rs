@@ -36,13 +36,20 @@ impl TlsFiles {
             Some(Source::Inline(key)) => Some(key.clone()),
             Some(Source::File(path)) => Some(Secret::new(read_pem_file(path, "client key")?)),
         };
-        Ok(Self { ca: pem(&config.ca, "CA cert")?, cert: pem(&config.cert, "client cert")?, key })
+        Ok(Self {
+            ca: pem(&config.ca, "CA cert")?,
+            cert: pem(&config.cert, "client cert")?,
+            key,
+        })
     }
 }
 
 fn read_pem_file(path: &PathBuf, what: &'static str) -> Result<String, ClientError> {
-    let bytes =
-        std::fs::read(path).map_err(|source| ClientError::File { what, path: path.clone(), source })?;
+    let bytes = std::fs::read(path).map_err(|source| ClientError::File {
+        what,
+        path: path.clone(),
+        source,
+    })?;
     // Only the PEM blocks matter; the comments around them may be in any encoding.
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
@@ -68,7 +75,13 @@ impl<T: Clone> Reloading<T> {
     /// Creates a reloadable value from `built`, which was built from the TLS files `files` at the
     /// time `now`.
     pub(crate) fn new(files: TlsFiles, built: T, now: Duration) -> Self {
-        Self { state: Mutex::new(State { files, built, last_checked: now }) }
+        Self {
+            state: Mutex::new(State {
+                files,
+                built,
+                last_checked: now,
+            }),
+        }
     }
 
     /// Returns the value built from the TLS files, rebuilding it if they have changed. Fails if the
@@ -89,15 +102,17 @@ impl<T: Clone> Reloading<T> {
 
         let owned = config.clone();
         let read = tokio::task::spawn_blocking(move || TlsFiles::read(&owned)).await;
-        let result = read.map_err(|e| ClientError::Tls(e.to_string())).and_then(|files| {
-            let files = files?;
-            let mut state = self.state.lock();
-            if files != state.files {
-                state.built = build(&files)?;
-                state.files = files;
-            }
-            Ok(state.built.clone())
-        });
+        let result = read
+            .map_err(|e| ClientError::Tls(e.to_string()))
+            .and_then(|files| {
+                let files = files?;
+                let mut state = self.state.lock();
+                if files != state.files {
+                    state.built = build(&files)?;
+                    state.files = files;
+                }
+                Ok(state.built.clone())
+            });
 
         if result.is_err() {
             // After a failure, reread the TLS files on the next use, so that the recheck interval
@@ -109,13 +124,19 @@ impl<T: Clone> Reloading<T> {
 }
 
 /// Builds the rustls settings for `config`.
-pub(crate) fn build_rustls_config(config: &TlsConfig, files: &TlsFiles) -> Result<ClientConfig, ClientError> {
+pub(crate) fn build_rustls_config(
+    config: &TlsConfig,
+    files: &TlsFiles,
+) -> Result<ClientConfig, ClientError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&allowed_tls_versions(config)?)
         .map_err(|e| ClientError::Tls(e.to_string()))?;
 
-    let unusable = |reason| ClientError::Pem { what: "CA cert", reason };
+    let unusable = |reason| ClientError::Pem {
+        what: "CA cert",
+        reason,
+    };
     let verifier = match &files.ca {
         _ if config.insecure_skip_verify => Some(certs::accept_any_server_cert(&provider)),
         Some(ca) => {
@@ -125,30 +146,48 @@ pub(crate) fn build_rustls_config(config: &TlsConfig, files: &TlsFiles) -> Resul
         None => None,
     };
     let builder = match verifier {
-        Some(verifier) => builder.dangerous().with_custom_certificate_verifier(verifier),
+        Some(verifier) => builder
+            .dangerous()
+            .with_custom_certificate_verifier(verifier),
         None => builder.with_root_certificates(system_roots()),
     };
 
     match (&files.cert, &files.key) {
         (Some(cert), Some(key)) => {
-            let resolver = certs::load_cert_and_key(cert, key.expose(), &provider)
-                .map_err(|reason| ClientError::Pem { what: "client cert and key", reason })?;
+            let resolver =
+                certs::load_cert_and_key(cert, key.expose(), &provider).map_err(|reason| {
+                    ClientError::Pem {
+                        what: "client cert and key",
+                        reason,
+                    }
+                })?;
             Ok(builder.with_client_cert_resolver(resolver))
         }
         (None, None) => Ok(builder.with_no_client_auth()),
-        _ => Err(ClientError::Tls("client certificate and key must be configured together".into())),
+        _ => Err(ClientError::Tls(
+            "client certificate and key must be configured together".into(),
+        )),
     }
 }
 
-fn allowed_tls_versions(config: &TlsConfig) -> Result<Vec<&'static SupportedProtocolVersion>, ClientError> {
+fn allowed_tls_versions(
+    config: &TlsConfig,
+) -> Result<Vec<&'static SupportedProtocolVersion>, ClientError> {
     let min = config.min_version.unwrap_or(TlsVersion::Tls12);
     let max = config.max_version.unwrap_or(TlsVersion::Tls13);
-    let supported =
-        [(TlsVersion::Tls12, &rustls::version::TLS12), (TlsVersion::Tls13, &rustls::version::TLS13)];
-    let allowed: Vec<_> =
-        supported.into_iter().filter(|(v, _)| (min..=max).contains(v)).map(|(_, v)| v).collect();
+    let supported = [
+        (TlsVersion::Tls12, &rustls::version::TLS12),
+        (TlsVersion::Tls13, &rustls::version::TLS13),
+    ];
+    let allowed: Vec<_> = supported
+        .into_iter()
+        .filter(|(v, _)| (min..=max).contains(v))
+        .map(|(_, v)| v)
+        .collect();
     if allowed.is_empty() {
-        return Err(ClientError::Tls("min_version and max_version allow neither TLS 1.2 nor 1.3".into()));
+        return Err(ClientError::Tls(
+            "min_version and max_version allow neither TLS 1.2 nor 1.3".into(),
+        ));
     }
     Ok(allowed)
 }

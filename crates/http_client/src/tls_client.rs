@@ -25,7 +25,11 @@ impl TlsClient {
     /// Creates a TLS client that verifies the server's certificate against `host`, or against the
     /// `server_name` of `config` if it is set. Reads the TLS files, so it blocks.
     pub fn new(config: &TlsConfig, host: &str) -> Result<Self, ClientError> {
-        let name = if config.server_name.is_empty() { host } else { &config.server_name };
+        let name = if config.server_name.is_empty() {
+            host
+        } else {
+            &config.server_name
+        };
         let name = ServerName::try_from(name.to_owned())
             .map_err(|_| ClientError::Tls(format!("{name:?} is not a valid server name")))?;
         let connector = Arc::new(build_rustls_config(config, &TlsFiles::read(config)?)?).into();
@@ -38,22 +42,28 @@ impl TlsClient {
         &self,
         stream: S,
     ) -> Result<impl AsyncRead + AsyncWrite + Unpin + Send + use<S>, String> {
-        self.connector.connect(self.name.clone(), stream).await.map_err(|error| {
-            match is_tls_negotiation_failure(&error) {
+        self.connector
+            .connect(self.name.clone(), stream)
+            .await
+            .map_err(|error| match is_tls_negotiation_failure(&error) {
                 true => format!("{error} ({SUPPORTED_TLS_HINT})"),
                 false => error.to_string(),
-            }
-        })
+            })
     }
 }
 
 fn is_tls_negotiation_failure(error: &io::Error) -> bool {
     use AlertDescription::{HandshakeFailure, InsufficientSecurity, ProtocolVersion};
     match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(rustls::Error::AlertReceived(HandshakeFailure | InsufficientSecurity | ProtocolVersion))
+        Some(rustls::Error::AlertReceived(
+            HandshakeFailure | InsufficientSecurity | ProtocolVersion,
+        ))
         | Some(rustls::Error::PeerIncompatible(_)) => true,
         // Some servers reject a TLS handshake by closing the connection without sending a TLS
         // alert.
-        _ => matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset),
+        _ => matches!(
+            error.kind(),
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
+        ),
     }
 }

@@ -50,12 +50,20 @@ pub(crate) enum SendError {
 
 impl Transport {
     /// Creates a connection pool for `config`. Reads the TLS files.
-    pub(crate) fn new(config: &HttpConfig, context: &ConnectionContext) -> Result<Self, ClientError> {
+    pub(crate) fn new(
+        config: &HttpConfig,
+        context: &ConnectionContext,
+    ) -> Result<Self, ClientError> {
         let proxy = config.proxy.as_ref().map(Proxy::new).transpose()?;
         let files = tls::TlsFiles::read(&config.tls)?;
         let client = build_pooled_http_client(config, proxy.clone(), &files, context)?;
         let tls = tls::Reloading::new(files, client, context.clock.monotonic_time());
-        Ok(Self { config: config.clone(), proxy, tls, context: context.clone() })
+        Ok(Self {
+            config: config.clone(),
+            proxy,
+            tls,
+            context: context.clone(),
+        })
     }
 
     /// Sends `request`, whose URI must equal `url`. If a pooled connection turns out to be closed,
@@ -138,16 +146,23 @@ fn is_stale_connection_error(error: &legacy::Error) -> bool {
     if let Some(connected) = error.connect_info() {
         connected.get_extras(&mut extensions);
     }
-    let was_reused =
-        extensions.get::<ConnectionReused>().is_some_and(ConnectionReused::has_carried_a_response);
-    let cause = error.source().and_then(|cause| cause.downcast_ref::<hyper::Error>());
-    was_reused && cause.is_some_and(|cause| !cause.is_parse() && !cause.is_user() && !cause.is_timeout())
+    let was_reused = extensions
+        .get::<ConnectionReused>()
+        .is_some_and(ConnectionReused::has_carried_a_response);
+    let cause = error
+        .source()
+        .and_then(|cause| cause.downcast_ref::<hyper::Error>());
+    was_reused
+        && cause.is_some_and(|cause| !cause.is_parse() && !cause.is_user() && !cause.is_timeout())
 }
 
 /// Error messages of libraries, and the replacements that explain them to an operator.
 const ERROR_REWORDINGS: [(&str, &str); 8] = [
     ("tcp connect error", "failed to connect"),
-    ("Connection refused", "Connection refused (nothing listens on that port)"),
+    (
+        "Connection refused",
+        "Connection refused (nothing listens on that port)",
+    ),
     ("failed to lookup address information: ", ""),
     ("dns error", "failed to resolve the host name"),
     (
@@ -162,7 +177,10 @@ const ERROR_REWORDINGS: [(&str, &str); 8] = [
         "connection closed before message completed",
         "the server closed the connection without a complete response",
     ),
-    ("UnknownIssuer", "signed by an unknown authority; set ca_file in tls_config"),
+    (
+        "UnknownIssuer",
+        "signed by an unknown authority; set ca_file in tls_config",
+    ),
 ];
 
 /// Describes the causes of an error, with a hint for the operator where one is known.
@@ -172,7 +190,9 @@ fn format_http_error_with_hint(error: &legacy::Error) -> String {
     let text = text.split(" (os error ").next().unwrap_or_default();
     let text = ERROR_REWORDINGS
         .iter()
-        .fold(text.to_owned(), |text, (library, replacement)| text.replace(library, replacement));
+        .fold(text.to_owned(), |text, (library, replacement)| {
+            text.replace(library, replacement)
+        });
 
     let hint = match find_tls_error(error) {
         Some(rustls::Error::AlertReceived(
@@ -202,7 +222,9 @@ fn find_tls_error(error: &legacy::Error) -> Option<&rustls::Error> {
         }
         // `io::Error::source` skips the error that it wraps, so look at the wrapped error
         // explicitly.
-        let wrapped = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+        let wrapped = cause
+            .downcast_ref::<io::Error>()
+            .and_then(io::Error::get_ref);
         if let Some(found) = wrapped.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
             return Some(found);
         }

@@ -36,12 +36,20 @@ impl Url {
         }
 
         let slash = if path.starts_with('/') { "" } else { "/" };
-        let uri = format!("{scheme}://{host}{slash}{}", encode_forbidden_characters(path));
-        let uri = uri.parse::<Uri>().map_err(|e| format!("invalid URL: {e}"))?;
+        let uri = format!(
+            "{scheme}://{host}{slash}{}",
+            encode_forbidden_characters(path)
+        );
+        let uri = uri
+            .parse::<Uri>()
+            .map_err(|e| format!("invalid URL: {e}"))?;
         if uri.host().is_none_or(str::is_empty) {
             return Err("host is missing in URL".into());
         }
-        Ok(Self { uri, user_info: user.map(crate::secret::Secret::new) })
+        Ok(Self {
+            uri,
+            user_info: user.map(crate::secret::Secret::new),
+        })
     }
 
     /// Returns the URL without user information.
@@ -58,7 +66,9 @@ impl Url {
     /// look like secrets.
     pub fn redacted(&self) -> String {
         let text = crate::redact::redact_urls(&self.uri.to_string()).into_owned();
-        let Some(user) = self.user_info() else { return text };
+        let Some(user) = self.user_info() else {
+            return text;
+        };
         let masked_user = match user.split_once(':') {
             Some((name, password)) if !password.is_empty() => format!("{name}:xxxxx@"),
             _ => "xxxxx@".to_owned(),
@@ -69,14 +79,21 @@ impl Url {
     /// Returns the URL's scheme, host and port as written. If the path is a secret, this is the
     /// only part of the URL that may be shown.
     pub fn origin(&self) -> String {
-        let authority = self.uri.authority().map_or("", |authority| authority.as_str());
+        let authority = self
+            .uri
+            .authority()
+            .map_or("", |authority| authority.as_str());
         format!("{}://{authority}", self.uri.scheme_str().unwrap_or("http"))
     }
 
     /// Returns whether `a` and `b` are URLs with the same scheme, host and port, however these are
     /// written.
     pub fn same_origin(a: &str, b: &str) -> bool {
-        let origin = |text| Self::parse(text).ok().map(|url| (url.is_https(), url.host(), url.port()));
+        let origin = |text| {
+            Self::parse(text)
+                .ok()
+                .map(|url| (url.is_https(), url.host(), url.port()))
+        };
         origin(a).is_some_and(|a| Some(a) == origin(b))
     }
 
@@ -87,21 +104,32 @@ impl Url {
 
     /// Returns the host in lower case and without brackets.
     pub fn host(&self) -> String {
-        self.uri.host().unwrap_or("").trim_matches(['[', ']']).to_ascii_lowercase()
+        self.uri
+            .host()
+            .unwrap_or("")
+            .trim_matches(['[', ']'])
+            .to_ascii_lowercase()
     }
 
     /// Returns the port, or the scheme's default if the URL has none.
     pub fn port(&self) -> u16 {
-        self.uri.port_u16().unwrap_or(if self.is_https() { 443 } else { 80 })
+        self.uri
+            .port_u16()
+            .unwrap_or(if self.is_https() { 443 } else { 80 })
     }
 
     /// Resolves the redirect target `location` relative to this URL.
     pub fn resolve_redirect(&self, location: &str) -> Result<Self, String> {
         let base = self.uri.to_string();
         let root_end = base.find("://").map_or(0, |at| at + 3);
-        let root_end = base[root_end..].find('/').map_or(base.len(), |at| root_end + at);
+        let root_end = base[root_end..]
+            .find('/')
+            .map_or(base.len(), |at| root_end + at);
         let has_scheme = location.split_once(':').is_some_and(|(scheme, _)| {
-            !scheme.is_empty() && scheme.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b))
+            !scheme.is_empty()
+                && scheme
+                    .bytes()
+                    .all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b))
         });
 
         let text = if has_scheme {
@@ -128,7 +156,9 @@ impl Url {
         let parent = origin.host();
         let is_subdomain = || {
             parent.parse::<IpAddr>().is_err()
-                && host.strip_suffix(&parent).is_some_and(|front| front.ends_with('.'))
+                && host
+                    .strip_suffix(&parent)
+                    .is_some_and(|front| front.ends_with('.'))
         };
         (host == parent || is_subdomain()) && (self.is_https() || !origin.is_https())
     }
@@ -139,7 +169,8 @@ impl Url {
         match self.host().parse::<IpAddr>() {
             Ok(IpAddr::V4(ip)) => ip.is_link_local(),
             Ok(IpAddr::V6(ip)) => {
-                ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some_and(|ip| ip.is_link_local())
+                ip.is_unicast_link_local()
+                    || ip.to_ipv4_mapped().is_some_and(|ip| ip.is_link_local())
             }
             Err(_) => false,
         }
@@ -172,10 +203,16 @@ mod tests {
 
     #[test]
     fn urls_are_parsed_and_shown_without_passwords() {
-        assert_eq!(parse_url("http://a:81/m?x=1").uri().to_string(), "http://a:81/m?x=1");
+        assert_eq!(
+            parse_url("http://a:81/m?x=1").uri().to_string(),
+            "http://a:81/m?x=1"
+        );
         assert_eq!(parse_url("HTTPS://a").uri().to_string(), "https://a/");
         assert_eq!(parse_url("http://a?x").uri().to_string(), "http://a/?x");
-        assert_eq!(parse_url("http://a/ü b").uri().to_string(), "http://a/%C3%BC%20b");
+        assert_eq!(
+            parse_url("http://a/ü b").uri().to_string(),
+            "http://a/%C3%BC%20b"
+        );
 
         let with_user = parse_url("http://us%40er:pa%3Ass@a/m");
         assert_eq!(with_user.user_info(), Some("us@er:pa:ss"));
@@ -183,17 +220,35 @@ mod tests {
         assert_eq!(with_user.uri().to_string(), "http://a/m");
         assert!(!format!("{with_user:?}").contains("ss"));
 
-        for bad in ["a:80", "ftp://a", "http://", "http://:80/", "http:///x", "http://a b/", "http://[::1/"] {
+        for bad in [
+            "a:80",
+            "ftp://a",
+            "http://",
+            "http://:80/",
+            "http:///x",
+            "http://a b/",
+            "http://[::1/",
+        ] {
             assert!(Url::parse(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn same_origin_ignores_case_and_explicit_default_ports() {
-        assert!(Url::same_origin("https://a.example", "HTTPS://A.example:443/x?y"));
-        assert!(Url::same_origin("http://a.example:80/v2", "http://a.example/"));
-        for other in ["http://a.example:443/", "https://a.example:444/", "https://a.example@b.example/", "/x"]
-        {
+        assert!(Url::same_origin(
+            "https://a.example",
+            "HTTPS://A.example:443/x?y"
+        ));
+        assert!(Url::same_origin(
+            "http://a.example:80/v2",
+            "http://a.example/"
+        ));
+        for other in [
+            "http://a.example:443/",
+            "https://a.example:444/",
+            "https://a.example@b.example/",
+            "/x",
+        ] {
             assert!(!Url::same_origin("https://a.example", other), "{other}");
         }
         assert!(!Url::same_origin("", ""));
@@ -209,7 +264,10 @@ mod tests {
             ("//b/z", "http://b/z"),
             ("https://b:1/", "https://b:1/"),
         ] {
-            assert_eq!(base.resolve_redirect(location).unwrap().uri().to_string(), want);
+            assert_eq!(
+                base.resolve_redirect(location).unwrap().uri().to_string(),
+                want
+            );
         }
         assert!(base.resolve_redirect("file:///etc/passwd").is_err());
         assert!(base.resolve_redirect("javascript:x").is_err());
@@ -217,7 +275,8 @@ mod tests {
 
     #[test]
     fn credentials_are_shared_only_with_the_same_host_or_its_subdomains() {
-        let share = |to: &str, origin: &str| parse_url(to).may_share_credentials_of(&parse_url(origin));
+        let share =
+            |to: &str, origin: &str| parse_url(to).may_share_credentials_of(&parse_url(origin));
         assert!(share("http://a:82/", "http://a:81/"));
         assert!(share("https://sub.a.org/", "http://A.org/"));
         assert!(!share("http://a.org/", "https://a.org/"));

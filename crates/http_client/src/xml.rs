@@ -62,7 +62,10 @@ fn parse_xml_element(
     for attribute in tag.attributes().with_checks(false) {
         let attribute = attribute.map_err(invalid_xml_error)?;
         if attribute.key.as_namespace_binding().is_none() {
-            children.insert(format!("@{}", attribute.key.0), unescape_xml_text(&attribute.value).into());
+            children.insert(
+                format!("@{}", attribute.key.0),
+                unescape_xml_text(&attribute.value).into(),
+            );
         }
     }
 
@@ -113,13 +116,30 @@ mod tests {
         assert_eq!(got, want);
         assert_eq!(xml_elements_at_path(&got, "/d/item").len(), 2);
         assert_eq!(xml_elements_at_path(&got, "/b").len(), 1);
-        assert!(xml_elements_at_path(&got, "/c").is_empty() && xml_elements_at_path(&got, "/z").is_empty());
+        assert!(
+            xml_elements_at_path(&got, "/c").is_empty()
+                && xml_elements_at_path(&got, "/z").is_empty()
+        );
     }
 
     #[test]
     fn malformed_xml_documents_are_rejected() {
-        for bad in ["", "x", "{}", "<a>", "<a", "<a><b></a>", "</a>", "<!-- ", &"<a>".repeat(100_000)] {
-            assert!(parse_xml_to_json(bad).is_err(), "{}", &bad[..bad.len().min(20)]);
+        for bad in [
+            "",
+            "x",
+            "{}",
+            "<a>",
+            "<a",
+            "<a><b></a>",
+            "</a>",
+            "<!-- ",
+            &"<a>".repeat(100_000),
+        ] {
+            assert!(
+                parse_xml_to_json(bad).is_err(),
+                "{}",
+                &bad[..bad.len().min(20)]
+            );
         }
     }
 }

@@ -153,30 +153,39 @@ impl Cache {
 
         for fingerprint in fingerprints {
             let halves = split_u128(*fingerprint);
-            let predicted = self.entries.get(previous as usize).map_or(NO_ENTRY, |entry| entry.next);
-            let found =
-                if self.entries.get(predicted as usize).is_some_and(|entry| entry.fingerprint == halves) {
-                    stats.predicted += 1;
-                    predicted
-                } else {
-                    let found = self.find_entry_index(halves);
-                    if found == NO_ENTRY {
-                        stats.missed += 1;
-                        out.push(None);
-                        continue;
-                    }
-                    stats.probed += 1;
-                    if let Some(entry) = self.entries.get_mut(previous as usize) {
-                        entry.next = found;
-                    }
-                    found
-                };
+            let predicted = self
+                .entries
+                .get(previous as usize)
+                .map_or(NO_ENTRY, |entry| entry.next);
+            let found = if self
+                .entries
+                .get(predicted as usize)
+                .is_some_and(|entry| entry.fingerprint == halves)
+            {
+                stats.predicted += 1;
+                predicted
+            } else {
+                let found = self.find_entry_index(halves);
+                if found == NO_ENTRY {
+                    stats.missed += 1;
+                    out.push(None);
+                    continue;
+                }
+                stats.probed += 1;
+                if let Some(entry) = self.entries.get_mut(previous as usize) {
+                    entry.next = found;
+                }
+                found
+            };
 
             previous = found;
             let entry = &mut self.entries[found as usize];
             (entry.is_recently_used, entry.last_used_period) = (true, self.period);
             if last_shard.0 != entry.shard {
-                last_shard = (entry.shard, self.incarnations.get(&entry.shard).copied().unwrap_or(0));
+                last_shard = (
+                    entry.shard,
+                    self.incarnations.get(&entry.shard).copied().unwrap_or(0),
+                );
             }
 
             out.push(Some(CacheHit {
@@ -213,7 +222,11 @@ impl Cache {
 
         let found = self.find_entry_index(fingerprint);
         if let Some(old) = self.entries.get_mut(found as usize) {
-            *old = Entry { next: old.next, is_recently_used: true, ..entry };
+            *old = Entry {
+                next: old.next,
+                is_recently_used: true,
+                ..entry
+            };
             return;
         }
 
@@ -223,8 +236,9 @@ impl Cache {
         let slot = reused.unwrap_or(self.entries.len());
         match self.entries.get_mut(slot) {
             Some(old) => {
-                if let Ok(table_entry) =
-                    self.table.find_entry(old.fingerprint[0], |index| *index as usize == slot)
+                if let Ok(table_entry) = self
+                    .table
+                    .find_entry(old.fingerprint[0], |index| *index as usize == slot)
                 {
                     table_entry.remove();
                 }
@@ -235,7 +249,9 @@ impl Cache {
 
         let entries = &self.entries;
         self.table
-            .insert_unique(fingerprint[0], slot as u32, |index| entries[*index as usize].fingerprint[0]);
+            .insert_unique(fingerprint[0], slot as u32, |index| {
+                entries[*index as usize].fingerprint[0]
+            });
     }
 
     /// Invalidates all cached series refs of `shard`, after its leader reported them as unknown.
@@ -245,14 +261,23 @@ impl Cache {
 
     fn find_entry_index(&self, fingerprint: [u64; 2]) -> u32 {
         let matches = |index: &u32| self.entries[*index as usize].fingerprint == fingerprint;
-        self.table.find(fingerprint[0], matches).copied().unwrap_or(NO_ENTRY)
+        self.table
+            .find(fingerprint[0], matches)
+            .copied()
+            .unwrap_or(NO_ENTRY)
     }
 
     fn find_idle_entry(&mut self) -> Option<usize> {
         (0..IDLE_PROBES.min(self.entries.len())).find_map(|_| {
-            self.idle_cursor =
-                if self.idle_cursor + 1 < self.entries.len() { self.idle_cursor + 1 } else { 0 };
-            (self.period.wrapping_sub(self.entries[self.idle_cursor].last_used_period) >= IDLE_PERIODS)
+            self.idle_cursor = if self.idle_cursor + 1 < self.entries.len() {
+                self.idle_cursor + 1
+            } else {
+                0
+            };
+            (self
+                .period
+                .wrapping_sub(self.entries[self.idle_cursor].last_used_period)
+                >= IDLE_PERIODS)
                 .then_some(self.idle_cursor)
         })
     }
@@ -304,8 +329,10 @@ mod tests {
         numbers: &[u64],
         epoch: u64,
     ) -> (Vec<Option<CacheHit>>, LookupStats) {
-        let fingerprints: Vec<u128> =
-            numbers.iter().map(|number| build_series_cache_update_fixture(*number, 0).fingerprint).collect();
+        let fingerprints: Vec<u128> = numbers
+            .iter()
+            .map(|number| build_series_cache_update_fixture(*number, 0).fingerprint)
+            .collect();
         let mut out = Vec::new();
         let stats = cache.look_up_fingerprints(&fingerprints, Epoch(epoch), &mut out);
         (out, stats)
@@ -316,7 +343,11 @@ mod tests {
         let mut cache = Cache::new(0);
         assert_eq!(
             look_up_test_series(&mut cache, &[1, 2, 3], 7).1,
-            LookupStats { predicted: 0, probed: 0, missed: 3 }
+            LookupStats {
+                predicted: 0,
+                probed: 0,
+                missed: 3
+            }
         );
 
         for number in 1..=5 {
@@ -324,21 +355,39 @@ mod tests {
         }
         assert_eq!(
             look_up_test_series(&mut cache, &[1, 2, 3, 4], 7).1,
-            LookupStats { predicted: 0, probed: 4, missed: 0 }
+            LookupStats {
+                predicted: 0,
+                probed: 4,
+                missed: 0
+            }
         );
 
         let (hits, stats) = look_up_test_series(&mut cache, &[1, 2, 3, 4], 7);
-        assert_eq!(stats, LookupStats { predicted: 3, probed: 1, missed: 0 });
+        assert_eq!(
+            stats,
+            LookupStats {
+                predicted: 3,
+                probed: 1,
+                missed: 0
+            }
+        );
         let hit = hits[3].as_ref().unwrap();
         assert_eq!(
             (hit.key, hit.shard, hit.version, hit.series_ref),
             (4, ShardId(1), Some(2), Some(SeriesRef(1004)))
         );
-        assert_eq!(hit.labels_hash, build_series_cache_update_fixture(4, 9).labels_hash);
+        assert_eq!(
+            hit.labels_hash,
+            build_series_cache_update_fixture(4, 9).labels_hash
+        );
 
         assert_eq!(
             look_up_test_series(&mut cache, &[2, 5, 6, 3], 7).1,
-            LookupStats { predicted: 0, probed: 3, missed: 1 }
+            LookupStats {
+                predicted: 0,
+                probed: 3,
+                missed: 1
+            }
         );
     }
 
@@ -350,8 +399,9 @@ mod tests {
         }
         cache.insert(&build_series_cache_update_fixture(3, 2));
 
-        let series_ref_at =
-            |hits: &[Option<CacheHit>], index: usize| hits[index].as_ref().unwrap().series_ref.map(|r| r.0);
+        let series_ref_at = |hits: &[Option<CacheHit>], index: usize| {
+            hits[index].as_ref().unwrap().series_ref.map(|r| r.0)
+        };
         let (hits, _) = look_up_test_series(&mut cache, &[0, 3, 1], 8);
         assert_eq!(series_ref_at(&hits, 0), None);
         assert_eq!(series_ref_at(&hits, 1), Some(1003));
@@ -359,7 +409,10 @@ mod tests {
         assert_eq!(hits[1].as_ref().unwrap().version, None, "the epoch differs");
 
         cache.invalidate_series_refs_of_shard(ShardId(0));
-        assert_eq!(series_ref_at(&look_up_test_series(&mut cache, &[3], 8).0, 0), None);
+        assert_eq!(
+            series_ref_at(&look_up_test_series(&mut cache, &[3], 8).0, 0),
+            None
+        );
     }
 
     #[test]
@@ -371,9 +424,16 @@ mod tests {
         }
 
         for flood in 0..20 {
-            assert_eq!(look_up_test_series(&mut cache, &hot, 7).1.missed, 0, "round {flood}");
+            assert_eq!(
+                look_up_test_series(&mut cache, &hot, 7).1.missed,
+                0,
+                "round {flood}"
+            );
             for number in 0..500 {
-                cache.insert(&build_series_cache_update_fixture(1_000 + flood * 500 + number, 1));
+                cache.insert(&build_series_cache_update_fixture(
+                    1_000 + flood * 500 + number,
+                    1,
+                ));
             }
         }
 
@@ -411,7 +471,10 @@ mod tests {
         for period in 1..600 {
             cache.advance_entry_aging_clock(AGING_PERIOD * period);
             (0..100).for_each(|n| {
-                cache.insert(&build_series_cache_update_fixture(u64::from(period * 100 + n), 9))
+                cache.insert(&build_series_cache_update_fixture(
+                    u64::from(period * 100 + n),
+                    9,
+                ))
             });
             assert_eq!(look_up_test_series(&mut cache, &[0], 7).1.missed, 0);
         }

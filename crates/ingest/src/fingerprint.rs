@@ -1,6 +1,6 @@
-//! Maps a decoder's key for a series (its label bytes, or a digest of its symbols) to a 128-bit fingerprint:
-//! xxh3 with a per-process secret, so that clients cannot craft collisions. One series can have
-//! several fingerprints.
+//! Maps a decoder's key for a series (its label bytes, or a digest of its symbols) to a 128-bit
+//! fingerprint: xxh3 with a per-process secret, so that clients cannot craft collisions. One series
+//! can have several fingerprints.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 
@@ -70,22 +70,42 @@ mod tests {
     fn series_fingerprint_depends_on_tenant_decoder_settings_labels_and_secret() {
         let fingerprinter = Fingerprinter::new();
         let tenant = |name| TenantId::new(name).unwrap();
-        let base = fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), decode_canonical_labels, 0);
+        let base = fingerprinter.hash_batch_wide_fingerprint_inputs(
+            &tenant("a"),
+            decode_canonical_labels,
+            0,
+        );
         assert_eq!(
             base,
-            fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), decode_canonical_labels, 0)
+            fingerprinter.hash_batch_wide_fingerprint_inputs(
+                &tenant("a"),
+                decode_canonical_labels,
+                0
+            )
         );
         assert_ne!(
             base,
-            fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("b"), decode_canonical_labels, 0)
+            fingerprinter.hash_batch_wide_fingerprint_inputs(
+                &tenant("b"),
+                decode_canonical_labels,
+                0
+            )
         );
         assert_ne!(
             base,
-            fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), decode_canonical_labels, 1)
+            fingerprinter.hash_batch_wide_fingerprint_inputs(
+                &tenant("a"),
+                decode_canonical_labels,
+                1
+            )
         );
         assert_ne!(
             base,
-            fingerprinter.hash_batch_wide_fingerprint_inputs(&tenant("a"), failing_label_decoder, 0)
+            fingerprinter.hash_batch_wide_fingerprint_inputs(
+                &tenant("a"),
+                failing_label_decoder,
+                0
+            )
         );
         assert_ne!(
             fingerprinter.compute_fingerprint(base, b"x"),

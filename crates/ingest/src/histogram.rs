@@ -17,11 +17,20 @@ pub(crate) fn needs_histogram_resolution_reduction(histogram: &Histogram) -> boo
 /// Converts a valid `histogram` to the finest stored schema by merging neighbouring buckets.
 pub(crate) fn reduce_histogram_resolution(histogram: &Histogram) -> Histogram {
     let schema_delta = histogram.schema - MAX_STORED_SCHEMA;
-    let mut out = Histogram { schema: MAX_STORED_SCHEMA, ..histogram.clone() };
-    (out.positive_spans, out.positive_buckets) =
-        merge_buckets_to_coarser_schema(&histogram.positive_spans, &histogram.positive_buckets, schema_delta);
-    (out.negative_spans, out.negative_buckets) =
-        merge_buckets_to_coarser_schema(&histogram.negative_spans, &histogram.negative_buckets, schema_delta);
+    let mut out = Histogram {
+        schema: MAX_STORED_SCHEMA,
+        ..histogram.clone()
+    };
+    (out.positive_spans, out.positive_buckets) = merge_buckets_to_coarser_schema(
+        &histogram.positive_spans,
+        &histogram.positive_buckets,
+        schema_delta,
+    );
+    (out.negative_spans, out.negative_buckets) = merge_buckets_to_coarser_schema(
+        &histogram.negative_spans,
+        &histogram.negative_buckets,
+        schema_delta,
+    );
     out
 }
 
@@ -54,7 +63,10 @@ fn merge_buckets_to_coarser_schema(
                     let offset = target - before.map_or(0, |before| before + 1);
                     // The offset fits in an `i32`, because validation has checked that the bucket
                     // indexes of the original schema do.
-                    out.0.push(Span { offset: i32::try_from(offset).unwrap_or(i32::MAX), length: 1 });
+                    out.0.push(Span {
+                        offset: i32::try_from(offset).unwrap_or(i32::MAX),
+                        length: 1,
+                    });
                     out.1.push(*count);
                 }
             }
@@ -80,7 +92,11 @@ pub(crate) fn find_histogram_validation_error(histogram: &Histogram) -> Option<&
         if !(-4..=MAX_WIRE_SCHEMA).contains(&histogram.schema) {
             return Some("has an unknown schema");
         }
-        if histogram.custom_values.as_deref().is_some_and(|values| !values.is_empty()) {
+        if histogram
+            .custom_values
+            .as_deref()
+            .is_some_and(|values| !values.is_empty())
+        {
             return Some("has custom boundaries in an exponential schema");
         }
         if histogram.zero_threshold.is_nan() || histogram.zero_threshold < 0.0 {
@@ -103,7 +119,10 @@ pub(crate) fn find_histogram_validation_error(histogram: &Histogram) -> Option<&
         sum += buckets.iter().sum::<f64>();
     }
 
-    if [histogram.count, histogram.zero_count].iter().any(|count| count.is_nan() || *count < 0.0) {
+    if [histogram.count, histogram.zero_count]
+        .iter()
+        .any(|count| count.is_nan() || *count < 0.0)
+    {
         return Some("has a negative count");
     }
 
@@ -135,12 +154,19 @@ fn find_custom_buckets_error(histogram: &Histogram) -> Option<&'static str> {
         return Some("has both a zero bucket and custom boundaries");
     }
 
-    let end_index: i64 =
-        histogram.positive_spans.iter().map(|span| i64::from(span.offset) + i64::from(span.length)).sum();
+    let end_index: i64 = histogram
+        .positive_spans
+        .iter()
+        .map(|span| i64::from(span.offset) + i64::from(span.length))
+        .sum();
     if end_index > bounds.len() as i64 + 1 {
         return Some("has more buckets than custom boundaries");
     }
-    if histogram.positive_spans.first().is_some_and(|span| span.offset < 0) {
+    if histogram
+        .positive_spans
+        .first()
+        .is_some_and(|span| span.offset < 0)
+    {
         return Some("has a span with a negative offset");
     }
     None
@@ -177,9 +203,21 @@ mod tests {
             schema: 1,
             count: 7.0,
             zero_count: 1.0,
-            positive_spans: vec![Span { offset: -2, length: 1 }, Span { offset: 3, length: 1 }],
+            positive_spans: vec![
+                Span {
+                    offset: -2,
+                    length: 1,
+                },
+                Span {
+                    offset: 3,
+                    length: 1,
+                },
+            ],
             positive_buckets: vec![1.0, 2.0],
-            negative_spans: vec![Span { offset: 0, length: 1 }],
+            negative_spans: vec![Span {
+                offset: 0,
+                length: 1,
+            }],
             negative_buckets: vec![3.0],
             ..Histogram::default()
         }
@@ -190,7 +228,10 @@ mod tests {
             integer: true,
             schema: -53,
             count: 3.0,
-            positive_spans: vec![Span { offset: 0, length: 2 }],
+            positive_spans: vec![Span {
+                offset: 0,
+                length: 2,
+            }],
             positive_buckets: vec![1.0, 2.0],
             custom_values: Some([0.5].into()),
             ..Histogram::default()
@@ -204,7 +245,10 @@ mod tests {
         expected: &str,
     ) {
         change(&mut histogram);
-        assert_eq!(find_histogram_validation_error(&histogram).unwrap_or("fine"), expected);
+        assert_eq!(
+            find_histogram_validation_error(&histogram).unwrap_or("fine"),
+            expected
+        );
     }
 
     #[test]
@@ -290,7 +334,16 @@ mod tests {
         let fine = Histogram {
             schema: 10,
             count: 36.0,
-            positive_spans: vec![Span { offset: -3, length: 5 }, Span { offset: 1, length: 3 }],
+            positive_spans: vec![
+                Span {
+                    offset: -3,
+                    length: 5,
+                },
+                Span {
+                    offset: 1,
+                    length: 3,
+                },
+            ],
             positive_buckets: vec![1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 7.0, 8.0],
             ..Histogram::default()
         };
@@ -303,16 +356,40 @@ mod tests {
         assert_eq!((coarse.schema, coarse.count), (8, 36.0));
         // Old buckets -3..=0 become new bucket 0, old buckets 1, 3 and 4 become bucket 1, and old
         // bucket 5 becomes bucket 2.
-        assert_eq!(coarse.positive_spans, [Span { offset: 0, length: 3 }]);
+        assert_eq!(
+            coarse.positive_spans,
+            [Span {
+                offset: 0,
+                length: 3
+            }]
+        );
         assert_eq!(coarse.positive_buckets, [10.0, 18.0, 8.0]);
 
         let sparse = Histogram {
-            positive_spans: vec![Span { offset: -3, length: 4 }, Span { offset: 8, length: 4 }],
+            positive_spans: vec![
+                Span {
+                    offset: -3,
+                    length: 4,
+                },
+                Span {
+                    offset: 8,
+                    length: 4,
+                },
+            ],
             ..fine
         };
         assert_eq!(
             reduce_histogram_resolution(&sparse).positive_spans,
-            [Span { offset: 0, length: 1 }, Span { offset: 2, length: 1 }]
+            [
+                Span {
+                    offset: 0,
+                    length: 1
+                },
+                Span {
+                    offset: 2,
+                    length: 1
+                }
+            ]
         );
     }
 

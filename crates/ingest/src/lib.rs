@@ -108,7 +108,8 @@ impl Settings {
     /// if the batch is deduplicated.
     fn stored_labels(&self, batch: &WriteBatch, labels: Labels) -> Labels {
         if self.is_ha_deduplicated(batch) {
-            self.ha_config_for(&batch.tenant).without_replica_labels(&labels)
+            self.ha_config_for(&batch.tenant)
+                .without_replica_labels(&labels)
         } else {
             labels
         }
@@ -144,7 +145,10 @@ impl Ingest {
             standby_memory: send::RetryMemory::default(),
             held_requests: send::HeldRequests::default(),
             unmerged: unmerged_replicas::UnmergedReplicas::default(),
-            settings: ArcSwap::from_pointee(Settings { limits, ..Settings::default() }),
+            settings: ArcSwap::from_pointee(Settings {
+                limits,
+                ..Settings::default()
+            }),
             metrics,
         }
     }
@@ -152,19 +156,31 @@ impl Ingest {
     /// Sets the ingestion limits for subsequent batches. The size of the series cache does not
     /// change.
     pub fn set_limits(&self, limits: Limits) {
-        self.settings.rcu(|settings| Settings { limits, ..Settings::clone(settings) });
+        self.settings.rcu(|settings| Settings {
+            limits,
+            ..Settings::clone(settings)
+        });
     }
 
     /// Sets the label limits and HA labels of tenants for subsequent batches.
     pub fn set_tenant_limits(&self, tenants: &Arc<LimitTable>) {
         let label_settings = |l: &model::TenantLimits| {
             let ha = (l.ha_cluster_label.clone(), l.ha_replica_label.clone());
-            (l.max_label_names, l.max_label_name_length, l.max_label_value_length, ha)
+            (
+                l.max_label_names,
+                l.max_label_name_length,
+                l.max_label_value_length,
+                ha,
+            )
         };
 
         self.settings.rcu(|settings| {
             let old = &settings.tenants;
-            let mut tenant_names = old.overrides.keys().chain(tenants.overrides.keys()).map(TenantId::as_str);
+            let mut tenant_names = old
+                .overrides
+                .keys()
+                .chain(tenants.overrides.keys())
+                .map(TenantId::as_str);
             // Incrementing the version (`epoch`) of the ingestion settings invalidates the whole
             // series cache, so do it only if label limits or HA labels changed.
             let changed = label_settings(&old.defaults) != label_settings(&tenants.defaults)
@@ -204,22 +220,31 @@ impl Ingest {
 
     async fn write_batch(&self, mut batch: WriteBatch) -> Result<WriteReport, Failure> {
         if let Some(mark) = batch.scrape {
-            self.targets.lock().add_metadata_missed_by_unavailable_shards(
-                &batch.tenant,
-                mark.target,
-                &mut batch.metadata,
-            );
+            self.targets
+                .lock()
+                .add_metadata_missed_by_unavailable_shards(
+                    &batch.tenant,
+                    mark.target,
+                    &mut batch.metadata,
+                );
         }
 
         let settings = self.settings.load_full();
         let mut outcome = WriteOutcome::default();
         let parts = self.split_by_shard(&batch, &settings, &mut outcome)?;
         let result = match batch.scrape {
-            Some(mark) => self.send_scrape(&batch, mark.target, &settings, parts, &mut outcome).await,
-            None if metadata::must_send_series_before_metadata(&batch, &settings, &parts) => {
-                self.send_series_then_metadata(&batch, &settings, parts, &mut outcome).await
+            Some(mark) => {
+                self.send_scrape(&batch, mark.target, &settings, parts, &mut outcome)
+                    .await
             }
-            None => self.send_to_all_shards(&batch, &settings, parts, &mut outcome).await,
+            None if metadata::must_send_series_before_metadata(&batch, &settings, &parts) => {
+                self.send_series_then_metadata(&batch, &settings, parts, &mut outcome)
+                    .await
+            }
+            None => {
+                self.send_to_all_shards(&batch, &settings, parts, &mut outcome)
+                    .await
+            }
         };
 
         self.metrics.record_write(&outcome, result.is_ok());
@@ -236,7 +261,9 @@ impl SampleSink for Ingest {
 
 impl std::fmt::Debug for Ingest {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Ingest").field("epoch", &self.map.load().epoch()).finish_non_exhaustive()
+        f.debug_struct("Ingest")
+            .field("epoch", &self.map.load().epoch())
+            .finish_non_exhaustive()
     }
 }
 

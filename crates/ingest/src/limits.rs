@@ -51,8 +51,16 @@ impl Limits {
     pub(crate) fn timestamp_bounds(&self, now: i64) -> (i64, i64) {
         let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         let now = now.max(self.min_now);
-        let oldest = if self.retention.is_zero() { i64::MIN } else { now.saturating_sub(ms(self.retention)) };
-        let newest = if self.max_ahead.is_zero() { i64::MAX } else { now.saturating_add(ms(self.max_ahead)) };
+        let oldest = if self.retention.is_zero() {
+            i64::MIN
+        } else {
+            now.saturating_sub(ms(self.retention))
+        };
+        let newest = if self.max_ahead.is_zero() {
+            i64::MAX
+        } else {
+            now.saturating_add(ms(self.max_ahead))
+        };
         (oldest.max(self.retention_floor), newest)
     }
 }
@@ -63,13 +71,29 @@ mod tests {
 
     #[test]
     fn accepted_timestamp_bounds_follow_cluster_time_and_retention_floor() {
-        let limits = Limits { retention: Duration::from_secs(100), ..Limits::default() };
+        let limits = Limits {
+            retention: Duration::from_secs(100),
+            ..Limits::default()
+        };
         assert_eq!(limits.timestamp_bounds(1_000_000), (900_000, 1_600_000));
-        let with_min_now = Limits { min_now: 2_000_000, ..limits };
-        assert_eq!(with_min_now.timestamp_bounds(1_000_000), (1_900_000, 2_600_000));
-        assert_eq!(with_min_now.timestamp_bounds(3_000_000), (2_900_000, 3_600_000));
+        let with_min_now = Limits {
+            min_now: 2_000_000,
+            ..limits
+        };
         assert_eq!(
-            Limits { retention_floor: 950_000, ..limits }.timestamp_bounds(1_000_000),
+            with_min_now.timestamp_bounds(1_000_000),
+            (1_900_000, 2_600_000)
+        );
+        assert_eq!(
+            with_min_now.timestamp_bounds(3_000_000),
+            (2_900_000, 3_600_000)
+        );
+        assert_eq!(
+            Limits {
+                retention_floor: 950_000,
+                ..limits
+            }
+            .timestamp_bounds(1_000_000),
             (950_000, 1_600_000)
         );
         assert_eq!(Limits::default().timestamp_bounds(0).0, i64::MIN);

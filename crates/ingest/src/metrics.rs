@@ -96,20 +96,36 @@ impl Metrics {
         let evictions = Gauge::default();
 
         registry.register("isobar_ingest_samples", "Samples stored", samples.clone());
-        registry.register("isobar_ingest_rejected", "Samples rejected", rejected.clone());
-        registry.register("isobar_ingest_writes", "Write requests and scrapes", writes.clone());
+        registry.register(
+            "isobar_ingest_rejected",
+            "Samples rejected",
+            rejected.clone(),
+        );
+        registry.register(
+            "isobar_ingest_writes",
+            "Write requests and scrapes",
+            writes.clone(),
+        );
         registry.register(
             "isobar_ingest_cache_lookups",
             "Series looked up in the router's cache",
             lookups.clone(),
         );
-        registry.register("isobar_ingest_cache_entries", "Entries of the router's cache", entries.clone());
+        registry.register(
+            "isobar_ingest_cache_entries",
+            "Entries of the router's cache",
+            entries.clone(),
+        );
         registry.register(
             "isobar_ingest_cache_evictions",
             "Entries evicted from the router's cache",
             evictions.clone(),
         );
-        registry.register("isobar_ingest_retries", "Write parts that were retried", retries.clone());
+        registry.register(
+            "isobar_ingest_retries",
+            "Write parts that were retried",
+            retries.clone(),
+        );
 
         let deferred = Counter::default();
         registry.register(
@@ -144,7 +160,8 @@ impl Metrics {
         self.found.inc_by(stats.probed);
         self.missing.inc_by(stats.missed);
         self.entries.set(cache.len() as i64);
-        self.evictions.set(i64::try_from(cache.eviction_count()).unwrap_or(i64::MAX));
+        self.evictions
+            .set(i64::try_from(cache.eviction_count()).unwrap_or(i64::MAX));
     }
 
     /// Adds `series` to the cache lookup metric with the result `predicted`. That result means that
@@ -162,7 +179,11 @@ impl Metrics {
         self.histograms.inc_by(outcome.written.histograms);
         self.exemplars.inc_by(outcome.written.exemplars);
         for (reason, n) in &outcome.rejected {
-            self.rejected.get_or_create(&ReasonLabels { reason: reason.as_str() }).inc_by(*n);
+            self.rejected
+                .get_or_create(&ReasonLabels {
+                    reason: reason.as_str(),
+                })
+                .inc_by(*n);
         }
         match (committed, outcome.rejected.is_empty()) {
             (false, _) => self.failed.inc(),

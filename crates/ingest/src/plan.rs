@@ -10,7 +10,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use model::seam::{HaConfig, HaReplica, RejectReason, ShardBatch, ShardSeries, WriteBatch};
-use model::{Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesRef, ShardId, TimeRange};
+use model::{
+    Exemplar, Failure, Histogram, Labels, LabelsBuilder, Sample, SeriesRef, ShardId, TimeRange,
+};
 use topology::{ShardMap, metric_metadata_placement_key, placement_key};
 
 use crate::cache::CacheHit;
@@ -50,7 +52,8 @@ impl Ingest {
             settings.settings_version_for_series_cache_keys(batch),
         );
         let fingerprint = |series: &model::seam::BatchSeries| {
-            self.fingerprinter.compute_fingerprint(context, batch.raw_label_bytes(series))
+            self.fingerprinter
+                .compute_fingerprint(context, batch.raw_label_bytes(series))
         };
         let fingerprints: Vec<u128> = batch.series.iter().map(fingerprint).collect();
         let mut hits = Vec::with_capacity(fingerprints.len());
@@ -71,14 +74,20 @@ impl Ingest {
             planner.validate_and_route_series(index as u32, hit, outcome);
         }
         for replica in planner.undeduplicated_replicas.drain(..) {
-            self.unmerged.record_ha_replica_seen(&batch.tenant, replica, now);
+            self.unmerged
+                .record_ha_replica_seen(&batch.tenant, replica, now);
         }
         planner.route_metric_metadata(&batch.metadata, now);
 
         if let Some(mark) = batch.scrape {
-            let owners =
-                map.shards_in_time_range(TimeRange::from_inclusive_bounds(mark.timestamp, mark.timestamp));
-            let touched = self.targets.lock().shards_to_notify_of_scrape(&batch.tenant, mark.target, &owners);
+            let owners = map.shards_in_time_range(TimeRange::from_inclusive_bounds(
+                mark.timestamp,
+                mark.timestamp,
+            ));
+            let touched =
+                self.targets
+                    .lock()
+                    .shards_to_notify_of_scrape(&batch.tenant, mark.target, &owners);
             planner.mark_batches_as_complete_scrape(mark, &owners, &touched);
         }
 
@@ -86,7 +95,9 @@ impl Ingest {
         if let Some(mark) = batch.scrape
             && let Some(scrape_plan) = CachedScrapePlan::new(batch, mark, settings, &map, &parts)
         {
-            self.targets.lock().cache_scrape_routing_plan(&batch.tenant, mark.target, scrape_plan);
+            self.targets
+                .lock()
+                .cache_scrape_routing_plan(&batch.tenant, mark.target, scrape_plan);
         }
         Ok(parts)
     }
@@ -100,8 +111,12 @@ impl Ingest {
         map: &ShardMap,
     ) -> Option<Vec<Part>> {
         let mark = batch.scrape?;
-        let scrape_plan = self.targets.lock().cached_scrape_routing_plan(&batch.tenant, mark.target)?;
-        let parts = scrape_plan.split_scrape_by_shard(batch, mark, settings, map, self.clock.now_ms())?;
+        let scrape_plan = self
+            .targets
+            .lock()
+            .cached_scrape_routing_plan(&batch.tenant, mark.target)?;
+        let parts =
+            scrape_plan.split_scrape_by_shard(batch, mark, settings, map, self.clock.now_ms())?;
         {
             let cache = self.cache.lock();
             if parts.iter().any(|part| {
@@ -110,7 +125,8 @@ impl Ingest {
                 return None;
             }
         }
-        self.metrics.count_predicted_series_lookups(batch.series.len());
+        self.metrics
+            .count_predicted_series_lookups(batch.series.len());
         Some(parts)
     }
 
@@ -132,10 +148,16 @@ impl Ingest {
         // The exemplars are sorted by series index, so one pass assigns them to their series.
         let mut all_exemplars = old.exemplars.iter().peekable();
         for (index, (origin, series)) in part.origins.iter().zip(&old.series).enumerate() {
-            let end = old.ends.get(index).map_or((0, 0), |end| (end.0 as usize, end.1 as usize));
-            let series_exemplars =
-                std::iter::from_fn(|| all_exemplars.next_if(|(series, _)| *series as usize == index));
-            let exemplars: Vec<Exemplar> = series_exemplars.map(|(_, exemplar)| exemplar.clone()).collect();
+            let end = old
+                .ends
+                .get(index)
+                .map_or((0, 0), |end| (end.0 as usize, end.1 as usize));
+            let series_exemplars = std::iter::from_fn(|| {
+                all_exemplars.next_if(|(series, _)| *series as usize == index)
+            });
+            let exemplars: Vec<Exemplar> = series_exemplars
+                .map(|(_, exemplar)| exemplar.clone())
+                .collect();
             let labels = match series {
                 ShardSeries::New { labels, .. } => Some(labels.clone()),
                 ShardSeries::Known(_) => None,
@@ -169,10 +191,14 @@ pub(crate) fn decode_accepted_labels(
     index: u32,
 ) -> Result<Labels, Failure> {
     let series = batch.series.get(index as usize);
-    let bytes = series.map(|series| batch.label_bytes(series)).unwrap_or_default();
+    let bytes = series
+        .map(|series| batch.label_bytes(series))
+        .unwrap_or_default();
     validate::decode_labels(&bytes, batch.decode_labels, &mut LabelsBuilder::new())
         .map(|labels| settings.stored_labels(batch, labels))
-        .map_err(|rejection| Failure::internal(format!("invalid cached series: {}", rejection.text)))
+        .map_err(|rejection| {
+            Failure::internal(format!("invalid cached series: {}", rejection.text))
+        })
 }
 
 /// A series of a write batch with its samples, to be routed to a shard.
@@ -255,11 +281,17 @@ impl<'a> Planner<'a> {
     }
 
     /// Validates and routes series `index` of the batch.
-    fn validate_and_route_series(&mut self, index: u32, hit: Option<CacheHit>, outcome: &mut WriteOutcome) {
+    fn validate_and_route_series(
+        &mut self,
+        index: u32,
+        hit: Option<CacheHit>,
+        outcome: &mut WriteOutcome,
+    ) {
         let batch = self.batch;
         let series = &batch.series[index as usize];
         let samples = subslice_or_empty_if_out_of_bounds(&batch.samples, &series.samples);
-        let mut histograms = subslice_or_empty_if_out_of_bounds(&batch.histograms, &series.histograms);
+        let mut histograms =
+            subslice_or_empty_if_out_of_bounds(&batch.histograms, &series.histograms);
         let mut histogram_starts =
             subslice_or_empty_if_out_of_bounds(&batch.histogram_starts, &series.histograms);
         let mut exemplars = subslice_or_empty_if_out_of_bounds(&batch.exemplars, &series.exemplars);
@@ -273,7 +305,8 @@ impl<'a> Planner<'a> {
             histogram::needs_histogram_resolution_reduction(h)
                 || histogram::find_histogram_validation_error(h).is_some()
         }) {
-            valid_histograms = self.filter_valid_histograms(index, histograms, histogram_starts, outcome);
+            valid_histograms =
+                self.filter_valid_histograms(index, histograms, histogram_starts, outcome);
             (histograms, histogram_starts) = (&valid_histograms.0, &valid_histograms.1);
         }
         if !exemplars.is_empty() && !exemplars.iter().all(is_within_exemplar_limit) {
@@ -297,11 +330,21 @@ impl<'a> Planner<'a> {
 
         match hit {
             Some(hit) => {
-                let CacheHit { key, shard, version, series_ref: reference, labels_hash: check, replica } =
-                    hit;
+                let CacheHit {
+                    key,
+                    shard,
+                    version,
+                    series_ref: reference,
+                    labels_hash: check,
+                    replica,
+                } = hit;
                 (item.placement_key, item.replica) = (key, replica);
-                item.cached =
-                    Some(CachedSeries { shard, version, series_ref: reference, labels_hash: check });
+                item.cached = Some(CachedSeries {
+                    shard,
+                    version,
+                    series_ref: reference,
+                    labels_hash: check,
+                });
             }
             None => match self.validate_labels(&batch.label_bytes(series)) {
                 Ok((labels, replica)) => {
@@ -309,7 +352,8 @@ impl<'a> Planner<'a> {
                     (item.labels, item.replica) = (Some(labels), replica);
                 }
                 Err(rejection) => {
-                    outcome.record_rejection(rejection.reason, sample_count as u64, || rejection.text);
+                    outcome
+                        .record_rejection(rejection.reason, sample_count as u64, || rejection.text);
                     return;
                 }
             },
@@ -326,7 +370,11 @@ impl<'a> Planner<'a> {
     ) -> Result<(Labels, Option<Arc<HaReplica>>), validate::Rejection> {
         let labels = validate::decode_labels(bytes, self.batch.decode_labels, &mut self.builder)?;
         let replica = self.resolve_ha_replica(&labels);
-        let labels = if replica.is_some() { self.ha.without_replica_labels(&labels) } else { labels };
+        let labels = if replica.is_some() {
+            self.ha.without_replica_labels(&labels)
+        } else {
+            labels
+        };
         validate::check_label_limits(
             &labels,
             self.settings.tenants.for_tenant(self.batch.tenant.as_str()),
@@ -338,8 +386,8 @@ impl<'a> Planner<'a> {
     /// Returns the HA replica that sent a series, if the series is to be deduplicated. If
     /// deduplication is off, only records the replica.
     fn resolve_ha_replica(&mut self, labels: &Labels) -> Option<Arc<HaReplica>> {
-        let replica =
-            Settings::may_have_ha_replicas(self.batch).then(|| self.ha.ha_replica_of_series(labels))??;
+        let replica = Settings::may_have_ha_replicas(self.batch)
+            .then(|| self.ha.ha_replica_of_series(labels))??;
         if !self.ha.enabled {
             if self.undeduplicated_replicas.last() != Some(&replica) {
                 self.undeduplicated_replicas.push(replica);
@@ -423,19 +471,31 @@ impl<'a> Planner<'a> {
         versions.dedup();
 
         for version in versions {
-            let is_in_version = |timestamp: i64| self.map.map_version_at_timestamp(timestamp).0 == version;
-            let kept: Vec<usize> =
-                (0..item.samples.len()).filter(|i| is_in_version(item.samples[*i].timestamp)).collect();
+            let is_in_version =
+                |timestamp: i64| self.map.map_version_at_timestamp(timestamp).0 == version;
+            let kept: Vec<usize> = (0..item.samples.len())
+                .filter(|i| is_in_version(item.samples[*i].timestamp))
+                .collect();
             let samples: Vec<Sample> = kept.iter().map(|i| item.samples[*i]).collect();
-            let starts: Vec<i64> = kept.iter().filter_map(|i| item.starts.get(*i).copied()).collect();
+            let starts: Vec<i64> = kept
+                .iter()
+                .filter_map(|i| item.starts.get(*i).copied())
+                .collect();
 
-            let kept: Vec<usize> =
-                (0..item.histograms.len()).filter(|i| is_in_version(item.histograms[*i].0)).collect();
+            let kept: Vec<usize> = (0..item.histograms.len())
+                .filter(|i| is_in_version(item.histograms[*i].0))
+                .collect();
             let histograms: Vec<_> = kept.iter().map(|i| item.histograms[*i].clone()).collect();
-            let histogram_starts: Vec<i64> =
-                kept.iter().filter_map(|i| item.histogram_starts.get(*i).copied()).collect();
-            let exemplars: Vec<_> =
-                item.exemplars.iter().filter(|e| is_in_version(e.timestamp)).cloned().collect();
+            let histogram_starts: Vec<i64> = kept
+                .iter()
+                .filter_map(|i| item.histogram_starts.get(*i).copied())
+                .collect();
+            let exemplars: Vec<_> = item
+                .exemplars
+                .iter()
+                .filter(|e| is_in_version(e.timestamp))
+                .cloned()
+                .collect();
 
             self.version = version;
             self.append_series_to_shard_batch(SeriesToRoute {
@@ -452,7 +512,10 @@ impl<'a> Planner<'a> {
 
         // Invalidate the cached shard map version by emptying its time range, so that the version
         // is looked up again for the next series.
-        self.version_range = TimeRange { after: i64::MAX, until: i64::MIN };
+        self.version_range = TimeRange {
+            after: i64::MAX,
+            until: i64::MIN,
+        };
     }
 
     /// Returns whether one shard map version covers all timestamps of the series `item`, and if so
@@ -471,9 +534,17 @@ impl<'a> Planner<'a> {
             true
         };
 
-        item.samples.iter().all(|sample| is_covered(self, sample.timestamp))
-            && item.histograms.iter().all(|(timestamp, _)| is_covered(self, *timestamp))
-            && item.exemplars.iter().all(|exemplar| is_covered(self, exemplar.timestamp))
+        item.samples
+            .iter()
+            .all(|sample| is_covered(self, sample.timestamp))
+            && item
+                .histograms
+                .iter()
+                .all(|(timestamp, _)| is_covered(self, *timestamp))
+            && item
+                .exemplars
+                .iter()
+                .all(|exemplar| is_covered(self, exemplar.timestamp))
     }
 
     /// Appends a series to the batch for the shard that owns it in the planner's current shard map
@@ -491,14 +562,28 @@ impl<'a> Planner<'a> {
             .and_then(|known| Some((known.series_ref?, known.labels_hash)));
         let (series, labels_hash) = match (known, item.labels) {
             (Some((series_ref, labels_hash)), _) => (ShardSeries::Known(series_ref), labels_hash),
-            (None, Some(labels)) => (ShardSeries::New { labels, key: item.placement_key }, 0),
-            (None, None) => match decode_accepted_labels(self.batch, self.settings, item.series_index) {
-                Ok(labels) => (ShardSeries::New { labels, key: item.placement_key }, 0),
-                Err(failure) => {
-                    self.failure.get_or_insert(failure);
-                    return;
+            (None, Some(labels)) => (
+                ShardSeries::New {
+                    labels,
+                    key: item.placement_key,
+                },
+                0,
+            ),
+            (None, None) => {
+                match decode_accepted_labels(self.batch, self.settings, item.series_index) {
+                    Ok(labels) => (
+                        ShardSeries::New {
+                            labels,
+                            key: item.placement_key,
+                        },
+                        0,
+                    ),
+                    Err(failure) => {
+                        self.failure.get_or_insert(failure);
+                        return;
+                    }
                 }
-            },
+            }
         };
 
         let part = self.get_or_create_shard_batch(shard);
@@ -517,12 +602,25 @@ impl<'a> Planner<'a> {
         part.batch.samples.extend_from_slice(item.samples);
         part.batch.starts.extend_from_slice(item.starts);
         part.batch.histograms.extend_from_slice(item.histograms);
-        part.batch.histogram_starts.extend_from_slice(item.histogram_starts);
-        part.batch.exemplars.extend(item.exemplars.iter().map(|exemplar| (index, exemplar.clone())));
-        part.batch.ends.push((part.batch.samples.len() as u32, part.batch.histograms.len() as u32));
+        part.batch
+            .histogram_starts
+            .extend_from_slice(item.histogram_starts);
+        part.batch.exemplars.extend(
+            item.exemplars
+                .iter()
+                .map(|exemplar| (index, exemplar.clone())),
+        );
+        part.batch.ends.push((
+            part.batch.samples.len() as u32,
+            part.batch.histograms.len() as u32,
+        ));
 
         let version = u16::try_from(version).unwrap_or(u16::MAX);
-        part.origins.push(SeriesOrigin { key: item.placement_key, series: item.series_index, version });
+        part.origins.push(SeriesOrigin {
+            key: item.placement_key,
+            series: item.series_index,
+            version,
+        });
     }
 
     fn get_or_create_shard_batch(&mut self, shard: ShardId) -> &mut PartBuilder {
@@ -533,15 +631,17 @@ impl<'a> Planner<'a> {
             part.series.len() < MAX_PART_SERIES
                 && part.samples.len() + part.histograms.len() < MAX_PART_SAMPLES
         };
-        let is_open = |part: &PartBuilder| part.shard == shard && (is_scrape || has_capacity(&part.batch));
+        let is_open =
+            |part: &PartBuilder| part.shard == shard && (is_scrape || has_capacity(&part.batch));
 
         if !self.parts.get(self.last_part).is_some_and(is_open) {
             self.last_part = match self.parts.iter().rposition(is_open) {
                 Some(index) => index,
                 None => {
                     // Preallocate for an even distribution of the series over the shards.
-                    let expected_series =
-                        self.batch.series.len() / self.map.versions()[self.version].key_ranges().len() + 1;
+                    let expected_series = self.batch.series.len()
+                        / self.map.versions()[self.version].key_ranges().len()
+                        + 1;
                     let expected_series = expected_series.min(MAX_PART_SERIES);
                     self.parts.push(PartBuilder {
                         shard,
@@ -570,9 +670,14 @@ impl<'a> Planner<'a> {
     /// Routes each metadata entry to the shard that owns its metric family at `now`.
     fn route_metric_metadata(&mut self, entries: &[model::MetricMetadata], now: i64) {
         for entry in entries.iter().filter(|entry| !entry.family.is_empty()) {
-            let shard =
-                self.map.route_sample(metric_metadata_placement_key(&self.batch.tenant, &entry.family), now);
-            self.get_or_create_shard_batch(shard).batch.metadata.push(entry.clone());
+            let shard = self.map.route_sample(
+                metric_metadata_placement_key(&self.batch.tenant, &entry.family),
+                now,
+            );
+            self.get_or_create_shard_batch(shard)
+                .batch
+                .metadata
+                .push(entry.clone());
         }
     }
 
@@ -588,7 +693,11 @@ impl<'a> Planner<'a> {
         for shard in touched {
             self.get_or_create_shard_batch(*shard);
         }
-        for part in self.parts.iter_mut().filter(|part| owners.contains(&part.shard)) {
+        for part in self
+            .parts
+            .iter_mut()
+            .filter(|part| owners.contains(&part.shard))
+        {
             part.batch.scrape = Some(mark);
         }
     }
@@ -600,12 +709,21 @@ impl<'a> Planner<'a> {
 
         let incarnations = self.incarnations;
         let into_part = |mut builder: PartBuilder| {
-            if builder.batch.series.iter().any(|series| matches!(series, ShardSeries::Known(_))) {
+            if builder
+                .batch
+                .series
+                .iter()
+                .any(|series| matches!(series, ShardSeries::Known(_)))
+            {
                 builder.batch.incarnation = incarnations.get(&builder.shard).copied().unwrap_or(0);
             }
             let shard = builder.shard;
             let origins = builder.origins.into();
-            Part { shard, batch: Arc::new(builder.batch), origins }
+            Part {
+                shard,
+                batch: Arc::new(builder.batch),
+                origins,
+            }
         };
         Ok(self.parts.into_iter().map(into_part).collect())
     }
@@ -613,13 +731,21 @@ impl<'a> Planner<'a> {
 
 /// Returns `range` of `items`, or an empty slice if it is out of bounds.
 #[inline]
-fn subslice_or_empty_if_out_of_bounds<'s, T>(items: &'s [T], range: &std::ops::Range<u32>) -> &'s [T] {
-    items.get(range.start as usize..range.end as usize).unwrap_or_default()
+fn subslice_or_empty_if_out_of_bounds<'s, T>(
+    items: &'s [T],
+    range: &std::ops::Range<u32>,
+) -> &'s [T] {
+    items
+        .get(range.start as usize..range.end as usize)
+        .unwrap_or_default()
 }
 
 /// Whether an exemplar's labels are within Prometheus's length limit.
 fn is_within_exemplar_limit(exemplar: &Exemplar) -> bool {
-    let chars: usize =
-        exemplar.labels.iter().map(|(name, value)| name.chars().count() + value.chars().count()).sum();
+    let chars: usize = exemplar
+        .labels
+        .iter()
+        .map(|(name, value)| name.chars().count() + value.chars().count())
+        .sum();
     chars <= MAX_EXEMPLAR_CHARS
 }

@@ -44,7 +44,9 @@ impl WriteOutcome {
     }
 
     fn add_rejection_message(&mut self, reason: RejectReason, message: String) {
-        self.examples.entry(reason).or_insert_with(|| message.clone());
+        self.examples
+            .entry(reason)
+            .or_insert_with(|| message.clone());
         if self.messages.len() < MAX_MESSAGES {
             self.messages.push(message);
         }
@@ -52,7 +54,12 @@ impl WriteOutcome {
 
     /// Merges a shard's write `report` into the outcome. `part` holds the series of `batch` that
     /// were sent to that shard.
-    pub(crate) fn merge_shard_write_report(&mut self, batch: &WriteBatch, part: &Part, report: &ShardReport) {
+    pub(crate) fn merge_shard_write_report(
+        &mut self,
+        batch: &WriteBatch,
+        part: &Part,
+        report: &ShardReport,
+    ) {
         self.written += report.written;
         if let Some(families) = &mut self.families {
             families.record_stored_metric_families(part, report);
@@ -61,19 +68,25 @@ impl WriteOutcome {
             *self.rejected.entry(*reason).or_default() += n;
         }
         self.totals.extend(report.totals.iter().filter_map(|total| {
-            Some(RunningTotal { series: part.origins.get(total.series as usize)?.series, ..total.clone() })
+            Some(RunningTotal {
+                series: part.origins.get(total.series as usize)?.series,
+                ..total.clone()
+            })
         }));
 
         for (index, timestamp, reason) in &report.rejections {
             // Keep only one series limit message, because each shard returns the same long
             // explanation.
-            let is_repeated = *reason == RejectReason::SeriesLimit && self.examples.contains_key(reason);
+            let is_repeated =
+                *reason == RejectReason::SeriesLimit && self.examples.contains_key(reason);
             if is_repeated || !self.has_room_for_rejection_message(*reason) {
                 continue;
             }
 
-            let series =
-                part.origins.get(*index as usize).map(|origin| format_batch_series(batch, origin.series));
+            let series = part
+                .origins
+                .get(*index as usize)
+                .map(|origin| format_batch_series(batch, origin.series));
             let series = series.unwrap_or_else(|| "?".into());
             let explanation = match reason {
                 RejectReason::TooOld if *timestamp >= part.batch.min_timestamp => {
@@ -109,15 +122,33 @@ impl WriteOutcome {
             };
 
             let kind = match reason {
-                RejectReason::OutOfOrderExemplar | RejectReason::ExemplarWithoutSeries => "exemplar",
+                RejectReason::OutOfOrderExemplar | RejectReason::ExemplarWithoutSeries => {
+                    "exemplar"
+                }
                 _ => "sample",
             };
-            self.add_rejection_message(*reason, format!("{kind} at {timestamp} of {series} {explanation}"));
+            self.add_rejection_message(
+                *reason,
+                format!("{kind} at {timestamp} of {series} {explanation}"),
+            );
         }
     }
 
     pub(crate) fn into_write_report(self) -> WriteReport {
-        let Self { written, rejected, messages: texts, examples, totals, .. } = self;
-        WriteReport { written, rejected, first_reasons: texts, examples, totals }
+        let Self {
+            written,
+            rejected,
+            messages: texts,
+            examples,
+            totals,
+            ..
+        } = self;
+        WriteReport {
+            written,
+            rejected,
+            first_reasons: texts,
+            examples,
+            totals,
+        }
     }
 }

@@ -1,9 +1,11 @@
-//! Caches the resolved series of a scrape, so that the target's next scrape, which usually has the same series list, is
-//! planned without lookups.
+//! Caches the resolved series of a scrape, so that the target's next scrape, which usually has the
+//! same series list, is planned without lookups.
 
 use std::sync::Arc;
 
-use model::seam::{BatchSeries, ScrapeMark, ShardBatch, ShardSeries, Shared, WeakSeriesRef, WriteBatch};
+use model::seam::{
+    BatchSeries, ScrapeMark, ShardBatch, ShardSeries, Shared, WeakSeriesRef, WriteBatch,
+};
 use model::{Epoch, Sample, SeriesRef, ShardId, TimeRange};
 use topology::ShardMap;
 
@@ -42,8 +44,9 @@ impl CachedScrapePlan {
         map: &ShardMap,
         parts: &[Part],
     ) -> Option<Self> {
-        let has_one_sample =
-            |(index, series): (u32, &BatchSeries)| series.samples == (index..index + 1) && !series.untracked;
+        let has_one_sample = |(index, series): (u32, &BatchSeries)| {
+            series.samples == (index..index + 1) && !series.untracked
+        };
         let planned: usize = parts.iter().map(|part| part.origins.len()).sum();
         let has_empty_part = parts.iter().any(|part| part.origins.is_empty());
         if has_empty_part
@@ -106,14 +109,22 @@ impl CachedScrapePlan {
 
         let (min_timestamp, max_timestamp) = settings.limits.timestamp_bounds(now);
         let build_part = |cached: &CachedPart| {
-            let samples: Vec<Sample> =
-                cached.origins.iter().map(|origin| batch.samples[origin.series as usize]).collect();
+            let samples: Vec<Sample> = cached
+                .origins
+                .iter()
+                .map(|origin| batch.samples[origin.series as usize])
+                .collect();
             let part = ShardBatch {
                 tenant: Some(batch.tenant.clone()),
                 epoch: map.epoch(),
                 incarnation: cached.incarnation,
                 known_series_checksum: cached.labels_hash,
-                series: cached.refs.iter().copied().map(ShardSeries::Known).collect(),
+                series: cached
+                    .refs
+                    .iter()
+                    .copied()
+                    .map(ShardSeries::Known)
+                    .collect(),
                 ends: (1..=samples.len() as u32).map(|end| (end, 0)).collect(),
                 samples,
                 scrape: Some(mark),
@@ -123,7 +134,11 @@ impl CachedScrapePlan {
                 max_timestamp,
                 ..ShardBatch::default()
             };
-            Part { shard: cached.shard, batch: Arc::new(part), origins: cached.origins.clone() }
+            Part {
+                shard: cached.shard,
+                batch: Arc::new(part),
+                origins: cached.origins.clone(),
+            }
         };
 
         Some(self.parts.iter().map(build_part).collect())
@@ -137,5 +152,8 @@ fn has_one_float_per_series_at_scrape_time(batch: &WriteBatch, mark: ScrapeMark)
         && batch.exemplars.is_empty()
         && batch.starts.is_empty()
         && batch.metadata.is_empty()
-        && batch.samples.iter().all(|sample| sample.timestamp == mark.timestamp)
+        && batch
+            .samples
+            .iter()
+            .all(|sample| sample.timestamp == mark.timestamp)
 }

@@ -33,12 +33,17 @@ pub(crate) struct SkippedShards(Mutex<BTreeMap<ShardId, Instant>>);
 
 impl SkippedShards {
     fn is_shard_skipped(&self, shard: ShardId) -> bool {
-        self.0.lock().get(&shard).is_some_and(|until| Instant::now() < *until)
+        self.0
+            .lock()
+            .get(&shard)
+            .is_some_and(|until| Instant::now() < *until)
     }
 
     fn skip_shard_after_failure(&self, shard: ShardId, failure: &Failure) {
         if !self.is_shard_skipped(shard) {
-            self.0.lock().insert(shard, Instant::now() + SHARD_SKIP_DURATION);
+            self.0
+                .lock()
+                .insert(shard, Instant::now() + SHARD_SKIP_DURATION);
             tracing::warn!(%shard, error = %failure, "deferring the staleness markers and metadata of scrapes for an unavailable shard");
         }
     }
@@ -55,34 +60,50 @@ impl Ingest {
         parts: Vec<Part>,
         outcome: &mut WriteOutcome,
     ) -> Result<(), Failure> {
-        let written: Vec<ShardId> =
-            parts.iter().filter(|part| !part.origins.is_empty()).map(|part| part.shard).collect();
-        self.targets.lock().record_shards_of_pending_scrape(&batch.tenant, target, &written);
+        let written: Vec<ShardId> = parts
+            .iter()
+            .filter(|part| !part.origins.is_empty())
+            .map(|part| part.shard)
+            .collect();
+        self.targets
+            .lock()
+            .record_shards_of_pending_scrape(&batch.tenant, target, &written);
 
         // A target's final scrape cannot defer its staleness markers to a later scrape, so it waits
         // for every shard that was available until then.
         let (optional, required): (Vec<Part>, Vec<Part>) = parts.into_iter().partition(|part| {
             part.origins.is_empty()
                 && (!written.is_empty()
-                    || self.targets.lock().has_shard_missed_last_scrape(&batch.tenant, target, part.shard))
+                    || self.targets.lock().has_shard_missed_last_scrape(
+                        &batch.tenant,
+                        target,
+                        part.shard,
+                    ))
         });
 
-        let attempts: Vec<_> =
-            optional.iter().map(|part| self.send_sampleless_scrape_to_shard(batch, settings, part)).collect();
-        let (stored, attempts) =
-            join(self.send_to_all_shards(batch, settings, required, outcome), join_all(attempts)).await;
+        let attempts: Vec<_> = optional
+            .iter()
+            .map(|part| self.send_sampleless_scrape_to_shard(batch, settings, part))
+            .collect();
+        let (stored, attempts) = join(
+            self.send_to_all_shards(batch, settings, required, outcome),
+            join_all(attempts),
+        )
+        .await;
         stored?;
 
         let mut deferred = Deferred::default();
         for (part, attempt) in optional.iter().zip(attempts) {
             match attempt {
                 Some(Ok(committed)) => {
-                    committed
-                        .iter()
-                        .for_each(|(part, report)| outcome.merge_shard_write_report(batch, part, report));
+                    committed.iter().for_each(|(part, report)| {
+                        outcome.merge_shard_write_report(batch, part, report)
+                    });
                     continue;
                 }
-                Some(Err(failure)) => self.skipped_shards.skip_shard_after_failure(part.shard, &failure),
+                Some(Err(failure)) => self
+                    .skipped_shards
+                    .skip_shard_after_failure(part.shard, &failure),
                 None => {}
             }
             self.metrics.deferred.inc();
@@ -90,7 +111,12 @@ impl Ingest {
             deferred.metadata.extend_from_slice(&part.batch.metadata);
         }
 
-        self.targets.lock().record_shards_of_committed_scrape(&batch.tenant, target, written, deferred);
+        self.targets.lock().record_shards_of_committed_scrape(
+            &batch.tenant,
+            target,
+            written,
+            deferred,
+        );
         Ok(())
     }
 

@@ -67,8 +67,9 @@ impl Ingest {
         let mut by_shard: BTreeMap<ShardId, Vec<Part>> = BTreeMap::new();
         // Series from several HA replicas mean that a relay combined them into one request. This is
         // detected here, because a shard may receive the series of only one replica.
-        let is_relayed =
-            HaReplica::are_from_multiple_servers(parts.iter().flat_map(|part| part.batch.replicas.iter()));
+        let is_relayed = HaReplica::are_from_multiple_servers(
+            parts.iter().flat_map(|part| part.batch.replicas.iter()),
+        );
         for mut part in parts.into_iter().rev() {
             if is_relayed && !part.batch.replicas.is_empty() {
                 Arc::make_mut(&mut part.batch).is_relayed = true;
@@ -105,7 +106,8 @@ impl Ingest {
         pending: Vec<Part>,
         start: Instant,
     ) -> Result<Vec<(Part, ShardReport)>, Failure> {
-        self.send_with_retries(batch, settings, pending, start, &OnceLock::new()).await
+        self.send_with_retries(batch, settings, pending, start, &OnceLock::new())
+            .await
     }
 
     /// Commits the batches in `pending` to one shard, with retries. All shards of a request share
@@ -125,9 +127,13 @@ impl Ingest {
         let mut last_reason = "it has not responded".to_owned();
 
         while let Some(part) = pending.pop() {
-            let response =
-                timeout_at(start + timeout, self.writer.write(part.shard, Arc::clone(&part.batch))).await;
-            let to_timeout_failure = |_| shard_write_timeout_error(part.shard, timeout, &last_reason);
+            let response = timeout_at(
+                start + timeout,
+                self.writer.write(part.shard, Arc::clone(&part.batch)),
+            )
+            .await;
+            let to_timeout_failure =
+                |_| shard_write_timeout_error(part.shard, timeout, &last_reason);
             let response = response.map_err(to_timeout_failure)?;
 
             let (retry_reason, cause) = match response {
@@ -135,7 +141,8 @@ impl Ingest {
                 // their target. For a write without one, `Fenced` therefore means that the shard's
                 // epoch (the version of its key range) changed before the write was applied.
                 Ok(report)
-                    if batch.token.is_none() && report.rejected.contains_key(&RejectReason::Fenced) =>
+                    if batch.token.is_none()
+                        && report.rejected.contains_key(&RejectReason::Fenced) =>
                 {
                     ("its epoch has changed".to_owned(), RetryCause::WrongOwner)
                 }
@@ -147,8 +154,14 @@ impl Ingest {
                         && !part.batch.ignores_window
                         && report.rejected.contains_key(&RejectReason::OutOfOrder) =>
                 {
-                    let exempt = ShardBatch { ignores_window: true, ..ShardBatch::clone(&part.batch) };
-                    pending.push(Part { batch: Arc::new(exempt), ..part });
+                    let exempt = ShardBatch {
+                        ignores_window: true,
+                        ..ShardBatch::clone(&part.batch)
+                    };
+                    pending.push(Part {
+                        batch: Arc::new(exempt),
+                        ..part
+                    });
                     continue;
                 }
                 Ok(report) => {
@@ -158,7 +171,9 @@ impl Ingest {
                     continue;
                 }
                 Err(ShardWriteError::UnknownRefs) => {
-                    self.cache.lock().invalidate_series_refs_of_shard(part.shard);
+                    self.cache
+                        .lock()
+                        .invalidate_series_refs_of_shard(part.shard);
                     self.metrics.record_retry(RetryCause::UnknownRefs);
                     pending.push(replace_refs_with_labels(batch, settings, part)?);
                     continue;
@@ -169,8 +184,10 @@ impl Ingest {
                         pending.extend(self.reroute_shard_batch(batch, settings, &part)?);
                         continue;
                     }
-                    let reason =
-                        format!("its shard map has epoch {epoch}, this node's has {}", part.batch.epoch);
+                    let reason = format!(
+                        "its shard map has epoch {epoch}, this node's has {}",
+                        part.batch.epoch
+                    );
                     (reason, RetryCause::WrongOwner)
                 }
                 // A write from the standby Prometheus of an HA pair waits for the active one's
@@ -181,28 +198,38 @@ impl Ingest {
                     // exempt from the limit on waiting standby requests, because it waits only for
                     // a log entry that is already being committed.
                     if !part.batch.is_relayed
-                        && permit.get_or_init(|| self.held_requests.try_acquire(&batch.tenant)).is_none()
+                        && permit
+                            .get_or_init(|| self.held_requests.try_acquire(&batch.tenant))
+                            .is_none()
                     {
                         return Err(too_many_waiting_standbys_error());
                     }
-                    timeout = write_timeout_for_batch_size(batch, settings) + settings.limits.write_timeout;
+                    timeout = write_timeout_for_batch_size(batch, settings)
+                        + settings.limits.write_timeout;
                     (
-                        "the active replica of the HA pair has not covered these samples yet".to_owned(),
+                        "the active replica of the HA pair has not covered these samples yet"
+                            .to_owned(),
                         RetryCause::NotCovered,
                     )
                 }
                 // The shard writer found no leader, so an election is under way.
-                Err(ShardWriteError::NotLeader { .. }) => {
-                    ("its leader is currently unknown".to_owned(), RetryCause::Unavailable)
-                }
+                Err(ShardWriteError::NotLeader { .. }) => (
+                    "its leader is currently unknown".to_owned(),
+                    RetryCause::Unavailable,
+                ),
                 Err(ShardWriteError::Failed(failure)) => {
                     // A shard lists invalid samples in its write report instead of failing, so
                     // these error codes indicate errors between nodes. They are returned as
                     // retryable, so that the sender does not drop its samples.
-                    if matches!(failure.code, Code::Invalid | Code::Execution | Code::NotFound) {
+                    if matches!(
+                        failure.code,
+                        Code::Invalid | Code::Execution | Code::NotFound
+                    ) {
                         return Err(Failure::unavailable(failure.message, RETRY_AFTER));
                     }
-                    let is_delay_short = failure.retry_after.is_none_or(|wait| wait <= MAX_RETRY_DELAY);
+                    let is_delay_short = failure
+                        .retry_after
+                        .is_none_or(|wait| wait <= MAX_RETRY_DELAY);
                     if failure.code != Code::Unavailable || !is_delay_short {
                         return Err(failure);
                     }
@@ -212,7 +239,11 @@ impl Ingest {
 
             let retry_at = Instant::now() + backoff;
             if retry_at >= start + timeout {
-                return Err(shard_write_timeout_error(part.shard, timeout, &retry_reason));
+                return Err(shard_write_timeout_error(
+                    part.shard,
+                    timeout,
+                    &retry_reason,
+                ));
             }
 
             if reservation.is_none() {
@@ -222,7 +253,8 @@ impl Ingest {
                 let (memory, request) = match cause {
                     RetryCause::NotCovered => (
                         &self.standby_memory,
-                        estimate_request_bytes(batch) * part.origins.len() / batch.series.len().max(1),
+                        estimate_request_bytes(batch) * part.origins.len()
+                            / batch.series.len().max(1),
                     ),
                     _ => (&self.retry_memory, 0),
                 };
@@ -270,12 +302,23 @@ impl Ingest {
             settings.settings_version_for_series_cache_keys(batch),
         );
         let mut updates = Vec::new();
-        let entries = part.batch.series.iter().zip(&part.origins).zip(&report.refs);
+        let entries = part
+            .batch
+            .series
+            .iter()
+            .zip(&part.origins)
+            .zip(&report.refs);
         for (index, ((series, origin), series_ref)) in entries.enumerate() {
-            let (ShardSeries::New { labels, key }, Some(series_ref)) = (series, series_ref) else { continue };
-            let Some(source) = batch.series.get(origin.series as usize) else { continue };
+            let (ShardSeries::New { labels, key }, Some(series_ref)) = (series, series_ref) else {
+                continue;
+            };
+            let Some(source) = batch.series.get(origin.series as usize) else {
+                continue;
+            };
             updates.push(CacheUpdate {
-                fingerprint: self.fingerprinter.compute_fingerprint(context, batch.raw_label_bytes(source)),
+                fingerprint: self
+                    .fingerprinter
+                    .compute_fingerprint(context, batch.raw_label_bytes(source)),
                 key: *key,
                 labels_hash: labels.hash128(),
                 shard: part.shard,
@@ -301,8 +344,10 @@ fn write_timeout_for_batch_size(batch: &WriteBatch, settings: &Settings) -> Dura
 }
 
 fn estimate_request_bytes(batch: &WriteBatch) -> usize {
-    let bytes =
-        batch.label_resolver.as_ref().map_or(batch.buffer.len(), |resolver| resolver.total_label_bytes());
+    let bytes = batch
+        .label_resolver
+        .as_ref()
+        .map_or(batch.buffer.len(), |resolver| resolver.total_label_bytes());
     // If labels are built on demand, the size of the buffer does not reflect the number of samples.
     bytes.max(batch.samples.len() * 16 + batch.histograms.len() * 128)
 }
@@ -318,14 +363,20 @@ fn too_many_waiting_standbys_error() -> Failure {
 fn shard_write_timeout_error(shard: ShardId, timeout: Duration, reason: &str) -> Failure {
     let timeout = timeout.as_secs_f64();
     Failure::unavailable(
-        format!("shard {shard} has not committed within the write timeout of {timeout} s: {reason}"),
+        format!(
+            "shard {shard} has not committed within the write timeout of {timeout} s: {reason}"
+        ),
         RETRY_AFTER,
     )
 }
 
 /// Replaces the series refs in the per-shard batch `part` with full labels, after the shard
 /// reported them as unknown. Fails if the batch has no refs, because that report was then wrong.
-fn replace_refs_with_labels(batch: &WriteBatch, settings: &Settings, part: Part) -> Result<Part, Failure> {
+fn replace_refs_with_labels(
+    batch: &WriteBatch,
+    settings: &Settings,
+    part: Part,
+) -> Result<Part, Failure> {
     let old = &part.batch;
     let mut series = Vec::with_capacity(old.series.len());
     let mut changed = false;
@@ -343,12 +394,23 @@ fn replace_refs_with_labels(batch: &WriteBatch, settings: &Settings, part: Part)
     }
 
     if !changed {
-        let message = format!("shard {} reported unknown refs that were not in the request", part.shard);
+        let message = format!(
+            "shard {} reported unknown refs that were not in the request",
+            part.shard
+        );
         return Err(Failure::internal(message));
     }
 
-    let batch = ShardBatch { series, incarnation: 0, known_series_checksum: 0, ..ShardBatch::clone(old) };
-    Ok(Part { batch: Arc::new(batch), ..part })
+    let batch = ShardBatch {
+        series,
+        incarnation: 0,
+        known_series_checksum: 0,
+        ..ShardBatch::clone(old)
+    };
+    Ok(Part {
+        batch: Arc::new(batch),
+        ..part
+    })
 }
 
 /// Estimates the memory in bytes that a shard batch occupies while it waits for a retry.
@@ -382,7 +444,10 @@ impl RetryMemory {
     }
 
     fn try_reserve(&self, bytes: usize, limit: usize) -> Option<RetryReservation> {
-        let reservation = RetryReservation { total: Arc::clone(&self.0), bytes };
+        let reservation = RetryReservation {
+            total: Arc::clone(&self.0),
+            bytes,
+        };
         let before = self.0.fetch_add(bytes, Ordering::Relaxed);
         (before.saturating_add(bytes) <= limit).then_some(reservation)
     }

@@ -1,5 +1,6 @@
-//! Tracks the shards that a scrape target has written to. They are notified of each complete scrape, so that their leaders
-//! can mark missing series stale. A target not seen since startup may have written to any shard.
+//! Tracks the shards that a scrape target has written to. They are notified of each complete
+//! scrape, so that their leaders can mark missing series stale. A target not seen since startup may
+//! have written to any shard.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -45,7 +46,9 @@ impl Targets {
         target: u64,
         shard: ShardId,
     ) -> bool {
-        self.by_key.get(&(tenant.clone(), target)).is_some_and(|state| state.deferred.shards.contains(&shard))
+        self.by_key
+            .get(&(tenant.clone(), target))
+            .is_some_and(|state| state.deferred.shards.contains(&shard))
     }
 
     /// Adds to `metadata` the metric metadata of the scrape target `target` that a shard missed
@@ -56,11 +59,19 @@ impl Targets {
         target: u64,
         metadata: &mut Vec<MetricMetadata>,
     ) {
-        let Some(state) = self.by_key.get(&(tenant.clone(), target)) else { return };
+        let Some(state) = self.by_key.get(&(tenant.clone(), target)) else {
+            return;
+        };
         let newer: HashSet<String> = metadata.iter().map(|entry| entry.family.clone()).collect();
 
-        metadata
-            .extend(state.deferred.metadata.iter().filter(|entry| !newer.contains(&entry.family)).cloned());
+        metadata.extend(
+            state
+                .deferred
+                .metadata
+                .iter()
+                .filter(|entry| !newer.contains(&entry.family))
+                .cloned(),
+        );
     }
 
     /// Returns the shards among `owners` that may have series of `target`, and so must be notified
@@ -72,9 +83,11 @@ impl Targets {
         owners: &[ShardId],
     ) -> Vec<ShardId> {
         match self.by_key.get(&(tenant.clone(), target)) {
-            Some(state) => {
-                owners.iter().copied().filter(|shard| state.shards_with_series.contains(shard)).collect()
-            }
+            Some(state) => owners
+                .iter()
+                .copied()
+                .filter(|shard| state.shards_with_series.contains(shard))
+                .collect(),
             None => owners.to_vec(),
         }
     }
@@ -87,8 +100,10 @@ impl Targets {
         target: u64,
         shards: &[ShardId],
     ) {
-        if let Some(Target { shards_with_series: touched, .. }) =
-            self.by_key.get_mut(&(tenant.clone(), target))
+        if let Some(Target {
+            shards_with_series: touched,
+            ..
+        }) = self.by_key.get_mut(&(tenant.clone(), target))
         {
             touched.extend_from_slice(shards);
             touched.sort_unstable();
@@ -115,9 +130,16 @@ impl Targets {
         tenant: &TenantId,
         target: u64,
     ) -> Option<Arc<CachedScrapePlan>> {
-        let Target { shards_with_series: touched, cached_plan: plan, .. } =
-            self.by_key.get(&(tenant.clone(), target))?;
-        plan.clone().filter(|plan| touched.iter().all(|shard| plan.routes_series_to_shard(*shard)))
+        let Target {
+            shards_with_series: touched,
+            cached_plan: plan,
+            ..
+        } = self.by_key.get(&(tenant.clone(), target))?;
+        plan.clone().filter(|plan| {
+            touched
+                .iter()
+                .all(|shard| plan.routes_series_to_shard(*shard))
+        })
     }
 
     /// Records that a scrape that wrote series to `shards` is committed. Only these shards and the
@@ -158,21 +180,38 @@ mod tests {
         let owners = [1, 2, 3, 4].map(ShardId);
         let mut targets = Targets::default();
         let ids = |targets: &Targets| {
-            targets.shards_to_notify_of_scrape(&tenant, 7, &owners).iter().map(|s| s.0).collect::<Vec<_>>()
+            targets
+                .shards_to_notify_of_scrape(&tenant, 7, &owners)
+                .iter()
+                .map(|s| s.0)
+                .collect::<Vec<_>>()
         };
 
         assert_eq!(ids(&targets), [1, 2, 3, 4]);
         targets.record_shards_of_pending_scrape(&tenant, 7, &[ShardId(2)]);
         assert_eq!(ids(&targets), [1, 2, 3, 4], "the target is not tracked yet");
-        targets.record_shards_of_committed_scrape(&tenant, 7, vec![ShardId(2)], Deferred::default());
+        targets.record_shards_of_committed_scrape(
+            &tenant,
+            7,
+            vec![ShardId(2)],
+            Deferred::default(),
+        );
         assert_eq!(ids(&targets), [2]);
 
         targets.record_shards_of_pending_scrape(&tenant, 7, &[ShardId(3)]);
         assert_eq!(ids(&targets), [2, 3]);
-        targets.record_shards_of_committed_scrape(&tenant, 7, vec![ShardId(3)], Deferred::default());
+        targets.record_shards_of_committed_scrape(
+            &tenant,
+            7,
+            vec![ShardId(3)],
+            Deferred::default(),
+        );
         assert_eq!(ids(&targets), [3]);
 
         let other = TenantId::new("other").unwrap();
-        assert_eq!(targets.shards_to_notify_of_scrape(&other, 7, &owners).len(), 4);
+        assert_eq!(
+            targets.shards_to_notify_of_scrape(&other, 7, &owners).len(),
+            4
+        );
     }
 }

@@ -13,7 +13,8 @@ use model::seam::{
     ShardSeries, ShardWriteError, ShardWriter, WriteBatch, WriteReport,
 };
 use model::{
-    Code, Epoch, Exemplar, Failure, Histogram, Labels, MetricMetadata, Sample, SeriesRef, ShardId, TenantId,
+    Code, Epoch, Exemplar, Failure, Histogram, Labels, MetricMetadata, Sample, SeriesRef, ShardId,
+    TenantId,
 };
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
@@ -74,8 +75,11 @@ impl MockShard {
         if batch.epoch < epoch {
             return Err(ShardWriteError::WrongOwner { epoch });
         }
-        let known: Vec<&ShardSeries> =
-            batch.series.iter().filter(|series| matches!(series, ShardSeries::Known(_))).collect();
+        let known: Vec<&ShardSeries> = batch
+            .series
+            .iter()
+            .filter(|series| matches!(series, ShardSeries::Known(_)))
+            .collect();
         if !known.is_empty() && batch.incarnation != self.incarnation {
             return Err(ShardWriteError::UnknownRefs);
         }
@@ -87,10 +91,16 @@ impl MockShard {
                 None => return Err(ShardWriteError::UnknownRefs),
             }
         }
-        assert_eq!(labels_hash, batch.known_series_checksum, "the router's refs do not match their labels");
+        assert_eq!(
+            labels_hash, batch.known_series_checksum,
+            "the router's refs do not match their labels"
+        );
         assert_eq!(batch.series.len(), batch.ends.len());
 
-        let mut report = ShardReport { incarnation: self.incarnation, ..ShardReport::default() };
+        let mut report = ShardReport {
+            incarnation: self.incarnation,
+            ..ShardReport::default()
+        };
         let mut first = 0;
         for (index, series) in batch.series.iter().enumerate() {
             let labels = self.resolve_series_labels(series).unwrap();
@@ -107,13 +117,18 @@ impl MockShard {
                     Some(RejectReason::TooFarAhead)
                 } else {
                     let bits = sample.value.to_bits();
-                    let stored = *self.stored.entry((labels.clone(), sample.timestamp)).or_insert(bits);
+                    let stored = *self
+                        .stored
+                        .entry((labels.clone(), sample.timestamp))
+                        .or_insert(bits);
                     (stored != bits).then_some(RejectReason::DuplicateTimestamp)
                 };
                 match reason {
                     None => report.written.samples += 1,
                     Some(reason) => {
-                        report.rejections.push((index as u32, sample.timestamp, reason));
+                        report
+                            .rejections
+                            .push((index as u32, sample.timestamp, reason));
                         *report.rejected.entry(reason).or_default() += 1;
                     }
                 }
@@ -156,7 +171,13 @@ impl ShardWriter for MockShards {
                 (Arc::new(map.clone()), map.epoch())
             };
 
-            let write = || self.shards.lock().entry(id).or_default().store_write_batch(&batch, epoch);
+            let write = || {
+                self.shards
+                    .lock()
+                    .entry(id)
+                    .or_default()
+                    .store_write_batch(&batch, epoch)
+            };
             match fault {
                 Some(Fault::UnknownRefs) => Err(ShardWriteError::UnknownRefs),
                 Some(Fault::WrongOwner) => Err(ShardWriteError::WrongOwner { epoch }),
@@ -170,7 +191,10 @@ impl ShardWriter for MockShards {
                 }
                 Some(Fault::Rejects(reason)) => {
                     let rejected = [(reason, batch.samples.len() as u64)].into();
-                    Ok(ShardReport { rejected, ..ShardReport::default() })
+                    Ok(ShardReport {
+                        rejected,
+                        ..ShardReport::default()
+                    })
                 }
                 Some(Fault::Hang) => std::future::pending().await,
                 None => {
@@ -212,7 +236,13 @@ impl Fixture {
     }
 
     fn inject_faults(&self, shard: u32, faults: impl IntoIterator<Item = Fault>) {
-        self.shards.shards.lock().entry(ShardId(shard)).or_default().faults.extend(faults);
+        self.shards
+            .shards
+            .lock()
+            .entry(ShardId(shard))
+            .or_default()
+            .faults
+            .extend(faults);
     }
 
     /// Removes and returns the write batches that the mock shards received, each as (shard, new
@@ -222,9 +252,19 @@ impl Fixture {
         let mut out = Vec::new();
         for (id, shard) in shards.iter_mut() {
             for batch in shard.writes.drain(..) {
-                let new = batch.series.iter().filter(|s| matches!(s, ShardSeries::New { .. })).count();
+                let new = batch
+                    .series
+                    .iter()
+                    .filter(|s| matches!(s, ShardSeries::New { .. }))
+                    .count();
                 let known = batch.series.len() - new;
-                out.push((id.0, new, known, batch.samples.len(), batch.scrape.is_some()));
+                out.push((
+                    id.0,
+                    new,
+                    known,
+                    batch.samples.len(),
+                    batch.scrape.is_some(),
+                ));
             }
         }
         out
@@ -235,7 +275,10 @@ impl Fixture {
         let mut samples = BTreeMap::new();
         for shard in shards.values() {
             for (key, bits) in &shard.stored {
-                assert!(samples.insert(key.clone(), *bits).is_none(), "stored in two shards: {key:?}");
+                assert!(
+                    samples.insert(key.clone(), *bits).is_none(),
+                    "stored in two shards: {key:?}"
+                );
             }
         }
         samples
@@ -252,13 +295,17 @@ fn labels_with_name_and_instance(name: &str, instance: &str) -> Labels {
 }
 
 fn shard_for_series(map: &ShardMap, labels: &Labels, timestamp: i64) -> u32 {
-    map.route_sample(placement_key(&TenantId::anonymous(), labels), timestamp).0
+    map.route_sample(placement_key(&TenantId::anonymous(), labels), timestamp)
+        .0
 }
 
 fn build_write_batch(series: &[(Labels, &[(i64, f64)])]) -> WriteBatch {
     let mut batch = WriteBatch::new(TenantId::anonymous());
     for (labels, samples) in series {
-        let sample = |(timestamp, value): &(i64, f64)| Sample { timestamp: *timestamp, value: *value };
+        let sample = |(timestamp, value): &(i64, f64)| Sample {
+            timestamp: *timestamp,
+            value: *value,
+        };
         batch.push(labels, samples.iter().map(sample), []);
     }
     batch
@@ -266,56 +313,106 @@ fn build_write_batch(series: &[(Labels, &[(i64, f64)])]) -> WriteBatch {
 
 /// Returns a batch with one `up` sample at `timestamp` for each of `n` targets.
 fn batch_of_up_samples(n: usize, timestamp: i64) -> WriteBatch {
-    let series: Vec<Labels> =
-        (0..n).map(|i| labels_with_name_and_instance("up", &format!("host-{i}:80"))).collect();
+    let series: Vec<Labels> = (0..n)
+        .map(|i| labels_with_name_and_instance("up", &format!("host-{i}:80")))
+        .collect();
     let sample = [(timestamp, 1.0)];
-    build_write_batch(&series.iter().map(|labels| (labels.clone(), &sample[..])).collect::<Vec<_>>())
+    build_write_batch(
+        &series
+            .iter()
+            .map(|labels| (labels.clone(), &sample[..]))
+            .collect::<Vec<_>>(),
+    )
 }
 
 #[tokio::test(start_paused = true)]
 async fn labels_are_sent_to_a_shard_once_and_series_refs_afterwards() {
     let fixture = Fixture::new(Limits::default());
-    let report = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
+    let report = fixture
+        .write_batch(batch_of_up_samples(40, NOW))
+        .await
+        .unwrap();
     assert_eq!(report.written.samples, 40);
     assert!(report.has_no_rejections());
     let first = fixture.take_received_batches();
     assert_eq!(first.iter().map(|w| w.1).sum::<usize>(), 40);
     assert_eq!(first.len(), 4, "one part per shard: {first:?}");
 
-    fixture.write_batch(batch_of_up_samples(40, NOW + 1)).await.unwrap();
+    fixture
+        .write_batch(batch_of_up_samples(40, NOW + 1))
+        .await
+        .unwrap();
     let second = fixture.take_received_batches();
     assert_eq!(
-        (second.iter().map(|w| w.1).sum::<usize>(), second.iter().map(|w| w.2).sum::<usize>()),
+        (
+            second.iter().map(|w| w.1).sum::<usize>(),
+            second.iter().map(|w| w.2).sum::<usize>()
+        ),
         (0, 40)
     );
     assert_eq!(fixture.stored_samples().len(), 80);
-    assert_eq!(fixture.ingest.metrics.series_cache_lookup_count("found"), 40);
+    assert_eq!(
+        fixture.ingest.metrics.series_cache_lookup_count("found"),
+        40
+    );
 
-    fixture.write_batch(batch_of_up_samples(40, NOW + 2)).await.unwrap();
-    assert_eq!(fixture.ingest.metrics.series_cache_lookup_count("predicted"), 39);
+    fixture
+        .write_batch(batch_of_up_samples(40, NOW + 2))
+        .await
+        .unwrap();
+    assert_eq!(
+        fixture
+            .ingest
+            .metrics
+            .series_cache_lookup_count("predicted"),
+        39
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn labels_are_resent_after_a_leader_restart() {
     let fixture = Fixture::new(Limits::default());
-    fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
-    fixture.shards.shards.lock().get_mut(&ShardId(2)).unwrap().restart_leader();
+    fixture
+        .write_batch(batch_of_up_samples(40, NOW))
+        .await
+        .unwrap();
+    fixture
+        .shards
+        .shards
+        .lock()
+        .get_mut(&ShardId(2))
+        .unwrap()
+        .restart_leader();
     fixture.take_received_batches();
 
-    let report = fixture.write_batch(batch_of_up_samples(40, NOW + 1)).await.unwrap();
+    let report = fixture
+        .write_batch(batch_of_up_samples(40, NOW + 1))
+        .await
+        .unwrap();
     assert_eq!(report.written.samples, 40);
     let writes = fixture.take_received_batches();
     let shard_2_writes: Vec<_> = writes.iter().filter(|w| w.0 == 2).collect();
     assert_eq!(
-        (shard_2_writes.len(), shard_2_writes[0].1, shard_2_writes[1].2),
+        (
+            shard_2_writes.len(),
+            shard_2_writes[0].1,
+            shard_2_writes[1].2
+        ),
         (2, 0, 0),
         "first by refs, then by labels"
     );
     assert_eq!(writes.len(), 5, "only that part was resent");
 
-    fixture.write_batch(batch_of_up_samples(40, NOW + 2)).await.unwrap();
+    fixture
+        .write_batch(batch_of_up_samples(40, NOW + 2))
+        .await
+        .unwrap();
     assert_eq!(
-        fixture.take_received_batches().iter().map(|w| w.1).sum::<usize>(),
+        fixture
+            .take_received_batches()
+            .iter()
+            .map(|w| w.1)
+            .sum::<usize>(),
         0,
         "the new refs were cached"
     );
@@ -328,7 +425,10 @@ async fn shard_reporting_unknown_series_refs_when_none_were_sent_is_an_internal_
     for shard in 1..=4 {
         fixture.inject_faults(shard, [Fault::UnknownRefs]);
     }
-    let failure = fixture.write_batch(batch_of_up_samples(1, NOW)).await.unwrap_err();
+    let failure = fixture
+        .write_batch(batch_of_up_samples(1, NOW))
+        .await
+        .unwrap_err();
     assert_eq!(failure.code, Code::Internal);
 }
 
@@ -338,9 +438,16 @@ async fn only_the_write_to_the_failed_shard_is_retried() {
     let unavailable = Failure::unavailable("no leader", Duration::from_millis(500));
     fixture.inject_faults(
         3,
-        [Fault::Failed(unavailable.clone()), Fault::StoredButFailed, Fault::Failed(unavailable)],
+        [
+            Fault::Failed(unavailable.clone()),
+            Fault::StoredButFailed,
+            Fault::Failed(unavailable),
+        ],
     );
-    let report = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
+    let report = fixture
+        .write_batch(batch_of_up_samples(40, NOW))
+        .await
+        .unwrap();
     assert_eq!(report.written.samples, 40);
     let count = |shard: u32, writes: &[(u32, usize, usize, usize, bool)]| {
         writes.iter().filter(|w| w.0 == shard).count()
@@ -352,19 +459,34 @@ async fn only_the_write_to_the_failed_shard_is_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn write_fails_after_its_timeout_if_a_shard_does_not_commit() {
-    let limits = Limits { write_timeout: Duration::from_secs(2), ..Limits::default() };
+    let limits = Limits {
+        write_timeout: Duration::from_secs(2),
+        ..Limits::default()
+    };
     let fixture = Fixture::new(limits);
     let retryable = Failure::unavailable("no leader", Duration::from_millis(500));
     fixture.inject_faults(3, std::iter::repeat_n(Fault::Failed(retryable), 1_000));
     let start = tokio::time::Instant::now();
-    let failure = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap_err();
-    assert_eq!(failure.message, "shard 3 has not committed within the write timeout of 2 s: no leader");
-    assert_eq!((failure.code, failure.retry_after), (Code::Unavailable, Some(Duration::from_secs(1))));
+    let failure = fixture
+        .write_batch(batch_of_up_samples(40, NOW))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        failure.message,
+        "shard 3 has not committed within the write timeout of 2 s: no leader"
+    );
+    assert_eq!(
+        (failure.code, failure.retry_after),
+        (Code::Unavailable, Some(Duration::from_secs(1)))
+    );
     assert!(start.elapsed() <= limits.write_timeout);
 
     let fixture = Fixture::new(limits);
     fixture.inject_faults(1, [Fault::Hang]);
-    let failure = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap_err();
+    let failure = fixture
+        .write_batch(batch_of_up_samples(40, NOW))
+        .await
+        .unwrap_err();
     assert_eq!(
         failure.message,
         "shard 1 has not committed within the write timeout of 2 s: it has not responded"
@@ -373,10 +495,19 @@ async fn write_fails_after_its_timeout_if_a_shard_does_not_commit() {
     // The timeout error includes the last error that the shard returned before it stopped
     // responding.
     let fixture = Fixture::new(limits);
-    let retryable = Failure::unavailable("its node refuses connections", Duration::from_millis(500));
+    let retryable =
+        Failure::unavailable("its node refuses connections", Duration::from_millis(500));
     fixture.inject_faults(1, [Fault::Failed(retryable), Fault::Hang]);
-    let failure = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap_err();
-    assert!(failure.message.ends_with(" s: its node refuses connections"), "{failure}");
+    let failure = fixture
+        .write_batch(batch_of_up_samples(40, NOW))
+        .await
+        .unwrap_err();
+    assert!(
+        failure
+            .message
+            .ends_with(" s: its node refuses connections"),
+        "{failure}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -388,18 +519,33 @@ async fn shard_write_errors_are_returned_immediately_if_not_retryable_or_retry_d
         let fixture = Fixture::new(Limits::default());
         fixture.inject_faults(2, [Fault::Failed(failure.clone())]);
         let start = tokio::time::Instant::now();
-        assert_eq!(fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap_err(), failure);
+        assert_eq!(
+            fixture
+                .write_batch(batch_of_up_samples(40, NOW))
+                .await
+                .unwrap_err(),
+            failure
+        );
         assert!(start.elapsed() < Duration::from_millis(1));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn shard_write_fails_when_the_retry_buffer_is_full() {
-    let limits = Limits { retry_bytes: 100, ..Limits::default() };
+    let limits = Limits {
+        retry_bytes: 100,
+        ..Limits::default()
+    };
     let fixture = Fixture::new(limits);
     fixture.inject_faults(3, [Fault::StoredButFailed]);
-    let failure = fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap_err();
-    assert_eq!(failure.message, "shard 3: lost its leader; the retry buffer of 100 bytes is full");
+    let failure = fixture
+        .write_batch(batch_of_up_samples(40, NOW))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        failure.message,
+        "shard 3: lost its leader; the retry buffer of 100 bytes is full"
+    );
     assert_eq!(fixture.ingest.retry_memory.reserved_bytes(), 0);
 }
 
@@ -407,87 +553,173 @@ async fn shard_write_fails_when_the_retry_buffer_is_full() {
 fn shard_map_with_new_shards_from_tomorrow(epoch: u64) -> ShardMap {
     let tomorrow = topology::day_of_timestamp(NOW) + 1;
     let old = ShardMap::new_with_equal_key_ranges(4).versions()[0].clone();
-    let new = vec![KeyRange { first: 0, shard: ShardId(5) }, KeyRange { first: 1 << 63, shard: ShardId(6) }];
-    ShardMap::new(Epoch(epoch), SCHEME, vec![old, MapVersion::new(tomorrow, new)]).unwrap()
+    let new = vec![
+        KeyRange {
+            first: 0,
+            shard: ShardId(5),
+        },
+        KeyRange {
+            first: 1 << 63,
+            shard: ShardId(6),
+        },
+    ];
+    ShardMap::new(
+        Epoch(epoch),
+        SCHEME,
+        vec![old, MapVersion::new(tomorrow, new)],
+    )
+    .unwrap()
 }
 
 #[tokio::test(start_paused = true)]
 async fn samples_are_routed_by_timestamp() {
-    let limits = Limits { max_ahead: Duration::ZERO, ..Limits::default() };
+    let limits = Limits {
+        max_ahead: Duration::ZERO,
+        ..Limits::default()
+    };
     let fixture = Fixture::with_shard_map(shard_map_with_new_shards_from_tomorrow(1), limits, true);
     let labels = labels_with_name_and_instance("up", "a:80");
     let boundary = (topology::day_of_timestamp(NOW) + 1) * DAY_MS;
-    let samples = [(boundary - 1, 1.0), (boundary, 2.0), (boundary - 2, 0.5), (boundary + 1, 3.0)];
+    let samples = [
+        (boundary - 1, 1.0),
+        (boundary, 2.0),
+        (boundary - 2, 0.5),
+        (boundary + 1, 3.0),
+    ];
 
     for round in 0..2 {
-        let report = fixture.write_batch(build_write_batch(&[(labels.clone(), &samples)])).await.unwrap();
+        let report = fixture
+            .write_batch(build_write_batch(&[(labels.clone(), &samples)]))
+            .await
+            .unwrap();
         assert_eq!(report.written.samples, 4, "round {round}");
     }
 
     let shards = fixture.shards.shards.lock();
     for (timestamp, _) in samples {
-        let shard = &shards
-            [&ShardId(shard_for_series(&shard_map_with_new_shards_from_tomorrow(1), &labels, timestamp))];
+        let shard = &shards[&ShardId(shard_for_series(
+            &shard_map_with_new_shards_from_tomorrow(1),
+            &labels,
+            timestamp,
+        ))];
         assert!(shard.stored.contains_key(&(labels.clone(), timestamp)));
     }
-    assert_eq!(shards.values().map(|shard| shard.stored.len()).sum::<usize>(), 4);
+    assert_eq!(
+        shards
+            .values()
+            .map(|shard| shard.stored.len())
+            .sum::<usize>(),
+        4
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn write_is_rerouted_by_newer_shard_map() {
-    let limits = Limits { max_ahead: Duration::ZERO, ..Limits::default() };
+    let limits = Limits {
+        max_ahead: Duration::ZERO,
+        ..Limits::default()
+    };
     let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(4), limits, true);
-    fixture.write_batch(batch_of_up_samples(40, NOW)).await.unwrap();
+    fixture
+        .write_batch(batch_of_up_samples(40, NOW))
+        .await
+        .unwrap();
 
     *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
     let tomorrow = NOW + DAY_MS;
-    let report = fixture.write_batch(batch_of_up_samples(40, tomorrow)).await.unwrap();
+    let report = fixture
+        .write_batch(batch_of_up_samples(40, tomorrow))
+        .await
+        .unwrap();
     assert_eq!(report.written.samples, 40);
     assert_eq!(fixture.ingest.map.load().epoch(), Epoch(2));
 
     let shards = fixture.shards.shards.lock();
     for i in 0..40 {
         let labels = labels_with_name_and_instance("up", &format!("host-{i}:80"));
-        let shard = &shards
-            [&ShardId(shard_for_series(&shard_map_with_new_shards_from_tomorrow(2), &labels, tomorrow))];
+        let shard = &shards[&ShardId(shard_for_series(
+            &shard_map_with_new_shards_from_tomorrow(2),
+            &labels,
+            tomorrow,
+        ))];
         assert!(shard.stored.contains_key(&(labels, tomorrow)));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn write_waits_for_newer_shard_map() {
-    let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(4), Limits::default(), false);
+    let fixture = Fixture::with_shard_map(
+        ShardMap::new_with_equal_key_ranges(4),
+        Limits::default(),
+        false,
+    );
     *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
     let publish = async {
         tokio::time::sleep(Duration::from_secs(3)).await;
-        fixture.shards.routers_map.store(Arc::new(shard_map_with_new_shards_from_tomorrow(2)));
+        fixture
+            .shards
+            .routers_map
+            .store(Arc::new(shard_map_with_new_shards_from_tomorrow(2)));
     };
     let (report, ()) = tokio::join!(fixture.write_batch(batch_of_up_samples(40, NOW)), publish);
     assert_eq!(report.unwrap().written.samples, 40);
 
-    let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(4), Limits::default(), false);
+    let fixture = Fixture::with_shard_map(
+        ShardMap::new_with_equal_key_ranges(4),
+        Limits::default(),
+        false,
+    );
     *fixture.shards.map.lock() = shard_map_with_new_shards_from_tomorrow(2);
-    let failure = fixture.write_batch(batch_of_up_samples(1, NOW)).await.unwrap_err();
-    assert!(failure.message.ends_with("its shard map has epoch 2, this node's has 1"), "{failure}");
+    let failure = fixture
+        .write_batch(batch_of_up_samples(1, NOW))
+        .await
+        .unwrap_err();
+    assert!(
+        failure
+            .message
+            .ends_with("its shard map has epoch 2, this node's has 1"),
+        "{failure}"
+    );
 }
 
 fn set_max_label_names(fixture: &Fixture, max_label_names: u64) {
-    let defaults = model::TenantLimits { max_label_names, ..Default::default() };
-    fixture.ingest.set_tenant_limits(&Arc::new(LimitTable { defaults, ..Default::default() }));
+    let defaults = model::TenantLimits {
+        max_label_names,
+        ..Default::default()
+    };
+    fixture.ingest.set_tenant_limits(&Arc::new(LimitTable {
+        defaults,
+        ..Default::default()
+    }));
 }
 
 #[tokio::test(start_paused = true)]
 async fn invalid_series_in_a_write_batch_do_not_affect_valid_ones() {
-    let limits = Limits { retention: Duration::from_secs(3_600), ..Limits::default() };
+    let limits = Limits {
+        retention: Duration::from_secs(3_600),
+        ..Limits::default()
+    };
     let fixture = Fixture::new(limits);
     set_max_label_names(&fixture, 3);
     let good = labels_with_name_and_instance("up", "a:80");
-    let over_limit = Labels::from_pairs([("__name__", "m"), ("a", "1"), ("b", "2"), ("c", "3")]).unwrap();
+    let over_limit =
+        Labels::from_pairs([("__name__", "m"), ("a", "1"), ("b", "2"), ("c", "3")]).unwrap();
     let nameless = Labels::from_pairs([("a", "1")]).unwrap();
-    fixture.write_batch(build_write_batch(&[(good.clone(), &[(NOW, 1.0)])])).await.unwrap();
+    fixture
+        .write_batch(build_write_batch(&[(good.clone(), &[(NOW, 1.0)])]))
+        .await
+        .unwrap();
 
     let mut request = build_write_batch(&[
-        (good.clone(), &[(NOW, 2.0), (NOW - 4_000_000, 1.0), (NOW + 601_000, 1.0), (NOW + 1, 1.0)]),
+        (
+            good.clone(),
+            &[
+                (NOW, 2.0),
+                (NOW - 4_000_000, 1.0),
+                (NOW + 601_000, 1.0),
+                (NOW + 1, 1.0),
+            ],
+        ),
         (over_limit, &[(NOW, 1.0), (NOW + 1, 1.0)]),
         (nameless, &[(NOW, 1.0)]),
         (good.clone(), &[]),
@@ -502,8 +734,18 @@ async fn invalid_series_in_a_write_batch_do_not_affect_valid_ones() {
     });
 
     let report = fixture.write_batch(request).await.unwrap();
-    assert_eq!(report.written, Counts { samples: 1, ..Counts::default() });
-    let rejected: Vec<_> = report.rejected.iter().map(|(reason, n)| (reason.as_str(), *n)).collect();
+    assert_eq!(
+        report.written,
+        Counts {
+            samples: 1,
+            ..Counts::default()
+        }
+    );
+    let rejected: Vec<_> = report
+        .rejected
+        .iter()
+        .map(|(reason, n)| (reason.as_str(), *n))
+        .collect();
     assert_eq!(
         rejected,
         [
@@ -531,16 +773,32 @@ async fn invalid_series_in_a_write_batch_do_not_affect_valid_ones() {
 #[tokio::test(start_paused = true)]
 async fn tenant_specific_replica_label_is_removed_before_the_label_limit_check() {
     let fixture = Fixture::new(Limits::default());
-    fixture.ingest.set_ha_config(&HaConfig { enabled: true, ..HaConfig::default() });
+    fixture.ingest.set_ha_config(&HaConfig {
+        enabled: true,
+        ..HaConfig::default()
+    });
     let sent = labels_with_name_and_instance("m", "a:80").with_label("twin", "0");
     let write = async |ha_replica_label: Option<&str>| {
         let ha_replica_label = ha_replica_label.map(str::to_owned);
         let max_label_names = sent.len() as u64 - 1;
-        let defaults = model::TenantLimits { max_label_names, ha_replica_label, ..Default::default() };
-        fixture.ingest.set_tenant_limits(&Arc::new(LimitTable { defaults, ..Default::default() }));
-        let request =
-            WriteBatch { is_remote_write: true, ..build_write_batch(&[(sent.clone(), &[(NOW, 1.0)])]) };
-        fixture.write_batch(request).await.unwrap().has_no_rejections()
+        let defaults = model::TenantLimits {
+            max_label_names,
+            ha_replica_label,
+            ..Default::default()
+        };
+        fixture.ingest.set_tenant_limits(&Arc::new(LimitTable {
+            defaults,
+            ..Default::default()
+        }));
+        let request = WriteBatch {
+            is_remote_write: true,
+            ..build_write_batch(&[(sent.clone(), &[(NOW, 1.0)])])
+        };
+        fixture
+            .write_batch(request)
+            .await
+            .unwrap()
+            .has_no_rejections()
     };
 
     assert!(write(Some("twin")).await);
@@ -554,8 +812,12 @@ async fn tenant_specific_replica_label_is_removed_before_the_label_limit_check()
 #[tokio::test(start_paused = true)]
 async fn changed_label_limits_apply_to_series_in_the_ingest_cache() {
     let fixture = Fixture::new(Limits::default());
-    let sample_at =
-        |timestamp| build_write_batch(&[(labels_with_name_and_instance("m", "a:80"), &[(timestamp, 1.0)])]);
+    let sample_at = |timestamp| {
+        build_write_batch(&[(
+            labels_with_name_and_instance("m", "a:80"),
+            &[(timestamp, 1.0)],
+        )])
+    };
     fixture.write_batch(sample_at(NOW)).await.unwrap();
     set_max_label_names(&fixture, 2);
     let report = fixture.write_batch(sample_at(NOW + 1)).await.unwrap();
@@ -566,8 +828,14 @@ async fn changed_label_limits_apply_to_series_in_the_ingest_cache() {
 async fn valid_histograms_and_exemplars_are_written_and_invalid_ones_rejected() {
     let fixture = Fixture::new(Limits::default());
     let mut request = build_write_batch(&[(labels_with_name_and_instance("h", "a:80"), &[])]);
-    let good = Histogram { integer: true, ..Histogram::default() };
-    let bad = Histogram { schema: 60, ..Histogram::default() };
+    let good = Histogram {
+        integer: true,
+        ..Histogram::default()
+    };
+    let bad = Histogram {
+        schema: 60,
+        ..Histogram::default()
+    };
     request.histograms = vec![(NOW, Arc::new(good)), (NOW + 1, Arc::new(bad))];
 
     let exemplar = |text: &str| Exemplar {
@@ -580,7 +848,14 @@ async fn valid_histograms_and_exemplars_are_written_and_invalid_ones_rejected() 
     request.series[0].exemplars = 0..2;
 
     let report = fixture.write_batch(request).await.unwrap();
-    assert_eq!(report.written, Counts { samples: 0, histograms: 1, exemplars: 1 });
+    assert_eq!(
+        report.written,
+        Counts {
+            samples: 0,
+            histograms: 1,
+            exemplars: 1
+        }
+    );
     assert_eq!(
         report.first_reasons,
         [
@@ -594,19 +869,31 @@ async fn valid_histograms_and_exemplars_are_written_and_invalid_ones_rejected() 
 async fn end_of_scrape_markers_go_to_every_shard_that_may_have_series_of_the_target() {
     let fixture = Fixture::new(Limits::default());
     let scrape = |series: &[&str], timestamp: i64| {
-        let labels: Vec<Labels> =
-            series.iter().map(|instance| labels_with_name_and_instance("up", instance)).collect();
+        let labels: Vec<Labels> = series
+            .iter()
+            .map(|instance| labels_with_name_and_instance("up", instance))
+            .collect();
         let samples = [(timestamp, 1.0)];
         let mut request = build_write_batch(
-            &labels.iter().map(|labels| (labels.clone(), &samples[..])).collect::<Vec<_>>(),
+            &labels
+                .iter()
+                .map(|labels| (labels.clone(), &samples[..]))
+                .collect::<Vec<_>>(),
         );
-        request.scrape = Some(ScrapeMark { target: 7, timestamp });
+        request.scrape = Some(ScrapeMark {
+            target: 7,
+            timestamp,
+        });
         request
     };
 
     let take_marked_shards = |fixture: &Fixture| {
-        let mut shards: Vec<u32> =
-            fixture.take_received_batches().iter().filter(|w| w.4).map(|w| w.0).collect();
+        let mut shards: Vec<u32> = fixture
+            .take_received_batches()
+            .iter()
+            .filter(|w| w.4)
+            .map(|w| w.0)
+            .collect();
         shards.dedup();
         shards
     };
@@ -615,36 +902,69 @@ async fn end_of_scrape_markers_go_to_every_shard_that_may_have_series_of_the_tar
     let host_on_shard = |wanted: u32| {
         let mut hosts = (0..).map(|index| format!("h{index}"));
         hosts
-            .find(|host| shard_for_series(&map, &labels_with_name_and_instance("up", host), NOW) == wanted)
+            .find(|host| {
+                shard_for_series(&map, &labels_with_name_and_instance("up", host), NOW) == wanted
+            })
             .unwrap()
     };
     let host_on_shard_2 = host_on_shard(2);
     let host_on_shard_3 = host_on_shard(3);
 
-    fixture.write_batch(scrape(&[&host_on_shard_2], NOW)).await.unwrap();
-    assert_eq!(take_marked_shards(&fixture), [1, 2, 3, 4], "the target is not tracked yet");
-    fixture.write_batch(scrape(&[&host_on_shard_2, &host_on_shard_3], NOW + 1)).await.unwrap();
+    fixture
+        .write_batch(scrape(&[&host_on_shard_2], NOW))
+        .await
+        .unwrap();
+    assert_eq!(
+        take_marked_shards(&fixture),
+        [1, 2, 3, 4],
+        "the target is not tracked yet"
+    );
+    fixture
+        .write_batch(scrape(&[&host_on_shard_2, &host_on_shard_3], NOW + 1))
+        .await
+        .unwrap();
     assert_eq!(take_marked_shards(&fixture), [2, 3]);
-    fixture.write_batch(scrape(&[&host_on_shard_2], NOW + 2)).await.unwrap();
-    assert_eq!(take_marked_shards(&fixture), [2, 3], "shard 3 must be notified that its series are gone");
+    fixture
+        .write_batch(scrape(&[&host_on_shard_2], NOW + 2))
+        .await
+        .unwrap();
+    assert_eq!(
+        take_marked_shards(&fixture),
+        [2, 3],
+        "shard 3 must be notified that its series are gone"
+    );
 
     fixture.inject_faults(3, [Fault::Failed(Failure::internal("no"))]);
-    fixture.write_batch(scrape(&[&host_on_shard_2, &host_on_shard_3], NOW + 3)).await.unwrap_err();
+    fixture
+        .write_batch(scrape(&[&host_on_shard_2, &host_on_shard_3], NOW + 3))
+        .await
+        .unwrap_err();
     take_marked_shards(&fixture);
     fixture.write_batch(scrape(&[], NOW + 4)).await.unwrap();
-    assert_eq!(take_marked_shards(&fixture), [2, 3], "shards touched by a failed write get the mark too");
+    assert_eq!(
+        take_marked_shards(&fixture),
+        [2, 3],
+        "shards touched by a failed write get the mark too"
+    );
     fixture.write_batch(scrape(&[], NOW + 5)).await.unwrap();
     assert_eq!(take_marked_shards(&fixture), [0u32; 0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn staleness_tracking_exemption_is_kept_per_series() {
-    let fixture = Fixture::with_shard_map(ShardMap::new_with_equal_key_ranges(1), Limits::default(), true);
+    let fixture = Fixture::with_shard_map(
+        ShardMap::new_with_equal_key_ranges(1),
+        Limits::default(),
+        true,
+    );
     let mut request = batch_of_up_samples(3, NOW);
     request.series[1].untracked = true;
     fixture.write_batch(request).await.unwrap();
     let shards = fixture.shards.shards.lock();
-    assert_eq!(shards[&ShardId(1)].writes[0].untracked, [false, true, false]);
+    assert_eq!(
+        shards[&ShardId(1)].writes[0].untracked,
+        [false, true, false]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -654,7 +974,10 @@ async fn metric_metadata_is_routed_to_a_shard_by_its_family_name() {
     let families = ["up", "x_total", "y", "z", "q", ""];
     request.metadata = families
         .iter()
-        .map(|family| MetricMetadata { family: (*family).into(), ..Default::default() })
+        .map(|family| MetricMetadata {
+            family: (*family).into(),
+            ..Default::default()
+        })
         .collect();
     fixture.write_batch(request).await.unwrap();
 
@@ -670,22 +993,40 @@ async fn metric_metadata_is_routed_to_a_shard_by_its_family_name() {
             );
         }
     }
-    assert_eq!(shards.values().flat_map(|s| &s.writes).map(|b| b.metadata.len()).sum::<usize>(), 5);
+    assert_eq!(
+        shards
+            .values()
+            .flat_map(|s| &s.writes)
+            .map(|b| b.metadata.len())
+            .sum::<usize>(),
+        5
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_writers_lose_no_samples() {
-    let fixture = Fixture::new(Limits { cache_bytes: 0, ..Limits::default() });
+    let fixture = Fixture::new(Limits {
+        cache_bytes: 0,
+        ..Limits::default()
+    });
     let writing = (0..16).map(|writer: i64| {
         let fixture = &fixture;
         async move {
             for round in 0..10 {
-                let report =
-                    fixture.write_batch(batch_of_up_samples(200, NOW + writer * 100 + round)).await.unwrap();
+                let report = fixture
+                    .write_batch(batch_of_up_samples(200, NOW + writer * 100 + round))
+                    .await
+                    .unwrap();
                 assert_eq!(report.written.samples, 200);
                 if round == writer % 10 {
                     let id = ShardId(1 + (writer % 4) as u32);
-                    fixture.shards.shards.lock().get_mut(&id).unwrap().restart_leader();
+                    fixture
+                        .shards
+                        .shards
+                        .lock()
+                        .get_mut(&id)
+                        .unwrap()
+                        .restart_leader();
                 }
             }
         }
@@ -699,7 +1040,10 @@ fn arbitrary_shard_write_fault() -> impl Strategy<Value = Fault> {
         Just(Fault::UnknownRefs),
         Just(Fault::WrongOwner),
         Just(Fault::StoredButFailed),
-        Just(Fault::Failed(Failure::unavailable("no leader", Duration::from_millis(100)))),
+        Just(Fault::Failed(Failure::unavailable(
+            "no leader",
+            Duration::from_millis(100)
+        ))),
         Just(Fault::Failed(Failure::internal("a defect"))),
         Just(Fault::Hang),
     ]

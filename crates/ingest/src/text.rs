@@ -8,8 +8,10 @@ const MAX_ECHO_BYTES: usize = 200;
 
 /// Formats series `index` of `batch` for an error message.
 pub(crate) fn format_batch_series(batch: &WriteBatch, index: u32) -> String {
-    let labels =
-        batch.series.get(index as usize).map(|series| batch.series_labels(series, &mut LabelsBuilder::new()));
+    let labels = batch
+        .series
+        .get(index as usize)
+        .map(|series| batch.series_labels(series, &mut LabelsBuilder::new()));
     match labels.unwrap_or(Ok(Labels::empty())) {
         Ok(labels) => format_labels(&labels),
         Err(error) => truncate_text(&error.to_string(), MAX_ECHO_BYTES),
@@ -28,7 +30,11 @@ pub(crate) fn truncate_text(text: &str, limit: usize) -> String {
 pub(crate) fn format_labels(labels: &Labels) -> String {
     let mut out = labels.metric_name().to_owned();
     out.push('{');
-    for (index, (name, value)) in labels.iter().filter(|(name, _)| *name != model::METRIC_NAME).enumerate() {
+    for (index, (name, value)) in labels
+        .iter()
+        .filter(|(name, _)| *name != model::METRIC_NAME)
+        .enumerate()
+    {
         if index > 0 {
             out.push_str(", ");
         }
@@ -48,7 +54,12 @@ mod tests {
     #[test]
     fn formatted_labels_are_truncated() {
         let value = "é\u{0}\"".repeat(1_000);
-        let labels = Labels::from_pairs([("__name__", "m".repeat(300).as_str()), ("a", &value)]).unwrap();
-        assert!(format_labels(&labels).len() <= 153, "{}", format_labels(&labels).len());
+        let labels =
+            Labels::from_pairs([("__name__", "m".repeat(300).as_str()), ("a", &value)]).unwrap();
+        assert!(
+            format_labels(&labels).len() <= 153,
+            "{}",
+            format_labels(&labels).len()
+        );
     }
 }

@@ -17,7 +17,12 @@ const MAX_REPLICAS: usize = 1000;
 pub(crate) struct UnmergedReplicas(Mutex<BTreeMap<(TenantId, Labels, String), i64>>);
 
 impl UnmergedReplicas {
-    pub(crate) fn record_ha_replica_seen(&self, tenant: &TenantId, replica: HaReplica, now_ms: i64) {
+    pub(crate) fn record_ha_replica_seen(
+        &self,
+        tenant: &TenantId,
+        replica: HaReplica,
+        now_ms: i64,
+    ) {
         let mut seen = self.0.lock();
         let key = (tenant.clone(), replica.pair, replica.name);
         if let Some(last_ms) = seen.get_mut(&key) {

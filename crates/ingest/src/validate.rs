@@ -45,11 +45,20 @@ pub(crate) fn decode_labels(
         .map_err(|error| invalid_labels_rejection(&error, builder))?;
     if labels.metric_name().is_empty() {
         let text = format!("series {} has no metric name", format_labels(&labels));
-        return Err(Rejection { reason: RejectReason::InvalidLabels, text });
+        return Err(Rejection {
+            reason: RejectReason::InvalidLabels,
+            text,
+        });
     }
     if labels.get(RESERVED_LABEL).is_some() {
-        let text = format!("series {} has the reserved label {RESERVED_LABEL}", format_labels(&labels));
-        return Err(Rejection { reason: RejectReason::InvalidLabels, text });
+        let text = format!(
+            "series {} has the reserved label {RESERVED_LABEL}",
+            format_labels(&labels)
+        );
+        return Err(Rejection {
+            reason: RejectReason::InvalidLabels,
+            text,
+        });
     }
 
     Ok(labels)
@@ -64,7 +73,9 @@ pub(crate) fn check_label_limits(
     let exceeded_limit = |size: usize, limit: u64, extra: u64| {
         if limit == 0 || size as u64 <= limit {
             None
-        } else if origin == WriteOrigin::Rule || is_scrape_report_or_alert_state_name(labels.metric_name()) {
+        } else if origin == WriteOrigin::Rule
+            || is_scrape_report_or_alert_state_name(labels.metric_name())
+        {
             (size as u64 - limit > extra).then(|| format!("{limit} plus a reserve of {extra}"))
         } else {
             Some(limit.to_string())
@@ -80,9 +91,10 @@ pub(crate) fn check_label_limits(
     }
 
     for (name, value) in labels {
-        for (kind, text, limit) in
-            [("name", name, limits.max_label_name_length), ("value", value, limits.max_label_value_length)]
-        {
+        for (kind, text, limit) in [
+            ("name", name, limits.max_label_name_length),
+            ("value", value, limits.max_label_value_length),
+        ] {
             if let Some(limit) = exceeded_limit(text.len(), limit, EXTRA_LENGTH) {
                 return Err(label_limit_rejection(format!(
                     "series {} has a label {kind} of {} bytes ({}), the limit is {limit} (max_label_{kind}_length)",
@@ -98,11 +110,16 @@ pub(crate) fn check_label_limits(
 }
 
 fn label_limit_rejection(text: String) -> Rejection {
-    Rejection { reason: RejectReason::LabelLimit, text }
+    Rejection {
+        reason: RejectReason::LabelLimit,
+        text,
+    }
 }
 
 fn invalid_labels_rejection(error: &LabelError, builder: &LabelsBuilder) -> Rejection {
-    let name = builder.get(model::METRIC_NAME).unwrap_or("without a metric name");
+    let name = builder
+        .get(model::METRIC_NAME)
+        .unwrap_or("without a metric name");
     let error = truncate_text(&error.to_string(), 120);
     Rejection {
         reason: RejectReason::InvalidLabels,
@@ -129,7 +146,9 @@ mod tests {
         };
 
         let checked = decode_labels(&bytes, decode_canonical_labels, &mut LabelsBuilder::new())
-            .and_then(|labels| check_label_limits(&labels, &limits, WriteOrigin::External).map(|()| labels));
+            .and_then(|labels| {
+                check_label_limits(&labels, &limits, WriteOrigin::External).map(|()| labels)
+            });
         let actual = match checked {
             Ok(labels) => format!("{labels:?}"),
             Err(rejection) => format!("{}: {}", rejection.reason.as_str(), rejection.text),
@@ -139,8 +158,14 @@ mod tests {
 
     #[test]
     fn invalid_and_oversized_labels_are_rejected() {
-        assert_validation_result(&[("__name__", "up"), ("é", "x\n")], r#"{"__name__": "up", "é": "x\n"}"#);
-        assert_validation_result(&[("a", "b")], r#"invalid_labels: series {a="b"} has no metric name"#);
+        assert_validation_result(
+            &[("__name__", "up"), ("é", "x\n")],
+            r#"{"__name__": "up", "é": "x\n"}"#,
+        );
+        assert_validation_result(
+            &[("a", "b")],
+            r#"invalid_labels: series {a="b"} has no metric name"#,
+        );
         assert_validation_result(&[], "invalid_labels: series {} has no metric name");
         assert_validation_result(
             &[("__name__", "m"), ("a", "1"), ("a", "2")],
@@ -160,18 +185,26 @@ mod tests {
         );
 
         let big = vec![0; MAX_LABEL_BYTES + 1];
-        let rejection = decode_labels(&big, decode_canonical_labels, &mut LabelsBuilder::new()).unwrap_err();
-        assert_eq!(rejection.text, "a series has 1048577 bytes of labels, the limit is 1048576");
+        let rejection =
+            decode_labels(&big, decode_canonical_labels, &mut LabelsBuilder::new()).unwrap_err();
+        assert_eq!(
+            rejection.text,
+            "a series has 1048577 bytes of labels, the limit is 1048576"
+        );
     }
 
     #[test]
     fn rule_output_and_synthetic_series_may_exceed_label_limits_by_a_margin() {
-        let limits =
-            TenantLimits { max_label_names: 2, max_label_value_length: 4, ..TenantLimits::default() };
+        let limits = TenantLimits {
+            max_label_names: 2,
+            max_label_value_length: 4,
+            ..TenantLimits::default()
+        };
         let fits = |name: &str, origin, more_labels: usize| {
             let named = Labels::empty().with_label("__name__", name);
-            let labels =
-                (0..more_labels).fold(named, |labels, i| labels.with_label(&format!("l{i}"), "a long value"));
+            let labels = (0..more_labels).fold(named, |labels, i| {
+                labels.with_label(&format!("l{i}"), "a long value")
+            });
             check_label_limits(&labels, &limits, origin).is_ok()
         };
 

@@ -12,7 +12,8 @@ use std::time::Duration;
 pub enum Code {
     /// The request itself is wrong; the same request will fail again.
     Invalid,
-    /// The request is well formed but cannot be carried out on this data (a PromQL execution error).
+    /// The request is well formed but cannot be carried out on this data (a PromQL execution
+    /// error).
     Execution,
     /// The requested resource does not exist.
     NotFound,
@@ -53,7 +54,12 @@ pub struct Failure {
 impl Failure {
     /// Creates a failure without a retry hint.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), retry_after: None, http_status: None }
+        Self {
+            code,
+            message: message.into(),
+            retry_after: None,
+            http_status: None,
+        }
     }
 
     /// Creates a [`Code::Invalid`] failure.

@@ -34,7 +34,10 @@ impl Digest {
 
     /// Adds all label values of the digest `other` to this digest.
     pub fn merge(&mut self, other: Self) {
-        other.0.into_iter().for_each(|(name, values)| self.add_label_values(name, values));
+        other
+            .0
+            .into_iter()
+            .for_each(|(name, values)| self.add_label_values(name, values));
     }
 
     /// Whether the summarised store may hold a series that satisfies `matcher`. Returns false only
@@ -53,7 +56,10 @@ impl Digest {
 
     /// Returns a hash of the values of each label, for [`Digest::label_value_changes_since`].
     pub fn value_hash_per_label(&self) -> BTreeMap<String, u64> {
-        self.0.iter().map(|(name, values)| (name.clone(), hash_values(values))).collect()
+        self.0
+            .iter()
+            .map(|(name, values)| (name.clone(), hash_values(values)))
+            .collect()
     }
 
     /// Returns the changes that turn a digest with `previous_hashes` into this one. A removed label
@@ -62,14 +68,16 @@ impl Digest {
         for name in previous_hashes.keys() {
             self.add_label_values(name.clone(), Some(BTreeSet::new()));
         }
-        self.0.retain(|name, values| previous_hashes.get(name) != Some(&hash_values(values)));
+        self.0
+            .retain(|name, values| previous_hashes.get(name) != Some(&hash_values(values)));
         self
     }
 
     /// Updates the digest with the changes that [`Digest::label_value_changes_since`] returned.
     pub fn apply_label_value_changes(&mut self, changes: Self) {
         self.0.extend(changes.0);
-        self.0.retain(|_, values| !values.as_ref().is_some_and(BTreeSet::is_empty));
+        self.0
+            .retain(|_, values| !values.as_ref().is_some_and(BTreeSet::is_empty));
     }
 }
 
@@ -116,7 +124,8 @@ mod tests {
     #[test]
     fn label_digest_matches_any_value_of_a_label_with_too_many_values() {
         let mut digest = Digest::default();
-        (0..1_002).for_each(|n| digest.add_label_values("pod".into(), Some([n.to_string()].into())));
+        (0..1_002)
+            .for_each(|n| digest.add_label_values("pod".into(), Some([n.to_string()].into())));
         assert_eq!(digest.0["pod"], None);
         assert!(digest.may_match(&Matcher::equal("pod", "other")));
     }

@@ -77,7 +77,10 @@ impl Histogram {
 
     /// Returns a histogram that is a staleness marker.
     pub fn stale_marker() -> Self {
-        Self { sum: crate::stale_nan(), ..Self::default() }
+        Self {
+            sum: crate::stale_nan(),
+            ..Self::default()
+        }
     }
 
     /// Whether the buckets have custom boundaries.
@@ -132,7 +135,11 @@ impl Histogram {
         let is_gauge = |h: &Self| h.reset_hint == ResetHint::Gauge;
         is_gauge(self) == is_gauge(other)
             && (self.reset_hint == other.reset_hint && self.is_bitwise_equal(other)
-                || Self { reset_hint: other.reset_hint, ..self.clone() }.is_bitwise_equal(other))
+                || Self {
+                    reset_hint: other.reset_hint,
+                    ..self.clone()
+                }
+                .is_bitwise_equal(other))
     }
 
     /// Returns the approximate memory usage in bytes.
@@ -140,7 +147,10 @@ impl Histogram {
         size_of::<Self>()
             + (self.positive_spans.len() + self.negative_spans.len()) * size_of::<Span>()
             + (self.positive_buckets.len() + self.negative_buckets.len()) * 8
-            + self.custom_values.as_deref().map_or(0, |bounds| bounds.len() * 8)
+            + self
+                .custom_values
+                .as_deref()
+                .map_or(0, |bounds| bounds.len() * 8)
     }
 
     /// Whether all fields are bitwise equal, including NaN payloads and −0.
@@ -153,7 +163,12 @@ impl Histogram {
             && self.schema == other.schema
             && bits_equal(
                 &[self.zero_threshold, self.zero_count, self.count, self.sum],
-                &[other.zero_threshold, other.zero_count, other.count, other.sum],
+                &[
+                    other.zero_threshold,
+                    other.zero_count,
+                    other.count,
+                    other.sum,
+                ],
             )
             && self.positive_spans == other.positive_spans
             && self.negative_spans == other.negative_spans
@@ -169,17 +184,27 @@ impl Histogram {
 /// Whether each populated bucket of `previous` is also in `current`, with at least the same count.
 fn has_no_decreased_bucket(current: (&[Span], &[f64]), previous: (&[Span], &[f64])) -> bool {
     if current.0 == previous.0 && current.1.len() == previous.1.len() {
-        return current.1.iter().zip(previous.1).all(|(current, previous)| current >= previous);
+        return current
+            .1
+            .iter()
+            .zip(previous.1)
+            .all(|(current, previous)| current >= previous);
     }
     let mut current = indexed_buckets(current).peekable();
-    indexed_buckets(previous).filter(|(_, count)| *count != 0.0).all(|(index, count)| {
-        while current.next_if(|(at, _)| *at < index).is_some() {}
-        current.next_if(|(at, _)| *at == index).is_some_and(|(_, current_count)| current_count >= count)
-    })
+    indexed_buckets(previous)
+        .filter(|(_, count)| *count != 0.0)
+        .all(|(index, count)| {
+            while current.next_if(|(at, _)| *at < index).is_some() {}
+            current
+                .next_if(|(at, _)| *at == index)
+                .is_some_and(|(_, current_count)| current_count >= count)
+        })
 }
 
 /// Returns the positive or negative buckets as (index, count) pairs in ascending order.
-fn indexed_buckets<'a>((spans, buckets): (&'a [Span], &'a [f64])) -> impl Iterator<Item = (i64, f64)> + 'a {
+fn indexed_buckets<'a>(
+    (spans, buckets): (&'a [Span], &'a [f64]),
+) -> impl Iterator<Item = (i64, f64)> + 'a {
     let mut next = 0i64;
     spans
         .iter()
@@ -199,7 +224,10 @@ mod tests {
         Histogram {
             count: 6.0,
             zero_count: 1.0,
-            positive_spans: vec![Span { offset: 1, length: 2 }],
+            positive_spans: vec![Span {
+                offset: 1,
+                length: 2,
+            }],
             positive_buckets: vec![2.0, 3.0],
             ..Histogram::default()
         }
@@ -209,7 +237,11 @@ mod tests {
     fn assert_continues_without_reset(change: impl FnOnce(&mut Histogram), expected: bool) {
         let mut next = two_bucket_histogram();
         change(&mut next);
-        assert_eq!(next.is_continuation_of(&two_bucket_histogram()), expected, "{next:?}");
+        assert_eq!(
+            next.is_continuation_of(&two_bucket_histogram()),
+            expected,
+            "{next:?}"
+        );
     }
 
     #[test]
@@ -223,8 +255,18 @@ mod tests {
         assert_continues_without_reset(|h| h.zero_threshold = 0.5, false);
         assert_continues_without_reset(|h| h.integer = true, false);
 
-        let spans =
-            |first, second| vec![Span { offset: first, length: 1 }, Span { offset: second, length: 2 }];
+        let spans = |first, second| {
+            vec![
+                Span {
+                    offset: first,
+                    length: 1,
+                },
+                Span {
+                    offset: second,
+                    length: 2,
+                },
+            ]
+        };
         assert_continues_without_reset(
             |h| (h.positive_spans, h.positive_buckets) = (spans(-1, 1), vec![9.0, 2.0, 3.0]),
             true,
@@ -233,16 +275,23 @@ mod tests {
             |h| (h.positive_spans, h.positive_buckets) = (spans(0, 1), vec![9.0, 2.0, 3.0]),
             false,
         );
-        assert_continues_without_reset(|h| (h.positive_spans, h.positive_buckets) = (vec![], vec![]), false);
+        assert_continues_without_reset(
+            |h| (h.positive_spans, h.positive_buckets) = (vec![], vec![]),
+            false,
+        );
     }
 
     #[test]
     fn sample_equality_ignores_counter_reset_hints() {
-        let with_hint = |reset_hint| Histogram { reset_hint, ..two_bucket_histogram() };
+        let with_hint = |reset_hint| Histogram {
+            reset_hint,
+            ..two_bucket_histogram()
+        };
         assert!(with_hint(ResetHint::Unknown).is_same_sample(&with_hint(ResetHint::NotReset)));
         assert!(!with_hint(ResetHint::Unknown).is_same_sample(&with_hint(ResetHint::Gauge)));
-        assert!(
-            !with_hint(ResetHint::Unknown).is_same_sample(&Histogram { sum: -0.0, ..two_bucket_histogram() })
-        );
+        assert!(!with_hint(ResetHint::Unknown).is_same_sample(&Histogram {
+            sum: -0.0,
+            ..two_bucket_histogram()
+        }));
     }
 }

@@ -21,11 +21,16 @@ impl TenantId {
     pub fn new(name: &str) -> Result<Self, String> {
         let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"_.*'()!-".contains(&b);
         if name.is_empty() || name.len() > Self::MAX_LEN {
-            return Err(format!("tenant id must have 1 to {} bytes, has {}", Self::MAX_LEN, name.len()));
+            return Err(format!(
+                "tenant id must have 1 to {} bytes, has {}",
+                Self::MAX_LEN,
+                name.len()
+            ));
         }
         if name == "." || name == ".." || !name.bytes().all(is_allowed) {
             return Err(
-                "tenant id may contain only letters, digits and _.*'()!- and must not be . or ..".into()
+                "tenant id may contain only letters, digits and _.*'()!- and must not be . or .."
+                    .into(),
             );
         }
         Ok(Self(name.into()))
@@ -43,7 +48,10 @@ impl TenantId {
     /// value moves to `exported_tenant`, which keeps alerts distinct. Alerts of the anonymous
     /// tenant get the label only if it replaces another value.
     pub fn with_tenant_label(&self, labels: &Labels) -> Labels {
-        match labels.get(Self::LABEL).filter(|existing| *existing != self.as_str()) {
+        match labels
+            .get(Self::LABEL)
+            .filter(|existing| *existing != self.as_str())
+        {
             None if self.as_str() == Self::ANONYMOUS => labels.clone(),
             None => labels.with_label(Self::LABEL, self.as_str()),
             Some(existing) => {
@@ -51,7 +59,9 @@ impl TenantId {
                 while labels.get(&name).is_some() {
                     name.insert_str(0, "exported_");
                 }
-                labels.with_label(&name, existing).with_label(Self::LABEL, self.as_str())
+                labels
+                    .with_label(&name, existing)
+                    .with_label(Self::LABEL, self.as_str())
             }
         }
     }

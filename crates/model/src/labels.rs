@@ -1,7 +1,7 @@
 //! Label sets: immutable, sorted by name, unique, without empty values, in one compact allocation.
 //!
-//! The canonical bytes (per pair: varint length, name, varint length, value) are hashed, stored and sent
-//! between nodes. Label names and values are UTF-8. Names are validated by `ingest`, not here.
+//! The canonical bytes (per pair: varint length, name, varint length, value) are hashed, stored and
+//! sent between nodes. Label names and values are UTF-8. Names are validated by `ingest`, not here.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -78,8 +78,12 @@ impl Labels {
         let mut sorted: Vec<(N, V)> = pairs.into_iter().collect();
         sorted.sort_by(|a, b| a.0.as_ref().cmp(b.0.as_ref()));
 
-        let mut bytes =
-            Vec::with_capacity(sorted.iter().map(|(n, v)| n.as_ref().len() + v.as_ref().len() + 4).sum());
+        let mut bytes = Vec::with_capacity(
+            sorted
+                .iter()
+                .map(|(n, v)| n.as_ref().len() + v.as_ref().len() + 4)
+                .sum(),
+        );
         let mut previous: Option<&str> = None;
         for (name, value) in &sorted {
             let name = name.as_ref();
@@ -144,15 +148,20 @@ impl Labels {
     /// Iterates over the labels as (name, value) pairs, in ascending order of their names.
     pub fn iter(&self) -> LabelsIter<'_> {
         let bytes = self.as_bytes();
-        LabelsIter { bytes, text: std::str::from_utf8(bytes).unwrap_or_default(), offset: 0 }
+        LabelsIter {
+            bytes,
+            text: std::str::from_utf8(bytes).unwrap_or_default(),
+            offset: 0,
+        }
     }
 
     /// Returns the value of label `name`, or `None` if it is absent.
     pub fn get(&self, name: &str) -> Option<&str> {
         let mut rest: &[u8] = self.as_bytes();
-        while let (Some(label_name), Some(value)) =
-            (take_length_prefixed_bytes(&mut rest), take_length_prefixed_bytes(&mut rest))
-        {
+        while let (Some(label_name), Some(value)) = (
+            take_length_prefixed_bytes(&mut rest),
+            take_length_prefixed_bytes(&mut rest),
+        ) {
             if label_name == name.as_bytes() {
                 return std::str::from_utf8(value).ok();
             }
@@ -215,9 +224,10 @@ impl Labels {
         let mut prefix_end = 0;
         let mut suffix_start = 0;
         let mut rest = canonical;
-        while let (Some(label_name), Some(_)) =
-            (take_length_prefixed_bytes(&mut rest), take_length_prefixed_bytes(&mut rest))
-            && label_name <= name.as_bytes()
+        while let (Some(label_name), Some(_)) = (
+            take_length_prefixed_bytes(&mut rest),
+            take_length_prefixed_bytes(&mut rest),
+        ) && label_name <= name.as_bytes()
         {
             suffix_start = canonical.len() - rest.len();
             if label_name != name.as_bytes() {
@@ -257,7 +267,10 @@ impl Ord for Labels {
         let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
         let len_after_prefix = a.len() - 8 * words.take_while(|(a, b)| a == b).count();
         loop {
-            match (take_length_prefixed_bytes(&mut a), take_length_prefixed_bytes(&mut b)) {
+            match (
+                take_length_prefixed_bytes(&mut a),
+                take_length_prefixed_bytes(&mut b),
+            ) {
                 (Some(left), Some(right)) if a.len() >= len_after_prefix || left == right => {}
                 (left, right) => return left.cmp(&right),
             }
@@ -336,7 +349,12 @@ impl LabelsBuilder {
 
     /// Creates a builder that starts with the labels of `base`.
     pub fn from_labels(base: &Labels) -> Self {
-        Self { pairs: base.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect() }
+        Self {
+            pairs: base
+                .iter()
+                .map(|(n, v)| (n.to_owned(), v.to_owned()))
+                .collect(),
+        }
     }
 
     /// Removes all labels.
@@ -370,7 +388,10 @@ impl LabelsBuilder {
 
     /// Returns the current value of label `name`.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.pairs.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str())
+        self.pairs
+            .iter()
+            .find(|(n, _)| n == name)
+            .map(|(_, v)| v.as_str())
     }
 
     /// Iterates over the builder's (name, value) pairs in no particular order.
@@ -442,8 +463,10 @@ fn take_length_prefixed_str<'a>(
         }
     }
 
-    let end =
-        offset.checked_add(len).filter(|end| *end <= bytes.len()).ok_or(LabelError::Truncated(start))?;
+    let end = offset
+        .checked_add(len)
+        .filter(|end| *end <= bytes.len())
+        .ok_or(LabelError::Truncated(start))?;
     let text = validated
         .get(*offset..end)
         .map_or_else(|| std::str::from_utf8(&bytes[*offset..end]), Ok)
@@ -459,9 +482,15 @@ mod tests {
     #[test]
     fn labels_are_sorted_by_name_and_empty_values_are_dropped() {
         let labels = Labels::from_pairs([("job", "a"), ("__name__", "up"), ("zone", "")]).unwrap();
-        assert_eq!(labels.iter().collect::<Vec<_>>(), [("__name__", "up"), ("job", "a")]);
+        assert_eq!(
+            labels.iter().collect::<Vec<_>>(),
+            [("__name__", "up"), ("job", "a")]
+        );
         assert_eq!(labels.metric_name(), "up");
-        assert_eq!(Labels::from_canonical_bytes(labels.as_bytes()).unwrap(), labels);
+        assert_eq!(
+            Labels::from_canonical_bytes(labels.as_bytes()).unwrap(),
+            labels
+        );
         assert_eq!(Labels::from_sorted_pairs(&labels), labels);
         assert_eq!((labels.get("job"), labels.get("zone")), (Some("a"), None));
     }
@@ -492,19 +521,29 @@ mod tests {
 
     #[test]
     fn duplicate_or_empty_label_names_and_malformed_encodings_are_rejected() {
-        assert_eq!(Labels::from_pairs([("a", "1"), ("a", "2")]), Err(LabelError::Duplicate("a".into())));
+        assert_eq!(
+            Labels::from_pairs([("a", "1"), ("a", "2")]),
+            Err(LabelError::Duplicate("a".into()))
+        );
         assert_eq!(Labels::from_pairs([("", "1")]), Err(LabelError::EmptyName));
-        assert_eq!(Labels::from_canonical_bytes(&[3, b'a']), Err(LabelError::Truncated(0)));
+        assert_eq!(
+            Labels::from_canonical_bytes(&[3, b'a']),
+            Err(LabelError::Truncated(0))
+        );
         assert_eq!(
             Labels::from_canonical_bytes(&[1, b'b', 1, b'x', 1, b'a', 1, b'x']),
             Err(LabelError::NotSorted("a".into()))
         );
-        assert_eq!(Labels::from_canonical_bytes(&[1, 0xff, 0]), Err(LabelError::NotUtf8(0)));
+        assert_eq!(
+            Labels::from_canonical_bytes(&[1, 0xff, 0]),
+            Err(LabelError::NotUtf8(0))
+        );
     }
 
     #[test]
     fn builder_replaces_and_removes_labels() {
-        let mut builder = LabelsBuilder::from_labels(&Labels::from_pairs([("a", "1"), ("b", "2")]).unwrap());
+        let mut builder =
+            LabelsBuilder::from_labels(&Labels::from_pairs([("a", "1"), ("b", "2")]).unwrap());
         builder.set("a", "9").remove("b").set("c", &"x".repeat(300));
         let labels = builder.build().unwrap();
         assert_eq!(labels.get("a"), Some("9"));

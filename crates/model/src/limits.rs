@@ -112,8 +112,12 @@ impl Default for TenantLimits {
 impl TenantLimits {
     /// Whether any limit is set that requires an admission check for new series.
     pub fn has_series_limits(&self) -> bool {
-        [self.max_series, self.max_series_per_metric, self.max_new_series_per_day, self.max_metadata]
-            != [0; 4]
+        [
+            self.max_series,
+            self.max_series_per_metric,
+            self.max_new_series_per_day,
+            self.max_metadata,
+        ] != [0; 4]
             || !self.limits_per_label_set.is_empty()
     }
 
@@ -129,7 +133,11 @@ impl TenantLimits {
     }
 
     fn configured_or_derived_limit(&self, configured: u64, divisor: u64) -> u64 {
-        let max_series = if self.max_series == 0 { ASSUMED_MAX_SERIES } else { self.max_series };
+        let max_series = if self.max_series == 0 {
+            ASSUMED_MAX_SERIES
+        } else {
+            self.max_series
+        };
         match configured {
             _ if !self.has_series_limits() => 0,
             0 => (max_series / divisor).max(MIN_DERIVED_LIMIT),
@@ -182,7 +190,10 @@ impl LimitTable {
     /// Returns the text by which nodes compare their limits. It omits keys that older nodes lack
     /// while these are unset, so that a rolling upgrade is not reported as drift.
     pub fn format_for_config_drift_detection(&self) -> String {
-        let Self { defaults, overrides } = self;
+        let Self {
+            defaults,
+            overrides,
+        } = self;
         let overrides: Vec<String> = overrides
             .iter()
             .map(|(tenant, limits)| format!("{tenant}: {}", format_comparable_limits(limits)))
@@ -229,7 +240,12 @@ fn format_comparable_limits(limits: &TenantLimits) -> String {
          ha_replica_label: {ha_replica_label:?}, query_timeout_ms: {query_timeout_ms}, \
          max_query_samples: {max_query_samples}, max_query_memory: {max_query_memory}, "
     );
-    if [*reserved_series, *max_metadata, *max_query_samples, *max_query_memory] == [0; 4]
+    if [
+        *reserved_series,
+        *max_metadata,
+        *max_query_samples,
+        *max_query_memory,
+    ] == [0; 4]
         && *query_timeout_ms == 0
         && ha_cluster_label.is_none()
         && ha_replica_label.is_none()
@@ -237,11 +253,15 @@ fn format_comparable_limits(limits: &TenantLimits) -> String {
         newer_keys.clear();
     }
 
-    let label_sets: Vec<String> =
-        limits_per_label_set.iter().map(|(labels, limit)| format!("({labels:?}, {limit})")).collect();
+    let label_sets: Vec<String> = limits_per_label_set
+        .iter()
+        .map(|(labels, limit)| format!("({labels:?}, {limit})"))
+        .collect();
     let label_sets = label_sets.join(", ");
-    let networks: Vec<String> =
-        allowed_receiver_networks.iter().map(|(address, prefix)| format!("({address}, {prefix})")).collect();
+    let networks: Vec<String> = allowed_receiver_networks
+        .iter()
+        .map(|(address, prefix)| format!("({address}, {prefix})"))
+        .collect();
     let networks = networks.join(", ");
 
     format!(
@@ -266,16 +286,26 @@ mod tests {
             max_label_names: 0, max_label_name_length: 0, max_label_value_length: 0, max_rule_groups: 2000, \
             max_rules_per_group: 2000, min_rule_interval: 1000, max_alerts: None, max_silences: None, \
             allowed_receiver_networks: [] }, overrides: {} }";
-        assert_eq!(LimitTable::default().format_for_config_drift_detection(), expected);
+        assert_eq!(
+            LimitTable::default().format_for_config_drift_detection(),
+            expected
+        );
     }
 
     #[test]
     fn reserved_series_and_metadata_limits_are_derived_from_max_series() {
         let sizes = |max_series, reserved_series| {
-            let limits = TenantLimits { max_series, reserved_series, ..TenantLimits::default() };
+            let limits = TenantLimits {
+                max_series,
+                reserved_series,
+                ..TenantLimits::default()
+            };
             (limits.reserved_series_limit(), limits.metadata_limit())
         };
-        assert_eq!([sizes(0, 5), sizes(2, 0), sizes(2, 5)], [(0, 0), (20_000, 20_000), (5, 20_000)]);
+        assert_eq!(
+            [sizes(0, 5), sizes(2, 0), sizes(2, 5)],
+            [(0, 0), (20_000, 20_000), (5, 20_000)]
+        );
         assert_eq!(sizes(2_000_000, 0), (2_000_000, 200_000));
     }
 
@@ -286,7 +316,10 @@ mod tests {
             max_series_per_metric: 2,
             max_new_series_per_day: 3,
             limits_per_label_set: vec![
-                (Labels::empty().with_label("a", "\"").with_label("b", "é"), 4),
+                (
+                    Labels::empty().with_label("a", "\"").with_label("b", "é"),
+                    4,
+                ),
                 (Labels::empty(), 5),
             ],
             max_samples_per_second: 6,
@@ -311,8 +344,13 @@ mod tests {
                 ("fd00::".parse().unwrap(), 16),
             ],
         };
-        let overrides = ["t", "u"].map(|name| (TenantId::new(name).unwrap(), limits.clone())).into();
-        let table = LimitTable { defaults: limits, overrides };
+        let overrides = ["t", "u"]
+            .map(|name| (TenantId::new(name).unwrap(), limits.clone()))
+            .into();
+        let table = LimitTable {
+            defaults: limits,
+            overrides,
+        };
 
         let text = "TenantLimits { max_series: 1, max_series_per_metric: 2, max_new_series_per_day: 3, \
             limits_per_label_set: [({\"a\": \"\\\"\", \"b\": \"é\"}, 4), ({}, 5)], max_samples_per_second: 6, \
@@ -321,7 +359,8 @@ mod tests {
             query_timeout_ms: 13, max_query_samples: 14, max_query_memory: 15, max_rule_groups: 16, \
             max_rules_per_group: 17, min_rule_interval: 18, max_alerts: Some(19), max_silences: Some(20), \
             allowed_receiver_networks: [(10.0.0.0, 8), (fd00::, 16)] }";
-        let expected = format!("LimitTable {{ defaults: {text}, overrides: {{t: {text}, u: {text}}} }}");
+        let expected =
+            format!("LimitTable {{ defaults: {text}, overrides: {{t: {text}, u: {text}}} }}");
         assert_eq!(table.format_for_config_drift_detection(), expected);
     }
 }

@@ -16,9 +16,10 @@ impl LogLimit {
     pub fn record_events_and_take_count_to_log(&self, count: usize, now: Instant) -> Option<usize> {
         let (last, unlogged) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *unlogged += count;
-        last.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL).then(|| {
-            *last = Some(now);
-            std::mem::take(unlogged)
-        })
+        last.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL)
+            .then(|| {
+                *last = Some(now);
+                std::mem::take(unlogged)
+            })
     }
 }

@@ -1,4 +1,5 @@
-//! Label matchers: equality, inequality, and fully anchored RE2 expressions with and without negation.
+//! Label matchers: equality, inequality, and fully anchored RE2 expressions with and without
+//! negation.
 
 use std::fmt;
 
@@ -41,18 +42,32 @@ pub struct Matcher {
 impl Matcher {
     /// Creates the matcher `name op value`. Fails if a regular expression is not valid RE2 or is
     /// too large.
-    pub fn new(name: impl Into<String>, op: MatchOp, value: impl Into<String>) -> Result<Self, RegexError> {
+    pub fn new(
+        name: impl Into<String>,
+        op: MatchOp,
+        value: impl Into<String>,
+    ) -> Result<Self, RegexError> {
         let value = value.into();
         let regex = match op {
             MatchOp::Regex | MatchOp::NotRegex => Some(Regex::compile_without_captures(&value)?),
             MatchOp::Equal | MatchOp::NotEqual => None,
         };
-        Ok(Self { name: name.into(), op, value, regex })
+        Ok(Self {
+            name: name.into(),
+            op,
+            value,
+            regex,
+        })
     }
 
     /// Creates the matcher `name="value"`.
     pub fn equal(name: impl Into<String>, value: impl Into<String>) -> Self {
-        Self { name: name.into(), op: MatchOp::Equal, value: value.into(), regex: None }
+        Self {
+            name: name.into(),
+            op: MatchOp::Equal,
+            value: value.into(),
+            regex: None,
+        }
     }
 
     /// Returns the name of the label that the matcher tests.

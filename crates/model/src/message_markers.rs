@@ -1,7 +1,8 @@
 //! Substrings of messages that another process searches for, because the protocol has no error code
 //! for these conditions.
 //!
-//! Nodes, regions and command-line clients of other versions send and match the same texts, so they must not be reworded.
+//! Nodes, regions and command-line clients of other versions send and match the same texts, so they
+//! must not be reworded.
 
 /// A substring that identifies the error of a node that has no handler for a coordination request,
 /// usually because it runs an earlier version.

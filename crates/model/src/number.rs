@@ -81,16 +81,23 @@ fn shortest_round_trip_float_digits(out: &mut String, value: f64) -> (Vec<u8>, i
     let integer_digits = mantissa.find('.').unwrap_or(mantissa.len());
 
     let mut digits: Vec<u8> = mantissa.bytes().filter(u8::is_ascii_digit).collect();
-    let leading_zeros = digits.iter().take_while(|digit| **digit == b'0').count().min(digits.len() - 1);
+    let leading_zeros = digits
+        .iter()
+        .take_while(|digit| **digit == b'0')
+        .count()
+        .min(digits.len() - 1);
     digits.drain(..leading_zeros);
     while digits.len() > 1 && digits.last() == Some(&b'0') {
         digits.pop();
     }
-    (digits, integer_digits as i32 - leading_zeros as i32 + exponent)
+    (
+        digits,
+        integer_digits as i32 - leading_zeros as i32 + exponent,
+    )
 }
 
-/// Appends `value` as upstream's HTTP API prints sample values: as [`format_float`], but with an exponent
-/// below 1e-6 and from 1e21 (Go's `'e'`: at least two digits in the exponent).
+/// Appends `value` as upstream's HTTP API prints sample values: as [`format_float`], but with an
+/// exponent below 1e-6 and from 1e21 (Go's `'e'`: at least two digits in the exponent).
 pub fn append_float_in_api_format(out: &mut String, value: f64) {
     let magnitude = value.abs();
     if magnitude != 0.0 && magnitude.is_finite() && !(1e-6..1e21).contains(&magnitude) {
@@ -237,16 +244,23 @@ pub fn parse_int_with_base_prefix(text: &str) -> Option<i64> {
             continue;
         }
         let digit = c.to_digit(base)?;
-        magnitude = magnitude.checked_mul(u64::from(base))?.checked_add(u64::from(digit))?;
+        magnitude = magnitude
+            .checked_mul(u64::from(base))?
+            .checked_add(u64::from(digit))?;
         has_digit = true;
     }
 
     if !has_digit
-        || (digits.len() < text.len() || text.contains('_')) && !has_valid_digit_separators(unsigned)
+        || (digits.len() < text.len() || text.contains('_'))
+            && !has_valid_digit_separators(unsigned)
     {
         return None;
     }
-    if negative { 0i64.checked_sub_unsigned(magnitude) } else { i64::try_from(magnitude).ok() }
+    if negative {
+        0i64.checked_sub_unsigned(magnitude)
+    } else {
+        i64::try_from(magnitude).ok()
+    }
 }
 
 /// Parses the forms that `parse::<f64>` rejects: digit separators and hexadecimal floats.
@@ -279,7 +293,11 @@ fn parse_hex_or_separated_float(text: &str) -> Result<f64, NumberError> {
     };
 
     let value = if negative { -magnitude } else { magnitude };
-    if magnitude.is_infinite() { Err(NumberError::Range(value)) } else { Ok(value) }
+    if magnitude.is_infinite() {
+        Err(NumberError::Range(value))
+    } else {
+        Ok(value)
+    }
 }
 
 /// Whether every `_` is between digits, as Go requires. A base prefix counts as a digit.
@@ -333,14 +351,24 @@ fn parse_hex_float(text: &str) -> Result<f64, NumberError> {
         }
     }
 
-    let digits = exponent_text.strip_prefix(['+', '-']).unwrap_or(exponent_text);
+    let digits = exponent_text
+        .strip_prefix(['+', '-'])
+        .unwrap_or(exponent_text);
     if !seen_digit || digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return Err(NumberError::Syntax);
     }
     // Exponents far outside the range of floats all give the same result, so they can be clamped.
     let magnitude: i64 = digits.parse::<i64>().unwrap_or(i64::MAX).min(1 << 40);
-    exponent += if exponent_text.starts_with('-') { -magnitude } else { magnitude };
-    Ok(round_mantissa_and_exponent_to_float(mantissa, exponent, is_truncated))
+    exponent += if exponent_text.starts_with('-') {
+        -magnitude
+    } else {
+        magnitude
+    };
+    Ok(round_mantissa_and_exponent_to_float(
+        mantissa,
+        exponent,
+        is_truncated,
+    ))
 }
 
 /// Returns `mantissa × 2^exponent` rounded half to even. `is_truncated` means that non-zero bits
@@ -360,19 +388,30 @@ fn round_mantissa_and_exponent_to_float(mantissa: u64, exponent: i64, is_truncat
     }
 
     // How many of the 64 mantissa bits a float of this magnitude can keep.
-    let kept = if top_exponent >= -1022 { 53 } else { 53 + (top_exponent + 1022) };
+    let kept = if top_exponent >= -1022 {
+        53
+    } else {
+        53 + (top_exponent + 1022)
+    };
     if kept < 0 {
         return 0.0;
     }
 
     let dropped = (64 - kept) as u32;
-    let (high, low) =
-        if dropped == 64 { (0, normalized) } else { (normalized >> dropped, normalized << (64 - dropped)) };
+    let (high, low) = if dropped == 64 {
+        (0, normalized)
+    } else {
+        (normalized >> dropped, normalized << (64 - dropped))
+    };
     let half = 1u64 << 63;
     let rounds_up = low > half || low == half && (is_truncated || high & 1 == 1);
     let rounded = high + u64::from(rounds_up);
     // For normal floats, the implicit leading bit adds one to the exponent field.
-    let bits = if top_exponent >= -1022 { (((top_exponent + 1022) as u64) << 52) + rounded } else { rounded };
+    let bits = if top_exponent >= -1022 {
+        (((top_exponent + 1022) as u64) << 52) + rounded
+    } else {
+        rounded
+    };
     f64::from_bits(bits)
 }
 
@@ -388,7 +427,11 @@ mod tests {
             let mut text = String::new();
             append_float_in_api_format(&mut text, value);
             assert_eq!(
-                (format_float(value).as_str(), text.as_str(), format_float_in_go_g_format(value).as_str()),
+                (
+                    format_float(value).as_str(),
+                    text.as_str(),
+                    format_float_in_go_g_format(value).as_str()
+                ),
                 (f, api, g)
             );
         };
@@ -402,19 +445,36 @@ mod tests {
         check(f64::NAN, "NaN", "NaN", "NaN");
         check(1e-7, "0.0000001", "1e-07", "1e-07");
         check(2.5e-5, "0.000025", "0.000025", "2.5e-05");
-        check(1e20, "100000000000000000000", "100000000000000000000", "1e+20");
+        check(
+            1e20,
+            "100000000000000000000",
+            "100000000000000000000",
+            "1e+20",
+        );
         check(2_829_424.0, "2829424", "2829424", "2.829424e+06");
         check(123_456.5, "123456.5", "123456.5", "123456.5");
         check(1.5e21, "1500000000000000000000", "1.5e+21", "1.5e+21");
-        check(-1e-120, &format!("-0.{}1", "0".repeat(119)), "-1e-120", "-1e-120");
-        assert_eq!(format_float_with_fixed_decimals(1603774568.0, 3), "1603774568.000");
+        check(
+            -1e-120,
+            &format!("-0.{}1", "0".repeat(119)),
+            "-1e-120",
+            "-1e-120",
+        );
+        assert_eq!(
+            format_float_with_fixed_decimals(1603774568.0, 3),
+            "1603774568.000"
+        );
         assert_eq!(format_float_with_fixed_decimals(f64::INFINITY, 6), "+Inf");
     }
 
     #[test]
     fn floats_are_parsed_as_in_go() {
         let check = |text: &str, expected: Result<f64, NumberError>| {
-            assert_eq!(parse_float(text).map(f64::to_bits), expected.map(f64::to_bits), "{text}");
+            assert_eq!(
+                parse_float(text).map(f64::to_bits),
+                expected.map(f64::to_bits),
+                "{text}"
+            );
         };
 
         for (text, value) in [

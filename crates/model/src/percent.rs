@@ -4,7 +4,11 @@ pub use percent_encoding::{AsciiSet, CONTROLS};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// All characters but the unreserved ones of RFC 3986: letters, digits and `-._~`.
-pub const NOT_UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+pub const NOT_UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
 
 /// Percent-encodes the characters of `escaped`, and all non-ASCII characters.
 pub fn percent_encode_set(text: &str, escaped: &'static AsciiSet) -> String {

@@ -15,7 +15,8 @@ pub fn quote_go_string(text: &str) -> String {
 /// Appends `text` to `out`, in double quotes with Go's escapes (`strconv.Quote`).
 pub fn push_go_quoted_string(out: &mut String, text: &str) {
     out.push('"');
-    text.chars().for_each(|c| push_escaped_char(out, c, '"', false));
+    text.chars()
+        .for_each(|c| push_escaped_char(out, c, '"', false));
     out.push('"');
 }
 
@@ -25,7 +26,11 @@ pub fn push_go_quoted_string(out: &mut String, text: &str) {
 pub fn escape_for_terminal(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        if c == ' ' || is_printable(c) { out.push(c) } else { push_escaped_char(&mut out, c, '"', false) }
+        if c == ' ' || is_printable(c) {
+            out.push(c)
+        } else {
+            push_escaped_char(&mut out, c, '"', false)
+        }
     }
     out
 }
@@ -36,7 +41,10 @@ pub fn quote_bytes(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len() + 2);
     out.push('"');
     for chunk in bytes.utf8_chunks() {
-        chunk.valid().chars().for_each(|c| push_escaped_char(&mut out, c, '"', false));
+        chunk
+            .valid()
+            .chars()
+            .for_each(|c| push_escaped_char(&mut out, c, '"', false));
         for byte in chunk.invalid() {
             // Writing into a String cannot fail.
             let _ = write!(out, "\\x{byte:02x}");
@@ -99,7 +107,10 @@ mod tests {
     #[test]
     fn terminal_control_characters_are_escaped() {
         let text = "a\"b\\ é 世 \x1b[2J\n\u{9b}\u{202e}\u{7f}";
-        assert_eq!(escape_for_terminal(text), "a\"b\\ é 世 \\x1b[2J\\n\\u009b\\u202e\\x7f");
+        assert_eq!(
+            escape_for_terminal(text),
+            "a\"b\\ é 世 \\x1b[2J\\n\\u009b\\u202e\\x7f"
+        );
     }
 
     #[test]
@@ -107,7 +118,10 @@ mod tests {
         for (text, quoted) in [
             ("", r#""""#),
             ("a\"b\\c", r#""a\"b\\c""#),
-            ("\u{7}\u{8}\u{c}\n\r\t\u{b}\u{1}\u{7f}", r#""\a\b\f\n\r\t\v\x01\x7f""#),
+            (
+                "\u{7}\u{8}\u{c}\n\r\t\u{b}\u{1}\u{7f}",
+                r#""\a\b\f\n\r\t\v\x01\x7f""#,
+            ),
             ("é 温 ö o\u{308}", "\"é 温 ö o\u{308}\""),
             ("\u{a0}\u{feff}\u{10ffff}", r#""\u00a0\ufeff\U0010ffff""#),
         ] {

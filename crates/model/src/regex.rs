@@ -1,4 +1,5 @@
-//! RE2 expressions as Prometheus uses them: fully anchored, `.` matches newlines, Go's syntax and classes.
+//! RE2 expressions as Prometheus uses them: fully anchored, `.` matches newlines, Go's syntax and
+//! classes.
 //!
 //! Patterns are read by a dedicated parser of Go's syntax (`syntax.rs`), because Go and the `regex`
 //! crate each accept patterns that the other rejects, and interpret some differently. The tree is
@@ -89,13 +90,24 @@ impl Regex {
         let tree = syntax::parse_go_regex(pattern)?;
         let plan = Arc::new(plan::choose_regex_matching_strategy(&tree));
         if !plan.needs_regex_engine() {
-            return Ok(Self { plan, engine: Arc::new(Engine::None) });
+            return Ok(Self {
+                plan,
+                engine: Arc::new(Engine::None),
+            });
         }
 
-        let mut builder = regex::bytes::RegexBuilder::new(&translate::to_anchored_regex_pattern(&tree, true));
+        let mut builder =
+            regex::bytes::RegexBuilder::new(&translate::to_anchored_regex_pattern(&tree, true));
         let mut build = |size, dfa_size| {
-            let engine = builder.size_limit(size).dfa_size_limit(dfa_size).nest_limit(NEST_LIMIT).build()?;
-            Ok(Self { plan: Arc::clone(&plan), engine: Arc::new(Engine::Bytes(engine)) })
+            let engine = builder
+                .size_limit(size)
+                .dfa_size_limit(dfa_size)
+                .nest_limit(NEST_LIMIT)
+                .build()?;
+            Ok(Self {
+                plan: Arc::clone(&plan),
+                engine: Arc::new(Engine::Bytes(engine)),
+            })
         };
 
         if pattern.len() <= cache::MAX_PATTERN_BYTES
@@ -104,7 +116,8 @@ impl Regex {
             cache::insert_regex_into_cache(pattern, &small);
             return Ok(small);
         }
-        build(SIZE_LIMIT, DFA_SIZE_LIMIT).map_err(|error| convert_regex_compile_error(&error, pattern))
+        build(SIZE_LIMIT, DFA_SIZE_LIMIT)
+            .map_err(|error| convert_regex_compile_error(&error, pattern))
     }
 
     /// Compiles `pattern` like Go's `regexp.Compile`: it matches anywhere in a text, and `.` does
@@ -124,7 +137,10 @@ impl Regex {
 
     /// Whether the whole of `text` matches the regular expression.
     pub fn is_match(&self, text: &str) -> bool {
-        match (self.plan.try_match_without_regex_engine(text), &*self.engine) {
+        match (
+            self.plan.try_match_without_regex_engine(text),
+            &*self.engine,
+        ) {
             (Some(is_match), _) => is_match,
             (None, Engine::Bytes(engine)) => engine.is_match(text.as_bytes()),
             (None, Engine::Text(engine)) => engine.is_match(text),
@@ -135,7 +151,9 @@ impl Regex {
     /// Returns the capture groups if the whole of `text` matches.
     pub fn captures<'t>(&self, text: &'t str) -> Option<regex::Captures<'t>> {
         match &*self.engine {
-            Engine::Text(engine) if self.plan.try_match_without_regex_engine(text) != Some(false) => {
+            Engine::Text(engine)
+                if self.plan.try_match_without_regex_engine(text) != Some(false) =>
+            {
                 engine.captures(text)
             }
             _ => None,
@@ -173,15 +191,20 @@ pub fn is_printable(c: char) -> bool {
     match c {
         ' '..='~' => true,
         _ if c.is_ascii() => false,
-        _ => PRINTABLE.as_ref().is_some_and(|r| r.is_match(c.encode_utf8(&mut [0; 4]))),
+        _ => PRINTABLE
+            .as_ref()
+            .is_some_and(|r| r.is_match(c.encode_utf8(&mut [0; 4]))),
     }
 }
 
 /// Whether `c` is a letter (`unicode.IsLetter`).
 pub fn is_letter(c: char) -> bool {
-    static LETTER: LazyLock<Option<regex::Regex>> = LazyLock::new(|| regex::Regex::new(r"\p{L}").ok());
+    static LETTER: LazyLock<Option<regex::Regex>> =
+        LazyLock::new(|| regex::Regex::new(r"\p{L}").ok());
     match c {
         _ if c.is_ascii() => c.is_ascii_alphabetic(),
-        _ => LETTER.as_ref().is_some_and(|r| r.is_match(c.encode_utf8(&mut [0; 4]))),
+        _ => LETTER
+            .as_ref()
+            .is_some_and(|r| r.is_match(c.encode_utf8(&mut [0; 4]))),
     }
 }

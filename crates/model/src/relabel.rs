@@ -1,7 +1,7 @@
 //! Relabelling: rules that rewrite a label set or drop it, with all of upstream's actions.
 //!
-//! Source of the semantics: Prometheus `model/relabel/relabel.go` and Go's `regexp` for replacement templates.
-//! The `config` crate reads the rules from YAML.
+//! Source of the semantics: Prometheus `model/relabel/relabel.go` and Go's `regexp` for replacement
+//! templates. The `config` crate reads the rules from YAML.
 
 mod template;
 
@@ -28,14 +28,17 @@ impl NameScheme {
     pub fn is_valid_label_name(self, name: &str) -> bool {
         let is_valid_byte =
             |i: usize, b: u8| b.is_ascii_alphabetic() || b == b'_' || (i > 0 && b.is_ascii_digit());
-        !name.is_empty() && (self == Self::Utf8 || name.bytes().enumerate().all(|(i, b)| is_valid_byte(i, b)))
+        !name.is_empty()
+            && (self == Self::Utf8 || name.bytes().enumerate().all(|(i, b)| is_valid_byte(i, b)))
     }
 
     /// Whether `name` is a valid metric name.
     pub fn is_valid_metric_name(self, name: &str) -> bool {
-        let is_valid_byte =
-            |i: usize, b: u8| b.is_ascii_alphabetic() || b"_:".contains(&b) || (i > 0 && b.is_ascii_digit());
-        !name.is_empty() && (self == Self::Utf8 || name.bytes().enumerate().all(|(i, b)| is_valid_byte(i, b)))
+        let is_valid_byte = |i: usize, b: u8| {
+            b.is_ascii_alphabetic() || b"_:".contains(&b) || (i > 0 && b.is_ascii_digit())
+        };
+        !name.is_empty()
+            && (self == Self::Utf8 || name.bytes().enumerate().all(|(i, b)| is_valid_byte(i, b)))
     }
 }
 
@@ -87,13 +90,19 @@ impl Action {
     /// Parses an action name, ignoring case.
     pub fn parse(name: &str) -> Result<Self, RelabelError> {
         let lower = name.to_lowercase();
-        let found = Self::NAMES.iter().find(|(n, _)| *n == lower).map(|(_, action)| *action);
+        let found = Self::NAMES
+            .iter()
+            .find(|(n, _)| *n == lower)
+            .map(|(_, action)| *action);
         found.ok_or_else(|| RelabelError::UnknownAction(name.to_owned()))
     }
 
     /// Returns the name of the action as configurations write it.
     pub fn as_str(self) -> &'static str {
-        Self::NAMES.iter().find(|(_, action)| *action == self).map_or("", |(name, _)| name)
+        Self::NAMES
+            .iter()
+            .find(|(_, action)| *action == self)
+            .map_or("", |(name, _)| name)
     }
 
     fn needs_target_label(self) -> bool {
@@ -102,7 +111,10 @@ impl Action {
 
     /// Whether the action's target is a plain label name and it takes no replacement.
     fn has_literal_target_label(self) -> bool {
-        matches!(self, Self::Lowercase | Self::Uppercase | Self::KeepEqual | Self::DropEqual)
+        matches!(
+            self,
+            Self::Lowercase | Self::Uppercase | Self::KeepEqual | Self::DropEqual
+        )
     }
 }
 
@@ -231,10 +243,16 @@ impl Rule {
             Action::KeepEqual => return labels.get(target).unwrap_or("") == source,
             Action::Replace => self.apply_replace_action(&source, labels),
             Action::Lowercase => {
-                labels.set(target, &source.chars().map(to_simple_lowercase).collect::<String>());
+                labels.set(
+                    target,
+                    &source.chars().map(to_simple_lowercase).collect::<String>(),
+                );
             }
             Action::Uppercase => {
-                labels.set(target, &source.chars().map(to_simple_uppercase).collect::<String>());
+                labels.set(
+                    target,
+                    &source.chars().map(to_simple_uppercase).collect::<String>(),
+                );
             }
             Action::HashMod => {
                 let digest = <md5::Md5 as md5::Digest>::digest(source.as_bytes());
@@ -260,14 +278,18 @@ impl Rule {
     }
 
     fn apply_replace_action(&self, source: &str, labels: &mut LabelsBuilder) {
-        if let (Some(target), Some(value)) = (self.target.as_literal(), self.replacement.as_literal()) {
+        if let (Some(target), Some(value)) =
+            (self.target.as_literal(), self.replacement.as_literal())
+        {
             if self.regex.is_match(source) && self.scheme.is_valid_label_name(target) {
                 labels.set(target, value);
             }
             return;
         }
 
-        let Some(captures) = self.regex.captures(source) else { return };
+        let Some(captures) = self.regex.captures(source) else {
+            return;
+        };
         let mut target = String::new();
         self.target.expand_captures(&captures, &mut target);
         if !self.scheme.is_valid_label_name(&target) {
@@ -280,8 +302,10 @@ impl Rule {
     }
 
     fn apply_label_map(&self, labels: &mut LabelsBuilder) {
-        let mut pairs: Vec<(String, String)> =
-            labels.pairs().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let mut pairs: Vec<(String, String)> = labels
+            .pairs()
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect();
         pairs.sort();
         for (name, value) in &pairs {
             if let Some(captures) = self.regex.captures(name) {
@@ -337,7 +361,10 @@ fn validate_config(config: &RelabelConfig, scheme: NameScheme) -> Result<(), Rel
         return Err(RelabelError::ReplacementSet(action));
     }
     if action == Action::LabelMap && !is_valid_label_name_template(&config.replacement, scheme) {
-        return Err(RelabelError::BadReplacement(action, config.replacement.clone()));
+        return Err(RelabelError::BadReplacement(
+            action,
+            config.replacement.clone(),
+        ));
     }
 
     let has_default_options =
@@ -407,8 +434,8 @@ fn to_simple_uppercase(c: char) -> char {
     if let (Some(only), None) = (upper.next(), upper.next()) {
         return only;
     }
-    // Greek letters with iota subscript have a title-case letter as their simple mapping; the rest map to
-    // themselves.
+    // Greek letters with iota subscript have a title-case letter as their simple mapping; the rest
+    // map to themselves.
     let step = match c as u32 {
         0x1f80..=0x1f87 | 0x1f90..=0x1f97 | 0x1fa0..=0x1fa7 => 8,
         0x1fb3 | 0x1fc3 | 0x1ff3 => 9,

@@ -2,7 +2,8 @@
 
 use crate::Labels;
 
-/// The bits of the staleness marker, as Prometheus defines them (`model/value/value.go`, `StaleNaN`).
+/// The bits of the staleness marker, as Prometheus defines them (`model/value/value.go`,
+/// `StaleNaN`).
 pub const STALE_NAN_BITS: u64 = 0x7ff0_0000_0000_0002;
 
 /// Returns the staleness marker: a NaN with a dedicated payload.

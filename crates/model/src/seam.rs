@@ -1,4 +1,5 @@
-//! The seams: traits with two real implementations, which connect crates that do not depend on each other.
+//! The seams: traits with two real implementations, which connect crates that do not depend on each
+//! other.
 //!
 //! | seam | used by | implemented by |
 //! |---|---|---|
@@ -46,8 +47,8 @@ pub use read::{
 };
 pub use shared::Shared;
 pub use views::{
-    ClusterTargets, NamedCount, OrderWarning, StorageStatus, StorageView, TargetMetadata, TargetStatus,
-    TargetsView,
+    ClusterTargets, NamedCount, OrderWarning, StorageStatus, StorageView, TargetMetadata,
+    TargetStatus, TargetsView,
 };
 pub use windows::Windows;
 pub use write::{

@@ -13,11 +13,15 @@ pub fn parse_byte_size(text: &str) -> Result<u64, String> {
 
     let mut total: u64 = 0;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+        let digits = rest
+            .find(|c: char| !c.is_ascii_digit() && c != '.')
+            .unwrap_or(rest.len());
         let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
         rest = &rest[digits..];
 
-        let len = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
+        let len = rest
+            .find(|c: char| c.is_ascii_digit())
+            .unwrap_or(rest.len());
         let shift = match rest[..len].trim_end_matches('B').trim_end_matches('i') {
             // Prometheus accepts a number without a unit only if it is 0.
             "" if number == 0.0 || len > 0 => 0,
@@ -27,7 +31,12 @@ pub fn parse_byte_size(text: &str) -> Result<u64, String> {
             "T" => 40,
             "P" => 50,
             "E" => 60,
-            _ => return Err(format!("units: unknown unit {:?} in {text:?}", &rest[..len])),
+            _ => {
+                return Err(format!(
+                    "units: unknown unit {:?} in {text:?}",
+                    &rest[..len]
+                ));
+            }
         };
         rest = &rest[len..];
 
@@ -43,8 +52,10 @@ pub fn parse_byte_size(text: &str) -> Result<u64, String> {
 /// Formats a size with the largest unit that divides it.
 pub fn format_byte_size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let step =
-        (1..units.len()).rev().find(|i| bytes > 0 && bytes.is_multiple_of(1u64 << (10 * i))).unwrap_or(0);
+    let step = (1..units.len())
+        .rev()
+        .find(|i| bytes > 0 && bytes.is_multiple_of(1u64 << (10 * i)))
+        .unwrap_or(0);
     format!("{}{}", bytes >> (10 * step), units[step])
 }
 

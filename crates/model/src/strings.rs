@@ -25,7 +25,10 @@ pub struct StringList {
 impl StringList {
     /// Creates an empty list with space for `count` strings of typical length.
     pub fn with_capacity(count: usize) -> Self {
-        Self { buffer: String::with_capacity(count * TYPICAL_STRING_BYTES), spans: Vec::with_capacity(count) }
+        Self {
+            buffer: String::with_capacity(count * TYPICAL_STRING_BYTES),
+            spans: Vec::with_capacity(count),
+        }
     }
 
     /// Returns the number of strings.
@@ -46,7 +49,8 @@ impl StringList {
     /// Appends `text` to the list.
     #[inline]
     pub fn push(&mut self, text: &str) {
-        self.spans.push(self.buffer.len()..self.buffer.len() + text.len());
+        self.spans
+            .push(self.buffer.len()..self.buffer.len() + text.len());
         self.buffer.push_str(text);
     }
 }
@@ -113,7 +117,10 @@ impl StringSet {
         let StringList { buffer, mut spans } = self.texts;
         // The stable sort is fast here, because it merges the already sorted runs.
         spans.sort_by(|a, b| {
-            compare_eight_bytes_at_a_time(&buffer.as_bytes()[a.clone()], &buffer.as_bytes()[b.clone()])
+            compare_eight_bytes_at_a_time(
+                &buffer.as_bytes()[a.clone()],
+                &buffer.as_bytes()[b.clone()],
+            )
         });
         if limit > 0 {
             spans.truncate(limit);
@@ -125,7 +132,9 @@ impl StringSet {
 /// Compares byte strings a word at a time, which is faster than calling `memcmp` for short strings.
 #[inline]
 fn compare_eight_bytes_at_a_time(mut a: &[u8], mut b: &[u8]) -> Ordering {
-    while let Some(((a_word, a_rest), (b_word, b_rest))) = a.split_first_chunk().zip(b.split_first_chunk()) {
+    while let Some(((a_word, a_rest), (b_word, b_rest))) =
+        a.split_first_chunk().zip(b.split_first_chunk())
+    {
         if a_word != b_word {
             return u64::from_be_bytes(*a_word).cmp(&u64::from_be_bytes(*b_word));
         }
@@ -142,7 +151,11 @@ pub fn widen_hash_to_64_bits(hash: u32) -> u64 {
 
 impl<S: AsRef<str>> Extend<S> for StringSet {
     fn extend<I: IntoIterator<Item = S>>(&mut self, added: I) {
-        let Self { texts, table, hasher } = self;
+        let Self {
+            texts,
+            table,
+            hasher,
+        } = self;
         let added = added.into_iter();
         // Reserve generously: the strings of more shards will follow, and growing the hash table
         // moves all existing entries.
@@ -156,10 +169,13 @@ impl<S: AsRef<str>> Extend<S> for StringSet {
 
         for text in added {
             let (text, hash) = (text.as_ref(), hasher.hash_one(text.as_ref()) as u32);
-            let is_match =
-                |(stored_hash, index): &(u32, u32)| *stored_hash == hash && texts[*index as usize] == *text;
+            let is_match = |(stored_hash, index): &(u32, u32)| {
+                *stored_hash == hash && texts[*index as usize] == *text
+            };
             if let Entry::Vacant(entry) =
-                table.entry(widen_hash_to_64_bits(hash), is_match, |(hash, _)| widen_hash_to_64_bits(*hash))
+                table.entry(widen_hash_to_64_bits(hash), is_match, |(hash, _)| {
+                    widen_hash_to_64_bits(*hash)
+                })
             {
                 entry.insert((hash, texts.len() as u32));
                 texts.push(text);

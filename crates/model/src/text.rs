@@ -49,7 +49,9 @@ pub fn decode_utf8_or_utf16_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextError
     };
 
     match text.find('\0') {
-        Some(at) => Err(TextError::Zero { line: line_number_at(text.as_bytes(), at) }),
+        Some(at) => Err(TextError::Zero {
+            line: line_number_at(text.as_bytes(), at),
+        }),
         None => Ok(text),
     }
 }
@@ -62,9 +64,9 @@ fn decode_utf16(bytes: &[u8], read: fn([u8; 2]) -> u16) -> Result<String, TextEr
     });
     let mut text = String::with_capacity(bytes.len() / 2);
     for decoded in char::decode_utf16(units) {
-        text.push(
-            decoded.map_err(|_| TextError::NotUtf16 { line: line_number_at(text.as_bytes(), text.len()) })?,
-        );
+        text.push(decoded.map_err(|_| TextError::NotUtf16 {
+            line: line_number_at(text.as_bytes(), text.len()),
+        })?);
     }
     Ok(text)
 }
@@ -79,8 +81,12 @@ pub fn mask_url_passwords(text: &str) -> Cow<'_, str> {
     // The scheme separator, the terminators of the authority, and the `:` and `@` delimiters, in
     // plain and in escaped form.
     const PLAIN: (&str, &[&str], &str, &str) = ("://", &["/", "?", "#", " ", "\"", "'"], ":", "@");
-    const ESCAPED: (&str, &[&str], &str, &str) =
-        ("%3a%2f%2f", &["%2f", "%3f", "%23", "&", "%20", "+", "%22"], "%3a", "%40");
+    const ESCAPED: (&str, &[&str], &str, &str) = (
+        "%3a%2f%2f",
+        &["%2f", "%3f", "%23", "&", "%20", "+", "%22"],
+        "%3a",
+        "%40",
+    );
 
     let mut text = Cow::Borrowed(text);
     for (scheme_separator, terminators, colon, at_sign) in [PLAIN, ESCAPED] {
@@ -89,11 +95,19 @@ pub fn mask_url_passwords(text: &str) -> Cow<'_, str> {
         let mut lower = text.to_ascii_lowercase();
         while let Some(offset) = lower[from..].find(scheme_separator) {
             from += offset + scheme_separator.len();
-            let len = terminators.iter().filter_map(|end| lower[from..].find(end)).min();
+            let len = terminators
+                .iter()
+                .filter_map(|end| lower[from..].find(end))
+                .min();
             let authority = &lower[from..len.map_or(lower.len(), |len| from + len)];
-            let Some(host) = authority.rfind(at_sign) else { continue };
-            let Some(user) = authority[..host].find(colon) else { continue };
-            text.to_mut().replace_range(from + user + colon.len()..from + host, "xxxxx");
+            let Some(host) = authority.rfind(at_sign) else {
+                continue;
+            };
+            let Some(user) = authority[..host].find(colon) else {
+                continue;
+            };
+            text.to_mut()
+                .replace_range(from + user + colon.len()..from + host, "xxxxx");
             lower = text.to_ascii_lowercase();
         }
     }
@@ -102,7 +116,9 @@ pub fn mask_url_passwords(text: &str) -> Cow<'_, str> {
 
 /// Returns the first `max_chars` characters of `text`.
 pub fn first_chars(text: &str, max_chars: usize) -> &str {
-    text.char_indices().nth(max_chars).map_or(text, |(end, _)| &text[..end])
+    text.char_indices()
+        .nth(max_chars)
+        .map_or(text, |(end, _)| &text[..end])
 }
 
 /// Truncates client-supplied text for use in messages.
@@ -129,7 +145,10 @@ mod tests {
             ("http://h/x@y:z@", "http://h/x@y:z@"),
             ("http://u@h/", "http://u@h/"),
             ("plain", "plain"),
-            ("a http://u:p@h, b https://v:q@i", "a http://u:xxxxx@h, b https://v:xxxxx@i"),
+            (
+                "a http://u:p@h, b https://v:q@i",
+                "a http://u:xxxxx@h, b https://v:xxxxx@i",
+            ),
             (
                 "http://h/probe?target=https%3A%2F%2Fu%3Ap%40site%2F%3Fq&x=1",
                 "http://h/probe?target=https%3A%2F%2Fu%3Axxxxx%40site%2F%3Fq&x=1",
@@ -142,7 +161,10 @@ mod tests {
     #[test]
     fn text_files_decode_only_as_utf8_or_as_utf16_with_byte_order_mark() {
         let utf16 = |text: &str, write: fn(u16) -> [u8; 2]| -> Vec<u8> {
-            std::iter::once(0xfeff).chain(text.encode_utf16()).flat_map(write).collect()
+            std::iter::once(0xfeff)
+                .chain(text.encode_utf16())
+                .flat_map(write)
+                .collect()
         };
 
         let text = "a: München 🦀\n";

@@ -3,8 +3,8 @@
 //! All times are milliseconds since 1970-01-01 UTC, and all durations are milliseconds. Clocks are
 //! in `seam::Clock`, and durations that depend on a query are in `promql`.
 
-/// A range of timestamps, open on the left and closed on the right: `after < t <= until`, as PromQL's
-/// windows are.
+/// A range of timestamps, open on the left and closed on the right: `after < t <= until`, as
+/// PromQL's windows are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct TimeRange {
     /// The exclusive start of the time range, in ms.
@@ -15,11 +15,17 @@ pub struct TimeRange {
 
 impl TimeRange {
     /// The range of all timestamps.
-    pub const ALL: Self = Self { after: i64::MIN, until: i64::MAX };
+    pub const ALL: Self = Self {
+        after: i64::MIN,
+        until: i64::MAX,
+    };
 
     /// Creates the range from `start` to `end`, both inclusive.
     pub fn from_inclusive_bounds(start: i64, end: i64) -> Self {
-        Self { after: start.saturating_sub(1), until: end }
+        Self {
+            after: start.saturating_sub(1),
+            until: end,
+        }
     }
 
     /// Whether `timestamp` is in the range.
@@ -28,7 +34,8 @@ impl TimeRange {
     }
 }
 
-/// The evaluation times of a query: `start`, `start + step`, …, `count` of them. An instant query has one.
+/// The evaluation times of a query: `start`, `start + step`, …, `count` of them. An instant query
+/// has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct StepGrid {
     /// The first evaluation time of the query, in ms.
@@ -42,7 +49,11 @@ pub struct StepGrid {
 impl StepGrid {
     /// Creates the grid of an instant query at `time`.
     pub fn for_instant_query(time: i64) -> Self {
-        Self { start: time, step: 1, count: 1 }
+        Self {
+            start: time,
+            step: 1,
+            count: 1,
+        }
     }
 
     /// Creates the grid from `start` to at most `end` with a positive `step`. It has at least one
@@ -125,7 +136,10 @@ pub fn parse_duration(text: &str) -> Result<i64, DurationError> {
             return Err(DurationError::Unit(unit.to_owned(), text.to_owned()));
         }
 
-        let unit_index = units.iter().position(|(name, _)| *name == unit).ok_or_else(invalid)?;
+        let unit_index = units
+            .iter()
+            .position(|(name, _)| *name == unit)
+            .ok_or_else(invalid)?;
         let part_ms = count
             .checked_mul(units[unit_index].1)
             .filter(|ms| *ms <= MAX_DURATION_MS)
@@ -213,7 +227,10 @@ impl CivilTime {
             seconds += 1 << 64;
         }
         // Both casts are lossless: at most 2^64 seconds are divided by 86,400.
-        Self::from_day_and_ms(seconds.div_euclid(86_400) as i64, seconds.rem_euclid(86_400) as i64 * 1000)
+        Self::from_day_and_ms(
+            seconds.div_euclid(86_400) as i64,
+            seconds.rem_euclid(86_400) as i64 * 1000,
+        )
     }
 
     /// Builds the date and time of millisecond `ms_of_day` on the day `days` after 1970-01-01.
@@ -255,11 +272,16 @@ fn date_from_days_since_epoch(days: i64) -> (i64, u8, u8) {
     let shifted = days + 719_468;
     let era = shifted.div_euclid(146_097);
     let day_of_era = shifted.rem_euclid(146_097);
-    let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
+    let year_of_era =
+        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let from_march = (5 * day_of_year + 2) / 153;
     let day = (day_of_year - (153 * from_march + 2) / 5 + 1) as u8;
-    let month = (if from_march < 10 { from_march + 3 } else { from_march - 9 }) as u8;
+    let month = (if from_march < 10 {
+        from_march + 3
+    } else {
+        from_march - 9
+    }) as u8;
     (year_of_era + era * 400 + i64::from(month <= 2), month, day)
 }
 
@@ -279,11 +301,16 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
     let bytes = text.as_bytes();
     let number = |from: usize, to: usize| -> Option<i64> {
         let part = bytes.get(from..to)?;
-        part.iter().try_fold(0i64, |n, b| b.is_ascii_digit().then(|| n * 10 + i64::from(b - b'0')))
+        part.iter().try_fold(0i64, |n, b| {
+            b.is_ascii_digit().then(|| n * 10 + i64::from(b - b'0'))
+        })
     };
 
     let separators = [(4, b'-'), (7, b'-'), (10, b'T'), (13, b':'), (16, b':')];
-    if separators.iter().any(|(at, byte)| bytes.get(*at) != Some(byte)) {
+    if separators
+        .iter()
+        .any(|(at, byte)| bytes.get(*at) != Some(byte))
+    {
         return None;
     }
 
@@ -294,7 +321,9 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
     let minute = number(14, 16)?;
     let second = number(17, 19)?;
     let month = u8::try_from(month).ok().filter(|m| (1..=12).contains(m))?;
-    let day = u8::try_from(day).ok().filter(|d| (1..=days_in_month(year, month)).contains(d))?;
+    let day = u8::try_from(day)
+        .ok()
+        .filter(|d| (1..=days_in_month(year, month)).contains(d))?;
     if hour > 23 || minute > 59 || second > 59 {
         return None;
     }
@@ -302,12 +331,20 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
     let mut offset = 19;
     let mut millis = 0;
     if matches!(bytes.get(offset), Some(b'.' | b',')) {
-        let digits = bytes[offset + 1..].iter().take_while(|b| b.is_ascii_digit()).count();
+        let digits = bytes[offset + 1..]
+            .iter()
+            .take_while(|b| b.is_ascii_digit())
+            .count();
         if digits == 0 {
             return None;
         }
         for i in 0..3 {
-            millis = millis * 10 + if i < digits { i64::from(bytes[offset + 1 + i] - b'0') } else { 0 };
+            millis = millis * 10
+                + if i < digits {
+                    i64::from(bytes[offset + 1 + i] - b'0')
+                } else {
+                    0
+                };
         }
         offset += 1 + digits;
     }
@@ -357,18 +394,41 @@ mod tests {
         // in the month, month, year.
         for (seconds, expected) in [
             (i64::MIN, (15, 30, 4, 0, 339, 31, 12, 292_277_026_596)),
-            (9_200_000_000_000_000_000, (11, 33, 31, 5, 244, 31, 8, 291_536_396_232)),
-            (-9_200_000_000_000_000_000, (12, 26, 3, 2, 123, 31, 5, -291_536_392_293)),
-            (9_223_372_036_854_774_784, (15, 13, 4, 0, 339, 31, 12, 292_277_026_596)),
-            (100_000_000_000_000_000, (9, 46, 6, 3, 250, 30, 9, 3_168_875_820)),
-            (-1_000_000_000_000_000, (22, 13, 29, 0, 180, 30, 6, -31_686_769)),
+            (
+                9_200_000_000_000_000_000,
+                (11, 33, 31, 5, 244, 31, 8, 291_536_396_232),
+            ),
+            (
+                -9_200_000_000_000_000_000,
+                (12, 26, 3, 2, 123, 31, 5, -291_536_392_293),
+            ),
+            (
+                9_223_372_036_854_774_784,
+                (15, 13, 4, 0, 339, 31, 12, 292_277_026_596),
+            ),
+            (
+                100_000_000_000_000_000,
+                (9, 46, 6, 3, 250, 30, 9, 3_168_875_820),
+            ),
+            (
+                -1_000_000_000_000_000,
+                (22, 13, 29, 0, 180, 30, 6, -31_686_769),
+            ),
             (253_402_300_800, (0, 0, 1, 6, 1, 31, 1, 10_000)),
             (-62_135_596_801, (23, 59, 31, 0, 366, 31, 12, 0)),
             (-63_000_000_000, (8, 0, 11, 6, 223, 31, 8, -27)),
         ] {
             let c = CivilTime::from_seconds(seconds);
-            let actual =
-                (c.hour, c.minute, c.day, c.weekday, c.day_of_year, c.days_in_month(), c.month, c.year);
+            let actual = (
+                c.hour,
+                c.minute,
+                c.day,
+                c.weekday,
+                c.day_of_year,
+                c.days_in_month(),
+                c.month,
+                c.year,
+            );
             assert_eq!(actual, expected, "{seconds}");
         }
     }
@@ -381,7 +441,10 @@ mod tests {
             ("324ms", 324),
             ("1h30m", 5_400_000),
             ("4d1h7m", 349_620_000),
-            ("1y2w3d4h5m6s7ms", 365 * 86_400_000 + 17 * 86_400_000 + 14_706_007),
+            (
+                "1y2w3d4h5m6s7ms",
+                365 * 86_400_000 + 17 * 86_400_000 + 14_706_007,
+            ),
             ("292y", 292 * 365 * 86_400_000),
         ] {
             assert_eq!(parse_duration(text), Ok(ms), "{text}");
@@ -398,10 +461,17 @@ mod tests {
             ("1x", "unknown unit \"x\" in duration \"1x\""),
             ("293y", "duration out of range"),
             ("292y200d", "duration out of range"),
-            ("99999999999999999999s", "not a valid duration string: \"99999999999999999999s\""),
+            (
+                "99999999999999999999s",
+                "not a valid duration string: \"99999999999999999999s\"",
+            ),
             ("9999999999999999999s", "duration out of range"),
         ] {
-            assert_eq!(parse_duration(text).unwrap_err().to_string(), message, "{text}");
+            assert_eq!(
+                parse_duration(text).unwrap_err().to_string(),
+                message,
+                "{text}"
+            );
         }
 
         assert_eq!(parse_signed_duration("-1m"), Ok(-60_000));
@@ -454,7 +524,10 @@ mod tests {
         assert_eq!(format_rfc3339(1_433_337_718_550), "2015-06-03T13:21:58.55Z");
         assert_eq!(format_rfc3339(1_433_337_710_000), "2015-06-03T13:21:50Z");
         let civil = CivilTime::from_ms(1_709_164_800_500);
-        assert_eq!((civil.weekday, civil.day_of_year, civil.days_in_month()), (4, 60, 29));
+        assert_eq!(
+            (civil.weekday, civil.day_of_year, civil.days_in_month()),
+            (4, 60, 29)
+        );
     }
 
     proptest! {

@@ -52,7 +52,12 @@ pub fn read_le_uint(bytes: &[u8], len: usize) -> Option<u64> {
     // and stalls the following load.
     match bytes.first_chunk() {
         Some(word) if len < 8 => Some(u64::from_le_bytes(*word) & ((1 << (8 * len)) - 1)),
-        _ => Some(bytes.get(..len)?.iter().rfold(0, |word, byte| word << 8 | u64::from(*byte))),
+        _ => Some(
+            bytes
+                .get(..len)?
+                .iter()
+                .rfold(0, |word, byte| word << 8 | u64::from(*byte)),
+        ),
     }
 }
 
@@ -96,14 +101,24 @@ mod tests {
 
     #[test]
     fn varints_round_trip() {
-        for value in (0..64).flat_map(|bit| [(1_u64 << bit) - 1, 1 << bit]).chain([u64::MAX]) {
+        for value in (0..64)
+            .flat_map(|bit| [(1_u64 << bit) - 1, 1 << bit])
+            .chain([u64::MAX])
+        {
             let mut bytes = Vec::new();
             push_varint(&mut bytes, value);
             assert_eq!(read_varint(&bytes), Ok((value, bytes.len())));
-            assert_eq!(read_varint(&bytes[..bytes.len() - 1]), Err(VarintError::Truncated));
+            assert_eq!(
+                read_varint(&bytes[..bytes.len() - 1]),
+                Err(VarintError::Truncated)
+            );
             assert_eq!(zigzag(unzigzag(value)), value);
             bytes.push(7);
-            assert_eq!(read_varint(&bytes), Ok((value, bytes.len() - 1)), "trailing bytes are not consumed");
+            assert_eq!(
+                read_varint(&bytes),
+                Ok((value, bytes.len() - 1)),
+                "trailing bytes are not consumed"
+            );
         }
 
         assert_eq!([0, -1, 1, -2].map(zigzag), [0, 1, 2, 3]);

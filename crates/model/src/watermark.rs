@@ -24,7 +24,10 @@ impl Default for Watermark {
     /// Returns a watermark at the earliest possible time, so that no input sample of the
     /// aggregation may expire.
     fn default() -> Self {
-        Self { until: i64::MIN, protected_names: BTreeSet::new() }
+        Self {
+            until: i64::MIN,
+            protected_names: BTreeSet::new(),
+        }
     }
 }
 
@@ -43,9 +46,14 @@ impl Watermark {
     /// Decodes a watermark that [`Self::encode`] wrote. Returns `None` if the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (until, names) = bytes.split_first_chunk()?;
-        let names =
-            names.split(|byte| *byte == 0xff).skip(1).map(|name| String::from_utf8(name.to_vec()).ok());
-        Some(Self { until: i64::from_le_bytes(*until), protected_names: names.collect::<Option<_>>()? })
+        let names = names
+            .split(|byte| *byte == 0xff)
+            .skip(1)
+            .map(|name| String::from_utf8(name.to_vec()).ok());
+        Some(Self {
+            until: i64::from_le_bytes(*until),
+            protected_names: names.collect::<Option<_>>()?,
+        })
     }
 
     /// Returns the matcher that makes a retention rule keep samples until an aggregation has
@@ -57,6 +65,7 @@ impl Watermark {
     /// Returns the watermark key of `matcher`, if it comes from
     /// [`Self::matcher_for_watermark_key`].
     pub fn watermark_key_from_matcher(matcher: &Matcher) -> Option<&str> {
-        (matcher.name() == KEY_LABEL && matcher.match_op() == MatchOp::NotEqual).then(|| matcher.value())
+        (matcher.name() == KEY_LABEL && matcher.match_op() == MatchOp::NotEqual)
+            .then(|| matcher.value())
     }
 }

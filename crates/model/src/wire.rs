@@ -92,7 +92,9 @@ impl Wire for String {
     }
 
     fn read_from(input: &mut &[u8]) -> Option<Self> {
-        std::str::from_utf8(read_length_prefixed_bytes(input)?).ok().map(str::to_owned)
+        std::str::from_utf8(read_length_prefixed_bytes(input)?)
+            .ok()
+            .map(str::to_owned)
     }
 }
 
@@ -114,7 +116,9 @@ impl<T: Wire> Wire for Vec<T> {
 
     fn read_from(input: &mut &[u8]) -> Option<Self> {
         // Do not preallocate: the length may be corrupt.
-        (0..u32::read_from(input)?).map(|_| T::read_from(input)).collect()
+        (0..u32::read_from(input)?)
+            .map(|_| T::read_from(input))
+            .collect()
     }
 }
 
@@ -153,7 +157,9 @@ impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
     }
 
     fn read_from(input: &mut &[u8]) -> Option<Self> {
-        (0..u32::read_from(input)?).map(|_| Some((K::read_from(input)?, V::read_from(input)?))).collect()
+        (0..u32::read_from(input)?)
+            .map(|_| Some((K::read_from(input)?, V::read_from(input)?)))
+            .collect()
     }
 }
 
@@ -188,7 +194,11 @@ mod tests {
         assert_eq!(bytes, [&[3][..], &option, &strings, &map].concat());
         assert_eq!(decode_with_version_byte(3, &bytes), Some(value));
 
-        assert_eq!(decode_with_version_byte::<Value>(4, &bytes), None, "another version");
+        assert_eq!(
+            decode_with_version_byte::<Value>(4, &bytes),
+            None,
+            "another version"
+        );
         assert_eq!(
             decode_with_version_byte::<Value>(3, &[&bytes[..], &[0]].concat()),
             None,

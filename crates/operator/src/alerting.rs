@@ -10,8 +10,11 @@ use crate::convert::{Converter, is_null_or_empty_json};
 /// `alertmanager.yml`.
 const KEY_VALUE_LIST_KEYS: [&str; 3] = ["custom_fields", "details", "headers"];
 /// The keys of integrations that have a different name in `alertmanager.yml`.
-const RENAMED_KEYS: [(&str, &str); 3] =
-    [("pager_duty_image_configs", "images"), ("pager_duty_link_configs", "links"), ("url_secret", "url")];
+const RENAMED_KEYS: [(&str, &str); 3] = [
+    ("pager_duty_image_configs", "images"),
+    ("pager_duty_link_configs", "links"),
+    ("url_secret", "url"),
+];
 /// The configuration keys of receiver integrations that hold a URL. Their values are trimmed,
 /// because they can come from a Kubernetes Secret, which often ends with a newline.
 const URL_KEYS: [&str; 3] = ["api_url", "url", "webhook_url"];
@@ -76,7 +79,9 @@ pub(crate) fn convert_alertmanager_config(
 /// use the same name. An empty name becomes null.
 fn prefix_with_namespace_and_object_name(name: &Value, object: &Object) -> Value {
     match name.as_str() {
-        Some(name) if !name.is_empty() => format!("{}/{}/{name}", object.namespace, object.name).into(),
+        Some(name) if !name.is_empty() => {
+            format!("{}/{}/{name}", object.namespace, object.name).into()
+        }
         _ => Value::Null,
     }
 }
@@ -91,7 +96,10 @@ fn normalize_field_case_and_reject_unknown(
 ) -> Result<Value, String> {
     let field = |(key, value): (&String, &Value)| {
         let name = known.iter().find(|name| name.eq_ignore_ascii_case(key));
-        Ok((*name.ok_or_else(|| format!("unknown field {key:?} in a {type_name}"))?, value.clone()))
+        Ok((
+            *name.ok_or_else(|| format!("unknown field {key:?} in a {type_name}"))?,
+            value.clone(),
+        ))
     };
     from.as_object().into_iter().flatten().map(field).collect()
 }
@@ -108,7 +116,8 @@ fn convert_crd_route_to_alertmanager(from: &Value, object: &Object) -> Result<Va
     ] {
         // Omit an interval of zero: Alertmanager rejects it, whereas the Prometheus Operator lets
         // the route inherit its parent's interval.
-        let is_zero = |text: &str| text.starts_with('0') && !text.contains(|c| ('1'..='9').contains(&c));
+        let is_zero =
+            |text: &str| text.starts_with('0') && !text.contains(|c| ('1'..='9').contains(&c));
         let is_inherited = key.ends_with("Interval") && from[key].as_str().is_some_and(is_zero);
         if !is_null_or_empty_json(&from[key]) && !is_inherited {
             route.insert(name.into(), from[key].clone());
@@ -119,18 +128,25 @@ fn convert_crd_route_to_alertmanager(from: &Value, object: &Object) -> Result<Va
     if !receiver.is_null() {
         route.insert("receiver".into(), receiver);
     }
-    for (key, name) in
-        [("muteTimeIntervals", "mute_time_intervals"), ("activeTimeIntervals", "active_time_intervals")]
-    {
+    for (key, name) in [
+        ("muteTimeIntervals", "mute_time_intervals"),
+        ("activeTimeIntervals", "active_time_intervals"),
+    ] {
         if let Some(names) = from[key].as_array() {
             route.insert(
                 name.into(),
-                names.iter().map(|name| prefix_with_namespace_and_object_name(name, object)).collect(),
+                names
+                    .iter()
+                    .map(|name| prefix_with_namespace_and_object_name(name, object))
+                    .collect(),
             );
         }
     }
 
-    route.insert("matchers".into(), convert_crd_matchers_to_alertmanager(&from["matchers"])?.into());
+    route.insert(
+        "matchers".into(),
+        convert_crd_matchers_to_alertmanager(&from["matchers"])?.into(),
+    );
     let routes = from["routes"]
         .as_array()
         .into_iter()
@@ -149,13 +165,26 @@ fn convert_crd_matchers_to_alertmanager(list: &Value) -> Result<Vec<String>, Str
             "" => "=",
             operator => operator,
         };
-        Ok(format!("{}{operator}{}", text("name"), quote_matcher_value(text("value"))))
+        Ok(format!(
+            "{}{operator}{}",
+            text("name"),
+            quote_matcher_value(text("value"))
+        ))
     };
-    list.as_array().into_iter().flatten().map(format_matcher).collect()
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .map(format_matcher)
+        .collect()
 }
 
 fn quote_matcher_value(text: &str) -> String {
-    format!("\"{}\"", text.replace('\\', "\\\\").replace('\n', "\\n").replace('"', "\\\""))
+    format!(
+        "\"{}\"",
+        text.replace('\\', "\\\\")
+            .replace('\n', "\\n")
+            .replace('"', "\\\"")
+    )
 }
 
 fn convert_crd_receiver_to_alertmanager(
@@ -164,14 +193,30 @@ fn convert_crd_receiver_to_alertmanager(
     converter: &Converter<'_>,
 ) -> Result<Value, String> {
     let mut receiver = Map::new();
-    receiver.insert("name".into(), prefix_with_namespace_and_object_name(&from["name"], object));
-    for (key, originals) in from.as_object().into_iter().flatten().filter(|(key, _)| *key != "name") {
-        let Some((key, mut integrations)) = converter.convert_kubernetes_field_to_config(key, originals)?
+    receiver.insert(
+        "name".into(),
+        prefix_with_namespace_and_object_name(&from["name"], object),
+    );
+    for (key, originals) in from
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(key, _)| *key != "name")
+    {
+        let Some((key, mut integrations)) =
+            converter.convert_kubernetes_field_to_config(key, originals)?
         else {
             continue;
         };
-        for (index, integration) in integrations.as_array_mut().into_iter().flatten().enumerate() {
-            let Some(integration) = integration.as_object_mut() else { continue };
+        for (index, integration) in integrations
+            .as_array_mut()
+            .into_iter()
+            .flatten()
+            .enumerate()
+        {
+            let Some(integration) = integration.as_object_mut() else {
+                continue;
+            };
             rename_integration_fields(integration, &key);
             apply_prometheus_operator_receiver_conversions(integration, &originals[index], &key);
         }
@@ -197,12 +242,20 @@ fn rename_integration_fields(map: &mut Map<String, Value>, kind: &str) {
     for key in KEY_VALUE_LIST_KEYS {
         if let Some(Value::Array(pairs)) = map.get(key) {
             let text = |pair: &Value, key: &str| pair[key].as_str().unwrap_or_default().to_owned();
-            let pairs = pairs.iter().map(|pair| (text(pair, "key"), text(pair, "value").into())).collect();
+            let pairs = pairs
+                .iter()
+                .map(|pair| (text(pair, "key"), text(pair, "value").into()))
+                .collect();
             map.insert(key.into(), Value::Object(pairs));
         }
     }
 
-    for link in map.get_mut("links").and_then(Value::as_array_mut).into_iter().flatten() {
+    for link in map
+        .get_mut("links")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten()
+    {
         if let Some(text) = link.as_object_mut().and_then(|link| link.remove("alt")) {
             link["text"] = text;
         }
@@ -232,7 +285,10 @@ fn apply_prometheus_operator_receiver_conversions(
     if kind == "email_configs" {
         // Keep an empty `html` or `text` field, because an empty `html` disables the HTML part of
         // the email.
-        for key in ["html", "text"].into_iter().filter(|key| original[key] == "") {
+        for key in ["html", "text"]
+            .into_iter()
+            .filter(|key| original[key] == "")
+        {
             map.insert(key.into(), "".into());
         }
         if original["threading"].is_object() {
@@ -245,11 +301,16 @@ fn apply_prometheus_operator_receiver_conversions(
         return;
     }
     // Even an empty `httpConfig` replaces the global `http_config`.
-    let Value::Object(http) = map.entry("http_config").or_insert_with(|| json!({})) else { return };
+    let Value::Object(http) = map.entry("http_config").or_insert_with(|| json!({})) else {
+        return;
+    };
     if !is_null_or_empty_json(&original["proxyURL"]) {
         http.insert("proxy_url".into(), original["proxyURL"].clone());
     }
-    if http.get("authorization").is_some_and(|authorization| authorization["credentials"].is_null()) {
+    if http
+        .get("authorization")
+        .is_some_and(|authorization| authorization["credentials"].is_null())
+    {
         http.remove("authorization");
     }
 }
@@ -259,10 +320,15 @@ fn convert_crd_time_interval_to_alertmanager(
     object: &Object,
     converter: &Converter<'_>,
 ) -> Result<Value, String> {
-    let mut intervals =
-        converter.convert_kubernetes_value_to_config(from.get("timeIntervals").unwrap_or(&json!([])))?;
+    let mut intervals = converter
+        .convert_kubernetes_value_to_config(from.get("timeIntervals").unwrap_or(&json!([])))?;
     for interval in intervals.as_array_mut().into_iter().flatten() {
-        for days in interval.get_mut("days_of_month").and_then(Value::as_array_mut).into_iter().flatten() {
+        for days in interval
+            .get_mut("days_of_month")
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten()
+        {
             let start = days["start"].as_i64().unwrap_or(1);
             *days = format!("{start}:{}", days["end"].as_i64().unwrap_or(start)).into();
         }

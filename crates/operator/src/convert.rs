@@ -16,17 +16,32 @@ const RENAMED_KEYS: [(&str, &str); 12] = [
     ("name_escaping_scheme", "metric_name_escaping_scheme"),
     ("name_validation_scheme", "metric_name_validation_scheme"),
     ("puppet_dbsd_configs", "puppetdb_sd_configs"),
-    ("scrape_classic_histograms", "always_scrape_classic_histograms"),
+    (
+        "scrape_classic_histograms",
+        "always_scrape_classic_histograms",
+    ),
     ("token_ref", "token"),
     ("use_awshttp_client", "use_aws_http_client"),
     ("use_fipssts_endpoint", "use_fips_sts_endpoint"),
 ];
 /// The keys of maps whose entries are named by users, and so are not converted to snake case.
-const USER_NAMED_MAP_KEYS: [&str; 6] =
-    ["attributes", "endpoint_params", "labels", "node_meta", "params", "proxy_connect_header"];
+const USER_NAMED_MAP_KEYS: [&str; 6] = [
+    "attributes",
+    "endpoint_params",
+    "labels",
+    "node_meta",
+    "params",
+    "proxy_connect_header",
+];
 /// The configuration keys whose values are converted to lower case.
-const LOWER_CASE_KEYS: [&str; 6] =
-    ["action", "availability", "thread_by_date", "metric_name_validation_scheme", "role", "scheme"];
+const LOWER_CASE_KEYS: [&str; 6] = [
+    "action",
+    "availability",
+    "thread_by_date",
+    "metric_name_validation_scheme",
+    "role",
+    "scheme",
+];
 
 /// Converts the fields of a Kubernetes object to configuration values, resolving references to
 /// Secrets in the object's namespace.
@@ -47,7 +62,9 @@ impl Converter<'_> {
         into: &mut Map<String, Value>,
     ) -> Result<(), String> {
         for key in keys {
-            if let Some((name, value)) = self.convert_kubernetes_field_to_config(key, &from[*key])? {
+            if let Some((name, value)) =
+                self.convert_kubernetes_field_to_config(key, &from[*key])?
+            {
                 into.insert(name, value);
             }
         }
@@ -62,10 +79,17 @@ impl Converter<'_> {
         value: &Value,
     ) -> Result<Option<(String, Value)>, String> {
         let name = to_snake_case(key);
-        let name = RENAMED_KEYS.iter().find(|(from, _)| *from == name).map_or(name, |(_, to)| (*to).into());
-        if !self.allow_files && (name.ends_with("_file") || name == "files") && !is_null_or_empty_json(value)
+        let name = RENAMED_KEYS
+            .iter()
+            .find(|(from, _)| *from == name)
+            .map_or(name, |(_, to)| (*to).into());
+        if !self.allow_files
+            && (name.ends_with("_file") || name == "files")
+            && !is_null_or_empty_json(value)
         {
-            return Err(format!("{key} refers to a file on the node, which allow_files: false forbids"));
+            return Err(format!(
+                "{key} refers to a file on the node, which allow_files: false forbids"
+            ));
         }
 
         let value = match value {
@@ -86,9 +110,9 @@ impl Converter<'_> {
                 })
             }
             Value::Object(map) if USER_NAMED_MAP_KEYS.contains(&name.as_str()) => {
-                let values = map
-                    .iter()
-                    .map(|(key, value)| Ok((key.clone(), self.convert_kubernetes_value_to_config(value)?)));
+                let values = map.iter().map(|(key, value)| {
+                    Ok((key.clone(), self.convert_kubernetes_value_to_config(value)?))
+                });
                 Value::Object(values.collect::<Result<_, String>>()?)
             }
             value => self.convert_kubernetes_value_to_config(value)?,
@@ -97,17 +121,22 @@ impl Converter<'_> {
     }
 
     /// Converts a value recursively, replacing secret references with their contents.
-    pub(crate) fn convert_kubernetes_value_to_config(&self, value: &Value) -> Result<Value, String> {
+    pub(crate) fn convert_kubernetes_value_to_config(
+        &self,
+        value: &Value,
+    ) -> Result<Value, String> {
         match value {
-            Value::Array(items) => {
-                items.iter().map(|item| self.convert_kubernetes_value_to_config(item)).collect()
-            }
+            Value::Array(items) => items
+                .iter()
+                .map(|item| self.convert_kubernetes_value_to_config(item))
+                .collect(),
             Value::Object(map) => {
                 if let Some(text) = self.resolve_secret_or_config_map_reference(map)? {
                     return Ok(text);
                 }
                 let entries = map.iter().filter_map(|(key, value)| {
-                    self.convert_kubernetes_field_to_config(key, value).transpose()
+                    self.convert_kubernetes_field_to_config(key, value)
+                        .transpose()
                 });
                 Ok(Value::Object(entries.collect::<Result<_, String>>()?))
             }
@@ -123,27 +152,41 @@ impl Converter<'_> {
     ) -> Result<Option<Value>, String> {
         let (store, reference) = match (map.get("secret"), map.get("configMap")) {
             (Some(Value::Object(secret)), None) if map.len() == 1 => (SecretKind::Secret, secret),
-            (None, Some(Value::Object(config_map))) if map.len() == 1 => (SecretKind::ConfigMap, config_map),
+            (None, Some(Value::Object(config_map))) if map.len() == 1 => {
+                (SecretKind::ConfigMap, config_map)
+            }
             _ => (SecretKind::Secret, map),
         };
         let is_reference = reference.contains_key("key")
-            && reference.keys().all(|key| ["key", "name", "optional"].contains(&key.as_str()));
+            && reference
+                .keys()
+                .all(|key| ["key", "name", "optional"].contains(&key.as_str()));
         if !is_reference {
             return Ok(None);
         }
 
-        let text = |key: &str| reference.get(key).and_then(Value::as_str).unwrap_or_default();
+        let text = |key: &str| {
+            reference
+                .get(key)
+                .and_then(Value::as_str)
+                .unwrap_or_default()
+        };
         let name = text("name");
         let key = text("key");
         if name.is_empty() {
             return Ok(Some(Value::Null));
         }
 
-        let found = self.secrets.get((store, self.namespace.to_owned(), name.to_owned()), key)?;
+        let found = self
+            .secrets
+            .get((store, self.namespace.to_owned(), name.to_owned()), key)?;
         match found {
             Some(text) => Ok(Some(Value::String(text))),
             None if reference.get("optional") == Some(&Value::Bool(true)) => Ok(Some(Value::Null)),
-            None => Err(format!("{name:?} in namespace {:?} has no key {key:?}", self.namespace)),
+            None => Err(format!(
+                "{name:?} in namespace {:?} has no key {key:?}",
+                self.namespace
+            )),
         }
     }
 }
@@ -163,8 +206,13 @@ pub(crate) fn is_null_or_empty_json(value: &Value) -> bool {
 /// Parses a Kubernetes quantity, such as `1.1`, `1100m`, `11e-1` or `1Ki`.
 fn parse_kubernetes_quantity(text: &str) -> Option<f64> {
     let text = text.trim();
-    let (number, suffix) = text.split_at(text.find(|c| !"+-.0123456789".contains(c)).unwrap_or(text.len()));
-    let mut decimal = ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"].into_iter().zip((-9..).step_by(3));
+    let (number, suffix) = text.split_at(
+        text.find(|c| !"+-.0123456789".contains(c))
+            .unwrap_or(text.len()),
+    );
+    let mut decimal = ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"]
+        .into_iter()
+        .zip((-9..).step_by(3));
     let mut binary = ["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"].into_iter().zip(1..);
     let is_suffix = |(known, _): &(&str, i32)| *known == suffix;
     let (exponent, power) = match (decimal.find(is_suffix), binary.find(is_suffix)) {
@@ -205,7 +253,10 @@ mod tests {
             assert_eq!(parse_kubernetes_quantity(text), Some(1.1), "{text}");
         }
         assert_eq!(
-            (parse_kubernetes_quantity("2Ki"), parse_kubernetes_quantity("1E")),
+            (
+                parse_kubernetes_quantity("2Ki"),
+                parse_kubernetes_quantity("1E")
+            ),
             (Some(2048.0), Some(1e18))
         );
         for text in ["m", "1x", "1.1.1", "1e", "1e999", "inf", "1 m"] {
@@ -222,7 +273,10 @@ mod tests {
             ("httpSDConfigs", "http_sd_configs"),
             ("ec2SDConfigs", "ec2_sd_configs"),
             ("puppetDBSDConfigs", "puppet_dbsd_configs"),
-            ("convertClassicHistogramsToNHCB", "convert_classic_histograms_to_nhcb"),
+            (
+                "convertClassicHistogramsToNHCB",
+                "convert_classic_histograms_to_nhcb",
+            ),
             ("tokenUrl", "token_url"),
             ("DedicatedServer", "dedicated_server"),
             ("VPS", "vps"),

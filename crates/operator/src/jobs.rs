@@ -6,10 +6,10 @@ use serde_json::{Map, Value, json};
 use crate::Object;
 use crate::convert::Converter;
 use crate::relabel::{
-    convert_relabelings, format_selector, relabel_rule_copying_label, relabel_rule_copying_nonempty_label,
-    relabel_rule_dropping_terminated_pods, relabel_rule_keeping_matching_targets,
-    relabel_rule_saving_job_name, relabel_rule_setting_label, relabel_rules_from_label_selector,
-    sanitize_label_name,
+    convert_relabelings, format_selector, relabel_rule_copying_label,
+    relabel_rule_copying_nonempty_label, relabel_rule_dropping_terminated_pods,
+    relabel_rule_keeping_matching_targets, relabel_rule_saving_job_name,
+    relabel_rule_setting_label, relabel_rules_from_label_selector, sanitize_label_name,
 };
 
 /// The fields that configure the HTTP client and its authentication, in any kind of object.
@@ -46,8 +46,14 @@ const SHARED_JOB_FIELDS: [&str; 14] = [
     "targetLimit",
 ];
 /// The fields of an endpoint that have the same name in a scrape job, apart from the case.
-const ENDPOINT_FIELDS: [&str; 6] =
-    ["honorLabels", "honorTimestamps", "params", "scheme", "scrapeTimeout", "trackTimestampsStaleness"];
+const ENDPOINT_FIELDS: [&str; 6] = [
+    "honorLabels",
+    "honorTimestamps",
+    "params",
+    "scheme",
+    "scrapeTimeout",
+    "trackTimestampsStaleness",
+];
 
 type Job = Map<String, Value>;
 
@@ -70,15 +76,24 @@ pub(crate) fn convert_service_monitor(
         role,
         |endpoint, rules| {
             if !has_role_selector(spec) {
-                rules.extend(relabel_rules_from_label_selector(&spec["selector"], "service")?);
+                rules.extend(relabel_rules_from_label_selector(
+                    &spec["selector"],
+                    "service",
+                )?);
             }
             if let Some(port) = non_empty_text(&endpoint["port"]) {
-                rules.push(relabel_rule_keeping_matching_targets(&format!("{prefix}_port_name"), &port));
+                rules.push(relabel_rule_keeping_matching_targets(
+                    &format!("{prefix}_port_name"),
+                    &port,
+                ));
             } else {
                 rules.extend(container_port_rule(&endpoint["targetPort"]));
             }
 
-            let target = [format!("{prefix}_address_target_kind"), format!("{prefix}_address_target_name")];
+            let target = [
+                format!("{prefix}_address_target_kind"),
+                format!("{prefix}_address_target_name"),
+            ];
             for (kind, label) in [("Node", "node"), ("Pod", "pod")] {
                 rules.push(json!({
                 "source_labels": target, "separator": ";", "regex": format!("{kind};(.*)"), "replacement": "${1}",
@@ -91,7 +106,10 @@ pub(crate) fn convert_service_monitor(
                 ("pod_name", "pod"),
                 ("pod_container_name", "container"),
             ] {
-                rules.push(relabel_rule_copying_label(&format!("__meta_kubernetes_{source}"), label));
+                rules.push(relabel_rule_copying_label(
+                    &format!("__meta_kubernetes_{source}"),
+                    label,
+                ));
             }
             if endpoint["filterRunning"] != json!(false) {
                 rules.push(relabel_rule_dropping_terminated_pods());
@@ -109,14 +127,23 @@ pub(crate) fn convert_service_monitor(
 
     if let Some(service) = kubelet_service {
         for (index, job) in jobs.iter_mut().enumerate() {
-            crate::kubelet::add_kubelet_targets(job, object, &spec["endpoints"][index], prefix, service);
+            crate::kubelet::add_kubelet_targets(
+                job,
+                object,
+                &spec["endpoints"][index],
+                prefix,
+                service,
+            );
         }
     }
     Ok(jobs)
 }
 
 /// Returns a job for each endpoint of a `PodMonitor`.
-pub(crate) fn convert_pod_monitor(object: &Object, converter: &Converter<'_>) -> Result<Vec<Value>, String> {
+pub(crate) fn convert_pod_monitor(
+    object: &Object,
+    converter: &Converter<'_>,
+) -> Result<Vec<Value>, String> {
     let spec = &object.spec;
     build_scrape_job_per_monitor_endpoint(
         object,
@@ -144,13 +171,21 @@ pub(crate) fn convert_pod_monitor(object: &Object, converter: &Converter<'_>) ->
                 (None, None) => container_port_rule(&endpoint["targetPort"]),
             });
 
-            for (source, label) in
-                [("namespace", "namespace"), ("pod_container_name", "container"), ("pod_name", "pod")]
-            {
-                rules.push(relabel_rule_copying_label(&format!("__meta_kubernetes_{source}"), label));
+            for (source, label) in [
+                ("namespace", "namespace"),
+                ("pod_container_name", "container"),
+                ("pod_name", "pod"),
+            ] {
+                rules.push(relabel_rule_copying_label(
+                    &format!("__meta_kubernetes_{source}"),
+                    label,
+                ));
             }
             add_target_label_rules(&spec["podTargetLabels"], "pod", rules);
-            rules.push(relabel_rule_setting_label("job", &format!("{}/{}", object.namespace, object.name)));
+            rules.push(relabel_rule_setting_label(
+                "job",
+                &format!("{}/{}", object.namespace, object.name),
+            ));
             add_job_label_rule(spec, "pod", rules);
             Ok(())
         },
@@ -167,20 +202,31 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
     let mut job = new_scrape_job(object, "probe", None, spec, converter)?;
     converter.copy_kubernetes_fields_to_config(
         prober,
-        &["noProxy", "proxyConnectHeader", "proxyFromEnvironment", "proxyUrl", "scheme"],
+        &[
+            "noProxy",
+            "proxyConnectHeader",
+            "proxyFromEnvironment",
+            "proxyUrl",
+            "scheme",
+        ],
         &mut job,
     )?;
     converter.copy_kubernetes_fields_to_config(spec, &CLIENT_FIELDS, &mut job)?;
     converter.copy_kubernetes_fields_to_config(spec, &["scrapeTimeout"], &mut job)?;
     job.insert(
         "metrics_path".into(),
-        non_empty_text(&prober["path"]).unwrap_or_else(|| "/probe".into()).into(),
+        non_empty_text(&prober["path"])
+            .unwrap_or_else(|| "/probe".into())
+            .into(),
     );
     set_job_field_if_non_empty(&mut job, "scrape_interval", &spec["interval"]);
 
     let mut params = Job::new();
     for param in spec["params"].as_array().into_iter().flatten() {
-        params.insert(non_empty_text(&param["name"]).unwrap_or_default(), param["values"].clone());
+        params.insert(
+            non_empty_text(&param["name"]).unwrap_or_default(),
+            param["values"].clone(),
+        );
     }
     if let Some(module) = non_empty_text(&spec["module"]) {
         params.insert("module".into(), json!([module]));
@@ -195,23 +241,43 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
     let static_config = &spec["targets"]["staticConfig"];
     let ingress = &spec["targets"]["ingress"];
     if static_config.is_object() {
-        let mut labels = static_config["labels"].as_object().cloned().unwrap_or_default();
-        labels.entry("namespace").or_insert_with(|| object.namespace.clone().into());
+        let mut labels = static_config["labels"]
+            .as_object()
+            .cloned()
+            .unwrap_or_default();
+        labels
+            .entry("namespace")
+            .or_insert_with(|| object.namespace.clone().into());
         job.insert(
             "static_configs".into(),
             json!([{ "targets": static_config["static"], "labels": labels }]),
         );
         rules.push(relabel_rule_copying_label("__address__", "__param_target"));
     } else if ingress.is_object() {
-        rules.extend(relabel_rules_from_label_selector(&ingress["selector"], "ingress")?);
-        job.insert("kubernetes_sd_configs".into(), kubernetes_sd_configs(object, ingress, "ingress")?);
+        rules.extend(relabel_rules_from_label_selector(
+            &ingress["selector"],
+            "ingress",
+        )?);
+        job.insert(
+            "kubernetes_sd_configs".into(),
+            kubernetes_sd_configs(object, ingress, "ingress")?,
+        );
         rules.push(json!({
             "source_labels": ["__meta_kubernetes_ingress_scheme", "__address__", "__meta_kubernetes_ingress_path"],
             "regex": "(.+);(.+);(.+)", "target_label": "__param_target", "replacement": "${1}://${2}${3}",
         }));
-        rules.push(relabel_rule_copying_label("__meta_kubernetes_namespace", "namespace"));
-        rules.push(relabel_rule_copying_label("__meta_kubernetes_ingress_name", "ingress"));
-        rules.push(relabel_rule_copying_label("__address__", "__tmp_ingress_address"));
+        rules.push(relabel_rule_copying_label(
+            "__meta_kubernetes_namespace",
+            "namespace",
+        ));
+        rules.push(relabel_rule_copying_label(
+            "__meta_kubernetes_ingress_name",
+            "ingress",
+        ));
+        rules.push(relabel_rule_copying_label(
+            "__address__",
+            "__tmp_ingress_address",
+        ));
     } else {
         return Err("targets has neither staticConfig nor ingress".into());
     }
@@ -228,7 +294,10 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
 
 /// Returns the job of a `ScrapeConfig`, whose fields map almost directly to those of configuration
 /// files.
-pub(crate) fn convert_scrape_config(object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
+pub(crate) fn convert_scrape_config(
+    object: &Object,
+    converter: &Converter<'_>,
+) -> Result<Value, String> {
     let spec = &object.spec;
     let mut job = new_scrape_job(object, "scrapeConfig", None, &Value::Null, converter)?;
     let handled_separately = ["jobName", "metricRelabelings", "relabelings", "scrapeClass"];
@@ -240,8 +309,15 @@ pub(crate) fn convert_scrape_config(object: &Object, converter: &Converter<'_>) 
 
     // Remove `authorization` from IONOS discovery that uses `oauth2`; it is present only because
     // the CRD schema requires it.
-    let ionos = job.get_mut("ionos_sd_configs").and_then(Value::as_array_mut).into_iter().flatten();
-    for config in ionos.filter_map(Value::as_object_mut).filter(|config| config.contains_key("oauth2")) {
+    let ionos = job
+        .get_mut("ionos_sd_configs")
+        .and_then(Value::as_array_mut)
+        .into_iter()
+        .flatten();
+    for config in ionos
+        .filter_map(Value::as_object_mut)
+        .filter(|config| config.contains_key("oauth2"))
+    {
         config.remove("authorization");
     }
 
@@ -262,22 +338,39 @@ fn build_scrape_job_per_monitor_endpoint(
     role: &str,
     add_target_rules: impl Fn(&Value, &mut Vec<Value>) -> Result<(), String>,
 ) -> Result<Vec<Value>, String> {
-    let kind = if role == "pod" { "podMonitor" } else { "serviceMonitor" };
-    let jobs = object.spec[key].as_array().into_iter().flatten().enumerate().map(|(index, endpoint)| {
-        let mut job = new_scrape_job(object, kind, Some(index), &object.spec, converter)?;
-        converter.copy_kubernetes_fields_to_config(endpoint, &ENDPOINT_FIELDS, &mut job)?;
-        converter.copy_kubernetes_fields_to_config(endpoint, &CLIENT_FIELDS, &mut job)?;
-        set_job_field_if_non_empty(&mut job, "scrape_interval", &endpoint["interval"]);
-        set_job_field_if_non_empty(&mut job, "metrics_path", &endpoint["path"]);
-        job.insert("kubernetes_sd_configs".into(), kubernetes_sd_configs(object, &object.spec, role)?);
+    let kind = if role == "pod" {
+        "podMonitor"
+    } else {
+        "serviceMonitor"
+    };
+    let jobs = object.spec[key]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .enumerate()
+        .map(|(index, endpoint)| {
+            let mut job = new_scrape_job(object, kind, Some(index), &object.spec, converter)?;
+            converter.copy_kubernetes_fields_to_config(endpoint, &ENDPOINT_FIELDS, &mut job)?;
+            converter.copy_kubernetes_fields_to_config(endpoint, &CLIENT_FIELDS, &mut job)?;
+            set_job_field_if_non_empty(&mut job, "scrape_interval", &endpoint["interval"]);
+            set_job_field_if_non_empty(&mut job, "metrics_path", &endpoint["path"]);
+            job.insert(
+                "kubernetes_sd_configs".into(),
+                kubernetes_sd_configs(object, &object.spec, role)?,
+            );
 
-        let mut rules = vec![relabel_rule_saving_job_name()];
-        add_target_rules(endpoint, &mut rules)?;
-        let port = non_empty_text(&endpoint["port"]).or_else(|| non_empty_text(&endpoint["targetPort"]));
-        rules.extend(port.map(|port| relabel_rule_setting_label("endpoint", &port)));
-        rules.extend(convert_relabelings(&endpoint["relabelings"]));
-        Ok(add_relabel_configs(job, rules, &endpoint["metricRelabelings"]))
-    });
+            let mut rules = vec![relabel_rule_saving_job_name()];
+            add_target_rules(endpoint, &mut rules)?;
+            let port = non_empty_text(&endpoint["port"])
+                .or_else(|| non_empty_text(&endpoint["targetPort"]));
+            rules.extend(port.map(|port| relabel_rule_setting_label("endpoint", &port)));
+            rules.extend(convert_relabelings(&endpoint["relabelings"]));
+            Ok(add_relabel_configs(
+                job,
+                rules,
+                &endpoint["metricRelabelings"],
+            ))
+        });
     jobs.collect()
 }
 
@@ -297,7 +390,10 @@ fn new_scrape_job(
 
     let index = index.map_or(String::new(), |index| format!("/{index}"));
     let mut job = Job::new();
-    job.insert("job_name".into(), format!("{kind}/{}/{}{index}", object.namespace, object.name).into());
+    job.insert(
+        "job_name".into(),
+        format!("{kind}/{}/{}{index}", object.namespace, object.name).into(),
+    );
     converter.copy_kubernetes_fields_to_config(spec, &SHARED_JOB_FIELDS, &mut job)?;
     Ok(job)
 }
@@ -317,7 +413,9 @@ fn kubernetes_sd_configs(object: &Object, spec: &Value, role: &str) -> Result<Va
     let selector = &spec["namespaceSelector"];
     let mut config = json!({ "role": role });
     if selector["any"] != json!(true) {
-        let names = selector["matchNames"].as_array().filter(|names| !names.is_empty());
+        let names = selector["matchNames"]
+            .as_array()
+            .filter(|names| !names.is_empty());
         let names = names.map_or_else(|| json!([object.namespace]), |names| json!(names));
         config["namespaces"] = json!({ "names": names });
     }
@@ -327,8 +425,12 @@ fn kubernetes_sd_configs(object: &Object, spec: &Value, role: &str) -> Result<Va
     }
     if has_role_selector(spec) {
         let label = format_selector(&spec["selector"])?;
-        let roles = [role].into_iter().chain((role != "pod").then_some("service"));
-        config["selectors"] = roles.map(|role| json!({ "role": role, "label": label })).collect();
+        let roles = [role]
+            .into_iter()
+            .chain((role != "pod").then_some("service"));
+        config["selectors"] = roles
+            .map(|role| json!({ "role": role, "label": label }))
+            .collect();
     }
     Ok(json!([config]))
 }
@@ -341,7 +443,12 @@ fn has_role_selector(spec: &Value) -> bool {
 
 /// Adds rules that copy the labels listed in `names` from the service or pod to its targets.
 fn add_target_label_rules(names: &Value, object: &str, rules: &mut Vec<Value>) {
-    for name in names.as_array().into_iter().flatten().filter_map(Value::as_str) {
+    for name in names
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+    {
         let name = sanitize_label_name(name);
         rules.push(relabel_rule_copying_nonempty_label(
             &format!("__meta_kubernetes_{object}_label_{name}"),
@@ -354,7 +461,10 @@ fn add_target_label_rules(names: &Value, object: &str, rules: &mut Vec<Value>) {
 fn add_job_label_rule(spec: &Value, object: &str, rules: &mut Vec<Value>) {
     if let Some(label) = non_empty_text(&spec["jobLabel"]) {
         rules.push(relabel_rule_copying_nonempty_label(
-            &format!("__meta_kubernetes_{object}_label_{}", sanitize_label_name(&label)),
+            &format!(
+                "__meta_kubernetes_{object}_label_{}",
+                sanitize_label_name(&label)
+            ),
             "job",
         ));
     }

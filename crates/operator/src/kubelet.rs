@@ -20,12 +20,22 @@ const SERVICE_LABELS: [(&str, &str); 3] = [
 fn selects_kubelet_service(object: &Object, namespace: &str) -> bool {
     let namespaces = &object.spec["namespaceSelector"];
     let selector = &object.spec["selector"];
-    let names = namespaces["matchNames"].as_array().filter(|names| !names.is_empty());
-    let label = |key: &str| SERVICE_LABELS.iter().find(|(name, _)| *name == key).map(|(_, value)| *value);
+    let names = namespaces["matchNames"]
+        .as_array()
+        .filter(|names| !names.is_empty());
+    let label = |key: &str| {
+        SERVICE_LABELS
+            .iter()
+            .find(|(name, _)| *name == key)
+            .map(|(_, value)| *value)
+    };
     let matches_expression = |expression: &Value| {
         let value = expression["key"].as_str().and_then(label);
-        let is_listed =
-            expression["values"].as_array().into_iter().flatten().any(|listed| listed.as_str() == value);
+        let is_listed = expression["values"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|listed| listed.as_str() == value);
         match expression["operator"].as_str() {
             Some("In") => is_listed,
             Some("NotIn") => !is_listed,
@@ -35,13 +45,19 @@ fn selects_kubelet_service(object: &Object, namespace: &str) -> bool {
     };
 
     (namespaces["any"] == true
-        || names.map_or(object.namespace == namespace, |names| names.iter().any(|name| name == namespace)))
+        || names.map_or(object.namespace == namespace, |names| {
+            names.iter().any(|name| name == namespace)
+        }))
         && selector["matchLabels"]
             .as_object()
             .into_iter()
             .flatten()
             .all(|(key, value)| value.as_str() == label(key))
-        && selector["matchExpressions"].as_array().into_iter().flatten().all(matches_expression)
+        && selector["matchExpressions"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .all(matches_expression)
 }
 
 /// Adds the kubelets to the `job` of `endpoint`, if the monitor selects their Service. `prefix` is
@@ -75,7 +91,12 @@ pub(crate) fn add_kubelet_targets(
 
     let mut rules = vec![
         json!({"action": "drop", "source_labels": [kind, meta("service_label_k8s_app")], "regex": "Node;kubelet"}),
-        on_nodes("__address__", "(.+):(.+)", "__address__", &format!("${{1}}:{port_number}")),
+        on_nodes(
+            "__address__",
+            "(.+):(.+)",
+            "__address__",
+            &format!("${{1}}:{port_number}"),
+        ),
         set("instance", ""),
         set(&kind, "Node"),
         set(&format!("{prefix}_address_target_name"), "${1}"),
@@ -85,13 +106,24 @@ pub(crate) fn add_kubelet_targets(
         set(&meta("service_name"), name),
     ];
     for (key, value) in SERVICE_LABELS {
-        rules.push(set(&meta(&format!("service_label_{}", sanitize_label_name(key))), value));
-        rules.push(set(&meta(&format!("service_labelpresent_{}", sanitize_label_name(key))), "true"));
+        rules.push(set(
+            &meta(&format!("service_label_{}", sanitize_label_name(key))),
+            value,
+        ));
+        rules.push(set(
+            &meta(&format!(
+                "service_labelpresent_{}",
+                sanitize_label_name(key)
+            )),
+            "true",
+        ));
     }
     rules.push(set(&meta("namespace"), namespace));
 
-    for (key, added) in [("relabel_configs", rules), ("kubernetes_sd_configs", vec![json!({"role": "node"})])]
-    {
+    for (key, added) in [
+        ("relabel_configs", rules),
+        ("kubernetes_sd_configs", vec![json!({"role": "node"})]),
+    ] {
         if let Some(list) = job[key].as_array_mut() {
             list.splice(1..1, added);
         }
@@ -119,16 +151,28 @@ mod tests {
             json!({"matchNames": ["kube-system"]}),
             json!({"matchLabels": {"k8s-app": "kubelet"}})
         ));
-        assert!(!selected(json!({"any": true}), json!({"matchLabels": {"k8s-app": "kube-scheduler"}})));
-        assert!(!selected(Value::Null, json!({})) && !selected(json!({"matchNames": ["other"]}), json!({})));
+        assert!(!selected(
+            json!({"any": true}),
+            json!({"matchLabels": {"k8s-app": "kube-scheduler"}})
+        ));
+        assert!(
+            !selected(Value::Null, json!({}))
+                && !selected(json!({"matchNames": ["other"]}), json!({}))
+        );
 
-        for (operator, is_match) in
-            [("In", true), ("NotIn", false), ("Exists", true), ("DoesNotExist", false)]
-        {
+        for (operator, is_match) in [
+            ("In", true),
+            ("NotIn", false),
+            ("Exists", true),
+            ("DoesNotExist", false),
+        ] {
             for (key, expected) in [("k8s-app", is_match), ("other", !is_match)] {
-                let selector =
-                    json!({"matchExpressions": [{"key": key, "operator": operator, "values": ["kubelet"]}]});
-                assert_eq!(selected(json!({"any": true}), selector), expected, "{key} {operator}");
+                let selector = json!({"matchExpressions": [{"key": key, "operator": operator, "values": ["kubelet"]}]});
+                assert_eq!(
+                    selected(json!({"any": true}), selector),
+                    expected,
+                    "{key} {operator}"
+                );
             }
         }
     }

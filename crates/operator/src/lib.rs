@@ -126,17 +126,28 @@ impl Object {
         allow_files: bool,
         kubelet_service: Option<&(String, String)>,
     ) -> Result<ConvertedObject, String> {
-        let converter = Converter { namespace: &self.namespace, secrets, allow_files };
-        let jobs = |jobs: Vec<Value>| ConvertedObject::Jobs(json!({ "scrape_configs": jobs }).to_string());
+        let converter = Converter {
+            namespace: &self.namespace,
+            secrets,
+            allow_files,
+        };
+        let jobs =
+            |jobs: Vec<Value>| ConvertedObject::Jobs(json!({ "scrape_configs": jobs }).to_string());
         Ok(match self.kind {
-            Kind::ServiceMonitor => jobs(jobs::convert_service_monitor(self, &converter, kubelet_service)?),
+            Kind::ServiceMonitor => jobs(jobs::convert_service_monitor(
+                self,
+                &converter,
+                kubelet_service,
+            )?),
             Kind::PodMonitor => jobs(jobs::convert_pod_monitor(self, &converter)?),
             Kind::Probe => jobs(vec![jobs::convert_probe(self, &converter)?]),
             Kind::ScrapeConfig => jobs(vec![jobs::convert_scrape_config(self, &converter)?]),
-            Kind::PrometheusRule => ConvertedObject::Rules(convert_rule_groups(&self.spec).to_string()),
-            Kind::PrometheusServiceLevel => {
-                ConvertedObject::Slos(json!({"kind": self.kind.as_str(), "spec": self.spec}).to_string())
+            Kind::PrometheusRule => {
+                ConvertedObject::Rules(convert_rule_groups(&self.spec).to_string())
             }
+            Kind::PrometheusServiceLevel => ConvertedObject::Slos(
+                json!({"kind": self.kind.as_str(), "spec": self.spec}).to_string(),
+            ),
             Kind::AlertmanagerConfig => ConvertedObject::Alerting(
                 alerting::convert_alertmanager_config(self, &converter)?.to_string(),
             ),

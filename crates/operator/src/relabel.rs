@@ -39,7 +39,13 @@ pub(crate) fn relabel_rule_keeping_matching_targets(source: &str, text: &str) ->
 /// Converts the name of a Kubernetes label to the form that it has in target labels.
 pub(crate) fn sanitize_label_name(name: &str) -> String {
     name.chars()
-        .map(|letter| if letter.is_ascii_alphanumeric() || letter == '_' { letter } else { '_' })
+        .map(|letter| {
+            if letter.is_ascii_alphanumeric() || letter == '_' {
+                letter
+            } else {
+                '_'
+            }
+        })
         .collect()
 }
 
@@ -49,9 +55,17 @@ pub(crate) fn relabel_rules_from_label_selector(
     selector: &Value,
     object: &str,
 ) -> Result<Vec<Value>, String> {
-    let present = |key: &str| format!("__meta_kubernetes_{object}_labelpresent_{}", sanitize_label_name(key));
+    let present = |key: &str| {
+        format!(
+            "__meta_kubernetes_{object}_labelpresent_{}",
+            sanitize_label_name(key)
+        )
+    };
     let one_of = |action: &str, key: &str, values: &str| {
-        let label = format!("__meta_kubernetes_{object}_label_{}", sanitize_label_name(key));
+        let label = format!(
+            "__meta_kubernetes_{object}_label_{}",
+            sanitize_label_name(key)
+        );
         json!({ "action": action, "source_labels": [label, present(key)], "regex": format!("({values});true") })
     };
     let exists = |action: &str, key: &str| json!({ "action": action, "source_labels": [present(key)], "regex": "true" });
@@ -60,9 +74,17 @@ pub(crate) fn relabel_rules_from_label_selector(
     for (key, value) in selector["matchLabels"].as_object().into_iter().flatten() {
         rules.push(one_of("keep", key, value.as_str().unwrap_or_default()));
     }
-    for expression in selector["matchExpressions"].as_array().into_iter().flatten() {
+    for expression in selector["matchExpressions"]
+        .as_array()
+        .into_iter()
+        .flatten()
+    {
         let key = expression["key"].as_str().unwrap_or_default();
-        let values = expression["values"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let values = expression["values"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str);
         let values = values.collect::<Vec<_>>().join("|");
         rules.push(match expression["operator"].as_str().unwrap_or_default() {
             "In" => one_of("keep", key, &values),
@@ -78,11 +100,20 @@ pub(crate) fn relabel_rules_from_label_selector(
 /// Formats a label selector in the notation of the Kubernetes API.
 pub(crate) fn format_selector(selector: &Value) -> Result<String, String> {
     let labels = selector["matchLabels"].as_object().into_iter().flatten();
-    let mut terms: Vec<_> =
-        labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
-    for expression in selector["matchExpressions"].as_array().into_iter().flatten() {
+    let mut terms: Vec<_> = labels
+        .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
+        .collect();
+    for expression in selector["matchExpressions"]
+        .as_array()
+        .into_iter()
+        .flatten()
+    {
         let key = expression["key"].as_str().unwrap_or_default();
-        let values = expression["values"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let values = expression["values"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str);
         let values = values.collect::<Vec<_>>().join(",");
         terms.push(match expression["operator"].as_str().unwrap_or_default() {
             "In" => format!("{key} in ({values})"),
@@ -116,11 +147,29 @@ pub(crate) fn convert_relabelings(rules: &Value) -> Vec<Value> {
             let is_unset = value.is_null()
                 || *value == json!(0)
                 || (*value == json!("") && !["separator", "replacement"].contains(&to));
-            let lower_case_action =
-                || value.as_str().filter(|_| to == "action").map(|text| json!(text.to_lowercase()));
-            (!is_unset).then(|| (to.to_owned(), lower_case_action().unwrap_or_else(|| value.clone())))
+            let lower_case_action = || {
+                value
+                    .as_str()
+                    .filter(|_| to == "action")
+                    .map(|text| json!(text.to_lowercase()))
+            };
+            (!is_unset).then(|| {
+                (
+                    to.to_owned(),
+                    lower_case_action().unwrap_or_else(|| value.clone()),
+                )
+            })
         };
-        Value::Object(keys.into_iter().filter_map(convert_field).collect::<Map<_, _>>())
+        Value::Object(
+            keys.into_iter()
+                .filter_map(convert_field)
+                .collect::<Map<_, _>>(),
+        )
     };
-    rules.as_array().into_iter().flatten().map(convert).collect()
+    rules
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(convert)
+        .collect()
 }

@@ -25,7 +25,11 @@ pub struct Secrets {
 
 impl Secrets {
     /// Stores the contents of a secret or config map, or the error from reading it.
-    pub fn insert(&mut self, reference: SecretRef, contents: Result<BTreeMap<String, String>, String>) {
+    pub fn insert(
+        &mut self,
+        reference: SecretRef,
+        contents: Result<BTreeMap<String, String>, String>,
+    ) {
         self.loaded.insert(reference, contents);
     }
 

@@ -8,14 +8,28 @@ use serde_json::{Value, json};
 use super::*;
 
 fn build_test_kubernetes_object(kind: Kind, spec: Value) -> Object {
-    Object { kind, namespace: "shop".into(), name: "cart".into(), spec }
+    Object {
+        kind,
+        namespace: "shop".into(),
+        name: "cart".into(),
+        spec,
+    }
 }
 
 fn build_test_kubernetes_secrets() -> Secrets {
     let mut secrets = Secrets::default();
-    let texts = [("user", "u"), ("password", "p\"w"), ("ca", "PEM"), ("url", " http://h/x\n"), ("empty", "")]
-        .map(|(key, text)| (key.into(), text.into()));
-    secrets.insert((SecretKind::Secret, "shop".into(), "auth".into()), Ok(BTreeMap::from(texts)));
+    let texts = [
+        ("user", "u"),
+        ("password", "p\"w"),
+        ("ca", "PEM"),
+        ("url", " http://h/x\n"),
+        ("empty", ""),
+    ]
+    .map(|(key, text)| (key.into(), text.into()));
+    secrets.insert(
+        (SecretKind::Secret, "shop".into(), "auth".into()),
+        Ok(BTreeMap::from(texts)),
+    );
     secrets
 }
 
@@ -35,8 +49,12 @@ fn convert_operator_object_to_config_json(kind: Kind, spec: Value) -> Value {
 fn relabel_rule_summaries(job: &Value) -> Vec<String> {
     let text = |rule: &Value| {
         let part = |key: &str| rule[key].as_str().unwrap_or_default().to_owned();
-        let from: Vec<&str> =
-            rule["source_labels"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+        let from: Vec<&str> = rule["source_labels"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .collect();
         format!(
             "{} {}~{}>{}={}",
             part("action"),
@@ -46,7 +64,12 @@ fn relabel_rule_summaries(job: &Value) -> Vec<String> {
             part("replacement")
         )
     };
-    job["relabel_configs"].as_array().unwrap().iter().map(text).collect()
+    job["relabel_configs"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(text)
+        .collect()
 }
 
 #[test]
@@ -121,8 +144,14 @@ fn service_monitor_yields_one_job_per_endpoint() {
     );
 
     let second = relabel_rule_summaries(&jobs[1]);
-    assert!(second.contains(&"keep __meta_kubernetes_pod_container_port_number~8080>=".into()), "{second:?}");
-    assert!(second.contains(&" ~>endpoint=8080".into()) && !second.iter().any(|rule| rule.contains("phase")));
+    assert!(
+        second.contains(&"keep __meta_kubernetes_pod_container_port_number~8080>=".into()),
+        "{second:?}"
+    );
+    assert!(
+        second.contains(&" ~>endpoint=8080".into())
+            && !second.iter().any(|rule| rule.contains("phase"))
+    );
 }
 
 #[test]
@@ -139,7 +168,10 @@ fn pod_monitor_selects_and_labels_pods() {
     );
 
     let job = &converted["scrape_configs"][0];
-    assert_eq!(job["kubernetes_sd_configs"], json!([{"role": "pod", "attach_metadata": {"node": true}}]));
+    assert_eq!(
+        job["kubernetes_sd_configs"],
+        json!([{"role": "pod", "attach_metadata": {"node": true}}])
+    );
     assert_eq!(job["authorization"], json!({"credentials": "u"}));
     assert_eq!(
         relabel_rule_summaries(job),
@@ -166,7 +198,8 @@ fn probe_scrapes_the_prober_for_each_target() {
         convert_operator_object_to_config_json(Kind::Probe, spec)["scrape_configs"][0].clone()
     };
 
-    let static_job = probe(json!({"staticConfig": {"static": ["https://a"], "labels": {"e": "p"}}}));
+    let static_job =
+        probe(json!({"staticConfig": {"static": ["https://a"], "labels": {"e": "p"}}}));
     assert_eq!(
         static_job["static_configs"],
         json!([{"targets": ["https://a"], "labels": {"e": "p", "namespace": "shop"}}])
@@ -192,7 +225,10 @@ fn probe_scrapes_the_prober_for_each_target() {
     let error = build_test_kubernetes_object(Kind::Probe, json!({"prober": {"url": "x"}}))
         .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
         .unwrap_err();
-    assert!(error.contains("neither staticConfig nor ingress"), "{error}");
+    assert!(
+        error.contains("neither staticConfig nor ingress"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -210,7 +246,10 @@ fn scrape_config_crd_fields_map_to_prometheus_config_keys() {
     );
 
     let mut job = converted["scrape_configs"][0].clone();
-    assert_eq!(relabel_rule_summaries(&job), [" job~>__tmp_prometheus_job_name=", " ~>job=vm", " ~>x=y"]);
+    assert_eq!(
+        relabel_rule_summaries(&job),
+        [" job~>__tmp_prometheus_job_name=", " ~>job=vm", " ~>x=y"]
+    );
     job.as_object_mut().unwrap().remove("relabel_configs");
     assert_eq!(
         job,
@@ -299,25 +338,41 @@ fn service_monitor_requests_unloaded_secrets_and_reports_missing_keys() {
     };
 
     let mut secrets = Secrets::default();
-    monitor("k").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).unwrap();
+    monitor("k")
+        .convert_to_prometheus_or_alertmanager_config(&secrets, true, None)
+        .unwrap();
     let reference = (SecretKind::Secret, "shop".to_owned(), "later".to_owned());
     assert_eq!(
-        secrets.take_missing_secret_refs().into_iter().collect::<Vec<_>>(),
+        secrets
+            .take_missing_secret_refs()
+            .into_iter()
+            .collect::<Vec<_>>(),
         std::slice::from_ref(&reference)
     );
 
-    secrets.insert(reference.clone(), Ok(BTreeMap::from([("k".into(), "v".into())])));
+    secrets.insert(
+        reference.clone(),
+        Ok(BTreeMap::from([("k".into(), "v".into())])),
+    );
     assert!(
-        monitor("k").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).is_ok()
+        monitor("k")
+            .convert_to_prometheus_or_alertmanager_config(&secrets, true, None)
+            .is_ok()
             && secrets.take_missing_secret_refs().is_empty()
     );
-    let error =
-        monitor("other").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).unwrap_err();
-    assert_eq!(error, "\"later\" in namespace \"shop\" has no key \"other\"");
+    let error = monitor("other")
+        .convert_to_prometheus_or_alertmanager_config(&secrets, true, None)
+        .unwrap_err();
+    assert_eq!(
+        error,
+        "\"later\" in namespace \"shop\" has no key \"other\""
+    );
 
     secrets.insert(reference, Err("forbidden".into()));
     assert_eq!(
-        monitor("k").convert_to_prometheus_or_alertmanager_config(&secrets, true, None).unwrap_err(),
+        monitor("k")
+            .convert_to_prometheus_or_alertmanager_config(&secrets, true, None)
+            .unwrap_err(),
         "forbidden"
     );
 }
@@ -328,7 +383,11 @@ fn service_monitor_file_references_are_rejected_unless_allow_files_is_set() {
     let monitor = build_test_kubernetes_object(Kind::ServiceMonitor, spec);
     assert!(
         monitor
-            .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
+            .convert_to_prometheus_or_alertmanager_config(
+                &build_test_kubernetes_secrets(),
+                true,
+                None
+            )
             .is_ok()
     );
     let error = monitor
@@ -376,7 +435,8 @@ fn alert_receivers_are_converted_as_by_the_prometheus_operator() {
 #[test]
 fn alertmanager_child_routes_are_decoded_as_by_the_prometheus_operator() {
     let spec = |child: Value| {
-        let intervals = json!([{"name": "m", "timeIntervals": [{"weekdays": [], "years": ["2030"]}]}]);
+        let intervals =
+            json!([{"name": "m", "timeIntervals": [{"weekdays": [], "years": ["2030"]}]}]);
         json!({"route": {"receiver": "r", "routes": [child]}, "muteTimeIntervals": intervals})
     };
     let child = json!({
@@ -389,10 +449,18 @@ fn alertmanager_child_routes_are_decoded_as_by_the_prometheus_operator() {
         converted["route"]["routes"][0],
         json!({"group_wait": "0s", "repeat_interval": "0h10m", "matchers": ["a!~\"b\""], "routes": []})
     );
-    assert_eq!(converted["time_intervals"][0]["time_intervals"], json!([{"years": ["2030"]}]));
+    assert_eq!(
+        converted["time_intervals"][0]["time_intervals"],
+        json!([{"years": ["2030"]}])
+    );
 
-    let error = build_test_kubernetes_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}})))
-        .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None);
+    let error =
+        build_test_kubernetes_object(Kind::AlertmanagerConfig, spec(json!({"match": {"a": "b"}})))
+            .convert_to_prometheus_or_alertmanager_config(
+                &build_test_kubernetes_secrets(),
+                true,
+                None,
+            );
     assert_eq!(error.unwrap_err(), "unknown field \"match\" in a route");
 }
 
@@ -406,12 +474,19 @@ fn role_selector_monitors_filter_by_kubernetes_sd_selectors_instead_of_relabelin
     let selector = |role: &str| json!({"role": role, "label": "a=1,b notin (x,y),!c"});
 
     for (kind, expected) in [
-        (Kind::ServiceMonitor, json!([selector("endpoints"), selector("service")])),
+        (
+            Kind::ServiceMonitor,
+            json!([selector("endpoints"), selector("service")]),
+        ),
         (Kind::PodMonitor, json!([selector("pod")])),
     ] {
         let job = &convert_operator_object_to_config_json(kind, spec.clone())["scrape_configs"][0];
         assert_eq!(job["kubernetes_sd_configs"][0]["selectors"], expected);
-        assert!(relabel_rule_summaries(job).iter().all(|rule| !rule.contains("labelpresent")));
+        assert!(
+            relabel_rule_summaries(job)
+                .iter()
+                .all(|rule| !rule.contains("labelpresent"))
+        );
     }
 }
 
@@ -424,7 +499,8 @@ fn scrape_config_crd_quantities_enums_and_empty_values_are_normalized() {
     });
 
     let mut job =
-        convert_operator_object_to_config_json(Kind::ScrapeConfig, spec)["scrape_configs"][0].take();
+        convert_operator_object_to_config_json(Kind::ScrapeConfig, spec)["scrape_configs"][0]
+            .take();
     job.as_object_mut().unwrap().remove("relabel_configs");
     assert_eq!(
         job,
@@ -440,7 +516,11 @@ fn scrape_config_crd_quantities_enums_and_empty_values_are_normalized() {
     );
     assert!(
         error
-            .convert_to_prometheus_or_alertmanager_config(&build_test_kubernetes_secrets(), true, None)
+            .convert_to_prometheus_or_alertmanager_config(
+                &build_test_kubernetes_secrets(),
+                true,
+                None
+            )
             .unwrap_err()
             .contains("is not a quantity")
     );

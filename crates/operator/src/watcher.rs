@@ -18,7 +18,12 @@ use crate::{ConvertedObject, Kind, Object, SecretKind, SecretRef, Secrets};
 use events::{ObjectRef, Rejections};
 
 /// The object kinds that produce scrape jobs. A process that evaluates no rules needs only these.
-pub const SCRAPE_KINDS: [Kind; 4] = [Kind::ServiceMonitor, Kind::PodMonitor, Kind::Probe, Kind::ScrapeConfig];
+pub const SCRAPE_KINDS: [Kind; 4] = [
+    Kind::ServiceMonitor,
+    Kind::PodMonitor,
+    Kind::Probe,
+    Kind::ScrapeConfig,
+];
 
 /// How often Kubernetes Secrets and the installed custom resource kinds are polled: Secrets are not
 /// watched, and kinds may be installed later.
@@ -75,7 +80,11 @@ pub struct Operator {
 impl Operator {
     /// Creates a watcher of Prometheus Operator objects. It watches nothing until its configuration
     /// is set.
-    pub fn new(kinds: &'static [Kind], discovery: discovery::Context, registry: &mut Registry) -> Self {
+    pub fn new(
+        kinds: &'static [Kind],
+        discovery: discovery::Context,
+        registry: &mut Registry,
+    ) -> Self {
         let object_counts = Family::default();
         registry.register(
             "isobar_operator_objects",
@@ -84,7 +93,15 @@ impl Operator {
         );
 
         let (config, objects, rejected, secret_cache) = Default::default();
-        Self { kinds, discovery, config, objects, rejected, secret_cache, object_counts }
+        Self {
+            kinds,
+            discovery,
+            config,
+            objects,
+            rejected,
+            secret_cache,
+            object_counts,
+        }
     }
 
     /// Passes each converted Prometheus Operator object, with its display name, to `add_object`. An
@@ -107,20 +124,27 @@ impl Operator {
         let mut rejected = BTreeMap::new();
         for (object, converted) in objects {
             let title = object.to_string();
-            let outcome = converted.and_then(|converted| add_object(&title, converted, &config.access));
+            let outcome =
+                converted.and_then(|converted| add_object(&title, converted, &config.access));
             if let Err(reason) = outcome {
                 let reason = self.redact_secrets(&object.namespace, reason);
                 rejected.insert(object, reason);
             }
         }
 
-        for (state, count) in [("used", count - rejected.len()), ("refused", rejected.len())] {
-            self.object_counts.get_or_create(&State { state }).set(i64::try_from(count).unwrap_or(i64::MAX));
+        for (state, count) in [
+            ("used", count - rejected.len()),
+            ("refused", rejected.len()),
+        ] {
+            self.object_counts
+                .get_or_create(&State { state })
+                .set(i64::try_from(count).unwrap_or(i64::MAX));
         }
 
         self.rejected.send_if_modified(|before| {
-            for (object, reason) in
-                rejected.iter().filter(|(object, reason)| before.get(*object) != Some(*reason))
+            for (object, reason) in rejected
+                .iter()
+                .filter(|(object, reason)| before.get(*object) != Some(*reason))
             {
                 tracing::warn!(%object, %reason, "skipping a Prometheus Operator object");
             }
@@ -142,9 +166,10 @@ impl Operator {
             .map(|value| value.trim())
             .filter(|value| value.len() >= 6);
         values.fold(reason, |reason, value| {
-            reason
-                .replace(value, http_client::REDACTED)
-                .replace(format!("{value:?}").trim_matches('"'), http_client::REDACTED)
+            reason.replace(value, http_client::REDACTED).replace(
+                format!("{value:?}").trim_matches('"'),
+                http_client::REDACTED,
+            )
         })
     }
 
@@ -182,7 +207,10 @@ impl Operator {
             let config = config_updates.borrow_and_update().clone();
             let next = async {
                 match &config {
-                    Some(config) => self.wait_for_changed_objects(config, &mut active_watch).await,
+                    Some(config) => {
+                        self.wait_for_changed_objects(config, &mut active_watch)
+                            .await
+                    }
                     None => std::future::pending().await,
                 }
             };
@@ -211,26 +239,37 @@ impl Operator {
         loop {
             if let Some(watch) = active_watch {
                 let is_change =
-                    tokio::time::timeout(REFRESH_INTERVAL, watch.wait_for_object_change()).await.is_ok();
+                    tokio::time::timeout(REFRESH_INTERVAL, watch.wait_for_object_change())
+                        .await
+                        .is_ok();
                 if is_change {
                     tokio::time::sleep(DEBOUNCE_DELAY).await;
                 }
             }
 
-            let kinds: Vec<CustomKind> = self.kinds.iter().map(|kind| kind.api_resource()).collect();
+            let kinds: Vec<CustomKind> =
+                self.kinds.iter().map(|kind| kind.api_resource()).collect();
             // Starting the watch again keeps the existing Kubernetes watches, and adds watches for
             // newly installed resource kinds.
-            let started =
-                Watch::start(&self.discovery, &config.access, &kinds, &config.namespaces, &config.selector)
-                    .await;
+            let started = Watch::start(
+                &self.discovery,
+                &config.access,
+                &kinds,
+                &config.namespaces,
+                &config.selector,
+            )
+            .await;
 
             match started {
                 Ok(watch) => {
                     if active_watch.is_none() && watch.served_kubernetes_kinds().is_empty() {
-                        tracing::warn!("the Kubernetes cluster has no Prometheus Operator objects yet");
+                        tracing::warn!(
+                            "the Kubernetes cluster has no Prometheus Operator objects yet"
+                        );
                     }
-                    let converted =
-                        self.convert_operator_objects_to_config(active_watch.insert(watch), config).await;
+                    let converted = self
+                        .convert_operator_objects_to_config(active_watch.insert(watch), config)
+                        .await;
                     if converted != *self.objects.lock() {
                         return converted;
                     }
@@ -250,13 +289,38 @@ impl Operator {
         watch: &Watch,
         config: &OperatorConfig,
     ) -> ConvertedObjects {
-        let kind_of =
-            |resource: CustomKind| self.kinds.iter().copied().find(|kind| kind.api_resource() == resource);
+        let kind_of = |resource: CustomKind| {
+            self.kinds
+                .iter()
+                .copied()
+                .find(|kind| kind.api_resource() == resource)
+        };
         let found = watch.snapshot_objects().into_iter().filter_map(
-            |(resource, CustomObject { namespace, name, uid, spec })| {
+            |(
+                resource,
+                CustomObject {
+                    namespace,
+                    name,
+                    uid,
+                    spec,
+                },
+            )| {
                 let kind = kind_of(resource)?;
-                let reference = ObjectRef { kind, namespace: namespace.clone(), name: name.clone(), uid };
-                Some((reference, Object { kind, namespace, name, spec }))
+                let reference = ObjectRef {
+                    kind,
+                    namespace: namespace.clone(),
+                    name: name.clone(),
+                    uid,
+                };
+                Some((
+                    reference,
+                    Object {
+                        kind,
+                        namespace,
+                        name,
+                        spec,
+                    },
+                ))
             },
         );
         let found = found.collect::<Vec<_>>();
@@ -293,15 +357,24 @@ async fn read_secret(
     cache: &Mutex<SecretCache>,
 ) -> Result<BTreeMap<String, String>, String> {
     let (store, namespace, name) = secret_ref;
-    let kind_name = if *store == SecretKind::Secret { "secret" } else { "config map" };
-    match watch.fetch_secret_or_config_map(*store == SecretKind::Secret, namespace, name).await {
+    let kind_name = if *store == SecretKind::Secret {
+        "secret"
+    } else {
+        "config map"
+    };
+    match watch
+        .fetch_secret_or_config_map(*store == SecretKind::Secret, namespace, name)
+        .await
+    {
         Ok(Some(data)) => {
             cache.lock().insert(secret_ref.clone(), data.clone());
             Ok(data)
         }
         Ok(None) => {
             cache.lock().remove(secret_ref);
-            Err(format!("there is no {kind_name} {name:?} in namespace {namespace:?}"))
+            Err(format!(
+                "there is no {kind_name} {name:?} in namespace {namespace:?}"
+            ))
         }
         Err(error) => cache
             .lock()

@@ -1,5 +1,5 @@
-//! The syntax tree. Every node has its span in the query text (bytes); names and meanings follow upstream's
-//! `promql/parser/ast.go`.
+//! The syntax tree. Every node has its span in the query text (bytes); names and meanings follow
+//! upstream's `promql/parser/ast.go`.
 //!
 //! Not here: parsing (`parse.rs`), printing (`print.rs`), evaluation (`engine`).
 
@@ -150,7 +150,8 @@ pub struct Subquery {
     pub modifiers: Modifiers,
 }
 
-/// A duration expression that depends on the query's step or range, or that is more than one literal.
+/// A duration expression that depends on the query's step or range, or that is more than one
+/// literal.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DurationExpr {
     /// The kind of duration expression, with its operands.
@@ -405,7 +406,12 @@ impl AggregateOp {
     pub fn has_param(self) -> bool {
         matches!(
             self,
-            Self::Topk | Self::Bottomk | Self::Quantile | Self::CountValues | Self::Limitk | Self::LimitRatio
+            Self::Topk
+                | Self::Bottomk
+                | Self::Quantile
+                | Self::CountValues
+                | Self::Limitk
+                | Self::LimitRatio
         )
     }
 
@@ -464,7 +470,10 @@ impl BinaryOp {
 
     /// Whether the operator is one of `== != > < >= <=`.
     pub fn is_comparison(self) -> bool {
-        matches!(self, Self::Eq | Self::Ne | Self::Gt | Self::Lt | Self::Ge | Self::Le)
+        matches!(
+            self,
+            Self::Eq | Self::Ne | Self::Gt | Self::Lt | Self::Ge | Self::Le
+        )
     }
 
     /// Whether the operator is `and`, `or` or `unless`.
@@ -509,7 +518,11 @@ impl Expr {
             ExprKind::Binary(binary) => {
                 let both_scalar = binary.lhs.value_type() == ValueType::Scalar
                     && binary.rhs.value_type() == ValueType::Scalar;
-                if both_scalar { ValueType::Scalar } else { ValueType::Vector }
+                if both_scalar {
+                    ValueType::Scalar
+                } else {
+                    ValueType::Vector
+                }
             }
         }
     }
@@ -525,9 +538,9 @@ impl Expr {
             | ExprKind::Matrix(_) => Vec::new(),
             ExprKind::Subquery(subquery) => vec![&subquery.expr],
             ExprKind::Call(call) => call.args.iter().collect(),
-            ExprKind::Aggregate(aggregate) => {
-                std::iter::once(&aggregate.expr).chain(&aggregate.param).collect()
-            }
+            ExprKind::Aggregate(aggregate) => std::iter::once(&aggregate.expr)
+                .chain(&aggregate.param)
+                .collect(),
             ExprKind::Binary(binary) => vec![&binary.lhs, &binary.rhs],
             ExprKind::Unary(_, inner) | ExprKind::Paren(inner) => vec![inner],
         }
@@ -543,9 +556,9 @@ impl Expr {
             | ExprKind::Matrix(_) => Vec::new(),
             ExprKind::Subquery(subquery) => vec![&mut subquery.expr],
             ExprKind::Call(call) => call.args.iter_mut().collect(),
-            ExprKind::Aggregate(aggregate) => {
-                std::iter::once(&mut aggregate.expr).chain(&mut aggregate.param).collect()
-            }
+            ExprKind::Aggregate(aggregate) => std::iter::once(&mut aggregate.expr)
+                .chain(&mut aggregate.param)
+                .collect(),
             ExprKind::Binary(binary) => vec![&mut binary.lhs, &mut binary.rhs],
             ExprKind::Unary(_, inner) | ExprKind::Paren(inner) => vec![inner],
         }
@@ -563,7 +576,10 @@ impl Expr {
         match &self.kind {
             ExprKind::Selector(selector) => found.push((selector, None)),
             ExprKind::Matrix(matrix) => found.push((&matrix.selector, Some(matrix.range_ms))),
-            _ => self.children().into_iter().for_each(|child| child.collect_selectors(found)),
+            _ => self
+                .children()
+                .into_iter()
+                .for_each(|child| child.collect_selectors(found)),
         }
     }
 }

@@ -62,14 +62,20 @@ impl Checker<'_> {
             ExprKind::Subquery(subquery) => {
                 let got = self.type_check_expr(&mut subquery.expr);
                 if got != ValueType::Vector {
-                    let message =
-                        format!("subquery is only allowed on instant vector, got {} instead", got.as_str());
+                    let message = format!(
+                        "subquery is only allowed on instant vector, got {} instead",
+                        got.as_str()
+                    );
                     self.diagnostics.push(span, message);
                 }
                 ValueType::Matrix
             }
             ExprKind::Aggregate(aggregate) => {
-                self.check_expr_has_type(&mut aggregate.expr, ValueType::Vector, "aggregation expression");
+                self.check_expr_has_type(
+                    &mut aggregate.expr,
+                    ValueType::Vector,
+                    "aggregation expression",
+                );
                 if let Some(param) = &mut aggregate.param {
                     let expected = match aggregate.op {
                         AggregateOp::CountValues => ValueType::String,
@@ -102,14 +108,22 @@ impl Checker<'_> {
     fn validate_selector_matchers(&mut self, selector: &Selector, span: Span, may_be_empty: bool) {
         if !selector.name.is_empty() {
             let explicit_matchers = selector.matchers.len().saturating_sub(1);
-            for matcher in selector.matchers[..explicit_matchers].iter().filter(|m| m.name() == METRIC_NAME) {
+            for matcher in selector.matchers[..explicit_matchers]
+                .iter()
+                .filter(|m| m.name() == METRIC_NAME)
+            {
                 let first = quote_go_string(&selector.name);
                 let second = quote_go_string(matcher.value());
-                self.diagnostics
-                    .push(span, format!("metric name must not be set twice: {first} or {second}"));
+                self.diagnostics.push(
+                    span,
+                    format!("metric name must not be set twice: {first} or {second}"),
+                );
             }
         } else if !may_be_empty && selector.matchers.iter().all(|m| m.matches_empty()) {
-            self.diagnostics.push(span, "vector selector must contain at least one non-empty matcher");
+            self.diagnostics.push(
+                span,
+                "vector selector must contain at least one non-empty matcher",
+            );
         }
     }
 
@@ -117,8 +131,18 @@ impl Checker<'_> {
     /// recursion, innermost first.
     fn type_check_binary_operator_chain(&mut self, mut expr: &mut Expr) -> ValueType {
         let mut operations = Vec::new();
-        while let Expr { kind: ExprKind::Binary(binary), span } = expr {
-            let Binary { op, lhs, rhs, matching, return_bool } = &mut **binary;
+        while let Expr {
+            kind: ExprKind::Binary(binary),
+            span,
+        } = expr
+        {
+            let Binary {
+                op,
+                lhs,
+                rhs,
+                matching,
+                return_bool,
+            } = &mut **binary;
             let left_span = lhs.span;
             operations.push(PendingBinary {
                 op: *op,
@@ -140,17 +164,37 @@ impl Checker<'_> {
 
     /// Checks one binary operation whose left operand has already been checked and has the type
     /// `left`.
-    fn type_check_binary_operation(&mut self, operation: PendingBinary<'_>, left: ValueType) -> ValueType {
-        let PendingBinary { op, left_span, rhs, matching, return_bool, span } = operation;
+    fn type_check_binary_operation(
+        &mut self,
+        operation: PendingBinary<'_>,
+        left: ValueType,
+    ) -> ValueType {
+        let PendingBinary {
+            op,
+            left_span,
+            rhs,
+            matching,
+            return_bool,
+            span,
+        } = operation;
         let right = self.type_check_expr(rhs);
         let operator = self.operator_span(left_span, rhs.span);
 
         if return_bool && !op.is_comparison() {
-            self.diagnostics.push(operator, "bool modifier can only be used on comparison operators");
+            self.diagnostics.push(
+                operator,
+                "bool modifier can only be used on comparison operators",
+            );
         }
-        let scalar_count = [left, right].iter().filter(|t| **t == ValueType::Scalar).count();
+        let scalar_count = [left, right]
+            .iter()
+            .filter(|t| **t == ValueType::Scalar)
+            .count();
         if op.is_comparison() && !return_bool && scalar_count == 2 {
-            self.diagnostics.push(operator, "comparisons between scalars must use BOOL modifier");
+            self.diagnostics.push(
+                operator,
+                "comparisons between scalars must use BOOL modifier",
+            );
         }
 
         if let Some(matching) = matching {
@@ -158,7 +202,11 @@ impl Checker<'_> {
                 matching.cardinality = Cardinality::ManyToMany;
             }
             for label in matching.labels.iter().filter(|_| matching.on) {
-                for _ in matching.include.iter().filter(|included| *included == label) {
+                for _ in matching
+                    .include
+                    .iter()
+                    .filter(|included| *included == label)
+                {
                     let message = format!(
                         "label {} must not occur in ON and GROUP clause at once",
                         quote_go_string(label)
@@ -170,31 +218,46 @@ impl Checker<'_> {
 
         for (side, got) in [(left_span, left), (rhs.span, right)] {
             if !matches!(got, ValueType::Scalar | ValueType::Vector) {
-                self.diagnostics
-                    .push(side, "binary expression must contain only scalar and instant vector types");
+                self.diagnostics.push(
+                    side,
+                    "binary expression must contain only scalar and instant vector types",
+                );
             }
         }
 
         if left != ValueType::Vector || right != ValueType::Vector {
             if let Some(matching) = matching.take() {
                 if !matching.labels.is_empty() {
-                    self.diagnostics.push(span, "vector matching only allowed between instant vectors");
+                    self.diagnostics
+                        .push(span, "vector matching only allowed between instant vectors");
                 }
                 if matching.has_fill() {
-                    self.diagnostics
-                        .push(span, "filling in missing series only allowed between instant vectors");
+                    self.diagnostics.push(
+                        span,
+                        "filling in missing series only allowed between instant vectors",
+                    );
                 }
             }
         } else if let (true, Some(matching)) = (op.is_set_operator(), &*matching) {
-            if matches!(matching.cardinality, Cardinality::OneToMany | Cardinality::ManyToOne) {
+            if matches!(
+                matching.cardinality,
+                Cardinality::OneToMany | Cardinality::ManyToOne
+            ) {
                 self.diagnostics.push(
                     span,
-                    format!("no grouping allowed for {} operation", quote_go_string(op.as_str())),
+                    format!(
+                        "no grouping allowed for {} operation",
+                        quote_go_string(op.as_str())
+                    ),
                 );
-                self.diagnostics.push(span, "set operations must always be many-to-many");
+                self.diagnostics
+                    .push(span, "set operations must always be many-to-many");
             }
             if matching.has_fill() {
-                self.diagnostics.push(span, "filling in missing series not allowed for set operators");
+                self.diagnostics.push(
+                    span,
+                    "filling in missing series not allowed for set operators",
+                );
             }
         }
 
@@ -205,19 +268,29 @@ impl Checker<'_> {
             );
             self.diagnostics.push(span, message);
         }
-        if scalar_count == 2 { ValueType::Scalar } else { ValueType::Vector }
+        if scalar_count == 2 {
+            ValueType::Scalar
+        } else {
+            ValueType::Vector
+        }
     }
 
     /// Returns the span from the operator to the start of the right operand.
     fn operator_span(&self, left: Span, right: Span) -> Span {
         let is_space = |offset: &u32| {
-            matches!(self.text.as_bytes().get(*offset as usize), Some(b' ' | b'\t' | b'\n' | b'\r'))
+            matches!(
+                self.text.as_bytes().get(*offset as usize),
+                Some(b' ' | b'\t' | b'\n' | b'\r')
+            )
         };
         let mut start = left.end;
         while is_space(&start) {
             start += 1;
         }
-        Span { start, end: right.start.max(start) }
+        Span {
+            start,
+            end: right.start.max(start),
+        }
     }
 
     fn type_check_function_call(&mut self, call: &mut Call, span: Span) {
@@ -227,19 +300,25 @@ impl Checker<'_> {
         let count = call.args.len();
         if function.variadic == 0 {
             if declared != count {
-                self.diagnostics
-                    .push(span, format!("expected {declared} argument(s) in call to {name}, got {count}"));
+                self.diagnostics.push(
+                    span,
+                    format!("expected {declared} argument(s) in call to {name}, got {count}"),
+                );
             }
         } else {
             let min_args = declared - 1;
-            let max_args = usize::try_from(function.variadic).ok().map(|extra| min_args + extra);
+            let max_args = usize::try_from(function.variadic)
+                .ok()
+                .map(|extra| min_args + extra);
             if min_args > count {
-                let message =
-                    format!("expected at least {min_args} argument(s) in call to {name}, got {count}");
+                let message = format!(
+                    "expected at least {min_args} argument(s) in call to {name}, got {count}"
+                );
                 self.diagnostics.push(span, message);
             } else if let Some(max_args) = max_args.filter(|max_args| *max_args < count) {
-                let message =
-                    format!("expected at most {max_args} argument(s) in call to {name}, got {count}");
+                let message = format!(
+                    "expected at most {max_args} argument(s) in call to {name}, got {count}"
+                );
                 self.diagnostics.push(span, message);
             }
         }
@@ -254,7 +333,9 @@ impl Checker<'_> {
                 break;
             }
             // Every variadic function declares at least one argument type.
-            let Some(type_) = function.args.get(index).or(function.args.last()) else { break };
+            let Some(type_) = function.args.get(index).or(function.args.last()) else {
+                break;
+            };
             let arg_span = arg.span;
             let got = match &arg.kind {
                 ExprKind::Selector(selector) if is_info && index == 1 => {
@@ -291,7 +372,9 @@ impl Checker<'_> {
                 let message = "expected label selectors only, got vector selector instead";
                 self.diagnostics.push(labels.span, message);
             }
-            _ => self.diagnostics.push(labels.span, "expected label selectors only"),
+            _ => self
+                .diagnostics
+                .push(labels.span, "expected label selectors only"),
         }
     }
 }

@@ -48,7 +48,9 @@ impl DurationExpr {
                     DurationOp::Add => x + y,
                     DurationOp::Sub => x - y,
                     DurationOp::Mul => x * y,
-                    DurationOp::Div if y == 0.0 => return Err(self.error_at_span("division by zero")),
+                    DurationOp::Div if y == 0.0 => {
+                        return Err(self.error_at_span("division by zero"));
+                    }
                     DurationOp::Div => x / y,
                     DurationOp::Mod if y == 0.0 => return Err(self.error_at_span("modulo by zero")),
                     DurationOp::Mod => x % y,
@@ -64,18 +66,28 @@ impl DurationExpr {
 
     /// Evaluates the expression to ms, truncated towards zero. An offset may be negative; a range
     /// or step must be positive.
-    pub fn evaluate_ms(&self, times: QueryTimes, is_offset: bool) -> Result<i64, DurationExprError> {
+    pub fn evaluate_ms(
+        &self,
+        times: QueryTimes,
+        is_offset: bool,
+    ) -> Result<i64, DurationExprError> {
         let seconds = self.evaluate_seconds(times)?;
         match seconds {
             _ if !seconds.is_finite() => Err(self.error_at_span("duration is NaN or infinite")),
-            _ if seconds <= 0.0 && !is_offset => Err(self.error_at_span("duration must be greater than 0")),
+            _ if seconds <= 0.0 && !is_offset => {
+                Err(self.error_at_span("duration must be greater than 0"))
+            }
             _ if seconds.abs() > MAX_SECONDS => Err(self.error_at_span("duration is out of range")),
             _ => Ok((seconds * 1000.0) as i64),
         }
     }
 
     fn error_at_span(&self, message: &'static str) -> DurationExprError {
-        DurationExprError { start: self.span.start, end: self.span.end, message }
+        DurationExprError {
+            start: self.span.start,
+            end: self.span.end,
+            message,
+        }
     }
 }
 
@@ -129,8 +141,14 @@ mod tests {
     /// s.
     fn format_query_with_resolved_durations(text: &str) -> Result<String, String> {
         let mut expr = parse(text, &ParseOptions::ALL).unwrap();
-        resolve_promql_duration_expressions(&mut expr, QueryTimes { step_ms: 10_000, range_ms: 60_000 })
-            .map_err(|e| e.to_string())?;
+        resolve_promql_duration_expressions(
+            &mut expr,
+            QueryTimes {
+                step_ms: 10_000,
+                range_ms: 60_000,
+            },
+        )
+        .map_err(|e| e.to_string())?;
         Ok(expr.to_string())
     }
 
@@ -145,9 +163,16 @@ mod tests {
                 "sum(rate(a[max_of(1m, step())])) + b offset (step() / 4)",
                 "sum(rate(a[1m])) + b offset 2s500ms",
             ),
-            ("max_over_time(a[range():step() * 2] offset (0 * 1))", "max_over_time(a[1m:20s])"),
+            (
+                "max_over_time(a[range():step() * 2] offset (0 * 1))",
+                "max_over_time(a[1m:20s])",
+            ),
         ] {
-            assert_eq!(format_query_with_resolved_durations(text).as_deref(), Ok(expected), "{text}");
+            assert_eq!(
+                format_query_with_resolved_durations(text).as_deref(),
+                Ok(expected),
+                "{text}"
+            );
         }
     }
 
@@ -157,10 +182,17 @@ mod tests {
             ("a[5 - step()]", "2:12: duration must be greater than 0"),
             ("a[1 / (step() - 10)]", "2:18: division by zero"),
             ("a[1 % (step() - 10)]", "2:18: modulo by zero"),
-            ("a offset (-1 ^ 0.5 * 9 ^ 999)", "10:28: duration is NaN or infinite"),
+            (
+                "a offset (-1 ^ 0.5 * 9 ^ 999)",
+                "10:28: duration is NaN or infinite",
+            ),
             ("a offset (9 ^ 50)", "10:16: duration is out of range"),
         ] {
-            assert_eq!(format_query_with_resolved_durations(text).unwrap_err(), message, "{text}");
+            assert_eq!(
+                format_query_with_resolved_durations(text).unwrap_err(),
+                message,
+                "{text}"
+            );
         }
     }
 }

@@ -35,8 +35,14 @@ impl LineColumn {
         }
         let before = &text.as_bytes()[..(offset as usize).min(text.len())];
         let line = before.iter().filter(|b| **b == b'\n').count() as u32 + 1;
-        let line_start = before.iter().rposition(|b| *b == b'\n').map_or(0, |newline| newline + 1);
-        Self { line, column: (before.len() - line_start) as u32 + 1 }
+        let line_start = before
+            .iter()
+            .rposition(|b| *b == b'\n')
+            .map_or(0, |newline| newline + 1);
+        Self {
+            line,
+            column: (before.len() - line_start) as u32 + 1,
+        }
     }
 }
 
@@ -104,14 +110,18 @@ mod tests {
     #[test]
     fn byte_offsets_convert_to_line_and_byte_column() {
         let text = "sum(\n  é +\n)";
-        let check =
-            |offset, expected: &str| assert_eq!(LineColumn::from_offset(text, offset).to_string(), expected);
+        let check = |offset, expected: &str| {
+            assert_eq!(LineColumn::from_offset(text, offset).to_string(), expected)
+        };
         check(0, "1:1");
         check(4, "1:5");
         check(5, "2:1");
         check(10, "2:6");
         check(12, "3:1");
         check(99, "3:2");
-        assert_eq!(LineColumn::from_offset("", 0).to_string(), "unknown position");
+        assert_eq!(
+            LineColumn::from_offset("", 0).to_string(),
+            "unknown position"
+        );
     }
 }

@@ -53,7 +53,11 @@ impl<'a> Lexer<'a> {
         if self.brace_open {
             return self.lex_in_braces();
         }
-        if self.duration_only { self.lex_start_of_duration_expr() } else { self.lex_statement() }
+        if self.duration_only {
+            self.lex_start_of_duration_expr()
+        } else {
+            self.lex_statement()
+        }
     }
 
     fn skip_whitespace_and_comments(&mut self) {
@@ -92,18 +96,34 @@ impl<'a> Lexer<'a> {
     }
 
     fn emit_token(&self, kind: Kind) -> Result<Token, LexError> {
-        Ok(Token { kind, span: Span { start: self.start as u32, end: self.pos as u32 } })
+        Ok(Token {
+            kind,
+            span: Span {
+                start: self.start as u32,
+                end: self.pos as u32,
+            },
+        })
     }
 
     fn error_at<T>(&self, offset: usize, message: String) -> Result<T, LexError> {
-        Err((Span { start: offset as u32, end: self.text.len() as u32 }, message))
+        Err((
+            Span {
+                start: offset as u32,
+                end: self.text.len() as u32,
+            },
+            message,
+        ))
     }
 
     fn lex_statement(&mut self) -> Result<Token, LexError> {
         let Some(c) = self.next_char() else {
             return match () {
-                () if self.paren_depth != 0 => self.error_at(self.start, "unclosed left parenthesis".into()),
-                () if self.bracket_open => self.error_at(self.start, "unclosed left bracket".into()),
+                () if self.paren_depth != 0 => {
+                    self.error_at(self.start, "unclosed left parenthesis".into())
+                }
+                () if self.bracket_open => {
+                    self.error_at(self.start, "unclosed left bracket".into())
+                }
                 () => self.emit_token(Kind::Eof),
             };
         };
@@ -126,7 +146,10 @@ impl<'a> Lexer<'a> {
             '!' => {
                 return self.error_at(
                     self.start,
-                    format!("unexpected character after '!': {}", quote_char_or_eof(self.peek_char())),
+                    format!(
+                        "unexpected character after '!': {}",
+                        quote_char_or_eof(self.peek_char())
+                    ),
                 );
             }
             '<' if self.consume_byte_if(b'=') => Kind::Operator(BinaryOp::Le),
@@ -175,7 +198,12 @@ impl<'a> Lexer<'a> {
                     self.lex_name_or_keyword()
                 };
             }
-            _ => return self.error_at(self.start, format!("unexpected character: {}", quote_char(c))),
+            _ => {
+                return self.error_at(
+                    self.start,
+                    format!("unexpected character: {}", quote_char(c)),
+                );
+            }
         };
         self.emit_token(kind)
     }
@@ -203,7 +231,10 @@ impl<'a> Lexer<'a> {
         {
             return self.emit_token(kind);
         }
-        self.error_at(self.start, format!("unexpected character: {}, expected ':'", quote_char(first)))
+        self.error_at(
+            self.start,
+            format!("unexpected character: {}, expected ':'", quote_char(first)),
+        )
     }
 
     fn lex_duration_word(&mut self) -> Option<Kind> {
@@ -217,7 +248,10 @@ impl<'a> Lexer<'a> {
     /// expression is allowed.
     fn lex_start_of_duration_expr(&mut self) -> Result<Token, LexError> {
         let Some(c) = self.next_char() else {
-            return self.error_at(self.start, "unexpected end of input in duration expression".into());
+            return self.error_at(
+                self.start,
+                "unexpected end of input in duration expression".into(),
+            );
         };
 
         let kind = match c {
@@ -228,11 +262,16 @@ impl<'a> Lexer<'a> {
                 Kind::RightBracket
             }
             ':' if !self.got_duration => {
-                return self
-                    .error_at(self.pos, "unexpected colon before duration in duration expression".into());
+                return self.error_at(
+                    self.pos,
+                    "unexpected colon before duration in duration expression".into(),
+                );
             }
             ':' if self.got_colon => {
-                return self.error_at(self.pos, "unexpected repeated colon in duration expression".into());
+                return self.error_at(
+                    self.pos,
+                    "unexpected repeated colon in duration expression".into(),
+                );
             }
             ':' => {
                 self.got_colon = true;
@@ -256,17 +295,25 @@ impl<'a> Lexer<'a> {
                     kind
                 }
                 None => {
-                    let message = format!("unexpected character in duration expression: {}", quote_char(c));
+                    let message = format!(
+                        "unexpected character in duration expression: {}",
+                        quote_char(c)
+                    );
                     return self.error_at(self.start, message);
                 }
             },
-            _ if c.is_ascii_digit() || c == '.' && self.peek_byte().is_some_and(|b| b.is_ascii_digit()) => {
+            _ if c.is_ascii_digit()
+                || c == '.' && self.peek_byte().is_some_and(|b| b.is_ascii_digit()) =>
+            {
                 self.got_duration = true;
                 self.duration_only = false;
                 return self.lex_number_or_duration();
             }
             _ => {
-                let message = format!("unexpected character in duration expression: {}", quote_char(c));
+                let message = format!(
+                    "unexpected character in duration expression: {}",
+                    quote_char(c)
+                );
                 return self.error_at(self.start, message);
             }
         };
@@ -304,15 +351,18 @@ impl<'a> Lexer<'a> {
                 Kind::Identifier
             }
             _ => {
-                return self
-                    .error_at(self.start, format!("unexpected character inside braces: {}", quote_char(c)));
+                return self.error_at(
+                    self.start,
+                    format!("unexpected character inside braces: {}", quote_char(c)),
+                );
             }
         };
         self.emit_token(kind)
     }
 
     fn is_identifier_start_char(&self, c: char) -> bool {
-        u8::try_from(c).is_ok_and(is_letter_or_underscore) || self.utf8_names && !c.is_ascii() && is_letter(c)
+        u8::try_from(c).is_ok_and(is_letter_or_underscore)
+            || self.utf8_names && !c.is_ascii() && is_letter(c)
     }
 
     fn is_identifier_char(&self, c: char) -> bool {
@@ -320,7 +370,10 @@ impl<'a> Lexer<'a> {
     }
 
     fn lex_name_or_keyword(&mut self) -> Result<Token, LexError> {
-        while self.peek_char().is_some_and(|c| c == ':' || self.is_identifier_char(c)) {
+        while self
+            .peek_char()
+            .is_some_and(|c| c == ':' || self.is_identifier_char(c))
+        {
             self.next_char();
         }
 
@@ -329,7 +382,9 @@ impl<'a> Lexer<'a> {
             // A metric may also be called `fill`, so the `fill` modifiers are keywords only before
             // a parenthesis.
             Some(Kind::Keyword(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight))
-                if !self.text[self.pos..].trim_start_matches([' ', '\t', '\n', '\r']).starts_with('(') =>
+                if !self.text[self.pos..]
+                    .trim_start_matches([' ', '\t', '\n', '\r'])
+                    .starts_with('(') =>
             {
                 Kind::Identifier
             }
@@ -349,7 +404,9 @@ impl<'a> Lexer<'a> {
                 None if raw => return self.error_at(self.start, "unterminated raw string".into()),
                 None => return self.error_at(self.start, "unterminated quoted string".into()),
                 Some('\u{fffd}') => return self.error_at(self.start, "invalid UTF-8 rune".into()),
-                Some('\n') if !raw => return self.error_at(self.start, "unterminated quoted string".into()),
+                Some('\n') if !raw => {
+                    return self.error_at(self.start, "unterminated quoted string".into());
+                }
                 Some('\\') if !raw => self.lex_escape(quote)?,
                 Some(_) => {}
             }
@@ -370,8 +427,10 @@ impl<'a> Lexer<'a> {
             Some('U') => (8, 16, u32::from(char::MAX)),
             None => return self.error_at(self.start, "escape sequence not terminated".into()),
             Some(c) => {
-                return self
-                    .error_at(self.start, format!("unknown escape sequence {}", format_code_point(c)));
+                return self.error_at(
+                    self.start,
+                    format!("unknown escape sequence {}", format_code_point(c)),
+                );
             }
         };
 
@@ -383,14 +442,20 @@ impl<'a> Lexer<'a> {
             let Some(digit) = c.to_digit(base) else {
                 return self.error_at(
                     self.start,
-                    format!("illegal character {} in escape sequence", format_code_point(c)),
+                    format!(
+                        "illegal character {} in escape sequence",
+                        format_code_point(c)
+                    ),
                 );
             };
             code = code.wrapping_mul(base).wrapping_add(digit);
         }
 
         if code > max || (0xd800..0xe000).contains(&code) {
-            return self.error_at(self.start, "escape sequence is an invalid Unicode code point".into());
+            return self.error_at(
+                self.start,
+                "escape sequence is an invalid Unicode code point".into(),
+            );
         }
         Ok(())
     }
@@ -405,14 +470,18 @@ impl<'a> Lexer<'a> {
             return self.emit_token(Kind::Duration);
         }
         let scanned = quote_go_string(&self.text[self.start..self.pos]);
-        self.error_at(self.start, format!("bad number or duration syntax: {scanned}"))
+        self.error_at(
+            self.start,
+            format!("bad number or duration syntax: {scanned}"),
+        )
     }
 
     /// Consumes a number, and returns `false` if the text cannot be one. The parser does the full
     /// validation.
     fn scan_number(&mut self) -> bool {
         let mut is_hex = false;
-        if self.consume_byte_if(b'0') && (self.consume_byte_if(b'x') || self.consume_byte_if(b'X')) {
+        if self.consume_byte_if(b'0') && (self.consume_byte_if(b'x') || self.consume_byte_if(b'X'))
+        {
             self.consume_byte_if(b'_');
             is_hex = true;
         }
@@ -469,7 +538,9 @@ impl<'a> Lexer<'a> {
             }
         }
 
-        !self.peek_byte().is_some_and(|b| is_letter_or_underscore(b) || b.is_ascii_digit())
+        !self
+            .peek_byte()
+            .is_some_and(|b| is_letter_or_underscore(b) || b.is_ascii_digit())
     }
 
     /// Whether a number is malformed after its exponent marker or digit separator: the text ends,
@@ -510,8 +581,9 @@ impl<'a> Lexer<'a> {
         }
 
         // Consume an invalid trailing character, so that the error message includes it.
-        let has_invalid_suffix =
-            self.peek_byte().is_some_and(|b| is_letter_or_underscore(b) || b.is_ascii_digit());
+        let has_invalid_suffix = self
+            .peek_byte()
+            .is_some_and(|b| is_letter_or_underscore(b) || b.is_ascii_digit());
         self.pos += usize::from(has_invalid_suffix);
         !has_invalid_suffix
     }
@@ -523,7 +595,9 @@ fn is_letter_or_underscore(byte: u8) -> bool {
 
 /// Returns the length of the first line of `rest`.
 fn first_line_length(rest: &[u8]) -> usize {
-    rest.iter().position(|b| matches!(b, b'\n' | b'\r')).unwrap_or(rest.len())
+    rest.iter()
+        .position(|b| matches!(b, b'\n' | b'\r'))
+        .unwrap_or(rest.len())
 }
 
 /// Formats a character like Go's `%q`. In Go the end of the text is −1, which prints as U+FFFD.

@@ -54,7 +54,8 @@ impl ParseOptions {
 pub struct Limits {
     /// The maximum length of the query in bytes (`--query.max-length`).
     pub max_length: usize,
-    /// How deep parentheses, calls, aggregations, unary operators and `^` may nest (`--query.max-depth`).
+    /// How deep parentheses, calls, aggregations, unary operators and `^` may nest
+    /// (`--query.max-depth`).
     pub max_depth: usize,
     /// The maximum number of operators, subqueries and duration operators
     /// (`--query.max-operators`).
@@ -63,7 +64,11 @@ pub struct Limits {
 
 impl Limits {
     /// The default query limits: 1 MiB of text, 200 nesting levels and 1,000 operators.
-    pub const DEFAULT: Self = Self { max_length: 1 << 20, max_depth: 200, max_operators: 1000 };
+    pub const DEFAULT: Self = Self {
+        max_length: 1 << 20,
+        max_depth: 200,
+        max_operators: 1000,
+    };
 }
 
 impl Default for Limits {
@@ -133,7 +138,10 @@ pub(crate) struct ErrorContext {
 
 impl ErrorContext {
     const fn new(construct: &'static str, expected: &'static str) -> Self {
-        Self { construct, expected }
+        Self {
+            construct,
+            expected,
+        }
     }
 }
 
@@ -162,7 +170,10 @@ impl<'a> Parser<'a> {
             text,
             options,
             lexer: Lexer::new(text, options.unquoted_utf8_names),
-            token: Token { kind: Kind::Eof, span: Span::default() },
+            token: Token {
+                kind: Kind::Eof,
+                span: Span::default(),
+            },
             lex_error: None,
             last_end: 0,
             diagnostics: Diagnostics::default(),
@@ -201,7 +212,10 @@ impl<'a> Parser<'a> {
             // A lexical error is reported only when the parser reaches its token, so that errors in
             // earlier tokens come first.
             self.lex_error = Some(message);
-            Token { kind: Kind::Error, span }
+            Token {
+                kind: Kind::Error,
+                span,
+            }
         });
         Ok(consumed)
     }
@@ -217,11 +231,19 @@ impl<'a> Parser<'a> {
 
     /// Consumes the next token, which must be of `kind`.
     fn expect_token(&mut self, kind: Kind, context: Option<ErrorContext>) -> ParseResult<Token> {
-        if self.token.kind == kind { self.consume_token() } else { self.unexpected_token(context) }
+        if self.token.kind == kind {
+            self.consume_token()
+        } else {
+            self.unexpected_token(context)
+        }
     }
 
     fn expect_end(&mut self) -> ParseResult<()> {
-        if self.token.kind == Kind::Eof { Ok(()) } else { self.unexpected_token(None) }
+        if self.token.kind == Kind::Eof {
+            Ok(())
+        } else {
+            self.unexpected_token(None)
+        }
     }
 
     fn span_text(&self, span: Span) -> &'a str {
@@ -233,10 +255,16 @@ impl<'a> Parser<'a> {
         if let Some(message) = self.lex_error.take() {
             return self.abort_with_error(self.token.span, message);
         }
-        let mut message =
-            format!("unexpected {}", self.token.describe_for_error(self.span_text(self.token.span)));
+        let mut message = format!(
+            "unexpected {}",
+            self.token
+                .describe_for_error(self.span_text(self.token.span))
+        );
         match context {
-            Some(ErrorContext { construct, expected }) => {
+            Some(ErrorContext {
+                construct,
+                expected,
+            }) => {
                 message.push_str(&format!(" in {construct}, expected {expected}"));
             }
             None if self.open_aggregations > 0 => message.push_str(" in aggregation"),
@@ -309,11 +337,14 @@ impl<'a> Parser<'a> {
     /// Returns the unquoted value of a string token. Records an error if it is not valid UTF-8.
     fn unquote_string_token(&mut self, token: Token) -> String {
         let literal = self.span_text(token.span);
-        String::from_utf8(crate::quote::unquote_promql_string_literal(literal)).unwrap_or_else(|error| {
-            let quoted = crate::quote::quote_bytes(error.as_bytes());
-            self.diagnostics.push(token.span, format!("{quoted} is not valid UTF-8"));
-            String::new()
-        })
+        String::from_utf8(crate::quote::unquote_promql_string_literal(literal)).unwrap_or_else(
+            |error| {
+                let quoted = crate::quote::quote_bytes(error.as_bytes());
+                self.diagnostics
+                    .push(token.span, format!("{quoted} is not valid UTF-8"));
+                String::new()
+            },
+        )
     }
 }
 

@@ -1,5 +1,6 @@
-//! The prettifier: an expression longer than a line is broken at its operator or parentheses and indented, as
-//! upstream does it (`promql/parser/prettier.go`, `prettier_rules.md`). Linear in the length of the text.
+//! The prettifier: an expression longer than a line is broken at its operator or parentheses and
+//! indented, as upstream does it (`promql/parser/prettier.go`, `prettier_rules.md`). Linear in the
+//! length of the text.
 
 use std::fmt::{self, Write};
 
@@ -16,7 +17,10 @@ pub fn prettify(expr: &Expr) -> String {
 
 /// Like [`prettify`], with names quoted according to `style`.
 pub fn prettify_with_style(expr: &Expr, style: Style) -> String {
-    let mut pretty = Prettifier { out: String::new(), style };
+    let mut pretty = Prettifier {
+        out: String::new(),
+        style,
+    };
     // Writing into a String cannot fail.
     let _ = pretty.write_expr(expr, 0);
     pretty.out
@@ -43,7 +47,8 @@ impl Prettifier {
 
         match &expr.kind {
             ExprKind::Aggregate(aggregate) => {
-                self.single_line_printer().write_aggregation_head(aggregate)?;
+                self.single_line_printer()
+                    .write_aggregation_head(aggregate)?;
                 self.out.push_str("(\n");
                 if let Some(param) = &aggregate.param {
                     self.write_expr(param, level + 1)?;
@@ -124,11 +129,20 @@ impl Prettifier {
         }
 
         let mut line = LimitedLine(String::new());
-        Printer { out: &mut line, style: self.style }.write_expr(expr).ok().map(|()| line.0)
+        Printer {
+            out: &mut line,
+            style: self.style,
+        }
+        .write_expr(expr)
+        .ok()
+        .map(|()| line.0)
     }
 
     fn single_line_printer(&mut self) -> Printer<'_> {
-        Printer { out: &mut self.out, style: self.style }
+        Printer {
+            out: &mut self.out,
+            style: self.style,
+        }
     }
 }
 

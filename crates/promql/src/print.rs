@@ -12,8 +12,8 @@ use model::time::format_duration;
 use model::{METRIC_NAME, MatchOp, Matcher, number};
 
 use crate::ast::{
-    Aggregate, At, Binary, Cardinality, DurationExpr, DurationKind, DurationOp, Expr, ExprKind, Extended,
-    MatrixSelector, Modifiers, Selector, Subquery, VectorMatching,
+    Aggregate, At, Binary, Cardinality, DurationExpr, DurationKind, DurationOp, Expr, ExprKind,
+    Extended, MatrixSelector, Modifiers, Selector, Subquery, VectorMatching,
 };
 use crate::quote::{quote_bytes, quote_go_string};
 
@@ -30,34 +30,53 @@ pub struct Style {
 pub fn format_expr_with_style(expr: &Expr, style: Style) -> String {
     let mut out = String::new();
     // Writing into a String cannot fail.
-    let _ = Printer { out: &mut out, style }.write_expr(expr);
+    let _ = Printer {
+        out: &mut out,
+        style,
+    }
+    .write_expr(expr);
     out
 }
 
 impl fmt::Display for Expr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Printer { out: f, style: Style::default() }.write_expr(self)
+        Printer {
+            out: f,
+            style: Style::default(),
+        }
+        .write_expr(self)
     }
 }
 
 impl fmt::Display for DurationExpr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Printer { out: f, style: Style::default() }.write_duration_expr(self)
+        Printer {
+            out: f,
+            style: Style::default(),
+        }
+        .write_duration_expr(self)
     }
 }
 
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Printer { out: f, style: Style::default() }.write_selector(self)
+        Printer {
+            out: f,
+            style: Style::default(),
+        }
+        .write_selector(self)
     }
 }
 
 /// Whether `name` is a valid label name without quotes.
 fn is_valid_unquoted_name(name: &str, style: Style) -> bool {
     let is_start = |c: char| {
-        c.is_ascii_alphabetic() || c == '_' || style.unquoted_utf8_names && !c.is_ascii() && is_letter(c)
+        c.is_ascii_alphabetic()
+            || c == '_'
+            || style.unquoted_utf8_names && !c.is_ascii() && is_letter(c)
     };
-    let is_part = |c: char| is_start(c) || c.is_ascii_digit() || style.unquoted_utf8_names && c == '.';
+    let is_part =
+        |c: char| is_start(c) || c.is_ascii_digit() || style.unquoted_utf8_names && c == '.';
     name.starts_with(is_start) && name.chars().all(is_part)
 }
 
@@ -70,7 +89,9 @@ fn is_offset_expr_safe_before_operator(offset: &DurationExpr) -> bool {
         DurationKind::Unary(..) | DurationKind::Paren(_) => false,
     };
     match &offset.kind {
-        DurationKind::Unary(_, inner) => is_atom(inner) || matches!(inner.kind, DurationKind::Paren(_)),
+        DurationKind::Unary(_, inner) => {
+            is_atom(inner) || matches!(inner.kind, DurationKind::Paren(_))
+        }
         _ => is_atom(offset),
     }
 }
@@ -80,7 +101,9 @@ fn is_offset_expr_safe_before_operator(offset: &DurationExpr) -> bool {
 fn offset_expr_begins_with_parenthesis(offset: &DurationExpr) -> bool {
     match &offset.kind {
         DurationKind::Paren(_) => true,
-        DurationKind::Binary(op, lhs, _) if !matches!(op, DurationOp::MinOf | DurationOp::MaxOf) => {
+        DurationKind::Binary(op, lhs, _)
+            if !matches!(op, DurationOp::MinOf | DurationOp::MaxOf) =>
+        {
             offset_expr_begins_with_parenthesis(lhs)
         }
         _ => false,
@@ -210,7 +233,8 @@ impl Printer<'_> {
         };
 
         if !matching.labels.is_empty() || matching.on || group.is_some() {
-            self.out.write_str(if matching.on { " on (" } else { " ignoring (" })?;
+            self.out
+                .write_str(if matching.on { " on (" } else { " ignoring (" })?;
             self.write_label_list(&matching.labels)?;
             self.out.write_char(')')?;
         }
@@ -222,7 +246,9 @@ impl Printer<'_> {
 
         let format_value = number::format_float_in_go_g_format;
         match (matching.fill_left, matching.fill_right) {
-            (Some(left), Some(right)) if left == right => write!(self.out, " fill ({})", format_value(left)),
+            (Some(left), Some(right)) if left == right => {
+                write!(self.out, " fill ({})", format_value(left))
+            }
             (left, right) => {
                 if let Some(left) = left {
                     write!(self.out, " fill_left ({})", format_value(left))?;
@@ -264,7 +290,9 @@ impl Printer<'_> {
             self.write_duration_literal_or_expr(subquery.step_ms, subquery.step_expr.as_ref())?;
         }
         self.out.write_char(']')?;
-        self.write_selector_modifiers(&subquery.modifiers, |p| p.write_at_modifier(&subquery.modifiers))
+        self.write_selector_modifiers(&subquery.modifiers, |p| {
+            p.write_at_modifier(&subquery.modifiers)
+        })
     }
 
     /// Writes the offset, and the other modifiers by calling `write_others`. As in Prometheus the
@@ -274,7 +302,11 @@ impl Printer<'_> {
         modifiers: &Modifiers,
         write_others: impl FnOnce(&mut Self) -> fmt::Result,
     ) -> fmt::Result {
-        if modifiers.offset_expr.as_ref().is_some_and(|offset| !is_offset_expr_safe_before_operator(offset)) {
+        if modifiers
+            .offset_expr
+            .as_ref()
+            .is_some_and(|offset| !is_offset_expr_safe_before_operator(offset))
+        {
             self.write_offset(modifiers)?;
             write_others(self)
         } else {
@@ -283,7 +315,11 @@ impl Printer<'_> {
         }
     }
 
-    fn write_duration_literal_or_expr(&mut self, ms: i64, expr: Option<&DurationExpr>) -> fmt::Result {
+    fn write_duration_literal_or_expr(
+        &mut self,
+        ms: i64,
+        expr: Option<&DurationExpr>,
+    ) -> fmt::Result {
         match expr {
             Some(expr) => self.write_duration_expr(expr),
             None => self.out.write_str(&format_duration(ms)),
@@ -293,7 +329,10 @@ impl Printer<'_> {
     fn write_name_and_matchers(&mut self, selector: &Selector) -> fmt::Result {
         // A metric name that needs quotes is printed as a `__name__` matcher.
         let plain = self.style.unquoted_utf8_names
-            || selector.name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':'));
+            || selector
+                .name
+                .bytes()
+                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b':'));
         let is_name_matcher = |m: &&Matcher| {
             m.name() == METRIC_NAME
                 && m.match_op() == MatchOp::Equal
@@ -313,7 +352,11 @@ impl Printer<'_> {
             .collect();
         if matchers.is_empty() {
             // `{}` is a selector only as the second argument of `info`.
-            return if selector.name.is_empty() { self.out.write_str("{}") } else { Ok(()) };
+            return if selector.name.is_empty() {
+                self.out.write_str("{}")
+            } else {
+                Ok(())
+            };
         }
 
         matchers.sort_unstable();
@@ -343,7 +386,12 @@ impl Printer<'_> {
             Some(At::Time(ms)) => {
                 let sign = if ms < 0 { "-" } else { "" };
                 let magnitude = ms.unsigned_abs();
-                write!(self.out, " @ {sign}{}.{:03}", magnitude / 1000, magnitude % 1000)
+                write!(
+                    self.out,
+                    " @ {sign}{}.{:03}",
+                    magnitude / 1000,
+                    magnitude % 1000
+                )
             }
         }
     }
@@ -352,7 +400,8 @@ impl Printer<'_> {
         match &modifiers.offset_expr {
             Some(offset) => {
                 self.out.write_str(" offset ")?;
-                if is_offset_expr_safe_before_operator(offset) || offset_expr_begins_with_parenthesis(offset)
+                if is_offset_expr_safe_before_operator(offset)
+                    || offset_expr_begins_with_parenthesis(offset)
                 {
                     return self.write_duration_expr(offset);
                 }
@@ -401,8 +450,15 @@ impl Printer<'_> {
     /// Formats a matcher in PromQL syntax, with Go's quoting.
     fn format_matcher(&self, matcher: &Matcher) -> String {
         let name = matcher.name();
-        let name =
-            if is_valid_unquoted_name(name, self.style) { name.to_owned() } else { quote_go_string(name) };
-        format!("{name}{}{}", matcher.match_op().as_str(), quote_go_string(matcher.value()))
+        let name = if is_valid_unquoted_name(name, self.style) {
+            name.to_owned()
+        } else {
+            quote_go_string(name)
+        };
+        format!(
+            "{name}{}{}",
+            matcher.match_op().as_str(),
+            quote_go_string(matcher.value())
+        )
     }
 }

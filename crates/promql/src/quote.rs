@@ -51,7 +51,9 @@ pub(crate) fn unquote_promql_string_literal(literal: &str) -> Vec<u8> {
 }
 
 fn read_escape_digits(chars: &mut std::str::Chars<'_>, digits: usize, base: u32) -> u32 {
-    chars.take(digits).fold(0, |code, c| code.wrapping_mul(base) | c.to_digit(base).unwrap_or(0))
+    chars.take(digits).fold(0, |code, c| {
+        code.wrapping_mul(base) | c.to_digit(base).unwrap_or(0)
+    })
 }
 
 fn push_char(out: &mut Vec<u8>, c: char) {

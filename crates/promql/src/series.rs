@@ -1,5 +1,6 @@
-//! Series descriptions, the small language of test scripts and rule unit tests: `up{job="a"} 1+2x10 _x3 stale`,
-//! with native histograms in `{{…}}`; and the start-timestamp lines of upstream's scripts (`metric@st -1m-1mx5`).
+//! Series descriptions, the small language of test scripts and rule unit tests:
+//! `up{job="a"} 1+2x10 _x3 stale`, with native histograms in `{{…}}`; and the start-timestamp lines
+//! of upstream's scripts (`metric@st -1m-1mx5`).
 //!
 //! The PromQL parser reads the metric. The values are parsed separately, because they have
 //! different tokens (`promql/parser/generated_parser.y`, `series_description`). Not here: histogram
@@ -84,17 +85,23 @@ impl SeriesDescription {
         self.expand_series_notation_with_limit(u64::MAX, combine)
     }
 
-    /// Expands repetitions like [`Self::expand_series_notation`], but stops after `limit` values. Fails if
-    /// the result would have more than [`MAX_VALUES`].
+    /// Expands repetitions like [`Self::expand_series_notation`], but stops after `limit` values.
+    /// Fails if the result would have more than [`MAX_VALUES`].
     pub fn expand_series_notation_with_limit(
         &self,
         limit: u64,
         combine: &mut dyn FnMut(&Histogram, &Histogram, bool) -> Result<Histogram, String>,
     ) -> Result<Vec<SeriesValue>, String> {
-        if self.items.iter().fold(0u64, |total, item| total.saturating_add(item.count)).min(limit)
+        if self
+            .items
+            .iter()
+            .fold(0u64, |total, item| total.saturating_add(item.count))
+            .min(limit)
             > MAX_VALUES
         {
-            return Err(format!("the series has more values than the limit of {MAX_VALUES}"));
+            return Err(format!(
+                "the series has more values than the limit of {MAX_VALUES}"
+            ));
         }
 
         let mut values = Vec::new();
@@ -103,7 +110,9 @@ impl SeriesDescription {
             for index in 0..item.count.min(limit - values.len() as u64) {
                 if index > 0 {
                     match (&item.change, &mut current) {
-                        (Some(SeriesChange::Float(change)), SeriesValue::Float(value)) => *value += change,
+                        (Some(SeriesChange::Float(change)), SeriesValue::Float(value)) => {
+                            *value += change
+                        }
                         (
                             Some(SeriesChange::Histogram { subtract, by }),
                             SeriesValue::Histogram { histogram, .. },
@@ -135,7 +144,10 @@ pub fn parse_series_description(
     let text = text.trim_end();
     let metric_end = leading_metric_length(text);
     let mut parser = Parser::new(&text[..metric_end], options);
-    let labels = match parser.read_first_token().and_then(|()| parser.parse_metric_labels()) {
+    let labels = match parser
+        .read_first_token()
+        .and_then(|()| parser.parse_metric_labels())
+    {
         Ok(labels) if parser.diagnostics.is_empty() => labels,
         _ => return Err(parser.diagnostics.into_errors(text)),
     };
@@ -145,7 +157,13 @@ pub fn parse_series_description(
         Ok(items) => Ok(SeriesDescription { labels, items }),
         Err((offset, message)) => {
             let mut diagnostics = parser.diagnostics;
-            diagnostics.push(Span { start: offset as u32, end: text.len() as u32 }, message);
+            diagnostics.push(
+                Span {
+                    start: offset as u32,
+                    end: text.len() as u32,
+                },
+                message,
+            );
             Err(diagnostics.into_errors(text))
         }
     }
@@ -156,13 +174,18 @@ pub fn parse_series_description(
 fn leading_metric_length(text: &str) -> usize {
     let bytes = text.as_bytes();
     let is_blank = |b: &u8| matches!(b, b' ' | b'\t' | b'\n' | b'\r');
-    let start = bytes.iter().position(|b| !is_blank(b)).unwrap_or(bytes.len());
+    let start = bytes
+        .iter()
+        .position(|b| !is_blank(b))
+        .unwrap_or(bytes.len());
     let name_end = bytes[start..]
         .iter()
         .position(|b| is_blank(b) || *b == b'{')
         .map_or(bytes.len(), |offset| start + offset);
-    let brace =
-        bytes[name_end..].iter().position(|b| !is_blank(b)).map_or(bytes.len(), |offset| name_end + offset);
+    let brace = bytes[name_end..]
+        .iter()
+        .position(|b| !is_blank(b))
+        .map_or(bytes.len(), |offset| name_end + offset);
 
     // `name {…}` is a metric with labels; `name {{…}}` is a metric without labels, followed by a
     // histogram.

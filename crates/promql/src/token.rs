@@ -130,9 +130,16 @@ pub(crate) fn lookup_promql_keyword(word: &str) -> Option<Kind> {
 
 /// Returns the token kind of `word` if it is a function of duration expressions, ignoring case.
 pub(crate) fn lookup_duration_function(word: &str) -> Option<Kind> {
-    let words =
-        [("step", Word::Step), ("range", Word::Range), ("max_of", Word::MaxOf), ("min_of", Word::MinOf)];
-    words.iter().find(|(name, _)| name.eq_ignore_ascii_case(word)).map(|(_, kind)| Kind::Word(*kind))
+    let words = [
+        ("step", Word::Step),
+        ("range", Word::Range),
+        ("max_of", Word::MaxOf),
+        ("min_of", Word::MinOf),
+    ];
+    words
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(word))
+        .map(|(_, kind)| Kind::Word(*kind))
 }
 
 impl Kind {
@@ -143,7 +150,11 @@ impl Kind {
             Self::Operator(op) => matches!(op, BinaryOp::And | BinaryOp::Or | BinaryOp::Unless),
             Self::Keyword(keyword) => !matches!(
                 keyword,
-                Keyword::Bool | Keyword::GroupLeft | Keyword::GroupRight | Keyword::Ignoring | Keyword::On
+                Keyword::Bool
+                    | Keyword::GroupLeft
+                    | Keyword::GroupRight
+                    | Keyword::Ignoring
+                    | Keyword::On
             ),
             _ => false,
         }
@@ -155,7 +166,10 @@ impl Kind {
         match self {
             Self::Identifier | Self::MetricIdentifier | Self::Aggregator(_) | Self::Word(_) => true,
             Self::Operator(op) => {
-                matches!(op, BinaryOp::And | BinaryOp::Or | BinaryOp::Unless | BinaryOp::Atan2)
+                matches!(
+                    op,
+                    BinaryOp::And | BinaryOp::Or | BinaryOp::Unless | BinaryOp::Atan2
+                )
             }
             Self::Keyword(keyword) => keyword != Keyword::Without,
             _ => false,
@@ -186,7 +200,9 @@ impl Token {
             Kind::Number => format!("number {}", quote_first_ten_chars(text)),
             Kind::Duration => format!("duration {}", quote_first_ten_chars(text)),
             Kind::String => format!("string {}", quote_first_ten_chars(text)),
-            Kind::Operator(_) | Kind::At | Kind::EqualRegex | Kind::NotRegex => format!("<op:{text}>"),
+            Kind::Operator(_) | Kind::At | Kind::EqualRegex | Kind::NotRegex => {
+                format!("<op:{text}>")
+            }
             Kind::Aggregator(_) => format!("<aggr:{text}>"),
             Kind::Keyword(_) => format!("<{text}>"),
             _ => quote_first_ten_chars(text),
@@ -199,6 +215,9 @@ fn quote_first_ten_chars(text: &str) -> String {
     if text.len() <= 10 {
         return quote_go_string(text);
     }
-    let cut = text.char_indices().nth(10).map_or(text.len(), |(offset, _)| offset);
+    let cut = text
+        .char_indices()
+        .nth(10)
+        .map_or(text.len(), |(offset, _)| offset);
     format!("{}...", quote_go_string(&text[..cut]))
 }

@@ -1,5 +1,6 @@
-//! Parses every query and series of Prometheus's own test scripts, which are not part of the repository: the
-//! environment variable `ISOBAR_PROMQLTEST_DIR` names their directory. Without it the test is skipped.
+//! Parses every query and series of Prometheus's own test scripts, which are not part of the
+//! repository: the environment variable `ISOBAR_PROMQLTEST_DIR` names their directory. Without it
+//! the test is skipped.
 //!
 //! The crate `tests` evaluates the scripts; this test only parses them.
 
@@ -100,7 +101,9 @@ fn every_upstream_promql_test_script_parses() {
                 series += 1;
                 let failed = match parse_start_timestamps(line, &options) {
                     Some(parsed) => parsed.err(),
-                    None => parse_series_description(line, &options).err().map(|e| e.to_string()),
+                    None => parse_series_description(line, &options)
+                        .err()
+                        .map(|e| e.to_string()),
                 };
                 failures.extend(failed.map(|error| format!("{}: {line}: {error}", location())));
             }
@@ -108,7 +111,10 @@ fn every_upstream_promql_test_script_parses() {
     }
 
     println!("{queries} queries and {series} series");
-    assert!(queries > 2000 && series > 500, "only {queries} queries and {series} series were found");
+    assert!(
+        queries > 2000 && series > 500,
+        "only {queries} queries and {series} series were found"
+    );
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert!(parse_metric("up", &ParseOptions::default()).is_ok());
 }

@@ -1,8 +1,8 @@
 //! Evaluates a batch of expressions, such as the rules of a group, at one timestamp with a single
 //! admission and one snapshot per shard.
 //!
-//! The overhead of a query (confirming each shard's leader, a thread, an entry among the active queries) is paid once per
-//! batch.
+//! The overhead of a query (confirming each shard's leader, a thread, an entry among the active
+//! queries) is paid once per batch.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +54,12 @@ impl Frontend {
             {
                 Ok(Some(results)) => return results,
                 Ok(None) => {}
-                Err(error) => return texts.iter().map(|_| (Err(error.clone()), Duration::ZERO)).collect(),
+                Err(error) => {
+                    return texts
+                        .iter()
+                        .map(|_| (Err(error.clone()), Duration::ZERO))
+                        .collect();
+                }
             }
         }
 
@@ -83,7 +88,11 @@ impl Frontend {
 
             let reader = self.shard_reader();
             let (shards_by_expr, cache): (Vec<(Vec<ShardId>, bool)>, _) = {
-                let EvalContext { lookback_ms, subquery_step_ms, .. } = context;
+                let EvalContext {
+                    lookback_ms,
+                    subquery_step_ms,
+                    ..
+                } = context;
                 let scopes_of_expr = |expr| {
                     candidates::selector_matchers_and_time_ranges(
                         expr,
@@ -93,30 +102,46 @@ impl Frontend {
                         subquery_step_ms,
                     )
                 };
-                let scopes_by_expr: Vec<Vec<SelectorScope<'_>>> =
-                    exprs.iter().map(|expr| expr.as_ref().map(scopes_of_expr).unwrap_or_default()).collect();
+                let scopes_by_expr: Vec<Vec<SelectorScope<'_>>> = exprs
+                    .iter()
+                    .map(|expr| expr.as_ref().map(scopes_of_expr).unwrap_or_default())
+                    .collect();
                 let find_shards = |scopes: &Vec<SelectorScope<'_>>| {
-                    let shards = candidates::candidate_shards_for_selectors(reader, &call.tenant, scopes);
+                    let shards =
+                        candidates::candidate_shards_for_selectors(reader, &call.tenant, scopes);
                     let overlapping = shards.len() > 1
-                        && reader.series_may_span_shards(candidates::time_range_covering_selectors(scopes));
+                        && reader.series_may_span_shards(
+                            candidates::time_range_covering_selectors(scopes),
+                        );
                     (shards, overlapping)
                 };
                 (
                     scopes_by_expr.iter().map(find_shards).collect(),
-                    Arc::new(SelectCache::for_repeated_selectors(scopes_by_expr.iter().flatten())),
+                    Arc::new(SelectCache::for_repeated_selectors(
+                        scopes_by_expr.iter().flatten(),
+                    )),
                 )
             };
 
-            let mut all_shards: Vec<ShardId> =
-                shards_by_expr.iter().flat_map(|(shards, _)| shards).copied().collect();
+            let mut all_shards: Vec<ShardId> = shards_by_expr
+                .iter()
+                .flat_map(|(shards, _)| shards)
+                .copied()
+                .collect();
             all_shards.sort_unstable();
             all_shards.dedup();
             if !are_all_shards_local(&reader.group_shards_by_node(&all_shards)) {
                 return Ok(None);
             }
 
-            exprs.iter().flatten().for_each(|expr| self.record_metrics_read_by_expr(&call.tenant, expr));
-            let permit = self.evaluation_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
+            exprs
+                .iter()
+                .flatten()
+                .for_each(|expr| self.record_metrics_read_by_expr(&call.tenant, expr));
+            let permit = self
+                .evaluation_permit_pool()
+                .acquire_permit(&call.tenant, call.deadline)
+                .await?;
             inner.metrics.queue.observe(permit.wait_time.as_secs_f64());
             let snapshots = snapshot::take_all_shard_read_snapshots_with_retries(
                 reader,
@@ -128,18 +153,32 @@ impl Frontend {
             .await?;
 
             let source = |(shards, overlapping): (Vec<ShardId>, bool)| {
-                let snapshot_of =
-                    |shard| all_shards.binary_search(&shard).ok().map(|index| Arc::clone(&snapshots[index]));
+                let snapshot_of = |shard| {
+                    all_shards
+                        .binary_search(&shard)
+                        .ok()
+                        .map(|index| Arc::clone(&snapshots[index]))
+                };
                 let sources: Vec<Arc<dyn SeriesSource>> =
                     shards.into_iter().filter_map(snapshot_of).collect();
-                CachingSource { source: ShardUnion::new(sources, overlapping), cache: Arc::clone(&cache) }
+                CachingSource {
+                    source: ShardUnion::new(sources, overlapping),
+                    cache: Arc::clone(&cache),
+                }
             };
-            let sources: Vec<CachingSource<ShardUnion>> = shards_by_expr.into_iter().map(source).collect();
+            let sources: Vec<CachingSource<ShardUnion>> =
+                shards_by_expr.into_iter().map(source).collect();
 
-            let budgets: Vec<_> =
-                texts.iter().map(|_| self.new_query_budget(&call.tenant, call.limits.query)).collect();
-            let _cancel_on_drop =
-                CancelOnDrop(budgets.iter().map(|(budget, _)| Arc::clone(budget)).collect());
+            let budgets: Vec<_> = texts
+                .iter()
+                .map(|_| self.new_query_budget(&call.tenant, call.limits.query))
+                .collect();
+            let _cancel_on_drop = CancelOnDrop(
+                budgets
+                    .iter()
+                    .map(|(budget, _)| Arc::clone(budget))
+                    .collect(),
+            );
 
             let metrics = inner.metrics.clone();
             let work = move || {
@@ -148,7 +187,10 @@ impl Frontend {
                                     budget: Arc<QueryBudget>,
                                     account: Arc<Account>| {
                     let started = Instant::now();
-                    let context = EvalContext { budget: Arc::clone(&budget), ..context.clone() };
+                    let context = EvalContext {
+                        budget: Arc::clone(&budget),
+                        ..context.clone()
+                    };
                     let value = expr.and_then(|expr| {
                         let result = engine::evaluate_promql_query(&expr, grid, &source, &context)
                             .map_err(model::Failure::from)?;
@@ -162,7 +204,9 @@ impl Frontend {
 
                 let inputs = exprs.into_iter().zip(sources).zip(budgets);
                 Ok(inputs
-                    .map(|((expr, source), (budget, account))| evaluate_one(expr, source, budget, account))
+                    .map(|((expr, source), (budget, account))| {
+                        evaluate_one(expr, source, budget, account)
+                    })
                     .collect())
             };
             self.evaluation_permit_pool()

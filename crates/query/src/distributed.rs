@@ -1,4 +1,5 @@
-//! Queries over several shards and nodes: shard selection, snapshots, fan-out, and the execution of fragments for other nodes.
+//! Queries over several shards and nodes: shard selection, snapshots, fan-out, and the execution of
+//! fragments for other nodes.
 
 pub(crate) mod candidates;
 pub(crate) mod explain;

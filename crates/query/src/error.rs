@@ -53,7 +53,12 @@ impl QueryError {
 
 impl From<Failure> for QueryError {
     fn from(failure: Failure) -> Self {
-        let Failure { code, message, retry_after, .. } = failure;
+        let Failure {
+            code,
+            message,
+            retry_after,
+            ..
+        } = failure;
         match code {
             Code::Invalid => Self::Parse(message),
             Code::Execution | Code::TooMany | Code::Unimplemented | Code::NotFound => {
@@ -61,9 +66,10 @@ impl From<Failure> for QueryError {
             }
             Code::Timeout => Self::Timeout(message),
             Code::Cancelled => Self::Cancelled(message),
-            Code::Unavailable | Code::WrongOwner => {
-                Self::Unavailable { message, retry_after: retry_after.unwrap_or(Duration::from_secs(1)) }
-            }
+            Code::Unavailable | Code::WrongOwner => Self::Unavailable {
+                message,
+                retry_after: retry_after.unwrap_or(Duration::from_secs(1)),
+            },
             Code::Corrupt | Code::Internal => Self::Internal(message),
         }
     }
@@ -72,11 +78,16 @@ impl From<Failure> for QueryError {
 impl From<QueryError> for Failure {
     fn from(error: QueryError) -> Self {
         match error {
-            QueryError::Parse(message) | QueryError::Invalid(message) => Self::new(Code::Invalid, message),
+            QueryError::Parse(message) | QueryError::Invalid(message) => {
+                Self::new(Code::Invalid, message)
+            }
             QueryError::Execution(message) => Self::new(Code::Execution, message),
             QueryError::Timeout(message) => Self::new(Code::Timeout, message),
             QueryError::Cancelled(message) => Self::new(Code::Cancelled, message),
-            QueryError::Unavailable { message, retry_after } => Self::unavailable(message, retry_after),
+            QueryError::Unavailable {
+                message,
+                retry_after,
+            } => Self::unavailable(message, retry_after),
             QueryError::Internal(message) => Self::new(Code::Internal, message),
         }
     }

@@ -1,8 +1,9 @@
 //! Queries over several regions: each region is treated like a node with one shard.
 //!
-//! Series of different regions differ in the label [`REGION_LABEL`], which is added on read. Pushdown by the table of
-//! `engine::distribute` is therefore as exact over regions as over nodes. Regions that give their series the same label, or
-//! none, are replicas of each other: their series are transferred raw and merged ([`replicas`]).
+//! Series of different regions differ in the label [`REGION_LABEL`], which is added on read.
+//! Pushdown by the table of `engine::distribute` is therefore as exact over regions as over nodes.
+//! Regions that give their series the same label, or none, are replicas of each other: their series
+//! are transferred raw and merged ([`replicas`]).
 
 pub(crate) mod config;
 pub(crate) mod digests;
@@ -33,7 +34,9 @@ use engine::distribute::Fragment;
 use model::seam::{
     BoxFuture, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardReader,
 };
-use model::{Code, Epoch, Failure, Labels, Matcher, MetricMetadata, NodeId, ShardId, TenantId, TimeRange};
+use model::{
+    Code, Epoch, Failure, Labels, Matcher, MetricMetadata, NodeId, ShardId, TenantId, TimeRange,
+};
 
 use crate::distributed::lookup::{LOOKUP_TAG, Lookup};
 use digests::Digests;
@@ -102,8 +105,15 @@ impl Region {
 
     /// Whether the region may have series that match `matchers` in `range`. Returns `false` only if
     /// it certainly has none.
-    fn may_have_matching_series(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> bool {
-        let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
+    fn may_have_matching_series(
+        &self,
+        tenant: &TenantId,
+        matchers: &[Matcher],
+        range: TimeRange,
+    ) -> bool {
+        let mut region_matchers = matchers
+            .iter()
+            .filter(|matcher| matcher.name() == REGION_LABEL);
         self.label.as_ref().is_none_or(|label| {
             region_matchers.all(|matcher| matcher.matches(label))
                 || global_series::selects_only_global_rule_series(matchers)
@@ -135,12 +145,22 @@ pub struct Federation {
 impl Federation {
     /// Creates a federation without regions, which reads the local cluster through `local_reader`.
     pub fn new(local_reader: Arc<dyn ShardReader>) -> Self {
-        Self::with_local_cluster(local_reader, LocalCluster { name: None, id: Arc::new(|| None) })
+        Self::with_local_cluster(
+            local_reader,
+            LocalCluster {
+                name: None,
+                id: Arc::new(|| None),
+            },
+        )
     }
 
     /// Creates a federation without regions for a cluster that may itself be listed as a region.
     pub fn with_local_cluster(local_reader: Arc<dyn ShardReader>, local: LocalCluster) -> Self {
-        Self { local_reader, local, regions: ArcSwap::default() }
+        Self {
+            local_reader,
+            local,
+            regions: ArcSwap::default(),
+        }
     }
 
     /// Returns the ID of the local cluster, or `None` until one is assigned.
@@ -161,7 +181,13 @@ impl Federation {
     /// Returns the region label that query results show on the series of this cluster.
     pub fn local_region(&self) -> LocalRegion {
         match (&self.find_local_region(), &self.local.name) {
-            (Some(Region { label: Some(name), .. }), _) | (_, Some(name)) => LocalRegion::Named(name.clone()),
+            (
+                Some(Region {
+                    label: Some(name), ..
+                }),
+                _,
+            )
+            | (_, Some(name)) => LocalRegion::Named(name.clone()),
             (None, None) if !self.regions.load().1.is_empty() => LocalRegion::Unknown,
             (_, None) => LocalRegion::Unnamed,
         }
@@ -181,7 +207,10 @@ impl Federation {
 
     fn region_names(&self, shards: &[ShardId]) -> Vec<String> {
         let regions = self.regions.load();
-        shards.iter().filter_map(|shard| Some(regions.1.get(shard.0 as usize)?.name.clone())).collect()
+        shards
+            .iter()
+            .filter_map(|shard| Some(regions.1.get(shard.0 as usize)?.name.clone()))
+            .collect()
     }
 }
 
@@ -193,12 +222,26 @@ fn add_region_label_to_request(
 ) -> Result<(TenantId, RequestClass, Vec<u8>), Failure> {
     match request.split_first() {
         Some((&LOOKUP_TAG, rest)) => {
-            let lookup = Lookup { label, ..Lookup::decode(rest)? };
-            Ok((lookup.tenant.clone(), RequestClass::Lookup, lookup.encode()?))
+            let lookup = Lookup {
+                label,
+                ..Lookup::decode(rest)?
+            };
+            Ok((
+                lookup.tenant.clone(),
+                RequestClass::Lookup,
+                lookup.encode()?,
+            ))
         }
         _ => {
-            let fragment = Fragment { extra_label: label, ..Fragment::decode(request)? };
-            let class = if fragment.is_rule { RequestClass::Rule } else { RequestClass::Query };
+            let fragment = Fragment {
+                extra_label: label,
+                ..Fragment::decode(request)?
+            };
+            let class = if fragment.is_rule {
+                RequestClass::Rule
+            } else {
+                RequestClass::Query
+            };
             Ok((fragment.tenant.clone(), class, fragment.encode()))
         }
     }
@@ -210,8 +253,15 @@ struct RawRegionSource(Region);
 impl RawRegionSource {
     fn add_region_name_to_error<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
         outcome.map_err(|failure| {
-            let verb = if failure.code == Code::Unavailable { "is not available" } else { "says" };
-            Failure { message: format!("region {} {verb}: {}", self.0.name, failure.message), ..failure }
+            let verb = if failure.code == Code::Unavailable {
+                "is not available"
+            } else {
+                "says"
+            };
+            Failure {
+                message: format!("region {} {verb}: {}", self.0.name, failure.message),
+                ..failure
+            }
         })
     }
 }
@@ -242,16 +292,27 @@ impl SeriesSource for RawRegionSource {
         self.add_region_name_to_error(self.0.raw.exemplars(request))
     }
 
-    fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
+    fn metadata(
+        &self,
+        tenant: &TenantId,
+        family: Option<&str>,
+    ) -> Result<Vec<MetricMetadata>, Failure> {
         self.add_region_name_to_error(self.0.raw.metadata(tenant, family))
     }
 }
 
 impl ShardReader for Federation {
-    fn shards_for_selector(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
+    fn shards_for_selector(
+        &self,
+        tenant: &TenantId,
+        matchers: &[Matcher],
+        range: TimeRange,
+    ) -> Vec<ShardId> {
         let regions = self.regions.load();
         if regions.1.is_empty() {
-            return self.local_reader.shards_for_selector(tenant, matchers, range);
+            return self
+                .local_reader
+                .shards_for_selector(tenant, matchers, range);
         }
         let candidates = (0..)
             .zip(&regions.1)
@@ -270,8 +331,10 @@ impl ShardReader for Federation {
         }
         let found = regions.1.get(shard.0 as usize).map(|region| {
             let label = region.region_label_pair();
-            Arc::new(RegionLabelledSource::new(Box::new(RawRegionSource(region.clone())), label))
-                as Arc<dyn SeriesSource>
+            Arc::new(RegionLabelledSource::new(
+                Box::new(RawRegionSource(region.clone())),
+                label,
+            )) as Arc<dyn SeriesSource>
         });
         let regions_changed = || Failure::new(Code::WrongOwner, "the regions have changed");
         Box::pin(std::future::ready(found.ok_or_else(regions_changed)))
@@ -286,14 +349,21 @@ impl ShardReader for Federation {
         // With federation, the number of changes to the configured regions serves as the shard
         // map's epoch. A running query then notices a change and selects its regions again, as it
         // does for shards.
-        if regions.1.is_empty() { self.local_reader.shard_map_epoch() } else { Epoch(regions.0) }
+        if regions.1.is_empty() {
+            self.local_reader.shard_map_epoch()
+        } else {
+            Epoch(regions.0)
+        }
     }
 
     fn group_shards_by_node(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
         if self.regions.load().1.is_empty() {
             return self.local_reader.group_shards_by_node(shards);
         }
-        shards.iter().map(|shard| (Some(NodeId(shard.0.into())), vec![*shard])).collect()
+        shards
+            .iter()
+            .map(|shard| (Some(NodeId(shard.0.into())), vec![*shard]))
+            .collect()
     }
 
     fn format_unavailable_shards(&self, shards: &[ShardId]) -> String {
@@ -309,19 +379,30 @@ impl ShardReader for Federation {
     }
 
     fn may_share_series_with_other_shards(&self, shard: ShardId) -> bool {
-        self.regions.load().1.get(shard.0 as usize).is_some_and(|region| region.has_replicas)
+        self.regions
+            .load()
+            .1
+            .get(shard.0 as usize)
+            .is_some_and(|region| region.has_replicas)
     }
 
     fn retry_timeout(&self) -> Duration {
         // Requests to regions are not retried: a region retries its own shards, and an unreachable
         // region is detected immediately.
-        if self.regions.load().1.is_empty() { self.local_reader.retry_timeout() } else { Duration::ZERO }
+        if self.regions.load().1.is_empty() {
+            self.local_reader.retry_timeout()
+        } else {
+            Duration::ZERO
+        }
     }
 
     fn may_omit_shards(&self, shards: &[ShardId], is_partial_requested: bool) -> bool {
         let regions = self.regions.load();
         let is_optional = |shard: &ShardId| {
-            regions.1.get(shard.0 as usize).is_some_and(|r| is_partial_requested || !r.required)
+            regions
+                .1
+                .get(shard.0 as usize)
+                .is_some_and(|r| is_partial_requested || !r.required)
         };
         !regions.1.is_empty() && shards.iter().all(is_optional)
     }
@@ -343,7 +424,10 @@ impl ShardReader for Federation {
             let (tenant, class, request) =
                 add_region_label_to_request(&fragment, region.region_label_pair())?;
             let warnings = Warnings::default();
-            let mut response = region.gate.send_request(tenant, class, request, warnings.clone()).await?;
+            let mut response = region
+                .gate
+                .send_request(tenant, class, request, warnings.clone())
+                .await?;
             warnings.append_warnings_trailer(&mut response);
             response.extend_from_slice(&region.gate.timeout().as_secs_f64().to_le_bytes());
             Ok(response)

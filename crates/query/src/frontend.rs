@@ -142,16 +142,27 @@ pub(crate) struct Inner {
     region_reads: RegionReadPools,
     pub(crate) active_queries: Arc<ActiveQueryTable>,
     pub(crate) query_log: QueryLog,
-    pub(crate) metric_reads: parking_lot::Mutex<std::collections::BTreeMap<TenantId, crate::MetricReads>>,
+    pub(crate) metric_reads:
+        parking_lot::Mutex<std::collections::BTreeMap<TenantId, crate::MetricReads>>,
     pub(crate) metrics: Metrics,
 }
 
 /// Returns the sample counts of each evaluation step, or an empty list if they were not collected.
 fn sample_counts_per_query_step(counts: Option<&StepCounts>) -> Vec<StepSamples> {
-    let Some(counts) = counts else { return Vec::new() };
-    let to_step_samples =
-        |(step, (all, new))| StepSamples { time: counts.step_grid().time_at_step(step), total: all, new };
-    counts.sample_counts_by_step().into_iter().enumerate().map(to_step_samples).collect()
+    let Some(counts) = counts else {
+        return Vec::new();
+    };
+    let to_step_samples = |(step, (all, new))| StepSamples {
+        time: counts.step_grid().time_at_step(step),
+        total: all,
+        new,
+    };
+    counts
+        .sample_counts_by_step()
+        .into_iter()
+        .enumerate()
+        .map(to_step_samples)
+        .collect()
 }
 
 impl Frontend {
@@ -165,8 +176,14 @@ impl Frontend {
         let metrics = Metrics::register(registry, config.max_concurrency);
         config.memory.register_metrics(registry);
 
-        let pool =
-            |priority| PermitPool::new(config.max_concurrency, config.max_queued, priority, metrics.clone());
+        let pool = |priority| {
+            PermitPool::new(
+                config.max_concurrency,
+                config.max_queued,
+                priority,
+                metrics.clone(),
+            )
+        };
         let inner = Inner {
             subquery_step_ms: AtomicI64::new(config.subquery_step_ms),
             limits: ArcSwap::default(),
@@ -199,14 +216,20 @@ impl Frontend {
     /// Returns a query frontend that reads shards through `reader`, and shares its limits, permits
     /// and other state with this one.
     pub fn with_shard_reader(&self, reader: Arc<dyn ShardReader>) -> Self {
-        Self { shard_reader: reader, local_federation: None, ..self.clone() }
+        Self {
+            shard_reader: reader,
+            local_federation: None,
+            ..self.clone()
+        }
     }
 
     /// Returns a frontend over all regions that uses the permits of global rules.
     pub fn frontend_for_global_rules(&self, federation: Arc<Federation>) -> Self {
         Self {
             is_for_global_rules: true,
-            ..self.with_shard_reader(federation).with_high_priority_for_rule_queries()
+            ..self
+                .with_shard_reader(federation)
+                .with_high_priority_for_rule_queries()
         }
     }
 
@@ -214,7 +237,10 @@ impl Frontend {
     /// region of `federation` by the region label, and fails if it selects only other regions.
     /// Results omit the region label, since they may be stored.
     pub fn frontend_for_local_rules(&self, federation: Arc<Federation>) -> Self {
-        Self { local_federation: Some(federation), ..self.clone() }
+        Self {
+            local_federation: Some(federation),
+            ..self.clone()
+        }
     }
 
     /// Returns a query frontend for rule queries: it uses the concurrency permits reserved for
@@ -222,7 +248,10 @@ impl Frontend {
     /// applies to the query fragments that it sends to other nodes.
     #[must_use]
     pub fn with_high_priority_for_rule_queries(self) -> Self {
-        Self { priority: Priority::Normal, ..self }
+        Self {
+            priority: Priority::Normal,
+            ..self
+        }
     }
 
     pub(crate) fn shard_reader(&self) -> &dyn ShardReader {
@@ -270,9 +299,20 @@ impl Frontend {
         tenant: &TenantId,
         scopes: &[SelectorScope<'_>],
     ) -> Option<Arc<PermitPool>> {
-        let Inner { config, metrics, region_reads, .. } = &*self.inner;
-        let create =
-            || PermitPool::new(config.max_concurrency, config.max_queued, self.priority, metrics.clone());
+        let Inner {
+            config,
+            metrics,
+            region_reads,
+            ..
+        } = &*self.inner;
+        let create = || {
+            PermitPool::new(
+                config.max_concurrency,
+                config.max_queued,
+                self.priority,
+                metrics.clone(),
+            )
+        };
         is_cross_region_reader(self.shard_reader()).then(|| {
             region_reads.get_or_create_permit_pool(
                 (
@@ -287,13 +327,19 @@ impl Frontend {
     /// Returns the query frontend that evaluates subexpressions of another node's query, with rule
     /// priority if `is_rule`.
     pub(crate) fn frontend_for_peer_query(&self, is_rule: bool) -> Self {
-        if is_rule { self.clone().with_high_priority_for_rule_queries() } else { self.clone() }
+        if is_rule {
+            self.clone().with_high_priority_for_rule_queries()
+        } else {
+            self.clone()
+        }
     }
 
     /// Sets the default step of subqueries in ms (at least 1), which follows
     /// `global.evaluation_interval` on reload.
     pub fn set_subquery_step(&self, step_ms: i64) {
-        self.inner.subquery_step_ms.store(step_ms.max(1), Ordering::Relaxed);
+        self.inner
+            .subquery_step_ms
+            .store(step_ms.max(1), Ordering::Relaxed);
     }
 
     /// Evaluates the query `text` at `time_ms`.
@@ -303,8 +349,14 @@ impl Frontend {
         time_ms: i64,
         options: &Options,
     ) -> Result<QueryOutcome, QueryError> {
-        let run =
-            self.execute_query("instant", text, StepGrid::for_instant_query(time_ms), time_ms, true, options);
+        let run = self.execute_query(
+            "instant",
+            text,
+            StepGrid::for_instant_query(time_ms),
+            time_ms,
+            true,
+            options,
+        );
         self.run_query_recording_metrics("instant", run).await
     }
 
@@ -363,7 +415,14 @@ impl Frontend {
             QueryBudget::new(self.inner.config.max_memory_bytes),
         );
         let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
-        explain::explain_query_plan_as_json(self.shard_reader(), &expr, grid, &context, &groups, overlapping)
+        explain::explain_query_plan_as_json(
+            self.shard_reader(),
+            &expr,
+            grid,
+            &context,
+            &groups,
+            overlapping,
+        )
     }
 
     /// Returns the running queries, oldest first.
@@ -378,24 +437,32 @@ impl Frontend {
 
     /// Parses the expression `text` under the parser's limits.
     pub(crate) fn parse_expr(&self, text: &str) -> Result<Expr, QueryError> {
-        let mut expr =
-            promql::parse(text, &self.inner.config.parser).map_err(|e| QueryError::Parse(e.to_string()))?;
+        let mut expr = promql::parse(text, &self.inner.config.parser)
+            .map_err(|e| QueryError::Parse(e.to_string()))?;
         if let Some(federation) = &self.local_federation {
-            federation.local_region().strip_region_matchers_in_expr(&mut expr)?;
+            federation
+                .local_region()
+                .strip_region_matchers_in_expr(&mut expr)?;
         }
         Ok(expr)
     }
 
     /// Parses a selector such as `up{job="a"}` into matchers.
     pub fn parse_selector(&self, text: &str) -> Result<Vec<Matcher>, QueryError> {
-        promql::parse_selector(text, &self.inner.config.parser).map_err(|e| QueryError::Parse(e.to_string()))
+        promql::parse_selector(text, &self.inner.config.parser)
+            .map_err(|e| QueryError::Parse(e.to_string()))
     }
 
     /// Returns the matchers of each selector of the expression `text`, in order.
     pub fn extract_selectors(&self, text: &str) -> Result<Vec<Vec<Matcher>>, QueryError> {
         let expr = self.parse_expr(text)?;
-        let scopes =
-            candidates::selector_matchers_and_time_ranges(&expr, StepGrid::for_instant_query(0), 0, 0, 1);
+        let scopes = candidates::selector_matchers_and_time_ranges(
+            &expr,
+            StepGrid::for_instant_query(0),
+            0,
+            0,
+            1,
+        );
         Ok(scopes
             .iter()
             .map(|scope| scope.matchers.to_vec())
@@ -455,13 +522,16 @@ impl Frontend {
 
     /// Appends the limit and the setting that imposed it to a timeout error.
     fn add_timeout_details(error: QueryError, call: &CallContext, options: &Options) -> QueryError {
-        let QueryError::Timeout(message) = error else { return error };
+        let QueryError::Timeout(message) = error else {
+            return error;
+        };
         let limit = call.limits.timeout;
         let (effective, setting) = match options.timeout {
             Some(requested) if requested < limit => (requested, "the request's timeout"),
             _ => (limit, call.limits.timeout_setting),
         };
-        let effective = time::format_duration(i64::try_from(effective.as_millis()).unwrap_or(i64::MAX));
+        let effective =
+            time::format_duration(i64::try_from(effective.as_millis()).unwrap_or(i64::MAX));
         QueryError::Timeout(format!("{message}: limit {effective} ({setting})"))
     }
 
@@ -477,7 +547,10 @@ impl Frontend {
         let stats = match result {
             Ok(outcome) => outcome.stats.clone(),
             Err(_) => QueryStats {
-                timings: Timings { exec_total: call.started.elapsed().as_secs_f64(), ..Timings::default() },
+                timings: Timings {
+                    exec_total: call.started.elapsed().as_secs_f64(),
+                    ..Timings::default()
+                },
                 samples: call.budget.samples_read(),
                 peak_bytes: call.budget.peak_bytes(),
                 ..QueryStats::default()
@@ -495,7 +568,9 @@ impl Frontend {
             error: result.as_ref().err(),
             stats: &stats,
         };
-        self.inner.query_log.enqueue_query_log_line(&logged, &self.inner.metrics);
+        self.inner
+            .query_log
+            .enqueue_query_log_line(&logged, &self.inner.metrics);
     }
 
     async fn run_query_attempt(
@@ -510,7 +585,10 @@ impl Frontend {
         let inner = &self.inner;
         let parse_time = call.started.elapsed();
 
-        let permit = self.evaluation_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
+        let permit = self
+            .evaluation_permit_pool()
+            .acquire_permit(&call.tenant, call.deadline)
+            .await?;
         let queue_time = permit.wait_time;
         inner.metrics.queue.observe(queue_time.as_secs_f64());
 
@@ -518,24 +596,41 @@ impl Frontend {
         let context = self.new_eval_context(options, end_ms, is_instant, Arc::clone(&call.budget));
         let mut permit = Some(permit);
         let steps = call.per_step_stats.then(|| Arc::new(StepCounts::new(grid)));
-        let context = EvalContext { step_counts: steps.clone(), ..context };
+        let context = EvalContext {
+            step_counts: steps.clone(),
+            ..context
+        };
 
         let (result, network, shards, preparation_time, evaluation_time) = loop {
             let permit = match permit.take() {
                 Some(permit) => permit,
-                None => self.evaluation_permit_pool().acquire_permit(&call.tenant, call.deadline).await?,
+                None => {
+                    self.evaluation_permit_pool()
+                        .acquire_permit(&call.tenant, call.deadline)
+                        .await?
+                }
             };
             let epoch = self.shard_reader.shard_map_epoch();
             let (groups, overlapping) = self.locate_query_shards(&expr, grid, &context);
             let shards: u64 = groups.iter().map(|(_, shards)| shards.len() as u64).sum();
 
             if are_all_shards_local(&groups) {
-                let local_shards: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
-                let source = self.take_shard_snapshots(&local_shards, overlapping, call).await?;
+                let local_shards: Vec<ShardId> =
+                    groups.into_iter().flat_map(|(_, shards)| shards).collect();
+                let source = self
+                    .take_shard_snapshots(&local_shards, overlapping, call)
+                    .await?;
                 let preparation_time = preparation_start.elapsed();
                 let evaluation_start = Instant::now();
                 let result = self
-                    .evaluate_locally(permit, Arc::clone(&expr), grid, source, context.clone(), call)
+                    .evaluate_locally(
+                        permit,
+                        Arc::clone(&expr),
+                        grid,
+                        source,
+                        context.clone(),
+                        call,
+                    )
                     .await;
                 if failed_due_to_shard_move(self.shard_reader(), &local_shards, &result) {
                     continue;
@@ -553,8 +648,9 @@ impl Frontend {
             let evaluation_start = Instant::now();
             call.active.record_in_active_query_file();
             let fan_out = self.new_query_fan_out(call, epoch);
-            let distributed =
-                fan_out.evaluate_query(&expr, grid, &context, groups, overlapping, permit).await?;
+            let distributed = fan_out
+                .evaluate_query(&expr, grid, &context, groups, overlapping, permit)
+                .await?;
             // The distributed evaluation returns `None` if the shard map changed meanwhile. The
             // next iteration then looks up the nodes of the shards again.
             if let Some(distributed) = distributed {
@@ -585,7 +681,11 @@ impl Frontend {
             steps: sample_counts_per_query_step(steps.as_deref()),
         };
         let annotations = result.annotations.iter().cloned().collect();
-        Ok(QueryOutcome { value: result.value, annotations, stats })
+        Ok(QueryOutcome {
+            value: result.value,
+            annotations,
+            stats,
+        })
     }
 
     /// Evaluates `expr` over `source`, the union of the local shards, without involving other
@@ -607,12 +707,16 @@ impl Frontend {
         };
 
         if may_be_small
-            && let Some(result) = self.evaluation_permit_pool().try_run_inline(&call.budget, &work)
+            && let Some(result) = self
+                .evaluation_permit_pool()
+                .try_run_inline(&call.budget, &work)
         {
             return result;
         }
         call.active.record_in_active_query_file();
-        self.evaluation_permit_pool().run_on_compute_thread(permit, call.deadline, &call.budget, work).await
+        self.evaluation_permit_pool()
+            .run_on_compute_thread(permit, call.deadline, &call.budget, work)
+            .await
     }
 
     pub(crate) fn new_eval_context(
@@ -630,7 +734,10 @@ impl Frontend {
 
         EvalContext {
             tenant: options.tenant.clone(),
-            lookback_ms: options.lookback_ms.filter(|ms| *ms > 0).unwrap_or(inner.config.lookback_ms),
+            lookback_ms: options
+                .lookback_ms
+                .filter(|ms| *ms > 0)
+                .unwrap_or(inner.config.lookback_ms),
             subquery_step_ms: inner.subquery_step_ms.load(Ordering::Relaxed),
             end_ms,
             is_instant,
@@ -649,9 +756,19 @@ impl Frontend {
         context: &EvalContext,
     ) -> (Vec<NodeShards>, bool) {
         let reader = self.shard_reader();
-        let EvalContext { lookback_ms, subquery_step_ms, end_ms, .. } = *context;
-        let scopes =
-            candidates::selector_matchers_and_time_ranges(expr, grid, end_ms, lookback_ms, subquery_step_ms);
+        let EvalContext {
+            lookback_ms,
+            subquery_step_ms,
+            end_ms,
+            ..
+        } = *context;
+        let scopes = candidates::selector_matchers_and_time_ranges(
+            expr,
+            grid,
+            end_ms,
+            lookback_ms,
+            subquery_step_ms,
+        );
         self.locate_shards(reader, &context.tenant, &scopes)
     }
 
@@ -668,7 +785,11 @@ impl Frontend {
         (reader.group_shards_by_node(&shards), overlapping)
     }
 
-    pub(crate) fn new_query_fan_out<'f>(&'f self, call: &'f CallContext, epoch: Epoch) -> FanOut<'f> {
+    pub(crate) fn new_query_fan_out<'f>(
+        &'f self,
+        call: &'f CallContext,
+        epoch: Epoch,
+    ) -> FanOut<'f> {
         let inner = &self.inner;
         FanOut {
             reader: self.shard_reader(),
@@ -685,7 +806,10 @@ impl Frontend {
             store: self.store.as_ref(),
             time_left: Default::default(),
             missing_regions: call.missing_regions.as_ref(),
-            warnings: call.missing_regions.as_ref().map(|missing_regions| &missing_regions.warnings),
+            warnings: call
+                .missing_regions
+                .as_ref()
+                .map(|missing_regions| &missing_regions.warnings),
         }
     }
 
@@ -700,9 +824,15 @@ impl Frontend {
         let shards = candidates::candidate_shards_for_selectors(reader, &call.tenant, scopes);
         let overlapping = shards.len() > 1
             && reader.series_may_span_shards(candidates::time_range_covering_selectors(scopes));
-        let has_replicas = shards.iter().any(|shard| reader.may_share_series_with_other_shards(*shard));
-        let mut union = self.take_shard_snapshots(&shards, overlapping || has_replicas, call).await?;
-        union.spans_regions = shards.iter().any(|shard| reader.region_of_shard(*shard).is_some());
+        let has_replicas = shards
+            .iter()
+            .any(|shard| reader.may_share_series_with_other_shards(*shard));
+        let mut union = self
+            .take_shard_snapshots(&shards, overlapping || has_replicas, call)
+            .await?;
+        union.spans_regions = shards
+            .iter()
+            .any(|shard| reader.region_of_shard(*shard).is_some());
         Ok(union)
     }
 
@@ -742,9 +872,17 @@ impl Frontend {
         let _running = Running(metrics);
 
         let result = run.await;
-        metrics.duration.get_or_create(&KindLabel { kind }).observe(started.elapsed().as_secs_f64());
+        metrics
+            .duration
+            .get_or_create(&KindLabel { kind })
+            .observe(started.elapsed().as_secs_f64());
         if let Err(error) = &result {
-            metrics.failures.get_or_create(&ErrorLabel { error: error.error_label_value() }).inc();
+            metrics
+                .failures
+                .get_or_create(&ErrorLabel {
+                    error: error.error_label_value(),
+                })
+                .inc();
         }
         result
     }
@@ -755,7 +893,11 @@ pub(crate) fn format_selectors<S: AsRef<[Matcher]>>(selectors: &[S]) -> String {
         let texts: Vec<String> = matchers.as_ref().iter().map(ToString::to_string).collect();
         format!("{{{}}}", texts.join(","))
     };
-    selectors.iter().map(format_selector).collect::<Vec<_>>().join(" ")
+    selectors
+        .iter()
+        .map(format_selector)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 #[cfg(test)]
@@ -784,7 +926,11 @@ mod tests {
 
     #[tokio::test]
     async fn rules_use_separate_permit_pool_and_normal_thread_priority() {
-        let config = Config { max_concurrency: 1, max_queued: 0, ..Config::default() };
+        let config = Config {
+            max_concurrency: 1,
+            max_queued: 0,
+            ..Config::default()
+        };
         let queries = Frontend::new(
             Arc::new(EmptyReader),
             config,
@@ -795,8 +941,11 @@ mod tests {
         let options = Options::for_tenant(TenantId::anonymous());
         let deadline = Instant::now() + Duration::from_secs(60);
 
-        let held =
-            queries.evaluation_permit_pool().acquire_permit(&TenantId::anonymous(), deadline).await.unwrap();
+        let held = queries
+            .evaluation_permit_pool()
+            .acquire_permit(&TenantId::anonymous(), deadline)
+            .await
+            .unwrap();
         assert!(matches!(
             queries.instant_query("vector(1)", 0, &options).await,
             Err(QueryError::Unavailable { .. })
@@ -812,12 +961,20 @@ mod tests {
         drop(held);
 
         let base_niceness = rustix::process::nice(0).unwrap();
-        for (frontend, expected) in [(rules, base_niceness), (queries, (base_niceness + 10).min(19))] {
+        for (frontend, expected) in [
+            (rules, base_niceness),
+            (queries, (base_niceness + 10).min(19)),
+        ] {
             let pool = frontend.evaluation_permit_pool();
             let budget = QueryBudget::unlimited();
-            let permit = pool.acquire_permit(&TenantId::anonymous(), deadline).await.unwrap();
+            let permit = pool
+                .acquire_permit(&TenantId::anonymous(), deadline)
+                .await
+                .unwrap();
             let niceness = pool
-                .run_on_compute_thread(permit, deadline, &budget, || Ok(rustix::process::nice(0).unwrap()))
+                .run_on_compute_thread(permit, deadline, &budget, || {
+                    Ok(rustix::process::nice(0).unwrap())
+                })
                 .await;
             assert_eq!(niceness.unwrap(), expected);
         }

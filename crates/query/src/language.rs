@@ -18,8 +18,15 @@ impl Frontend {
     /// is enabled.
     pub fn promql_operator_features(&self) -> Vec<(&'static str, bool)> {
         let experimental = self.config().parser.experimental_functions;
-        let operators = BinaryOp::ALL.map(BinaryOp::as_str).into_iter().chain(["=~", "!~", "@"]);
-        let aggregations = AggregateOp::ALL.map(|op| (op.as_str(), !op.is_experimental() || experimental));
-        operators.map(|name| (name, true)).chain(aggregations).collect()
+        let operators = BinaryOp::ALL
+            .map(BinaryOp::as_str)
+            .into_iter()
+            .chain(["=~", "!~", "@"]);
+        let aggregations =
+            AggregateOp::ALL.map(|op| (op.as_str(), !op.is_experimental() || experimental));
+        operators
+            .map(|name| (name, true))
+            .chain(aggregations)
+            .collect()
     }
 }

@@ -56,7 +56,9 @@ mod syntax_tree;
 pub use batch::TimedResult;
 pub use config::Config;
 pub use distributed::runner::Leaf;
-pub use engine::{Annotation, AnnotationKind, HistogramPoint, Point, Sample, SampleValue, Series, Value};
+pub use engine::{
+    Annotation, AnnotationKind, HistogramPoint, Point, Sample, SampleValue, Series, Value,
+};
 pub use error::QueryError;
 pub use federation::config::{RegionConfig, StoreKind, StorePushdown};
 pub use federation::digests::Digests;
@@ -73,5 +75,7 @@ pub use memory::{HeldResult, QueryMemory, ResultMemory};
 pub use metric_reads::{MetricReads, ReadCount, format_matcher};
 pub use raw::RawSelection;
 pub use scheduler::active_queries::ActiveQuery;
-pub use scheduler::threads::{spawn_compute_task, spawn_response_encoding_task, yield_if_time_slice_expired};
+pub use scheduler::threads::{
+    spawn_compute_task, spawn_response_encoding_task, yield_if_time_slice_expired,
+};
 pub use stats::{NetworkStats, QueryStats, RegionCost, StepSamples, Timings};

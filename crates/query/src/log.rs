@@ -1,7 +1,8 @@
-//! The query log: one JSON line per evaluated query, with upstream's fields (`promql/engine.go`, `exec`).
+//! The query log: one JSON line per evaluated query, with upstream's fields (`promql/engine.go`,
+//! `exec`).
 //!
-//! A dedicated thread writes the lines, so queries never wait for the disk. Lines that do not fit into the queue are counted
-//! and dropped.
+//! A dedicated thread writes the lines, so queries never wait for the disk. Lines that do not fit
+//! into the queue are counted and dropped.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -75,7 +76,9 @@ impl QueryLog {
     /// Queues the log line of a query for the writer thread.
     pub(crate) fn enqueue_query_log_line(&self, logged: &LoggedQuery<'_>, metrics: &Metrics) {
         let writer = self.writer.read();
-        let Some(writer) = writer.as_ref() else { return };
+        let Some(writer) = writer.as_ref() else {
+            return;
+        };
         match writer.lines.try_send(format_log_line(logged)) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
@@ -110,7 +113,10 @@ fn spawn_query_log_writer(path: &Path, metrics: &Metrics) -> io::Result<LogWrite
             }
         }
     })?;
-    Ok(LogWriter { path: path.to_owned(), lines })
+    Ok(LogWriter {
+        path: path.to_owned(),
+        lines,
+    })
 }
 
 fn append_line(mut file: &File, line: &str) -> io::Result<()> {
@@ -139,7 +145,8 @@ fn format_log_line(logged: &LoggedQuery<'_>) -> String {
     fields.insert("spanID".into(), "0".repeat(16).into());
     fields.insert("traceID".into(), "0".repeat(32).into());
     if let Some(origin) = logged.origin {
-        let request = json!({"clientIP": origin.client, "method": origin.method, "path": origin.path});
+        let request =
+            json!({"clientIP": origin.client, "method": origin.method, "path": origin.path});
         fields.insert("httpRequest".into(), request);
     }
     fields.insert("tenant".into(), logged.tenant.into());
@@ -149,7 +156,9 @@ fn format_log_line(logged: &LoggedQuery<'_>) -> String {
 /// Formats a time with exactly three fractional digits, as Prometheus writes the times of a query.
 fn format_rfc3339_millis(ms: i64) -> String {
     let text = time::format_rfc3339(ms);
-    let Some(body) = text.strip_suffix('Z') else { return text };
+    let Some(body) = text.strip_suffix('Z') else {
+        return text;
+    };
     match body.split_once('.') {
         Some((head, fraction)) => format!("{head}.{fraction:0<3}Z"),
         None => format!("{body}.000Z"),
@@ -186,8 +195,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queries.log");
         let log = QueryLog::default();
-        let origin =
-            Origin { client: "127.0.0.1".into(), method: "GET".into(), path: "/api/v1/query".into() };
+        let origin = Origin {
+            client: "127.0.0.1".into(),
+            method: "GET".into(),
+            path: "/api/v1/query".into(),
+        };
         let error = QueryError::Execution("no".into());
         let logged = LoggedQuery {
             now_ms: 1_000,
@@ -210,7 +222,10 @@ mod tests {
         // Disabling the log stops the writer once the queue is drained.
         log.set_log_file(None, &metrics).unwrap();
         let contents = std::iter::repeat_with(|| std::fs::read_to_string(&path).unwrap());
-        let text = contents.take(1_000_000).find(|text| text.lines().count() == 2).unwrap();
+        let text = contents
+            .take(1_000_000)
+            .find(|text| text.lines().count() == 2)
+            .unwrap();
 
         let first: Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
         assert_eq!(first["params"]["query"], "up == \"x\n\"");

@@ -72,8 +72,14 @@ struct State {
 /// Returns the anonymous resident memory of this process in bytes, which the kernel cannot reclaim.
 fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-    kib.trim_end_matches("kB").trim().parse::<u64>().ok().map(|kib| kib << 10)
+    let kib = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))?;
+    kib.trim_end_matches("kB")
+        .trim()
+        .parse::<u64>()
+        .ok()
+        .map(|kib| kib << 10)
 }
 
 /// The default query memory budget is unlimited.
@@ -120,20 +126,29 @@ impl QueryMemory {
     }
 
     pub(crate) fn register_metrics(&self, registry: &mut Registry) {
-        let Shared { held, capacity, preemptions: yields, .. } = &*self.0;
+        let Shared {
+            held,
+            capacity,
+            preemptions: yields,
+            ..
+        } = &*self.0;
         let help = "Memory that queries and their unsent results hold";
         registry.register("isobar_query_memory_bytes", help, held.clone());
-        let help =
-            "Memory that queries may hold now: --query.memory-budget, or less if the node is short of memory";
+        let help = "Memory that queries may hold now: --query.memory-budget, or less if the node is short of memory";
         registry.register("isobar_query_memory_budget_bytes", help, capacity.clone());
-        let help = "Evaluations that were stopped and responses that were aborted to free query memory";
+        let help =
+            "Evaluations that were stopped and responses that were aborted to free query memory";
         registry.register("isobar_query_memory_yields", help, yields.clone());
         drop(self.0.lock_and_update_memory_capacity());
     }
 
     /// Opens the memory account of a new query. Rule queries take precedence over all other
     /// queries.
-    pub(crate) fn open_query_memory_account(&self, tenant: &TenantId, is_rule: bool) -> Arc<Account> {
+    pub(crate) fn open_query_memory_account(
+        &self,
+        tenant: &TenantId,
+        is_rule: bool,
+    ) -> Arc<Account> {
         Account::new(Arc::clone(&self.0), tenant.clone(), is_rule, None)
     }
 
@@ -166,14 +181,20 @@ impl Shared {
     fn lock_and_update_memory_capacity(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let now = Instant::now();
-        if state.measured_at.is_none_or(|measured_at| now - measured_at >= MEASUREMENT_MAX_AGE) {
+        if state
+            .measured_at
+            .is_none_or(|measured_at| now - measured_at >= MEASUREMENT_MAX_AGE)
+        {
             state.measured_at = Some(now);
-            let non_query_bytes =
-                (self.resident_bytes)().unwrap_or(0).saturating_sub(state.ledger.total_query_memory_bytes());
+            let non_query_bytes = (self.resident_bytes)()
+                .unwrap_or(0)
+                .saturating_sub(state.ledger.total_query_memory_bytes());
             // However much memory the rest of the process uses, queries keep at least an eighth of
             // their budget, because they are needed to investigate a node that is short of memory.
-            state.ledger.capacity =
-                self.max_process_bytes.saturating_sub(non_query_bytes).clamp(self.budget / 8, self.budget);
+            state.ledger.capacity = self
+                .max_process_bytes
+                .saturating_sub(non_query_bytes)
+                .clamp(self.budget / 8, self.budget);
             self.capacity.set(state.ledger.capacity.cast_signed());
         }
         state
@@ -217,8 +238,14 @@ impl Shared {
     }
 
     fn preempt_query_to_free_memory(&self, state: &mut State, id: u64) {
-        let Some(holder) = state.ledger.holders.get_mut(&id) else { return };
-        let stage = if holder.is_sending_result() { "response" } else { "evaluation" };
+        let Some(holder) = state.ledger.holders.get_mut(&id) else {
+            return;
+        };
+        let stage = if holder.is_sending_result() {
+            "response"
+        } else {
+            "evaluation"
+        };
         let now = Instant::now();
         holder.phase = Phase::Preempted { since: now };
         holder.signal.signal_preemption(holder.bytes);
@@ -226,8 +253,13 @@ impl Shared {
 
         let tenant = holder.tenant.as_str();
         let bytes = holder.bytes;
-        self.preemptions.get_or_create(&[("tenant", tenant.to_owned()), ("stage", stage.to_owned())]).inc();
-        if let Some(count) = self.log.record_events_and_take_count_to_log(1, now.into_std()) {
+        self.preemptions
+            .get_or_create(&[("tenant", tenant.to_owned()), ("stage", stage.to_owned())])
+            .inc();
+        if let Some(count) = self
+            .log
+            .record_events_and_take_count_to_log(1, now.into_std())
+        {
             tracing::warn!(
                 count,
                 tenant,

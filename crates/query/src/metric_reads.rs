@@ -40,13 +40,20 @@ pub struct MetricReads {
 impl MetricReads {
     /// Creates empty read statistics that count from the Unix time `since`, in ms.
     pub fn new(since: i64) -> Self {
-        Self { since, ..Self::default() }
+        Self {
+            since,
+            ..Self::default()
+        }
     }
 
     fn add_read_count(&mut self, is_name: bool, key: &str, (count, last_read): ReadCount) {
         let has_room =
             self.bytes + key.len() < MAX_BYTES && (is_name || self.selectors.len() < MAX_SELECTORS);
-        let entries = if is_name { &mut self.names } else { &mut self.selectors };
+        let entries = if is_name {
+            &mut self.names
+        } else {
+            &mut self.selectors
+        };
         match entries.get_mut(key) {
             Some(existing) => *existing = (existing.0 + count, existing.1.max(last_read)),
             None if has_room => {
@@ -58,7 +65,11 @@ impl MetricReads {
     }
 
     fn record_selector_read(&mut self, matchers: &[Matcher], now: i64) {
-        let name_matchers = || matchers.iter().filter(|matcher| matcher.name() == METRIC_NAME);
+        let name_matchers = || {
+            matchers
+                .iter()
+                .filter(|matcher| matcher.name() == METRIC_NAME)
+        };
         if let Some(name) = name_matchers().find(|matcher| matcher.match_op() == MatchOp::Equal) {
             return self.add_read_count(true, name.value(), (1, now));
         }
@@ -66,11 +77,15 @@ impl MetricReads {
         // If the selector matches the metric name by regex, count the read under its `__name__`
         // matchers only, because dashboard variables create countless variants of the other
         // matchers.
-        let has_pattern =
-            name_matchers().any(|matcher| matcher.match_op() == MatchOp::Regex && !matcher.matches("_"));
-        let kept = matchers
-            .iter()
-            .filter(|m| if has_pattern { m.name() == METRIC_NAME } else { m.name() != crate::REGION_LABEL });
+        let has_pattern = name_matchers()
+            .any(|matcher| matcher.match_op() == MatchOp::Regex && !matcher.matches("_"));
+        let kept = matchers.iter().filter(|m| {
+            if has_pattern {
+                m.name() == METRIC_NAME
+            } else {
+                m.name() != crate::REGION_LABEL
+            }
+        });
         let mut texts: Vec<String> = kept.map(format_matcher).collect();
         texts.push(format!("{METRIC_NAME}!=\"\""));
         self.add_read_count(false, &format!("{{{}}}", texts.join(",")), (1, now));
@@ -80,7 +95,10 @@ impl MetricReads {
     pub fn merge_unexpired_read_counts(&mut self, other: &Self, now: i64) {
         let oldest = now - RETENTION_MS;
         self.since = self.since.min(other.since).max(oldest);
-        self.overflowed_at = self.overflowed_at.max(other.overflowed_at).filter(|time| *time >= oldest);
+        self.overflowed_at = self
+            .overflowed_at
+            .max(other.overflowed_at)
+            .filter(|time| *time >= oldest);
         for (is_name, entries) in [(true, &other.names), (false, &other.selectors)] {
             entries
                 .iter()
@@ -93,8 +111,16 @@ impl MetricReads {
 /// Formats a matcher as PromQL, quoting its name if required.
 pub fn format_matcher(matcher: &Matcher) -> String {
     let is_plain = model::relabel::NameScheme::Legacy.is_valid_label_name(matcher.name());
-    let name = if is_plain { matcher.name().to_owned() } else { golang::quote_go_string(matcher.name()) };
-    format!("{name}{}{}", matcher.match_op().as_str(), golang::quote_go_string(matcher.value()))
+    let name = if is_plain {
+        matcher.name().to_owned()
+    } else {
+        golang::quote_go_string(matcher.name())
+    };
+    format!(
+        "{name}{}{}",
+        matcher.match_op().as_str(),
+        golang::quote_go_string(matcher.value())
+    )
 }
 
 /// Collects the selectors of the series that `expr` reads. The second argument of `info()` is
@@ -104,14 +130,24 @@ fn collect_selectors<'e>(expr: &'e Expr, found: &mut Vec<Cow<'e, [Matcher]>>) {
         ExprKind::Selector(selector) => found.push(selector.matchers.as_slice().into()),
         ExprKind::Matrix(matrix) => found.push(matrix.selector.matchers.as_slice().into()),
         ExprKind::Call(call) if call.function.action == Action::Info => {
-            call.args.iter().take(1).for_each(|base| collect_selectors(base, found));
-            let label_selectors = call.args.get(1).into_iter().flat_map(|labels| labels.all_selectors());
+            call.args
+                .iter()
+                .take(1)
+                .for_each(|base| collect_selectors(base, found));
+            let label_selectors = call
+                .args
+                .get(1)
+                .into_iter()
+                .flat_map(|labels| labels.all_selectors());
             let names = label_selectors
                 .flat_map(|(selector, _)| &selector.matchers)
                 .filter(|matcher| matcher.name() == METRIC_NAME);
             found.extend(engine::info_name_matchers(names.cloned().collect()).map(Cow::Owned));
         }
-        _ => expr.children().into_iter().for_each(|child| collect_selectors(child, found)),
+        _ => expr
+            .children()
+            .into_iter()
+            .for_each(|child| collect_selectors(child, found)),
     }
 }
 
@@ -160,14 +196,24 @@ mod tests {
         for (text, expected) in [
             ("sum(info(rate(a[5m])))", "a target_info"),
             ("info(a, {version=~'.+'})", "a target_info"),
-            ("max_over_time(info(a, {__name__='build_info'})[5m:])", "a build_info"),
-            ("info(a, {__name__!='target_info', version='1'})", "a .+_info"),
+            (
+                "max_over_time(info(a, {__name__='build_info'})[5m:])",
+                "a build_info",
+            ),
+            (
+                "info(a, {__name__!='target_info', version='1'})",
+                "a .+_info",
+            ),
         ] {
             let expr = promql::parse(text, &promql::ParseOptions::ALL).unwrap();
             let mut found = Vec::new();
             collect_selectors(&expr, &mut found);
             assert_eq!(
-                found.iter().map(|matchers| matchers[0].value()).collect::<Vec<_>>().join(" "),
+                found
+                    .iter()
+                    .map(|matchers| matchers[0].value())
+                    .collect::<Vec<_>>()
+                    .join(" "),
                 expected
             );
         }
@@ -197,7 +243,10 @@ mod tests {
 
         (0..MAX_SELECTORS)
             .for_each(|i| reads.record_selector_read(&parse_matchers(&format!("{{x='{i}'}}")), 6));
-        assert_eq!((reads.selectors.len(), reads.overflowed_at), (MAX_SELECTORS, Some(6)));
+        assert_eq!(
+            (reads.selectors.len(), reads.overflowed_at),
+            (MAX_SELECTORS, Some(6))
+        );
 
         let mut later = MetricReads::new(RETENTION_MS);
         later.merge_unexpired_read_counts(&reads, RETENTION_MS + 7);

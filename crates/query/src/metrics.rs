@@ -71,8 +71,16 @@ impl Metrics {
             "Failed queries and label requests",
             metrics.failures.clone(),
         );
-        registry.register("isobar_query_waiting", "Queries waiting in the queue", metrics.waiting.clone());
-        registry.register("isobar_query_panics", "Queries that panicked", metrics.panics.clone());
+        registry.register(
+            "isobar_query_waiting",
+            "Queries waiting in the queue",
+            metrics.waiting.clone(),
+        );
+        registry.register(
+            "isobar_query_panics",
+            "Queries that panicked",
+            metrics.panics.clone(),
+        );
         registry.register(
             "isobar_query_snapshot_retries",
             "Shard snapshot requests that were retried",
@@ -84,7 +92,11 @@ impl Metrics {
         let deprecated = "Deprecated: always 0";
         registry.register("isobar_query_idle_class", deprecated, <Gauge>::default());
         registry.register("isobar_query_starvations", deprecated, <Counter>::default());
-        registry.register("isobar_query_paused_seconds", deprecated, <Counter>::default());
+        registry.register(
+            "isobar_query_paused_seconds",
+            deprecated,
+            <Counter>::default(),
+        );
 
         registry.register(
             "isobar_query_throttled_seconds",

@@ -52,11 +52,16 @@ impl Frontend {
         mut accumulator: A,
         mut visit: impl FnMut(&mut A, usize, &SeriesData) -> Result<u64, QueryError> + Send + 'static,
     ) -> Result<A, QueryError> {
-        for selection in selections.iter_mut().filter(|selection| selection.matchers.is_empty()) {
+        for selection in selections
+            .iter_mut()
+            .filter(|selection| selection.matchers.is_empty())
+        {
             selection.matchers.push(matcher_for_all_series()?);
         }
-        let selectors: Vec<&[Matcher]> =
-            selections.iter().map(|selection| selection.matchers.as_slice()).collect();
+        let selectors: Vec<&[Matcher]> = selections
+            .iter()
+            .map(|selection| selection.matchers.as_slice())
+            .collect();
         if !options.is_internal {
             self.record_metrics_read_by_selectors(&options.tenant, selectors.iter().copied());
         }
@@ -67,14 +72,19 @@ impl Frontend {
         if !options.is_internal && !limits.query.is_rule {
             limits = self.tenant_limits(&options.tenant);
         }
-        let text = crate::frontend::format_selectors(&selectors[..selectors.len().min(MAX_SHOWN_SELECTORS)]);
+        let text = crate::frontend::format_selectors(
+            &selectors[..selectors.len().min(MAX_SHOWN_SELECTORS)],
+        );
         let call = self.begin_query_tracking_with_limits(kind, text, options, limits);
         call.active.record_in_active_query_file();
 
         let run = async {
             let scopes: Vec<SelectorScope<'_>> = selections
                 .iter()
-                .map(|selection| SelectorScope { matchers: &selection.matchers, range: selection.range })
+                .map(|selection| SelectorScope {
+                    matchers: &selection.matchers,
+                    range: selection.range,
+                })
                 .collect();
             let region_pool = self.region_read_permit_pool(&call.tenant, &scopes);
             let local_pool = if options.for_frontend {
@@ -94,7 +104,12 @@ impl Frontend {
                 for (index, selection) in selections.into_iter().enumerate() {
                     let RawSelection { matchers, range } = selection;
                     let budget = Arc::clone(&budget);
-                    let request = SelectRequest { tenant: tenant.clone(), matchers, range, budget };
+                    let request = SelectRequest {
+                        tenant: tenant.clone(),
+                        matchers,
+                        range,
+                        budget,
+                    };
                     let mut series = source.select(&request)?;
                     let mut data = SeriesData::default();
                     while series.next_series(&mut data)? {
@@ -109,7 +124,8 @@ impl Frontend {
                 }
                 Ok(accumulator)
             };
-            pool.run_on_compute_thread(permit, call.deadline, &call.budget, work).await
+            pool.run_on_compute_thread(permit, call.deadline, &call.budget, work)
+                .await
         };
         call.run_cancellable_query_attempt(run).await
     }

@@ -1,5 +1,5 @@
-//! Caches selections shared by expressions at the same evaluation time, because rules of a group often select the same
-//! series.
+//! Caches selections shared by expressions at the same evaluation time, because rules of a group
+//! often select the same series.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
@@ -32,7 +32,9 @@ pub(crate) struct SelectCache {
 
 impl SelectCache {
     /// Creates a cache for the selectors that occur more than once in `scopes`.
-    pub(crate) fn for_repeated_selectors<'n>(scopes: impl Iterator<Item = &'n SelectorScope<'n>>) -> Self {
+    pub(crate) fn for_repeated_selectors<'n>(
+        scopes: impl Iterator<Item = &'n SelectorScope<'n>>,
+    ) -> Self {
         let mut seen = HashSet::new();
         let mut repeated = HashSet::new();
         for scope in scopes {
@@ -43,7 +45,10 @@ impl SelectCache {
                 seen.insert(key);
             }
         }
-        Self { repeated, ..Self::default() }
+        Self {
+            repeated,
+            ..Self::default()
+        }
     }
 }
 
@@ -59,7 +64,11 @@ fn cache_key_for_matchers(matchers: &[Matcher]) -> String {
 /// Estimates the memory of a series in bytes.
 fn estimate_series_bytes(data: &SeriesData) -> usize {
     let samples = 8 * (data.timestamps.len() + data.values.len() + data.starts.len());
-    let histograms: usize = data.histograms.iter().map(|(_, h)| 256 + 8 * h.positive_buckets.len()).sum();
+    let histograms: usize = data
+        .histograms
+        .iter()
+        .map(|(_, h)| 256 + 8 * h.positive_buckets.len())
+        .sum();
     size_of::<SeriesData>() + data.labels.as_bytes().len() + samples + histograms
 }
 
@@ -83,10 +92,20 @@ impl<S: SeriesSource> SeriesSource for CachingSource<S> {
 
         let cached = cache.selections.lock().get(&key).cloned();
         if let Some(series) = cached {
-            return Ok(Box::new(ReplayIter { series, next: 0, request: request.clone() }));
+            return Ok(Box::new(ReplayIter {
+                series,
+                next: 0,
+                request: request.clone(),
+            }));
         }
         let source = self.source.select(request)?;
-        Ok(Box::new(CachingIter { source, cache, key: Some(key), buffered: Vec::new(), bytes: 0 }))
+        Ok(Box::new(CachingIter {
+            source,
+            cache,
+            key: Some(key),
+            buffered: Vec::new(),
+            bytes: 0,
+        }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
@@ -110,7 +129,11 @@ impl<S: SeriesSource> SeriesSource for CachingSource<S> {
         self.source.exemplars(request)
     }
 
-    fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
+    fn metadata(
+        &self,
+        tenant: &TenantId,
+        family: Option<&str>,
+    ) -> Result<Vec<MetricMetadata>, Failure> {
         self.source.metadata(tenant, family)
     }
 }
@@ -132,7 +155,9 @@ impl CachingIter<'_> {
     fn discard_buffered_series(&mut self) {
         self.key = None;
         self.buffered = Vec::new();
-        self.cache.bytes.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
+        self.cache
+            .bytes
+            .fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
     }
 }
 
@@ -163,7 +188,10 @@ impl SeriesIter for CachingIter<'_> {
 
         if let Some(key) = self.key.take() {
             self.bytes = 0;
-            self.cache.selections.lock().insert(key, std::mem::take(&mut self.buffered).into());
+            self.cache
+                .selections
+                .lock()
+                .insert(key, std::mem::take(&mut self.buffered).into());
         }
         Ok(false)
     }
@@ -180,7 +208,9 @@ impl SeriesIter for ReplayIter {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         self.request.budget.check_cancellation_and_limits()?;
         out.clear();
-        let Some(data) = self.series.get(self.next) else { return Ok(false) };
+        let Some(data) = self.series.get(self.next) else {
+            return Ok(false);
+        };
         self.next += 1;
         out.labels = data.labels.clone();
         out.timestamps.extend_from_slice(&data.timestamps);
@@ -201,7 +231,10 @@ mod tests {
     struct CountingSource(MemorySource, AtomicUsize);
 
     impl SeriesSource for &CountingSource {
-        fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
+        fn select<'a>(
+            &'a self,
+            request: &SelectRequest,
+        ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
             self.1.fetch_add(1, Ordering::Relaxed);
             self.0.select(request)
         }
@@ -214,7 +247,12 @@ mod tests {
             Ok(Vec::new())
         }
 
-        fn label_values(&self, _: &SelectRequest, _: &str, _: usize) -> Result<Vec<String>, Failure> {
+        fn label_values(
+            &self,
+            _: &SelectRequest,
+            _: &str,
+            _: usize,
+        ) -> Result<Vec<String>, Failure> {
             Ok(Vec::new())
         }
 
@@ -271,18 +309,33 @@ mod tests {
         let range = TimeRange { after: 0, until: 2 };
         let scopes = [&a, &b, &a].map(|matchers| SelectorScope { matchers, range });
         let cache = Arc::new(SelectCache::for_repeated_selectors(scopes.iter()));
-        let source = || CachingSource { source: &counting, cache: Arc::clone(&cache) };
+        let source = || CachingSource {
+            source: &counting,
+            cache: Arc::clone(&cache),
+        };
         let take_select_count = || counting.1.swap(0, Ordering::Relaxed);
 
         assert_eq!(count_selected_series(&source(), &a[0], 2, 1), 1);
         assert_eq!(
-            (count_selected_series(&source(), &a[0], 2, 9), take_select_count()),
+            (
+                count_selected_series(&source(), &a[0], 2, 9),
+                take_select_count()
+            ),
             (3, 2),
             "a partially read selection is not cached"
         );
-        assert_eq!((count_selected_series(&source(), &a[0], 2, 9), take_select_count()), (3, 0));
         assert_eq!(
-            (count_selected_series(&source(), &a[0], 1, 9), take_select_count()),
+            (
+                count_selected_series(&source(), &a[0], 2, 9),
+                take_select_count()
+            ),
+            (3, 0)
+        );
+        assert_eq!(
+            (
+                count_selected_series(&source(), &a[0], 1, 9),
+                take_select_count()
+            ),
             (3, 1),
             "another range"
         );
@@ -302,13 +355,29 @@ mod tests {
         let a = [Matcher::equal("__name__", "a")];
         let range = TimeRange { after: 0, until: 2 };
         let cache = Arc::new(SelectCache::for_repeated_selectors(
-            [SelectorScope { matchers: &a, range }, SelectorScope { matchers: &a, range }].iter(),
+            [
+                SelectorScope {
+                    matchers: &a,
+                    range,
+                },
+                SelectorScope {
+                    matchers: &a,
+                    range,
+                },
+            ]
+            .iter(),
         ));
         cache.bytes.store(MAX_CACHE_BYTES - 200, Ordering::Relaxed);
-        let source = CachingSource { source: &counting, cache: Arc::clone(&cache) };
+        let source = CachingSource {
+            source: &counting,
+            cache: Arc::clone(&cache),
+        };
 
         assert_eq!(
-            (count_selected_series(&source, &a[0], 2, 9), count_selected_series(&source, &a[0], 2, 9)),
+            (
+                count_selected_series(&source, &a[0], 2, 9),
+                count_selected_series(&source, &a[0], 2, 9)
+            ),
             (2, 2)
         );
         assert_eq!(counting.1.load(Ordering::Relaxed), 2);

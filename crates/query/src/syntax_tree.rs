@@ -1,4 +1,5 @@
-//! The syntax tree as JSON in the shape that `/api/v1/parse_query` promises (upstream: `web/api/v1/translate_ast.go`).
+//! The syntax tree as JSON in the shape that `/api/v1/parse_query` promises (upstream:
+//! `web/api/v1/translate_ast.go`).
 
 use model::{Matcher, number};
 use promql::ast::{
@@ -14,7 +15,9 @@ pub(crate) fn expr_to_json(expr: &Expr) -> Value {
             json!({"type": "numberLiteral", "val": number::format_float(*value)})
         }
         ExprKind::String(text) => json!({"type": "stringLiteral", "val": text}),
-        ExprKind::Bytes(bytes) => json!({"type": "stringLiteral", "val": String::from_utf8_lossy(bytes)}),
+        ExprKind::Bytes(bytes) => {
+            json!({"type": "stringLiteral", "val": String::from_utf8_lossy(bytes)})
+        }
         ExprKind::Selector(selector) => {
             let mut node = selector_to_json(selector);
             node["type"] = "vectorSelector".into();
@@ -76,7 +79,8 @@ pub(crate) fn expr_to_json(expr: &Expr) -> Value {
 fn selector_to_json(selector: &Selector) -> Value {
     let mut node = offset_and_at_modifiers_to_json(&selector.modifiers);
     node["name"] = selector.name.as_str().into();
-    let matcher = |m: &Matcher| json!({"name": m.name(), "value": m.value(), "type": m.match_op().as_str()});
+    let matcher =
+        |m: &Matcher| json!({"name": m.name(), "value": m.value(), "type": m.match_op().as_str()});
     node["matchers"] = selector.matchers.iter().map(matcher).collect();
     node["anchored"] = (selector.extended == Extended::Anchored).into();
     node["smoothed"] = (selector.extended == Extended::Smoothed).into();
@@ -126,12 +130,16 @@ fn duration_expr_to_json(duration: &DurationExpr) -> Value {
         }
         DurationKind::Step => node("step", Value::Null, Value::Null),
         DurationKind::Range => node("range", Value::Null, Value::Null),
-        DurationKind::Unary(minus, inner) => {
-            node(if *minus { "-" } else { "+" }, Value::Null, duration_expr_to_json(inner))
-        }
-        DurationKind::Binary(op, lhs, rhs) => {
-            node(op.as_str(), duration_expr_to_json(lhs), duration_expr_to_json(rhs))
-        }
+        DurationKind::Unary(minus, inner) => node(
+            if *minus { "-" } else { "+" },
+            Value::Null,
+            duration_expr_to_json(inner),
+        ),
+        DurationKind::Binary(op, lhs, rhs) => node(
+            op.as_str(),
+            duration_expr_to_json(lhs),
+            duration_expr_to_json(rhs),
+        ),
         DurationKind::Paren(inner) => {
             let mut wrapped = duration_expr_to_json(inner);
             // As in Prometheus, a duration literal in parentheses is represented as a unary plus
@@ -213,15 +221,27 @@ mod tests {
         let null = Value::Null;
         let plain = expected_selector_ast_json("vectorSelector", &json!({}));
         assert_promql_syntax_tree_json("\"a\\n\"", &json!({"type": "stringLiteral", "val": "a\n"}));
-        assert_promql_syntax_tree_json("-1e-7", &json!({"type": "numberLiteral", "val": "-0.0000001"}));
+        assert_promql_syntax_tree_json(
+            "-1e-7",
+            &json!({"type": "numberLiteral", "val": "-0.0000001"}),
+        );
         assert_promql_syntax_tree_json("Inf", &json!({"type": "numberLiteral", "val": "+Inf"}));
         assert_promql_syntax_tree_json("1m", &json!({"type": "numberLiteral", "val": "60"}));
         assert_promql_syntax_tree_json("(x)", &json!({"type": "parenExpr", "expr": plain}));
-        assert_promql_syntax_tree_json("-x", &json!({"type": "unaryExpr", "op": "-", "expr": plain}));
-        assert_promql_syntax_tree_json("+x", &json!({"type": "unaryExpr", "op": "+", "expr": plain}));
+        assert_promql_syntax_tree_json(
+            "-x",
+            &json!({"type": "unaryExpr", "op": "-", "expr": plain}),
+        );
+        assert_promql_syntax_tree_json(
+            "+x",
+            &json!({"type": "unaryExpr", "op": "+", "expr": plain}),
+        );
         assert_promql_syntax_tree_json(
             "x @ 1.5 offset -1m",
-            &expected_selector_ast_json("vectorSelector", &json!({"timestamp": 1500, "offset": -60_000})),
+            &expected_selector_ast_json(
+                "vectorSelector",
+                &json!({"timestamp": 1500, "offset": -60_000}),
+            ),
         );
         assert_promql_syntax_tree_json(
             "x @ end()",
@@ -242,14 +262,22 @@ mod tests {
         );
 
         let step = expected_duration_expr_ast_json("step", &null, &null, false);
-        let sum =
-            expected_duration_expr_ast_json("+", &step, &expected_number_literal_ast_json("60", true), false);
+        let sum = expected_duration_expr_ast_json(
+            "+",
+            &step,
+            &expected_number_literal_ast_json("60", true),
+            false,
+        );
         assert_promql_syntax_tree_json(
             "x[step() + 1m] anchored",
             &range(&json!({"range": 0, "rangeExpr": sum, "anchored": true})),
         );
-        let wrapped =
-            expected_duration_expr_ast_json("+", &null, &expected_number_literal_ast_json("5", false), true);
+        let wrapped = expected_duration_expr_ast_json(
+            "+",
+            &null,
+            &expected_number_literal_ast_json("5", false),
+            true,
+        );
         assert_promql_syntax_tree_json(
             "x offset -(5)",
             &expected_selector_ast_json(
@@ -313,23 +341,48 @@ mod tests {
         let binary = |op: &str, matching: Value, rhs: Value, returns_bool: bool| json!({"type": "binaryExpr", "op": op, "lhs": plain, "rhs": rhs, "matching": matching, "bool": returns_bool});
         assert_promql_syntax_tree_json(
             "x </ 1",
-            &binary("</", null.clone(), json!({"type": "numberLiteral", "val": "1"}), false),
+            &binary(
+                "</",
+                null.clone(),
+                json!({"type": "numberLiteral", "val": "1"}),
+                false,
+            ),
         );
         assert_promql_syntax_tree_json(
             "x == bool x",
-            &binary("==", matching("one-to-one", null.clone(), null.clone()), plain.clone(), true),
+            &binary(
+                "==",
+                matching("one-to-one", null.clone(), null.clone()),
+                plain.clone(),
+                true,
+            ),
         );
         assert_promql_syntax_tree_json(
             "x unless x",
-            &binary("unless", matching("many-to-many", null.clone(), null.clone()), plain.clone(), false),
+            &binary(
+                "unless",
+                matching("many-to-many", null.clone(), null.clone()),
+                plain.clone(),
+                false,
+            ),
         );
         assert_promql_syntax_tree_json(
             "x + fill_right(0.5) x",
-            &binary("+", matching("one-to-one", null.clone(), json!(0.5)), plain.clone(), false),
+            &binary(
+                "+",
+                matching("one-to-one", null.clone(), json!(0.5)),
+                plain.clone(),
+                false,
+            ),
         );
         assert_promql_syntax_tree_json(
             "x * fill(-1) x",
-            &binary("*", matching("one-to-one", json!(-1.0), json!(-1.0)), plain.clone(), false),
+            &binary(
+                "*",
+                matching("one-to-one", json!(-1.0), json!(-1.0)),
+                plain.clone(),
+                false,
+            ),
         );
     }
 }

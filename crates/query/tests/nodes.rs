@@ -1,5 +1,5 @@
-//! Tests of queries over three nodes in one process. Each has its own shards, frontend and pool, and they exchange only
-//! bytes.
+//! Tests of queries over three nodes in one process. Each has its own shards, frontend and pool,
+//! and they exchange only bytes.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -45,13 +45,17 @@ impl ShardReader for Reader {
         shard: ShardId,
         _: ReadLevel,
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
-        let is_local = self.cluster.nodes == 0 || u64::from(shard.0) % self.cluster.nodes == self.node;
+        let is_local =
+            self.cluster.nodes == 0 || u64::from(shard.0) % self.cluster.nodes == self.node;
         let source = Arc::clone(&self.cluster.shards[shard.0 as usize]);
         Box::pin(async move {
             if is_local {
                 Ok(source as Arc<dyn SeriesSource>)
             } else {
-                Err(Failure::new(model::Code::WrongOwner, "the shard is not here"))
+                Err(Failure::new(
+                    model::Code::WrongOwner,
+                    "the shard is not here",
+                ))
             }
         })
     }
@@ -62,7 +66,9 @@ impl ShardReader for Reader {
 
     fn shard_map_epoch(&self) -> Epoch {
         // Simulate a stale shard map: the next `stale_reads` calls return the previous epoch.
-        let behind = self.stale_reads.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+        let behind = self
+            .stale_reads
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
         Epoch(self.cluster.epoch.load(Ordering::SeqCst) - u64::from(behind.is_ok()))
     }
 
@@ -72,9 +78,14 @@ impl ShardReader for Reader {
         }
         (0..self.cluster.nodes)
             .map(|node| {
-                let node_shards =
-                    shards.iter().copied().filter(|s| u64::from(s.0) % self.cluster.nodes == node);
-                ((node != self.node).then_some(NodeId(node)), node_shards.collect::<Vec<_>>())
+                let node_shards = shards
+                    .iter()
+                    .copied()
+                    .filter(|s| u64::from(s.0) % self.cluster.nodes == node);
+                (
+                    (node != self.node).then_some(NodeId(node)),
+                    node_shards.collect::<Vec<_>>(),
+                )
             })
             .filter(|(_, node_shards)| !node_shards.is_empty())
             .collect()
@@ -85,11 +96,16 @@ impl ShardReader for Reader {
         node: NodeId,
         fragment: Vec<u8>,
     ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        let fails = self
+        let fails =
+            self.cluster
+                .remaining_failures
+                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+        let leaf = self
             .cluster
-            .remaining_failures
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
-        let leaf = self.cluster.leaves.get().expect("the leaves are initialized")[node.0 as usize].clone();
+            .leaves
+            .get()
+            .expect("the leaves are initialized")[node.0 as usize]
+            .clone();
         Box::pin(async move {
             if fails.is_ok() {
                 return Err(Failure::new(model::Code::Unavailable, "no leader"));
@@ -106,12 +122,20 @@ fn build_shards_with_test_series(mixed: bool) -> Vec<Arc<MemorySource>> {
     for instance in 0..12i64 {
         for name in ["c_total", "d_total"] {
             let instance_name = format!("i{instance}");
-            let labels = [("__name__", name), ("job", "j"), ("instance", instance_name.as_str())];
+            let labels = [
+                ("__name__", name),
+                ("job", "j"),
+                ("instance", instance_name.as_str()),
+            ];
             let labels = Labels::from_pairs(labels).expect("valid labels");
             let key = topology::placement_key(&TenantId::anonymous(), &labels);
             let shard = ((u128::from(key) * u128::from(SHARDS)) >> 64) as usize;
             for step in 0..80i64 {
-                let target_shard = if mixed && step >= 40 { (shard + 1) % SHARDS as usize } else { shard };
+                let target_shard = if mixed && step >= 40 {
+                    (shard + 1) % SHARDS as usize
+                } else {
+                    shard
+                };
                 let value = (step * (instance + 3) % 97) as f64 * 0.1;
                 sources[target_shard].push(&labels, step * 15_000, value);
             }
@@ -137,12 +161,24 @@ fn build_test_query_cluster(nodes: u64, overlapping: bool, config: &Config) -> N
         remaining_failures: AtomicU32::new(0),
     });
 
-    let mut built = Nodes { cluster: Arc::clone(&cluster), readers: Vec::new(), frontends: Vec::new() };
+    let mut built = Nodes {
+        cluster: Arc::clone(&cluster),
+        readers: Vec::new(),
+        frontends: Vec::new(),
+    };
     for node in 0..nodes.max(1) {
-        let reader = Arc::new(Reader { cluster: Arc::clone(&cluster), node, stale_reads: AtomicU64::new(0) });
+        let reader = Arc::new(Reader {
+            cluster: Arc::clone(&cluster),
+            node,
+            stale_reads: AtomicU64::new(0),
+        });
         let clock = Arc::new(ManualClock::new(1_200_000));
-        let frontend =
-            Frontend::new(Arc::clone(&reader) as _, config.clone(), clock, &mut Registry::default());
+        let frontend = Frontend::new(
+            Arc::clone(&reader) as _,
+            config.clone(),
+            clock,
+            &mut Registry::default(),
+        );
         built.readers.push(reader);
         built.frontends.push(frontend);
     }
@@ -157,7 +193,9 @@ fn default_query_options() -> Options {
 }
 
 async fn run_range_query(frontend: &Frontend, text: &str) -> Result<QueryOutcome, QueryError> {
-    frontend.range_query(text, 300_000, 1_170_000, 30_000, &default_query_options()).await
+    frontend
+        .range_query(text, 300_000, 1_170_000, 30_000, &default_query_options())
+        .await
 }
 
 const QUERIES: [&str; 7] = [
@@ -176,19 +214,31 @@ async fn queries_on_three_nodes_match_a_single_node_and_report_network_stats() {
         let single_node = build_test_query_cluster(0, overlapping, &Config::default());
         let three_nodes = build_test_query_cluster(3, overlapping, &Config::default());
         for text in QUERIES {
-            let expected = run_range_query(&single_node.frontends[0], text).await.unwrap();
+            let expected = run_range_query(&single_node.frontends[0], text)
+                .await
+                .unwrap();
             assert_eq!(expected.stats.network, query::NetworkStats::default());
             for frontend in &three_nodes.frontends {
                 let outcome = run_range_query(frontend, text).await.unwrap();
-                assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value), "{text}");
+                assert_eq!(
+                    format!("{:?}", outcome.value),
+                    format!("{:?}", expected.value),
+                    "{text}"
+                );
                 assert_eq!(outcome.annotations, expected.annotations, "{text}");
                 assert_eq!(outcome.stats.samples, expected.stats.samples, "{text}");
 
                 let network = outcome.stats.network;
                 assert_eq!(network.nodes, 3, "{text}");
-                assert!(network.fragments > 0 && network.partial_bytes > 0, "{text}: {network:?}");
+                assert!(
+                    network.fragments > 0 && network.partial_bytes > 0,
+                    "{text}: {network:?}"
+                );
                 if overlapping && !text.contains("nothing") {
-                    assert!(network.moved_series > 0 && network.moved_bytes > 0, "{text}: {network:?}");
+                    assert!(
+                        network.moved_series > 0 && network.moved_bytes > 0,
+                        "{text}: {network:?}"
+                    );
                 } else if !text.contains("nothing") {
                     assert_eq!(network.moved_series, 0, "{text}");
                 }
@@ -201,9 +251,16 @@ async fn queries_on_three_nodes_match_a_single_node_and_report_network_stats() {
 async fn distributed_query_errors_match_a_single_node() {
     let single_node = build_test_query_cluster(0, false, &Config::default());
     let three_nodes = build_test_query_cluster(3, false, &Config::default());
-    for text in ["c_total * on (job) d_total", "c_total * ignoring (le) {__name__=~\"c_total|d_total\"}"] {
-        let expected = run_range_query(&single_node.frontends[0], text).await.unwrap_err();
-        let error = run_range_query(&three_nodes.frontends[1], text).await.unwrap_err();
+    for text in [
+        "c_total * on (job) d_total",
+        "c_total * ignoring (le) {__name__=~\"c_total|d_total\"}",
+    ] {
+        let expected = run_range_query(&single_node.frontends[0], text)
+            .await
+            .unwrap_err();
+        let error = run_range_query(&three_nodes.frontends[1], text)
+            .await
+            .unwrap_err();
         assert_eq!(error.to_string(), expected.to_string());
         assert!(matches!(error, QueryError::Execution(_)), "{error:?}");
     }
@@ -213,63 +270,127 @@ async fn distributed_query_errors_match_a_single_node() {
 async fn label_and_metadata_lookups_merge_results_of_all_nodes() {
     let single_node = build_test_query_cluster(0, false, &Config::default());
     let three_nodes = build_test_query_cluster(3, false, &Config::default());
-    let selector = || vec![vec![Matcher::new("__name__", MatchOp::Regex, "c.*").unwrap()]];
+    let selector = || {
+        vec![vec![
+            Matcher::new("__name__", MatchOp::Regex, "c.*").unwrap(),
+        ]]
+    };
     let single_node = &single_node.frontends[0];
     let three_nodes = &three_nodes.frontends[2];
     let names = |f: &Frontend| {
         let f = f.clone();
-        async move { f.label_names(Vec::new(), TimeRange::ALL, 0, &default_query_options()).await.unwrap() }
+        async move {
+            f.label_names(Vec::new(), TimeRange::ALL, 0, &default_query_options())
+                .await
+                .unwrap()
+        }
     };
 
     assert_eq!(names(three_nodes).await, names(single_node).await);
     let values = three_nodes
-        .label_values("instance", selector(), TimeRange::ALL, 5, &default_query_options())
+        .label_values(
+            "instance",
+            selector(),
+            TimeRange::ALL,
+            5,
+            &default_query_options(),
+        )
         .await
         .unwrap();
     assert_eq!(Vec::from(&values), ["i0", "i1", "i10", "i11", "i2"]);
 
-    let mut series =
-        three_nodes.lookup_series(selector(), TimeRange::ALL, 0, &default_query_options()).await.unwrap();
-    let mut expected =
-        single_node.lookup_series(selector(), TimeRange::ALL, 0, &default_query_options()).await.unwrap();
+    let mut series = three_nodes
+        .lookup_series(selector(), TimeRange::ALL, 0, &default_query_options())
+        .await
+        .unwrap();
+    let mut expected = single_node
+        .lookup_series(selector(), TimeRange::ALL, 0, &default_query_options())
+        .await
+        .unwrap();
     series.sort();
     expected.sort();
     assert_eq!(series, expected);
-    assert!(three_nodes.lookup_metadata(None, &default_query_options()).await.unwrap().is_empty());
+    assert!(
+        three_nodes
+            .lookup_metadata(None, &default_query_options())
+            .await
+            .unwrap()
+            .is_empty()
+    );
 }
 
 #[tokio::test]
 async fn timed_distributed_query_retries_a_failing_node_and_names_unavailable_shards() {
     let three_nodes = build_test_query_cluster(3, false, &Config::default());
-    let expected = run_range_query(&three_nodes.frontends[0], QUERIES[0]).await.unwrap();
+    let expected = run_range_query(&three_nodes.frontends[0], QUERIES[0])
+        .await
+        .unwrap();
 
-    three_nodes.cluster.remaining_failures.store(3, Ordering::SeqCst);
-    let outcome = run_range_query(&three_nodes.frontends[0], QUERIES[0]).await.unwrap();
-    assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value));
+    three_nodes
+        .cluster
+        .remaining_failures
+        .store(3, Ordering::SeqCst);
+    let outcome = run_range_query(&three_nodes.frontends[0], QUERIES[0])
+        .await
+        .unwrap();
+    assert_eq!(
+        format!("{:?}", outcome.value),
+        format!("{:?}", expected.value)
+    );
     assert_eq!(outcome.stats.network.retries, 3);
 
-    three_nodes.cluster.remaining_failures.store(u32::MAX, Ordering::SeqCst);
-    let options = Options { timeout: Some(std::time::Duration::from_millis(200)), ..default_query_options() };
-    let error = three_nodes.frontends[0].instant_query("c_total", 600_000, &options).await.unwrap_err();
-    let QueryError::Unavailable { message, .. } = error else { panic!("{error:?}") };
-    assert!(message.starts_with("shards ") && message.contains("no leader"), "{message}");
+    three_nodes
+        .cluster
+        .remaining_failures
+        .store(u32::MAX, Ordering::SeqCst);
+    let options = Options {
+        timeout: Some(std::time::Duration::from_millis(200)),
+        ..default_query_options()
+    };
+    let error = three_nodes.frontends[0]
+        .instant_query("c_total", 600_000, &options)
+        .await
+        .unwrap_err();
+    let QueryError::Unavailable { message, .. } = error else {
+        panic!("{error:?}")
+    };
+    assert!(
+        message.starts_with("shards ") && message.contains("no leader"),
+        "{message}"
+    );
 }
 
 #[tokio::test]
 async fn query_fragments_are_rejected_until_shard_maps_agree() {
     let three_nodes = build_test_query_cluster(3, false, &Config::default());
-    let expected = run_range_query(&three_nodes.frontends[0], QUERIES[1]).await.unwrap();
+    let expected = run_range_query(&three_nodes.frontends[0], QUERIES[1])
+        .await
+        .unwrap();
 
     // If the requesting node has an outdated shard map, it locates the shards again once it has
     // caught up.
-    three_nodes.readers[0].stale_reads.store(2, Ordering::SeqCst);
-    let outcome = run_range_query(&three_nodes.frontends[0], QUERIES[1]).await.unwrap();
-    assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value));
+    three_nodes.readers[0]
+        .stale_reads
+        .store(2, Ordering::SeqCst);
+    let outcome = run_range_query(&three_nodes.frontends[0], QUERIES[1])
+        .await
+        .unwrap();
+    assert_eq!(
+        format!("{:?}", outcome.value),
+        format!("{:?}", expected.value)
+    );
 
     // If another node has an outdated shard map, the request to that node is retried.
-    three_nodes.readers[1].stale_reads.store(2, Ordering::SeqCst);
-    let outcome = run_range_query(&three_nodes.frontends[0], QUERIES[1]).await.unwrap();
-    assert_eq!(format!("{:?}", outcome.value), format!("{:?}", expected.value));
+    three_nodes.readers[1]
+        .stale_reads
+        .store(2, Ordering::SeqCst);
+    let outcome = run_range_query(&three_nodes.frontends[0], QUERIES[1])
+        .await
+        .unwrap();
+    assert_eq!(
+        format!("{:?}", outcome.value),
+        format!("{:?}", expected.value)
+    );
     assert!(outcome.stats.network.retries > 0);
 }
 
@@ -280,14 +401,22 @@ async fn malformed_query_fragment_is_rejected_and_memory_limit_applies_to_fragme
     for bytes in [vec![], vec![1, 1, 7], vec![0xf1, b'{'], vec![200; 50]] {
         let failure = leaf.run_encoded_fragment(bytes.clone()).await.unwrap_err();
         assert!(
-            matches!(failure.code, model::Code::Invalid | model::Code::Unimplemented),
+            matches!(
+                failure.code,
+                model::Code::Invalid | model::Code::Unimplemented
+            ),
             "{bytes:?}: {failure:?}"
         );
     }
 
-    let config = Config { max_memory_bytes: 2_000, ..Config::default() };
+    let config = Config {
+        max_memory_bytes: 2_000,
+        ..Config::default()
+    };
     let small = build_test_query_cluster(3, false, &config);
-    let error = run_range_query(&small.frontends[0], "c_total").await.unwrap_err();
+    let error = run_range_query(&small.frontends[0], "c_total")
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("limit 2000 bytes"), "{error}");
 }
 
@@ -295,7 +424,13 @@ async fn malformed_query_fragment_is_rejected_and_memory_limit_applies_to_fragme
 async fn query_explain_lists_the_serving_nodes() {
     let three_nodes = build_test_query_cluster(3, false, &Config::default());
     let plan = three_nodes.frontends[0]
-        .explain_query("sum(c_total) + 1", 0, 60_000, 15_000, &default_query_options())
+        .explain_query(
+            "sum(c_total) + 1",
+            0,
+            60_000,
+            15_000,
+            &default_query_options(),
+        )
         .await
         .unwrap();
     assert_eq!(plan["distributed"], true);
@@ -333,17 +468,30 @@ impl SeriesSource for MovedShard {
     fn exemplars(&self, _: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
         shard_moved_error()
     }
-    fn metadata(&self, _: &TenantId, _: Option<&str>) -> Result<Vec<model::MetricMetadata>, Failure> {
+    fn metadata(
+        &self,
+        _: &TenantId,
+        _: Option<&str>,
+    ) -> Result<Vec<model::MetricMetadata>, Failure> {
         shard_moved_error()
     }
 }
 
 impl ShardReader for MovingShardsReader {
-    fn shards_for_selector(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
+    fn shards_for_selector(
+        &self,
+        tenant: &TenantId,
+        matchers: &[Matcher],
+        range: TimeRange,
+    ) -> Vec<ShardId> {
         self.others.shards_for_selector(tenant, matchers, range)
     }
 
-    fn snapshot(&self, _: ShardId, _: ReadLevel) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
+    fn snapshot(
+        &self,
+        _: ShardId,
+        _: ReadLevel,
+    ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
         self.local_shards.store(0, Ordering::SeqCst);
         Box::pin(std::future::ready(Ok(Arc::new(MovedShard) as _)))
     }
@@ -353,10 +501,13 @@ impl ShardReader for MovingShardsReader {
     }
 
     fn group_shards_by_node(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
-        let (local, remote) =
-            shards.iter().partition(|shard| shard.0 < self.local_shards.load(Ordering::SeqCst));
+        let (local, remote) = shards
+            .iter()
+            .partition(|shard| shard.0 < self.local_shards.load(Ordering::SeqCst));
         let both: [(_, Vec<ShardId>); 2] = [(None, local), (Some(NodeId(0)), remote)];
-        both.into_iter().filter(|(_, node_shards)| !node_shards.is_empty()).collect()
+        both.into_iter()
+            .filter(|(_, node_shards)| !node_shards.is_empty())
+            .collect()
     }
 
     fn run_remote_fragment(
@@ -380,19 +531,35 @@ async fn shards_that_move_during_a_read_are_read_from_their_new_node() {
                 local_shards: local_shards.into(),
             }))
         };
-        let outcome = leaving().instant_query("scalar(count(c_total))", 600_000, &options).await.unwrap();
+        let outcome = leaving()
+            .instant_query("scalar(count(c_total))", 600_000, &options)
+            .await
+            .unwrap();
         assert!(matches!(outcome.value, query::Value::Scalar(point) if point.value == 12.0));
-        let values = leaving().label_values("instance", Vec::new(), TimeRange::ALL, 0, &options).await;
+        let values = leaving()
+            .label_values("instance", Vec::new(), TimeRange::ALL, 0, &options)
+            .await;
         assert_eq!(values.unwrap().len(), 12);
     }
 }
 
 #[tokio::test]
 async fn tenant_limits_override_flags_on_all_nodes() {
-    let limit_table = |limits| Arc::new(model::LimitTable { defaults: limits, ..Default::default() });
+    let limit_table = |limits| {
+        Arc::new(model::LimitTable {
+            defaults: limits,
+            ..Default::default()
+        })
+    };
     for nodes in [0, 3] {
-        let test_cluster =
-            build_test_query_cluster(nodes, false, &Config { max_memory_bytes: 2_000, ..Config::default() });
+        let test_cluster = build_test_query_cluster(
+            nodes,
+            false,
+            &Config {
+                max_memory_bytes: 2_000,
+                ..Config::default()
+            },
+        );
         for (max_query_memory, max_query_samples, error) in [
             (0, 0, Some("limit 2000 bytes (--query.max-memory)")),
             (1_000, 0, Some("limit 1000 bytes (max_query_memory)")),
@@ -404,26 +571,39 @@ async fn tenant_limits_override_flags_on_all_nodes() {
                 max_query_samples,
                 ..Default::default()
             });
-            test_cluster.frontends.iter().for_each(|frontend| frontend.set_tenant_limits(&limits));
+            test_cluster
+                .frontends
+                .iter()
+                .for_each(|frontend| frontend.set_tenant_limits(&limits));
             let found = test_cluster.frontends[0]
                 .range_query("c_total", 0, 1_200_000, 15_000, &default_query_options())
                 .await
                 .err();
             assert_eq!(found.is_some(), error.is_some(), "{found:?}");
             assert!(
-                found.iter().zip(error).all(|(found, text)| found.to_string().contains(text)),
+                found
+                    .iter()
+                    .zip(error)
+                    .all(|(found, text)| found.to_string().contains(text)),
                 "{found:?}"
             );
         }
     }
 
     let single_node = build_test_query_cluster(0, false, &Config::default());
-    single_node.frontends[0]
-        .set_tenant_limits(&limit_table(model::TenantLimits { query_timeout_ms: 1, ..Default::default() }));
+    single_node.frontends[0].set_tenant_limits(&limit_table(model::TenantLimits {
+        query_timeout_ms: 1,
+        ..Default::default()
+    }));
     let endless = "sum_over_time(quantile_over_time(0.5, vector(time() % 7)[1d:1s])[1d:1s])";
-    let error =
-        single_node.frontends[0].instant_query(endless, 0, &default_query_options()).await.unwrap_err();
-    assert!(error.to_string().contains("limit 1ms (query_timeout)"), "{error}");
+    let error = single_node.frontends[0]
+        .instant_query(endless, 0, &default_query_options())
+        .await
+        .unwrap_err();
+    assert!(
+        error.to_string().contains("limit 1ms (query_timeout)"),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -432,24 +612,44 @@ async fn rule_query_preempts_ad_hoc_queries_on_other_nodes() {
     let three_nodes = build_test_query_cluster(
         3,
         false,
-        &Config { memory: query::QueryMemory::new(BUDGET, u64::MAX, || ()), ..Config::default() },
+        &Config {
+            memory: query::QueryMemory::new(BUDGET, u64::MAX, || ()),
+            ..Config::default()
+        },
     );
     let text = "sum(sort(c_total))";
     let grid = (0, 1_000_000, 100);
     // Fill the query memory budget, which all test nodes share, with an unsent response of the same
     // tenant.
     let slow_client = default_query_options();
-    three_nodes.frontends[0].instant_query("vector(1)", 0, &slow_client).await.unwrap();
-    let response = slow_client.memory.transfer_result_memory_to_response(Some(BUDGET), 0).unwrap().unwrap();
+    three_nodes.frontends[0]
+        .instant_query("vector(1)", 0, &slow_client)
+        .await
+        .unwrap();
+    let response = slow_client
+        .memory
+        .transfer_result_memory_to_response(Some(BUDGET), 0)
+        .unwrap()
+        .unwrap();
 
-    let short_timeout =
-        Options { timeout: Some(std::time::Duration::from_millis(300)), ..default_query_options() };
+    let short_timeout = Options {
+        timeout: Some(std::time::Duration::from_millis(300)),
+        ..default_query_options()
+    };
     assert!(
-        three_nodes.frontends[0].range_query(text, grid.0, grid.1, grid.2, &short_timeout).await.is_err()
+        three_nodes.frontends[0]
+            .range_query(text, grid.0, grid.1, grid.2, &short_timeout)
+            .await
+            .is_err()
     );
 
     let aborted = tokio::spawn(async move { response.wait_for_preemption().await });
-    let rules = three_nodes.frontends[0].clone().with_high_priority_for_rule_queries();
-    rules.range_query(text, grid.0, grid.1, grid.2, &default_query_options()).await.unwrap();
+    let rules = three_nodes.frontends[0]
+        .clone()
+        .with_high_priority_for_rule_queries();
+    rules
+        .range_query(text, grid.0, grid.1, grid.2, &default_query_options())
+        .await
+        .unwrap();
     aborted.await.unwrap();
 }

@@ -40,13 +40,17 @@ pub(crate) fn encode_batch_for_remote_write_queue(
         writer.write_item(&Item::Metadata(metadata.clone()));
     }
 
-    let mut tracked = Vec::with_capacity(if batch.scrape.is_some() { batch.series.len() } else { 0 });
+    let mut tracked = Vec::with_capacity(if batch.scrape.is_some() {
+        batch.series.len()
+    } else {
+        0
+    });
     let mut untracked = Vec::new();
     // If a scrape has the same series as the target's previous scrape, reuse the numbers that
     // identify them in the remote write queue, without hashing their labels.
-    let cached_numbers = batch
-        .scrape
-        .map_or(Vec::new(), |mark| table.series_numbers_if_same_as_last_scrape(mark.target, batch));
+    let cached_numbers = batch.scrape.map_or(Vec::new(), |mark| {
+        table.series_numbers_if_same_as_last_scrape(mark.target, batch)
+    });
     for (index, batch_series) in batch.series.iter().enumerate() {
         let range = |range: &std::ops::Range<u32>| range.start as usize..range.end as usize;
         let samples = range(&batch_series.samples);
@@ -57,14 +61,17 @@ pub(crate) fn encode_batch_for_remote_write_queue(
             continue;
         }
 
-        let series = match cached_numbers
-            .get(index)
-            .map_or_else(|| table.get_or_assign_series_number(batch, batch_series), |number| Ok(*number))
-        {
+        let series = match cached_numbers.get(index).map_or_else(
+            || table.get_or_assign_series_number(batch, batch_series),
+            |number| Ok(*number),
+        ) {
             Ok(series) => series,
             Err(error) => {
-                *outcome.report.rejected.entry(RejectReason::InvalidLabels).or_default() +=
-                    u64::from(count).max(1);
+                *outcome
+                    .report
+                    .rejected
+                    .entry(RejectReason::InvalidLabels)
+                    .or_default() += u64::from(count).max(1);
                 if outcome.report.first_reasons.len() < MAX_REJECTION_REASONS {
                     outcome.report.first_reasons.push(error.to_string());
                 }
@@ -77,7 +84,11 @@ pub(crate) fn encode_batch_for_remote_write_queue(
             let sample = batch.samples[index];
             let start = batch.starts.get(index).copied().unwrap_or(0);
             outcome.max_timestamp = outcome.max_timestamp.max(sample.timestamp);
-            writer.write_item(&Item::Float { series, sample, start });
+            writer.write_item(&Item::Float {
+                series,
+                sample,
+                start,
+            });
             outcome.report.written.samples += 1;
         }
         for index in histograms {
@@ -85,30 +96,54 @@ pub(crate) fn encode_batch_for_remote_write_queue(
             let start = batch.histogram_starts.get(index).copied().unwrap_or(0);
             outcome.max_timestamp = outcome.max_timestamp.max(*timestamp);
             let encoded = &encode::encode_histogram(*timestamp, histogram);
-            writer.write_item(&Item::Histogram { series, timestamp: *timestamp, start, encoded });
+            writer.write_item(&Item::Histogram {
+                series,
+                timestamp: *timestamp,
+                start,
+                encoded,
+            });
             outcome.report.written.histograms += 1;
         }
         for exemplar in exemplars {
-            writer.write_item(&Item::Exemplar { series, exemplar: exemplar.clone() });
+            writer.write_item(&Item::Exemplar {
+                series,
+                exemplar: exemplar.clone(),
+            });
             outcome.report.written.exemplars += 1;
         }
 
         outcome.samples += count;
         if batch.scrape.is_some() {
-            if batch_series.untracked { &mut untracked } else { &mut tracked }.push(series);
+            if batch_series.untracked {
+                &mut untracked
+            } else {
+                &mut tracked
+            }
+            .push(series);
         }
     }
 
     if let Some(mark) = batch.scrape {
-        let sample = Sample { timestamp: mark.timestamp, value: stale_nan() };
+        let sample = Sample {
+            timestamp: mark.timestamp,
+            value: stale_nan(),
+        };
         let series_list = (tracked.len() == batch.series.len()).then(|| batch.weak_series_ref());
         for series in table.record_scrape(mark, tracked, series_list) {
             write_series_labels_once_per_segment(series, table, segment, writer, &mut outcome);
-            writer.write_item(&Item::Float { series, sample, start: 0 });
+            writer.write_item(&Item::Float {
+                series,
+                sample,
+                start: 0,
+            });
             outcome.samples += 1;
         }
         table.set_queue_segment_of_last_scrape(mark.target, segment);
-        writer.write_item(&Item::Scrape { target: mark.target, timestamp: mark.timestamp, untracked });
+        writer.write_item(&Item::Scrape {
+            target: mark.target,
+            timestamp: mark.timestamp,
+            untracked,
+        });
     }
     outcome
 }
@@ -124,7 +159,10 @@ fn write_series_labels_once_per_segment(
 ) {
     if let Some(labels) = table.mark_series_defined_in_segment(number, segment) {
         let len_before = writer.out.len();
-        writer.write_item(&Item::Series { number, labels: labels.as_bytes() });
+        writer.write_item(&Item::Series {
+            number,
+            labels: labels.as_bytes(),
+        });
         outcome.definition_bytes += (writer.out.len() - len_before) as u64;
     }
 }
@@ -143,35 +181,50 @@ mod tests {
     #[test]
     fn remote_write_queue_records_are_identical_with_and_without_the_series_list_cache() {
         let names: [&[&str]; 4] = [&["a", "b", "c"], &["b", "a"], &["a", "a"], &[]];
-        let sample = Sample { timestamp: 0, value: 1.5 };
+        let sample = Sample {
+            timestamp: 0,
+            value: 1.5,
+        };
         let lists = names.map(|names| {
             let mut list = WriteBatch::new(TenantId::anonymous());
             for name in names {
-                list.push(&Labels::from_pairs([("__name__", name)]).unwrap(), [sample], []);
+                list.push(
+                    &Labels::from_pairs([("__name__", name)]).unwrap(),
+                    [sample],
+                    [],
+                );
             }
             list
         });
 
         let mut random = 1_u64;
         let mut random_below = |limit: u64| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            random = random
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             (random >> 33) % limit
         };
 
-        let mut tables = [SeriesTable::new(HashMap::new()), SeriesTable::new(HashMap::new())];
+        let mut tables = [
+            SeriesTable::new(HashMap::new()),
+            SeriesTable::new(HashMap::new()),
+        ];
         let mut segment = 1;
         let mut cache_hits = 0;
         for timestamp in 1..2_000 {
             if random_below(8) == 0 {
                 segment += 1;
-                tables
-                    .iter_mut()
-                    .for_each(|table| table.remove_unused_series_and_targets(segment - 1, timestamp));
+                tables.iter_mut().for_each(|table| {
+                    table.remove_unused_series_and_targets(segment - 1, timestamp)
+                });
             }
 
             // Pick the first series list most of the time, so that the cache gets hits.
             let mut shared = lists[random_below(8).saturating_sub(4) as usize].clone();
-            let mark = ScrapeMark { target: random_below(2), timestamp };
+            let mark = ScrapeMark {
+                target: random_below(2),
+                timestamp,
+            };
             shared.scrape = Some(mark);
             let unshared = WriteBatch {
                 buffer: shared.buffer.to_vec().into(),
@@ -180,15 +233,26 @@ mod tests {
             };
 
             cache_hits += usize::from(
-                !tables[0].series_numbers_if_same_as_last_scrape(mark.target, &shared).is_empty(),
+                !tables[0]
+                    .series_numbers_if_same_as_last_scrape(mark.target, &shared)
+                    .is_empty(),
             );
-            assert!(tables[1].series_numbers_if_same_as_last_scrape(mark.target, &unshared).is_empty());
-            let [cached_record, uncached_record] = [(&shared, 0), (&unshared, 1)].map(|(batch, table)| {
-                let mut writer = Writer::default();
-                let outcome =
-                    encode_batch_for_remote_write_queue(batch, &mut tables[table], segment, &mut writer);
-                (writer.out, outcome.samples, outcome.report.written)
-            });
+            assert!(
+                tables[1]
+                    .series_numbers_if_same_as_last_scrape(mark.target, &unshared)
+                    .is_empty()
+            );
+            let [cached_record, uncached_record] =
+                [(&shared, 0), (&unshared, 1)].map(|(batch, table)| {
+                    let mut writer = Writer::default();
+                    let outcome = encode_batch_for_remote_write_queue(
+                        batch,
+                        &mut tables[table],
+                        segment,
+                        &mut writer,
+                    );
+                    (writer.out, outcome.samples, outcome.report.written)
+                });
             assert_eq!(cached_record, uncached_record);
         }
         assert!(cache_hits > 500, "{cache_hits}");

@@ -23,7 +23,12 @@ pub(crate) async fn persist_remote_write_cursor_periodically(
     mut stored: QueueMark,
     done: CancellationToken,
 ) {
-    let Sender { outstanding, metrics, destination, .. } = &*sender;
+    let Sender {
+        outstanding,
+        metrics,
+        destination,
+        ..
+    } = &*sender;
     let mut ticks = tokio::time::interval(CHECKPOINT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_last_checkpoint = false;
@@ -37,10 +42,17 @@ pub(crate) async fn persist_remote_write_cursor_periodically(
         }
 
         let mark = outstanding.progress.queue_resume_position();
-        metrics.set_unacknowledged_samples(outstanding.end.borrow().samples.saturating_sub(mark.samples));
+        metrics.set_unacknowledged_samples(
+            outstanding
+                .end
+                .borrow()
+                .samples
+                .saturating_sub(mark.samples),
+        );
         if mark != stored {
             let path = cursor::remote_write_cursor_file_path(&dir, &destination.settings.name);
-            let written = tokio::task::spawn_blocking(move || cursor::store_cursor_file(&path, mark)).await;
+            let written =
+                tokio::task::spawn_blocking(move || cursor::store_cursor_file(&path, mark)).await;
             match written.unwrap_or_else(|error| Err(error.into())) {
                 Ok(()) => (stored, has_failed) = (mark, false),
                 Err(_) if has_failed => {}

@@ -1,4 +1,5 @@
-//! Converts native histograms with custom buckets back to classic series, for endpoints that support only those.
+//! Converts native histograms with custom buckets back to classic series, for endpoints that
+//! support only those.
 //!
 //! Source: upstream `model/histogram/convert.go`.
 
@@ -30,19 +31,33 @@ impl ClassicSeries {
             }
             // Building cannot fail: these labels are derived from the histogram's labels, which are
             // valid.
-            Arc::new(PreparedSeries::new(labels.build().unwrap_or_default(), version))
+            Arc::new(PreparedSeries::new(
+                labels.build().unwrap_or_default(),
+                version,
+            ))
         };
 
         let buckets = bounds.iter().copied().chain([f64::INFINITY]);
         let buckets = buckets.map(|bound| series("_bucket", Some(bound)));
-        let series = buckets.chain([series("_count", None), series("_sum", None)]).collect();
-        Self { bounds: Arc::clone(bounds), series }
+        let series = buckets
+            .chain([series("_count", None), series("_sum", None)])
+            .collect();
+        Self {
+            bounds: Arc::clone(bounds),
+            series,
+        }
     }
 
     /// Returns a staleness marker at `timestamp` (ms) for each of the classic series.
     pub(crate) fn into_stale_markers(self, timestamp: i64) -> Vec<ClassicSample> {
-        let marker = Sample { timestamp, value: stale_nan() };
-        self.series.into_iter().map(|series| (series, marker)).collect()
+        let marker = Sample {
+            timestamp,
+            value: stale_nan(),
+        };
+        self.series
+            .into_iter()
+            .map(|series| (series, marker))
+            .collect()
     }
 
     /// Converts a histogram of the series `source` to classic samples, and updates `cached`, the
@@ -54,10 +69,15 @@ impl ClassicSeries {
         version: Version,
     ) -> Option<Vec<ClassicSample>> {
         if histogram.is_stale() {
-            return cached.take().map(|cached| cached.into_stale_markers(timestamp));
+            return cached
+                .take()
+                .map(|cached| cached.into_stale_markers(timestamp));
         }
 
-        let bounds = histogram.custom_values.as_ref().filter(|_| histogram.has_custom_buckets())?;
+        let bounds = histogram
+            .custom_values
+            .as_ref()
+            .filter(|_| histogram.has_custom_buckets())?;
         let old = cached.take_if(|cached| cached.bounds != *bounds);
         let cached = cached.get_or_insert_with(|| Self::new(source.labels(), bounds, version));
 
@@ -69,7 +89,9 @@ impl ClassicSeries {
         let values = cumulative_bucket_counts(histogram, bounds.len() + 1).into_iter();
         let values = values.chain([histogram.count, histogram.sum]);
         let samples = cached.series.iter().zip(values);
-        converted.extend(samples.map(|(series, value)| (Arc::clone(series), Sample { timestamp, value })));
+        converted.extend(
+            samples.map(|(series, value)| (Arc::clone(series), Sample { timestamp, value })),
+        );
         Some(converted)
     }
 }
@@ -78,7 +100,11 @@ impl ClassicSeries {
 /// exponent.
 fn format_bucket_bound(bound: f64) -> String {
     let text = format_float(bound);
-    if bound.is_finite() && !text.contains(['.', 'e']) { format!("{text}.0") } else { text }
+    if bound.is_finite() && !text.contains(['.', 'e']) {
+        format!("{text}.0")
+    } else {
+        text
+    }
 }
 
 /// Returns the cumulative observation counts of the first `count` buckets.
@@ -89,7 +115,10 @@ fn cumulative_bucket_counts(histogram: &Histogram, count: usize) -> Vec<f64> {
     for span in &histogram.positive_spans {
         index += i64::from(span.offset);
         for value in values.by_ref().take(span.length as usize) {
-            if let Some(bucket) = usize::try_from(index).ok().and_then(|index| buckets.get_mut(index)) {
+            if let Some(bucket) = usize::try_from(index)
+                .ok()
+                .and_then(|index| buckets.get_mut(index))
+            {
                 *bucket = *value;
             }
             index += 1;
@@ -114,7 +143,16 @@ mod tests {
         Histogram {
             schema: CUSTOM_BUCKETS_SCHEMA,
             custom_values: Some(bounds.into()),
-            positive_spans: vec![Span { offset: 0, length: 1 }, Span { offset: 1, length: 1 }],
+            positive_spans: vec![
+                Span {
+                    offset: 0,
+                    length: 1,
+                },
+                Span {
+                    offset: 1,
+                    length: 1,
+                },
+            ],
             positive_buckets: vec![2.0, 3.0],
             count: 5.0,
             sum: 7.5,
@@ -125,18 +163,28 @@ mod tests {
     fn format_classic_histogram_samples(parts: &[ClassicSample]) -> String {
         let format_sample = |(series, sample): &ClassicSample| {
             let labels = series.labels();
-            let value = if model::is_stale(sample.value) { "end".into() } else { sample.value.to_string() };
+            let value = if model::is_stale(sample.value) {
+                "end".into()
+            } else {
+                sample.value.to_string()
+            };
             let name = labels.get(METRIC_NAME).unwrap();
             let le = labels.get("le").unwrap_or("-");
             format!("{name} {le} {value}")
         };
-        parts.iter().map(format_sample).collect::<Vec<_>>().join(", ")
+        parts
+            .iter()
+            .map(format_sample)
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     #[test]
     fn buckets_become_series_and_removed_buckets_are_marked_stale() {
-        let source =
-            PreparedSeries::new(Labels::from_pairs([("__name__", "t"), ("job", "j")]).unwrap(), Version::V1);
+        let source = PreparedSeries::new(
+            Labels::from_pairs([("__name__", "t"), ("job", "j")]).unwrap(),
+            Version::V1,
+        );
         let mut cached = None;
         let mut convert = |timestamp, histogram: &Histogram| {
             ClassicSeries::convert_to_classic_samples(

@@ -90,7 +90,9 @@ pub struct Destination {
 
 impl fmt::Debug for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Destination").field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("Destination")
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
     }
 }
 

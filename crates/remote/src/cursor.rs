@@ -23,7 +23,10 @@ const CURSOR_FILE_SUFFIX: &str = ".cursor";
 
 /// Returns the path of the cursor file of the endpoint `name`.
 pub(crate) fn remote_write_cursor_file_path(dir: &Path, name: &str) -> PathBuf {
-    dir.join(format!("{:016x}{CURSOR_FILE_SUFFIX}", xxh3_64(name.as_bytes())))
+    dir.join(format!(
+        "{:016x}{CURSOR_FILE_SUFFIX}",
+        xxh3_64(name.as_bytes())
+    ))
 }
 
 /// Removes the cursor files of all endpoints other than `names`.
@@ -31,7 +34,9 @@ pub(crate) fn remove_cursor_files_except<'a>(
     dir: &Path,
     names: impl Iterator<Item = &'a str>,
 ) -> io::Result<()> {
-    let kept: BTreeSet<PathBuf> = names.map(|name| remote_write_cursor_file_path(dir, name)).collect();
+    let kept: BTreeSet<PathBuf> = names
+        .map(|name| remote_write_cursor_file_path(dir, name))
+        .collect();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.to_string_lossy().ends_with(CURSOR_FILE_SUFFIX) && !kept.contains(&path) {
@@ -50,9 +55,15 @@ pub(crate) fn load_cursor_file(path: &Path) -> io::Result<Option<QueueMark>> {
         Err(error) => return Err(error),
     };
 
-    let numbers: Vec<u64> = text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+    let numbers: Vec<u64> = text
+        .split_whitespace()
+        .filter_map(|word| word.parse().ok())
+        .collect();
     Ok(Some(match numbers[..] {
-        [segment, offset, samples] => QueueMark { position: Position { segment, offset }, samples },
+        [segment, offset, samples] => QueueMark {
+            position: Position { segment, offset },
+            samples,
+        },
         _ => {
             tracing::warn!(file = %path.display(), "invalid remote write cursor; resending all queued samples");
             QueueMark::default()
@@ -64,7 +75,11 @@ pub(crate) fn load_cursor_file(path: &Path) -> io::Result<Option<QueueMark>> {
 pub(crate) fn store_cursor_file(path: &Path, mark: QueueMark) -> io::Result<()> {
     let temp_path = path.with_extension("new");
     let mut file = File::create(&temp_path)?;
-    writeln!(file, "{} {} {}", mark.position.segment, mark.position.offset, mark.samples)?;
+    writeln!(
+        file,
+        "{} {} {}",
+        mark.position.segment, mark.position.offset, mark.samples
+    )?;
     file.sync_all()?;
     std::fs::rename(temp_path, path)
 }
@@ -107,7 +122,10 @@ impl Progress {
 
     /// Records that a request got its final response and will not be sent again.
     pub(crate) fn remove_pending_request(&self, request: PendingRequest) {
-        self.state.lock().pending_requests.remove(&(request.0, request.1));
+        self.state
+            .lock()
+            .pending_requests
+            .remove(&(request.0, request.1));
         self.advanced.notify_one();
     }
 
@@ -115,7 +133,10 @@ impl Progress {
     /// restart.
     pub(crate) fn queue_resume_position(&self) -> QueueMark {
         let state = self.state.lock();
-        state.pending_requests.first().map_or(state.read_mark, |(mark, _)| *mark)
+        state
+            .pending_requests
+            .first()
+            .map_or(state.read_mark, |(mark, _)| *mark)
     }
 }
 
@@ -124,7 +145,10 @@ mod tests {
     use super::*;
 
     fn queue_position_at_offset(offset: u64) -> QueueMark {
-        QueueMark { position: Position { segment: 1, offset }, samples: offset }
+        QueueMark {
+            position: Position { segment: 1, offset },
+            samples: offset,
+        }
     }
 
     #[test]
@@ -135,12 +159,21 @@ mod tests {
         progress.set_queue_read_position(queue_position_at_offset(5));
         let third = progress.register_pending_request(queue_position_at_offset(5));
         progress.remove_pending_request(second);
-        assert_eq!(progress.queue_resume_position(), queue_position_at_offset(1));
+        assert_eq!(
+            progress.queue_resume_position(),
+            queue_position_at_offset(1)
+        );
         progress.remove_pending_request(first);
-        assert_eq!(progress.queue_resume_position(), queue_position_at_offset(5));
+        assert_eq!(
+            progress.queue_resume_position(),
+            queue_position_at_offset(5)
+        );
         progress.set_queue_read_position(queue_position_at_offset(9));
         progress.remove_pending_request(third);
-        assert_eq!(progress.queue_resume_position(), queue_position_at_offset(9));
+        assert_eq!(
+            progress.queue_resume_position(),
+            queue_position_at_offset(9)
+        );
     }
 
     #[test]
@@ -149,7 +182,10 @@ mod tests {
         let file = remote_write_cursor_file_path(dir.path(), "a");
         assert_eq!(load_cursor_file(&file).unwrap(), None);
         store_cursor_file(&file, queue_position_at_offset(7)).unwrap();
-        assert_eq!(load_cursor_file(&file).unwrap(), Some(queue_position_at_offset(7)));
+        assert_eq!(
+            load_cursor_file(&file).unwrap(),
+            Some(queue_position_at_offset(7))
+        );
         std::fs::write(&file, "7").unwrap();
         assert_eq!(load_cursor_file(&file).unwrap(), Some(QueueMark::default()));
         remove_cursor_files_except(dir.path(), ["b"].into_iter()).unwrap();

@@ -46,7 +46,13 @@ impl Intake {
     ) -> (Self, watch::Receiver<QueueEnd>) {
         let (jobs, incoming) = mpsc::channel(MAX_PENDING_BATCHES);
         let (end_sender, end_receiver) = watch::channel(journal.queue_end());
-        tokio::spawn(run_queue_append_loop(journal, incoming, end_sender, endpoint_progress, metrics));
+        tokio::spawn(run_queue_append_loop(
+            journal,
+            incoming,
+            end_sender,
+            endpoint_progress,
+            metrics,
+        ));
         (Self(jobs), end_receiver)
     }
 
@@ -54,9 +60,14 @@ impl Intake {
     pub(crate) async fn enqueue(&self, batch: WriteBatch) -> Result<WriteReport, Failure> {
         let (done, response) = oneshot::channel();
         let closed = || Failure::unavailable("the remote write queue is closed", RETRY_AFTER);
-        self.0.send(AppendJob { batch, done }).await.map_err(|_| closed())?;
+        self.0
+            .send(AppendJob { batch, done })
+            .await
+            .map_err(|_| closed())?;
         let written = response.await.map_err(|_| closed())?;
-        written.map_err(|error| Failure::unavailable(format!("remote write queue: {error}"), RETRY_AFTER))
+        written.map_err(|error| {
+            Failure::unavailable(format!("remote write queue: {error}"), RETRY_AFTER)
+        })
     }
 }
 
@@ -90,7 +101,8 @@ async fn run_queue_append_loop(
             }
         }
 
-        let (batches, responders): (Vec<_>, Vec<_>) = jobs.drain(..).map(|job| (job.batch, job.done)).unzip();
+        let (batches, responders): (Vec<_>, Vec<_>) =
+            jobs.drain(..).map(|job| (job.batch, job.done)).unzip();
         let min_cursor = {
             let mut endpoint_progress = endpoint_progress.lock();
             endpoint_progress.retain(|progress| progress.strong_count() > 0);
@@ -102,7 +114,9 @@ async fn run_queue_append_loop(
 
         let work = tokio::task::spawn_blocking(move || {
             let written = journal.append(&batches);
-            if let Some(Err(error)) = min_cursor.map(|min_cursor| journal.remove_sent_segments(min_cursor)) {
+            if let Some(Err(error)) =
+                min_cursor.map(|min_cursor| journal.remove_sent_segments(min_cursor))
+            {
                 tracing::warn!(%error, "failed to remove sent samples from the remote write queue");
             }
             (journal, written)
@@ -118,8 +132,11 @@ async fn run_queue_append_loop(
         match written {
             Ok(reports) => {
                 let sum = |field: fn(&WriteReport) -> u64| reports.iter().map(field).sum();
-                let counts =
-                    [sum(|r| r.written.samples), sum(|r| r.written.histograms), sum(|r| r.written.exemplars)];
+                let counts = [
+                    sum(|r| r.written.samples),
+                    sum(|r| r.written.histograms),
+                    sum(|r| r.written.exemplars),
+                ];
                 metrics.record_enqueued_counts(counts, journal.queue_end().max_timestamp);
                 for (report, responder) in reports.into_iter().zip(responders) {
                     // A send error is ignored, because the caller may no longer be waiting for the

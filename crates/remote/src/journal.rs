@@ -81,7 +81,11 @@ impl Journal {
     /// Opens the on-disk remote write queue and starts a new segment file. Its number is higher
     /// than that of any existing segment and of any segment in `cursors`, the endpoints' read
     /// positions.
-    pub(crate) fn open(limits: Limits, clock: Arc<dyn Clock>, cursors: &[Position]) -> io::Result<Self> {
+    pub(crate) fn open(
+        limits: Limits,
+        clock: Arc<dyn Clock>,
+        cursors: &[Position],
+    ) -> io::Result<Self> {
         std::fs::create_dir_all(&limits.dir)?;
         let mut segments = VecDeque::new();
         let mut samples = 0;
@@ -98,7 +102,11 @@ impl Journal {
                     continue;
                 }
             };
-            segments.push_back(SegmentInfo { number, bytes, created_at });
+            segments.push_back(SegmentInfo {
+                number,
+                bytes,
+                created_at,
+            });
         }
 
         if let Some(last) = segments.back() {
@@ -106,29 +114,53 @@ impl Journal {
             let mut offset = HEADER_BYTES;
             loop {
                 let chunk = segment::read_segment_records(&file, last.number, offset, last.bytes)?;
-                let Some(record) = chunk.records.last() else { break };
-                (offset, samples) = (chunk.next_offset, record.samples_before + u64::from(record.samples));
+                let Some(record) = chunk.records.last() else {
+                    break;
+                };
+                (offset, samples) = (
+                    chunk.next_offset,
+                    record.samples_before + u64::from(record.samples),
+                );
             }
         }
 
         // Read the two newest segment files, because a target's last scrape may be in the older of
         // them; see [`Journal::remove_sent_segments`].
-        let recent_segments: Vec<u64> =
-            segments.iter().rev().take(2).rev().map(|segment| segment.number).collect();
+        let recent_segments: Vec<u64> = segments
+            .iter()
+            .rev()
+            .take(2)
+            .rev()
+            .map(|segment| segment.number)
+            .collect();
         let table = SeriesTable::new(last_scrape::read_last_scrapes_from_remote_write_queue(
             &limits.dir,
             &recent_segments,
         )?);
 
-        let last =
-            cursors.iter().map(|cursor| cursor.segment).chain(segments.back().map(|last| last.number)).max();
+        let last = cursors
+            .iter()
+            .map(|cursor| cursor.segment)
+            .chain(segments.back().map(|last| last.number))
+            .max();
         let number = last.unwrap_or(0) + 1;
         let now = clock.now_ms();
         let file = segment::create_segment_file(&limits.dir, number, now)?;
-        segments.push_back(SegmentInfo { number, bytes: HEADER_BYTES, created_at: now });
+        segments.push_back(SegmentInfo {
+            number,
+            bytes: HEADER_BYTES,
+            created_at: now,
+        });
 
-        let position = Position { segment: number, offset: HEADER_BYTES };
-        let end = QueueEnd { position, samples, max_timestamp: 0 };
+        let position = Position {
+            segment: number,
+            offset: HEADER_BYTES,
+        };
+        let end = QueueEnd {
+            position,
+            samples,
+            max_timestamp: 0,
+        };
         Ok(Self {
             limits,
             clock,
@@ -157,16 +189,17 @@ impl Journal {
     /// again is harmless.
     pub(crate) fn append(&mut self, batches: &[WriteBatch]) -> io::Result<Vec<WriteReport>> {
         let now = self.clock.now_ms();
-        let max_segment_age = (self.limits.max_age / MIN_SEGMENTS_AT_LIMIT as i64).min(MAX_SEGMENT_AGE_MS);
+        let max_segment_age =
+            (self.limits.max_age / MIN_SEGMENTS_AT_LIMIT as i64).min(MAX_SEGMENT_AGE_MS);
         let max_segment_bytes = (self.limits.max_bytes / MIN_SEGMENTS_AT_LIMIT)
             .min(MAX_SEGMENT_BYTES)
             .max(3 * self.definition_bytes);
-        let (bytes, created_at) = self
-            .segments
-            .back()
-            .map_or((0, now), |last| (last.bytes - self.definition_bytes, last.created_at));
+        let (bytes, created_at) = self.segments.back().map_or((0, now), |last| {
+            (last.bytes - self.definition_bytes, last.created_at)
+        });
         if self.needs_new_segment
-            || bytes > HEADER_BYTES && (bytes >= max_segment_bytes || now - created_at >= max_segment_age)
+            || bytes > HEADER_BYTES
+                && (bytes >= max_segment_bytes || now - created_at >= max_segment_age)
         {
             self.rotate_segment(now)?;
         }
@@ -212,13 +245,17 @@ impl Journal {
     /// was opened, to mark its series stale.
     fn staleness_batches_for_unscraped_targets(&self, now: i64) -> Vec<WriteBatch> {
         let missing = if self.limits.is_sole_scraper {
-            self.table.targets_overdue_since_restart(self.opened_at, now)
+            self.table
+                .targets_overdue_since_restart(self.opened_at, now)
         } else {
             Vec::new()
         };
         let empty_scrape = |target| {
             let mut batch = WriteBatch::new(TenantId::anonymous());
-            batch.scrape = Some(ScrapeMark { target, timestamp: now });
+            batch.scrape = Some(ScrapeMark {
+                target,
+                timestamp: now,
+            });
             batch
         };
         missing.into_iter().map(empty_scrape).collect()
@@ -234,8 +271,12 @@ impl Journal {
         loop {
             let written = self.file.write_all_at(records, self.end.position.offset);
             match written.and_then(|()| self.file.sync_data()) {
-                Err(error) if error.kind() == io::ErrorKind::StorageFull && self.segments.len() > 1 => {
-                    tracing::warn!("no space for the remote write queue; dropping the oldest samples");
+                Err(error)
+                    if error.kind() == io::ErrorKind::StorageFull && self.segments.len() > 1 =>
+                {
+                    tracing::warn!(
+                        "no space for the remote write queue; dropping the oldest samples"
+                    );
                     self.remove_oldest_segment()?;
                 }
                 outcome => return outcome,
@@ -247,8 +288,15 @@ impl Journal {
     fn rotate_segment(&mut self, now: i64) -> io::Result<()> {
         let number = self.end.position.segment + 1;
         self.file = segment::create_segment_file(&self.limits.dir, number, now)?;
-        self.end.position = Position { segment: number, offset: HEADER_BYTES };
-        self.segments.push_back(SegmentInfo { number, bytes: HEADER_BYTES, created_at: now });
+        self.end.position = Position {
+            segment: number,
+            offset: HEADER_BYTES,
+        };
+        self.segments.push_back(SegmentInfo {
+            number,
+            bytes: HEADER_BYTES,
+            created_at: now,
+        });
         (self.definition_bytes, self.needs_new_segment) = (0, false);
 
         self.table.remove_unused_series_and_targets(number - 1, now);
@@ -267,7 +315,9 @@ impl Journal {
         while self.segments.len() > 1
             && self.segments[0].number < until.segment
             && (self.segments.len() > 2
-                || !self.table.queue_segment_may_hold_latest_scrape_of_a_target(self.segments[0].number))
+                || !self
+                    .table
+                    .queue_segment_may_hold_latest_scrape_of_a_target(self.segments[0].number))
         {
             self.remove_oldest_segment()?;
         }
@@ -275,8 +325,13 @@ impl Journal {
     }
 
     fn remove_oldest_segment(&mut self) -> io::Result<()> {
-        let Some(oldest) = self.segments.pop_front() else { return Ok(()) };
-        std::fs::remove_file(segment::queue_segment_file_path(&self.limits.dir, oldest.number))
+        let Some(oldest) = self.segments.pop_front() else {
+            return Ok(());
+        };
+        std::fs::remove_file(segment::queue_segment_file_path(
+            &self.limits.dir,
+            oldest.number,
+        ))
     }
 }
 
@@ -292,7 +347,14 @@ mod tests {
     fn batch_with_samples(name: &str, count: i64) -> WriteBatch {
         let mut batch = WriteBatch::new(TenantId::anonymous());
         let labels = Labels::from_pairs([("__name__", name)]).unwrap();
-        batch.push(&labels, (0..count).map(|timestamp| Sample { timestamp, value: 1.0 }), []);
+        batch.push(
+            &labels,
+            (0..count).map(|timestamp| Sample {
+                timestamp,
+                value: 1.0,
+            }),
+            [],
+        );
         batch
     }
 
@@ -305,8 +367,17 @@ mod tests {
     impl Fixture {
         fn new(max_bytes: u64, max_age: i64) -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let limits = Limits { dir: dir.path().join("queue"), max_bytes, max_age, is_sole_scraper: false };
-            Self { dir, clock: Arc::new(ManualClock::new(1_000_000)), limits }
+            let limits = Limits {
+                dir: dir.path().join("queue"),
+                max_bytes,
+                max_age,
+                is_sole_scraper: false,
+            };
+            Self {
+                dir,
+                clock: Arc::new(ManualClock::new(1_000_000)),
+                limits,
+            }
         }
 
         fn open_journal(&self, cursors: &[Position]) -> Journal {
@@ -322,13 +393,27 @@ mod tests {
     fn remote_write_queue_keeps_its_sample_count_and_reuses_no_segment_number_after_a_restart() {
         let fixture = Fixture::new(1 << 30, 1 << 40);
         let mut journal = fixture.open_journal(&[]);
-        let reports = journal.append(&[batch_with_samples("a", 3), batch_with_samples("b", 2)]).unwrap();
+        let reports = journal
+            .append(&[batch_with_samples("a", 3), batch_with_samples("b", 2)])
+            .unwrap();
         assert_eq!(reports[0].written.samples, 3);
-        assert_eq!((journal.queue_end().samples, journal.queue_end().max_timestamp), (5, 2));
+        assert_eq!(
+            (
+                journal.queue_end().samples,
+                journal.queue_end().max_timestamp
+            ),
+            (5, 2)
+        );
 
         drop(journal);
-        let journal = fixture.open_journal(&[Position { segment: 7, offset: 0 }]);
-        assert_eq!((journal.queue_end().samples, fixture.list_segment_numbers()), (5, vec![1, 8]));
+        let journal = fixture.open_journal(&[Position {
+            segment: 7,
+            offset: 0,
+        }]);
+        assert_eq!(
+            (journal.queue_end().samples, fixture.list_segment_numbers()),
+            (5, vec![1, 8])
+        );
     }
 
     #[test]
@@ -350,7 +435,12 @@ mod tests {
         );
 
         let last = *fixture.list_segment_numbers().last().unwrap();
-        journal.remove_sent_segments(Position { segment: last, offset: HEADER_BYTES }).unwrap();
+        journal
+            .remove_sent_segments(Position {
+                segment: last,
+                offset: HEADER_BYTES,
+            })
+            .unwrap();
         assert_eq!(fixture.list_segment_numbers(), [last]);
     }
 }

@@ -1,5 +1,5 @@
-//! Recovers each target's last scraped series from the queue after a restart, so that series that vanished meanwhile are
-//! detected.
+//! Recovers each target's last scraped series from the queue after a restart, so that series that
+//! vanished meanwhile are detected.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -72,14 +72,32 @@ fn update_last_scrapes_from_queue_record(
             Item::Float { series, sample, .. } if !is_stale(sample.value) => present.push(series),
             Item::Histogram { series, .. } => present.push(series),
             Item::Float { .. } | Item::Exemplar { .. } | Item::Metadata(_) | Item::Received(_) => {}
-            Item::Scrape { target, timestamp, untracked } => {
-                let tracked = present.drain(..).filter(|number| !untracked.contains(number));
-                let scraped_series: Vec<Labels> =
-                    tracked.filter_map(|number| series.get(&number).cloned()).collect();
-                let elapsed = targets.remove(&target).map(|last| timestamp - last.timestamp);
-                let interval = elapsed.filter(|interval| *interval > 0).unwrap_or(DEFAULT_SCRAPE_INTERVAL_MS);
+            Item::Scrape {
+                target,
+                timestamp,
+                untracked,
+            } => {
+                let tracked = present
+                    .drain(..)
+                    .filter(|number| !untracked.contains(number));
+                let scraped_series: Vec<Labels> = tracked
+                    .filter_map(|number| series.get(&number).cloned())
+                    .collect();
+                let elapsed = targets
+                    .remove(&target)
+                    .map(|last| timestamp - last.timestamp);
+                let interval = elapsed
+                    .filter(|interval| *interval > 0)
+                    .unwrap_or(DEFAULT_SCRAPE_INTERVAL_MS);
                 if !scraped_series.is_empty() {
-                    targets.insert(target, LastScrape { series: scraped_series, timestamp, interval });
+                    targets.insert(
+                        target,
+                        LastScrape {
+                            series: scraped_series,
+                            timestamp,
+                            interval,
+                        },
+                    );
                 }
             }
         }

@@ -147,7 +147,11 @@ impl RemoteWriter {
             .map(|(name, _)| name.clone())
             .collect();
 
-        for active in changed.iter().filter_map(|name| running.queues.remove(name)).collect::<Vec<_>>() {
+        for active in changed
+            .iter()
+            .filter_map(|name| running.queues.remove(name))
+            .collect::<Vec<_>>()
+        {
             let metrics = active.metrics.clone();
             active.stop_queue_and_wait().await;
             metrics.remove_metric_series();
@@ -161,10 +165,17 @@ impl RemoteWriter {
         }
 
         std::fs::create_dir_all(&self.limits.dir)?;
-        let names = || destinations.iter().map(|destination| destination.settings.name.as_str());
+        let names = || {
+            destinations
+                .iter()
+                .map(|destination| destination.settings.name.as_str())
+        };
         cursor::remove_cursor_files_except(&self.limits.dir, names())?;
         let load_cursor = |name: &str| {
-            cursor::load_cursor_file(&cursor::remote_write_cursor_file_path(&self.limits.dir, name))
+            cursor::load_cursor_file(&cursor::remote_write_cursor_file_path(
+                &self.limits.dir,
+                name,
+            ))
         };
 
         let end = match &running.end {
@@ -174,9 +185,13 @@ impl RemoteWriter {
                     .filter_map(|name| load_cursor(name).transpose())
                     .collect::<io::Result<Vec<QueueMark>>>()?;
                 let cursors: Vec<_> = cursors.into_iter().map(|mark| mark.position).collect();
-                let journal = Journal::open(self.limits.clone(), Arc::clone(&self.clock), &cursors)?;
-                let (intake, end) =
-                    Intake::start(journal, Arc::clone(&self.endpoint_progress), self.metrics.clone());
+                let journal =
+                    Journal::open(self.limits.clone(), Arc::clone(&self.clock), &cursors)?;
+                let (intake, end) = Intake::start(
+                    journal,
+                    Arc::clone(&self.endpoint_progress),
+                    self.metrics.clone(),
+                );
                 self.intake.store(Some(Arc::new(intake)));
                 running.end.insert(end).clone()
             }
@@ -193,7 +208,10 @@ impl RemoteWriter {
                 // now, so that it is not lost if the node stops before anything is sent.
                 None => {
                     let end = *end.borrow();
-                    let mark = QueueMark { position: end.position, samples: end.samples };
+                    let mark = QueueMark {
+                        position: end.position,
+                        samples: end.samples,
+                    };
                     cursor::store_cursor_file(
                         &cursor::remote_write_cursor_file_path(&self.limits.dir, &name),
                         mark,
@@ -205,17 +223,24 @@ impl RemoteWriter {
             running.queues.insert(name, active);
         }
 
-        let outstanding =
-            running.queues.iter().map(|(name, active)| (name.clone(), Arc::clone(&active.outstanding)));
-        self.outstanding.store(Some(Arc::new(outstanding.collect())));
+        let outstanding = running
+            .queues
+            .iter()
+            .map(|(name, active)| (name.clone(), Arc::clone(&active.outstanding)));
+        self.outstanding
+            .store(Some(Arc::new(outstanding.collect())));
         Ok(())
     }
 
     fn unacknowledged_records_by_endpoint(
         &self,
     ) -> Result<Arc<BTreeMap<String, Arc<UnconfirmedRecords>>>, Failure> {
-        let not_open =
-            || Failure::unavailable("the remote write queue is not open yet", Duration::from_secs(1));
+        let not_open = || {
+            Failure::unavailable(
+                "the remote write queue is not open yet",
+                Duration::from_secs(1),
+            )
+        };
         self.outstanding.load_full().ok_or_else(not_open)
     }
 
@@ -223,7 +248,9 @@ impl RemoteWriter {
     pub fn handle_status_request(&self, request: &[u8]) -> Result<Vec<u8>, Failure> {
         // A request that cannot be decoded gets an empty response, which a node of another version
         // treats as "unsupported".
-        let Some(request) = StatusRequest::decode(request) else { return Ok(Vec::new()) };
+        let Some(request) = StatusRequest::decode(request) else {
+            return Ok(Vec::new());
+        };
         let status = self
             .unacknowledged_records_by_endpoint()?
             .get(&request.endpoint)
@@ -237,13 +264,18 @@ impl RemoteWriter {
     pub async fn flush(&self, timeout: Duration) -> Result<Vec<(String, u64)>, Failure> {
         let queues = self.unacknowledged_records_by_endpoint()?;
         let deadline = tokio::time::Instant::now() + timeout;
-        let accepted = queues.values().next().map_or(0, |queue| queue.end.borrow().samples);
+        let accepted = queues
+            .values()
+            .next()
+            .map_or(0, |queue| queue.end.borrow().samples);
         loop {
             queues.values().for_each(|queue| queue.suspend_batching());
             let remaining = |queue: &UnconfirmedRecords| {
                 accepted.saturating_sub(queue.progress.queue_resume_position().samples)
             };
-            let unsent = queues.iter().map(|(name, queue)| (name.clone(), remaining(queue)));
+            let unsent = queues
+                .iter()
+                .map(|(name, queue)| (name.clone(), remaining(queue)));
             let unsent: Vec<_> = unsent.filter(|(_, samples)| *samples > 0).collect();
             if unsent.is_empty() || tokio::time::Instant::now() >= deadline {
                 return Ok(unsent);
@@ -263,8 +295,9 @@ impl RemoteWriter {
             Arc::clone(&self.clock),
             destination.settings.batch_send_deadline,
         ));
-        let metrics =
-            self.metrics.metrics_for_endpoint(&destination.settings.name, &destination.settings.url);
+        let metrics = self
+            .metrics
+            .metrics_for_endpoint(&destination.settings.name, &destination.settings.url);
         let stop = CancellationToken::new();
 
         let sender = Arc::new(Sender {
@@ -276,9 +309,22 @@ impl RemoteWriter {
             stop: stop.clone(),
         });
 
-        let queue = Queue::new(self.limits.dir.clone(), sender, self.peers.clone(), start_mark);
-        self.endpoint_progress.lock().push(Arc::downgrade(&outstanding.progress));
-        ActiveQueue { destination, metrics, outstanding, stop, task: tokio::spawn(queue.run_send_loop()) }
+        let queue = Queue::new(
+            self.limits.dir.clone(),
+            sender,
+            self.peers.clone(),
+            start_mark,
+        );
+        self.endpoint_progress
+            .lock()
+            .push(Arc::downgrade(&outstanding.progress));
+        ActiveQueue {
+            destination,
+            metrics,
+            outstanding,
+            stop,
+            task: tokio::spawn(queue.run_send_loop()),
+        }
     }
 
     /// Deletes the queue directory to free its disk space. Called when no endpoint is configured.
@@ -301,8 +347,11 @@ impl RemoteWriter {
             let name = active.destination.settings.name.clone();
             let queue = Arc::clone(&active.outstanding);
             active.stop_queue_and_wait().await;
-            let samples =
-                queue.end.borrow().samples.saturating_sub(queue.progress.queue_resume_position().samples);
+            let samples = queue
+                .end
+                .borrow()
+                .samples
+                .saturating_sub(queue.progress.queue_resume_position().samples);
             if samples > 0 {
                 tracing::warn!(remote = %name, samples, "samples stay in the remote write queue until the next start");
             }

@@ -40,7 +40,10 @@ pub(crate) struct Lookahead {
 impl Lookahead {
     /// Creates a lookahead that reads the queue from the beginning of `segment`.
     pub(crate) fn new(dir: PathBuf, segment: u64, has_peers: bool) -> Self {
-        Self { reader: Reader::new(dir, segment), keys: has_peers.then(Vec::new) }
+        Self {
+            reader: Reader::new(dir, segment),
+            keys: has_peers.then(Vec::new),
+        }
     }
 
     /// Reads the next records before `end`; returns none once `end` is reached. Summaries include
@@ -60,8 +63,15 @@ impl Lookahead {
                 .as_mut()
                 .map(|keys| summarise_queue_record(items, keys, with_keys))
                 .unwrap_or_default();
-            let summary = Arc::new(RecordSummary { position: record.position, ..summary });
-            PendingRecord { chunk: Arc::clone(&chunk), record: record.clone(), summary }
+            let summary = Arc::new(RecordSummary {
+                position: record.position,
+                ..summary
+            });
+            PendingRecord {
+                chunk: Arc::clone(&chunk),
+                record: record.clone(),
+                summary,
+            }
         };
         Ok(chunk.records.iter().map(to_pending).collect())
     }
@@ -80,13 +90,17 @@ fn summarise_queue_record(
     while let Ok(Some(item)) = items.decode_next_record_item() {
         let (series, timestamp) = match item {
             Item::Float { series, sample, .. } => (series, sample.timestamp),
-            Item::Histogram { series, timestamp, .. } => (series, timestamp),
+            Item::Histogram {
+                series, timestamp, ..
+            } => (series, timestamp),
             Item::Series { number, labels } => {
                 key_by_number.resize(key_by_number.len().max(number as usize + 1), 0);
                 key_by_number[number as usize] = xxh3_64(labels);
                 continue;
             }
-            Item::Scrape { target, timestamp, .. } => {
+            Item::Scrape {
+                target, timestamp, ..
+            } => {
                 keys = vec![(target, timestamp)];
                 continue;
             }
@@ -98,8 +112,9 @@ fn summarise_queue_record(
         };
 
         max_timestamp = max_timestamp.max(timestamp);
-        if let Some(key) =
-            key_by_number.get(series as usize).filter(|_| with_keys && keys.len() < MAX_KEYS_PER_RECORD)
+        if let Some(key) = key_by_number
+            .get(series as usize)
+            .filter(|_| with_keys && keys.len() < MAX_KEYS_PER_RECORD)
             && keys.last().is_none_or(|(last, _)| last != key)
         {
             keys.push((*key, timestamp));
@@ -107,5 +122,9 @@ fn summarise_queue_record(
     }
 
     // Records written by earlier versions have no receive time, so their newest timestamp is used.
-    RecordSummary { position: Position::default(), received_at: received.unwrap_or(max_timestamp), keys }
+    RecordSummary {
+        position: Position::default(),
+        received_at: received.unwrap_or(max_timestamp),
+        keys,
+    }
 }

@@ -37,7 +37,9 @@ pub(crate) type CountsByKind = [u64; 4];
 const ITEM_KIND_NAMES: [&str; 4] = ["samples", "histograms", "exemplars", "metadata"];
 
 fn new_duration_histogram() -> Histogram {
-    let bounds = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 60.0, 120.0, 300.0];
+    let bounds = [
+        0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 25.0, 60.0, 120.0, 300.0,
+    ];
     Histogram::new(bounds)
 }
 
@@ -134,7 +136,9 @@ impl Metrics {
                 self.retried[index].clone(),
             );
 
-            let Some(incoming) = self.incoming.get(index) else { continue };
+            let Some(incoming) = self.incoming.get(index) else {
+                continue;
+            };
             registry.register(
                 name("_in"),
                 format!("Total number of {kind} added to the remote write queue"),
@@ -152,7 +156,11 @@ impl Metrics {
             );
         }
 
-        registry.register("bytes", "Bytes of requests with samples after compression", self.bytes.clone());
+        registry.register(
+            "bytes",
+            "Bytes of requests with samples after compression",
+            self.bytes.clone(),
+        );
         registry.register(
             "metadata_bytes",
             "Bytes of requests with metadata after compression",
@@ -184,7 +192,10 @@ impl Metrics {
             ("shards_min", "Minimum number of shards"),
             ("shards_max", "Maximum number of shards"),
             ("shard_capacity", "Samples buffered in memory per shard"),
-            ("max_samples_per_send", "Maximum number of samples per request"),
+            (
+                "max_samples_per_send",
+                "Maximum number of samples per request",
+            ),
         ];
         for ((name, help), gauge) in shards.into_iter().zip(&self.shards) {
             registry.register(name, help, gauge.clone());
@@ -208,15 +219,28 @@ impl Metrics {
     /// Returns the metrics of one endpoint, and creates its counters so that they are exported from
     /// now on.
     pub(crate) fn metrics_for_endpoint(&self, name: &str, url: &str) -> EndpointMetrics {
-        let labels = EndpointLabels { remote_name: name.to_owned(), url: url.to_owned() };
-        let metrics = EndpointMetrics { families: self.clone(), labels };
-        for family in
-            metrics.families.sent.iter().chain(&metrics.families.failed).chain(&metrics.families.retried)
+        let labels = EndpointLabels {
+            remote_name: name.to_owned(),
+            url: url.to_owned(),
+        };
+        let metrics = EndpointMetrics {
+            families: self.clone(),
+            labels,
+        };
+        for family in metrics
+            .families
+            .sent
+            .iter()
+            .chain(&metrics.families.failed)
+            .chain(&metrics.families.retried)
         {
             drop(family.get_or_create(&metrics.labels));
         }
         for reason in crate::order::ORDER_LOST_REASONS {
-            drop(self.order_lost.get_or_create(&metrics.labels_with_reason(reason)));
+            drop(
+                self.order_lost
+                    .get_or_create(&metrics.labels_with_reason(reason)),
+            );
         }
         metrics
     }
@@ -232,13 +256,20 @@ pub(crate) struct EndpointMetrics {
 impl EndpointMetrics {
     fn labels_with_reason(&self, reason: &'static str) -> EndpointReasonLabels {
         let EndpointLabels { remote_name, url } = self.labels.clone();
-        EndpointReasonLabels { remote_name, url, reason }
+        EndpointReasonLabels {
+            remote_name,
+            url,
+            reason,
+        }
     }
 
     /// Counts one occasion on which samples were sent without waiting for older samples on another
     /// node.
     pub(crate) fn count_possibly_out_of_order_send(&self, reason: &'static str) {
-        self.families.order_lost.get_or_create(&self.labels_with_reason(reason)).inc();
+        self.families
+            .order_lost
+            .get_or_create(&self.labels_with_reason(reason))
+            .inc();
     }
 
     fn increment_counters_per_data_type(
@@ -253,7 +284,10 @@ impl EndpointMetrics {
 
     /// Records the duration of one request attempt, in seconds.
     pub(crate) fn observe_attempt_duration(&self, seconds: f64) {
-        self.families.duration.get_or_create(&self.labels).observe(seconds);
+        self.families
+            .duration
+            .get_or_create(&self.labels)
+            .observe(seconds);
     }
 
     pub(crate) fn record_retried_items(&self, counts: CountsByKind) {
@@ -273,7 +307,11 @@ impl EndpointMetrics {
         self.increment_counters_per_data_type(&self.families.sent, counts);
         self.increment_counters_per_data_type(&self.families.failed, failed);
         let [.., metadata] = counts;
-        let family = if metadata > 0 { &self.families.metadata_bytes } else { &self.families.bytes };
+        let family = if metadata > 0 {
+            &self.families.metadata_bytes
+        } else {
+            &self.families.bytes
+        };
         family.get_or_create(&self.labels).inc_by(bytes as u64);
         if max_timestamp > 0 {
             let highest = self.families.highest_sent.get_or_create(&self.labels);
@@ -283,22 +321,38 @@ impl EndpointMetrics {
 
     /// Counts dropped samples, histograms or exemplars. `kind` is an index into [`CountsByKind`].
     pub(crate) fn record_dropped_items(&self, kind: usize, reason: &'static str, count: u64) {
-        self.families.dropped[kind].get_or_create(&self.labels_with_reason(reason)).inc_by(count);
+        self.families.dropped[kind]
+            .get_or_create(&self.labels_with_reason(reason))
+            .inc_by(count);
     }
 
     pub(crate) fn adjust_pending_data_gauges(&self, counts: CountsByKind, sign: i64) {
-        for (family, count) in self.families.pending.iter().zip(counts).filter(|(_, count)| *count > 0) {
-            family.get_or_create(&self.labels).inc_by(sign * count as i64);
+        for (family, count) in self
+            .families
+            .pending
+            .iter()
+            .zip(counts)
+            .filter(|(_, count)| *count > 0)
+        {
+            family
+                .get_or_create(&self.labels)
+                .inc_by(sign * count as i64);
         }
     }
 
     pub(crate) fn set_highest_queued_timestamp(&self, max_timestamp: i64) {
-        self.families.highest_queued.get_or_create(&self.labels).set(max_timestamp as f64 / 1000.0);
+        self.families
+            .highest_queued
+            .get_or_create(&self.labels)
+            .set(max_timestamp as f64 / 1000.0);
     }
 
     /// Sets the number of samples that the endpoint has not acknowledged, on disk and in memory.
     pub(crate) fn set_unacknowledged_samples(&self, samples: u64) {
-        self.families.unacknowledged.get_or_create(&self.labels).set(samples as i64);
+        self.families
+            .unacknowledged
+            .get_or_create(&self.labels)
+            .set(samples as i64);
     }
 
     /// Sets the gauges of the endpoint's remote write shards: the current, minimum and maximum
@@ -310,20 +364,36 @@ impl EndpointMetrics {
     }
 
     pub(crate) fn set_desired_shards(&self, shards: f64) {
-        self.families.desired_shards.get_or_create(&self.labels).set(shards);
+        self.families
+            .desired_shards
+            .get_or_create(&self.labels)
+            .set(shards);
     }
 
     /// Removes the metric series of an endpoint that is no longer configured.
     pub(crate) fn remove_metric_series(&self) {
         let families = &self.families;
-        let counters = families.sent.iter().chain(&families.failed).chain(&families.retried);
+        let counters = families
+            .sent
+            .iter()
+            .chain(&families.failed)
+            .chain(&families.retried);
         for family in counters.chain([&families.bytes, &families.metadata_bytes]) {
             family.remove(&self.labels);
         }
-        for family in families.pending.iter().chain(&families.shards).chain([&families.unacknowledged]) {
+        for family in families
+            .pending
+            .iter()
+            .chain(&families.shards)
+            .chain([&families.unacknowledged])
+        {
             family.remove(&self.labels);
         }
-        for family in [&families.highest_queued, &families.highest_sent, &families.desired_shards] {
+        for family in [
+            &families.highest_queued,
+            &families.highest_sent,
+            &families.desired_shards,
+        ] {
             family.remove(&self.labels);
         }
         families.duration.remove(&self.labels);

@@ -1,10 +1,12 @@
 //! Keeps the samples of a series in order when they are in the queues of several nodes.
 //!
-//! Every node publishes a window of the records that the endpoint has not confirmed. A record is sent once no other window
-//! has an older sample of one of its series, and every other window reaches the time at which the record was received.
-//! Queues with a backlog thus advance together, and queues without one never wait for a series that they do not share.
+//! Every node publishes a window of the records that the endpoint has not confirmed. A record is
+//! sent once no other window has an older sample of one of its series, and every other window
+//! reaches the time at which the record was received. Queues with a backlog thus advance together,
+//! and queues without one never wait for a series that they do not share.
 //!
-//! A node that is down is waited for only while there is a backlog, and only for a limited time after the endpoint is back.
+//! A node that is down is waited for only while there is a backlog, and only for a limited time
+//! after the endpoint is back.
 
 mod message;
 mod peer;
@@ -98,7 +100,9 @@ impl SendOrder {
 
     /// Whether the cluster is known to have no other node.
     pub(crate) fn is_only_node(&self) -> bool {
-        self.peers.other_members().is_some_and(|others| others.is_empty())
+        self.peers
+            .other_members()
+            .is_some_and(|others| others.is_empty())
     }
 
     /// Returns how many of `records`, this node's next unsent remote write queue records, may be
@@ -114,17 +118,28 @@ impl SendOrder {
         };
 
         self.refresh_peer_statuses(members).await;
-        if !has_backlog && self.peer_states.values().all(|peer| peer.is_skipped || !peer.status.has_backlog) {
-            self.peer_states.values_mut().for_each(|peer| peer.is_skipped |= peer.is_down);
+        if !has_backlog
+            && self
+                .peer_states
+                .values()
+                .all(|peer| peer.is_skipped || !peer.status.has_backlog)
+        {
+            self.peer_states
+                .values_mut()
+                .for_each(|peer| peer.is_skipped |= peer.is_down);
         }
 
         let is_unblocked = |record: &&Arc<RecordSummary>| {
-            !self.peer_states.values().any(|peer| peer.blocks_sending_of_remote_write_record(record))
+            !self
+                .peer_states
+                .values()
+                .any(|peer| peer.blocks_sending_of_remote_write_record(record))
         };
         let mut count = records.iter().take_while(is_unblocked).count();
         for peer in self.peer_states.values_mut() {
-            peer.is_awaited =
-                records.get(count).is_some_and(|next| peer.window.has_older_unconfirmed_sample(next));
+            peer.is_awaited = records
+                .get(count)
+                .is_some_and(|next| peer.window.has_older_unconfirmed_sample(next));
         }
 
         if let (0, Some(first)) = (count, records.first()) {
@@ -139,7 +154,8 @@ impl SendOrder {
     }
 
     async fn refresh_peer_statuses(&mut self, members: Vec<(NodeId, String)>) {
-        self.peer_states.retain(|node, _| members.iter().any(|(member, _)| member == node));
+        self.peer_states
+            .retain(|node, _| members.iter().any(|(member, _)| member == node));
         let mut requests = JoinSet::new();
         for (node, name) in members {
             let peer = self.peer_states.entry(node).or_default();
@@ -174,43 +190,55 @@ impl SendOrder {
         };
 
         let local_id = self.peers.local_node_id();
-        self.sender.outstanding.with_unconfirmed_records_locked(|local_window, has_more| {
-            let mut to_visit = blockers_of(first, local_id);
-            let mut visited = BTreeSet::new();
-            let mut is_cycle = false;
-            while let Some(node) = to_visit.pop() {
-                if !visited.insert(node) {
-                    continue;
-                }
+        self.sender
+            .outstanding
+            .with_unconfirmed_records_locked(|local_window, has_more| {
+                let mut to_visit = blockers_of(first, local_id);
+                let mut visited = BTreeSet::new();
+                let mut is_cycle = false;
+                while let Some(node) = to_visit.pop() {
+                    if !visited.insert(node) {
+                        continue;
+                    }
 
-                let peer = self.peer_states.get(&node).filter(|peer| !peer.is_down);
-                let Some(head) = peer.and_then(|peer| peer.window.records.front()) else { return false };
-                let waits_for_us = local_window.has_older_unconfirmed_sample(head)
-                    || has_more && !local_window.extends_to_receive_time_of(head);
-                let next_blockers = blockers_of(head, node);
-                if !waits_for_us && next_blockers.is_empty() {
-                    return false;
-                }
+                    let peer = self.peer_states.get(&node).filter(|peer| !peer.is_down);
+                    let Some(head) = peer.and_then(|peer| peer.window.records.front()) else {
+                        return false;
+                    };
+                    let waits_for_us = local_window.has_older_unconfirmed_sample(head)
+                        || has_more && !local_window.extends_to_receive_time_of(head);
+                    let next_blockers = blockers_of(head, node);
+                    if !waits_for_us && next_blockers.is_empty() {
+                        return false;
+                    }
 
-                // If a node that waits for this node has an older remote write queue record, that
-                // node breaks the wait cycle instead.
-                if waits_for_us && (head.received_at, node) < (first.received_at, local_id) {
-                    return false;
+                    // If a node that waits for this node has an older remote write queue record, that
+                    // node breaks the wait cycle instead.
+                    if waits_for_us && (head.received_at, node) < (first.received_at, local_id) {
+                        return false;
+                    }
+                    is_cycle |= waits_for_us;
+                    to_visit.extend(next_blockers);
                 }
-                is_cycle |= waits_for_us;
-                to_visit.extend(next_blockers);
-            }
-            is_cycle && local_window.records.front().is_some_and(|head| head.position == first.position)
-        })
+                is_cycle
+                    && local_window
+                        .records
+                        .front()
+                        .is_some_and(|head| head.position == first.position)
+            })
     }
 
     /// Counts an ordering conflict and returns how many records to send without waiting for other
     /// nodes. The number grows while conflicts continue, so that the queue does not fall behind.
     fn record_ordering_conflict(&mut self) -> usize {
-        let previous = self.conflicts.filter(|(last, _)| last.elapsed() < CONFLICT_GAP);
+        let previous = self
+            .conflicts
+            .filter(|(last, _)| last.elapsed() < CONFLICT_GAP);
         let consecutive = previous.map_or(0, |(_, count)| count.saturating_add(1));
         self.conflicts = Some((Instant::now(), consecutive));
-        self.sender.metrics.count_possibly_out_of_order_send(CONFLICT);
+        self.sender
+            .metrics
+            .count_possibly_out_of_order_send(CONFLICT);
         if consecutive == 0 {
             let settings = &self.sender.destination.settings;
             tracing::warn!(remote = %settings.name, url = %settings.url, "nodes received samples of a series out of order; they are sent in the order of arrival");
@@ -221,7 +249,9 @@ impl SendOrder {
     /// Logs a long wait for other nodes, and stops waiting for those that have exceeded their
     /// timeout.
     async fn time_out_peers_blocking_queue(&mut self, first: &RecordSummary) {
-        let (next_probe, is_logged) = *self.stalled.get_or_insert((Instant::now() + PROBE_INTERVAL, false));
+        let (next_probe, is_logged) = *self
+            .stalled
+            .get_or_insert((Instant::now() + PROBE_INTERVAL, false));
         if Instant::now() < next_probe {
             return;
         }
@@ -250,7 +280,9 @@ impl SendOrder {
             };
             if peer.stuck_since.get_or_insert_with(Instant::now).elapsed() >= timeout {
                 peer.is_skipped = true;
-                self.sender.metrics.count_possibly_out_of_order_send(NODE_UNAVAILABLE);
+                self.sender
+                    .metrics
+                    .count_possibly_out_of_order_send(NODE_UNAVAILABLE);
                 tracing::warn!(remote = %settings.name, url = %settings.url, %node, down = peer.is_down, waited = ?timeout, "remote write no longer waits for another node; the endpoint may reject that node's samples as out of order");
             }
         }

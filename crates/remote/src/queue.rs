@@ -1,8 +1,9 @@
 //! The send queue of one endpoint: applies the endpoint's relabelling and filters to the records
 //! that the `send_loop` module releases, and batches samples into requests.
 //!
-//! A series always uses the same shard, which has one request in flight at a time, so its samples arrive in order. Memory
-//! use is bounded; while the endpoint is unreachable, the backlog stays on disk.
+//! A series always uses the same shard, which has one request in flight at a time, so its samples
+//! arrive in order. Memory use is bounded; while the endpoint is unreachable, the backlog stays on
+//! disk.
 
 mod send_loop;
 
@@ -110,7 +111,10 @@ impl Queue {
     ) -> Self {
         let end = sender.outstanding.end.clone();
         let last_reshard_check = (Instant::now(), *end.borrow());
-        sender.outstanding.progress.set_queue_read_position(start_mark);
+        sender
+            .outstanding
+            .progress
+            .set_queue_read_position(start_mark);
 
         let mut queue = Self {
             dir,
@@ -120,7 +124,13 @@ impl Queue {
             read_mark: start_mark,
             start_mark,
             lookahead: None,
-            scanned: (Position { segment: start_mark.position.segment, offset: 0 }, None),
+            scanned: (
+                Position {
+                    segment: start_mark.position.segment,
+                    offset: 0,
+                },
+                None,
+            ),
             pending_records: VecDeque::new(),
             pending_bytes: 0,
             stopped_at: OnceLock::new(),
@@ -134,18 +144,29 @@ impl Queue {
         queue
     }
 
-    async fn batch_queue_record_for_sending(&mut self, pending: &PendingRecord) -> Result<(), Stopped> {
+    async fn batch_queue_record_for_sending(
+        &mut self,
+        pending: &PendingRecord,
+    ) -> Result<(), Stopped> {
         let record = &pending.record;
-        let mark = Some(QueueMark { position: record.position, samples: record.samples_before })
-            .filter(|mark| mark.position >= self.start_mark.position);
+        let mark = Some(QueueMark {
+            position: record.position,
+            samples: record.samples_before,
+        })
+        .filter(|mark| mark.position >= self.start_mark.position);
         if let Some(mark) = mark {
             let dropped = record.samples_before.saturating_sub(self.read_mark.samples);
             if dropped > 0 {
                 let settings = &self.sender.destination.settings;
                 tracing::error!(remote = %settings.name, url = %settings.url, samples = dropped, "dropped unsent samples: the remote write queue reached its size or age limit, or the disk was full");
-                self.sender.metrics.record_dropped_items(0, QUEUE_LIMIT, dropped);
+                self.sender
+                    .metrics
+                    .record_dropped_items(0, QUEUE_LIMIT, dropped);
             }
-            self.sender.outstanding.progress.set_queue_read_position(mark);
+            self.sender
+                .outstanding
+                .progress
+                .set_queue_read_position(mark);
         }
 
         let mut items = pending.queue_item_reader();
@@ -170,7 +191,10 @@ impl Queue {
                 position: record.end_position(),
                 samples: record.samples_before + u64::from(record.samples),
             };
-            self.sender.outstanding.progress.set_queue_read_position(self.read_mark);
+            self.sender
+                .outstanding
+                .progress
+                .set_queue_read_position(self.read_mark);
         }
         Ok(())
     }
@@ -194,7 +218,9 @@ impl Queue {
             }
             Item::Scrape { .. } | Item::Received(_) => return Ok(()),
             Item::Float { series, sample, .. } => (*series, 0, sample.timestamp),
-            Item::Histogram { series, timestamp, .. } => (*series, 1, *timestamp),
+            Item::Histogram {
+                series, timestamp, ..
+            } => (*series, 1, *timestamp),
             Item::Exemplar { series, exemplar } => (*series, 2, exemplar.timestamp),
         };
 
@@ -210,25 +236,33 @@ impl Queue {
             return Ok(());
         }
 
-        let Some(Some(state)) = self.series.get_mut(series as usize) else { return Ok(()) };
+        let Some(Some(state)) = self.series.get_mut(series as usize) else {
+            return Ok(());
+        };
         let Some(outgoing) = &state.outgoing else {
-            self.sender.metrics.record_dropped_items(kind, DROPPED_BY_RELABELING, 1);
+            self.sender
+                .metrics
+                .record_dropped_items(kind, DROPPED_BY_RELABELING, 1);
             return Ok(());
         };
 
         let classic = match item {
-            Item::Histogram { encoded, .. } if settings.convert_nhcb_to_classic => decode_histogram(encoded)
-                .and_then(|histogram| {
+            Item::Histogram { encoded, .. } if settings.convert_nhcb_to_classic => {
+                decode_histogram(encoded).and_then(|histogram| {
                     ClassicSeries::convert_to_classic_samples(
                         &mut state.classic,
                         outgoing,
                         (timestamp, &histogram),
                         settings.version,
                     )
-                }),
+                })
+            }
             // A float sample in a histogram series means that the series has ended or changed type,
             // so its classic series become stale.
-            Item::Float { .. } => state.classic.take().map(|classic| classic.into_stale_markers(timestamp)),
+            Item::Float { .. } => state
+                .classic
+                .take()
+                .map(|classic| classic.into_stale_markers(timestamp)),
             _ => None,
         };
         if kind == 1 && !settings.send_native_histograms && classic.is_none() {
@@ -239,15 +273,22 @@ impl Queue {
             let found = find_metric_family_metadata(&state.labels, |family| {
                 self.metadata.get(family).map(|metadata| &**metadata)
             });
-            state.metadata =
-                (self.metadata_version, found.map(|metadata| Arc::clone(&self.metadata[&metadata.family])));
+            state.metadata = (
+                self.metadata_version,
+                found.map(|metadata| Arc::clone(&self.metadata[&metadata.family])),
+            );
         }
         let metadata = state.metadata.1.as_deref();
 
         let shard_index = (state.hash % self.shards.len() as u64) as usize;
         let shard = &mut self.shards[shard_index];
         if shard.pending_request.is_none() {
-            shard.pending_request = Some(self.sender.outstanding.progress.register_pending_request(mark));
+            shard.pending_request = Some(
+                self.sender
+                    .outstanding
+                    .progress
+                    .register_pending_request(mark),
+            );
             shard.send_deadline = Instant::now() + settings.batch_send_deadline;
         }
         for (series, sample) in classic.iter().flatten() {
@@ -263,13 +304,15 @@ impl Queue {
         };
         match item {
             _ if is_replaced => {}
-            Item::Float { sample, start, .. } => {
-                shard.builder.add_sample(outgoing, *sample, *start, metadata)
+            Item::Float { sample, start, .. } => shard
+                .builder
+                .add_sample(outgoing, *sample, *start, metadata),
+            Item::Histogram { encoded, start, .. } => shard
+                .builder
+                .add_histogram(outgoing, encoded, *start, metadata),
+            Item::Exemplar { exemplar, .. } => {
+                shard.builder.add_exemplar(outgoing, exemplar, metadata)
             }
-            Item::Histogram { encoded, start, .. } => {
-                shard.builder.add_histogram(outgoing, encoded, *start, metadata)
-            }
-            Item::Exemplar { exemplar, .. } => shard.builder.add_exemplar(outgoing, exemplar, metadata),
             Item::Series { .. } | Item::Metadata(_) | Item::Scrape { .. } | Item::Received(_) => {}
         }
         shard.counts[kind] += u64::from(!is_replaced);
@@ -290,7 +333,10 @@ impl Queue {
         let slot = &mut self.series[number];
         // Each segment file of the on-disk queue defines its series again, so the labels for this
         // series number are often unchanged and need no processing.
-        if slot.as_ref().is_some_and(|existing| existing.labels.as_bytes() == labels) {
+        if slot
+            .as_ref()
+            .is_some_and(|existing| existing.labels.as_bytes() == labels)
+        {
             return;
         }
 
@@ -303,12 +349,21 @@ impl Queue {
                 }
             }
 
-            let relabeled =
-                apply_relabel_rules(&settings.relabel, &mut builder).then(|| builder.build().ok()).flatten();
+            let relabeled = apply_relabel_rules(&settings.relabel, &mut builder)
+                .then(|| builder.build().ok())
+                .flatten();
             let relabeled = relabeled.filter(|labels| !labels.is_empty());
-            let hash = relabeled.as_ref().map_or(0, |labels| labels.hash128() as u64);
+            let hash = relabeled
+                .as_ref()
+                .map_or(0, |labels| labels.hash128() as u64);
             let outgoing = relabeled.map(|labels| PreparedSeries::new(labels, settings.version));
-            EndpointSeries { labels, outgoing, hash, metadata: (u64::MAX, None), classic: None }
+            EndpointSeries {
+                labels,
+                outgoing,
+                hash,
+                metadata: (u64::MAX, None),
+                classic: None,
+            }
         });
     }
 
@@ -319,7 +374,8 @@ impl Queue {
         {
             return;
         }
-        self.metadata.insert(metadata.family.clone(), Arc::new(metadata.clone()));
+        self.metadata
+            .insert(metadata.family.clone(), Arc::new(metadata.clone()));
         self.metadata_version += 1;
     }
 
@@ -330,7 +386,9 @@ impl Queue {
         let pending_request = shard.pending_request.take()?;
         let counts = std::mem::take(&mut shard.counts);
         self.sender.metrics.adjust_pending_data_gauges(counts, 1);
-        self.sender.metrics.set_highest_queued_timestamp(shard.max_timestamp);
+        self.sender
+            .metrics
+            .set_highest_queued_timestamp(shard.max_timestamp);
         Some(OutgoingRequest {
             body: shard.builder.take_encoded_request(),
             counts,
@@ -347,7 +405,11 @@ impl Queue {
         }
     }
 
-    async fn enqueue_request(&self, shard_index: usize, request: OutgoingRequest) -> Result<(), Stopped> {
+    async fn enqueue_request(
+        &self,
+        shard_index: usize,
+        request: OutgoingRequest,
+    ) -> Result<(), Stopped> {
         tokio::select! {
             biased;
             result = self.shards[shard_index].requests.send(request) => result.map_err(|_| Stopped),
@@ -368,11 +430,15 @@ impl Queue {
     }
 
     async fn send_metadata(&mut self) -> Result<(), Stopped> {
-        let Some((_, max_per_request)) = self.sender.destination.settings.metadata else { return Ok(()) };
+        let Some((_, max_per_request)) = self.sender.destination.settings.metadata else {
+            return Ok(());
+        };
         let families: Vec<Arc<MetricMetadata>> = self.metadata.values().cloned().collect();
         for chunk in families.chunks(max_per_request.max(1)) {
             let mut builder = RequestBuilder::new(Version::V1);
-            chunk.iter().for_each(|metadata| builder.add_metadata(metadata));
+            chunk
+                .iter()
+                .for_each(|metadata| builder.add_metadata(metadata));
             let counts = [0, 0, 0, chunk.len() as u64];
             self.enqueue_request(
                 0,
@@ -419,7 +485,8 @@ impl Queue {
     async fn adjust_shard_count(&mut self) -> Result<(), Stopped> {
         let end = *self.end.borrow();
         let sent = self.sender.outstanding.progress.queue_resume_position();
-        let (since, previous_end) = std::mem::replace(&mut self.last_reshard_check, (Instant::now(), end));
+        let (since, previous_end) =
+            std::mem::replace(&mut self.last_reshard_check, (Instant::now(), end));
         let incoming_rate =
             (end.samples - previous_end.samples) as f64 / since.elapsed().as_secs_f64().max(1.0);
         let send_stats = std::mem::take(&mut *self.sender.send_stats.lock());
@@ -435,8 +502,11 @@ impl Queue {
         let desired = send_stats.seconds / send_stats.samples as f64
             * (incoming_rate + BACKLOG_CATCH_UP_RATE * backlog);
         self.sender.metrics.set_desired_shards(desired);
-        let next = (desired.ceil() as usize).clamp(settings.min_shards.max(1), settings.max_shards.max(1));
-        if next == current || (next as f64 - current as f64).abs() <= current as f64 * RESHARD_TOLERANCE {
+        let next =
+            (desired.ceil() as usize).clamp(settings.min_shards.max(1), settings.max_shards.max(1));
+        if next == current
+            || (next as f64 - current as f64).abs() <= current as f64 * RESHARD_TOLERANCE
+        {
             return Ok(());
         }
 

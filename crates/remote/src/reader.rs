@@ -18,7 +18,14 @@ pub(crate) struct Reader {
 impl Reader {
     /// Creates a reader that starts at the beginning of `segment`.
     pub(crate) fn new(dir: PathBuf, segment: u64) -> Self {
-        Self { dir, position: Position { segment, offset: HEADER_BYTES }, file: None }
+        Self {
+            dir,
+            position: Position {
+                segment,
+                offset: HEADER_BYTES,
+            },
+            file: None,
+        }
     }
 
     /// Reads the next records before `end`, or returns `None` once `end` is reached. Blocks on I/O.
@@ -27,7 +34,10 @@ impl Reader {
             let file = match self.file.take() {
                 Some(file) => file,
                 None => {
-                    match File::open(segment::queue_segment_file_path(&self.dir, self.position.segment)) {
+                    match File::open(segment::queue_segment_file_path(
+                        &self.dir,
+                        self.position.segment,
+                    )) {
                         Ok(file) => file,
                         // The segment was deleted because of the size or age limit, or after it had
                         // been sent to all endpoints.
@@ -44,7 +54,11 @@ impl Reader {
             };
 
             let is_last = self.position.segment >= end.segment;
-            let end_offset = if is_last { end.offset } else { file.metadata()?.len() };
+            let end_offset = if is_last {
+                end.offset
+            } else {
+                file.metadata()?.len()
+            };
             let chunk = segment::read_segment_records(
                 &file,
                 self.position.segment,
@@ -70,7 +84,10 @@ impl Reader {
         let next = segment::list_segment_numbers(&self.dir)?
             .into_iter()
             .find(|number| *number > self.position.segment);
-        self.position = Position { segment: next.unwrap_or(end.segment), offset: HEADER_BYTES };
+        self.position = Position {
+            segment: next.unwrap_or(end.segment),
+            offset: HEADER_BYTES,
+        };
         Ok(())
     }
 }

@@ -18,17 +18,30 @@ pub(crate) enum Item<'a> {
     /// canonical label bytes.
     Series { number: u32, labels: &'a [u8] },
     /// A float sample. A `start` of 0 means that the start timestamp is unknown.
-    Float { series: u32, sample: Sample, start: i64 },
+    Float {
+        series: u32,
+        sample: Sample,
+        start: i64,
+    },
     /// A native histogram as encoded by [`formats::remote_write::encode::encode_histogram`], which
     /// includes its timestamp.
-    Histogram { series: u32, timestamp: i64, start: i64, encoded: &'a [u8] },
+    Histogram {
+        series: u32,
+        timestamp: i64,
+        start: i64,
+        encoded: &'a [u8],
+    },
     /// An exemplar. `series` is the number that this queue segment assigned to its series.
     Exemplar { series: u32, exemplar: Exemplar },
     /// The metadata of a metric family.
     Metadata(MetricMetadata),
     /// Marks the end of a scrape: the preceding items of the record are everything that `target`
     /// exposed at `timestamp`. The series in `untracked` get no staleness markers.
-    Scrape { target: u64, timestamp: i64, untracked: Vec<u32> },
+    Scrape {
+        target: u64,
+        timestamp: i64,
+        untracked: Vec<u32>,
+    },
     /// The time at which the record was written, in milliseconds; always the first item. It is
     /// encoded as an empty scrape of target 0, which earlier versions ignore.
     Received(i64),
@@ -60,7 +73,10 @@ pub(crate) struct Writer {
 impl Writer {
     /// Creates a writer that reserves `len` bytes before the record.
     pub(crate) fn with_reserved_header_bytes(len: usize) -> Self {
-        Self { out: vec![0; len], ..Self::default() }
+        Self {
+            out: vec![0; len],
+            ..Self::default()
+        }
     }
 
     pub(crate) fn write_item(&mut self, item: &Item<'_>) {
@@ -70,7 +86,11 @@ impl Writer {
                 self.write_varint(u64::from(*number));
                 self.write_length_prefixed(labels);
             }
-            Item::Float { series, sample, start } => {
+            Item::Float {
+                series,
+                sample,
+                start,
+            } => {
                 self.write_sample_header(
                     if *start == 0 { FLOAT } else { FLOAT_WITH_START },
                     *series,
@@ -81,7 +101,12 @@ impl Writer {
                 }
                 self.out.extend_from_slice(&sample.value.to_le_bytes());
             }
-            Item::Histogram { series, timestamp, start, encoded } => {
+            Item::Histogram {
+                series,
+                timestamp,
+                start,
+                encoded,
+            } => {
                 self.write_sample_header(HISTOGRAM, *series, *timestamp);
                 self.write_signed_varint(*start);
                 self.write_length_prefixed(encoded);
@@ -97,15 +122,23 @@ impl Writer {
                     self.write_length_prefixed(text.as_bytes());
                 }
             }
-            Item::Received(time) => {
-                self.write_item(&Item::Scrape { target: 0, timestamp: *time, untracked: Vec::new() })
-            }
-            Item::Scrape { target, timestamp, untracked } => {
+            Item::Received(time) => self.write_item(&Item::Scrape {
+                target: 0,
+                timestamp: *time,
+                untracked: Vec::new(),
+            }),
+            Item::Scrape {
+                target,
+                timestamp,
+                untracked,
+            } => {
                 self.out.push(SCRAPE);
                 self.out.extend_from_slice(&target.to_le_bytes());
                 self.write_signed_varint(*timestamp);
                 self.write_varint(untracked.len() as u64);
-                untracked.iter().for_each(|number| self.write_varint((*number).into()));
+                untracked
+                    .iter()
+                    .for_each(|number| self.write_varint((*number).into()));
             }
         }
     }
@@ -114,7 +147,10 @@ impl Writer {
         self.out.push(kind);
         self.write_signed_varint(i64::from(series) - self.previous.series);
         self.write_signed_varint(timestamp.wrapping_sub(self.previous.timestamp));
-        self.previous = DeltaBase { series: series.into(), timestamp };
+        self.previous = DeltaBase {
+            series: series.into(),
+            timestamp,
+        };
     }
 
     fn write_varint(&mut self, value: u64) {
@@ -139,24 +175,42 @@ pub(crate) struct ItemReader<'a> {
 
 impl<'a> ItemReader<'a> {
     pub(crate) fn new(record: &'a [u8]) -> Self {
-        Self { rest: record, previous: DeltaBase::default() }
+        Self {
+            rest: record,
+            previous: DeltaBase::default(),
+        }
     }
 
     /// Decodes the next item, or returns `None` at the end of the record.
     pub(crate) fn decode_next_record_item(&mut self) -> Result<Option<Item<'a>>, CorruptRecord> {
-        let Some((kind, rest)) = self.rest.split_first() else { return Ok(None) };
+        let Some((kind, rest)) = self.rest.split_first() else {
+            return Ok(None);
+        };
         self.rest = rest;
 
         let item = match *kind {
             SERIES => {
                 let number = u32::try_from(self.read_varint()?).map_err(|_| CorruptRecord)?;
-                Item::Series { number, labels: self.read_length_prefixed()? }
+                Item::Series {
+                    number,
+                    labels: self.read_length_prefixed()?,
+                }
             }
             kind @ (FLOAT | FLOAT_WITH_START) => {
                 let (series, timestamp) = self.read_sample_header()?;
-                let start =
-                    if kind == FLOAT { 0 } else { timestamp.wrapping_sub(self.read_signed_varint()?) };
-                Item::Float { series, sample: Sample { timestamp, value: self.read_f64()? }, start }
+                let start = if kind == FLOAT {
+                    0
+                } else {
+                    timestamp.wrapping_sub(self.read_signed_varint()?)
+                };
+                Item::Float {
+                    series,
+                    sample: Sample {
+                        timestamp,
+                        value: self.read_f64()?,
+                    },
+                    start,
+                }
             }
             HISTOGRAM => {
                 let (series, timestamp) = self.read_sample_header()?;
@@ -170,9 +224,16 @@ impl<'a> ItemReader<'a> {
             EXEMPLAR => {
                 let (series, timestamp) = self.read_sample_header()?;
                 let value = self.read_f64()?;
-                let labels =
-                    Labels::from_canonical_bytes(self.read_length_prefixed()?).map_err(|_| CorruptRecord)?;
-                Item::Exemplar { series, exemplar: Exemplar { labels, value, timestamp } }
+                let labels = Labels::from_canonical_bytes(self.read_length_prefixed()?)
+                    .map_err(|_| CorruptRecord)?;
+                Item::Exemplar {
+                    series,
+                    exemplar: Exemplar {
+                        labels,
+                        value,
+                        timestamp,
+                    },
+                }
             }
             METADATA => {
                 let (kind, rest) = self.rest.split_first().ok_or(CorruptRecord)?;
@@ -181,7 +242,12 @@ impl<'a> ItemReader<'a> {
                 let family = self.read_string()?;
                 let help = self.read_string()?;
                 let unit = self.read_string()?;
-                Item::Metadata(MetricMetadata { family, kind, help, unit })
+                Item::Metadata(MetricMetadata {
+                    family,
+                    kind,
+                    help,
+                    unit,
+                })
             }
             SCRAPE => {
                 let (target, rest) = self.rest.split_first_chunk().ok_or(CorruptRecord)?;
@@ -205,8 +271,15 @@ impl<'a> ItemReader<'a> {
     }
 
     fn read_sample_header(&mut self) -> Result<(u32, i64), CorruptRecord> {
-        let series = self.previous.series.checked_add(self.read_signed_varint()?).ok_or(CorruptRecord)?;
-        let timestamp = self.previous.timestamp.wrapping_add(self.read_signed_varint()?);
+        let series = self
+            .previous
+            .series
+            .checked_add(self.read_signed_varint()?)
+            .ok_or(CorruptRecord)?;
+        let timestamp = self
+            .previous
+            .timestamp
+            .wrapping_add(self.read_signed_varint()?);
         self.previous = DeltaBase { series, timestamp };
         Ok((u32::try_from(series).map_err(|_| CorruptRecord)?, timestamp))
     }
@@ -249,13 +322,33 @@ mod tests {
         let sample = |timestamp, value| Sample { timestamp, value };
         let items = [
             Item::Received(1_700_000_000_001),
-            Item::Series { number: 7, labels: labels.as_bytes() },
-            Item::Float { series: 7, sample: sample(1_700_000_000_000, 1.5), start: 0 },
-            Item::Float { series: 3, sample: sample(1_700_000_000_000, -0.0), start: 1_600_000_000_000 },
-            Item::Histogram { series: u32::MAX, timestamp: i64::MIN, start: 0, encoded: &[1, 2, 3] },
+            Item::Series {
+                number: 7,
+                labels: labels.as_bytes(),
+            },
+            Item::Float {
+                series: 7,
+                sample: sample(1_700_000_000_000, 1.5),
+                start: 0,
+            },
+            Item::Float {
+                series: 3,
+                sample: sample(1_700_000_000_000, -0.0),
+                start: 1_600_000_000_000,
+            },
+            Item::Histogram {
+                series: u32::MAX,
+                timestamp: i64::MIN,
+                start: 0,
+                encoded: &[1, 2, 3],
+            },
             Item::Exemplar {
                 series: 0,
-                exemplar: Exemplar { labels: labels.clone(), value: 3.0, timestamp: i64::MAX },
+                exemplar: Exemplar {
+                    labels: labels.clone(),
+                    value: 3.0,
+                    timestamp: i64::MAX,
+                },
             },
             Item::Metadata(MetricMetadata {
                 family: "up".into(),
@@ -263,14 +356,21 @@ mod tests {
                 help: "ä".into(),
                 unit: String::new(),
             }),
-            Item::Scrape { target: u64::MAX, timestamp: -5, untracked: vec![3, u32::MAX] },
+            Item::Scrape {
+                target: u64::MAX,
+                timestamp: -5,
+                untracked: vec![3, u32::MAX],
+            },
         ];
 
         let mut writer = Writer::default();
         items.iter().for_each(|item| writer.write_item(item));
         let mut reader = ItemReader::new(&writer.out);
         for item in &items {
-            assert_eq!(reader.decode_next_record_item().as_ref(), Ok(&Some(item.clone())));
+            assert_eq!(
+                reader.decode_next_record_item().as_ref(),
+                Ok(&Some(item.clone()))
+            );
         }
         assert_eq!(reader.decode_next_record_item(), Ok(None));
 

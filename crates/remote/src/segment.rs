@@ -1,9 +1,10 @@
 //! Segment files of the queue, with increasing numbers; each can be read on its own.
 //!
-//! A segment begins with [`MAGIC`] and its creation time (i64, ms). Each record that follows has the payload length (u32),
-//! the CRC-32C of everything after the checksum (u32), the number of samples before it since the queue began (u64), its own
-//! number of samples (u32), and the payload. All numbers are little-endian. A segment ends at the first incomplete record:
-//! data that was not on disk at a power cut was never acknowledged.
+//! A segment begins with [`MAGIC`] and its creation time (i64, ms). Each record that follows has
+//! the payload length (u32), the CRC-32C of everything after the checksum (u32), the number of
+//! samples before it since the queue began (u64), its own number of samples (u32), and the payload.
+//! All numbers are little-endian. A segment ends at the first incomplete record: data that was not
+//! on disk at a power cut was never acknowledged.
 
 use std::fs::File;
 use std::io;
@@ -69,7 +70,10 @@ pub(crate) fn read_segment_creation_time(file: &File) -> io::Result<i64> {
     file.read_exact_at(&mut header, 0)?;
     let (magic, time) = header.split_at(MAGIC.len());
     if magic != MAGIC {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "unsupported segment version"));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "unsupported segment version",
+        ));
     }
     Ok(time.try_into().map_or(0, i64::from_le_bytes))
 }
@@ -118,8 +122,16 @@ pub(crate) struct Chunk {
 
 /// Reads a chunk of complete records from segment `number`, starting at offset `from`. The chunk
 /// has no records if no complete record follows before `end`.
-pub(crate) fn read_segment_records(file: &File, number: u64, from: u64, end: u64) -> io::Result<Chunk> {
-    let mut chunk = Chunk { next_offset: from, ..Chunk::default() };
+pub(crate) fn read_segment_records(
+    file: &File,
+    number: u64,
+    from: u64,
+    end: u64,
+) -> io::Result<Chunk> {
+    let mut chunk = Chunk {
+        next_offset: from,
+        ..Chunk::default()
+    };
     let remaining = end.saturating_sub(from);
     let mut length = remaining.min(CHUNK_BYTES);
 
@@ -130,7 +142,10 @@ pub(crate) fn read_segment_records(file: &File, number: u64, from: u64, end: u64
         while let Some(record) = parse_segment_record(
             &chunk.bytes,
             offset,
-            Position { segment: number, offset: from + offset as u64 },
+            Position {
+                segment: number,
+                offset: from + offset as u64,
+            },
         ) {
             offset = record.payload.end;
             chunk.records.push(record);
@@ -164,7 +179,12 @@ fn parse_segment_record(bytes: &[u8], start: usize, position: Position) -> Optio
     let is_intact = crc32c::crc32c(rest.get(8..end)?) == u32_at(4)?;
     let samples_before = u64::from_le_bytes(*rest.get(8..)?.first_chunk()?);
     let payload = start + RECORD_HEADER_BYTES..start + end;
-    is_intact.then_some(Record { position, samples_before, samples: u32_at(16)?, payload })
+    is_intact.then_some(Record {
+        position,
+        samples_before,
+        samples: u32_at(16)?,
+        payload,
+    })
 }
 
 #[cfg(test)]
@@ -184,8 +204,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         create_segment_file(dir.path(), 3, 77).unwrap();
         assert_eq!(list_segment_numbers(dir.path()).unwrap(), [3]);
-        let file =
-            File::options().read(true).write(true).open(queue_segment_file_path(dir.path(), 3)).unwrap();
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .open(queue_segment_file_path(dir.path(), 3))
+            .unwrap();
         assert_eq!(read_segment_creation_time(&file).unwrap(), 77);
 
         let long = vec![9; 2 * CHUNK_BYTES as usize];
@@ -196,10 +219,16 @@ mod tests {
         let payloads = |from, end| {
             let chunk = read_segment_records(&file, 3, from, end).unwrap();
             let payload_of = |record: &Record| chunk.bytes[record.payload.clone()].to_vec();
-            (chunk.records.iter().map(payload_of).collect::<Vec<_>>(), chunk.next_offset)
+            (
+                chunk.records.iter().map(payload_of).collect::<Vec<_>>(),
+                chunk.next_offset,
+            )
         };
 
-        assert_eq!(payloads(HEADER_BYTES, third), (vec![b"one".to_vec()], first));
+        assert_eq!(
+            payloads(HEADER_BYTES, third),
+            (vec![b"one".to_vec()], first)
+        );
         assert_eq!(payloads(first, third), (vec![long], second));
         assert_eq!(payloads(second, third - 1), (vec![], second), "truncated");
         file.write_all_at(b"x", third - 1).unwrap();

@@ -1,7 +1,7 @@
 //! Sends requests one at a time, and retries each until it gets a final response.
 //!
-//! A request is retried with a backoff after no response, a 5xx or, if configured, a 429. Every other rejection is final:
-//! the samples are counted and logged.
+//! A request is retried with a backoff after no response, a 5xx or, if configured, a 429. Every
+//! other rejection is final: the samples are counted and logged.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -73,22 +73,32 @@ pub(crate) struct SendStats {
 enum AttemptOutcome {
     /// The request is finished. `failed` counts the items that were not written, and `reason`
     /// explains why.
-    Final { failed: CountsByKind, reason: Option<String> },
+    Final {
+        failed: CountsByKind,
+        reason: Option<String>,
+    },
     /// The request must be retried, no sooner than `after` if the endpoint specified a delay.
-    Retry { reason: String, after: Option<Duration> },
+    Retry {
+        reason: String,
+        after: Option<Duration>,
+    },
 }
 
 impl Sender {
     /// Sends requests until the channel closes, or until the stop signal interrupts a retry
     /// backoff.
-    pub(crate) async fn run_send_loop(self: Arc<Self>, mut requests: mpsc::Receiver<OutgoingRequest>) {
+    pub(crate) async fn run_send_loop(
+        self: Arc<Self>,
+        mut requests: mpsc::Receiver<OutgoingRequest>,
+    ) {
         while let Some(request) = requests.recv().await {
             let is_done = self.send_with_retries(&request).await;
             self.metrics.adjust_pending_data_gauges(request.counts, -1);
             match (is_done, request.pending_request) {
-                (true, Some(pending_request)) => {
-                    self.outstanding.progress.remove_pending_request(pending_request)
-                }
+                (true, Some(pending_request)) => self
+                    .outstanding
+                    .progress
+                    .remove_pending_request(pending_request),
                 (true, None) => {}
                 (false, _) => return,
             }
@@ -98,9 +108,10 @@ impl Sender {
     /// Checks whether the endpoint accepts requests, by sending an empty one.
     pub(crate) async fn probe_endpoint(&self) -> bool {
         let version = self.destination.settings.version;
-        let body = snappy::compress_snappy_block(&RequestBuilder::new(version).take_encoded_request())
-            .unwrap_or_default()
-            .into();
+        let body =
+            snappy::compress_snappy_block(&RequestBuilder::new(version).take_encoded_request())
+                .unwrap_or_default()
+                .into();
         tokio::select! {
             biased;
             () = self.stop.cancelled() => false,
@@ -118,7 +129,8 @@ impl Sender {
             Ok(body) => Bytes::from(body),
             Err(error) => {
                 tracing::error!(remote = %settings.name, url = %settings.url, %error, "failed to compress a request; dropping it");
-                self.metrics.record_finished_request(request.counts, request.counts, 0, 0);
+                self.metrics
+                    .record_finished_request(request.counts, request.counts, 0, 0);
                 return true;
             }
         };
@@ -130,15 +142,21 @@ impl Sender {
             }
 
             let started_at = self.clock.monotonic_time();
-            let message = Request { body: body.clone(), version: settings.version, attempt };
+            let message = Request {
+                body: body.clone(),
+                version: settings.version,
+                attempt,
+            };
             let result = self.destination.transport.send_request(message).await;
             let seconds = (self.clock.monotonic_time() - started_at).as_secs_f64();
             self.metrics.observe_attempt_duration(seconds);
 
             let has_response = result.is_ok();
             let outcome = self.classify_response(result, request.counts);
-            self.outstanding
-                .record_send_attempt(has_response, matches!(outcome, AttemptOutcome::Final { .. }));
+            self.outstanding.record_send_attempt(
+                has_response,
+                matches!(outcome, AttemptOutcome::Final { .. }),
+            );
             let (reason, after) = match outcome {
                 AttemptOutcome::Final { failed, reason } => {
                     if let Some(reason) = reason {
@@ -191,8 +209,9 @@ impl Sender {
     /// the samples as dropped.
     fn drop_request_if_samples_too_old(&self, request: &OutgoingRequest) -> bool {
         let limit = self.destination.settings.max_age;
-        let is_too_old =
-            limit > 0 && request.max_timestamp > 0 && request.max_timestamp < self.clock.now_ms() - limit;
+        let is_too_old = limit > 0
+            && request.max_timestamp > 0
+            && request.max_timestamp < self.clock.now_ms() - limit;
         if is_too_old {
             for (kind, count) in request.counts[..3].iter().enumerate() {
                 self.metrics.record_dropped_items(kind, TOO_OLD, *count);
@@ -208,7 +227,12 @@ impl Sender {
     ) -> AttemptOutcome {
         let response = match result {
             Ok(response) => response,
-            Err(reason) => return AttemptOutcome::Retry { reason, after: None },
+            Err(reason) => {
+                return AttemptOutcome::Retry {
+                    reason,
+                    after: None,
+                };
+            }
         };
 
         let [samples, histograms, exemplars, _] = counts;
@@ -216,7 +240,10 @@ impl Sender {
         let is_success = (200..300).contains(&response.status);
         if response.status / 100 == 5 || response.status == 429 && settings.retry_on_429 {
             let after = parse_retry_after(&response.retry_after, self.clock.now_ms());
-            return AttemptOutcome::Retry { reason: describe_error_response(&response), after };
+            return AttemptOutcome::Retry {
+                reason: describe_error_response(&response),
+                after,
+            };
         }
 
         let written = match response.written {
@@ -224,7 +251,10 @@ impl Sender {
             // Remote write 1.0 endpoints do not report written counts. An endpoint without 2.0
             // support may treat a 2.0 request as empty.
             None if is_success && settings.version == Version::V1 => {
-                return AttemptOutcome::Final { failed: [0; 4], reason: None };
+                return AttemptOutcome::Final {
+                    failed: [0; 4],
+                    reason: None,
+                };
             }
             None => [0; 3],
         };
@@ -244,9 +274,10 @@ impl Sender {
                 response.status,
                 Version::V2.protobuf_message_name()
             )),
-            (true, false) => {
-                Some(format!("the endpoint returned {} and wrote only part of the request", response.status))
-            }
+            (true, false) => Some(format!(
+                "the endpoint returned {} and wrote only part of the request",
+                response.status
+            )),
             (false, _) => Some(describe_error_response(&response)),
         };
         AttemptOutcome::Final { failed, reason }
@@ -270,7 +301,8 @@ fn format_request(body: &[u8], version: Version) -> String {
     for series in &batch.series {
         let labels = batch.series_labels(series, &mut LabelsBuilder::new());
         let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
-        let histograms = &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
+        let histograms =
+            &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
         // Writing into a String cannot fail.
         let _ = write!(text, "{:?}", labels.unwrap_or_default());
         for Sample { timestamp, value } in samples {
@@ -285,7 +317,11 @@ fn format_request(body: &[u8], version: Version) -> String {
 }
 
 fn describe_error_response(response: &EndpointResponse) -> String {
-    format!("server returned HTTP status {}: {}", response.status, response.text.trim())
+    format!(
+        "server returned HTTP status {}: {}",
+        response.status,
+        response.text.trim()
+    )
 }
 
 /// Parses a `Retry-After` header, in seconds or as an HTTP date, into the delay from `now` (ms).
@@ -294,10 +330,15 @@ fn parse_retry_after(text: &str, now: i64) -> Option<Duration> {
         return Some(Duration::from_secs(seconds)).filter(|wait| !wait.is_zero());
     }
     const MONTHS: &str = "JanFebMarAprMayJunJulAugSepOctNovDec";
-    let [_, day, month, year, time, "GMT"] = text.split(' ').collect::<Vec<_>>()[..] else { return None };
+    let [_, day, month, year, time, "GMT"] = text.split(' ').collect::<Vec<_>>()[..] else {
+        return None;
+    };
     let month = MONTHS.find(month).filter(|index| index % 3 == 0)? / 3 + 1;
     let until = parse_rfc3339(&format!("{year}-{month:02}-{day}T{time}Z"))?;
-    u64::try_from(until - now).ok().filter(|wait| *wait > 0).map(Duration::from_millis)
+    u64::try_from(until - now)
+        .ok()
+        .filter(|wait| *wait > 0)
+        .map(Duration::from_millis)
 }
 
 #[cfg(test)]
@@ -309,10 +350,22 @@ mod tests {
         let labels = model::Labels::from_pairs([("__name__", "up"), ("job", "a")]).unwrap();
         for version in [Version::V1, Version::V2] {
             let mut builder = RequestBuilder::new(version);
-            let series = formats::remote_write::encode::PreparedSeries::new(labels.clone(), version);
-            builder.add_sample(&series, Sample { timestamp: 7, value: 1.5 }, 0, None);
+            let series =
+                formats::remote_write::encode::PreparedSeries::new(labels.clone(), version);
+            builder.add_sample(
+                &series,
+                Sample {
+                    timestamp: 7,
+                    value: 1.5,
+                },
+                0,
+                None,
+            );
             let text = format_request(&builder.take_encoded_request(), version);
-            assert!(text.contains("\"up\"") && text.contains(" 1.5@7; "), "{text}");
+            assert!(
+                text.contains("\"up\"") && text.contains(" 1.5@7; "),
+                "{text}"
+            );
         }
         assert!(!format_request(b"\xff", Version::V1).is_empty());
     }
@@ -321,10 +374,18 @@ mod tests {
     fn retry_after_is_parsed_as_seconds_or_an_http_date() {
         let now = 1_445_412_470_000;
         assert_eq!(parse_retry_after("3", now), Some(Duration::from_secs(3)));
-        assert_eq!(parse_retry_after("Wed, 21 Oct 2015 07:28:00 GMT", now), Some(Duration::from_secs(10)));
-        for invalid in
-            ["", "0", "-1", "soon", "Wed, 21 Oct 2015 07:27:00 GMT", "Wed, 21 ctN 2015 07:28:00 GMT"]
-        {
+        assert_eq!(
+            parse_retry_after("Wed, 21 Oct 2015 07:28:00 GMT", now),
+            Some(Duration::from_secs(10))
+        );
+        for invalid in [
+            "",
+            "0",
+            "-1",
+            "soon",
+            "Wed, 21 Oct 2015 07:27:00 GMT",
+            "Wed, 21 ctN 2015 07:28:00 GMT",
+        ] {
             assert_eq!(parse_retry_after(invalid, now), None, "{invalid}");
         }
     }

@@ -29,7 +29,9 @@ impl Hasher for IdentityHasher {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        self.0 = bytes.first_chunk().map_or(0, |first| u64::from_le_bytes(*first));
+        self.0 = bytes
+            .first_chunk()
+            .map_or(0, |first| u64::from_le_bytes(*first));
     }
 
     fn write_u128(&mut self, key: u128) {
@@ -98,10 +100,17 @@ impl SeriesTable {
 
     /// Returns the numbers by which the remote write queue refers to the series of `batch`, if it
     /// has the same series list as the last scrape of `target`. Otherwise returns an empty list.
-    pub(crate) fn series_numbers_if_same_as_last_scrape(&self, target: u64, batch: &WriteBatch) -> Vec<u32> {
+    pub(crate) fn series_numbers_if_same_as_last_scrape(
+        &self,
+        target: u64,
+        batch: &WriteBatch,
+    ) -> Vec<u32> {
         let last = self.targets.get(&target);
-        let last =
-            last.filter(|last| last.series_list.as_ref().is_some_and(|list| batch.has_same_series(list)));
+        let last = last.filter(|last| {
+            last.series_list
+                .as_ref()
+                .is_some_and(|list| batch.has_same_series(list))
+        });
         last.map_or(Vec::new(), |last| last.series.clone())
     }
 
@@ -143,7 +152,11 @@ impl SeriesTable {
 
     /// Marks series `number` as defined in `segment`. Returns its labels if the segment did not
     /// define it yet.
-    pub(crate) fn mark_series_defined_in_segment(&mut self, number: u32, segment: u64) -> Option<Labels> {
+    pub(crate) fn mark_series_defined_in_segment(
+        &mut self,
+        number: u32,
+        segment: u64,
+    ) -> Option<Labels> {
         let definition = self.series.get_mut(number as usize)?.as_mut()?;
         let previous_segment = std::mem::replace(&mut definition.defined_in_segment, segment);
         (previous_segment != segment).then(|| definition.labels.clone())
@@ -158,7 +171,11 @@ impl SeriesTable {
         series_list: Option<WeakSeriesRef>,
     ) -> Vec<u32> {
         let has_ended = series.is_empty();
-        let previous = self.targets.remove(&mark.target).map(|target| target.series).unwrap_or_default();
+        let previous = self
+            .targets
+            .remove(&mark.target)
+            .map(|target| target.series)
+            .unwrap_or_default();
         let mut vanished = Vec::new();
         if let Some(last) = self.recovered_targets.remove(&mark.target)
             && mark.timestamp - last.timestamp < TARGET_EXPIRY_MS
@@ -178,8 +195,15 @@ impl SeriesTable {
         }
 
         if !has_ended {
-            self.targets
-                .insert(mark.target, Target { series, series_list, timestamp: mark.timestamp, segment: 0 });
+            self.targets.insert(
+                mark.target,
+                Target {
+                    series,
+                    series_list,
+                    timestamp: mark.timestamp,
+                    segment: 0,
+                },
+            );
         }
         vanished
     }
@@ -188,10 +212,22 @@ impl SeriesTable {
     fn series_vanished_since_restart(&mut self, last: &LastScrape, series: &[u32]) -> Vec<u32> {
         let present: HashSet<&[u8]> = series
             .iter()
-            .filter_map(|number| Some(self.series.get(*number as usize)?.as_ref()?.labels.as_bytes()))
+            .filter_map(|number| {
+                Some(
+                    self.series
+                        .get(*number as usize)?
+                        .as_ref()?
+                        .labels
+                        .as_bytes(),
+                )
+            })
             .collect();
         let mut vanished = WriteBatch::new(TenantId::anonymous());
-        for labels in last.series.iter().filter(|labels| !present.contains(labels.as_bytes())) {
+        for labels in last
+            .series
+            .iter()
+            .filter(|labels| !present.contains(labels.as_bytes()))
+        {
             vanished.push(labels, [], []);
         }
         // These labels were valid before the restart, so assigning series numbers to them does not
@@ -212,7 +248,11 @@ impl SeriesTable {
 
     /// Whether `segment` of the remote write queue may hold the last scrape of some target.
     pub(crate) fn queue_segment_may_hold_latest_scrape_of_a_target(&self, segment: u64) -> bool {
-        !self.recovered_targets.is_empty() || self.targets.values().any(|target| target.segment == segment)
+        !self.recovered_targets.is_empty()
+            || self
+                .targets
+                .values()
+                .any(|target| target.segment == segment)
     }
 
     /// Returns the targets that were scraped before this process started at `start`, and whose next
@@ -234,8 +274,10 @@ impl SeriesTable {
     /// Removes the targets that have expired at `now` (ms), and the series that no target's last
     /// scrape has and that the remote write queue does not define in `segment` or later.
     pub(crate) fn remove_unused_series_and_targets(&mut self, segment: u64, now: i64) {
-        self.targets.retain(|_, target| target.timestamp > now - TARGET_EXPIRY_MS);
-        self.recovered_targets.retain(|_, last| last.timestamp > now - TARGET_EXPIRY_MS);
+        self.targets
+            .retain(|_, target| target.timestamp > now - TARGET_EXPIRY_MS);
+        self.recovered_targets
+            .retain(|_, last| last.timestamp > now - TARGET_EXPIRY_MS);
 
         self.generation += 1;
         for number in self.targets.values().flat_map(|target| &target.series) {
@@ -246,7 +288,8 @@ impl SeriesTable {
 
         for (number, slot) in self.series.iter_mut().enumerate() {
             if let Some(definition) = slot.take_if(|definition| {
-                definition.defined_in_segment < segment && definition.seen_in_generation != self.generation
+                definition.defined_in_segment < segment
+                    && definition.seen_in_generation != self.generation
             }) {
                 self.numbers.remove(&definition.key);
                 self.free_numbers.push(number as u32);
@@ -271,7 +314,11 @@ mod tests {
 
     fn assign_series_numbers_to_metric_names(table: &mut SeriesTable, names: &[&str]) -> Vec<u32> {
         let batch = write_batch_with_metric_names(names);
-        batch.series.iter().map(|series| table.get_or_assign_series_number(&batch, series).unwrap()).collect()
+        batch
+            .series
+            .iter()
+            .map(|series| table.get_or_assign_series_number(&batch, series).unwrap())
+            .collect()
     }
 
     #[test]
@@ -279,20 +326,32 @@ mod tests {
         let mut table = SeriesTable::new(HashMap::new());
         let mark = |target, timestamp| ScrapeMark { target, timestamp };
         let numbers = assign_series_numbers_to_metric_names(&mut table, &["a", "b", "c"]);
-        assert_eq!(table.record_scrape(mark(1, 0), numbers.clone(), None), Vec::<u32>::new());
+        assert_eq!(
+            table.record_scrape(mark(1, 0), numbers.clone(), None),
+            Vec::<u32>::new()
+        );
         assert_eq!(
             table.record_scrape(mark(2, 0), numbers.clone(), None),
             Vec::<u32>::new(),
             "another target"
         );
-        assert_eq!(table.record_scrape(mark(1, 1), vec![numbers[2], numbers[0]], None), [numbers[1]]);
-        assert_eq!(table.record_scrape(mark(1, 2), vec![numbers[2], numbers[0]], None), Vec::<u32>::new());
+        assert_eq!(
+            table.record_scrape(mark(1, 1), vec![numbers[2], numbers[0]], None),
+            [numbers[1]]
+        );
+        assert_eq!(
+            table.record_scrape(mark(1, 2), vec![numbers[2], numbers[0]], None),
+            Vec::<u32>::new()
+        );
         assert_eq!(
             table.record_scrape(mark(1, 3), vec![], None),
             [numbers[2], numbers[0]],
             "the target has ended"
         );
-        assert_eq!(table.record_scrape(mark(1, 4), vec![numbers[0]], None), Vec::<u32>::new());
+        assert_eq!(
+            table.record_scrape(mark(1, 4), vec![numbers[0]], None),
+            Vec::<u32>::new()
+        );
     }
 
     #[test]
@@ -301,16 +360,35 @@ mod tests {
         let numbers = assign_series_numbers_to_metric_names(&mut table, &["a", "b", "a"]);
         assert_eq!(numbers[0], numbers[2]);
         assert!(
-            table.mark_series_defined_in_segment(numbers[0], 1).is_some()
-                && table.mark_series_defined_in_segment(numbers[0], 1).is_none()
+            table
+                .mark_series_defined_in_segment(numbers[0], 1)
+                .is_some()
+                && table
+                    .mark_series_defined_in_segment(numbers[0], 1)
+                    .is_none()
         );
         assert!(
-            table.mark_series_defined_in_segment(numbers[1], 1).is_some()
-                && table.mark_series_defined_in_segment(numbers[1], 2).is_some()
+            table
+                .mark_series_defined_in_segment(numbers[1], 1)
+                .is_some()
+                && table
+                    .mark_series_defined_in_segment(numbers[1], 2)
+                    .is_some()
         );
-        table.record_scrape(ScrapeMark { target: 1, timestamp: 0 }, vec![numbers[0]], None);
+        table.record_scrape(
+            ScrapeMark {
+                target: 1,
+                timestamp: 0,
+            },
+            vec![numbers[0]],
+            None,
+        );
         table.remove_unused_series_and_targets(2, 0);
-        assert_eq!(table.len(), 2, "one series is in a newer segment, the other in a target's last scrape");
+        assert_eq!(
+            table.len(),
+            2,
+            "one series is in a newer segment, the other in a target's last scrape"
+        );
         table.remove_unused_series_and_targets(3, TARGET_EXPIRY_MS + 1);
         assert_eq!(table.len(), 0);
         assert!(

@@ -22,8 +22,16 @@ pub struct Tap {
 impl Tap {
     /// Creates a sink that writes to `store`, if any, and forwards the samples of `tenant` to
     /// `remote`.
-    pub fn new(remote: Arc<RemoteWriter>, store: Option<Arc<dyn SampleSink>>, tenant: TenantId) -> Self {
-        Self { remote, store, tenant }
+    pub fn new(
+        remote: Arc<RemoteWriter>,
+        store: Option<Arc<dyn SampleSink>>,
+        tenant: TenantId,
+    ) -> Self {
+        Self {
+            remote,
+            store,
+            tenant,
+        }
     }
 }
 
@@ -33,8 +41,11 @@ impl SampleSink for Tap {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         // Backfills are not forwarded: endpoints reject old samples, and months of them would delay
         // or displace the live samples in the queue.
-        let intake =
-            self.remote.intake.load_full().filter(|_| batch.tenant == self.tenant && !batch.backfill);
+        let intake = self
+            .remote
+            .intake
+            .load_full()
+            .filter(|_| batch.tenant == self.tenant && !batch.backfill);
         match (&self.store, intake) {
             (Some(store), None) => store.write(batch),
             (None, None) => Box::pin(async {
@@ -93,11 +104,18 @@ fn build_cumulative_batch_from_deltas(deltas: &WriteBatch, report: &WriteReport)
     };
 
     for total in &report.totals {
-        let Some(source) = deltas.series.get(total.series as usize) else { continue };
-        let mut series = BatchSeries { labels: source.labels.clone(), ..BatchSeries::default() };
+        let Some(source) = deltas.series.get(total.series as usize) else {
+            continue;
+        };
+        let mut series = BatchSeries {
+            labels: source.labels.clone(),
+            ..BatchSeries::default()
+        };
         if let Some(histogram) = &total.histogram {
             series.histograms = batch.histograms.len() as u32..batch.histograms.len() as u32 + 1;
-            batch.histograms.push((total.sample.timestamp, Arc::clone(histogram)));
+            batch
+                .histograms
+                .push((total.sample.timestamp, Arc::clone(histogram)));
             batch.histogram_starts.push(total.start);
         } else {
             series.samples = batch.samples.len() as u32..batch.samples.len() as u32 + 1;
@@ -107,13 +125,25 @@ fn build_cumulative_batch_from_deltas(deltas: &WriteBatch, report: &WriteReport)
         batch.series.push(series);
     }
 
-    for source in deltas.series.iter().filter(|series| !series.exemplars.is_empty()) {
-        batch.series.push(BatchSeries { samples: 0..0, histograms: 0..0, ..source.clone() });
+    for source in deltas
+        .series
+        .iter()
+        .filter(|series| !series.exemplars.is_empty())
+    {
+        batch.series.push(BatchSeries {
+            samples: 0..0,
+            histograms: 0..0,
+            ..source.clone()
+        });
     }
     batch
 }
 
-async fn enqueue_for_remote_write_or_log(remote: &RemoteWriter, intake: &Intake, batch: WriteBatch) {
+async fn enqueue_for_remote_write_or_log(
+    remote: &RemoteWriter,
+    intake: &Intake,
+    batch: WriteBatch,
+) {
     if let Err(error) = intake.enqueue(batch).await {
         remote.metrics.lost_writes.inc();
         tracing::error!(%error, "failed to queue stored samples for remote write");

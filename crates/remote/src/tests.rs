@@ -32,8 +32,11 @@ struct MockEndpoint {
 impl Transport for MockEndpoint {
     fn send_request(&self, request: Request) -> BoxFuture<'_, Result<EndpointResponse, String>> {
         self.attempts.lock().push(request.attempt);
-        let status =
-            self.forced_status.lock().or_else(|| self.next_statuses.lock().pop_front()).unwrap_or(204);
+        let status = self
+            .forced_status
+            .lock()
+            .or_else(|| self.next_statuses.lock().pop_front())
+            .unwrap_or(204);
 
         let mut written = [0; 3];
         if status == 204 {
@@ -42,16 +45,25 @@ impl Transport for MockEndpoint {
             let batch = match request.version {
                 Version::V1 => decode_remote_write_v1(body, tenant).unwrap(),
                 Version::V2 => {
-                    decode_remote_write_v2(&body, tenant, &RequestLimits::default(), false).unwrap().batch
+                    decode_remote_write_v2(&body, tenant, &RequestLimits::default(), false)
+                        .unwrap()
+                        .batch
                 }
             };
             written[0] = batch.samples.len() as u64;
             let mut accepted = self.accepted.lock();
             for series in &batch.series {
-                let labels = batch.series_labels(series, &mut LabelsBuilder::new()).unwrap();
-                let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
+                let labels = batch
+                    .series_labels(series, &mut LabelsBuilder::new())
+                    .unwrap();
+                let samples =
+                    &batch.samples[series.samples.start as usize..series.samples.end as usize];
                 let series_samples = accepted.entry(format!("{labels:?}")).or_default();
-                series_samples.extend(samples.iter().map(|sample| (sample.timestamp, sample.value)));
+                series_samples.extend(
+                    samples
+                        .iter()
+                        .map(|sample| (sample.timestamp, sample.value)),
+                );
             }
         }
 
@@ -85,9 +97,15 @@ impl MockEndpoint {
     /// relative to `NOW`.
     fn accepted_timestamps(&self, name: &str) -> Vec<i64> {
         let accepted = self.accepted.lock();
-        let found = accepted.iter().find(|(labels, _)| labels.contains(&format!("{name:?}")));
-        found
-            .map_or(Vec::new(), |(_, samples)| samples.iter().map(|(timestamp, _)| timestamp - NOW).collect())
+        let found = accepted
+            .iter()
+            .find(|(labels, _)| labels.contains(&format!("{name:?}")));
+        found.map_or(Vec::new(), |(_, samples)| {
+            samples
+                .iter()
+                .map(|(timestamp, _)| timestamp - NOW)
+                .collect()
+        })
     }
 }
 
@@ -120,7 +138,15 @@ impl TestNode {
         let dir = tempfile::tempdir().unwrap();
         let clock = Arc::new(ManualClock::new(NOW));
         let (remote, tap, registry) = Self::open_remote_writer(&dir, &clock, max_bytes, None);
-        Self { dir, clock, max_bytes, peers: None, remote, tap, registry }
+        Self {
+            dir,
+            clock,
+            max_bytes,
+            peers: None,
+            remote,
+            tap,
+            registry,
+        }
     }
 
     fn open_remote_writer(
@@ -152,7 +178,10 @@ impl TestNode {
             settings: settings.clone(),
             transport: Arc::clone(endpoint) as _,
         };
-        self.remote.apply_config(endpoints.iter().map(to_destination).collect()).await.unwrap();
+        self.remote
+            .apply_config(endpoints.iter().map(to_destination).collect())
+            .await
+            .unwrap();
     }
 
     /// Writes one sample of each series at `offset` milliseconds after `NOW`.
@@ -160,7 +189,14 @@ impl TestNode {
         let mut batch = WriteBatch::new(TenantId::anonymous());
         for name in names {
             let labels = Labels::from_pairs([("__name__", name)]).unwrap();
-            batch.push(&labels, [Sample { timestamp: NOW + offset, value: offset as f64 }], []);
+            batch.push(
+                &labels,
+                [Sample {
+                    timestamp: NOW + offset,
+                    value: offset as f64,
+                }],
+                [],
+            );
         }
         let report = self.tap.write(batch).await.unwrap();
         assert_eq!(report.written.samples, names.len() as u64);
@@ -193,8 +229,11 @@ async fn each_remote_write_endpoint_receives_all_samples_in_order_with_its_own_r
         relabel: vec![Rule::new(rule, NameScheme::Utf8).unwrap()],
         ..remote_write_endpoint_settings("two")
     };
-    node.configure_endpoints(&[(&one, remote_write_endpoint_settings("one")), (&two, relabeling_settings)])
-        .await;
+    node.configure_endpoints(&[
+        (&one, remote_write_endpoint_settings("one")),
+        (&two, relabeling_settings),
+    ])
+    .await;
 
     for offset in 0..25 {
         node.write_samples(&["a", "b"], offset).await;
@@ -207,8 +246,16 @@ async fn each_remote_write_endpoint_receives_all_samples_in_order_with_its_own_r
         (one.accepted_timestamps("a"), one.accepted_timestamps("b")),
         (expected.clone(), expected.clone())
     );
-    assert_eq!((two.accepted_timestamps("a"), two.accepted_timestamps("b")), (expected, vec![]));
-    assert!(two.accepted.lock().keys().all(|labels| labels.contains(r#""region": "north""#)));
+    assert_eq!(
+        (two.accepted_timestamps("a"), two.accepted_timestamps("b")),
+        (expected, vec![])
+    );
+    assert!(
+        two.accepted
+            .lock()
+            .keys()
+            .all(|labels| labels.contains(r#""region": "north""#))
+    );
     node.assert_metrics_contain_line(
         r#"prometheus_remote_storage_samples_total{remote_name="one",url="http://receiver/"} 50"#,
     );
@@ -219,10 +266,16 @@ async fn each_remote_write_endpoint_receives_all_samples_in_order_with_its_own_r
 async fn remote_write_retries_recoverable_errors_but_not_rejections() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
-    endpoint.next_statuses.lock().extend([503, 0, 500, 204, 400, 429]);
+    endpoint
+        .next_statuses
+        .lock()
+        .extend([503, 0, 500, 204, 400, 429]);
     node.configure_endpoints(&[(
         &endpoint,
-        Settings { min_shards: 1, ..remote_write_endpoint_settings("one") },
+        Settings {
+            min_shards: 1,
+            ..remote_write_endpoint_settings("one")
+        },
     )])
     .await;
 
@@ -231,18 +284,26 @@ async fn remote_write_retries_recoverable_errors_but_not_rejections() {
     }
     endpoint.wait_for_samples(20).await;
 
-    assert_eq!(endpoint.accepted_timestamps("a"), (0..10).chain(30..40).collect::<Vec<_>>());
+    assert_eq!(
+        endpoint.accepted_timestamps("a"),
+        (0..10).chain(30..40).collect::<Vec<_>>()
+    );
     assert_eq!(*endpoint.attempts.lock(), [0, 1, 2, 3, 0, 0, 0]);
     let labels = r#"{remote_name="one",url="http://receiver/"}"#;
-    node.assert_metrics_contain_line(&format!("prometheus_remote_storage_samples_retried_total{labels} 30"));
-    node.assert_metrics_contain_line(&format!("prometheus_remote_storage_samples_failed_total{labels} 20"));
+    node.assert_metrics_contain_line(&format!(
+        "prometheus_remote_storage_samples_retried_total{labels} 30"
+    ));
+    node.assert_metrics_contain_line(&format!(
+        "prometheus_remote_storage_samples_failed_total{labels} 20"
+    ));
 }
 
 #[tokio::test(start_paused = true)]
 async fn remote_write_resumes_with_the_unacknowledged_samples_after_a_restart() {
     let mut node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
-    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))])
+        .await;
     for offset in 0..10 {
         node.write_samples(&["a", "b", "c"], offset).await;
     }
@@ -255,7 +316,8 @@ async fn remote_write_resumes_with_the_unacknowledged_samples_after_a_restart() 
     node.remote.shutdown().await;
 
     node.restart_remote_writer();
-    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))])
+        .await;
     node.write_samples(&["a", "b", "c"], 500).await;
     *endpoint.forced_status.lock() = None;
     endpoint.wait_for_samples(3 * 501).await;
@@ -274,7 +336,10 @@ async fn a_full_remote_write_queue_drops_the_oldest_samples_and_counts_them() {
     *endpoint.forced_status.lock() = Some(503);
     node.configure_endpoints(&[(
         &endpoint,
-        Settings { min_shards: 1, ..remote_write_endpoint_settings("one") },
+        Settings {
+            min_shards: 1,
+            ..remote_write_endpoint_settings("one")
+        },
     )])
     .await;
     for offset in 0..3000 {
@@ -307,16 +372,26 @@ async fn a_full_remote_write_queue_drops_the_oldest_samples_and_counts_them() {
 async fn remote_write_sends_staleness_markers_for_vanished_series() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
-    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))])
+        .await;
 
-    for (offset, names) in [&["a", "b"][..], &["a"], &["a"], &[]].into_iter().enumerate() {
+    for (offset, names) in [&["a", "b"][..], &["a"], &["a"], &[]]
+        .into_iter()
+        .enumerate()
+    {
         let timestamp = NOW + offset as i64;
         let mut batch = WriteBatch::new(TenantId::anonymous());
-        batch.scrape = Some(ScrapeMark { target: 1, timestamp });
+        batch.scrape = Some(ScrapeMark {
+            target: 1,
+            timestamp,
+        });
         for name in names {
             batch.push(
                 &Labels::from_pairs([("__name__", name)]).unwrap(),
-                [Sample { timestamp, value: 1.0 }],
+                [Sample {
+                    timestamp,
+                    value: 1.0,
+                }],
                 [],
             );
         }
@@ -325,12 +400,19 @@ async fn remote_write_sends_staleness_markers_for_vanished_series() {
 
     endpoint.wait_for_samples(6).await;
     assert_eq!(
-        (endpoint.accepted_timestamps("a"), endpoint.accepted_timestamps("b")),
+        (
+            endpoint.accepted_timestamps("a"),
+            endpoint.accepted_timestamps("b")
+        ),
         (vec![0, 1, 2, 3], vec![0, 1])
     );
     let accepted = endpoint.accepted.lock();
     assert!(accepted.values().all(|samples| {
-        samples.iter().rev().map(|(_, v)| is_stale(*v)).eq((0..samples.len()).map(|n| n == 0))
+        samples
+            .iter()
+            .rev()
+            .map(|(_, v)| is_stale(*v))
+            .eq((0..samples.len()).map(|n| n == 0))
     }));
 }
 
@@ -338,14 +420,22 @@ async fn remote_write_sends_staleness_markers_for_vanished_series() {
 async fn remote_write_sends_staleness_markers_for_series_that_vanish_during_a_restart() {
     let mut node = TestNode::new(LARGE_QUEUE_BYTES);
     let endpoint = Arc::new(MockEndpoint::default());
-    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))])
+        .await;
     let scrape = async |node: &TestNode, target: u64, names: &[&str], offset: i64| {
         let timestamp = NOW + offset;
         let mut batch = WriteBatch::new(TenantId::anonymous());
         batch.scrape = Some(ScrapeMark { target, timestamp });
         for name in names {
             let labels = Labels::from_pairs([("__name__", name)]).unwrap();
-            batch.push(&labels, [Sample { timestamp, value: 1.0 }], []);
+            batch.push(
+                &labels,
+                [Sample {
+                    timestamp,
+                    value: 1.0,
+                }],
+                [],
+            );
         }
         node.tap.write(batch).await.unwrap();
     };
@@ -358,14 +448,22 @@ async fn remote_write_sends_staleness_markers_for_series_that_vanish_during_a_re
 
     node.remote.shutdown().await;
     node.restart_remote_writer();
-    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))]).await;
+    node.configure_endpoints(&[(&endpoint, remote_write_endpoint_settings("one"))])
+        .await;
     scrape(&node, 1, &["stays"], 2000).await;
     endpoint.wait_for_samples(8).await;
     assert_eq!(
-        (endpoint.accepted_timestamps("stays"), endpoint.accepted_timestamps("goes")),
+        (
+            endpoint.accepted_timestamps("stays"),
+            endpoint.accepted_timestamps("goes")
+        ),
         (vec![0, 1000, 2000], vec![0, 1000, 2000])
     );
-    assert_eq!(endpoint.accepted_timestamps("of_another"), [0, 1000], "the target may still be scraped");
+    assert_eq!(
+        endpoint.accepted_timestamps("of_another"),
+        [0, 1000],
+        "the target may still be scraped"
+    );
 
     node.clock.advance(Duration::from_secs(3));
     endpoint.wait_for_samples(9).await;
@@ -373,8 +471,14 @@ async fn remote_write_sends_staleness_markers_for_series_that_vanish_during_a_re
 
     let accepted = endpoint.accepted.lock();
     let stale_flags = |name: &str| {
-        let (_, samples) = accepted.iter().find(|(labels, _)| labels.contains(name)).unwrap();
-        samples.iter().map(|(_, value)| is_stale(*value)).collect::<Vec<_>>()
+        let (_, samples) = accepted
+            .iter()
+            .find(|(labels, _)| labels.contains(name))
+            .unwrap();
+        samples
+            .iter()
+            .map(|(_, value)| is_stale(*value))
+            .collect::<Vec<_>>()
     };
     assert_eq!(stale_flags("goes"), [false, false, true]);
     assert_eq!(stale_flags("stays"), [false, false, false]);
@@ -396,29 +500,48 @@ async fn retry_after_header_only_lengthens_the_remote_write_backoff() {
         let backoff = (Duration::from_secs(8), Duration::from_secs(60));
         node.configure_endpoints(&[(
             &endpoint,
-            Settings { backoff, ..remote_write_endpoint_settings("one") },
+            Settings {
+                backoff,
+                ..remote_write_endpoint_settings("one")
+            },
         )])
         .await;
         node.write_samples(&["a"], 0).await;
         tokio::time::sleep(Duration::from_secs(40)).await;
-        assert_eq!(endpoint.attempts.lock().len(), attempts, "Retry-After: {header}");
+        assert_eq!(
+            endpoint.attempts.lock().len(),
+            attempts,
+            "Retry-After: {header}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn remote_write_flush_and_shutdown_do_not_wait_for_the_batch_send_deadline() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
-    let endpoint = Arc::new(MockEndpoint { forced_status: Some(503).into(), ..MockEndpoint::default() });
+    let endpoint = Arc::new(MockEndpoint {
+        forced_status: Some(503).into(),
+        ..MockEndpoint::default()
+    });
     node.configure_endpoints(&[(
         &endpoint,
-        Settings { batch_send_deadline: Duration::from_secs(3600), ..remote_write_endpoint_settings("one") },
+        Settings {
+            batch_send_deadline: Duration::from_secs(3600),
+            ..remote_write_endpoint_settings("one")
+        },
     )])
     .await;
 
     node.write_samples(&["a", "b"], 0).await;
-    assert_eq!(node.remote.flush(Duration::from_secs(3)).await.unwrap(), [("one".to_owned(), 2)]);
+    assert_eq!(
+        node.remote.flush(Duration::from_secs(3)).await.unwrap(),
+        [("one".to_owned(), 2)]
+    );
     *endpoint.forced_status.lock() = None;
-    assert_eq!(node.remote.flush(Duration::from_secs(10)).await.unwrap(), []);
+    assert_eq!(
+        node.remote.flush(Duration::from_secs(10)).await.unwrap(),
+        []
+    );
 
     node.write_samples(&["a"], 1).await;
     node.remote.shutdown().await;

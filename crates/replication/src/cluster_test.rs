@@ -1,4 +1,5 @@
-//! Tests of several nodes in one process over loopback: bootstrap, join, failover, catch-up and scale-out.
+//! Tests of several nodes in one process over loopback: bootstrap, join, failover, catch-up and
+//! scale-out.
 //!
 //! Tests wait for conditions with a timeout and assume nothing about election results.
 
@@ -17,8 +18,8 @@ use crate::config::PeerSecret;
 use crate::data_dir::{BootstrapAgreement, DataDir, MembershipState};
 use crate::meta::members::Member;
 use crate::node_test::{
-    START_MS, build_test_write_batch, expected_samples, read_shard_samples, replication_config_for_tests,
-    run_async_test,
+    START_MS, build_test_write_batch, expected_samples, read_shard_samples,
+    replication_config_for_tests, run_async_test,
 };
 use crate::{Peering, Replication, ReplicationConfig};
 
@@ -37,7 +38,14 @@ impl Site {
     async fn new(name: &str) -> (Self, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        (Self { dir: tempfile::tempdir().unwrap(), address, name: name.to_owned() }, listener)
+        (
+            Self {
+                dir: tempfile::tempdir().unwrap(),
+                address,
+                name: name.to_owned(),
+            },
+            listener,
+        )
     }
 
     fn node_config(&self, join: &[String], bootstrap_expect: usize) -> ReplicationConfig {
@@ -49,19 +57,36 @@ impl Site {
         }
     }
 
-    async fn start_node(&self, listener: TcpListener, config: ReplicationConfig) -> Arc<Replication> {
+    async fn start_node(
+        &self,
+        listener: TcpListener,
+        config: ReplicationConfig,
+    ) -> Arc<Replication> {
         let advertise = listener.local_addr().unwrap().to_string();
         let secret = PeerSecret::Text(b"a secret of the tests".to_vec());
-        let peering =
-            Peering { listener, advertise, secret, tls: None, snapshot_bytes_per_second: 0, replace: false };
+        let peering = Peering {
+            listener,
+            advertise,
+            secret,
+            tls: None,
+            snapshot_bytes_per_second: 0,
+            replace: false,
+        };
         let clock = Arc::new(SystemClock::new());
-        Replication::open(config, peering, clock, &mut Registry::default()).await.unwrap()
+        Replication::open(config, peering, clock, &mut Registry::default())
+            .await
+            .unwrap()
     }
 
     /// Starts the node again from its data directory, listening on a new port.
-    async fn restart_on_new_port(&self, join: &[String], bootstrap_expect: usize) -> Arc<Replication> {
+    async fn restart_on_new_port(
+        &self,
+        join: &[String],
+        bootstrap_expect: usize,
+    ) -> Arc<Replication> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        self.start_node(listener, self.node_config(join, bootstrap_expect)).await
+        self.start_node(listener, self.node_config(join, bootstrap_expect))
+            .await
     }
 }
 
@@ -69,7 +94,10 @@ impl Site {
 pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !condition().await {
-        assert!(tokio::time::Instant::now() < deadline, "not within {TIMEOUT:?}: {description}");
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "not within {TIMEOUT:?}: {description}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -103,7 +131,13 @@ async fn start_three_nodes_with(
     let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
     let mut nodes = Vec::new();
     for (site, listener) in sites.iter().zip(listeners) {
-        nodes.push(site.start_node(listener, configure(site.node_config(&join, bootstrap_expect))).await);
+        nodes.push(
+            site.start_node(
+                listener,
+                configure(site.node_config(&join, bootstrap_expect)),
+            )
+            .await,
+        );
     }
 
     wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
@@ -129,12 +163,18 @@ fn cluster_id(node: &Replication) -> Option<u64> {
 async fn write_test_batch_with_retry(node: &Replication, shard: ShardId, series: usize, step: i64) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
-        match node.write(shard, build_test_write_batch(0..series, step)).await {
+        match node
+            .write(shard, build_test_write_batch(0..series, step))
+            .await
+        {
             Ok(report) => {
                 assert!(report.rejected.is_empty(), "{report:?}");
                 return;
             }
-            Err(error) => assert!(tokio::time::Instant::now() < deadline, "step {step}: {error:?}"),
+            Err(error) => assert!(
+                tokio::time::Instant::now() < deadline,
+                "step {step}: {error:?}"
+            ),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -143,7 +183,10 @@ async fn write_test_batch_with_retry(node: &Replication, shard: ShardId, series:
 /// Reads all samples of a shard through `node`, retrying while there is no leader.
 async fn read_shard_samples_with_retry(node: &Replication, shard: ShardId) -> Vec<(usize, i64)> {
     use model::seam::{ReadLevel, ShardReader as _};
-    wait_until("a read succeeds", async || node.snapshot(shard, ReadLevel::Linearizable).await.is_ok()).await;
+    wait_until("a read succeeds", async || {
+        node.snapshot(shard, ReadLevel::Linearizable).await.is_ok()
+    })
+    .await;
     read_shard_samples(node, shard).await
 }
 
@@ -165,7 +208,11 @@ async fn wait_for_equal_replica_state_hashes(nodes: &[&Arc<Replication>]) {
                 .map(|(_, index, hash)| (*index, *hash))
                 .collect();
             let indexes: BTreeSet<u64> = seen.iter().map(|(index, _)| *index).collect();
-            assert_eq!(seen.len(), indexes.len(), "shard {shard}: replicas differ: {seen:?}");
+            assert_eq!(
+                seen.len(),
+                indexes.len(),
+                "shard {shard}: replicas differ: {seen:?}"
+            );
         }
 
         node_hashes.len() == 1
@@ -191,25 +238,42 @@ fn three_nodes_bootstrap_once_and_all_accept_writes() {
 
         for node in &nodes {
             for shard in &shards {
-                assert_eq!(read_shard_samples_with_retry(node, *shard).await, expected_samples(5, steps));
+                assert_eq!(
+                    read_shard_samples_with_retry(node, *shard).await,
+                    expected_samples(5, steps)
+                );
             }
         }
         wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
         // A deletion is forwarded to the shard leaders.
         let series_zero = model::Matcher::new("n", model::MatchOp::Equal, "0").unwrap();
-        let first_step_range = model::TimeRange { after: i64::MIN, until: START_MS + 500 };
+        let first_step_range = model::TimeRange {
+            after: i64::MIN,
+            until: START_MS + 500,
+        };
         let tenant = model::TenantId::anonymous();
-        nodes[2].delete_series(&tenant, &[vec![series_zero]], first_step_range).await.unwrap();
-        let remaining: Vec<_> =
-            expected_samples(5, steps).into_iter().filter(|sample| *sample != (0, 0)).collect();
+        nodes[2]
+            .delete_series(&tenant, &[vec![series_zero]], first_step_range)
+            .await
+            .unwrap();
+        let remaining: Vec<_> = expected_samples(5, steps)
+            .into_iter()
+            .filter(|sample| *sample != (0, 0))
+            .collect();
         for shard in &shards {
-            assert_eq!(read_shard_samples_with_retry(&nodes[0], *shard).await, remaining);
+            assert_eq!(
+                read_shard_samples_with_retry(&nodes[0], *shard).await,
+                remaining
+            );
         }
         wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
         let status = nodes[1].cluster_status().await;
-        assert_eq!((status.members.len(), status.shards.len()), (3, shards.len()));
+        assert_eq!(
+            (status.members.len(), status.shards.len()),
+            (3, shards.len())
+        );
         assert_eq!(status.members.iter().filter(|m| m.meta_voter).count(), 3);
 
         for node in nodes {
@@ -229,10 +293,16 @@ fn killed_leader_is_replaced_and_catches_up_from_the_log_at_a_new_address() {
             let status = nodes[0].cluster_status().await;
             status.shards.iter().find(|s| s.shard == shard)?.leader
         };
-        wait_until("the shard has a leader", async || find_leader(&nodes).await.is_some()).await;
+        wait_until("the shard has a leader", async || {
+            find_leader(&nodes).await.is_some()
+        })
+        .await;
         let leader = find_leader(&nodes).await.unwrap();
 
-        let leader_index = nodes.iter().position(|node| node.node_id() == leader).unwrap();
+        let leader_index = nodes
+            .iter()
+            .position(|node| node.node_id() == leader)
+            .unwrap();
         let site = &sites[leader_index];
         nodes.remove(leader_index).simulate_kill().await;
         for step in 1..20 {
@@ -242,11 +312,15 @@ fn killed_leader_is_replaced_and_catches_up_from_the_log_at_a_new_address() {
         // The old leader restarts at a new address and announces it.
         nodes.insert(leader_index, site.restart_on_new_port(&join, 3).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
-        assert_eq!(read_shard_samples_with_retry(&nodes[leader_index], shard).await, expected_samples(3, 20));
+        assert_eq!(
+            read_shard_samples_with_retry(&nodes[leader_index], shard).await,
+            expected_samples(3, 20)
+        );
         wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
         wait_until("the new address is known", async || {
             let status = nodes[(leader_index + 1) % 3].cluster_status().await;
-            status.members.iter().all(|m| m.is_reachable) && status.shards.iter().all(|s| s.missing == 0)
+            status.members.iter().all(|m| m.is_reachable)
+                && status.shards.iter().all(|s| s.missing == 0)
         })
         .await;
 
@@ -264,14 +338,24 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
         write_test_batch_with_retry(&nodes[0], shard, 3, 0).await;
 
         let all_hibernate = async |nodes: &[Arc<Replication>]| {
-            nodes
-                .iter()
-                .all(|node| node.parts.context.groups.read().values().all(|group| group.is_hibernating()))
+            nodes.iter().all(|node| {
+                node.parts
+                    .context
+                    .groups
+                    .read()
+                    .values()
+                    .all(|group| group.is_hibernating())
+            })
         };
         let terms = |node: &Replication| -> BTreeMap<u64, u64> {
             let groups = node.parts.context.groups.read();
-            let term = |g: &Arc<crate::raft::group::Group>| g.raft().metrics().borrow_watched().current_term;
-            groups.values().map(|group| (group.id.0, term(group))).collect()
+            let term = |g: &Arc<crate::raft::group::Group>| {
+                g.raft().metrics().borrow_watched().current_term
+            };
+            groups
+                .values()
+                .map(|group| (group.id.0, term(group)))
+                .collect()
         };
 
         wait_until("all groups hibernate", async || all_hibernate(&nodes).await).await;
@@ -280,37 +364,70 @@ fn idle_groups_hibernate_and_wake_on_a_write_or_a_dead_leader() {
         // A read contacts the shard's leader. It may wake the group, but must return the correct
         // samples.
         for node in &nodes {
-            assert_eq!(read_shard_samples_with_retry(node, shard).await, expected_samples(3, 1));
+            assert_eq!(
+                read_shard_samples_with_retry(node, shard).await,
+                expected_samples(3, 1)
+            );
         }
         for step in 1..4 {
             write_test_batch_with_retry(&nodes[step as usize % 3], shard, 3, step).await;
-            wait_until("all groups hibernate again", async || all_hibernate(&nodes).await).await;
+            wait_until("all groups hibernate again", async || {
+                all_hibernate(&nodes).await
+            })
+            .await;
         }
-        assert_eq!(terms(&nodes[1]), terms_before, "hibernation caused an election");
+        assert_eq!(
+            terms(&nodes[1]),
+            terms_before,
+            "hibernation caused an election"
+        );
         wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
         // A node dies while all groups hibernate: the other nodes detect it and take over its
         // leaderships.
-        let dead =
-            nodes[0].cluster_status().await.shards.iter().find(|s| s.shard == shard).and_then(|s| s.leader);
-        let dead_index = nodes.iter().position(|node| Some(node.node_id()) == dead).unwrap();
+        let dead = nodes[0]
+            .cluster_status()
+            .await
+            .shards
+            .iter()
+            .find(|s| s.shard == shard)
+            .and_then(|s| s.leader);
+        let dead_index = nodes
+            .iter()
+            .position(|node| Some(node.node_id()) == dead)
+            .unwrap();
         nodes.remove(dead_index).simulate_kill().await;
         let shards = nodes[0].shard_map().load().all_shards();
         for shard in &shards {
             write_test_batch_with_retry(&nodes[0], *shard, 3, 4).await;
         }
-        assert!(!all_hibernate(&nodes).await, "groups hibernate although a member is down");
+        assert!(
+            !all_hibernate(&nodes).await,
+            "groups hibernate although a member is down"
+        );
 
-        nodes.insert(dead_index, sites[dead_index].restart_on_new_port(&join, 3).await);
+        nodes.insert(
+            dead_index,
+            sites[dead_index].restart_on_new_port(&join, 3).await,
+        );
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
-        wait_until("all groups hibernate with all members", async || all_hibernate(&nodes).await).await;
+        wait_until("all groups hibernate with all members", async || {
+            all_hibernate(&nodes).await
+        })
+        .await;
 
         // A node that restarts while nothing is written must learn the commit index before it
         // hibernates.
         nodes.remove(dead_index).simulate_kill().await;
-        nodes.insert(dead_index, sites[dead_index].restart_on_new_port(&join, 3).await);
+        nodes.insert(
+            dead_index,
+            sites[dead_index].restart_on_new_port(&join, 3).await,
+        );
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
-        wait_until("all groups hibernate once more", async || all_hibernate(&nodes).await).await;
+        wait_until("all groups hibernate once more", async || {
+            all_hibernate(&nodes).await
+        })
+        .await;
         wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
         for node in nodes {
@@ -343,7 +460,10 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
             }
             nodes.iter().all(|node| {
                 let groups = node.parts.context.groups.read();
-                let group = groups.values().find(|g| g.name == format!("shard {shard}")).unwrap();
+                let group = groups
+                    .values()
+                    .find(|g| g.name == format!("shard {shard}"))
+                    .unwrap();
                 node.parts.context.log.group_state(group.id).unwrap().first > 10
             })
         })
@@ -357,7 +477,10 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
         wait_until("the node installs a snapshot", async || installed() > 0).await;
         write_test_batch_with_retry(&nodes[2], shard, 50, 60).await;
         wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
-        assert_eq!(read_shard_samples_with_retry(&nodes[2], shard).await, expected_samples(50, 61));
+        assert_eq!(
+            read_shard_samples_with_retry(&nodes[2], shard).await,
+            expected_samples(50, 61)
+        );
 
         // The installed snapshot survives a crash of the node.
         nodes.pop().unwrap().simulate_kill().await;
@@ -375,12 +498,21 @@ fn follower_behind_the_purged_log_receives_a_snapshot() {
 fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
     use model::seam::{ReadLevel, ShardReader as _};
     run_async_test(async {
-        let compare_often =
-            |config| ReplicationConfig { compare_every: Duration::from_millis(500), shards: 1, ..config };
+        let compare_often = |config| ReplicationConfig {
+            compare_every: Duration::from_millis(500),
+            shards: 1,
+            ..config
+        };
         let (_sites, _, nodes) = start_three_nodes_with(3, compare_often).await;
         let shard = ShardId(1);
-        let handle =
-            |node: &Replication| node.parts.local.ready_shards().into_iter().next().map(|(_, handle)| handle);
+        let handle = |node: &Replication| {
+            node.parts
+                .local
+                .ready_shards()
+                .into_iter()
+                .next()
+                .map(|(_, handle)| handle)
+        };
         let mut steps = 0;
 
         // Make a follower's replica diverge in the first round, and the leader's in the second.
@@ -389,35 +521,51 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
             steps += 1;
             wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
-            let leads =
-                |node: &Arc<Replication>| handle(node).is_some_and(|h| h.group.leader_term().is_some());
-            let victim_index = nodes.iter().position(|node| leads(node) == corrupt_leader).unwrap();
+            let leads = |node: &Arc<Replication>| {
+                handle(node).is_some_and(|h| h.group.leader_term().is_some())
+            };
+            let victim_index = nodes
+                .iter()
+                .position(|node| leads(node) == corrupt_leader)
+                .unwrap();
             let victim = handle(&nodes[victim_index]).unwrap();
 
             // Apply wrong values to the victim replica at the next log index. It then skips the
             // real entry at that index as already applied.
             let mut wrong = (*build_test_write_batch(0..5, steps)).clone();
-            wrong.samples.iter_mut().for_each(|sample| sample.value += 0.5);
+            wrong
+                .samples
+                .iter_mut()
+                .for_each(|sample| sample.value += 0.5);
             let planner = Arc::clone(&victim.shard);
             planner.begin_term(1_000_000 + steps as u64);
             let (index, mark) = victim.shard.applied_raft_state();
             let plan = planner.plan_raft_write_entry(&[Arc::new(wrong)], START_MS + steps * 1000);
-            victim.shard.apply_entry(model::LogIndex(index.0 + 1), &plan.entry, &mark).unwrap();
+            victim
+                .shard
+                .apply_entry(model::LogIndex(index.0 + 1), &plan.entry, &mark)
+                .unwrap();
             drop((planner, victim));
 
             let quarantines = nodes[victim_index].parts.context.metrics.quarantines.get();
             let other = &nodes[(victim_index + 1) % 3];
             // The result is ignored because a diverged leader cannot report the outcome of this
             // write. The write is repeated below.
-            let _ = other.write(shard, build_test_write_batch(0..5, steps)).await;
+            let _ = other
+                .write(shard, build_test_write_batch(0..5, steps))
+                .await;
 
             // If the replica with the wrong values is the leader, it takes the written samples for
             // duplicates and proposes no log entry. So propose a retention entry to fill the log
             // index at which it applied the wrong values.
-            let leader =
-                nodes.iter().find_map(|node| handle(node).filter(|h| h.group.leader_term().is_some()));
+            let leader = nodes
+                .iter()
+                .find_map(|node| handle(node).filter(|h| h.group.leader_term().is_some()));
             let group = leader.as_ref().unwrap().group.clone();
-            let entry = leader.unwrap().shard.build_retention_floor_entry(steps, START_MS);
+            let entry = leader
+                .unwrap()
+                .shard
+                .build_retention_floor_entry(steps, START_MS);
             group.wake_and_confirm_quorum().await.unwrap();
             group
                 .propose_entry_immediately_or_fail(entry.into(), group.leader_term().unwrap())
@@ -427,11 +575,21 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
             // Until the divergence is detected, reads on the node with the diverged replica may
             // return wrong values or fail.
             let read_and_check_detection = async || {
-                let is_detected = nodes[victim_index].parts.context.metrics.quarantines.get() > quarantines;
-                for level in [ReadLevel::Linearizable, ReadLevel::MaxStaleness(Duration::from_secs(60))] {
-                    let Ok(source) = nodes[victim_index].snapshot(shard, level).await else { continue };
-                    let values = tokio::task::spawn_blocking(move || read_all_sample_values(source.as_ref()));
-                    let Ok(values) = values.await.unwrap() else { continue };
+                let is_detected =
+                    nodes[victim_index].parts.context.metrics.quarantines.get() > quarantines;
+                for level in [
+                    ReadLevel::Linearizable,
+                    ReadLevel::MaxStaleness(Duration::from_secs(60)),
+                ] {
+                    let Ok(source) = nodes[victim_index].snapshot(shard, level).await else {
+                        continue;
+                    };
+                    let values = tokio::task::spawn_blocking(move || {
+                        read_all_sample_values(source.as_ref())
+                    });
+                    let Ok(values) = values.await.unwrap() else {
+                        continue;
+                    };
                     let wrong = values.iter().filter(|value| value.fract() != 0.0).count();
                     assert!(
                         !is_detected || wrong == 0,
@@ -442,10 +600,14 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
                 is_detected
             };
 
-            wait_until("the replica is quarantined", async || read_and_check_detection().await).await;
+            wait_until("the replica is quarantined", async || {
+                read_and_check_detection().await
+            })
+            .await;
             wait_until("the replica serves reads again", async || {
                 read_and_check_detection().await;
-                nodes[victim_index].parts.local.quarantine.len() == 0 && nodes[victim_index].is_caught_up()
+                nodes[victim_index].parts.local.quarantine.len() == 0
+                    && nodes[victim_index].is_caught_up()
             })
             .await;
 
@@ -457,7 +619,10 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
             wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
 
             for node in &nodes {
-                assert_eq!(read_shard_samples_with_retry(node, shard).await, expected_samples(5, steps));
+                assert_eq!(
+                    read_shard_samples_with_retry(node, shard).await,
+                    expected_samples(5, steps)
+                );
                 let local_reader = handle(node).unwrap().shard.series_reader();
                 assert_eq!(
                     crate::node_test::read_and_verify_snapshot_samples(local_reader.as_ref()),
@@ -465,7 +630,10 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
                 );
                 assert_eq!(node.unready_reason(), None);
             }
-            assert_eq!(nodes[victim_index].parts.context.metrics.quarantines.get(), quarantines + 1);
+            assert_eq!(
+                nodes[victim_index].parts.context.metrics.quarantines.get(),
+                quarantines + 1
+            );
         }
 
         for node in nodes {
@@ -475,7 +643,9 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
 }
 
 /// Returns all sample values in a snapshot of a shard.
-fn read_all_sample_values(source: &dyn model::seam::SeriesSource) -> Result<Vec<f64>, model::Failure> {
+fn read_all_sample_values(
+    source: &dyn model::seam::SeriesSource,
+) -> Result<Vec<f64>, model::Failure> {
     let mut iter = source.select(&crate::node_test::select_all_request())?;
     let mut data = model::seam::SeriesData::default();
     let mut values = Vec::new();
@@ -510,8 +680,9 @@ fn one_node_grows_to_three_with_its_history() {
         }
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
 
-        let invalid_change =
-            nodes[2].change_cluster_settings(vec![("replication-factor".into(), "2".into())]).await;
+        let invalid_change = nodes[2]
+            .change_cluster_settings(vec![("replication-factor".into(), "2".into())])
+            .await;
         assert_eq!(invalid_change.unwrap_err().code, model::Code::Invalid);
 
         let mut step = 40;
@@ -521,7 +692,10 @@ fn one_node_grows_to_three_with_its_history() {
             }
             step += 1;
             let status = nodes[1].cluster_status().await;
-            status.shards.iter().all(|s| s.replicas.len() == 3 && s.missing == 0)
+            status
+                .shards
+                .iter()
+                .all(|s| s.replicas.len() == 3 && s.missing == 0)
         })
         .await;
 
@@ -529,7 +703,10 @@ fn one_node_grows_to_three_with_its_history() {
         wait_for_equal_replica_state_hashes(&nodes.iter().collect::<Vec<_>>()).await;
         for node in &nodes {
             for shard in &shards {
-                assert_eq!(read_shard_samples_with_retry(node, *shard).await, expected_samples(20, step));
+                assert_eq!(
+                    read_shard_samples_with_retry(node, *shard).await,
+                    expected_samples(20, step)
+                );
             }
         }
 
@@ -569,14 +746,20 @@ fn removed_node_and_node_of_another_cluster_are_rejected() {
         node_b.shutdown().await.unwrap();
         drop(node_b);
         let node_b = site.restart_on_new_port(&join, 1).await;
-        wait_until("the node is rejected", async || !node_b.startup_progress().failed.is_empty()).await;
+        wait_until("the node is rejected", async || {
+            !node_b.startup_progress().failed.is_empty()
+        })
+        .await;
         assert!(!node_b.is_caught_up());
         node_b.shutdown().await.unwrap();
 
         // A node with another cluster name is rejected, and reports the reason and the rejecting
         // address.
         let (site, listener) = Site::new("u").await;
-        let config = ReplicationConfig { cluster_name: Some("us".to_owned()), ..site.node_config(&join, 1) };
+        let config = ReplicationConfig {
+            cluster_name: Some("us".to_owned()),
+            ..site.node_config(&join, 1)
+        };
         let foreign = site.start_node(listener, config).await;
         wait_until("the node reports which member rejects it", async || {
             let reason = foreign.startup_progress().waiting_reason;
@@ -606,15 +789,21 @@ fn removed_node_and_node_of_another_cluster_are_rejected() {
 fn node_with_a_join_list_never_bootstraps_alone() {
     run_async_test(async {
         let (site, listener) = Site::new("a").await;
-        let node = site.start_node(listener, site.node_config(&["127.0.0.1:1".to_owned()], 1)).await;
+        let node = site
+            .start_node(listener, site.node_config(&["127.0.0.1:1".to_owned()], 1))
+            .await;
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(node.identity().membership, MembershipState::Empty);
         assert!(
-            node.startup_progress().waiting_reason.contains("--cluster.join"),
+            node.startup_progress()
+                .waiting_reason
+                .contains("--cluster.join"),
             "{:?}",
             node.startup_progress()
         );
-        let result = node.write(ShardId(1), build_test_write_batch(0..1, 0)).await;
+        let result = node
+            .write(ShardId(1), build_test_write_batch(0..1, 0))
+            .await;
         assert!(result.is_err());
         node.shutdown().await.unwrap();
     });
@@ -622,24 +811,44 @@ fn node_with_a_join_list_never_bootstraps_alone() {
 
 /// Creates the directories, addresses and listeners of three test nodes, and their agreement to
 /// bootstrap a cluster, with `a` as the initiator.
-async fn create_test_nodes_with_bootstrap_agreement() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
+async fn create_test_nodes_with_bootstrap_agreement()
+-> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
     let mut sites = Vec::new();
     let mut listeners = Vec::new();
     let mut founders = BTreeMap::new();
     let mut initiator = NodeId(0);
     for (name, meta_replica) in [("a", 1), ("b", 2), ("c", 3)] {
         let (site, listener) = Site::new(name).await;
-        let node = DataDir::open(site.dir.path(), None).unwrap().identity().node;
+        let node = DataDir::open(site.dir.path(), None)
+            .unwrap()
+            .identity()
+            .node;
         if name == "a" {
             initiator = node;
         }
         let address = site.address.clone();
-        founders.insert(node, Member { name: name.into(), address, meta_replica, ..Member::default() });
+        founders.insert(
+            node,
+            Member {
+                name: name.into(),
+                address,
+                meta_replica,
+                ..Member::default()
+            },
+        );
         sites.push(site);
         listeners.push(listener);
     }
 
-    (sites, listeners, BootstrapAgreement { cluster_id: 0xabcd, initiator, founders })
+    (
+        sites,
+        listeners,
+        BootstrapAgreement {
+            cluster_id: 0xabcd,
+            initiator,
+            founders,
+        },
+    )
 }
 
 #[test]
@@ -648,7 +857,9 @@ fn agreed_bootstrap_completes_after_all_nodes_restart() {
         let (sites, listeners, agreement) = create_test_nodes_with_bootstrap_agreement().await;
         for site in &sites {
             let data_dir = DataDir::open(site.dir.path(), None).unwrap();
-            data_dir.set_membership_state(MembershipState::Bootstrapping(agreement.clone())).unwrap();
+            data_dir
+                .set_membership_state(MembershipState::Bootstrapping(agreement.clone()))
+                .unwrap();
         }
 
         let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
@@ -674,7 +885,9 @@ fn bootstrap_agreement_lost_by_its_initiator_is_abandoned() {
         // all nodes had accepted it, so it never bootstraps that cluster.
         for site in &sites[1..] {
             let data_dir = DataDir::open(site.dir.path(), None).unwrap();
-            data_dir.set_membership_state(MembershipState::Bootstrapping(agreement.clone())).unwrap();
+            data_dir
+                .set_membership_state(MembershipState::Bootstrapping(agreement.clone()))
+                .unwrap();
         }
 
         let join: Vec<String> = sites.iter().map(|site| site.address.clone()).collect();
@@ -688,7 +901,10 @@ fn bootstrap_agreement_lost_by_its_initiator_is_abandoned() {
         assert!(ids.len() == 1 && !ids.contains(&Some(0xabcd)), "{ids:?}");
         let shard = nodes[0].shard_map().load().all_shards()[0];
         write_test_batch_with_retry(&nodes[2], shard, 2, 0).await;
-        assert_eq!(read_shard_samples_with_retry(&nodes[1], shard).await, expected_samples(2, 1));
+        assert_eq!(
+            read_shard_samples_with_retry(&nodes[1], shard).await,
+            expected_samples(2, 1)
+        );
 
         for node in nodes {
             node.shutdown().await.unwrap();
@@ -710,7 +926,11 @@ fn retention_changes_once_a_quorum_requests_it_and_drift_is_reported() {
         request_retention(&nodes[0]);
         wait_until("drift is shown", async || {
             let status = nodes[1].cluster_status().await;
-            let drifting = status.members.iter().filter(|m| !m.drift.is_empty()).count();
+            let drifting = status
+                .members
+                .iter()
+                .filter(|m| !m.drift.is_empty())
+                .count();
             drifting == 1 && status.settings["retention"] == "0s"
         })
         .await;
@@ -719,7 +939,9 @@ fn retention_changes_once_a_quorum_requests_it_and_drift_is_reported() {
         nodes.pop().unwrap().shutdown().await.unwrap();
         request_retention(&nodes[1]);
         wait_until("the retention has changed", async || {
-            nodes.iter().all(|node| node.format_effective_retention() == "30d")
+            nodes
+                .iter()
+                .all(|node| node.format_effective_retention() == "30d")
         })
         .await;
 
@@ -734,7 +956,11 @@ fn timed_leadership_is_balanced_and_transferred_on_shutdown() {
     run_async_test(async {
         let (sites, join, mut nodes) = start_three_nodes(3).await;
         let leader_counts = |status: &model::seam::ClusterStatus| {
-            status.members.iter().map(|m| m.led_shards).collect::<Vec<_>>()
+            status
+                .members
+                .iter()
+                .map(|m| m.led_shards)
+                .collect::<Vec<_>>()
         };
         wait_until("leaders are spread", async || {
             let counts = leader_counts(&nodes[0].cluster_status().await);
@@ -744,17 +970,39 @@ fn timed_leadership_is_balanced_and_transferred_on_shutdown() {
 
         let shard = ShardId(1);
         let status = nodes[0].cluster_status().await;
-        let current_leader = status.shards.iter().find(|s| s.shard == shard).unwrap().leader.unwrap();
-        let target = nodes.iter().position(|node| node.node_id() != current_leader).unwrap();
-        nodes[2].transfer_leader(shard, sites[target].name.clone()).await.unwrap();
+        let current_leader = status
+            .shards
+            .iter()
+            .find(|s| s.shard == shard)
+            .unwrap()
+            .leader
+            .unwrap();
+        let target = nodes
+            .iter()
+            .position(|node| node.node_id() != current_leader)
+            .unwrap();
+        nodes[2]
+            .transfer_leader(shard, sites[target].name.clone())
+            .await
+            .unwrap();
         wait_until("the target is the leader", async || {
             let status = nodes[0].cluster_status().await;
-            status.shards.iter().find(|s| s.shard == shard).unwrap().leader == Some(nodes[target].node_id())
+            status
+                .shards
+                .iter()
+                .find(|s| s.shard == shard)
+                .unwrap()
+                .leader
+                == Some(nodes[target].node_id())
         })
         .await;
 
         assert_eq!(
-            nodes[0].transfer_leader(shard, "nobody".to_owned()).await.unwrap_err().code,
+            nodes[0]
+                .transfer_leader(shard, "nobody".to_owned())
+                .await
+                .unwrap_err()
+                .code,
             model::Code::Invalid
         );
 
@@ -764,7 +1012,11 @@ fn timed_leadership_is_balanced_and_transferred_on_shutdown() {
         leaving.shutdown().await.unwrap();
         let started = tokio::time::Instant::now();
         write_test_batch_with_retry(&nodes[0], shard, 1, 0).await;
-        assert!(started.elapsed() < Duration::from_secs(3), "{:?} until a write succeeds", started.elapsed());
+        assert!(
+            started.elapsed() < Duration::from_secs(3),
+            "{:?} until a write succeeds",
+            started.elapsed()
+        );
 
         drop(leaving);
         nodes.push(sites[target].restart_on_new_port(&join, 3).await);
@@ -781,18 +1033,28 @@ fn node_with_a_full_disk_does_not_lead_while_others_have_space() {
         let (sites, join, mut nodes) = start_three_nodes(3).await;
         nodes.remove(0).shutdown().await.unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let config = ReplicationConfig { min_free_bytes: Some(u64::MAX), ..sites[0].node_config(&join, 3) };
+        let config = ReplicationConfig {
+            min_free_bytes: Some(u64::MAX),
+            ..sites[0].node_config(&join, 3)
+        };
         nodes.insert(0, sites[0].start_node(listener, config).await);
         wait_until_ready(&nodes.iter().collect::<Vec<_>>()).await;
 
         let status = nodes[1].cluster_status().await;
-        let full: Vec<bool> = status.members.iter().map(|member| member.disk_full).collect();
+        let full: Vec<bool> = status
+            .members
+            .iter()
+            .map(|member| member.disk_full)
+            .collect();
         assert_eq!(full.iter().filter(|full| **full).count(), 1, "{full:?}");
 
         // A leadership transfer to the node with the full disk is rejected immediately instead of
         // being retried, whether the shard's leader is local or remote.
         for node in &nodes {
-            let error = node.transfer_leader(ShardId(1), sites[0].name.clone()).await.unwrap_err();
+            let error = node
+                .transfer_leader(ShardId(1), sites[0].name.clone())
+                .await
+                .unwrap_err();
             assert_eq!(error.message, "the disk of node a is full");
         }
 
@@ -802,7 +1064,10 @@ fn node_with_a_full_disk_does_not_lead_while_others_have_space() {
             nodes.remove(stopped).shutdown().await.unwrap();
             wait_until("the node with space leads all shards", async || {
                 let status = nodes[0].cluster_status().await;
-                status.shards.iter().all(|shard| shard.leader == Some(nodes[1].node_id()))
+                status
+                    .shards
+                    .iter()
+                    .all(|shard| shard.leader == Some(nodes[1].node_id()))
             })
             .await;
             write_test_batch_with_retry(&nodes[0], ShardId(1), 1, stopped as i64).await;
@@ -821,7 +1086,10 @@ fn stateless_nodes_join_and_leave() {
     run_async_test(async {
         let (_sites, join, nodes) = start_three_nodes(3).await;
         let (site, listener) = Site::new("s").await;
-        let config = |site: &Site| ReplicationConfig { is_storage_node: false, ..site.node_config(&join, 1) };
+        let config = |site: &Site| ReplicationConfig {
+            is_storage_node: false,
+            ..site.node_config(&join, 1)
+        };
         let first = site.start_node(listener, config(&site)).await;
         wait_until_ready(&[&first]).await;
         write_test_batch_with_retry(&first, ShardId(1), 1, 0).await;
@@ -829,7 +1097,12 @@ fn stateless_nodes_join_and_leave() {
         let stateless_members = async || {
             let status = nodes[0].cluster_status().await;
             assert!(status.shards.iter().all(|shard| shard.replicas.len() == 3));
-            status.members.iter().filter(|m| !m.is_storage_node).map(|m| m.node).collect::<Vec<_>>()
+            status
+                .members
+                .iter()
+                .filter(|m| !m.is_storage_node)
+                .map(|m| m.node)
+                .collect::<Vec<_>>()
         };
         assert_eq!(stateless_members().await, [first.node_id()]);
 
@@ -852,7 +1125,11 @@ fn stateless_nodes_join_and_leave() {
             let (other, listener) = Site::new(taken_name).await;
             let other = other.start_node(listener, config(&other)).await;
             wait_until("the join is rejected", async || {
-                other.cluster_status().await.waits_for.contains(expected_reason)
+                other
+                    .cluster_status()
+                    .await
+                    .waits_for
+                    .contains(expected_reason)
             })
             .await;
             other.simulate_kill().await;
@@ -860,7 +1137,10 @@ fn stateless_nodes_join_and_leave() {
 
         // A stateless node leaves the cluster when it shuts down.
         second.shutdown().await.unwrap();
-        wait_until("the node has left", async || stateless_members().await.is_empty()).await;
+        wait_until("the node has left", async || {
+            stateless_members().await.is_empty()
+        })
+        .await;
         for node in nodes {
             node.shutdown().await.unwrap();
         }
@@ -871,10 +1151,16 @@ fn stateless_nodes_join_and_leave() {
 fn timed_unreachable_stateless_node_is_removed() {
     run_async_test(async {
         let lease = Duration::from_millis(1500);
-        let (_sites, join, nodes) =
-            start_three_nodes_with(3, |config| ReplicationConfig { stateless_lease: lease, ..config }).await;
+        let (_sites, join, nodes) = start_three_nodes_with(3, |config| ReplicationConfig {
+            stateless_lease: lease,
+            ..config
+        })
+        .await;
         let (site, listener) = Site::new("s").await;
-        let config = ReplicationConfig { is_storage_node: false, ..site.node_config(&join, 1) };
+        let config = ReplicationConfig {
+            is_storage_node: false,
+            ..site.node_config(&join, 1)
+        };
         let node = site.start_node(listener, config).await;
         wait_until_ready(&[&node]).await;
         let members = async || nodes[0].cluster_status().await.members.len();
@@ -887,7 +1173,9 @@ fn timed_unreachable_stateless_node_is_removed() {
 
         node.close_peer_port();
         wait_until("the node is removed", async || members().await == 3).await;
-        let reason = tokio::time::timeout(TIMEOUT, node.wait_until_removed()).await.unwrap();
+        let reason = tokio::time::timeout(TIMEOUT, node.wait_until_removed())
+            .await
+            .unwrap();
         assert!(reason.contains("unreachable for too long"), "{reason}");
 
         node.simulate_kill().await;
@@ -903,26 +1191,48 @@ fn timed_write_without_quorum_fails_within_two_seconds() {
         let (sites, join, mut nodes) = start_three_nodes(3).await;
         let shard = ShardId(1);
         let status = nodes[0].cluster_status().await;
-        let leader = status.shards.iter().find(|s| s.shard == shard).unwrap().leader.unwrap();
-        let leader_index = nodes.iter().position(|node| node.node_id() == leader).unwrap();
+        let leader = status
+            .shards
+            .iter()
+            .find(|s| s.shard == shard)
+            .unwrap()
+            .leader
+            .unwrap();
+        let leader_index = nodes
+            .iter()
+            .position(|node| node.node_id() == leader)
+            .unwrap();
         nodes.remove(leader_index).simulate_kill().await;
         // The write succeeds because the two remaining nodes are a quorum.
         write_test_batch_with_retry(&nodes[0], shard, 1, 0).await;
 
         nodes.pop().unwrap().simulate_kill().await;
         let started = tokio::time::Instant::now();
-        let error = nodes[0].write(shard, build_test_write_batch(0..1, 1)).await.unwrap_err();
+        let error = nodes[0]
+            .write(shard, build_test_write_batch(0..1, 1))
+            .await
+            .unwrap_err();
         let elapsed = started.elapsed();
 
         // The write must fail within two seconds plus slack for a busy machine, which is still less
         // than the timeout for an election.
         assert!(elapsed < Duration::from_millis(3_500), "{elapsed:?}");
-        let model::seam::ShardWriteError::Failed(failure) = error else { panic!("{error:?}") };
+        let model::seam::ShardWriteError::Failed(failure) = error else {
+            panic!("{error:?}")
+        };
         assert_eq!(failure.code, model::Code::Unavailable);
-        assert!(failure.message.contains("shard 1 has no quorum"), "{failure}");
+        assert!(
+            failure.message.contains("shard 1 has no quorum"),
+            "{failure}"
+        );
         // `retry_after` must exceed one second: for shorter delays, the node that routes the write
         // retries it instead of returning the error.
-        assert!(failure.retry_after.is_some_and(|wait| wait > Duration::from_secs(1)), "{failure:?}");
+        assert!(
+            failure
+                .retry_after
+                .is_some_and(|wait| wait > Duration::from_secs(1)),
+            "{failure:?}"
+        );
 
         let restarted = sites[leader_index].restart_on_new_port(&join, 3).await;
         write_test_batch_with_retry(&nodes[0], shard, 1, 2).await;

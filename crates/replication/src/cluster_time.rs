@@ -41,7 +41,10 @@ pub(crate) struct AgreedClock {
 
 impl AgreedClock {
     pub(crate) fn new(local_clock: Arc<dyn Clock>) -> Self {
-        Self { local_clock, offset: AtomicI64::new(UNKNOWN_OFFSET) }
+        Self {
+            local_clock,
+            offset: AtomicI64::new(UNKNOWN_OFFSET),
+        }
     }
 
     fn monotonic_ms(&self) -> i64 {
@@ -57,7 +60,10 @@ impl AgreedClock {
 
     /// Sets the cluster time to `now_ms` by recomputing its offset from the monotonic clock.
     fn set_cluster_time(&self, now_ms: i64) {
-        self.offset.store(now_ms.saturating_sub(self.monotonic_ms()), Ordering::Relaxed);
+        self.offset.store(
+            now_ms.saturating_sub(self.monotonic_ms()),
+            Ordering::Relaxed,
+        );
     }
 }
 
@@ -81,18 +87,28 @@ fn time_agreed_by_quorum(local_ms: i64, peer_times: &[i64], members: usize) -> O
     let mut times: Vec<i64> = peer_times.iter().copied().chain([local_ms]).collect();
     times.sort_unstable();
     let quorum = members / 2 + 1;
-    let agreeing =
-        times.windows(quorum).find(|window| window[quorum - 1].saturating_sub(window[0]) <= MAX_SKEW_MS)?;
+    let agreeing = times
+        .windows(quorum)
+        .find(|window| window[quorum - 1].saturating_sub(window[0]) <= MAX_SKEW_MS)?;
     let median = agreeing[quorum / 2];
-    Some(if local_ms.abs_diff(median) <= MAX_SKEW_MS.unsigned_abs() { local_ms } else { median })
+    Some(if local_ms.abs_diff(median) <= MAX_SKEW_MS.unsigned_abs() {
+        local_ms
+    } else {
+        median
+    })
 }
 
 /// Returns the wall clocks, in ms, of the other storage nodes that respond.
 pub(crate) async fn fetch_peer_times(context: &Context, cluster: &Cluster) -> Vec<i64> {
-    let peers = cluster.storage_members().map(|(node, _)| node).filter(|node| *node != context.node);
+    let peers = cluster
+        .storage_members()
+        .map(|(node, _)| node)
+        .filter(|node| *node != context.node);
     let requests = peers.map(|node| context.send_request(node, &Request::Clock, RPC_TIMEOUT));
-    let times =
-        join_all(requests.collect::<Vec<_>>()).await.into_iter().filter_map(|response| match response {
+    let times = join_all(requests.collect::<Vec<_>>())
+        .await
+        .into_iter()
+        .filter_map(|response| match response {
             Ok(Response::Clock(now)) => Some(now),
             // A member that did not report its time is left out of the result.
             Ok(_) | Err(_) => None,

@@ -1,4 +1,5 @@
-//! Primitives of this crate's encodings: fixed-width little-endian numbers and length-prefixed bytes.
+//! Primitives of this crate's encodings: fixed-width little-endian numbers and length-prefixed
+//! bytes.
 
 /// Encodes numbers, strings and values composed of them by appending to a buffer.
 #[derive(Debug, Default)]
@@ -50,7 +51,9 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn read_string(&mut self) -> Option<String> {
-        std::str::from_utf8(self.read_bytes()?).ok().map(str::to_owned)
+        std::str::from_utf8(self.read_bytes()?)
+            .ok()
+            .map(str::to_owned)
     }
 
     /// Checks that the whole input has been read. Returns `None` if any bytes remain.

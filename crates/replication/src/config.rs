@@ -43,7 +43,8 @@ impl std::fmt::Debug for PeerSecret {
 /// The PEM files for mutual TLS between nodes. They are reloaded when they change.
 #[derive(Clone, Debug)]
 pub struct PeerTls {
-    /// `--cluster.tls.cert-file`: this node's certificate, with the cluster's name among its DNS names.
+    /// `--cluster.tls.cert-file`: this node's certificate, with the cluster's name among its DNS
+    /// names.
     pub cert: PathBuf,
     /// `--cluster.tls.key-file`: the certificate's private key.
     pub key: PathBuf,
@@ -119,7 +120,8 @@ pub struct ReplicationConfig {
     /// How many bytes of batches may wait to be proposed or committed before writes are rejected.
     /// Default 128 MiB.
     pub max_waiting_bytes: usize,
-    /// How long a write or read waits for a leader or for replay before it fails as unavailable. Default 5 s.
+    /// How long a write or read waits for a leader or for replay before it fails as unavailable.
+    /// Default 5 s.
     pub leader_wait: Duration,
     /// `--cluster.round-trip`: the longest time that a request to another node and its response may
     /// take. The heartbeat interval and the election and unreachability timeouts derive from it.

@@ -27,7 +27,11 @@ const SMALL_DISK_BYTES: u64 = 32 << 30;
 
 /// Returns the WAL segment size, at most `wanted`, for a file system of `total` bytes.
 pub(crate) fn wal_segment_bytes(wanted: u64, total: u64) -> u64 {
-    if total <= SMALL_DISK_BYTES { wanted.min(4 * MAX_ENTRY_BYTES as u64) } else { wanted }
+    if total <= SMALL_DISK_BYTES {
+        wanted.min(4 * MAX_ENTRY_BYTES as u64)
+    } else {
+        wanted
+    }
 }
 
 /// Rejects writes while the disk is full.
@@ -86,7 +90,8 @@ impl DiskGuard {
     /// WAL space kept for votes and similar records. A WAL that runs out of space fails
     /// permanently. `wal_room` returns how many bytes the WAL can still accept.
     pub(crate) fn rejects_replicated_entries(&self, wal_room: impl Fn() -> u64) -> bool {
-        self.is_full() && self.is_wal_out_of_space(wal_room(), self.free_bytes.load(Ordering::Relaxed))
+        self.is_full()
+            && self.is_wal_out_of_space(wal_room(), self.free_bytes.load(Ordering::Relaxed))
     }
 
     /// Returns whether the WAL's reserved space is nearly used up and the next segment would not
@@ -97,15 +102,20 @@ impl DiskGuard {
 
     /// Returns a retryable error while the disk has too little free space for writes.
     pub(crate) fn check_writable(&self) -> Result<(), Failure> {
-        let Some(since) = *self.full_since.lock() else { return Ok(()) };
+        let Some(since) = *self.full_since.lock() else {
+            return Ok(());
+        };
         self.metrics.rejected_disk_full.inc();
         let free = self.free_bytes.load(Ordering::Relaxed);
         let message = format!(
             "no space left for writes: {free} bytes are free on the file system of {} (--storage.min-free)",
             self.dir.display()
         );
-        let retry_after =
-            if since.elapsed() < LEADER_HANDOVER_PERIOD { RETRY_AFTER } else { RETRY_AFTER * 5 };
+        let retry_after = if since.elapsed() < LEADER_HANDOVER_PERIOD {
+            RETRY_AFTER
+        } else {
+            RETRY_AFTER * 5
+        };
         Err(Failure::unavailable(message, retry_after))
     }
 
@@ -128,7 +138,9 @@ impl DiskGuard {
 
     /// Returns the free bytes above the minimum that must stay free.
     pub(crate) fn usable_bytes(&self) -> u64 {
-        self.free_bytes.load(Ordering::Relaxed).saturating_sub(self.min_free_bytes.load(Ordering::Relaxed))
+        self.free_bytes
+            .load(Ordering::Relaxed)
+            .saturating_sub(self.min_free_bytes.load(Ordering::Relaxed))
     }
 
     /// Measures the file system and updates the guard and its metrics. `wal_room` is how many bytes
@@ -144,19 +156,29 @@ impl DiskGuard {
 
         let free = stat.f_bavail * stat.f_frsize;
         let total = stat.f_blocks * stat.f_frsize;
-        let min = self.configured_min_free.unwrap_or_else(|| (total / 20).min(5 << 30));
+        let min = self
+            .configured_min_free
+            .unwrap_or_else(|| (total / 20).min(5 << 30));
         // Hysteresis: free space fluctuates with flushes, which must not move Raft leaderships back
         // and forth.
-        let threshold = if self.is_full() { min.saturating_add(min / 10) } else { min };
+        let threshold = if self.is_full() {
+            min.saturating_add(min / 10)
+        } else {
+            min
+        };
         let is_full = free < threshold || self.is_wal_out_of_space(wal_room, free);
 
         self.free_bytes.store(free, Ordering::Relaxed);
         self.total_bytes.store(total, Ordering::Relaxed);
         self.min_free_bytes.store(min, Ordering::Relaxed);
-        self.metrics.disk_free.set(i64::try_from(free).unwrap_or(i64::MAX));
+        self.metrics
+            .disk_free
+            .set(i64::try_from(free).unwrap_or(i64::MAX));
         self.metrics.disk_full.set(i64::from(is_full));
 
-        if !is_full && let Err(error) = ensure_disk_reserve_file(&self.dir, free, total <= SMALL_DISK_BYTES) {
+        if !is_full
+            && let Err(error) = ensure_disk_reserve_file(&self.dir, free, total <= SMALL_DISK_BYTES)
+        {
             tracing::debug!(%error, "failed to reserve space for starting on a full disk");
         }
 
@@ -181,7 +203,11 @@ impl DiskGuard {
 mod tests {
     use super::*;
 
-    fn new_test_disk_guard(dir: &std::path::Path, min_free: u64, segment_bytes: u64) -> Arc<DiskGuard> {
+    fn new_test_disk_guard(
+        dir: &std::path::Path,
+        min_free: u64,
+        segment_bytes: u64,
+    ) -> Arc<DiskGuard> {
         let mut config = crate::node_test::replication_config_for_tests(dir);
         config.min_free_bytes = Some(min_free);
         config.log.segment_bytes = segment_bytes;

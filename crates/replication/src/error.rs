@@ -72,7 +72,10 @@ fn permission_hint(error: &io::Error) -> String {
 }
 
 impl ReplicationError {
-    pub(crate) fn io(dir: impl Into<String>, action: &'static str) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(
+        dir: impl Into<String>,
+        action: &'static str,
+    ) -> impl FnOnce(io::Error) -> Self {
         let dir = dir.into();
         move |error| Self::Io { dir, action, error }
     }
@@ -92,8 +95,14 @@ impl ReplicationError {
         )
     }
 
-    pub(crate) fn raft_group_error(group: impl Into<String>, reason: impl std::fmt::Display) -> Self {
-        Self::Group { group: group.into(), reason: reason.to_string() }
+    pub(crate) fn raft_group_error(
+        group: impl Into<String>,
+        reason: impl std::fmt::Display,
+    ) -> Self {
+        Self::Group {
+            group: group.into(),
+            reason: reason.to_string(),
+        }
     }
 }
 
@@ -101,7 +110,9 @@ impl From<ReplicationError> for Failure {
     fn from(error: ReplicationError) -> Self {
         match error {
             ReplicationError::Storage(error) => error.into(),
-            ReplicationError::Log(LogError::Corrupt { .. }) => Self::new(Code::Corrupt, error.to_string()),
+            ReplicationError::Log(LogError::Corrupt { .. }) => {
+                Self::new(Code::Corrupt, error.to_string())
+            }
             _ => Self::internal(error.to_string()),
         }
     }

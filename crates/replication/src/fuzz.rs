@@ -1,4 +1,5 @@
-//! Entry points for the fuzz targets (`fuzz/targets`) into encodings that are otherwise private to this crate.
+//! Entry points for the fuzz targets (`fuzz/targets`) into encodings that are otherwise private to
+//! this crate.
 
 use bytes::Bytes;
 use openraft::raft::VoteRequest;
@@ -18,7 +19,8 @@ fn assert_encoding_is_stable_after_round_trip<T>(
 ) {
     let Some(value) = decode(data) else { return };
     let bytes = encode(value);
-    let decoded = decode(&bytes).unwrap_or_else(|| panic!("the encoded value must decode: {bytes:02x?}"));
+    let decoded =
+        decode(&bytes).unwrap_or_else(|| panic!("the encoded value must decode: {bytes:02x?}"));
     assert_eq!(encode(decoded), bytes);
 }
 
@@ -50,7 +52,11 @@ pub fn assert_decodable_messages_round_trip(data: &[u8]) {
     assert_encoding_is_stable_after_round_trip(data, Response::decode, |reply| reply.encode());
 
     let mut status = storage::StatusSum::default();
-    if status.add_shard_status(data).and_then(|()| status.add_shard_status(data)).is_ok() {
+    if status
+        .add_shard_status(data)
+        .and_then(|()| status.add_shard_status(data))
+        .is_ok()
+    {
         assert!(status.into_tsdb_status(3).series_by_pair.len() <= 3);
     }
 }
@@ -60,12 +66,18 @@ pub fn fuzz_seed_corpus() -> Vec<(&'static str, Vec<u8>)> {
     let vote = VoteRequest::new(RaftVote::new(3, 9), Some(new_log_id(2, 40)));
     let command = Command {
         conditions: vec![(b"epoch".to_vec(), Some(vec![1])), (b"map".to_vec(), None)],
-        writes: vec![storage::MetaWrite::Put { key: b"epoch".to_vec(), value: vec![2] }],
+        writes: vec![storage::MetaWrite::Put {
+            key: b"epoch".to_vec(),
+            value: vec![2],
+        }],
     };
     vec![
         ("vote", Message::Vote(vote).encode().to_vec()),
         ("command", command.encode()),
         ("mark", AppliedMark::default().encode()),
-        ("membership", encode_membership(&crate::raft::types::Membership::default())),
+        (
+            "membership",
+            encode_membership(&crate::raft::types::Membership::default()),
+        ),
     ]
 }

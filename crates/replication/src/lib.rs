@@ -127,7 +127,8 @@ pub use error::ReplicationError;
 pub use maintenance::retention_rules::new_minimum_retention_rule;
 pub use meta::settings::RestoreMode;
 pub use node::{
-    BackupTrigger, Operator, Progress, RecoveryOptions, Replication, RestoreDir, RestorePart, SalvageLine,
+    BackupTrigger, Operator, Progress, RecoveryOptions, Replication, RestoreDir, RestorePart,
+    SalvageLine,
 };
 pub use shard::admission::{Exclusions, RejectedSeries, SeriesAdmission};
 pub use storage::scheduling::request_short_time_slices;

@@ -93,7 +93,10 @@ impl Metrics {
             proposals: Counter::default(),
             proposed_bytes: Counter::default(),
             batches: Counter::default(),
-            commit_seconds: CommitLatency { histogram: latency_histogram(), recent: Mutex::default() },
+            commit_seconds: CommitLatency {
+                histogram: latency_histogram(),
+                recent: Mutex::default(),
+            },
             transfer_limit: Gauge::default(),
             waiting_bytes: Gauge::default(),
             rejected_overload: Counter::default(),
@@ -134,9 +137,22 @@ impl Metrics {
 
         let r = registry.sub_registry_with_prefix("isobar_replication");
         let bytes = || Unit::Bytes;
-        r.register("proposals", "Log entries proposed by this node's leaders", metrics.proposals.clone());
-        r.register_with_unit("proposed", "Size of entries proposed", bytes(), metrics.proposed_bytes.clone());
-        r.register("batches", "Batches of samples that were committed", metrics.batches.clone());
+        r.register(
+            "proposals",
+            "Log entries proposed by this node's leaders",
+            metrics.proposals.clone(),
+        );
+        r.register_with_unit(
+            "proposed",
+            "Size of entries proposed",
+            bytes(),
+            metrics.proposed_bytes.clone(),
+        );
+        r.register(
+            "batches",
+            "Batches of samples that were committed",
+            metrics.batches.clone(),
+        );
         r.register_with_unit(
             "commit_duration",
             "Time from proposing an entry until it is applied",
@@ -176,8 +192,16 @@ impl Metrics {
             metrics.unready.clone(),
         );
 
-        r.register("flushes", "Flushes of shards to the database", metrics.flushes.clone());
-        r.register("flush_failures", "Flushes of shards that failed", metrics.flush_failures.clone());
+        r.register(
+            "flushes",
+            "Flushes of shards to the database",
+            metrics.flushes.clone(),
+        );
+        r.register(
+            "flush_failures",
+            "Flushes of shards that failed",
+            metrics.flush_failures.clone(),
+        );
         r.register_with_unit(
             "flush_duration",
             "Duration of a flush",
@@ -205,7 +229,11 @@ impl Metrics {
             "Log entries still to be replayed",
             metrics.replay_entries_left.clone(),
         );
-        r.register("term", "Raft term of a shard that this node leads", metrics.terms.clone());
+        r.register(
+            "term",
+            "Raft term of a shard that this node leads",
+            metrics.terms.clone(),
+        );
         r.register(
             "resting_groups",
             "Idle Raft groups of this node that are hibernating",
@@ -278,7 +306,11 @@ impl Metrics {
             metrics.scrubbed_bytes.clone(),
         );
 
-        r.register("leaders", "Shards that this node leads", metrics.led_shards.clone());
+        r.register(
+            "leaders",
+            "Shards that this node leads",
+            metrics.led_shards.clone(),
+        );
         r.register(
             "shards_without_leader",
             "Shards with a replica on this node and no known leader",

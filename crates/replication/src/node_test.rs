@@ -1,12 +1,13 @@
-//! Tests of a whole node in one process: writes through Raft, reads, kills, restarts and corruption.
+//! Tests of a whole node in one process: writes through Raft, reads, kills, restarts and
+//! corruption.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use model::seam::{
-    QueryBudget, ReadLevel, SelectRequest, SeriesData, ShardBatch, ShardReader, ShardReport, ShardSeries,
-    ShardWriteError, ShardWriter, SystemClock,
+    QueryBudget, ReadLevel, SelectRequest, SeriesData, ShardBatch, ShardReader, ShardReport,
+    ShardSeries, ShardWriteError, ShardWriter, SystemClock,
 };
 use model::{Labels, MatchOp, Matcher, Sample, ShardId, TenantId, TimeRange};
 use openraft::rt::WatchReceiver as _;
@@ -24,7 +25,10 @@ pub(crate) fn replication_config_for_tests(dir: &std::path::Path) -> Replication
         settings: BTreeMap::from([("retention".to_owned(), "0s".to_owned())]),
         // A short idle time, so that groups hibernate and wake in the middle of tests.
         hibernate_after: Duration::from_millis(300),
-        log: LogConfig { segment_bytes: 1 << 20, ..LogConfig::default() },
+        log: LogConfig {
+            segment_bytes: 1 << 20,
+            ..LogConfig::default()
+        },
         ..ReplicationConfig::default()
     }
 }
@@ -46,10 +50,19 @@ pub(crate) async fn bind_loopback_peer_listener() -> Peering {
 async fn start_test_node(config: &ReplicationConfig) -> Arc<Replication> {
     let clock = Arc::new(SystemClock::new());
     let mut registry = Registry::default();
-    let node = Replication::open(config.clone(), bind_loopback_peer_listener().await, clock, &mut registry)
-        .await
-        .unwrap();
-    assert!(node.wait_caught_up(Duration::from_secs(20)).await, "{:?}", node.startup_progress());
+    let node = Replication::open(
+        config.clone(),
+        bind_loopback_peer_listener().await,
+        clock,
+        &mut registry,
+    )
+    .await
+    .unwrap();
+    assert!(
+        node.wait_caught_up(Duration::from_secs(20)).await,
+        "{:?}",
+        node.startup_progress()
+    );
     node
 }
 
@@ -108,7 +121,10 @@ pub(crate) async fn write_test_samples_for_steps(
     steps: std::ops::Range<i64>,
 ) {
     for step in steps {
-        let report = node.write(shard, build_test_write_batch(0..series, step)).await.unwrap();
+        let report = node
+            .write(shard, build_test_write_batch(0..series, step))
+            .await
+            .unwrap();
         assert!(report.rejected.is_empty(), "{report:?}");
     }
 }
@@ -129,13 +145,18 @@ pub(crate) fn select_all_request() -> SelectRequest {
     SelectRequest {
         tenant: TenantId::anonymous(),
         matchers: vec![Matcher::new("__name__", MatchOp::Equal, "m").unwrap()],
-        range: TimeRange { after: 0, until: i64::MAX },
+        range: TimeRange {
+            after: 0,
+            until: i64::MAX,
+        },
         budget: QueryBudget::unlimited(),
     }
 }
 
 /// Reads all (series, step) pairs of a shard snapshot in sorted order, and checks their values.
-pub(crate) fn read_and_verify_snapshot_samples(source: &dyn model::seam::SeriesSource) -> Vec<(usize, i64)> {
+pub(crate) fn read_and_verify_snapshot_samples(
+    source: &dyn model::seam::SeriesSource,
+) -> Vec<(usize, i64)> {
     let mut found = Vec::new();
     let mut iter = source.select(&select_all_request()).unwrap();
     let mut data = SeriesData::default();
@@ -156,7 +177,9 @@ pub(crate) fn read_and_verify_snapshot_samples(source: &dyn model::seam::SeriesS
 }
 
 pub(crate) fn expected_samples(series: usize, steps: i64) -> Vec<(usize, i64)> {
-    (0..series).flat_map(|n| (0..steps).map(move |step| (n, step))).collect()
+    (0..series)
+        .flat_map(|n| (0..steps).map(move |step| (n, step)))
+        .collect()
 }
 
 #[test]
@@ -169,33 +192,58 @@ fn acknowledged_writes_survive_a_kill_and_a_graceful_shutdown() {
         assert_eq!(shards.len(), 2);
         write_test_samples_for_steps(&node, shards[0], 20, 0..50).await;
         write_test_samples_for_steps(&node, shards[1], 3, 0..5).await;
-        assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 50));
+        assert_eq!(
+            read_shard_samples(&node, shards[0]).await,
+            expected_samples(20, 50)
+        );
         let before = node.state_hashes();
         node.simulate_kill().await;
         drop(node);
 
         let node = start_test_node(&config).await;
-        assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 50));
-        assert_eq!(read_shard_samples(&node, shards[1]).await, expected_samples(3, 5));
+        assert_eq!(
+            read_shard_samples(&node, shards[0]).await,
+            expected_samples(20, 50)
+        );
+        assert_eq!(
+            read_shard_samples(&node, shards[1]).await,
+            expected_samples(3, 5)
+        );
         assert_eq!(before.len(), node.state_hashes().len());
         write_test_samples_for_steps(&node, shards[0], 20, 50..80).await;
         node.shutdown().await.unwrap();
-        let rejected = node.write(shards[0], build_test_write_batch(0..1, 99)).await;
-        assert!(matches!(rejected, Err(ShardWriteError::Failed(f)) if f.message.contains("stopping")));
+        let rejected = node
+            .write(shards[0], build_test_write_batch(0..1, 99))
+            .await;
+        assert!(
+            matches!(rejected, Err(ShardWriteError::Failed(f)) if f.message.contains("stopping"))
+        );
         drop(node);
 
         let node = start_test_node(&config).await;
-        assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
+        assert_eq!(
+            read_shard_samples(&node, shards[0]).await,
+            expected_samples(20, 80)
+        );
         // Writing the same samples again succeeds and changes nothing: each sample is stored once.
         write_test_samples_for_steps(&node, shards[0], 20, 70..80).await;
-        assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
+        assert_eq!(
+            read_shard_samples(&node, shards[0]).await,
+            expected_samples(20, 80)
+        );
         node.flush_all_shards().await.unwrap();
         node.simulate_kill().await;
         drop(node);
 
         let node = start_test_node(&config).await;
-        assert_eq!(read_shard_samples(&node, shards[0]).await, expected_samples(20, 80));
-        assert_eq!(read_shard_samples(&node, shards[1]).await, expected_samples(3, 5));
+        assert_eq!(
+            read_shard_samples(&node, shards[0]).await,
+            expected_samples(20, 80)
+        );
+        assert_eq!(
+            read_shard_samples(&node, shards[1]).await,
+            expected_samples(3, 5)
+        );
         node.shutdown().await.unwrap();
     });
 }
@@ -211,10 +259,18 @@ fn concurrent_writes_each_get_a_response_and_share_log_entries() {
             let node = Arc::clone(&node);
             async move { node.write(shard, build_test_write_batch(n..n + 1, 0)).await }
         });
-        let reports: Vec<Result<ShardReport, ShardWriteError>> = futures::future::join_all(writers).await;
+        let reports: Vec<Result<ShardReport, ShardWriteError>> =
+            futures::future::join_all(writers).await;
 
-        assert!(reports.iter().all(|r| r.as_ref().is_ok_and(|r| r.written.samples == 1)));
-        assert_eq!(read_shard_samples(&node, shard).await, expected_samples(200, 1));
+        assert!(
+            reports
+                .iter()
+                .all(|r| r.as_ref().is_ok_and(|r| r.written.samples == 1))
+        );
+        assert_eq!(
+            read_shard_samples(&node, shard).await,
+            expected_samples(200, 1)
+        );
         let (_, entries, _) = node.state_hashes()[0];
         assert!(entries < 100, "{entries} entries for 200 batches");
         node.shutdown().await.unwrap();
@@ -225,9 +281,15 @@ fn concurrent_writes_each_get_a_response_and_share_log_entries() {
 fn wal_stays_bounded_despite_an_idle_shard_and_data_survives_a_kill() {
     run_async_test(async {
         let temp = tempfile::tempdir().unwrap();
-        let log = LogConfig { segment_bytes: 256 << 10, ..LogConfig::default() };
-        let config =
-            ReplicationConfig { log_bytes: 1 << 20, log, ..replication_config_for_tests(temp.path()) };
+        let log = LogConfig {
+            segment_bytes: 256 << 10,
+            ..LogConfig::default()
+        };
+        let config = ReplicationConfig {
+            log_bytes: 1 << 20,
+            log,
+            ..replication_config_for_tests(temp.path())
+        };
         let node = start_test_node(&config).await;
         let shards = node.shard_map().load().all_shards();
 
@@ -243,13 +305,23 @@ fn wal_stays_bounded_despite_an_idle_shard_and_data_survives_a_kill() {
             max_segments = max_segments.max(segments());
         }
 
-        assert!(segments() <= 7, "{} segments after {step} steps, {max_segments} at most", segments());
-        assert_eq!(read_shard_samples(&node, shards[1]).await, expected_samples(1, 1));
+        assert!(
+            segments() <= 7,
+            "{} segments after {step} steps, {max_segments} at most",
+            segments()
+        );
+        assert_eq!(
+            read_shard_samples(&node, shards[1]).await,
+            expected_samples(1, 1)
+        );
         node.simulate_kill().await;
         drop(node);
 
         let node = start_test_node(&config).await;
-        assert_eq!(read_shard_samples(&node, shards[0]).await.len(), 2000 * step as usize);
+        assert_eq!(
+            read_shard_samples(&node, shards[0]).await.len(),
+            2000 * step as usize
+        );
         node.shutdown().await.unwrap();
     });
 }
@@ -261,20 +333,42 @@ fn group_stopped_by_a_corrupt_entry_is_reported_and_others_continue() {
         let node = start_test_node(&replication_config_for_tests(dir.path())).await;
         assert_eq!(node.unready_reason(), None);
 
-        let group = Arc::clone(&node.parts.local.wait_for_replica(ShardId(1)).await.unwrap().group);
+        let group = Arc::clone(
+            &node
+                .parts
+                .local
+                .wait_for_replica(ShardId(1))
+                .await
+                .unwrap()
+                .group,
+        );
         let term = group.leader_term().unwrap();
         let corrupt_entry = bytes::Bytes::from_static(b"\xff\xff this is no entry");
         assert!(group.propose_entry(corrupt_entry, term).await.is_err());
         let mut metrics = group.raft().metrics();
         while group.fatal_error().is_none() {
-            tokio::time::timeout(Duration::from_secs(20), metrics.changed()).await.unwrap().unwrap();
+            tokio::time::timeout(Duration::from_secs(20), metrics.changed())
+                .await
+                .unwrap()
+                .unwrap();
         }
 
         let failed = node.startup_progress().failed;
-        assert!(matches!(&failed[..], [(shard, _)] if shard == "shard 1"), "{failed:?}");
+        assert!(
+            matches!(&failed[..], [(shard, _)] if shard == "shard 1"),
+            "{failed:?}"
+        );
         assert!(!node.is_caught_up());
-        assert!(node.unready_reason().unwrap().contains("has stopped"), "{:?}", node.unready_reason());
-        assert!(node.write(ShardId(1), build_test_write_batch(0..1, 0)).await.is_err());
+        assert!(
+            node.unready_reason().unwrap().contains("has stopped"),
+            "{:?}",
+            node.unready_reason()
+        );
+        assert!(
+            node.write(ShardId(1), build_test_write_batch(0..1, 0))
+                .await
+                .is_err()
+        );
         write_test_samples_for_steps(&node, ShardId(2), 1, 0..2).await;
     });
 }
@@ -290,7 +384,10 @@ fn replica_whose_raft_core_panics_loses_leadership_and_restarts() {
         assert!(group.leader_term().is_some() && node.unready_reason().is_none());
 
         // Stop the Raft core with a panic in a callback that it runs.
-        let result = group.raft().with_raft_state(|_| -> u64 { panic!("a test of panics") }).await;
+        let result = group
+            .raft()
+            .with_raft_state(|_| -> u64 { panic!("a test of panics") })
+            .await;
         assert!(result.is_err());
         tokio::time::timeout(Duration::from_secs(20), async {
             while !group.has_stopped() {
@@ -302,19 +399,34 @@ fn replica_whose_raft_core_panics_loses_leadership_and_restarts() {
 
         assert_eq!((group.leader_term(), group.known_leader()), (None, None));
         assert!(
-            group.fatal_error().is_some() && node.parts.context.local_raft_group_of_shard(shard).is_none()
+            group.fatal_error().is_some()
+                && node
+                    .parts
+                    .context
+                    .local_raft_group_of_shard(shard)
+                    .is_none()
         );
         let reason = node.unready_reason().unwrap();
         assert!(reason.contains("has stopped"), "{reason}");
 
         let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
         while node.unready_reason().is_some()
-            || node.write(shard, build_test_write_batch(0..3, 5)).await.is_err()
+            || node
+                .write(shard, build_test_write_batch(0..3, 5))
+                .await
+                .is_err()
         {
-            assert!(tokio::time::Instant::now() < deadline, "{:?}", node.startup_progress());
+            assert!(
+                tokio::time::Instant::now() < deadline,
+                "{:?}",
+                node.startup_progress()
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        assert_eq!(read_shard_samples(&node, shard).await, expected_samples(3, 6));
+        assert_eq!(
+            read_shard_samples(&node, shard).await,
+            expected_samples(3, 6)
+        );
         assert_eq!(node.parts.context.metrics.replicas_restarted.get(), 1);
         node.shutdown().await.unwrap();
     });

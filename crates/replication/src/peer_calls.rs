@@ -1,5 +1,5 @@
-//! The interface for calls to peers. `rpc` implements it over real connections, and the simulation (`sim`) over a network
-//! that drops, delays and partitions.
+//! The interface for calls to peers. `rpc` implements it over real connections, and the simulation
+//! (`sim`) over a network that drops, delays and partitions.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -156,7 +156,9 @@ impl PeerCalls for Peers {
         may_batch: bool,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
-        Box::pin(Self::send_raft_message(self, node, lane, group, message, may_batch, timeout))
+        Box::pin(Self::send_raft_message(
+            self, node, lane, group, message, may_batch, timeout,
+        ))
     }
 
     fn write_batch(
@@ -184,7 +186,12 @@ impl PeerCalls for Peers {
         fragment: Bytes,
         idle_timeout: Duration,
     ) -> BoxFuture<'_, Result<Vec<u8>, PeerError>> {
-        Box::pin(Self::evaluate_query_fragment_on_node(self, node, fragment, idle_timeout))
+        Box::pin(Self::evaluate_query_fragment_on_node(
+            self,
+            node,
+            fragment,
+            idle_timeout,
+        ))
     }
 
     fn send_meta_request(
@@ -193,7 +200,9 @@ impl PeerCalls for Peers {
         body: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, PeerError>> {
-        Box::pin(Self::send_cluster_management_request(self, node, body, timeout))
+        Box::pin(Self::send_cluster_management_request(
+            self, node, body, timeout,
+        ))
     }
 
     fn send_meta_request_to_address<'a>(
@@ -203,7 +212,11 @@ impl PeerCalls for Peers {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<Bytes, PeerError>> {
         Box::pin(async move {
-            Ok(Self::send_cluster_management_request_to_address(self, address, body, timeout).await?.1)
+            Ok(
+                Self::send_cluster_management_request_to_address(self, address, body, timeout)
+                    .await?
+                    .1,
+            )
         })
     }
 
@@ -230,6 +243,12 @@ impl PeerCalls for Peers {
         requirement: ReadRequirement,
         idle_timeout: Duration,
     ) -> Arc<dyn SeriesSource> {
-        Arc::new(RemoteReplica::new(self, nodes, shard, requirement, idle_timeout))
+        Arc::new(RemoteReplica::new(
+            self,
+            nodes,
+            shard,
+            requirement,
+            idle_timeout,
+        ))
     }
 }

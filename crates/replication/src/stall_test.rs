@@ -1,4 +1,5 @@
-//! Tests that shards do not stall when Raft cores exit, a member accepts entries too slowly, or maintenance runs while idle.
+//! Tests that shards do not stall when Raft cores exit, a member accepts entries too slowly, or
+//! maintenance runs while idle.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,8 +18,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::config::PeerSecret;
 use crate::node_test::{
-    START_MS, build_test_write_batch, expected_samples, read_shard_samples, replication_config_for_tests,
-    run_async_test,
+    START_MS, build_test_write_batch, expected_samples, read_shard_samples,
+    replication_config_for_tests, run_async_test,
 };
 use crate::raft::group::Group;
 use crate::{Peering, Replication, ReplicationConfig};
@@ -31,7 +32,10 @@ const SHARD: ShardId = ShardId(1);
 async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !condition().await {
-        assert!(tokio::time::Instant::now() < deadline, "not within {TIMEOUT:?}: {description}");
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "not within {TIMEOUT:?}: {description}"
+        );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -46,7 +50,9 @@ async fn start_throttling_proxy(to: SocketAddr, rate: Arc<AtomicU64>) -> String 
         while let Ok((caller, _)) = listener.accept().await {
             let rate = Arc::clone(&rate);
             tokio::spawn(async move {
-                let Ok(callee) = TcpStream::connect(to).await else { return };
+                let Ok(callee) = TcpStream::connect(to).await else {
+                    return;
+                };
                 let (mut caller_reader, mut caller_writer) = caller.into_split();
                 let (mut callee_reader, mut callee_writer) = callee.into_split();
 
@@ -57,7 +63,8 @@ async fn start_throttling_proxy(to: SocketAddr, rate: Arc<AtomicU64>) -> String 
                             break;
                         }
                         if let rate @ 1.. = rate.load(Ordering::Relaxed) {
-                            tokio::time::sleep(Duration::from_secs_f64(count as f64 / rate as f64)).await;
+                            tokio::time::sleep(Duration::from_secs_f64(count as f64 / rate as f64))
+                                .await;
                         }
                     }
                 };
@@ -106,7 +113,10 @@ impl ThreeNodeCluster {
             listeners.push((listener, advertise));
         }
 
-        let join: Vec<String> = listeners.iter().map(|(_, address)| address.clone()).collect();
+        let join: Vec<String> = listeners
+            .iter()
+            .map(|(_, address)| address.clone())
+            .collect();
         for (index, (listener, advertise)) in listeners.into_iter().enumerate() {
             let dir = tempfile::tempdir().unwrap();
             let config = ReplicationConfig {
@@ -117,18 +127,32 @@ impl ThreeNodeCluster {
             };
 
             let secret = PeerSecret::Text(b"a secret of the tests".to_vec());
-            let peering =
-                Peering { listener, advertise, secret, tls: None, snapshot_bytes_per_second, replace: false };
+            let peering = Peering {
+                listener,
+                advertise,
+                secret,
+                tls: None,
+                snapshot_bytes_per_second,
+                replace: false,
+            };
             let clock = Arc::new(SystemClock::new());
             let mut registry = Registry::default();
-            nodes.push(Replication::open(configure(config), peering, clock, &mut registry).await.unwrap());
+            nodes.push(
+                Replication::open(configure(config), peering, clock, &mut registry)
+                    .await
+                    .unwrap(),
+            );
             dirs.push(dir);
         }
 
         for node in &nodes {
             wait_until("a node is ready", async || node.is_caught_up()).await;
         }
-        Self { nodes, rate, _dirs: dirs }
+        Self {
+            nodes,
+            rate,
+            _dirs: dirs,
+        }
     }
 
     /// Returns the index of the node that leads the shard. If the throttled last node leads,
@@ -145,7 +169,10 @@ impl ThreeNodeCluster {
             }
 
             found = (0..2).find(|index| {
-                let group = self.nodes[*index].parts.context.local_raft_group_of_shard(SHARD);
+                let group = self.nodes[*index]
+                    .parts
+                    .context
+                    .local_raft_group_of_shard(SHARD);
                 group.is_some_and(|group| group.leader_term().is_some())
             });
             found.is_some()
@@ -163,12 +190,18 @@ impl ThreeNodeCluster {
 
 /// Retries a write until it is acknowledged, as `ingest` does.
 async fn write_until_acknowledged(node: &Replication, batch: Arc<ShardBatch>) {
-    wait_until("a write is acknowledged", async || node.write(SHARD, Arc::clone(&batch)).await.is_ok()).await;
+    wait_until("a write is acknowledged", async || {
+        node.write(SHARD, Arc::clone(&batch)).await.is_ok()
+    })
+    .await;
 }
 
 /// Makes the Raft core of a group panic, as a bug in it would.
 async fn panic_raft_core(group: &Group) {
-    let result = group.raft().with_raft_state(|_| -> u64 { panic!("a test of panics") }).await;
+    let result = group
+        .raft()
+        .with_raft_state(|_| -> u64 { panic!("a test of panics") })
+        .await;
     assert!(result.is_err());
     wait_until("the Raft core has stopped", async || group.has_stopped()).await;
 }
@@ -189,13 +222,17 @@ fn another_replica_leads_while_a_crashed_raft_core_restarts() {
             "a stopped replica no longer leads"
         );
         wait_until("the failure is reported", async || {
-            node.unready_reason().is_some_and(|reason| reason.contains("has stopped"))
+            node.unready_reason()
+                .is_some_and(|reason| reason.contains("has stopped"))
         })
         .await;
 
         // Writes also succeed through the node whose replica has stopped.
         write_until_acknowledged(node, build_test_write_batch(0..3, 1)).await;
-        let other_nodes = cluster.nodes.iter().filter(|other| !Arc::ptr_eq(other, node));
+        let other_nodes = cluster
+            .nodes
+            .iter()
+            .filter(|other| !Arc::ptr_eq(other, node));
         let leads = |node: &Arc<Replication>| {
             node.parts
                 .context
@@ -210,7 +247,10 @@ fn another_replica_leads_while_a_crashed_raft_core_restarts() {
         .await;
         assert_eq!(node.parts.context.metrics.replicas_restarted.get(), 1);
         for node in &cluster.nodes {
-            assert_eq!(read_shard_samples(node, SHARD).await, expected_samples(3, 2));
+            assert_eq!(
+                read_shard_samples(node, SHARD).await,
+                expected_samples(3, 2)
+            );
         }
         cluster.stop().await;
     });
@@ -225,23 +265,32 @@ fn meta_group_restarts_after_a_core_crash_and_applies_new_changes() {
 
         panic_raft_core(&old).await;
         wait_until("the failure is reported", async || {
-            node.unready_reason().is_some_and(|reason| reason.contains("meta group"))
+            node.unready_reason()
+                .is_some_and(|reason| reason.contains("meta group"))
         })
         .await;
         wait_until("the meta group has restarted", async || {
             node.unready_reason().is_none() && node.is_caught_up()
         })
         .await;
-        assert!(!Arc::ptr_eq(&old, &node.parts.context.meta_group().unwrap()));
+        assert!(!Arc::ptr_eq(
+            &old,
+            &node.parts.context.meta_group().unwrap()
+        ));
 
         let change = vec![("retention".to_owned(), "75d".to_owned())];
         wait_until("a setting is changed", async || {
-            cluster.nodes[1].change_cluster_settings(change.clone()).await.is_ok()
+            cluster.nodes[1]
+                .change_cluster_settings(change.clone())
+                .await
+                .is_ok()
         })
         .await;
         wait_until("the node follows the cluster's state", async || {
             let state = node.parts.context.cluster.load_full();
-            state.is_some_and(|state| state.settings.values.get("retention") == Some(&"75d".to_owned()))
+            state.is_some_and(|state| {
+                state.settings.values.get("retention") == Some(&"75d".to_owned())
+            })
         })
         .await;
         cluster.stop().await;
@@ -250,22 +299,31 @@ fn meta_group_restarts_after_a_core_crash_and_applies_new_changes() {
 
 /// Builds a batch of 20 new series with labels of 8 KiB each, 160 KiB in total.
 fn build_large_write_batch(step: usize) -> Arc<ShardBatch> {
-    let mut large = ShardBatch { series: Vec::new(), ..ShardBatch::clone(&build_test_write_batch(0..0, 0)) };
+    let mut large = ShardBatch {
+        series: Vec::new(),
+        ..ShardBatch::clone(&build_test_write_batch(0..0, 0))
+    };
     for n in 0..20 {
         let mut state = (step * 20 + n) as u64;
         let long_value: String = (0..512)
             .map(|_| {
-                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                state = state
+                    .wrapping_mul(6_364_136_223_846_793_005)
+                    .wrapping_add(1_442_695_040_888_963_407);
                 format!("{state:016x}")
             })
             .collect();
 
         let number = (step * 20 + n).to_string();
         let labels =
-            Labels::from_pairs([("__name__", "heavy"), ("long", &long_value), ("n", &number)]).unwrap();
+            Labels::from_pairs([("__name__", "heavy"), ("long", &long_value), ("n", &number)])
+                .unwrap();
         let key = topology::placement_key(&TenantId::anonymous(), &labels);
         large.series.push(ShardSeries::New { labels, key });
-        large.samples.push(Sample { timestamp: START_MS, value: 1.0 });
+        large.samples.push(Sample {
+            timestamp: START_MS,
+            value: 1.0,
+        });
         large.ends.push((large.samples.len() as u32, 0));
     }
     Arc::new(large)
@@ -277,7 +335,10 @@ fn slow_follower_does_not_prevent_raft_log_purging() {
     run_async_test(async {
         let cluster = ThreeNodeCluster::start(|config| ReplicationConfig {
             log_bytes: MAX_LOG_BYTES,
-            log: LogConfig { segment_bytes: 256 << 10, ..config.log.clone() },
+            log: LogConfig {
+                segment_bytes: 256 << 10,
+                ..config.log.clone()
+            },
             ..config
         })
         .await;
@@ -290,10 +351,17 @@ fn slow_follower_does_not_prevent_raft_log_purging() {
             write_until_acknowledged(leader, build_large_write_batch(step)).await;
         }
 
-        let (positions, last) =
-            leader.parts.context.local_raft_group_of_shard(SHARD).unwrap().matched_indexes();
+        let (positions, last) = leader
+            .parts
+            .context
+            .local_raft_group_of_shard(SHARD)
+            .unwrap()
+            .matched_indexes();
         let slowest = positions.values().min().copied().unwrap_or(0);
-        assert!(slowest + 20 < last, "the slow member is behind: {positions:?} of {last}");
+        assert!(
+            slowest + 20 < last,
+            "the slow member is behind: {positions:?} of {last}"
+        );
         wait_until("the log has been purged", async || {
             leader.parts.context.log.disk_bytes() <= MAX_LOG_BYTES * 2
         })
@@ -303,11 +371,21 @@ fn slow_follower_does_not_prevent_raft_log_purging() {
         // so waiting for a snapshot verifies that.
         cluster.rate.store(0, Ordering::Relaxed);
         wait_until("the slow member has installed a snapshot", async || {
-            cluster.nodes[2].parts.context.metrics.installed_snapshots.get() > 0
+            cluster.nodes[2]
+                .parts
+                .context
+                .metrics
+                .installed_snapshots
+                .get()
+                > 0
         })
         .await;
         wait_until("all replicas are equal", async || {
-            let states: Vec<_> = cluster.nodes.iter().map(|node| node.state_hashes()).collect();
+            let states: Vec<_> = cluster
+                .nodes
+                .iter()
+                .map(|node| node.state_hashes())
+                .collect();
             states.iter().all(|state| *state == states[0])
         })
         .await;
@@ -318,12 +396,16 @@ fn slow_follower_does_not_prevent_raft_log_purging() {
 #[test]
 fn follower_catches_up_under_load_even_if_the_raft_log_is_purged_during_its_snapshot() {
     run_async_test(async {
-        let cluster = ThreeNodeCluster::start_with_snapshot_rate_limit(1 << 20, |config| ReplicationConfig {
-            log_bytes: 512 << 10,
-            log: LogConfig { segment_bytes: 256 << 10, ..config.log.clone() },
-            ..config
-        })
-        .await;
+        let cluster =
+            ThreeNodeCluster::start_with_snapshot_rate_limit(1 << 20, |config| ReplicationConfig {
+                log_bytes: 512 << 10,
+                log: LogConfig {
+                    segment_bytes: 256 << 10,
+                    ..config.log.clone()
+                },
+                ..config
+            })
+            .await;
         let leader = &cluster.nodes[cluster.wait_for_unthrottled_leader().await];
         let member = &cluster.nodes[2].parts.context;
 
@@ -338,7 +420,10 @@ fn follower_catches_up_under_load_even_if_the_raft_log_is_purged_during_its_snap
         cluster.rate.store(0, Ordering::Relaxed);
 
         let applied = |node: &Replication| {
-            node.state_hashes().iter().find(|state| state.0 == SHARD).map_or(0, |state| state.1)
+            node.state_hashes()
+                .iter()
+                .find(|state| state.0 == SHARD)
+                .map_or(0, |state| state.1)
         };
         let mut writes = 0;
         wait_until("the member has caught up", async || {
@@ -353,10 +438,14 @@ fn follower_catches_up_under_load_even_if_the_raft_log_is_purged_during_its_snap
             }];
             write_until_acknowledged(
                 leader,
-                Arc::new(ShardBatch { metadata, ..ShardBatch::clone(&build_test_write_batch(0..1, 0)) }),
+                Arc::new(ShardBatch {
+                    metadata,
+                    ..ShardBatch::clone(&build_test_write_batch(0..1, 0))
+                }),
             )
             .await;
-            member.metrics.installed_snapshots.get() > 0 && applied(&cluster.nodes[2]) + 10 >= applied(leader)
+            member.metrics.installed_snapshots.get() > 0
+                && applied(&cluster.nodes[2]) + 10 >= applied(leader)
         })
         .await;
 
@@ -380,7 +469,10 @@ fn proposal_to_a_hibernating_shard_contacts_a_quorum_first() {
         let quorum_ack_age = || {
             let metrics = handle.group.raft().metrics();
             let metrics = metrics.borrow_watched();
-            metrics.last_quorum_acked.as_ref().map_or(Duration::MAX, |at| at.elapsed())
+            metrics
+                .last_quorum_acked
+                .as_ref()
+                .map_or(Duration::MAX, |at| at.elapsed())
         };
         let stale_after = leader.parts.context.raft.timeouts.election.1 * 2;
         wait_until("the group hibernates", async || {
@@ -389,7 +481,9 @@ fn proposal_to_a_hibernating_shard_contacts_a_quorum_first() {
         .await;
 
         let term = handle.group.leader_term().unwrap();
-        let entry = handle.shard.build_retention_floor_entry(START_MS - 1, START_MS);
+        let entry = handle
+            .shard
+            .build_retention_floor_entry(START_MS - 1, START_MS);
         assert!(!entry.is_empty());
         handle.propose_maintenance_entry(term, entry).await.unwrap();
         assert_eq!(handle.shard.retention_floor(), START_MS - 1);

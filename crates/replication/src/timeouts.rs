@@ -1,13 +1,15 @@
 //! All timeouts that derive from the network round-trip time, in one table.
 //!
-//! `--cluster.round-trip` is the longest time that a request to a peer and its response may take. The heartbeat interval is
-//! a third longer; election, hibernation and unreachability timeouts are multiples of it. All nodes should use the same
-//! value: a node with shorter timeouts campaigns while its leader is healthy.
+//! `--cluster.round-trip` is the longest time that a request to a peer and its response may take.
+//! The heartbeat interval is a third longer; election, hibernation and unreachability timeouts are
+//! multiples of it. All nodes should use the same value: a node with shorter timeouts campaigns
+//! while its leader is healthy.
 
 use std::time::Duration;
 
 /// The minimum and maximum supported round-trip time.
-pub(crate) const ROUND_TRIP_RANGE: (Duration, Duration) = (Duration::from_millis(15), Duration::from_secs(2));
+pub(crate) const ROUND_TRIP_RANGE: (Duration, Duration) =
+    (Duration::from_millis(15), Duration::from_secs(2));
 
 /// The intervals and timeouts of a cluster. The values in the field comments are the defaults, for
 /// round trips of up to 150 ms.
@@ -72,12 +74,22 @@ mod tests {
     fn default_cluster_timeouts_match_the_documentation() {
         let ms = Duration::from_millis;
         let timeouts = Timeouts::from_round_trip(crate::ReplicationConfig::default().round_trip);
-        assert_eq!((timeouts.heartbeat, timeouts.election), (ms(200), (ms(600), ms(1000))));
         assert_eq!(
-            (timeouts.probe_interval, timeouts.rpc_timeout, timeouts.unreachable_after),
+            (timeouts.heartbeat, timeouts.election),
+            (ms(200), (ms(600), ms(1000)))
+        );
+        assert_eq!(
+            (
+                timeouts.probe_interval,
+                timeouts.rpc_timeout,
+                timeouts.unreachable_after
+            ),
             (ms(250), ms(1000), ms(1200))
         );
-        assert_eq!((timeouts.append_timeout, timeouts.leaderless_after), (ms(2000), ms(5000)));
+        assert_eq!(
+            (timeouts.append_timeout, timeouts.leaderless_after),
+            (ms(2000), ms(5000))
+        );
     }
 
     #[test]
@@ -86,7 +98,8 @@ mod tests {
             let round_trip = Duration::from_millis(ms);
             let timeouts = Timeouts::from_round_trip(round_trip);
             crate::raft::group::raft_config("a test", &timeouts).unwrap();
-            let heartbeat_timeout = openraft::network::RPCOption::new(timeouts.heartbeat).soft_ttl();
+            let heartbeat_timeout =
+                openraft::network::RPCOption::new(timeouts.heartbeat).soft_ttl();
             assert!(
                 heartbeat_timeout + Duration::from_millis(1) >= round_trip.min(ROUND_TRIP_RANGE.1),
                 "{round_trip:?}: {heartbeat_timeout:?}"

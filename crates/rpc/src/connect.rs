@@ -100,7 +100,9 @@ impl DialOptions<'_> {
     pub(crate) async fn connect_to_peer(&self) -> Result<(Client, Identity), PeerError> {
         let result = match tokio::time::timeout(self.timeout, self.establish_connection()).await {
             Ok(result) => result,
-            Err(_) => Err(self.unreachable_error(&format!("no connection within {:?}", self.timeout))),
+            Err(_) => {
+                Err(self.unreachable_error(&format!("no connection within {:?}", self.timeout)))
+            }
         };
         if let Some(node) = self.expected_node {
             let labels = PeerLane::new(node, self.lane);
@@ -113,11 +115,17 @@ impl DialOptions<'_> {
     }
 
     fn unreachable_error(&self, reason: &(impl ToString + ?Sized)) -> PeerError {
-        PeerError::Unreachable { peer: self.peer_name_and_address(), reason: reason.to_string() }
+        PeerError::Unreachable {
+            peer: self.peer_name_and_address(),
+            reason: reason.to_string(),
+        }
     }
 
     async fn establish_connection(&self) -> Result<(Client, Identity), PeerError> {
-        let stream = self.connect_tcp().await.map_err(|error| self.unreachable_error(&error))?;
+        let stream = self
+            .connect_tcp()
+            .await
+            .map_err(|error| self.unreachable_error(&error))?;
         reload_peer_certificates_and_secret(self.security, self.metrics).await;
         let mut stream: Stream = match &self.security.tls {
             None => Box::new(stream),
@@ -138,13 +146,20 @@ impl DialOptions<'_> {
         .await;
         let peer = handshake_result.map_err(|error| match error {
             HandshakeError::Io(error) => self.unreachable_error(&format!("handshake: {error}")),
-            HandshakeError::Rejected(reason) => {
-                PeerError::Rejected { peer: self.peer_name_and_address(), reason }
-            }
+            HandshakeError::Rejected(reason) => PeerError::Rejected {
+                peer: self.peer_name_and_address(),
+                reason,
+            },
         })?;
         if self.expected_node.is_some_and(|node| node != peer.node) {
-            let reason = format!("node {} is now at its address", self.names.display_name(peer.node));
-            return Err(PeerError::Rejected { peer: self.peer_name_and_address(), reason });
+            let reason = format!(
+                "node {} is now at its address",
+                self.names.display_name(peer.node)
+            );
+            return Err(PeerError::Rejected {
+                peer: self.peer_name_and_address(),
+                reason,
+            });
         }
 
         let labels = PeerLane::new(peer.node, self.lane);
@@ -187,7 +202,8 @@ impl DialOptions<'_> {
     /// Opens a TCP connection to the first of the peer's resolved addresses that accepts it. The
     /// name is resolved on every attempt, because its addresses can change.
     async fn connect_tcp(&self) -> io::Result<TcpStream> {
-        let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name resolves to no address");
+        let mut last_error =
+            io::Error::new(io::ErrorKind::NotFound, "the name resolves to no address");
         for address in tokio::net::lookup_host(self.address).await? {
             match TcpStream::connect(address).await {
                 Ok(stream) => {
@@ -211,7 +227,10 @@ pub(crate) async fn reload_peer_certificates_and_secret(security: &Security, met
     let task_security = security.clone();
     let refreshed = tokio::task::spawn_blocking(move || {
         (
-            task_security.tls.as_ref().map_or(Ok(false), |tls| tls.reload_certificates_if_changed()),
+            task_security
+                .tls
+                .as_ref()
+                .map_or(Ok(false), |tls| tls.reload_certificates_if_changed()),
             task_security.secret.reload_if_changed(),
         )
     });

@@ -58,13 +58,14 @@ impl From<PeerError> for Failure {
     fn from(error: PeerError) -> Self {
         match error {
             PeerError::Failed(failure) => failure,
-            PeerError::Timeout { .. } => {
-                Self { retry_after: Some(RETRY_AFTER), ..Self::new(Code::Timeout, error.to_string()) }
-            }
+            PeerError::Timeout { .. } => Self {
+                retry_after: Some(RETRY_AFTER),
+                ..Self::new(Code::Timeout, error.to_string())
+            },
             PeerError::Malformed { .. } => Self::internal(error.to_string()),
-            PeerError::UnknownNode(_) | PeerError::Unreachable { .. } | PeerError::Rejected { .. } => {
-                Self::unavailable(error.to_string(), RETRY_AFTER)
-            }
+            PeerError::UnknownNode(_)
+            | PeerError::Unreachable { .. }
+            | PeerError::Rejected { .. } => Self::unavailable(error.to_string(), RETRY_AFTER),
         }
     }
 }
@@ -81,6 +82,9 @@ pub struct SetupError {
 
 impl SetupError {
     pub(crate) fn new(subject: impl Into<String>, reason: &(impl ToString + ?Sized)) -> Self {
-        Self { what: subject.into(), reason: reason.to_string() }
+        Self {
+            what: subject.into(),
+            reason: reason.to_string(),
+        }
     }
 }

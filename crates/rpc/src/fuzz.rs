@@ -1,4 +1,5 @@
-//! Entry points for the fuzz targets (`fuzz/targets`) into decoders that are otherwise private to this crate.
+//! Entry points for the fuzz targets (`fuzz/targets`) into decoders that are otherwise private to
+//! this crate.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -12,7 +13,11 @@ use crate::secret::Secret;
 /// Runs both sides of the handshake against a peer that sends `data` and does not know the secret.
 /// Panics if either side accepts that peer or blocks.
 pub fn fuzz_handshake(data: &[u8]) {
-    let identity = Identity { cluster_name: "fuzz".into(), cluster_id: 7, node: NodeId(1) };
+    let identity = Identity {
+        cluster_name: "fuzz".into(),
+        cluster_id: 7,
+        node: NodeId(1),
+    };
     let secret = Secret::new(b"what nobody guesses, hopefully").expect("the secret is long enough");
     let mut context = Context::from_waker(Waker::noop());
 
@@ -24,8 +29,14 @@ pub fn fuzz_handshake(data: &[u8]) {
     }
 
     let mut stream = tokio::io::join(data, tokio::io::sink());
-    match pin!(client_handshake(&mut stream, &identity, &secret, Lane::Control, WIRE_VERSION))
-        .poll(&mut context)
+    match pin!(client_handshake(
+        &mut stream,
+        &identity,
+        &secret,
+        Lane::Control,
+        WIRE_VERSION
+    ))
+    .poll(&mut context)
     {
         Poll::Ready(result) => assert!(result.is_err(), "a server without the secret was accepted"),
         Poll::Pending => panic!("the handshake blocked although all input is available"),

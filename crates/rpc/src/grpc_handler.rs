@@ -1,4 +1,5 @@
-//! The gRPC server side: passes the calls of an authenticated peer to a [`PeerService`] and returns its responses.
+//! The gRPC server side: passes the calls of an authenticated peer to a [`PeerService`] and returns
+//! its responses.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -78,7 +79,8 @@ impl Peer for GrpcHandler {
         // check.
         let guard = CancelOnDrop(Arc::clone(&select.budget));
         tokio::task::spawn_blocking(move || {
-            if let Err(failure) = stream_selected_series_to_peer(source.as_ref(), &select, &sender) {
+            if let Err(failure) = stream_selected_series_to_peer(source.as_ref(), &select, &sender)
+            {
                 // Sending the error status fails if the reading peer has disconnected, which is
                 // harmless.
                 let _ = sender.blocking_send(Err(status::to_grpc_status(&failure)));
@@ -97,7 +99,13 @@ impl Peer for GrpcHandler {
         request: Request<wire::LookupRequest>,
     ) -> Result<Response<wire::LookupResponse>, Status> {
         self.check_peer_is_member()?;
-        let wire::LookupRequest { replica, selector: selected, kind, name, limit } = request.into_inner();
+        let wire::LookupRequest {
+            replica,
+            selector: selected,
+            kind,
+            name,
+            limit,
+        } = request.into_inner();
         let kind = wire::LookupKind::try_from(kind).unwrap_or(wire::LookupKind::Unknown);
         let select = parse_selector(selected, &*self.service)?;
         let source = self.open_shard_replica_for_reading(replica).await?;
@@ -111,7 +119,9 @@ impl Peer for GrpcHandler {
         match result {
             Ok(Ok(response)) => Ok(Response::new(response)),
             Ok(Err(failure)) => Err(status::to_grpc_status(&failure)),
-            Err(error) => Err(internal_error_status(format!("reading labels ended early: {error}"))),
+            Err(error) => Err(internal_error_status(format!(
+                "reading labels ended early: {error}"
+            ))),
         }
     }
 
@@ -120,8 +130,10 @@ impl Peer for GrpcHandler {
         request: Request<wire::FragmentRequest>,
     ) -> Result<Response<Self::FragmentStream>, Status> {
         self.check_peer_is_member()?;
-        let partial =
-            self.service.evaluate_query_fragment(self.peer.node, request.into_inner().fragment).await;
+        let partial = self
+            .service
+            .evaluate_query_fragment(self.peer.node, request.into_inner().fragment)
+            .await;
         let mut rest = Bytes::from(partial.map_err(|failure| status::to_grpc_status(&failure))?);
         // Send the fragment's result in parts, because raw series can exceed the gRPC message size
         // limit.
@@ -129,15 +141,22 @@ impl Peer for GrpcHandler {
             let bytes = rest.split_to(rest.len().min(PART_BYTES));
             (!bytes.is_empty()).then_some(Ok(wire::FragmentPart { bytes }))
         };
-        Ok(Response::new(Box::pin(futures::stream::iter(std::iter::from_fn(part)))))
+        Ok(Response::new(Box::pin(futures::stream::iter(
+            std::iter::from_fn(part),
+        ))))
     }
 
     async fn meta(
         &self,
         request: Request<wire::MetaRequest>,
     ) -> Result<Response<wire::MetaResponse>, Status> {
-        let result = self.service.handle_meta_request(&self.peer, request.into_inner().body).await;
-        let body = result.map_err(|failure| status::to_grpc_status(&failure))?.into();
+        let result = self
+            .service
+            .handle_meta_request(&self.peer, request.into_inner().body)
+            .await;
+        let body = result
+            .map_err(|failure| status::to_grpc_status(&failure))?
+            .into();
         Ok(Response::new(wire::MetaResponse { body }))
     }
 
@@ -154,7 +173,10 @@ impl Peer for GrpcHandler {
         tokio::task::spawn_blocking(move || {
             let mut number = 0;
             let mut send_part = |bytes: Vec<u8>| {
-                let part = wire::SnapshotPart { number, bytes: bytes.into() };
+                let part = wire::SnapshotPart {
+                    number,
+                    bytes: bytes.into(),
+                };
                 number += 1;
                 sender.blocking_send(Ok(part)).is_ok()
             };
@@ -190,10 +212,14 @@ impl GrpcHandler {
         &self,
         replica: Option<wire::Replica>,
     ) -> Result<Arc<dyn SeriesSource>, Status> {
-        let replica = replica.ok_or_else(|| invalid_argument_status("the request names no replica"))?;
+        let replica =
+            replica.ok_or_else(|| invalid_argument_status("the request names no replica"))?;
         let source = self
             .service
-            .wait_for_replica(ShardId(replica.shard), decode_replica_freshness_requirement(&replica))
+            .wait_for_replica(
+                ShardId(replica.shard),
+                decode_replica_freshness_requirement(&replica),
+            )
             .await;
         source.map_err(|failure| status::to_grpc_status(&failure))
     }
@@ -219,8 +245,10 @@ fn parse_selector(
     selector: Option<wire::Selector>,
     service: &dyn PeerService,
 ) -> Result<SelectRequest, Status> {
-    let selector = selector.ok_or_else(|| invalid_argument_status("the request has no selector"))?;
-    select_request_from_rpc_selector(selector, service).map_err(|failure| status::to_grpc_status(&failure))
+    let selector =
+        selector.ok_or_else(|| invalid_argument_status("the request has no selector"))?;
+    select_request_from_rpc_selector(selector, service)
+        .map_err(|failure| status::to_grpc_status(&failure))
 }
 
 fn stream_selected_series_to_peer(
@@ -238,16 +266,23 @@ fn stream_selected_series_to_peer(
         while let Some(start) = from {
             from = series::encode_series_record(&data, start, &mut part);
             if part.len() >= PART_BYTES {
-                let full = std::mem::replace(&mut part, Vec::with_capacity(PART_BYTES + PART_BYTES / 4));
+                let full =
+                    std::mem::replace(&mut part, Vec::with_capacity(PART_BYTES + PART_BYTES / 4));
                 parts
-                    .blocking_send(Ok(wire::SeriesPart { series: full.into() }))
+                    .blocking_send(Ok(wire::SeriesPart {
+                        series: full.into(),
+                    }))
                     .map_err(|_| disconnected())?;
             }
         }
     }
 
     if !part.is_empty() {
-        parts.blocking_send(Ok(wire::SeriesPart { series: part.into() })).map_err(|_| disconnected())?;
+        parts
+            .blocking_send(Ok(wire::SeriesPart {
+                series: part.into(),
+            }))
+            .map_err(|_| disconnected())?;
     }
     Ok(())
 }
@@ -264,11 +299,15 @@ fn execute_label_or_metadata_lookup(
 
     match kind {
         wire::LookupKind::LabelNames => response.texts = source.label_names(select, limit)?,
-        wire::LookupKind::LabelValues => response.texts = source.label_values(select, name, limit)?,
+        wire::LookupKind::LabelValues => {
+            response.texts = source.label_values(select, name, limit)?
+        }
         wire::LookupKind::Series => {
             let series = source.series(select, limit)?;
-            response.label_sets =
-                series.iter().map(|labels| Bytes::copy_from_slice(labels.as_bytes())).collect();
+            response.label_sets = series
+                .iter()
+                .map(|labels| Bytes::copy_from_slice(labels.as_bytes()))
+                .collect();
         }
         wire::LookupKind::Metadata => {
             let family = (!name.is_empty()).then_some(name);
@@ -284,18 +323,22 @@ fn execute_label_or_metadata_lookup(
         }
         wire::LookupKind::Exemplars => {
             let bytes = |labels: &Labels| Bytes::copy_from_slice(labels.as_bytes());
-            let exemplars = source.exemplars(select)?.into_iter().map(|series| wire::SeriesExemplars {
-                labels: bytes(&series.labels),
-                exemplars: series
-                    .exemplars
-                    .iter()
-                    .map(|e| wire::Exemplar {
-                        labels: bytes(&e.labels),
-                        value: e.value,
-                        timestamp: e.timestamp,
-                    })
-                    .collect(),
-            });
+            let exemplars =
+                source
+                    .exemplars(select)?
+                    .into_iter()
+                    .map(|series| wire::SeriesExemplars {
+                        labels: bytes(&series.labels),
+                        exemplars: series
+                            .exemplars
+                            .iter()
+                            .map(|e| wire::Exemplar {
+                                labels: bytes(&e.labels),
+                                value: e.value,
+                                timestamp: e.timestamp,
+                            })
+                            .collect(),
+                    });
             response.exemplars = exemplars.collect();
         }
         wire::LookupKind::Unknown => {
@@ -353,7 +396,9 @@ fn drain_rpc_responses_into_frame(outbox: &mut Vec<wire::CallResponse>) -> wire:
         is_first || bytes <= FRAME_BYTES
     });
     let count = fitting.count();
-    wire::ResponseFrame { responses: outbox.drain(..count).collect() }
+    wire::ResponseFrame {
+        responses: outbox.drain(..count).collect(),
+    }
 }
 
 fn dispatch_peer_rpc<'a>(
@@ -361,19 +406,31 @@ fn dispatch_peer_rpc<'a>(
     peer: &'a Identity,
     call: wire::Call,
 ) -> BoxFuture<'a, wire::CallResponse> {
-    let wire::Call { id, kind, group, body, limit_ms, origin } = call;
+    let wire::Call {
+        id,
+        kind,
+        group,
+        body,
+        limit_ms,
+        origin,
+    } = call;
     let timeout = Duration::from_millis(limit_ms.into());
     Box::pin(async move {
         let work = async {
             let kind = wire::Kind::try_from(kind);
             service.authorize_peer_call(
                 peer.node,
-                if kind == Ok(wire::Kind::Raft) { AdmissionKind::Raft } else { AdmissionKind::Data },
+                if kind == Ok(wire::Kind::Raft) {
+                    AdmissionKind::Raft
+                } else {
+                    AdmissionKind::Data
+                },
             )?;
             match kind {
-                Ok(wire::Kind::Raft) => {
-                    service.handle_raft_message(peer.node, group, body).await.map(Bytes::from)
-                }
+                Ok(wire::Kind::Raft) => service
+                    .handle_raft_message(peer.node, group, body)
+                    .await
+                    .map(Bytes::from),
                 Ok(wire::Kind::Write) => {
                     handle_shard_write_rpc(service, peer, group, &body, origin, timeout).await
                 }
@@ -386,9 +443,15 @@ fn dispatch_peer_rpc<'a>(
 
         // Enforce the caller's timeout, after which it no longer waits for the response.
         let timed_out = || Err(Failure::new(Code::Timeout, "call deadline exceeded"));
-        let result = tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| timed_out());
+        let result = tokio::time::timeout(timeout, work)
+            .await
+            .unwrap_or_else(|_| timed_out());
         match result {
-            Ok(body) => wire::CallResponse { id, body, failure: None },
+            Ok(body) => wire::CallResponse {
+                id,
+                body,
+                failure: None,
+            },
             Err(failure) => wire::CallResponse {
                 id,
                 body: Bytes::new(),
@@ -407,26 +470,42 @@ async fn handle_shard_write_rpc(
     timeout: Duration,
 ) -> Result<Bytes, Failure> {
     let shard = u32::try_from(shard).map_err(|_| Failure::invalid("there is no such shard"))?;
-    let mut batch = batch::decode_shard_batch(body).map_err(|error| Failure::invalid(error.to_string()))?;
+    let mut batch =
+        batch::decode_shard_batch(body).map_err(|error| Failure::invalid(error.to_string()))?;
     batch.origin = batch::decode_write_origin(origin);
-    let written = service.write_batch(peer.node, ShardId(shard), batch, timeout).await;
+    let written = service
+        .write_batch(peer.node, ShardId(shard), batch, timeout)
+        .await;
     Ok(report::encode_shard_write_response(&written).into())
 }
 
-async fn handle_raft_read_index_rpc(service: &dyn PeerService, body: Bytes) -> Result<Bytes, Failure> {
+async fn handle_raft_read_index_rpc(
+    service: &dyn PeerService,
+    body: Bytes,
+) -> Result<Bytes, Failure> {
     let request = wire::ReadIndexRequest::decode(body)
         .map_err(|error| Failure::invalid(format!("read index request: {error}")))?;
-    let indexes = service.raft_read_indexes(request.shards.into_iter().map(ShardId).collect()).await;
+    let indexes = service
+        .raft_read_indexes(request.shards.into_iter().map(ShardId).collect())
+        .await;
     let indexes = indexes.into_iter().map(|index| match index {
-        Ok(index) => wire::ReadIndex { index: index.0, ..Default::default() },
+        Ok(index) => wire::ReadIndex {
+            index: index.0,
+            ..Default::default()
+        },
         Err(ReadRejection::NotLeader(leader)) => wire::ReadIndex {
             not_leader: true,
             leader: leader.map_or(0, |node| node.0),
             ..Default::default()
         },
-        Err(ReadRejection::Failed(failure)) => {
-            wire::ReadIndex { failure: Some(status::failure_to_proto(&failure)), ..Default::default() }
-        }
+        Err(ReadRejection::Failed(failure)) => wire::ReadIndex {
+            failure: Some(status::failure_to_proto(&failure)),
+            ..Default::default()
+        },
     });
-    Ok(wire::ReadIndexResponse { indexes: indexes.collect() }.encode_to_vec().into())
+    Ok(wire::ReadIndexResponse {
+        indexes: indexes.collect(),
+    }
+    .encode_to_vec()
+    .into())
 }

@@ -1,4 +1,5 @@
-//! The handshake: four messages before any HTTP/2, which identify both nodes and prove that they know the secret.
+//! The handshake: four messages before any HTTP/2, which identify both nodes and prove that they
+//! know the secret.
 //!
 //! ```text
 //! client                                             server
@@ -69,12 +70,18 @@ pub(crate) async fn client_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     let keys = secret.valid_keys();
     let proofs: Vec<u8> = keys
         .iter()
-        .flat_map(|key| compute_handshake_hmac(key, b"caller", &hello, &challenge).as_ref().to_vec())
+        .flat_map(|key| {
+            compute_handshake_hmac(key, b"caller", &hello, &challenge)
+                .as_ref()
+                .to_vec()
+        })
         .collect();
     send_handshake_message(stream, &proofs).await?;
 
     let welcome = receive_handshake_response(stream).await?;
-    if find_secret_that_verifies_handshake_hmac(&keys, b"answerer", &hello, &challenge, &welcome).is_none() {
+    if find_secret_that_verifies_handshake_hmac(&keys, b"answerer", &hello, &challenge, &welcome)
+        .is_none()
+    {
         return Err(handshake_rejection_error(
             "it does not know the cluster's secret (--cluster.secret-file)",
         ));
@@ -95,7 +102,9 @@ pub(crate) async fn server_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     let result = authenticate_client(stream, local, secret).await;
     if let Err(HandshakeError::Rejected(reason)) = &result {
         let mut message = vec![STATUS_REJECTED];
-        message.extend_from_slice(&reason.as_bytes()[..reason.floor_char_boundary(MAX_MESSAGE_LEN - 1)]);
+        message.extend_from_slice(
+            &reason.as_bytes()[..reason.floor_char_boundary(MAX_MESSAGE_LEN - 1)],
+        );
         // Ignore errors while sending the rejection: the client may have disconnected already, and
         // is rejected either way.
         let _ = send_handshake_message(stream, &message).await;
@@ -114,7 +123,9 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
         .ok_or_else(|| handshake_rejection_error("this port is for nodes of an Isobar cluster"))?;
     check_peer_protocol_version_and_cluster(local, version, &peer)?;
     let (Some(lane), true) = (lane, peer.node.0 != 0) else {
-        return Err(handshake_rejection_error("the handshake names no node or an unknown kind of traffic"));
+        return Err(handshake_rejection_error(
+            "the handshake names no node or an unknown kind of traffic",
+        ));
     };
 
     let challenge = build_handshake_challenge(local)?;
@@ -124,7 +135,8 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
 
     let proofs = receive_handshake_message(stream).await?;
     let keys = secret.valid_keys();
-    let Some(key) = find_secret_that_verifies_handshake_hmac(&keys, b"caller", &hello, &challenge, &proofs)
+    let Some(key) =
+        find_secret_that_verifies_handshake_hmac(&keys, b"caller", &hello, &challenge, &proofs)
     else {
         return Err(handshake_rejection_error(
             "the caller does not know the cluster's secret (--cluster.secret-file)",
@@ -132,7 +144,8 @@ async fn authenticate_client<S: AsyncRead + AsyncWrite + Unpin>(
     };
 
     let mut message = vec![STATUS_OK];
-    message.extend_from_slice(compute_handshake_hmac(key, b"answerer", &hello, &challenge).as_ref());
+    message
+        .extend_from_slice(compute_handshake_hmac(key, b"answerer", &hello, &challenge).as_ref());
     send_handshake_message(stream, &message).await?;
     Ok((peer, lane, key.id))
 }
@@ -155,7 +168,9 @@ fn check_peer_protocol_version_and_cluster(
         )));
     }
     if version == 0 {
-        return Err(handshake_rejection_error("peer protocol version 0 does not exist"));
+        return Err(handshake_rejection_error(
+            "peer protocol version 0 does not exist",
+        ));
     }
 
     if peer.cluster_name != local.cluster_name {
@@ -175,11 +190,16 @@ fn check_peer_protocol_version_and_cluster(
 
 fn random_nonce() -> Result<[u8; NONCE_LEN], HandshakeError> {
     let mut nonce = [0; NONCE_LEN];
-    rand::fill(&mut nonce).map_err(|_| io::Error::other("failed to get random numbers from the system"))?;
+    rand::fill(&mut nonce)
+        .map_err(|_| io::Error::other("failed to get random numbers from the system"))?;
     Ok(nonce)
 }
 
-fn build_handshake_hello(local: &Identity, lane: Lane, version: u16) -> Result<Vec<u8>, HandshakeError> {
+fn build_handshake_hello(
+    local: &Identity,
+    lane: Lane,
+    version: u16,
+) -> Result<Vec<u8>, HandshakeError> {
     let mut out = MAGIC.to_vec();
     out.extend_from_slice(&version.to_be_bytes());
     out.push(lane.to_number());
@@ -233,7 +253,11 @@ fn parse_handshake_challenge(bytes: &[u8]) -> Option<(u16, Identity)> {
 }
 
 fn placeholder_node_identity() -> Identity {
-    Identity { cluster_name: String::new(), cluster_id: 0, node: NodeId(0) }
+    Identity {
+        cluster_name: String::new(),
+        cluster_id: 0,
+        node: NodeId(0),
+    }
 }
 
 fn parse_node_identity(bytes: &[u8]) -> Option<Identity> {
@@ -261,7 +285,10 @@ fn build_handshake_hmac_input(role: &[u8], hello: &[u8], challenge: &[u8]) -> Ve
 }
 
 fn compute_handshake_hmac(key: &Key, role: &[u8], hello: &[u8], challenge: &[u8]) -> hmac::Tag {
-    hmac::sign(&key.hmac, &build_handshake_hmac_input(role, hello, challenge))
+    hmac::sign(
+        &key.hmac,
+        &build_handshake_hmac_input(role, hello, challenge),
+    )
 }
 
 /// Returns the cluster secret key that verifies one of the handshake HMACs in `proofs`, if any.
@@ -277,22 +304,33 @@ fn find_secret_that_verifies_handshake_hmac<'a>(
         return None;
     }
     let text = build_handshake_hmac_input(role, hello, challenge);
-    keys.iter().find(|key| proofs.iter().any(|proof| hmac::verify(&key.hmac, &text, proof).is_ok()))
+    keys.iter().find(|key| {
+        proofs
+            .iter()
+            .any(|proof| hmac::verify(&key.hmac, &text, proof).is_ok())
+    })
 }
 
-async fn send_handshake_message<S: AsyncWrite + Unpin>(stream: &mut S, message: &[u8]) -> io::Result<()> {
-    let len =
-        u16::try_from(message.len()).map_err(|_| io::Error::other("a handshake message is too long"))?;
+async fn send_handshake_message<S: AsyncWrite + Unpin>(
+    stream: &mut S,
+    message: &[u8],
+) -> io::Result<()> {
+    let len = u16::try_from(message.len())
+        .map_err(|_| io::Error::other("a handshake message is too long"))?;
     let mut bytes = len.to_be_bytes().to_vec();
     bytes.extend_from_slice(message);
     stream.write_all(&bytes).await?;
     stream.flush().await
 }
 
-async fn receive_handshake_message<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
+async fn receive_handshake_message<S: AsyncRead + Unpin>(
+    stream: &mut S,
+) -> Result<Vec<u8>, HandshakeError> {
     let len = usize::from(stream.read_u16().await?);
     if len > MAX_MESSAGE_LEN {
-        return Err(handshake_rejection_error("this port is for nodes of an Isobar cluster"));
+        return Err(handshake_rejection_error(
+            "this port is for nodes of an Isobar cluster",
+        ));
     }
     let mut message = vec![0; len];
     stream.read_exact(&mut message).await?;
@@ -301,16 +339,19 @@ async fn receive_handshake_message<S: AsyncRead + Unpin>(stream: &mut S) -> Resu
 
 /// Receives a response from the server and strips its status byte. Returns an error for a
 /// rejection.
-async fn receive_handshake_response<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, HandshakeError> {
+async fn receive_handshake_response<S: AsyncRead + Unpin>(
+    stream: &mut S,
+) -> Result<Vec<u8>, HandshakeError> {
     let mut message = receive_handshake_message(stream).await?;
     match message.first() {
         Some(&STATUS_OK) => {
             message.remove(0);
             Ok(message)
         }
-        Some(&STATUS_REJECTED) => {
-            Err(handshake_rejection_error(format!("rejected: {}", String::from_utf8_lossy(&message[1..]))))
-        }
+        Some(&STATUS_REJECTED) => Err(handshake_rejection_error(format!(
+            "rejected: {}",
+            String::from_utf8_lossy(&message[1..])
+        ))),
         _ => Err(handshake_rejection_error("it is not an Isobar node")),
     }
 }
@@ -320,7 +361,11 @@ mod tests {
     use super::*;
 
     fn test_node_identity(cluster: &str, cluster_id: u64, node: u64) -> Identity {
-        Identity { cluster_name: cluster.into(), cluster_id, node: NodeId(node) }
+        Identity {
+            cluster_name: cluster.into(),
+            cluster_id,
+            node: NodeId(node),
+        }
     }
 
     fn test_cluster_secret(text: &str) -> Secret {
@@ -346,7 +391,9 @@ mod tests {
         let server_side = async {
             let result = server_handshake(&mut b, server.0, server.1).await;
             drop(b);
-            result.map(|(peer, lane, _)| (peer, lane)).map_err(error_text)
+            result
+                .map(|(peer, lane, _)| (peer, lane))
+                .map_err(error_text)
         };
 
         tokio::join!(client_side, server_side)
@@ -368,18 +415,54 @@ mod tests {
         let s = test_cluster_secret("a secret of 16+ bytes");
         let wrong = test_cluster_secret("another secret, also long");
         let cases = [
-            (test_node_identity("us", 0, 2), &s, WIRE_VERSION, "cluster \"us\""),
-            (test_node_identity("eu", 8, 2), &s, WIRE_VERSION, "two clusters that are both named"),
-            (test_node_identity("eu", 7, 2), &wrong, WIRE_VERSION, "does not know the cluster's secret"),
-            (test_node_identity("eu", 7, 2), &s, WIRE_VERSION + 1, "upgrade that node first"),
+            (
+                test_node_identity("us", 0, 2),
+                &s,
+                WIRE_VERSION,
+                "cluster \"us\"",
+            ),
+            (
+                test_node_identity("eu", 8, 2),
+                &s,
+                WIRE_VERSION,
+                "two clusters that are both named",
+            ),
+            (
+                test_node_identity("eu", 7, 2),
+                &wrong,
+                WIRE_VERSION,
+                "does not know the cluster's secret",
+            ),
+            (
+                test_node_identity("eu", 7, 2),
+                &s,
+                WIRE_VERSION + 1,
+                "upgrade that node first",
+            ),
             (test_node_identity("eu", 7, 2), &s, 0, "version 0"),
-            (test_node_identity("eu", 7, 0), &s, WIRE_VERSION, "names no node"),
+            (
+                test_node_identity("eu", 7, 0),
+                &s,
+                WIRE_VERSION,
+                "names no node",
+            ),
         ];
 
         for (caller, secret, version, reason) in cases {
-            let (client_result, server_result) = run_handshake((&caller, secret, version), (&eu, &s)).await;
-            assert!(client_result.as_ref().is_err_and(|text| text.contains(reason)), "{client_result:?}");
-            assert!(server_result.as_ref().is_err_and(|text| text.contains(reason)), "{server_result:?}");
+            let (client_result, server_result) =
+                run_handshake((&caller, secret, version), (&eu, &s)).await;
+            assert!(
+                client_result
+                    .as_ref()
+                    .is_err_and(|text| text.contains(reason)),
+                "{client_result:?}"
+            );
+            assert!(
+                server_result
+                    .as_ref()
+                    .is_err_and(|text| text.contains(reason)),
+                "{server_result:?}"
+            );
         }
     }
 
@@ -424,14 +507,19 @@ mod tests {
             receive_handshake_message(&mut server_stream).await.unwrap();
             let mut message = vec![STATUS_OK];
             message.extend_from_slice(&build_handshake_challenge(&b).unwrap());
-            send_handshake_message(&mut server_stream, &message).await.unwrap();
+            send_handshake_message(&mut server_stream, &message)
+                .await
+                .unwrap();
             let mut echoed = vec![STATUS_OK];
             echoed.extend_from_slice(&receive_handshake_message(&mut server_stream).await.unwrap());
-            send_handshake_message(&mut server_stream, &echoed).await.unwrap();
+            send_handshake_message(&mut server_stream, &echoed)
+                .await
+                .unwrap();
         };
 
         let secret = test_cluster_secret("a secret of 16+ bytes");
-        let client_result = client_handshake(&mut client_stream, &a, &secret, Lane::Control, WIRE_VERSION);
+        let client_result =
+            client_handshake(&mut client_stream, &a, &secret, Lane::Control, WIRE_VERSION);
         let (client_result, ()) = tokio::join!(client_result, rogue);
         assert!(
             matches!(client_result, Err(HandshakeError::Rejected(reason)) if reason.contains("does not know"))
@@ -447,8 +535,9 @@ mod tests {
         valid_hello.extend_from_slice(&(hello.len() as u16).to_be_bytes());
         valid_hello.extend_from_slice(&hello);
 
-        let mut inputs: Vec<Vec<u8>> =
-            (0..valid_hello.len()).map(|cut| valid_hello[..cut].to_vec()).collect();
+        let mut inputs: Vec<Vec<u8>> = (0..valid_hello.len())
+            .map(|cut| valid_hello[..cut].to_vec())
+            .collect();
         inputs.push(b"GET / HTTP/1.1\r\n\r\n".to_vec());
         inputs.push(vec![0xff; 4096]);
         inputs.push(vec![0; 4096]);

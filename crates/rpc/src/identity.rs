@@ -34,14 +34,22 @@ pub(crate) struct NodeNames(Arc<RwLock<HashMap<NodeId, Arc<str>>>>);
 
 impl NodeNames {
     pub(crate) fn set_name(&self, node: NodeId, name: &str) {
-        if self.0.read().get(&node).is_none_or(|known| **known != *name) {
+        if self
+            .0
+            .read()
+            .get(&node)
+            .is_none_or(|known| **known != *name)
+        {
             self.0.write().insert(node, name.into());
         }
     }
 
     /// Returns the name of `node`, or its id if no name has been set.
     pub(crate) fn display_name(&self, node: NodeId) -> String {
-        self.0.read().get(&node).map_or_else(|| node.to_string(), |name| name.to_string())
+        self.0
+            .read()
+            .get(&node)
+            .map_or_else(|| node.to_string(), |name| name.to_string())
     }
 
     /// Formats the name of `node` together with its address.

@@ -30,7 +30,8 @@ impl AsyncRead for CountingStream {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(context, buffer);
-        self.received.inc_by((buffer.filled().len() - before) as u64);
+        self.received
+            .inc_by((buffer.filled().len() - before) as u64);
         result
     }
 }

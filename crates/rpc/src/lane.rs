@@ -1,13 +1,14 @@
 //! One lane (a connection for one class of traffic) to one peer, which batches calls into frames.
 //!
-//! A task owns the connection. Calls arrive through a queue, and those that wait while a frame is being sent share the next
-//! frame. For flow control, a call holds its bytes of the lane's budget until its response arrives, so a slow peer makes
-//! callers wait, up to their own timeouts.
+//! A task owns the connection. Calls arrive through a queue, and those that wait while a frame is
+//! being sent share the next frame. For flow control, a call holds its bytes of the lane's budget
+//! until its response arrives, so a slow peer makes callers wait, up to their own timeouts.
 //!
-//! A dead stream is detected by silence. If a call times out and nothing was received since it was sent, for at least a
-//! second, the connection is closed, all its calls fail, and the next call reconnects. (Heartbeats time out sooner; without
-//! that minimum, a busy machine that responds slightly late would spend its time reconnecting.) A call that times out on a
-//! live stream fails alone.
+//! A dead stream is detected by silence. If a call times out and nothing was received since it was
+//! sent, for at least a second, the connection is closed, all its calls fail, and the next call
+//! reconnects. (Heartbeats time out sooner; without that minimum, a busy machine that responds
+//! slightly late would spend its time reconnecting.) A call that times out on a live stream fails
+//! alone.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, VecDeque};
@@ -128,7 +129,17 @@ impl LaneHandle {
         runtime.spawn(runner.connect_and_send_queued_calls());
 
         let budget = Arc::new(Semaphore::new(budget_bytes));
-        Self { node, lane, queue, budget, budget_bytes, address, names, metrics, connect_failed }
+        Self {
+            node,
+            lane,
+            queue,
+            budget,
+            budget_bytes,
+            address,
+            names,
+            metrics,
+            connect_failed,
+        }
     }
 
     /// Whether the last attempt to connect to the peer failed.
@@ -137,7 +148,8 @@ impl LaneHandle {
     }
 
     pub(crate) fn peer_name_with_address(&self) -> String {
-        self.names.name_with_address(self.node, &self.address.borrow())
+        self.names
+            .name_with_address(self.node, &self.address.borrow())
     }
 
     /// Sends `call` and waits for its response. Calls are sent in the order they are made, as the
@@ -147,37 +159,85 @@ impl LaneHandle {
         match tokio::time::timeout(timeout, self.enqueue_call_and_await_response(call)).await {
             Ok(result) => result,
             Err(_) => {
-                self.metrics.timeouts.get_or_create(&PeerLane::new(self.node, self.lane)).inc();
-                Err(PeerError::Timeout { peer: self.peer_name_with_address(), after: timeout })
+                self.metrics
+                    .timeouts
+                    .get_or_create(&PeerLane::new(self.node, self.lane))
+                    .inc();
+                Err(PeerError::Timeout {
+                    peer: self.peer_name_with_address(),
+                    after: timeout,
+                })
             }
         }
     }
 
     async fn enqueue_call_and_await_response(&self, call: Call) -> CallResult {
-        let Call { kind, group, body, timeout, allow_delay, origin } = call;
+        let Call {
+            kind,
+            group,
+            body,
+            timeout,
+            allow_delay,
+            origin,
+        } = call;
         let deadline = Instant::now() + timeout;
         let cost = (body.len() + CALL_OVERHEAD_BYTES).min(self.budget_bytes);
-        let budget =
-            Arc::clone(&self.budget).acquire_many_owned(u32::try_from(cost).unwrap_or(u32::MAX)).await;
+        let budget = Arc::clone(&self.budget)
+            .acquire_many_owned(u32::try_from(cost).unwrap_or(u32::MAX))
+            .await;
         let budget = budget.map_err(|_| self.node_removed_error())?;
 
         let (response_sender, response_receiver) = oneshot::channel();
         let limit_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let call = wire::Call { id: 0, kind: kind.into(), group, body, limit_ms, origin };
-        let queued = QueuedCall { call, deadline, timeout, allow_delay, response_sender, budget };
-        self.queue.send(LaneRequest::Call(queued)).await.map_err(|_| self.node_removed_error())?;
-        response_receiver.await.unwrap_or_else(|_| Err(self.node_removed_error()))
+        let call = wire::Call {
+            id: 0,
+            kind: kind.into(),
+            group,
+            body,
+            limit_ms,
+            origin,
+        };
+        let queued = QueuedCall {
+            call,
+            deadline,
+            timeout,
+            allow_delay,
+            response_sender,
+            budget,
+        };
+        self.queue
+            .send(LaneRequest::Call(queued))
+            .await
+            .map_err(|_| self.node_removed_error())?;
+        response_receiver
+            .await
+            .unwrap_or_else(|_| Err(self.node_removed_error()))
     }
 
     /// Returns the gRPC client of this connection to the peer, connecting first if necessary.
-    pub(crate) async fn get_or_connect_client(&self, timeout: Duration) -> Result<Client, PeerError> {
+    pub(crate) async fn get_or_connect_client(
+        &self,
+        timeout: Duration,
+    ) -> Result<Client, PeerError> {
         let request = async {
             let (sender, receiver) = oneshot::channel();
-            self.queue.send(LaneRequest::Client(sender)).await.map_err(|_| self.node_removed_error())?;
-            receiver.await.unwrap_or_else(|_| Err(self.node_removed_error()))
+            self.queue
+                .send(LaneRequest::Client(sender))
+                .await
+                .map_err(|_| self.node_removed_error())?;
+            receiver
+                .await
+                .unwrap_or_else(|_| Err(self.node_removed_error()))
         };
-        let timed_out = || Err(PeerError::Timeout { peer: self.peer_name_with_address(), after: timeout });
-        tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| timed_out())
+        let timed_out = || {
+            Err(PeerError::Timeout {
+                peer: self.peer_name_with_address(),
+                after: timeout,
+            })
+        };
+        tokio::time::timeout(timeout, request)
+            .await
+            .unwrap_or_else(|_| timed_out())
     }
 
     fn node_removed_error(&self) -> PeerError {
@@ -248,7 +308,10 @@ impl LaneTask {
                     if self.last_connect_error.take().is_some() {
                         tracing::info!(%peer, lane = self.lane.as_str(), "a peer is reachable again");
                     }
-                    match self.exchange_calls_until_stream_ends(client, &peer, first).await {
+                    match self
+                        .exchange_calls_until_stream_ends(client, &peer, first)
+                        .await
+                    {
                         SessionEnd::Dropped => return,
                         SessionEnd::Broken(error) => {
                             tracing::info!(lane = self.lane.as_str(), %error, "lost the connection to a peer");
@@ -277,8 +340,10 @@ impl LaneTask {
         peer: &str,
         first: LaneRequest,
     ) -> SessionEnd {
-        let broken =
-            |reason: &str| PeerError::Unreachable { peer: peer.to_owned(), reason: reason.to_owned() };
+        let broken = |reason: &str| PeerError::Unreachable {
+            peer: peer.to_owned(),
+            reason: reason.to_owned(),
+        };
         let mut session = Session::new(client.clone());
         session.enqueue_call_or_return_client(first);
 
@@ -288,7 +353,9 @@ impl LaneTask {
         let mut responses = match opened {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => return session.fail_all_calls(broken(status.message())),
-            Err(_) => return session.fail_all_calls(broken("the call stream did not open in time")),
+            Err(_) => {
+                return session.fail_all_calls(broken("the call stream did not open in time"));
+            }
         };
 
         let mut batch = Vec::new();
@@ -415,12 +482,23 @@ impl Session {
                 call.id = self.next_id;
                 self.next_id += 1;
                 self.deadlines.push(Reverse((deadline, call.id)));
-                self.pending
-                    .insert(call.id, PendingCall { sent_at: now, timeout, response_sender, _budget: budget });
+                self.pending.insert(
+                    call.id,
+                    PendingCall {
+                        sent_at: now,
+                        timeout,
+                        response_sender,
+                        _budget: budget,
+                    },
+                );
 
                 self.outbox_bytes += call.body.len() + CALL_OVERHEAD_BYTES;
                 self.urgent_calls += usize::from(!allow_delay);
-                let send_at = if allow_delay { now + MAX_BATCH_DELAY.min(timeout / 4) } else { now };
+                let send_at = if allow_delay {
+                    now + MAX_BATCH_DELAY.min(timeout / 4)
+                } else {
+                    now
+                };
                 self.outbox.push_back((send_at, call));
             }
         }
@@ -459,7 +537,9 @@ impl Session {
         self.unresponsive_since = None;
         for wire::CallResponse { id, body, failure } in frame.responses {
             // Drop the response if its call has already timed out.
-            let Some(pending) = self.pending.remove(&id) else { continue };
+            let Some(pending) = self.pending.remove(&id) else {
+                continue;
+            };
             let result = match failure {
                 None => Ok(body),
                 Some(failure) => Err(PeerError::Failed(status::failure_from_proto(failure))),
@@ -482,25 +562,34 @@ impl Session {
     /// Fails the pending calls whose deadline has passed.
     fn fail_timed_out_calls(&mut self) -> ExpiredCalls {
         let now = Instant::now();
-        let mut expired = ExpiredCalls { count: 0, is_unresponsive: false };
+        let mut expired = ExpiredCalls {
+            count: 0,
+            is_unresponsive: false,
+        };
 
         while let Some(Reverse((deadline, id))) = self.deadlines.peek().copied() {
             if deadline > now {
                 break;
             }
             self.deadlines.pop();
-            let Some(pending) = self.pending.remove(&id) else { continue };
+            let Some(pending) = self.pending.remove(&id) else {
+                continue;
+            };
 
             expired.count += 1;
             if self.last_received_at < pending.sent_at {
-                let since =
-                    self.unresponsive_since.map_or(pending.sent_at, |since| since.min(pending.sent_at));
+                let since = self
+                    .unresponsive_since
+                    .map_or(pending.sent_at, |since| since.min(pending.sent_at));
                 self.unresponsive_since = Some(since);
                 expired.is_unresponsive |= now.duration_since(since) >= UNRESPONSIVE_AFTER;
             }
 
             let after = pending.timeout;
-            let _ = pending.response_sender.send(Err(PeerError::Timeout { peer: String::new(), after }));
+            let _ = pending.response_sender.send(Err(PeerError::Timeout {
+                peer: String::new(),
+                after,
+            }));
         }
         expired
     }

@@ -44,7 +44,13 @@ mod serve;
 mod service;
 
 /// Messages and services of `proto/peer.proto`.
-#[allow(missing_docs, unused_qualifications, unreachable_pub, clippy::all, reason = "generated")]
+#[allow(
+    missing_docs,
+    unused_qualifications,
+    unreachable_pub,
+    clippy::all,
+    reason = "generated"
+)]
 pub(crate) mod wire;
 
 pub use error::{PeerError, SetupError};

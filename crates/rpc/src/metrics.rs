@@ -19,7 +19,10 @@ pub(crate) struct PeerLane {
 
 impl PeerLane {
     pub(crate) fn new(node: NodeId, lane: Lane) -> Self {
-        Self { peer: node.to_string(), lane: lane.as_str() }
+        Self {
+            peer: node.to_string(),
+            lane: lane.as_str(),
+        }
     }
 }
 
@@ -56,21 +59,37 @@ impl Metrics {
         let metrics = Self::default();
         let peer_registry = registry.sub_registry_with_prefix("isobar_peer");
 
-        peer_registry.register("connections", "Open connections made to a peer", metrics.connections.clone());
-        peer_registry.register("connects", "Connections made to a peer", metrics.connects.clone());
+        peer_registry.register(
+            "connections",
+            "Open connections made to a peer",
+            metrics.connections.clone(),
+        );
+        peer_registry.register(
+            "connects",
+            "Connections made to a peer",
+            metrics.connects.clone(),
+        );
         peer_registry.register(
             "connect_failures",
             "Attempts to connect to a peer that failed",
             metrics.connect_failures.clone(),
         );
 
-        peer_registry.register("frames", "Call frames sent to a peer", metrics.frames.clone());
+        peer_registry.register(
+            "frames",
+            "Call frames sent to a peer",
+            metrics.frames.clone(),
+        );
         peer_registry.register(
             "calls",
             "Calls sent to a peer in frames; divide by frames for calls per frame",
             metrics.calls.clone(),
         );
-        peer_registry.register("timeouts", "Calls to a peer that timed out", metrics.timeouts.clone());
+        peer_registry.register(
+            "timeouts",
+            "Calls to a peer that timed out",
+            metrics.timeouts.clone(),
+        );
         peer_registry.register_with_unit(
             "sent",
             "Bytes sent to a peer, before TLS",
@@ -127,6 +146,8 @@ impl Metrics {
     }
 
     pub(crate) fn count_rejection(&self, reason: &'static str) {
-        self.rejected_connections.get_or_create(&RejectionLabels { reason }).inc();
+        self.rejected_connections
+            .get_or_create(&RejectionLabels { reason })
+            .inc();
     }
 }

@@ -92,7 +92,12 @@ pub struct Peers {
 impl std::fmt::Debug for Peers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_map()
-            .entries(self.peers.read().iter().map(|(node, peer)| (node, peer.address.borrow().clone())))
+            .entries(
+                self.peers
+                    .read()
+                    .iter()
+                    .map(|(node, peer)| (node, peer.address.borrow().clone())),
+            )
             .finish()
     }
 }
@@ -108,8 +113,19 @@ impl Peers {
     ) -> Arc<Self> {
         let connect_timeout = config.connect_timeout;
         let names = NodeNames::default();
-        let context = LaneContext { local_identity, security, connect_timeout, names, metrics };
-        Arc::new(Self { context, config, runtimes, peers: RwLock::default() })
+        let context = LaneContext {
+            local_identity,
+            security,
+            connect_timeout,
+            names,
+            metrics,
+        };
+        Arc::new(Self {
+            context,
+            config,
+            runtimes,
+            peers: RwLock::default(),
+        })
     }
 
     /// Sets the `host:port` address of `node`, and drops its connections to any previous address.
@@ -145,7 +161,11 @@ impl Peers {
         });
         peers.insert(
             node,
-            Arc::new(Peer { address: sender, lanes, last_response_at: Mutex::new(Instant::now()) }),
+            Arc::new(Peer {
+                address: sender,
+                lanes,
+                last_response_at: Mutex::new(Instant::now()),
+            }),
         );
     }
 
@@ -162,7 +182,10 @@ impl Peers {
 
     /// Returns the most recently set address of `node`.
     pub fn address(&self, node: NodeId) -> Option<Arc<str>> {
-        self.peers.read().get(&node).map(|peer| peer.address.borrow().clone())
+        self.peers
+            .read()
+            .get(&node)
+            .map(|peer| peer.address.borrow().clone())
     }
 
     /// Returns the ids of all peers that have an address.
@@ -174,7 +197,9 @@ impl Peers {
     /// address. The time also grows while no calls are made, so it does not prove that the node is
     /// unreachable.
     pub fn time_since_last_response(&self, node: NodeId) -> Duration {
-        self.peers.read().get(&node).map_or(Duration::ZERO, |peer| peer.last_response_at.lock().elapsed())
+        self.peers.read().get(&node).map_or(Duration::ZERO, |peer| {
+            peer.last_response_at.lock().elapsed()
+        })
     }
 
     /// Whether the last connection attempt to `node` failed on any lane. Older connections may
@@ -188,7 +213,9 @@ impl Peers {
 
     /// Retries the connections to `node` whose last attempt failed.
     pub async fn retry_failed_connections(&self, node: NodeId) {
-        let Ok(peer) = self.find_peer(node) else { return };
+        let Ok(peer) = self.find_peer(node) else {
+            return;
+        };
         let failed_lanes = peer.lanes.iter().filter(|lane| lane.last_connect_failed());
         // The results are ignored: callers use `last_connect_failed` to see whether a retry
         // succeeded.
@@ -201,7 +228,11 @@ impl Peers {
     /// Returns the earliest expiry time of this node's certificate and its intermediates, in Unix
     /// seconds. Returns `None` without TLS.
     pub fn certificate_expiry(&self) -> Option<i64> {
-        self.context.security.tls.as_ref().map(|tls| tls.certificate_expiry())
+        self.context
+            .security
+            .tls
+            .as_ref()
+            .map(|tls| tls.certificate_expiry())
     }
 
     /// Returns the runtime for all work except Raft's control lane.
@@ -210,7 +241,11 @@ impl Peers {
     }
 
     fn find_peer(&self, node: NodeId) -> Result<Arc<Peer>, PeerError> {
-        self.peers.read().get(&node).map(Arc::clone).ok_or(PeerError::UnknownNode(node))
+        self.peers
+            .read()
+            .get(&node)
+            .map(Arc::clone)
+            .ok_or(PeerError::UnknownNode(node))
     }
 
     async fn send_rpc_over_peer_connection(
@@ -224,9 +259,10 @@ impl Peers {
         let result = peer.connection_for_lane(lane).send_call(call).await;
         peer.record_response(&result);
         result.map_err(|error| match error {
-            PeerError::Timeout { peer, after } if peer.is_empty() => {
-                PeerError::Timeout { peer: peer_name(), after }
-            }
+            PeerError::Timeout { peer, after } if peer.is_empty() => PeerError::Timeout {
+                peer: peer_name(),
+                after,
+            },
             error => error,
         })
     }
@@ -243,7 +279,14 @@ impl Peers {
         allow_delay: bool,
         timeout: Duration,
     ) -> Result<Bytes, PeerError> {
-        let call = Call { kind: wire::Kind::Raft, group, body: message, timeout, allow_delay, origin: 0 };
+        let call = Call {
+            kind: wire::Kind::Raft,
+            group,
+            body: message,
+            timeout,
+            allow_delay,
+            origin: 0,
+        };
         self.send_rpc_over_peer_connection(node, lane, call).await
     }
 
@@ -266,7 +309,9 @@ impl Peers {
             allow_delay: false,
             origin,
         };
-        let response = self.send_rpc_over_peer_connection(node, Lane::Request, call).await?;
+        let response = self
+            .send_rpc_over_peer_connection(node, Lane::Request, call)
+            .await?;
         report::decode_shard_write_response(&response)
             .map_err(|error| self.malformed_response_error(node, error))
     }
@@ -279,25 +324,43 @@ impl Peers {
         shards: &[ShardId],
         timeout: Duration,
     ) -> Result<Vec<Result<LogIndex, ReadRejection>>, PeerError> {
-        let request = wire::ReadIndexRequest { shards: shards.iter().map(|shard| shard.0).collect() };
+        let request = wire::ReadIndexRequest {
+            shards: shards.iter().map(|shard| shard.0).collect(),
+        };
         let body = Bytes::from(request.encode_to_vec());
-        let call =
-            Call { kind: wire::Kind::ReadIndex, group: 0, body, timeout, allow_delay: false, origin: 0 };
-        let response = self.send_rpc_over_peer_connection(node, Lane::Control, call).await?;
+        let call = Call {
+            kind: wire::Kind::ReadIndex,
+            group: 0,
+            body,
+            timeout,
+            allow_delay: false,
+            origin: 0,
+        };
+        let response = self
+            .send_rpc_over_peer_connection(node, Lane::Control, call)
+            .await?;
 
-        let response = wire::ReadIndexResponse::decode(response)
-            .map_err(|_| self.malformed_response_error(node, Malformed("not a read index response")))?;
+        let response = wire::ReadIndexResponse::decode(response).map_err(|_| {
+            self.malformed_response_error(node, Malformed("not a read index response"))
+        })?;
         if response.indexes.len() != shards.len() {
-            return Err(self.malformed_response_error(node, Malformed("the response is for other shards")));
+            return Err(
+                self.malformed_response_error(node, Malformed("the response is for other shards"))
+            );
         }
 
         let indexes = response.indexes.into_iter().map(|index| match index {
-            wire::ReadIndex { failure: Some(failure), .. } => {
-                Err(ReadRejection::Failed(status::failure_from_proto(failure)))
-            }
-            wire::ReadIndex { not_leader: true, leader, .. } => {
-                Err(ReadRejection::NotLeader((leader != 0).then_some(NodeId(leader))))
-            }
+            wire::ReadIndex {
+                failure: Some(failure),
+                ..
+            } => Err(ReadRejection::Failed(status::failure_from_proto(failure))),
+            wire::ReadIndex {
+                not_leader: true,
+                leader,
+                ..
+            } => Err(ReadRejection::NotLeader(
+                (leader != 0).then_some(NodeId(leader)),
+            )),
             wire::ReadIndex { index, .. } => Ok(LogIndex(index)),
         });
         Ok(indexes.collect())
@@ -314,16 +377,23 @@ impl Peers {
         idle_timeout: Duration,
     ) -> Result<Vec<u8>, PeerError> {
         let request = wire::FragmentRequest { fragment };
-        let parts =
-            self.call_grpc_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
-                client.fragment(request).await
-            });
+        let parts = self.call_grpc_on_new_stream(
+            node,
+            Lane::Request,
+            idle_timeout,
+            |mut client| async move { client.fragment(request).await },
+        );
         let mut parts = parts.await?;
 
         let mut partial = Vec::new();
-        let timed_out = || PeerError::Timeout { peer: self.describe_peer(node), after: idle_timeout };
+        let timed_out = || PeerError::Timeout {
+            peer: self.describe_peer(node),
+            after: idle_timeout,
+        };
         loop {
-            let part = tokio::time::timeout(idle_timeout, parts.message()).await.map_err(|_| timed_out())?;
+            let part = tokio::time::timeout(idle_timeout, parts.message())
+                .await
+                .map_err(|_| timed_out())?;
             match part.map_err(|status| status_to_peer_error(&status, self.describe_peer(node)))? {
                 Some(part) => partial.extend_from_slice(&part.bytes),
                 None => return Ok(partial),
@@ -339,9 +409,10 @@ impl Peers {
         timeout: Duration,
     ) -> Result<Bytes, PeerError> {
         let request = wire::MetaRequest { body };
-        let response = self.call_grpc_on_new_stream(node, Lane::Control, timeout, |mut client| async move {
-            client.meta(request).await
-        });
+        let response =
+            self.call_grpc_on_new_stream(node, Lane::Control, timeout, |mut client| async move {
+                client.meta(request).await
+            });
         Ok(response.await?.body)
     }
 
@@ -367,11 +438,19 @@ impl Peers {
         let request = async {
             let (mut client, peer) = dial.connect_to_peer().await?;
             let response = client.meta(wire::MetaRequest { body }).await;
-            let response = response.map_err(|status| status_to_peer_error(&status, address.to_owned()))?;
+            let response =
+                response.map_err(|status| status_to_peer_error(&status, address.to_owned()))?;
             Ok((peer, response.into_inner().body))
         };
-        let timed_out = || Err(PeerError::Timeout { peer: address.to_owned(), after: timeout });
-        tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| timed_out())
+        let timed_out = || {
+            Err(PeerError::Timeout {
+                peer: address.to_owned(),
+                after: timeout,
+            })
+        };
+        tokio::time::timeout(timeout, request)
+            .await
+            .unwrap_or_else(|_| timed_out())
     }
 
     /// Starts to fetch the snapshot that the opaque `descriptor` identifies from `node`.
@@ -383,10 +462,12 @@ impl Peers {
         idle_timeout: Duration,
     ) -> Result<Snapshot, PeerError> {
         let request = wire::SnapshotRequest { descriptor };
-        let parts =
-            self.call_grpc_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
-                client.snapshot(request).await
-            });
+        let parts = self.call_grpc_on_new_stream(
+            node,
+            Lane::Request,
+            idle_timeout,
+            |mut client| async move { client.snapshot(request).await },
+        );
         Ok(Snapshot {
             parts: parts.await?,
             next_part_number: 0,
@@ -435,17 +516,29 @@ impl Peers {
 
         let request = async {
             let client = lane.get_or_connect_client(timeout).await?;
-            call(client).await.map_err(|status| status_to_peer_error(&status, lane.peer_name_with_address()))
+            call(client)
+                .await
+                .map_err(|status| status_to_peer_error(&status, lane.peer_name_with_address()))
         };
-        let timed_out = || Err(PeerError::Timeout { peer: lane.peer_name_with_address(), after: timeout });
-        let result = tokio::time::timeout(timeout, request).await.unwrap_or_else(|_| timed_out());
+        let timed_out = || {
+            Err(PeerError::Timeout {
+                peer: lane.peer_name_with_address(),
+                after: timeout,
+            })
+        };
+        let result = tokio::time::timeout(timeout, request)
+            .await
+            .unwrap_or_else(|_| timed_out());
 
         peer.record_response(&result);
         Ok(result?.into_inner())
     }
 
     fn malformed_response_error(&self, node: NodeId, what: Malformed) -> PeerError {
-        PeerError::Malformed { peer: self.describe_peer(node), what }
+        PeerError::Malformed {
+            peer: self.describe_peer(node),
+            what,
+        }
     }
 
     /// Formats the name and address of `node` for messages.
@@ -469,7 +562,10 @@ pub(crate) fn status_to_peer_error(status: &Status, peer: String) -> PeerError {
                 format!("peer {peer}: {}", status.message()),
             ))
         }
-        None => PeerError::Unreachable { peer, reason: status.message().to_owned() },
+        None => PeerError::Unreachable {
+            peer,
+            reason: status.message().to_owned(),
+        },
     }
 }
 
@@ -485,15 +581,23 @@ pub struct Snapshot {
 impl Snapshot {
     /// Returns the next part of the snapshot, or `None` once the sender has ended the stream.
     pub async fn receive_next_snapshot_chunk(&mut self) -> Result<Option<Bytes>, PeerError> {
-        let timed_out = || PeerError::Timeout { peer: self.peer.clone(), after: self.idle_timeout };
-        let part =
-            tokio::time::timeout(self.idle_timeout, self.parts.message()).await.map_err(|_| timed_out())?;
-        let Some(part) = part.map_err(|status| status_to_peer_error(&status, self.peer.clone()))? else {
+        let timed_out = || PeerError::Timeout {
+            peer: self.peer.clone(),
+            after: self.idle_timeout,
+        };
+        let part = tokio::time::timeout(self.idle_timeout, self.parts.message())
+            .await
+            .map_err(|_| timed_out())?;
+        let Some(part) = part.map_err(|status| status_to_peer_error(&status, self.peer.clone()))?
+        else {
             return Ok(None);
         };
         if part.number != self.next_part_number {
             let what = Malformed("parts of a snapshot are out of order");
-            return Err(PeerError::Malformed { peer: self.peer.clone(), what });
+            return Err(PeerError::Malformed {
+                peer: self.peer.clone(),
+                what,
+            });
         }
         self.next_part_number += 1;
         Ok(Some(part.bytes))

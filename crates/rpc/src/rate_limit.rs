@@ -26,7 +26,8 @@ impl RateLimiter {
 
     /// Sets the rate for future sends. A rate of 0 means unlimited.
     pub fn set_rate(&self, bytes_per_second: u64) {
-        self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
+        self.bytes_per_second
+            .store(bytes_per_second, Ordering::Relaxed);
     }
 
     /// Returns the number of bytes sent since the last call, and resets the count.
@@ -36,7 +37,8 @@ impl RateLimiter {
 
     /// Waits until `bytes` more bytes may be sent.
     pub(crate) async fn wait_to_send(&self, bytes: usize) {
-        self.acquired_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.acquired_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
         if let Some(send_at) = self.reserve_send_time(bytes, Instant::now()) {
             tokio::time::sleep_until(send_at).await;
         }
@@ -66,15 +68,25 @@ mod tests {
         let limiter = RateLimiter::new(1000);
         let now = Instant::now();
         let ms = Duration::from_millis;
-        assert_eq!(limiter.reserve_send_time(500, now), None, "the first send is not delayed");
+        assert_eq!(
+            limiter.reserve_send_time(500, now),
+            None,
+            "the first send is not delayed"
+        );
         assert_eq!(limiter.reserve_send_time(500, now), Some(now + ms(500)));
-        assert_eq!(limiter.reserve_send_time(100, now + ms(100)), Some(now + ms(1000)));
+        assert_eq!(
+            limiter.reserve_send_time(100, now + ms(100)),
+            Some(now + ms(1000))
+        );
         assert_eq!(
             limiter.reserve_send_time(100, now + ms(5000)),
             None,
             "unused capacity does not accumulate"
         );
-        assert_eq!(limiter.reserve_send_time(100, now + ms(5000)), Some(now + ms(5100)));
+        assert_eq!(
+            limiter.reserve_send_time(100, now + ms(5000)),
+            Some(now + ms(5100))
+        );
 
         limiter.set_rate(100);
         assert_eq!(limiter.reserve_send_time(100, now + ms(5200)), None);

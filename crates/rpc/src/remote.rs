@@ -16,8 +16,8 @@ use model::seam::{
     QueryBudget, QueryLimits, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource,
 };
 use model::{
-    Code, Exemplar, Failure, Labels, LogIndex, MatchOp, Matcher, MetricKind, MetricMetadata, NodeId, ShardId,
-    TenantId, TimeRange,
+    Code, Exemplar, Failure, Labels, LogIndex, MatchOp, Matcher, MetricKind, MetricMetadata,
+    NodeId, ShardId, TenantId, TimeRange,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -61,7 +61,13 @@ impl RemoteReplica {
         requirement: ReadRequirement,
         idle_timeout: Duration,
     ) -> Self {
-        Self { peers, nodes: nodes.into(), shard, requirement, idle_timeout }
+        Self {
+            peers,
+            nodes: nodes.into(),
+            shard,
+            requirement,
+            idle_timeout,
+        }
     }
 
     /// Sends a request to the nodes in order, adding the next node after a failure or after
@@ -76,12 +82,16 @@ impl RemoteReplica {
         let start_request = |node| send_request(node).map(move |response| (node, response));
         let mut remaining = self.nodes.iter().copied();
         let mut in_flight = FuturesUnordered::new();
-        let mut failure =
-            Failure::unavailable(format!("shard {} has no replica", self.shard), CANCEL_POLL_INTERVAL);
+        let mut failure = Failure::unavailable(
+            format!("shard {} has no replica", self.shard),
+            CANCEL_POLL_INTERVAL,
+        );
 
         loop {
             if in_flight.is_empty() {
-                let Some(node) = remaining.next() else { return Err(failure) };
+                let Some(node) = remaining.next() else {
+                    return Err(failure);
+                };
                 in_flight.push(start_request(node));
             }
             tokio::select! {
@@ -97,8 +107,12 @@ impl RemoteReplica {
     }
 
     fn malformed_response_failure(&self, what: Malformed) -> Failure {
-        let nodes =
-            self.nodes.iter().map(|node| self.peers.describe_peer(*node)).collect::<Vec<_>>().join(" or ");
+        let nodes = self
+            .nodes
+            .iter()
+            .map(|node| self.peers.describe_peer(*node))
+            .collect::<Vec<_>>()
+            .join(" or ");
         PeerError::Malformed { peer: nodes, what }.into()
     }
 
@@ -109,7 +123,11 @@ impl RemoteReplica {
                 (0, u64::try_from(age.as_millis()).unwrap_or(u64::MAX).max(1))
             }
         };
-        wire::Replica { shard: self.shard.0, applied, max_staleness_ms }
+        wire::Replica {
+            shard: self.shard.0,
+            applied,
+            max_staleness_ms,
+        }
     }
 
     /// Sends a lookup request and blocks this thread until the response arrives or the query is
@@ -151,7 +169,12 @@ impl RemoteReplica {
         let text_bytes: usize = response.texts.iter().map(|text| text.len() + 24).sum();
         let label_set_bytes: usize = response.label_sets.iter().map(|set| set.len() + 24).sum();
         let series_bytes = |series: &wire::SeriesExemplars| {
-            series.labels.len() + series.exemplars.iter().map(|e| e.labels.len() + 40).sum::<usize>()
+            series.labels.len()
+                + series
+                    .exemplars
+                    .iter()
+                    .map(|e| e.labels.len() + 40)
+                    .sum::<usize>()
         };
         let exemplar_bytes: usize = response.exemplars.iter().map(series_bytes).sum();
         budget.count_received_bytes((text_bytes + label_set_bytes + exemplar_bytes) as u64);
@@ -179,13 +202,21 @@ impl SeriesSource for RemoteReplica {
         };
         let (sender, parts) = mpsc::channel(PARTS_AHEAD);
         let budget = Arc::clone(&request.budget);
-        self.peers.data_runtime().spawn(prefetch_remote_select_responses(
-            self.clone(),
-            call,
-            Arc::clone(&budget),
-            sender,
-        ));
-        Ok(Box::new(RemoteSeries { replica: self, budget, parts, part: Bytes::new(), is_finished: false }))
+        self.peers
+            .data_runtime()
+            .spawn(prefetch_remote_select_responses(
+                self.clone(),
+                call,
+                Arc::clone(&budget),
+                sender,
+            ));
+        Ok(Box::new(RemoteSeries {
+            replica: self,
+            budget,
+            parts,
+            part: Bytes::new(),
+            is_finished: false,
+        }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
@@ -197,7 +228,8 @@ impl SeriesSource for RemoteReplica {
             limit,
         )?;
         let sets = response.label_sets.iter().map(|set| decode_labels(set));
-        sets.collect::<Result<_, _>>().map_err(|error| self.malformed_response_failure(error))
+        sets.collect::<Result<_, _>>()
+            .map_err(|error| self.malformed_response_failure(error))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
@@ -238,17 +270,36 @@ impl SeriesSource for RemoteReplica {
             0,
         )?;
         let decode_exemplar = |e: wire::Exemplar| -> Result<Exemplar, Malformed> {
-            Ok(Exemplar { labels: decode_labels(&e.labels)?, value: e.value, timestamp: e.timestamp })
+            Ok(Exemplar {
+                labels: decode_labels(&e.labels)?,
+                value: e.value,
+                timestamp: e.timestamp,
+            })
         };
         let decode_series = |series: wire::SeriesExemplars| -> Result<SeriesExemplars, Malformed> {
-            let exemplars = series.exemplars.into_iter().map(decode_exemplar).collect::<Result<_, _>>()?;
-            Ok(SeriesExemplars { labels: decode_labels(&series.labels)?, exemplars })
+            let exemplars = series
+                .exemplars
+                .into_iter()
+                .map(decode_exemplar)
+                .collect::<Result<_, _>>()?;
+            Ok(SeriesExemplars {
+                labels: decode_labels(&series.labels)?,
+                exemplars,
+            })
         };
-        let decoded = response.exemplars.into_iter().map(decode_series).collect::<Result<_, _>>();
+        let decoded = response
+            .exemplars
+            .into_iter()
+            .map(decode_series)
+            .collect::<Result<_, _>>();
         decoded.map_err(|error| self.malformed_response_failure(error))
     }
 
-    fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
+    fn metadata(
+        &self,
+        tenant: &TenantId,
+        family: Option<&str>,
+    ) -> Result<Vec<MetricMetadata>, Failure> {
         let selector = wire::Selector {
             tenant: tenant.as_str().to_owned(),
             after: i64::MIN,
@@ -289,13 +340,21 @@ async fn prefetch_remote_select_responses(
             let peers = &replica.peers;
             let call = call.clone();
             async move {
-                let mut stream = peers.start_series_select_rpc(node, call, replica.idle_timeout).await?;
+                let mut stream = peers
+                    .start_series_select_rpc(node, call, replica.idle_timeout)
+                    .await?;
                 let peer = peers.describe_peer(node);
-                let timed_out = || PeerError::Timeout { peer: peer.clone(), after: replica.idle_timeout };
+                let timed_out = || PeerError::Timeout {
+                    peer: peer.clone(),
+                    after: replica.idle_timeout,
+                };
                 let part = tokio::time::timeout(replica.idle_timeout, stream.message())
                     .await
                     .map_err(|_| timed_out())?;
-                Ok((part.map_err(|status| status_to_peer_error(&status, peer.clone()))?, stream))
+                Ok((
+                    part.map_err(|status| status_to_peer_error(&status, peer.clone()))?,
+                    stream,
+                ))
             }
         };
 
@@ -313,7 +372,10 @@ async fn prefetch_remote_select_responses(
                 return Ok(());
             }
 
-            let timed_out = || PeerError::Timeout { peer: peer.clone(), after: replica.idle_timeout };
+            let timed_out = || PeerError::Timeout {
+                peer: peer.clone(),
+                after: replica.idle_timeout,
+            };
             let part = tokio::time::timeout(replica.idle_timeout, stream.message())
                 .await
                 .map_err(|_| timed_out())?;
@@ -349,7 +411,8 @@ impl SeriesIter for RemoteSeries<'_> {
         loop {
             if !self.part.is_empty() {
                 let mut remaining: &[u8] = &self.part;
-                let is_complete = series::decode_series_records(&mut remaining, is_continuation, out);
+                let is_complete =
+                    series::decode_series_records(&mut remaining, is_continuation, out);
                 let used = self.part.len() - remaining.len();
                 let _ = self.part.split_to(used);
                 self.budget.release_memory(used as u64);
@@ -429,20 +492,29 @@ pub(crate) fn select_request_from_rpc_selector(
             2 => MatchOp::Regex,
             3 => MatchOp::NotRegex,
             _ => {
-                return Err(Failure::new(Code::Unimplemented, format!("unsupported matcher type {op}")));
+                return Err(Failure::new(
+                    Code::Unimplemented,
+                    format!("unsupported matcher type {op}"),
+                ));
             }
         };
-        let matcher = Matcher::new(name, op, value).map_err(|error| Failure::invalid(error.to_string()))?;
+        let matcher =
+            Matcher::new(name, op, value).map_err(|error| Failure::invalid(error.to_string()))?;
         matchers.push(matcher);
     }
 
-    let limits =
-        QueryLimits { is_rule: selector.is_rule, ..QueryLimits::from_memory_limit(selector.memory_limit) };
+    let limits = QueryLimits {
+        is_rule: selector.is_rule,
+        ..QueryLimits::from_memory_limit(selector.memory_limit)
+    };
     Ok(SelectRequest {
         budget: service.query_budget_for_peer_read(&tenant, limits),
         tenant,
         matchers,
-        range: TimeRange { after: selector.after, until: selector.until },
+        range: TimeRange {
+            after: selector.after,
+            until: selector.until,
+        },
     })
 }
 

@@ -1,8 +1,9 @@
 //! The cluster secret, which never appears in messages or logs.
 //!
-//! The file may hold two secrets, separated by an empty line; both are then valid. This allows rotation without downtime:
-//! add the new secret on every node, then remove the old one. The file is reloaded when it changes, and connections made
-//! with a secret that is no longer valid are closed.
+//! The file may hold two secrets, separated by an empty line; both are then valid. This allows
+//! rotation without downtime: add the new secret on every node, then remove the old one. The file
+//! is reloaded when it changes, and connections made with a secret that is no longer valid are
+//! closed.
 
 use std::fmt;
 use std::fs::OpenOptions;
@@ -34,7 +35,10 @@ impl Key {
     fn new(text: &[u8]) -> Self {
         let mut id = SecretId::default();
         id.copy_from_slice(digest::digest(&digest::SHA256, text).as_ref());
-        Self { id, hmac: hmac::Key::new(hmac::HMAC_SHA256, text) }
+        Self {
+            id,
+            hmac: hmac::Key::new(hmac::HMAC_SHA256, text),
+        }
     }
 }
 
@@ -53,7 +57,11 @@ impl Secret {
     /// The minimum length of a secret in bytes.
     pub const MIN_LEN: usize = 16;
 
-    fn from_keys_and_file(keys: Vec<Key>, file: Option<PathBuf>, loaded_stamp: Option<FileStamp>) -> Self {
+    fn from_keys_and_file(
+        keys: Vec<Key>,
+        file: Option<PathBuf>,
+        loaded_stamp: Option<FileStamp>,
+    ) -> Self {
         Self(Arc::new(SecretState {
             keys: ArcSwap::from_pointee(keys),
             file,
@@ -64,7 +72,11 @@ impl Secret {
     /// Parses one secret, or two separated by an empty line. Surrounding whitespace, such as a
     /// file's final newline, is ignored. Fails if a secret is too short.
     pub fn new(text: &[u8]) -> Result<Self, SetupError> {
-        Ok(Self::from_keys_and_file(parse_cluster_secrets(text, "cluster secret")?, None, None))
+        Ok(Self::from_keys_and_file(
+            parse_cluster_secrets(text, "cluster secret")?,
+            None,
+            None,
+        ))
     }
 
     /// Loads the secret from `file`. [`Secret::reload_if_changed`] picks up later changes.
@@ -77,18 +89,25 @@ impl Secret {
     /// Loads the secret from `file`. If the file does not exist, first creates it with a random
     /// secret, readable only by its owner.
     pub fn load_or_create(file: PathBuf) -> Result<Self, SetupError> {
-        let setup_error =
-            |error: &dyn fmt::Display| SetupError::new(file.display().to_string(), &error.to_string());
+        let setup_error = |error: &dyn fmt::Display| {
+            SetupError::new(file.display().to_string(), &error.to_string())
+        };
 
-        match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file) {
+        match OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&file)
+        {
             Ok(mut new_file) => {
                 let mut random = [0_u8; 32];
                 rand::fill(&mut random)
                     .map_err(|_| setup_error(&"failed to get random numbers from the system"))?;
                 let text: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
 
-                let written =
-                    new_file.write_all(format!("{text}\n").as_bytes()).and_then(|()| new_file.sync_all());
+                let written = new_file
+                    .write_all(format!("{text}\n").as_bytes())
+                    .and_then(|()| new_file.sync_all());
                 if let Err(error) = written {
                     // Remove the partially written file, and report the write error even if the
                     // removal fails.
@@ -112,7 +131,9 @@ impl Secret {
     /// Reloads the secret file if it has changed, and returns whether it had. On an error the
     /// previous secret stays in use, and the next call retries. Blocks on the file system.
     pub fn reload_if_changed(&self) -> Result<bool, SetupError> {
-        let Some(file) = &self.0.file else { return Ok(false) };
+        let Some(file) = &self.0.file else {
+            return Ok(false);
+        };
         let mut loaded_stamp = self.0.loaded_stamp.lock();
         let current_stamp = FileStamp::from_path(file)?;
         if *loaded_stamp == Some(current_stamp) {
@@ -172,8 +193,11 @@ fn parse_cluster_secrets(text: &[u8], origin: &str) -> Result<Vec<Key>, SetupErr
     let keys = secrets.iter().map(|secret| {
         let secret = secret.trim_ascii();
         if secret.len() < Secret::MIN_LEN {
-            let reason =
-                format!("a secret has {} bytes, at least {} are needed", secret.len(), Secret::MIN_LEN);
+            let reason = format!(
+                "a secret has {} bytes, at least {} are needed",
+                secret.len(),
+                Secret::MIN_LEN
+            );
             return Err(SetupError::new(origin, &reason));
         }
         Ok(Key::new(secret))
@@ -199,13 +223,18 @@ mod tests {
             ids_of_valid_secrets(&Secret::new(b"a secret of 16+ bytes").unwrap())
         );
         assert_eq!(
-            ids_of_valid_secrets(&Secret::new(b"a secret of two\nlines that is one").unwrap()).len(),
+            ids_of_valid_secrets(&Secret::new(b"a secret of two\nlines that is one").unwrap())
+                .len(),
             1
         );
 
-        let two_secrets = Secret::new(b"a secret of 16+ bytes\r\n \n\nanother one of 16+ bytes\n\n").unwrap();
+        let two_secrets =
+            Secret::new(b"a secret of 16+ bytes\r\n \n\nanother one of 16+ bytes\n\n").unwrap();
         assert_eq!(
-            (ids_of_valid_secrets(&two_secrets).len(), ids_of_valid_secrets(&two_secrets)[0]),
+            (
+                ids_of_valid_secrets(&two_secrets).len(),
+                ids_of_valid_secrets(&two_secrets)[0]
+            ),
             (2, ids_of_valid_secrets(&single_secret)[0])
         );
 
@@ -213,9 +242,18 @@ mod tests {
             (&b"short\n"[..], "has 5 bytes, at least 16"),
             (b"", "has 0 bytes"),
             (b"a secret of 16+ bytes\n\nshort", "has 5 bytes"),
-            (b"a secret of 16+ bytes\n\nanother of 16+ bytes\n\na third of 16+ bytes", "holds 3 secrets"),
+            (
+                b"a secret of 16+ bytes\n\nanother of 16+ bytes\n\na third of 16+ bytes",
+                "holds 3 secrets",
+            ),
         ] {
-            assert!(Secret::new(text).unwrap_err().to_string().contains(expected_error), "{expected_error}");
+            assert!(
+                Secret::new(text)
+                    .unwrap_err()
+                    .to_string()
+                    .contains(expected_error),
+                "{expected_error}"
+            );
         }
     }
 
@@ -224,7 +262,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("secret");
         let secret = Secret::load_or_create(file.clone()).unwrap();
-        assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            std::fs::metadata(&file).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
         let shared = secret.clone();
         let first = ids_of_valid_secrets(&secret)[0];
         assert_eq!(
@@ -242,7 +283,13 @@ mod tests {
 
         let second = ids_of_valid_secrets(&secret);
         std::fs::write(&file, "").unwrap();
-        assert!(secret.reload_if_changed().unwrap_err().to_string().contains("secret: a secret has 0 bytes"));
+        assert!(
+            secret
+                .reload_if_changed()
+                .unwrap_err()
+                .to_string()
+                .contains("secret: a secret has 0 bytes")
+        );
         std::fs::remove_file(&file).unwrap();
         assert!(secret.reload_if_changed().is_err());
         assert_eq!(ids_of_valid_secrets(&secret), second);

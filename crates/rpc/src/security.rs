@@ -1,8 +1,10 @@
-//! Security of peer connections: always the shared secret (`secret`), and mutual TLS unless the cluster runs without it.
+//! Security of peer connections: always the shared secret (`secret`), and mutual TLS unless the
+//! cluster runs without it.
 //!
-//! Certificates are reloaded when their files change and apply to new connections; open connections stay. Both sides verify
-//! that a certificate is signed by the cluster's CA, is currently valid, and has the cluster's name among its SAN DNS names.
-//! A certificate of another cluster with the same CA is rejected.
+//! Certificates are reloaded when their files change and apply to new connections; open connections
+//! stay. Both sides verify that a certificate is signed by the cluster's CA, is currently valid,
+//! and has the cluster's name among its SAN DNS names. A certificate of another cluster with the
+//! same CA is rejected.
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt as _;
@@ -71,9 +73,13 @@ pub(crate) struct FileStamp {
 
 impl FileStamp {
     pub(crate) fn from_path(path: &Path) -> Result<Self, SetupError> {
-        let metadata =
-            std::fs::metadata(path).map_err(|error| SetupError::new(path.display().to_string(), &error))?;
-        Ok(Self { modified: metadata.modified().ok(), len: metadata.len(), inode: metadata.ino() })
+        let metadata = std::fs::metadata(path)
+            .map_err(|error| SetupError::new(path.display().to_string(), &error))?;
+        Ok(Self {
+            modified: metadata.modified().ok(),
+            len: metadata.len(),
+            inode: metadata.ino(),
+        })
     }
 }
 
@@ -97,7 +103,12 @@ impl Tls {
 
         let loaded_stamps = read_tls_file_metadata(&files).ok();
         let current = ArcSwap::from_pointee(load_tls_files(&files)?);
-        Ok(Arc::new(Self { files, cluster, current, loaded_stamps: Mutex::new(loaded_stamps) }))
+        Ok(Arc::new(Self {
+            files,
+            cluster,
+            current,
+            loaded_stamps: Mutex::new(loaded_stamps),
+        }))
     }
 
     /// Reloads the certificate, key and CA files if they have changed, and returns whether they
@@ -130,8 +141,13 @@ impl Tls {
     }
 
     /// Checks that a client's certificate names this cluster.
-    pub(crate) fn verify_client_name(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<(), String> {
-        let first = chain.and_then(<[_]>::first).ok_or("it presented no certificate")?;
+    pub(crate) fn verify_client_name(
+        &self,
+        chain: Option<&[CertificateDer<'_>]>,
+    ) -> Result<(), String> {
+        let first = chain
+            .and_then(<[_]>::first)
+            .ok_or("it presented no certificate")?;
         let parsed = ParsedCertificate::try_from(first).map_err(|error| error.to_string())?;
         rustls::client::verify_server_name(&parsed, &self.cluster)
             .map_err(|error| format!("its certificate does not name this cluster: {error}"))
@@ -160,7 +176,8 @@ fn earliest_certificate_expiry(chain: &[CertificateDer<'_>]) -> Result<i64, Stri
 fn load_tls_files(files: &TlsFiles) -> Result<LoadedTls, SetupError> {
     let path_text = |path: &PathBuf| path.display().to_string();
     let read_certificates = |path: &PathBuf| {
-        let read: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(|found| found.collect());
+        let read: Result<Vec<_>, _> =
+            CertificateDer::pem_file_iter(path).and_then(|found| found.collect());
         match read {
             Ok(certificates) if certificates.is_empty() => {
                 Err(SetupError::new(path_text(path), "it holds no certificate"))
@@ -175,7 +192,9 @@ fn load_tls_files(files: &TlsFiles) -> Result<LoadedTls, SetupError> {
         .map_err(|error| SetupError::new(path_text(&files.key), &error))?;
     let mut roots = RootCertStore::empty();
     for ca in read_certificates(&files.ca)? {
-        roots.add(ca).map_err(|error| SetupError::new(path_text(&files.ca), &error))?;
+        roots
+            .add(ca)
+            .map_err(|error| SetupError::new(path_text(&files.ca), &error))?;
     }
     let expires_at = earliest_certificate_expiry(&chain)
         .map_err(|reason| SetupError::new(path_text(&files.cert), &reason))?;
@@ -203,11 +222,17 @@ fn load_tls_files(files: &TlsFiles) -> Result<LoadedTls, SetupError> {
     client.alpn_protocols = vec![ALPN.to_vec()];
     client.resumption = Resumption::disabled();
 
-    Ok(LoadedTls { server: Arc::new(server), client: Arc::new(client), expires_at })
+    Ok(LoadedTls {
+        server: Arc::new(server),
+        client: Arc::new(client),
+        expires_at,
+    })
 }
 
 fn require_tls13<S: rustls::ConfigSide>(
     builder: rustls::ConfigBuilder<S, rustls::WantsVersions>,
 ) -> Result<rustls::ConfigBuilder<S, rustls::WantsVerifier>, SetupError> {
-    builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(|error| SetupError::new("TLS", &error))
+    builder
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| SetupError::new("TLS", &error))
 }

@@ -66,8 +66,14 @@ impl PendingHandshakes {
             *by_source.entry(*from).or_default() += 1;
         }
 
-        let busiest_source = by_source.into_iter().max_by_key(|(_, count)| *count).map(|(from, _)| from);
-        let oldest = self.0.iter().position(|(from, _)| Some(*from) == busiest_source);
+        let busiest_source = by_source
+            .into_iter()
+            .max_by_key(|(_, count)| *count)
+            .map(|(from, _)| from);
+        let oldest = self
+            .0
+            .iter()
+            .position(|(from, _)| Some(*from) == busiest_source);
         if let Some((_, handshake)) = oldest.and_then(|index| self.0.remove(index)) {
             handshake.abort();
         }
@@ -184,7 +190,10 @@ async fn reload_credentials_periodically(server: Arc<ServerState>) {
     loop {
         reload_peer_certificates_and_secret(&server.security, &server.metrics).await;
         // An error from `wait_for` means that the server handle was dropped.
-        if tokio::time::timeout(RECHECK_INTERVAL, close.wait_for(|closed| *closed)).await.is_ok() {
+        if tokio::time::timeout(RECHECK_INTERVAL, close.wait_for(|closed| *closed))
+            .await
+            .is_ok()
+        {
             return;
         }
     }
@@ -215,9 +224,11 @@ async fn accept_peer_connections(listener: TcpListener, server: Arc<ServerState>
                 return;
             }
 
-            let result =
-                tokio::time::timeout(server.config.handshake_timeout, server.authenticate_connection(stream))
-                    .await;
+            let result = tokio::time::timeout(
+                server.config.handshake_timeout,
+                server.authenticate_connection(stream),
+            )
+            .await;
             match result {
                 Ok(Ok((stream, peer))) => server.clone().spawn_peer_connection_task(stream, peer),
                 Ok(Err((kind, reason))) => {
@@ -230,7 +241,9 @@ async fn accept_peer_connections(listener: TcpListener, server: Arc<ServerState>
                 }
             }
         });
-        handshakes.0.push_back((from.ip(), handshake_task.abort_handle()));
+        handshakes
+            .0
+            .push_back((from.ip(), handshake_task.abort_handle()));
     }
 }
 
@@ -239,12 +252,18 @@ impl ServerState {
     /// many were suppressed.
     fn log_rejected_connection(&self, from: SocketAddr, reason: &str) {
         let mut rejection_log = self.rejection_log.lock();
-        if rejection_log.last_logged_at.is_some_and(|at| at.elapsed() < REJECTION_LOG_INTERVAL) {
+        if rejection_log
+            .last_logged_at
+            .is_some_and(|at| at.elapsed() < REJECTION_LOG_INTERVAL)
+        {
             rejection_log.suppressed += 1;
             return;
         }
         let suppressed = rejection_log.suppressed;
-        *rejection_log = RejectionLog { last_logged_at: Some(Instant::now()), suppressed: 0 };
+        *rejection_log = RejectionLog {
+            last_logged_at: Some(Instant::now()),
+            suppressed: 0,
+        };
         tracing::warn!(%from, %reason, unsaid = suppressed, "rejected a connection to the peer port");
     }
 
@@ -254,14 +273,19 @@ impl ServerState {
         &self,
         stream: TcpStream,
     ) -> Result<(Stream, AcceptedPeer), (&'static str, String)> {
-        stream.set_nodelay(true).map_err(|error| ("io", error.to_string()))?;
+        stream
+            .set_nodelay(true)
+            .map_err(|error| ("io", error.to_string()))?;
         reload_peer_certificates_and_secret(&self.security, &self.metrics).await;
 
         let mut stream: Stream = match &self.security.tls {
             None => Box::new(stream),
             Some(tls) => {
                 let acceptor = TlsAcceptor::from(Arc::clone(&tls.current_tls_configs().server));
-                let stream = acceptor.accept(stream).await.map_err(|error| ("tls", error.to_string()))?;
+                let stream = acceptor
+                    .accept(stream)
+                    .await
+                    .map_err(|error| ("tls", error.to_string()))?;
                 tls.verify_client_name(stream.get_ref().1.peer_certificates())
                     .map_err(|reason| ("certificate", reason))?;
                 Box::new(stream)
@@ -269,7 +293,8 @@ impl ServerState {
         };
 
         let local_identity = self.local_identity.load_full();
-        match handshake::server_handshake(&mut stream, &local_identity, &self.security.secret).await {
+        match handshake::server_handshake(&mut stream, &local_identity, &self.security.secret).await
+        {
             Ok(peer) => Ok((stream, peer)),
             Err(HandshakeError::Rejected(reason)) => Err(("refused", reason)),
             Err(HandshakeError::Io(error)) => Err(("io", error.to_string())),
@@ -291,7 +316,11 @@ impl ServerState {
 
     /// Serves the peer connection on the runtime for its class of traffic (its lane) until it ends
     /// or loses its authorization, or the port is closed.
-    fn spawn_peer_connection_task(self: Arc<Self>, stream: Stream, (peer, lane, secret): AcceptedPeer) {
+    fn spawn_peer_connection_task(
+        self: Arc<Self>,
+        stream: Stream,
+        (peer, lane, secret): AcceptedPeer,
+    ) {
         let runtime = match lane {
             Lane::Control => self.runtimes.raft.clone(),
             Lane::Data | Lane::Request => self.runtimes.data.clone(),

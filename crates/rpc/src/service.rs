@@ -1,7 +1,9 @@
-//! The service that this node offers its peers, implemented by `replication` and, for fragments, by `query`.
+//! The service that this node offers its peers, implemented by `replication` and, for fragments, by
+//! `query`.
 //!
-//! The handshake has verified that callers know the cluster secret; their membership is checked before each call. A request
-//! may still be malformed, stale or meant for another node, which results in a failure, never a panic.
+//! The handshake has verified that callers know the cluster secret; their membership is checked
+//! before each call. A request may still be malformed, stale or meant for another node, which
+//! results in a failure, never a panic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +85,10 @@ pub trait PeerService: Send + Sync + 'static {
 
     /// Returns, for each shard, the log index that a replica must have applied to see all writes
     /// acknowledged so far.
-    fn raft_read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>>;
+    fn raft_read_indexes(
+        &self,
+        shards: Vec<ShardId>,
+    ) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>>;
 
     /// Returns this node's replica of `shard` once it meets `requirement`.
     fn wait_for_replica(
@@ -93,7 +98,11 @@ pub trait PeerService: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>>;
 
     /// Returns the budget for reading series or labels on behalf of another node's query.
-    fn query_budget_for_peer_read(&self, _tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
+    fn query_budget_for_peer_read(
+        &self,
+        _tenant: &TenantId,
+        limits: QueryLimits,
+    ) -> Arc<QueryBudget> {
         QueryBudget::new(limits.memory_bytes)
     }
 
@@ -107,11 +116,18 @@ pub trait PeerService: Send + Sync + 'static {
 
     /// Handles a cluster management request (joining, status, settings, commands for the meta
     /// group). The body is opaque to this crate.
-    fn handle_meta_request(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    fn handle_meta_request(
+        &self,
+        from: &Identity,
+        body: Bytes,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
     /// Returns the stream of the Raft snapshot that the opaque `descriptor` identifies. The
     /// descriptor also lists the data that the caller kept from an interrupted transfer, which need
     /// not be sent again.
-    fn open_snapshot(&self, from: NodeId, descriptor: Bytes)
-    -> BoxFuture<'_, Result<SnapshotParts, Failure>>;
+    fn open_snapshot(
+        &self,
+        from: NodeId,
+        descriptor: Bytes,
+    ) -> BoxFuture<'_, Result<SnapshotParts, Failure>>;
 }

@@ -377,32 +377,36 @@ pub mod peer_client {
         pub async fn exchange(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::CallFrame>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::ResponseFrame>>, tonic::Status>
-        {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ResponseFrame>>,
+            tonic::Status,
+        > {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/isobar.peer.v1.Peer/Exchange");
             let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("isobar.peer.v1.Peer", "Exchange"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("isobar.peer.v1.Peer", "Exchange"));
             self.inner.streaming(req, path, codec).await
         }
         /// Streams the selected series of a replica.
         pub async fn select(
             &mut self,
             request: impl tonic::IntoRequest<super::SelectRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::SeriesPart>>, tonic::Status>
-        {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::SeriesPart>>,
+            tonic::Status,
+        > {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/isobar.peer.v1.Peer/Select");
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("isobar.peer.v1.Peer", "Select"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("isobar.peer.v1.Peer", "Select"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Looks up label names, label values, series, metadata or exemplars in a replica.
@@ -411,30 +415,32 @@ pub mod peer_client {
             &mut self,
             request: impl tonic::IntoRequest<super::LookupRequest>,
         ) -> std::result::Result<tonic::Response<super::LookupResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/isobar.peer.v1.Peer/Look");
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("isobar.peer.v1.Peer", "Look"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("isobar.peer.v1.Peer", "Look"));
             self.inner.unary(req, path, codec).await
         }
         /// Evaluates a fragment of a query plan and streams the partial result in order.
         pub async fn fragment(
             &mut self,
             request: impl tonic::IntoRequest<super::FragmentRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::FragmentPart>>, tonic::Status>
-        {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::FragmentPart>>,
+            tonic::Status,
+        > {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/isobar.peer.v1.Peer/Fragment");
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("isobar.peer.v1.Peer", "Fragment"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("isobar.peer.v1.Peer", "Fragment"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Handles requests to join, requests for status and settings, and commands for the meta group.
@@ -442,30 +448,32 @@ pub mod peer_client {
             &mut self,
             request: impl tonic::IntoRequest<super::MetaRequest>,
         ) -> std::result::Result<tonic::Response<super::MetaResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/isobar.peer.v1.Peer/Meta");
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("isobar.peer.v1.Peer", "Meta"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("isobar.peer.v1.Peer", "Meta"));
             self.inner.unary(req, path, codec).await
         }
         /// Streams a snapshot of a Raft group in numbered parts.
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::SnapshotRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::SnapshotPart>>, tonic::Status>
-        {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::SnapshotPart>>,
+            tonic::Status,
+        > {
+            self.inner.ready().await.map_err(|e| {
+                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
+            })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/isobar.peer.v1.Peer/Snapshot");
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("isobar.peer.v1.Peer", "Snapshot"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("isobar.peer.v1.Peer", "Snapshot"));
             self.inner.server_streaming(req, path, codec).await
         }
     }
@@ -496,8 +504,9 @@ pub mod peer_server {
             request: tonic::Request<tonic::Streaming<super::CallFrame>>,
         ) -> std::result::Result<tonic::Response<Self::ExchangeStream>, tonic::Status>;
         /// Server streaming response type for the Select method.
-        type SelectStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::SeriesPart, tonic::Status>>
-            + std::marker::Send
+        type SelectStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::SeriesPart, tonic::Status>,
+            > + std::marker::Send
             + 'static;
         /// Streams the selected series of a replica.
         async fn select(
@@ -601,7 +610,10 @@ pub mod peer_server {
         type Response = http::Response<tonic::body::Body>;
         type Error = std::convert::Infallible;
         type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<std::result::Result<(), Self::Error>> {
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
@@ -612,7 +624,8 @@ pub mod peer_server {
                     impl<T: Peer> tonic::server::StreamingService<super::CallFrame> for ExchangeSvc<T> {
                         type Response = super::ResponseFrame;
                         type ResponseStream = T::ExchangeStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future =
+                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
                         fn call(
                             &mut self,
                             request: tonic::Request<tonic::Streaming<super::CallFrame>>,
@@ -650,8 +663,12 @@ pub mod peer_server {
                     impl<T: Peer> tonic::server::ServerStreamingService<super::SelectRequest> for SelectSvc<T> {
                         type Response = super::SeriesPart;
                         type ResponseStream = T::SelectStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::SelectRequest>) -> Self::Future {
+                        type Future =
+                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SelectRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move { <T as Peer>::select(&inner, request).await };
                             Box::pin(fut)
@@ -685,7 +702,10 @@ pub mod peer_server {
                     impl<T: Peer> tonic::server::UnaryService<super::LookupRequest> for LookSvc<T> {
                         type Response = super::LookupResponse;
                         type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::LookupRequest>) -> Self::Future {
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LookupRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move { <T as Peer>::look(&inner, request).await };
                             Box::pin(fut)
@@ -719,8 +739,12 @@ pub mod peer_server {
                     impl<T: Peer> tonic::server::ServerStreamingService<super::FragmentRequest> for FragmentSvc<T> {
                         type Response = super::FragmentPart;
                         type ResponseStream = T::FragmentStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::FragmentRequest>) -> Self::Future {
+                        type Future =
+                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FragmentRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move { <T as Peer>::fragment(&inner, request).await };
                             Box::pin(fut)
@@ -754,7 +778,10 @@ pub mod peer_server {
                     impl<T: Peer> tonic::server::UnaryService<super::MetaRequest> for MetaSvc<T> {
                         type Response = super::MetaResponse;
                         type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::MetaRequest>) -> Self::Future {
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MetaRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move { <T as Peer>::meta(&inner, request).await };
                             Box::pin(fut)
@@ -788,8 +815,12 @@ pub mod peer_server {
                     impl<T: Peer> tonic::server::ServerStreamingService<super::SnapshotRequest> for SnapshotSvc<T> {
                         type Response = super::SnapshotPart;
                         type ResponseStream = T::SnapshotStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::SnapshotRequest>) -> Self::Future {
+                        type Future =
+                            BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SnapshotRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move { <T as Peer>::snapshot(&inner, request).await };
                             Box::pin(fut)
@@ -820,8 +851,14 @@ pub mod peer_server {
                 _ => Box::pin(async move {
                     let mut response = http::Response::new(tonic::body::Body::default());
                     let headers = response.headers_mut();
-                    headers.insert(tonic::Status::GRPC_STATUS, (tonic::Code::Unimplemented as i32).into());
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
+                    headers.insert(
+                        tonic::Status::GRPC_STATUS,
+                        (tonic::Code::Unimplemented as i32).into(),
+                    );
+                    headers.insert(
+                        http::header::CONTENT_TYPE,
+                        tonic::metadata::GRPC_CONTENT_TYPE,
+                    );
                     Ok(response)
                 }),
             }

@@ -7,9 +7,12 @@ use std::sync::Arc;
 
 use model::histogram::{ResetHint, Span};
 use model::seam::{
-    Counts, FencingToken, RejectReason, ScrapeMark, SeriesData, ShardBatch, ShardReport, ShardSeries,
+    Counts, FencingToken, RejectReason, ScrapeMark, SeriesData, ShardBatch, ShardReport,
+    ShardSeries,
 };
-use model::{Epoch, Exemplar, Histogram, Labels, MetricKind, MetricMetadata, Sample, SeriesRef, TenantId};
+use model::{
+    Epoch, Exemplar, Histogram, Labels, MetricKind, MetricMetadata, Sample, SeriesRef, TenantId,
+};
 use proptest::prelude::*;
 use rpc::codec::{batch, report, series};
 
@@ -56,12 +59,18 @@ fn arb_histogram() -> impl Strategy<Value = Arc<Histogram>> {
                 custom,
             )| {
                 let spans = |s: Vec<(i32, u32)>| {
-                    s.into_iter().map(|(offset, length)| Span { offset, length }).collect()
+                    s.into_iter()
+                        .map(|(offset, length)| Span { offset, length })
+                        .collect()
                 };
                 Arc::new(Histogram {
                     integer,
-                    reset_hint: [ResetHint::Unknown, ResetHint::Reset, ResetHint::NotReset, ResetHint::Gauge]
-                        [usize::from(hint)],
+                    reset_hint: [
+                        ResetHint::Unknown,
+                        ResetHint::Reset,
+                        ResetHint::NotReset,
+                        ResetHint::Gauge,
+                    ][usize::from(hint)],
                     schema,
                     zero_threshold: scalars[0],
                     zero_count: scalars[1],
@@ -79,12 +88,26 @@ fn arb_histogram() -> impl Strategy<Value = Arc<Histogram>> {
 
 /// One series of a write batch: its ref if known, labels, placement key, floats with start
 /// timestamps, histograms, and whether it is excluded from staleness tracking.
-type BatchSeries = (Option<u64>, Labels, u64, Vec<(i64, f64, i64)>, Vec<(i64, Arc<Histogram>)>, bool);
+type BatchSeries = (
+    Option<u64>,
+    Labels,
+    u64,
+    Vec<(i64, f64, i64)>,
+    Vec<(i64, Arc<Histogram>)>,
+    bool,
+);
 
 fn arb_batch_series() -> impl Strategy<Value = BatchSeries> {
     let samples = prop::collection::vec((any::<i64>(), arb_float(), any::<i64>()), 0..5);
     let histograms = prop::collection::vec((any::<i64>(), arb_histogram()), 0..2);
-    (prop::option::of(any::<u64>()), arb_labels(), any::<u64>(), samples, histograms, any::<bool>())
+    (
+        prop::option::of(any::<u64>()),
+        arb_labels(),
+        any::<u64>(),
+        samples,
+        histograms,
+        any::<bool>(),
+    )
 }
 
 prop_compose! {
@@ -153,9 +176,16 @@ prop_compose! {
 
 /// Formats the contents of a batch, with floats as bits, for exact comparison.
 fn format_batch_for_comparison(batch: &ShardBatch) -> String {
-    let bits: Vec<_> = batch.samples.iter().map(|s| (s.timestamp, s.value.to_bits())).collect();
-    let exemplars: Vec<_> =
-        batch.exemplars.iter().map(|(n, e)| (n, &e.labels, e.value.to_bits(), e.timestamp)).collect();
+    let bits: Vec<_> = batch
+        .samples
+        .iter()
+        .map(|s| (s.timestamp, s.value.to_bits()))
+        .collect();
+    let exemplars: Vec<_> = batch
+        .exemplars
+        .iter()
+        .map(|(n, e)| (n, &e.labels, e.value.to_bits(), e.timestamp))
+        .collect();
 
     format!(
         "{:?} {:?} {} {} {:?} {:?} {:?} {bits:?} {:?} {:?} {exemplars:?} {:?} {:?} {} {}",
@@ -321,17 +351,25 @@ fn write_batch_with_an_oversized_series_count_is_rejected_before_allocating() {
     bytes.extend_from_slice(&[0, 0]);
     bytes.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
     let error = batch::decode_shard_batch(&bytes).unwrap_err();
-    assert!(error.to_string().contains("exceeds the remaining bytes"), "{error}");
+    assert!(
+        error.to_string().contains("exceeds the remaining bytes"),
+        "{error}"
+    );
 }
 
 #[test]
 fn typical_write_batch_encodes_to_under_eight_bytes_per_sample() {
     let batch = ShardBatch {
         tenant: Some(TenantId::anonymous()),
-        series: (0..10_000).map(|n| ShardSeries::Known(SeriesRef(n + 5))).collect(),
+        series: (0..10_000)
+            .map(|n| ShardSeries::Known(SeriesRef(n + 5)))
+            .collect(),
         ends: (1..=10_000).map(|n| (n, 0)).collect(),
         samples: (0..10_000)
-            .map(|n| Sample { timestamp: 1_700_000_000_000, value: f64::from(n * 37) })
+            .map(|n| Sample {
+                timestamp: 1_700_000_000_000,
+                value: f64::from(n * 37),
+            })
             .collect(),
         ..ShardBatch::default()
     };

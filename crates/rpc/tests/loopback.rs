@@ -27,9 +27,16 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 fn batch_with_series(series: u64) -> ShardBatch {
     ShardBatch {
         tenant: Some(TenantId::anonymous()),
-        series: (0..series).map(|n| ShardSeries::Known(SeriesRef(n))).collect(),
+        series: (0..series)
+            .map(|n| ShardSeries::Known(SeriesRef(n)))
+            .collect(),
         ends: (1..=series).map(|n| (n as u32, 0)).collect(),
-        samples: (0..series).map(|n| model::Sample { timestamp: 60_000, value: n as f64 }).collect(),
+        samples: (0..series)
+            .map(|n| model::Sample {
+                timestamp: 60_000,
+                value: n as f64,
+            })
+            .collect(),
         ..ShardBatch::default()
     }
 }
@@ -38,37 +45,100 @@ fn batch_with_series(series: u64) -> ShardBatch {
 async fn every_kind_of_peer_rpc_gets_its_response() {
     let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     for lane in [Lane::Control, Lane::Data] {
-        let response =
-            a.peers.send_raft_message(b.id(), lane, 42, Bytes::from_static(b"hello"), false, TIMEOUT).await;
+        let response = a
+            .peers
+            .send_raft_message(
+                b.id(),
+                lane,
+                42,
+                Bytes::from_static(b"hello"),
+                false,
+                TIMEOUT,
+            )
+            .await;
         assert_eq!(response.unwrap(), "1 42 5");
     }
-    let failed =
-        a.peers.send_raft_message(b.id(), Lane::Data, 1, Bytes::from_static(b"fail"), false, TIMEOUT).await;
-    assert_eq!(failed, Err(PeerError::Failed(Failure::unavailable("as asked", Duration::from_secs(3)))));
+    let failed = a
+        .peers
+        .send_raft_message(
+            b.id(),
+            Lane::Data,
+            1,
+            Bytes::from_static(b"fail"),
+            false,
+            TIMEOUT,
+        )
+        .await;
+    assert_eq!(
+        failed,
+        Err(PeerError::Failed(Failure::unavailable(
+            "as asked",
+            Duration::from_secs(3)
+        )))
+    );
 
-    let report =
-        a.peers.write_batch(b.id(), ShardId(1), &batch_with_series(1000), TIMEOUT).await.unwrap().unwrap();
-    assert_eq!((report.incarnation, report.refs.len(), report.written.samples), (5, 1000, 1000));
-    let rejected = a.peers.write_batch(b.id(), ShardId(2), &batch_with_series(1), TIMEOUT).await.unwrap();
-    assert!(matches!(rejected, Err(ShardWriteError::NotLeader { leader: Some(NodeId(77)) })));
-    let rejected = a.peers.write_batch(b.id(), ShardId(3), &batch_with_series(1), TIMEOUT).await.unwrap();
+    let report = a
+        .peers
+        .write_batch(b.id(), ShardId(1), &batch_with_series(1000), TIMEOUT)
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (
+            report.incarnation,
+            report.refs.len(),
+            report.written.samples
+        ),
+        (5, 1000, 1000)
+    );
+    let rejected = a
+        .peers
+        .write_batch(b.id(), ShardId(2), &batch_with_series(1), TIMEOUT)
+        .await
+        .unwrap();
+    assert!(matches!(
+        rejected,
+        Err(ShardWriteError::NotLeader {
+            leader: Some(NodeId(77))
+        })
+    ));
+    let rejected = a
+        .peers
+        .write_batch(b.id(), ShardId(3), &batch_with_series(1), TIMEOUT)
+        .await
+        .unwrap();
     assert!(matches!(rejected, Err(ShardWriteError::UnknownRefs)));
 
-    let indexes =
-        a.peers.request_read_indexes(b.id(), &[ShardId(1), ShardId(2), ShardId(3)], TIMEOUT).await.unwrap();
+    let indexes = a
+        .peers
+        .request_read_indexes(b.id(), &[ShardId(1), ShardId(2), ShardId(3)], TIMEOUT)
+        .await
+        .unwrap();
     assert_eq!(indexes[0], Ok(LogIndex(1234)));
     assert_eq!(indexes[1], Err(ReadRejection::NotLeader(None)));
-    assert_eq!(indexes[2], Err(ReadRejection::Failed(Failure::internal("no such shard"))));
+    assert_eq!(
+        indexes[2],
+        Err(ReadRejection::Failed(Failure::internal("no such shard")))
+    );
 
     assert_eq!(
-        a.peers.evaluate_query_fragment_on_node(b.id(), Bytes::from_static(b"abc"), TIMEOUT).await.unwrap(),
+        a.peers
+            .evaluate_query_fragment_on_node(b.id(), Bytes::from_static(b"abc"), TIMEOUT)
+            .await
+            .unwrap(),
         b"cba"
     );
-    let large =
-        a.peers.evaluate_query_fragment_on_node(b.id(), Bytes::from_static(b"large"), TIMEOUT).await.unwrap();
+    let large = a
+        .peers
+        .evaluate_query_fragment_on_node(b.id(), Bytes::from_static(b"large"), TIMEOUT)
+        .await
+        .unwrap();
     assert!(
         large.len() == LARGE_RESPONSE_BYTES
-            && large.iter().enumerate().all(|(index, byte)| *byte == index as u8)
+            && large
+                .iter()
+                .enumerate()
+                .all(|(index, byte)| *byte == index as u8)
     );
     assert_eq!(
         a.peers
@@ -79,28 +149,59 @@ async fn every_kind_of_peer_rpc_gets_its_response() {
     );
     let (identity, response) = a
         .peers
-        .send_cluster_management_request_to_address(&b.address, Bytes::from_static(b"join"), TIMEOUT)
+        .send_cluster_management_request_to_address(
+            &b.address,
+            Bytes::from_static(b"join"),
+            TIMEOUT,
+        )
         .await
         .unwrap();
-    assert_eq!((identity, &*response), ((**b.identity.load()).clone(), &b"1 join"[..]));
+    assert_eq!(
+        (identity, &*response),
+        ((**b.identity.load()).clone(), &b"1 join"[..])
+    );
 
-    let unknown = a.peers.send_cluster_management_request(NodeId(3), Bytes::new(), TIMEOUT).await;
+    let unknown = a
+        .peers
+        .send_cluster_management_request(NodeId(3), Bytes::new(), TIMEOUT)
+        .await;
     assert_eq!(unknown, Err(PeerError::UnknownNode(NodeId(3))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn snapshot_arrives_complete_or_reports_a_failure() {
     let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
-    let mut complete = a.peers.fetch_snapshot(b.id(), Bytes::from_static(b"whole"), TIMEOUT).await.unwrap();
+    let mut complete = a
+        .peers
+        .fetch_snapshot(b.id(), Bytes::from_static(b"whole"), TIMEOUT)
+        .await
+        .unwrap();
     for number in 0..SNAPSHOT_PARTS {
-        let bytes = complete.receive_next_snapshot_chunk().await.unwrap().unwrap();
-        assert_eq!((bytes.len(), bytes[0]), (common::SNAPSHOT_PART_BYTES, number as u8));
+        let bytes = complete
+            .receive_next_snapshot_chunk()
+            .await
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            (bytes.len(), bytes[0]),
+            (common::SNAPSHOT_PART_BYTES, number as u8)
+        );
     }
     assert_eq!(complete.receive_next_snapshot_chunk().await.unwrap(), None);
 
-    let mut corrupt = a.peers.fetch_snapshot(b.id(), Bytes::from_static(b"damaged"), TIMEOUT).await.unwrap();
+    let mut corrupt = a
+        .peers
+        .fetch_snapshot(b.id(), Bytes::from_static(b"damaged"), TIMEOUT)
+        .await
+        .unwrap();
     for _ in 0..3 {
-        assert!(corrupt.receive_next_snapshot_chunk().await.unwrap().is_some());
+        assert!(
+            corrupt
+                .receive_next_snapshot_chunk()
+                .await
+                .unwrap()
+                .is_some()
+        );
     }
     assert!(
         matches!(corrupt.receive_next_snapshot_chunk().await, Err(PeerError::Failed(failure)) if failure.code == Code::Corrupt)
@@ -132,7 +233,10 @@ async fn a_remote_replica_reads_like_a_local_one() {
     let local = Arc::new(build_in_memory_test_series(3000));
     let (a, b) = start_node_pair(
         peer_security_without_tls(),
-        EchoService { series: Some(Arc::clone(&local)), ..EchoService::default() },
+        EchoService {
+            series: Some(Arc::clone(&local)),
+            ..EchoService::default()
+        },
     )
     .await;
     let remote = RemoteReplica::new(
@@ -160,11 +264,16 @@ async fn a_remote_replica_reads_like_a_local_one() {
                 (&remote_series.labels, &remote_series.timestamps),
                 (&local_series.labels, &local_series.timestamps)
             );
-            let bits = |data: &SeriesData| data.values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
+            let bits =
+                |data: &SeriesData| data.values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
             assert_eq!(bits(remote_series), bits(local_series));
         }
 
-        assert!(budget.received_bytes() > 100_000, "{} bytes were counted", budget.received_bytes());
+        assert!(
+            budget.received_bytes() > 100_000,
+            "{} bytes were counted",
+            budget.received_bytes()
+        );
         assert!(
             budget.peak_bytes() < 2 << 20,
             "only read-ahead parts are held, but the peak was {}",
@@ -173,12 +282,20 @@ async fn a_remote_replica_reads_like_a_local_one() {
 
         let request = select_all_hosts_request(&budget);
         assert_eq!(remote.series(&request, 10).unwrap().len(), 10);
-        assert_eq!(remote.label_names(&request, 0).unwrap(), local.label_names(&request, 0).unwrap());
+        assert_eq!(
+            remote.label_names(&request, 0).unwrap(),
+            local.label_names(&request, 0).unwrap()
+        );
         assert_eq!(
             remote.label_values(&request, "instance", 5).unwrap(),
             local.label_values(&request, "instance", 5).unwrap()
         );
-        assert!(remote.metadata(&TenantId::anonymous(), None).unwrap().is_empty());
+        assert!(
+            remote
+                .metadata(&TenantId::anonymous(), None)
+                .unwrap()
+                .is_empty()
+        );
 
         // Read only the first series. Dropping the iterator releases the rest of the streamed
         // response.
@@ -193,7 +310,9 @@ async fn a_remote_replica_reads_like_a_local_one() {
         assert_eq!(failure.code, Code::TooMany, "{failure}");
 
         let cancelled = QueryBudget::unlimited();
-        let mut iter = remote.select(&select_all_hosts_request(&cancelled)).unwrap();
+        let mut iter = remote
+            .select(&select_all_hosts_request(&cancelled))
+            .unwrap();
         assert!(iter.next_series(&mut SeriesData::default()).unwrap());
         cancelled.cancel();
         let failure_code = loop {
@@ -220,7 +339,9 @@ async fn dropping_a_fragment_call_cancels_it_on_the_server() {
     let peers = Arc::clone(&a.peers);
     let to = b.id();
     let call = tokio::spawn(async move {
-        peers.evaluate_query_fragment_on_node(to, Bytes::from_static(b"sleep"), TIMEOUT).await
+        peers
+            .evaluate_query_fragment_on_node(to, Bytes::from_static(b"sleep"), TIMEOUT)
+            .await
     });
     wait_until(|| b.service.started_fragments.load(Ordering::SeqCst) == 1).await;
     call.abort();
@@ -234,7 +355,9 @@ async fn wait_until(condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, wait).await.expect("the condition came true in time");
+    tokio::time::timeout(TIMEOUT, wait)
+        .await
+        .expect("the condition came true in time");
 }
 
 async fn wait_until_reachable(caller: &Node, target: NodeId) {
@@ -243,7 +366,14 @@ async fn wait_until_reachable(caller: &Node, target: NodeId) {
             let call_timeout = Duration::from_millis(200);
             if caller
                 .peers
-                .send_raft_message(target, Lane::Data, 1, Bytes::from_static(b"x"), false, call_timeout)
+                .send_raft_message(
+                    target,
+                    Lane::Data,
+                    1,
+                    Bytes::from_static(b"x"),
+                    false,
+                    call_timeout,
+                )
                 .await
                 .is_ok()
             {
@@ -252,7 +382,9 @@ async fn wait_until_reachable(caller: &Node, target: NodeId) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, wait).await.expect("the peer became reachable in time");
+    tokio::time::timeout(TIMEOUT, wait)
+        .await
+        .expect("the peer became reachable in time");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -264,9 +396,21 @@ async fn timed_restarted_peer_is_reachable_at_its_old_and_at_a_new_address() {
     let address = b.address.clone();
     b.server = None;
     let started = Instant::now();
-    let failed =
-        a.peers.send_raft_message(b.id(), Lane::Data, 1, Bytes::from_static(b"x"), false, TIMEOUT).await;
-    assert!(failed.is_err() && started.elapsed() < Duration::from_secs(3), "{failed:?}");
+    let failed = a
+        .peers
+        .send_raft_message(
+            b.id(),
+            Lane::Data,
+            1,
+            Bytes::from_static(b"x"),
+            false,
+            TIMEOUT,
+        )
+        .await;
+    assert!(
+        failed.is_err() && started.elapsed() < Duration::from_secs(3),
+        "{failed:?}"
+    );
 
     // Restart the peer at the same address; the caller must reconnect to it.
     let mut listener = None;
@@ -294,14 +438,25 @@ async fn timed_call_to_unresponsive_peer_times_out_and_later_calls_succeed() {
     // replaces it below.
     let a = Node::start(1, peer_security_without_tls(), EchoService::default()).await;
     let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    a.peers.set_address(NodeId(2), &unresponsive.local_addr().unwrap().to_string());
+    a.peers
+        .set_address(NodeId(2), &unresponsive.local_addr().unwrap().to_string());
     let call_timeout = Duration::from_millis(150);
     let started = Instant::now();
     let timed_out = a
         .peers
-        .send_raft_message(NodeId(2), Lane::Control, 1, Bytes::from_static(b"x"), false, call_timeout)
+        .send_raft_message(
+            NodeId(2),
+            Lane::Control,
+            1,
+            Bytes::from_static(b"x"),
+            false,
+            call_timeout,
+        )
         .await;
-    assert!(matches!(timed_out, Err(PeerError::Timeout { .. })), "{timed_out:?}");
+    assert!(
+        matches!(timed_out, Err(PeerError::Timeout { .. })),
+        "{timed_out:?}"
+    );
     assert!(started.elapsed() < Duration::from_secs(2));
 
     let b = Node::start(2, peer_security_without_tls(), EchoService::default()).await;
@@ -311,9 +466,19 @@ async fn timed_call_to_unresponsive_peer_times_out_and_later_calls_succeed() {
     // A call that never gets a response times out, and later calls still succeed.
     let timed_out = a
         .peers
-        .send_raft_message(b.id(), Lane::Data, 1, Bytes::from_static(b"sleep"), false, call_timeout)
+        .send_raft_message(
+            b.id(),
+            Lane::Data,
+            1,
+            Bytes::from_static(b"sleep"),
+            false,
+            call_timeout,
+        )
         .await;
-    assert!(matches!(timed_out, Err(PeerError::Timeout { .. })), "{timed_out:?}");
+    assert!(
+        matches!(timed_out, Err(PeerError::Timeout { .. })),
+        "{timed_out:?}"
+    );
     wait_until_reachable(&a, b.id()).await;
 }
 
@@ -321,7 +486,10 @@ async fn timed_call_to_unresponsive_peer_times_out_and_later_calls_succeed() {
 async fn unexpected_node_at_an_address_is_rejected() {
     let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     a.peers.set_address(NodeId(3), &b.address);
-    let rejected = a.peers.send_cluster_management_request(NodeId(3), Bytes::new(), TIMEOUT).await;
+    let rejected = a
+        .peers
+        .send_cluster_management_request(NodeId(3), Bytes::new(), TIMEOUT)
+        .await;
     assert!(
         matches!(&rejected, Err(PeerError::Rejected { reason, .. }) if reason.contains("is now at its address")),
         "{rejected:?}"
@@ -343,7 +511,10 @@ async fn timed_control_calls_do_not_wait_behind_a_full_data_lane() {
             let body = Bytes::from(vec![7; 1 << 20]);
             let mut sent = 0_u64;
             while !stop.load(Ordering::Relaxed) {
-                peers.send_raft_message(to, Lane::Data, group, body.clone(), false, TIMEOUT).await.unwrap();
+                peers
+                    .send_raft_message(to, Lane::Data, group, body.clone(), false, TIMEOUT)
+                    .await
+                    .unwrap();
                 sent += 1;
             }
             sent
@@ -354,7 +525,14 @@ async fn timed_control_calls_do_not_wait_behind_a_full_data_lane() {
     for _ in 0..200 {
         let started = Instant::now();
         a.peers
-            .send_raft_message(to, Lane::Control, 1, Bytes::from_static(b"x"), false, TIMEOUT)
+            .send_raft_message(
+                to,
+                Lane::Control,
+                1,
+                Bytes::from_static(b"x"),
+                false,
+                TIMEOUT,
+            )
             .await
             .unwrap();
         max_latency = max_latency.max(started.elapsed());
@@ -370,29 +548,57 @@ async fn timed_control_calls_do_not_wait_behind_a_full_data_lane() {
     assert!(sent >= 64, "the data lane was full");
     // 64 MiB were queued on the data connection throughout, so a control call that shared that
     // connection would have waited for all of those bytes.
-    assert!(max_latency < Duration::from_millis(500), "a control call took {max_latency:?}");
+    assert!(
+        max_latency < Duration::from_millis(500),
+        "a control call took {max_latency:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_node_is_rejected_on_every_call_and_its_connections_close() {
     let (a, b) = start_node_pair(peer_security_without_tls(), EchoService::default()).await;
     wait_until_reachable(&a, b.id()).await;
-    let call = |lane| a.peers.send_raft_message(b.id(), lane, 1, Bytes::from_static(b"x"), false, TIMEOUT);
+    let call = |lane| {
+        a.peers
+            .send_raft_message(b.id(), lane, 1, Bytes::from_static(b"x"), false, TIMEOUT)
+    };
     let calls = b.service.raft_messages.load(Ordering::SeqCst);
 
     b.service.removed_node.store(a.id().0, Ordering::SeqCst);
     let rejection = Failure::unavailable("it was removed", Duration::from_secs(1));
     // The removed node's calls are rejected immediately, even on an established connection.
-    assert_eq!(call(Lane::Control).await, Err(PeerError::Failed(rejection.clone())));
-    let written = a.peers.write_batch(b.id(), ShardId(1), &batch_with_series(1), TIMEOUT).await;
-    assert_eq!(written.map(|_| ()), Err(PeerError::Failed(rejection.clone())));
-    let read = a.peers.request_read_indexes(b.id(), &[ShardId(1)], TIMEOUT).await;
+    assert_eq!(
+        call(Lane::Control).await,
+        Err(PeerError::Failed(rejection.clone()))
+    );
+    let written = a
+        .peers
+        .write_batch(b.id(), ShardId(1), &batch_with_series(1), TIMEOUT)
+        .await;
+    assert_eq!(
+        written.map(|_| ()),
+        Err(PeerError::Failed(rejection.clone()))
+    );
+    let read = a
+        .peers
+        .request_read_indexes(b.id(), &[ShardId(1)], TIMEOUT)
+        .await;
     assert_eq!(read, Err(PeerError::Failed(rejection.clone())));
-    let fragment = a.peers.evaluate_query_fragment_on_node(b.id(), Bytes::from_static(b"abc"), TIMEOUT).await;
+    let fragment = a
+        .peers
+        .evaluate_query_fragment_on_node(b.id(), Bytes::from_static(b"abc"), TIMEOUT)
+        .await;
     assert_eq!(fragment, Err(PeerError::Failed(rejection.clone())));
-    let snapshot = a.peers.fetch_snapshot(b.id(), Bytes::from_static(b"whole"), TIMEOUT).await;
+    let snapshot = a
+        .peers
+        .fetch_snapshot(b.id(), Bytes::from_static(b"whole"), TIMEOUT)
+        .await;
     assert_eq!(snapshot.map(|_| ()), Err(PeerError::Failed(rejection)));
-    assert_eq!(b.service.raft_messages.load(Ordering::SeqCst), calls, "no Raft message reached the service");
+    assert_eq!(
+        b.service.raft_messages.load(Ordering::SeqCst),
+        calls,
+        "no Raft message reached the service"
+    );
 
     // The removed node may still send requests to the meta group, so that it can learn why it is
     // rejected.
@@ -406,14 +612,23 @@ async fn removed_node_is_rejected_on_every_call_and_its_connections_close() {
 
     // Removing the node closes its connection, which fails the call that is pending on it.
     b.service.removed_node.store(0, Ordering::SeqCst);
-    let waiting =
-        a.peers.send_raft_message(b.id(), Lane::Data, 1, Bytes::from_static(b"sleep"), false, TIMEOUT);
+    let waiting = a.peers.send_raft_message(
+        b.id(),
+        Lane::Data,
+        1,
+        Bytes::from_static(b"sleep"),
+        false,
+        TIMEOUT,
+    );
     let removed = async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         b.service.removed_node.store(a.id().0, Ordering::SeqCst);
     };
     let (ended, ()) = tokio::join!(waiting, removed);
-    assert!(matches!(ended, Err(PeerError::Unreachable { .. })), "{ended:?}");
+    assert!(
+        matches!(ended, Err(PeerError::Unreachable { .. })),
+        "{ended:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -427,7 +642,11 @@ async fn timed_idle_connections_do_not_lock_out_peers() {
     wait_until_reachable(&a, b.id()).await;
     // If the server did not evict idle connections, each would take two seconds to time out, 64 at
     // a time.
-    assert!(started.elapsed() < Duration::from_secs(2), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -439,16 +658,29 @@ async fn secret_rotation_keeps_nodes_connected_and_invalidates_the_old_secret() 
     let mut nodes = Vec::new();
     for n in [1, 2] {
         std::fs::write(file(n), old).unwrap();
-        let security = rpc::Security { secret: rpc::Secret::from_file(file(n)).unwrap(), tls: None };
+        let security = rpc::Security {
+            secret: rpc::Secret::from_file(file(n)).unwrap(),
+            tls: None,
+        };
         nodes.push(Node::start(n, security, EchoService::default()).await);
     }
-    let [a, b] = &nodes[..] else { unreachable!("two nodes") };
+    let [a, b] = &nodes[..] else {
+        unreachable!("two nodes")
+    };
     a.add_peer(b);
 
-    let connect =
-        || a.peers.send_cluster_management_request_to_address(&b.address, Bytes::from_static(b"x"), TIMEOUT);
+    let connect = || {
+        a.peers.send_cluster_management_request_to_address(
+            &b.address,
+            Bytes::from_static(b"x"),
+            TIMEOUT,
+        )
+    };
     connect().await.unwrap();
-    for texts in [[format!("{old}\n{new}"), old.to_owned()], [format!("{old}\n{new}"), new.to_owned()]] {
+    for texts in [
+        [format!("{old}\n{new}"), old.to_owned()],
+        [format!("{old}\n{new}"), new.to_owned()],
+    ] {
         for (n, text) in [1, 2].into_iter().zip(texts) {
             std::fs::write(file(n), text).unwrap();
         }

@@ -1,4 +1,5 @@
-//! Tests of mutual TLS between nodes: accepted and rejected peers, and certificate renewal under load.
+//! Tests of mutual TLS between nodes: accepted and rejected peers, and certificate renewal under
+//! load.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -11,7 +12,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use common::{EchoService, Node, peer_security_without_tls};
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, KeyUsagePurpose, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, KeyUsagePurpose, date_time_ymd,
+};
 use rpc::{Lane, PeerError, Security, Tls, TlsFiles};
 use tempfile::TempDir;
 
@@ -26,10 +29,16 @@ struct Ca {
 fn generate_ca() -> Ca {
     let mut params = CertificateParams::new(Vec::default()).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
+    params.key_usages = vec![
+        KeyUsagePurpose::KeyCertSign,
+        KeyUsagePurpose::DigitalSignature,
+    ];
     let key = KeyPair::generate().unwrap();
     let pem = params.self_signed(&key).unwrap().pem();
-    Ca { issuer: Issuer::new(params, key), pem }
+    Ca {
+        issuer: Issuer::new(params, key),
+        pem,
+    }
 }
 
 /// Writes a certificate for `name`, its key, and the trusted CA certificate to `dir`.
@@ -40,9 +49,11 @@ fn write_tls_files(dir: &Path, signer: &Ca, trusted: &Ca, name: &str, expiry_yea
     let key = KeyPair::generate().unwrap();
     let cert = params.signed_by(&key, &signer.issuer).unwrap();
 
-    for (file, text) in
-        [("cert.pem", cert.pem()), ("key.pem", key.serialize_pem()), ("ca.pem", trusted.pem.clone())]
-    {
+    for (file, text) in [
+        ("cert.pem", cert.pem()),
+        ("key.pem", key.serialize_pem()),
+        ("ca.pem", trusted.pem.clone()),
+    ] {
         // Replace the file atomically, as certificate managers do.
         let new = dir.join(format!("{file}.new"));
         std::fs::write(&new, text).unwrap();
@@ -59,19 +70,39 @@ fn tls_file_paths(dir: &TempDir) -> TlsFiles {
 }
 
 fn load_peer_tls_settings_from_dir(dir: &TempDir) -> Security {
-    Security { tls: Some(Tls::from_files(tls_file_paths(dir), "eu").unwrap()), ..peer_security_without_tls() }
+    Security {
+        tls: Some(Tls::from_files(tls_file_paths(dir), "eu").unwrap()),
+        ..peer_security_without_tls()
+    }
 }
 
 /// Starts a node with a new certificate for `name`, issued by `signer`.
-async fn start_tls_node(id: u64, signer: &Ca, trusted: &Ca, name: &str, expiry_year: i32) -> (Node, TempDir) {
+async fn start_tls_node(
+    id: u64,
+    signer: &Ca,
+    trusted: &Ca,
+    name: &str,
+    expiry_year: i32,
+) -> (Node, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     write_tls_files(dir.path(), signer, trusted, name, expiry_year);
-    (Node::start(id, load_peer_tls_settings_from_dir(&dir), EchoService::default()).await, dir)
+    (
+        Node::start(
+            id,
+            load_peer_tls_settings_from_dir(&dir),
+            EchoService::default(),
+        )
+        .await,
+        dir,
+    )
 }
 
 async fn call_peer(client: &Node, server: &Node) -> Result<Bytes, PeerError> {
     client.add_peer(server);
-    client.peers.send_cluster_management_request(server.id(), Bytes::from_static(b"x"), TIMEOUT).await
+    client
+        .peers
+        .send_cluster_management_request(server.id(), Bytes::from_static(b"x"), TIMEOUT)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,7 +127,10 @@ async fn only_certificates_of_this_cluster_are_accepted() {
             "calling {case}: {as_server:?}"
         );
         let as_client = call_peer(&c, &b).await;
-        assert!(matches!(as_client, Err(PeerError::Unreachable { .. })), "called by {case}: {as_client:?}");
+        assert!(
+            matches!(as_client, Err(PeerError::Unreachable { .. })),
+            "called by {case}: {as_client:?}"
+        );
     }
 
     // A plain-text client gets no response from a TLS port, and vice versa.
@@ -110,14 +144,26 @@ async fn only_certificates_of_this_cluster_are_accepted() {
 fn errors_name_the_invalid_tls_file() {
     let dir = tempfile::tempdir().unwrap();
     let cluster_ca = generate_ca();
-    let load = |name: &str| Tls::from_files(tls_file_paths(&dir), name).map(|_| ()).unwrap_err().to_string();
+    let load = |name: &str| {
+        Tls::from_files(tls_file_paths(&dir), name)
+            .map(|_| ())
+            .unwrap_err()
+            .to_string()
+    };
     assert!(load("eu").contains("cert.pem"));
     write_tls_files(dir.path(), &cluster_ca, &cluster_ca, "eu", 4000);
     Tls::from_files(tls_file_paths(&dir), "eu").unwrap();
     assert!(load("not a DNS name!").contains("must be a DNS name"));
 
-    std::fs::write(dir.path().join("key.pem"), KeyPair::generate().unwrap().serialize_pem()).unwrap();
-    assert!(load("eu").contains("cert.pem"), "the key belongs to another certificate");
+    std::fs::write(
+        dir.path().join("key.pem"),
+        KeyPair::generate().unwrap().serialize_pem(),
+    )
+    .unwrap();
+    assert!(
+        load("eu").contains("cert.pem"),
+        "the key belongs to another certificate"
+    );
     std::fs::write(dir.path().join("ca.pem"), "nothing").unwrap();
     assert!(load("eu").contains("ca.pem: it holds no certificate"));
 }
@@ -138,7 +184,9 @@ async fn certificates_are_renewed_under_load() {
         tokio::spawn(async move {
             let mut calls = 0_u64;
             while !stop.load(Ordering::Relaxed) {
-                peers.send_raft_message(to, Lane::Data, 1, Bytes::from_static(b"x"), false, TIMEOUT).await?;
+                peers
+                    .send_raft_message(to, Lane::Data, 1, Bytes::from_static(b"x"), false, TIMEOUT)
+                    .await?;
                 calls += 1;
             }
             Ok::<_, PeerError>(calls)

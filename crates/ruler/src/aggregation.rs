@@ -165,26 +165,37 @@ pub struct Aggregation {
 }
 
 fn hex_hash(text: &str) -> String {
-    format!("{:032x}", Labels::empty().with_label("text", text).hash128())
+    format!(
+        "{:032x}",
+        Labels::empty().with_label("text", text).hash128()
+    )
 }
 
 fn labels_match_all_matchers(matchers: &[Matcher], labels: &Labels) -> bool {
-    matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
+    matchers
+        .iter()
+        .all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
 }
 
 /// Returns `false` if no series can match both selectors.
 fn selectors_may_overlap(a: &[Matcher], b: &[Matcher]) -> bool {
     let excludes = |exact: &[Matcher], others: &[Matcher]| {
-        exact.iter().filter(|matcher| matcher.match_op() == MatchOp::Equal).any(|exact| {
-            others.iter().any(|other| other.name() == exact.name() && !other.matches(exact.value()))
-        })
+        exact
+            .iter()
+            .filter(|matcher| matcher.match_op() == MatchOp::Equal)
+            .any(|exact| {
+                others
+                    .iter()
+                    .any(|other| other.name() == exact.name() && !other.matches(exact.value()))
+            })
     };
     !excludes(a, b) && !excludes(b, a)
 }
 
 /// Returns the metric name that a selector matches by equality, if any.
 fn exact_metric_name(matchers: &[Matcher]) -> Option<&str> {
-    let is_exact = |matcher: &&Matcher| matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal;
+    let is_exact =
+        |matcher: &&Matcher| matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal;
     matchers.iter().find(is_exact).map(Matcher::value)
 }
 
@@ -196,8 +207,24 @@ fn aggregation_output_name_regex() -> String {
 
 /// Adds a matcher that excludes aggregation outputs, unless the selector has an exact metric name.
 fn exclude_aggregation_outputs(matchers: &[Matcher]) -> Vec<Matcher> {
-    let no_output = || Matcher::new(METRIC_NAME, MatchOp::NotRegex, aggregation_output_name_regex()).ok();
-    matchers.iter().cloned().chain(exact_metric_name(matchers).is_none().then(no_output).flatten()).collect()
+    let no_output = || {
+        Matcher::new(
+            METRIC_NAME,
+            MatchOp::NotRegex,
+            aggregation_output_name_regex(),
+        )
+        .ok()
+    };
+    matchers
+        .iter()
+        .cloned()
+        .chain(
+            exact_metric_name(matchers)
+                .is_none()
+                .then(no_output)
+                .flatten(),
+        )
+        .collect()
 }
 
 fn apply_relabeling(rules: &[RelabelRule], labels: Labels) -> Option<Labels> {
@@ -216,7 +243,11 @@ impl Aggregation {
     /// such as `:1m_without_instance_pod`.
     pub fn output_metric_name_suffix(&self) -> String {
         let part = |word: &str, names: &[String]| {
-            if names.is_empty() { String::new() } else { format!("_{word}_{}", names.join("_")) }
+            if names.is_empty() {
+                String::new()
+            } else {
+                format!("_{word}_{}", names.join("_"))
+            }
         };
         format!(
             ":{}{}{}",
@@ -250,13 +281,20 @@ impl Aggregation {
     /// the remaining settings by [`Self::output_settings_hash`].
     pub(crate) fn settings_text_for_group_digest(&self) -> String {
         const EARLIER_DEFAULT_SETTLE: i64 = 15 * MINUTE;
-        let settle = if self.is_settle_set { self.settle } else { EARLIER_DEFAULT_SETTLE };
+        let settle = if self.is_settle_set {
+            self.settle
+        } else {
+            EARLIER_DEFAULT_SETTLE
+        };
         format!("{settle} {}", self.staleness_interval)
     }
 
     /// Returns the selectors of the input series.
     pub fn input_selectors(&self) -> Vec<Vec<Matcher>> {
-        self.selectors.iter().map(|(_, matchers)| exclude_aggregation_outputs(matchers)).collect()
+        self.selectors
+            .iter()
+            .map(|(_, matchers)| exclude_aggregation_outputs(matchers))
+            .collect()
     }
 
     fn has_running_total_outputs(&self) -> bool {
@@ -294,10 +332,17 @@ impl Aggregation {
     pub fn reads_output_of_aggregation(&self, other: &Self) -> bool {
         let is_output = |name: &str| {
             other.outputs.iter().any(|output| {
-                name.ends_with(&format!("{}_{}", other.output_metric_name_suffix(), output.name()))
+                name.ends_with(&format!(
+                    "{}_{}",
+                    other.output_metric_name_suffix(),
+                    output.name()
+                ))
             })
         };
-        self.selectors.iter().filter_map(|(_, matchers)| exact_metric_name(matchers)).any(is_output)
+        self.selectors
+            .iter()
+            .filter_map(|(_, matchers)| exact_metric_name(matchers))
+            .any(is_output)
     }
 
     /// Returns the labels of an input series that its outputs keep, or `None` if relabeling drops
@@ -307,29 +352,39 @@ impl Aggregation {
         if self.drop_input_labels.is_empty() && self.input_relabeling.is_empty() {
             return Some(labels.filter_labels_by_name(is_kept));
         }
-        let labels =
-            labels.filter_labels_by_name(|name| self.drop_input_labels.iter().all(|dropped| dropped != name));
+        let labels = labels.filter_labels_by_name(|name| {
+            self.drop_input_labels.iter().all(|dropped| dropped != name)
+        });
         Some(apply_relabeling(&self.input_relabeling, labels)?.filter_labels_by_name(is_kept))
     }
 
     /// Returns the labels of the series that the aggregation function `output` produces for the
     /// grouping labels `group`, or `None` if relabeling drops it.
     fn output_labels(&self, group: &Labels, output: AggregationOutput) -> Option<Labels> {
-        let name = format!("{}{}_{}", group.metric_name(), self.output_metric_name_suffix(), output.name());
-        apply_relabeling(&self.output_relabeling, group.with_label(METRIC_NAME, &name))
+        let name = format!(
+            "{}{}_{}",
+            group.metric_name(),
+            self.output_metric_name_suffix(),
+            output.name()
+        );
+        apply_relabeling(
+            &self.output_relabeling,
+            group.with_label(METRIC_NAME, &name),
+        )
     }
 
     /// Returns whether the aggregation's relabeling rules give an output series the metric name of
     /// its input, as far as that can be determined from the configuration alone.
     pub fn output_reuses_input_name(&self) -> bool {
         self.selectors.iter().any(|(_, matchers)| {
-            let input =
-                Labels::empty().with_label(METRIC_NAME, exact_metric_name(matchers).unwrap_or("metric"));
-            let outputs = self
-                .outputs
-                .iter()
-                .filter_map(|output| self.output_labels(&self.grouping_labels_of_input(&input)?, *output));
-            outputs.into_iter().any(|output| output.metric_name() == input.metric_name())
+            let input = Labels::empty()
+                .with_label(METRIC_NAME, exact_metric_name(matchers).unwrap_or("metric"));
+            let outputs = self.outputs.iter().filter_map(|output| {
+                self.output_labels(&self.grouping_labels_of_input(&input)?, *output)
+            });
+            outputs
+                .into_iter()
+                .any(|output| output.metric_name() == input.metric_name())
         })
     }
 
@@ -339,11 +394,23 @@ impl Aggregation {
         let mut rule = RuleSpec::default();
         let mut spec = GroupSpec::default();
         let outputs: Vec<&str> = self.outputs.iter().map(|output| output.name()).collect();
-        rule.record = format!("*{}_{}", self.output_metric_name_suffix(), outputs.join("|"));
-        rule.expr = self.selectors.iter().map(|(text, _)| text.as_str()).collect::<Vec<_>>().join("\nor ");
+        rule.record = format!(
+            "*{}_{}",
+            self.output_metric_name_suffix(),
+            outputs.join("|")
+        );
+        rule.expr = self
+            .selectors
+            .iter()
+            .map(|(text, _)| text.as_str())
+            .collect::<Vec<_>>()
+            .join("\nor ");
         (spec.name, spec.rules) = (self.name.clone(), vec![rule]);
 
-        let defaults = Defaults { interval: self.interval, query_offset: self.delay };
+        let defaults = Defaults {
+            interval: self.interval,
+            query_offset: self.delay,
+        };
         let mut groups = Group::from_rule_file(
             FILE,
             &RuleFile { groups: vec![spec] },
@@ -351,6 +418,10 @@ impl Aggregation {
             &ParseOptions::default(),
         )?;
         let tenant = self.tenant.as_ref().unwrap_or(default_tenant).clone();
-        Ok(Group { tenant, aggregation: Some(Arc::new(self.clone())), ..groups.remove(0) })
+        Ok(Group {
+            tenant,
+            aggregation: Some(Arc::new(self.clone())),
+            ..groups.remove(0)
+        })
     }
 }

@@ -44,7 +44,12 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new(eval_time: i64, claimant: Peer) -> Self {
-        Self { eval_time, node: claimant.node, incarnation: claimant.incarnation, is_done: false }
+        Self {
+            eval_time,
+            node: claimant.node,
+            incarnation: claimant.incarnation,
+            is_done: false,
+        }
     }
 
     pub(crate) fn is_claimed_by(&self, peer: Peer) -> bool {
@@ -52,9 +57,17 @@ impl Progress {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let Self { eval_time, node, incarnation, is_done } = self;
-        format!("{eval_time} {node:x} {incarnation:x} {}", if *is_done { "done" } else { "begun" })
-            .into_bytes()
+        let Self {
+            eval_time,
+            node,
+            incarnation,
+            is_done,
+        } = self;
+        format!(
+            "{eval_time} {node:x} {incarnation:x} {}",
+            if *is_done { "done" } else { "begun" }
+        )
+        .into_bytes()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
@@ -63,7 +76,12 @@ impl Progress {
         let mut hex = || u64::from_str_radix(words.next()?, 16).ok();
         let node = hex()?;
         let incarnation = hex()?;
-        Some(Self { eval_time, node, incarnation, is_done: words.next()? == "done" })
+        Some(Self {
+            eval_time,
+            node,
+            incarnation,
+            is_done: words.next()? == "done",
+        })
     }
 }
 
@@ -85,17 +103,27 @@ impl RulerMembership {
     ) -> Result<Self, Failure> {
         let mut groups_by_node = BTreeMap::new();
         for (key, value) in coordination.list_prefix(NODE_GROUPS_PREFIX)? {
-            let node =
-                key.strip_prefix(NODE_GROUPS_PREFIX).and_then(|node| u64::from_str_radix(node, 16).ok());
+            let node = key
+                .strip_prefix(NODE_GROUPS_PREFIX)
+                .and_then(|node| u64::from_str_radix(node, 16).ok());
             let (groups, _) = value.as_chunks::<8>();
             if let Some(node) = node {
-                groups_by_node.insert(node, groups.iter().map(|group| u64::from_le_bytes(*group)).collect());
+                groups_by_node.insert(
+                    node,
+                    groups
+                        .iter()
+                        .map(|group| u64::from_le_bytes(*group))
+                        .collect(),
+                );
             }
         }
 
         let mut peers = coordination.live_peers();
         peers.sort_by_key(|peer| peer.node);
-        Ok(Self { peers, groups_by_node })
+        Ok(Self {
+            peers,
+            groups_by_node,
+        })
     }
 
     /// Returns the node that evaluates `group`, or `None` if no live node has loaded it.
@@ -108,12 +136,15 @@ impl RulerMembership {
 
     /// Returns whether `candidate`, in this incarnation, owns `group`.
     pub(crate) fn is_owned_by(&self, group: u128, candidate: Peer) -> bool {
-        self.group_owner(group)
-            .is_some_and(|peer| (peer.node, peer.incarnation) == (candidate.node, candidate.incarnation))
+        self.group_owner(group).is_some_and(|peer| {
+            (peer.node, peer.incarnation) == (candidate.node, candidate.incarnation)
+        })
     }
 
     fn node_has_loaded_rule_group(&self, node: u64, group: u128) -> bool {
-        self.groups_by_node.get(&node).is_some_and(|groups| groups.contains(&(group as u64)))
+        self.groups_by_node
+            .get(&node)
+            .is_some_and(|groups| groups.contains(&(group as u64)))
     }
 
     /// Returns whether some live node has loaded `group`.
@@ -129,7 +160,11 @@ impl RulerMembership {
     /// Returns the time since which the longest-running node has been live, in ms. No live node has
     /// observed the cluster before that time.
     pub(crate) fn oldest_node_live_since_ms(&self) -> i64 {
-        self.peers.iter().map(|peer| peer.live_since).min().unwrap_or(i64::MAX)
+        self.peers
+            .iter()
+            .map(|peer| peer.live_since)
+            .min()
+            .unwrap_or(i64::MAX)
     }
 }
 
@@ -140,7 +175,10 @@ pub(crate) fn encode_loaded_rule_groups_of_node(
 ) -> (String, Vec<u8>) {
     let mut groups: Vec<u64> = groups.map(|group| group as u64).collect();
     groups.sort_unstable();
-    (format!("{NODE_GROUPS_PREFIX}{node:016x}"), groups.into_iter().flat_map(u64::to_le_bytes).collect())
+    (
+        format!("{NODE_GROUPS_PREFIX}{node:016x}"),
+        groups.into_iter().flat_map(u64::to_le_bytes).collect(),
+    )
 }
 
 /// Returns the rendezvous hashing weight of `node` for `group`. This hashing spreads groups evenly,
@@ -158,9 +196,18 @@ mod tests {
     use super::*;
 
     fn ruler_membership_with_nodes(nodes: std::ops::Range<u64>, groups: u64) -> RulerMembership {
-        let peers =
-            nodes.clone().map(|node| Peer { node, incarnation: 7, live_since: 100 - node as i64 }).collect();
-        RulerMembership { peers, groups_by_node: nodes.map(|node| (node, (0..groups).collect())).collect() }
+        let peers = nodes
+            .clone()
+            .map(|node| Peer {
+                node,
+                incarnation: 7,
+                live_since: 100 - node as i64,
+            })
+            .collect();
+        RulerMembership {
+            peers,
+            groups_by_node: nodes.map(|node| (node, (0..groups).collect())).collect(),
+        }
     }
 
     #[test]
@@ -176,7 +223,10 @@ mod tests {
             }
         }
 
-        assert!(counts.iter().all(|count| (900..1100).contains(count)), "{counts:?}");
+        assert!(
+            counts.iter().all(|count| (900..1100).contains(count)),
+            "{counts:?}"
+        );
         assert_eq!(three.group_owner(3000), None);
         assert_eq!(three.oldest_node_live_since_ms(), 98);
     }
@@ -186,9 +236,23 @@ mod tests {
         let mut roster = ruler_membership_with_nodes(0..3, 1);
         roster.groups_by_node.remove(&0);
         roster.groups_by_node.insert(1, HashSet::new());
-        assert!(roster.is_owned_by(0, Peer { node: 2, incarnation: 7, live_since: 0 }));
+        assert!(roster.is_owned_by(
+            0,
+            Peer {
+                node: 2,
+                incarnation: 7,
+                live_since: 0
+            }
+        ));
         assert!(
-            !roster.is_owned_by(0, Peer { node: 2, incarnation: 8, live_since: 0 }),
+            !roster.is_owned_by(
+                0,
+                Peer {
+                    node: 2,
+                    incarnation: 8,
+                    live_since: 0
+                }
+            ),
             "another incarnation is not the owner"
         );
     }
@@ -196,7 +260,12 @@ mod tests {
     #[test]
     fn rule_group_progress_encoding_round_trips() {
         for is_done in [true, false] {
-            let progress = Progress { eval_time: -5, node: u64::MAX, incarnation: 3, is_done };
+            let progress = Progress {
+                eval_time: -5,
+                node: u64::MAX,
+                incarnation: 3,
+                is_done,
+            };
             assert_eq!(Progress::decode(&progress.encode()), Some(progress));
         }
         assert_eq!(Progress::decode(b"1 2"), None);

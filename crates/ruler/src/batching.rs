@@ -1,7 +1,9 @@
-//! Determines which rules of a group can be evaluated concurrently with the same results as in sequence.
+//! Determines which rules of a group can be evaluated concurrently with the same results as in
+//! sequence.
 //!
-//! All rules of a batch read before any of them writes. A rule therefore goes in a later batch than every earlier rule whose
-//! output it may read, and in no earlier batch than an earlier rule that may read its output or write the same series.
+//! All rules of a batch read before any of them writes. A rule therefore goes in a later batch than
+//! every earlier rule whose output it may read, and in no earlier batch than an earlier rule that
+//! may read its output or write the same series.
 
 use std::collections::HashMap;
 
@@ -29,12 +31,17 @@ struct Input<'r> {
 
 impl<'r> Input<'r> {
     fn exact_metric_name(&self) -> Option<&'r str> {
-        self.name.filter(|matcher| matcher.match_op() == MatchOp::Equal).map(Matcher::value)
+        self.name
+            .filter(|matcher| matcher.match_op() == MatchOp::Equal)
+            .map(Matcher::value)
     }
 
     fn may_match_rule_output(&self, (name, alertname): Output<'_>) -> bool {
         self.name.is_none_or(|matcher| matcher.matches(name))
-            && self.alertname.zip(alertname).is_none_or(|(matcher, value)| matcher.matches(value))
+            && self
+                .alertname
+                .zip(alertname)
+                .is_none_or(|(matcher, value)| matcher.matches(value))
     }
 }
 
@@ -57,23 +64,32 @@ pub(crate) fn split_rules_into_concurrent_batches(rules: &[Rule]) -> Vec<Batch> 
                 Some(name) => written.get(name).into_iter().collect(),
                 None => written.values().collect(),
             };
-            let sources =
-                candidates.into_iter().flatten().filter(|(output, _)| input.may_match_rule_output(*output));
+            let sources = candidates
+                .into_iter()
+                .flatten()
+                .filter(|(output, _)| input.may_match_rule_output(*output));
             batch = sources.fold(batch, |batch, (_, source)| batch.max(source + 1));
         }
 
         for output in &outputs {
-            let readers = [Some(output.0), None].into_iter().filter_map(|name| read.get(&name)).flatten();
+            let readers = [Some(output.0), None]
+                .into_iter()
+                .filter_map(|name| read.get(&name))
+                .flatten();
             let readers = readers
                 .filter(|(input, _)| input.may_match_rule_output(*output))
                 .map(|(_, batch_index)| *batch_index);
             let writers = written.get(output.0).into_iter().flatten();
-            let writers = writers.filter(|(other, _)| other == output).map(|(_, batch_index)| *batch_index);
+            let writers = writers
+                .filter(|(other, _)| other == output)
+                .map(|(_, batch_index)| *batch_index);
             batch = readers.chain(writers).fold(batch, usize::max);
         }
 
         for input in inputs {
-            read.entry(input.exact_metric_name()).or_default().push((input, batch));
+            read.entry(input.exact_metric_name())
+                .or_default()
+                .push((input, batch));
         }
         for output in outputs {
             written.entry(output.0).or_default().push((output, batch));
@@ -87,24 +103,40 @@ pub(crate) fn split_rules_into_concurrent_batches(rules: &[Rule]) -> Vec<Batch> 
 /// Returns whether `reader` may select a series that `writer` writes.
 pub(crate) fn may_read_output_of_rule(reader: &Rule, writer: &Rule) -> bool {
     series_read_by_rule(reader).iter().any(|input| {
-        series_written_by_rule(writer).into_iter().any(|output| input.may_match_rule_output(output))
+        series_written_by_rule(writer)
+            .into_iter()
+            .any(|output| input.may_match_rule_output(output))
     })
 }
 
 fn series_written_by_rule(rule: &Rule) -> Vec<Output<'_>> {
     match rule.kind {
         RuleKind::Recording => vec![(&rule.name, None)],
-        RuleKind::Alerting { .. } => ALERT_SERIES.map(|name| (name, Some(rule.name.as_str()))).into(),
+        RuleKind::Alerting { .. } => ALERT_SERIES
+            .map(|name| (name, Some(rule.name.as_str())))
+            .into(),
     }
 }
 
 fn series_read_by_rule(rule: &Rule) -> Vec<Input<'_>> {
-    if rule.label_and_annotation_texts().any(|text| text.may_run_query()) || calls_info_function(&rule.tree) {
+    if rule
+        .label_and_annotation_texts()
+        .any(|text| text.may_run_query())
+        || calls_info_function(&rule.tree)
+    {
         return vec![Input::default()];
     }
     let selectors = rule.tree.all_selectors().into_iter().map(|(selector, _)| {
-        let matcher = |name: &str| selector.matchers.iter().find(|matcher| matcher.name() == name);
-        Input { name: matcher(METRIC_NAME), alertname: matcher("alertname") }
+        let matcher = |name: &str| {
+            selector
+                .matchers
+                .iter()
+                .find(|matcher| matcher.name() == name)
+        };
+        Input {
+            name: matcher(METRIC_NAME),
+            alertname: matcher("alertname"),
+        }
     });
     selectors.collect()
 }
@@ -123,12 +155,24 @@ mod tests {
 
     #[track_caller]
     fn assert_concurrent_rule_batches(rules: &[&str], expected: &[&[usize]]) {
-        let rules: Vec<String> = rules.iter().map(|rule| format!("  - {{{rule}}}\n")).collect();
+        let rules: Vec<String> = rules
+            .iter()
+            .map(|rule| format!("  - {{{rule}}}\n"))
+            .collect();
         let text = format!("groups:\n- name: g\n  rules:\n{}", rules.concat());
-        let options = ParseOptions { experimental_functions: true, ..ParseOptions::default() };
+        let options = ParseOptions {
+            experimental_functions: true,
+            ..ParseOptions::default()
+        };
         let file = crate::parse_rule_file(&text, false, &options).unwrap();
-        let defaults = Defaults { interval: 1000, query_offset: 0 };
-        assert_eq!(Group::from_rule_file("f", &file, defaults, &options).unwrap()[0].batches, expected);
+        let defaults = Defaults {
+            interval: 1000,
+            query_offset: 0,
+        };
+        assert_eq!(
+            Group::from_rule_file("f", &file, defaults, &options).unwrap()[0].batches,
+            expected
+        );
     }
 
     #[test]
@@ -144,11 +188,17 @@ mod tests {
             &[&[0, 3], &[1], &[2]],
         );
         assert_concurrent_rule_batches(
-            &["alert: A, expr: up", "record: n, expr: 'count(ALERTS{alertname=\"A\"})'"],
+            &[
+                "alert: A, expr: up",
+                "record: n, expr: 'count(ALERTS{alertname=\"A\"})'",
+            ],
             &[&[0], &[1]],
         );
         assert_concurrent_rule_batches(
-            &["alert: A, expr: up", "record: n, expr: 'count(ALERTS{alertname=\"B\"})'"],
+            &[
+                "alert: A, expr: up",
+                "record: n, expr: 'count(ALERTS{alertname=\"B\"})'",
+            ],
             &[&[0, 1]],
         );
         assert_concurrent_rule_batches(
@@ -156,11 +206,17 @@ mod tests {
             &[&[0], &[1]],
         );
         assert_concurrent_rule_batches(
-            &["record: a, expr: up", "record: b, expr: '{__name__=~\"a|c\"}'"],
+            &[
+                "record: a, expr: up",
+                "record: b, expr: '{__name__=~\"a|c\"}'",
+            ],
             &[&[0], &[1]],
         );
         assert_concurrent_rule_batches(
-            &["record: target_info, expr: up", "record: b, expr: 'info(up)'"],
+            &[
+                "record: target_info, expr: up",
+                "record: b, expr: 'info(up)'",
+            ],
             &[&[0], &[1]],
         );
     }
@@ -169,15 +225,27 @@ mod tests {
     fn rule_never_runs_before_an_earlier_reader_or_writer_of_its_output() {
         assert_concurrent_rule_batches(&["record: b, expr: a", "record: a, expr: up"], &[&[0, 1]]);
         assert_concurrent_rule_batches(
-            &["record: a, expr: up", "record: b, expr: a - c", "record: c, expr: up"],
+            &[
+                "record: a, expr: up",
+                "record: b, expr: a - c",
+                "record: c, expr: up",
+            ],
             &[&[0], &[1, 2]],
         );
         assert_concurrent_rule_batches(
-            &["record: a, expr: up", "record: b, expr: a", "record: b, expr: up"],
+            &[
+                "record: a, expr: up",
+                "record: b, expr: a",
+                "record: b, expr: up",
+            ],
             &[&[0], &[1, 2]],
         );
         assert_concurrent_rule_batches(
-            &["record: a, expr: up", "record: b, expr: a + count(ALERTS)", "alert: A, expr: up"],
+            &[
+                "record: a, expr: up",
+                "record: b, expr: a + count(ALERTS)",
+                "alert: A, expr: up",
+            ],
             &[&[0], &[1, 2]],
         );
     }
@@ -193,7 +261,10 @@ mod tests {
                 );
             };
             check_between_records(&alert(r#"{{ "a" | query | len }}"#), &[&[0], &[1, 2]]);
-            check_between_records(&alert("a slow query of {{ $labels.job | urlquery }}"), &[&[0, 1, 2]]);
+            check_between_records(
+                &alert("a slow query of {{ $labels.job | urlquery }}"),
+                &[&[0, 1, 2]],
+            );
         }
     }
 }

@@ -30,13 +30,26 @@ pub fn check_rule_file_text(
     lenient: bool,
     options: &ParseOptions,
 ) -> CheckReport {
-    let mut report = CheckReport { stdout: format!("Checking {display_name}\n"), ..CheckReport::default() };
-    let prefix = if name.is_empty() { String::new() } else { format!("{name}: ") };
-    if let Some(warning) = text.as_deref().ok().and_then(crate::file::ignored_content_warning) {
+    let mut report = CheckReport {
+        stdout: format!("Checking {display_name}\n"),
+        ..CheckReport::default()
+    };
+    let prefix = if name.is_empty() {
+        String::new()
+    } else {
+        format!("{name}: ")
+    };
+    if let Some(warning) = text
+        .as_deref()
+        .ok()
+        .and_then(crate::file::ignored_content_warning)
+    {
         report.stderr = format!("  WARNING: {warning}\n");
     }
 
-    let parsed = text.map_err(|error| vec![error]).and_then(|text| parse_rule_file(&text, lenient, options));
+    let parsed = text
+        .map_err(|error| vec![error])
+        .and_then(|text| parse_rule_file(&text, lenient, options));
     // Writing into a String cannot fail.
     match parsed {
         Err(errors) => {
@@ -84,14 +97,20 @@ pub fn lint_duplicate_rules(file: &RuleFile) -> Option<String> {
         group.rules.iter().map(|rule| {
             let mut labels = group.labels.clone();
             labels.extend(rule.labels.clone());
-            (rule.name().to_owned(), Labels::from_pairs(&labels).unwrap_or_default())
+            (
+                rule.name().to_owned(),
+                Labels::from_pairs(&labels).unwrap_or_default(),
+            )
         })
     });
     let mut rules: Vec<(String, Labels)> = rules.collect();
     rules.sort();
 
-    let mut duplicates: Vec<&(String, Labels)> =
-        rules.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| &pair[0]).collect();
+    let mut duplicates: Vec<&(String, Labels)> = rules
+        .windows(2)
+        .filter(|pair| pair[0] == pair[1])
+        .map(|pair| &pair[0])
+        .collect();
     duplicates.dedup();
     if duplicates.is_empty() {
         return None;
@@ -115,7 +134,14 @@ mod tests {
     #[test]
     fn rule_check_output_matches_promtool() {
         let check = |text: &str| {
-            check_rule_file_text("f", "f", Ok(text.to_owned()), true, false, &ParseOptions::default())
+            check_rule_file_text(
+                "f",
+                "f",
+                Ok(text.to_owned()),
+                true,
+                false,
+                &ParseOptions::default(),
+            )
         };
 
         let good = check("groups: [{name: a, rules: [{record: a, expr: b}]}]");
@@ -131,8 +157,9 @@ mod tests {
         );
         assert!(bad.is_invalid && !bad.has_lint_errors);
 
-        let twice =
-            check("groups: [{name: a, labels: {x: y}, rules: [{record: a, expr: b}, {record: a, expr: c}]}]");
+        let twice = check(
+            "groups: [{name: a, labels: {x: y}, rules: [{record: a, expr: b}, {record: a, expr: c}]}]",
+        );
         assert!(twice.has_lint_errors && !twice.is_invalid);
         assert_eq!(
             twice.stderr,

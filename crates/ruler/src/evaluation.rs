@@ -1,4 +1,5 @@
-//! One evaluation of one rule, as a pure function from state, time and query result to new state, samples and alerts.
+//! One evaluation of one rule, as a pure function from state, time and query result to new state,
+//! samples and alerts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +10,9 @@ use model::{Labels, LabelsBuilder, METRIC_NAME};
 use crate::global::{Coverage, Evidence, Outages};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::{Sample, SampleValue};
-use crate::templates::{TemplateEnvironment, TemplateFunctions, TemplateQueryResults, TemplateText};
+use crate::templates::{
+    TemplateEnvironment, TemplateFunctions, TemplateQueryResults, TemplateText,
+};
 
 /// How long a resolved alert is kept and resent, in ms, in case the Alertmanager has missed it.
 const RESOLVED_RETENTION: i64 = 15 * 60 * 1000;
@@ -137,7 +140,10 @@ pub struct EvaluationTime<'c> {
 
 /// The result of one attempt to evaluate a rule.
 #[derive(Clone, Debug)]
-#[allow(clippy::large_enum_variant, reason = "it is only returned, and nearly always the large one")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "it is only returned, and nearly always the large one"
+)]
 pub enum Step {
     /// Templates need the results of these queries. The caller runs them at the evaluation time and
     /// evaluates the rule again.
@@ -182,8 +188,13 @@ pub fn evaluate_rule(
             Ok(samples) => (state.clone(), samples, Vec::new()),
             Err(error) => return failed_rule_evaluation_result(state.clone(), timestamp, error),
         },
-        RuleKind::Alerting { for_duration, keep_firing_for, annotations } => {
-            let functions = TemplateFunctions::new(timing.eval_time, template_env, template_results);
+        RuleKind::Alerting {
+            for_duration,
+            keep_firing_for,
+            annotations,
+        } => {
+            let functions =
+                TemplateFunctions::new(timing.eval_time, template_env, template_results);
             let new_alerts = build_pending_alerts_from_query_result(
                 rule,
                 annotations,
@@ -199,12 +210,24 @@ pub fn evaluate_rule(
 
             let mut state = state.clone();
             let outcome = new_alerts.and_then(|new_alerts| {
-                update_alert_states(&mut state.alerts, new_alerts, timing, *for_duration, *keep_firing_for);
-                let active_count =
-                    state.alerts.values().filter(|alert| alert.state != AlertState::Inactive).count();
+                update_alert_states(
+                    &mut state.alerts,
+                    new_alerts,
+                    timing,
+                    *for_duration,
+                    *keep_firing_for,
+                );
+                let active_count = state
+                    .alerts
+                    .values()
+                    .filter(|alert| alert.state != AlertState::Inactive)
+                    .count();
                 if active_count > group.limit {
                     state.alerts.clear();
-                    return Err(format!("exceeded limit of {} with {active_count} alerts", group.limit));
+                    return Err(format!(
+                        "exceeded limit of {} with {active_count} alerts",
+                        group.limit
+                    ));
                 }
                 Ok(())
             });
@@ -212,17 +235,34 @@ pub fn evaluate_rule(
                 return failed_rule_evaluation_result(state, timestamp, error);
             }
 
-            let samples = if state.restored { alert_series_samples(rule, &state.alerts) } else { Vec::new() };
-            let alerts_to_send = take_alerts_to_send(rule, &mut state.alerts, timing, group.interval);
+            let samples = if state.restored {
+                alert_series_samples(rule, &state.alerts)
+            } else {
+                Vec::new()
+            };
+            let alerts_to_send =
+                take_alerts_to_send(rule, &mut state.alerts, timing, group.interval);
             (state, samples, alerts_to_send)
         }
     };
 
     let stale_series = {
         let current: BTreeSet<&Labels> = samples.iter().map(|(labels, _)| labels).collect();
-        state.series.iter().filter(|labels| !current.contains(labels)).cloned().collect()
+        state
+            .series
+            .iter()
+            .filter(|labels| !current.contains(labels))
+            .cloned()
+            .collect()
     };
-    Step::Done(Outcome { state, samples, stale_series, timestamp, alerts_to_send, error: None })
+    Step::Done(Outcome {
+        state,
+        samples,
+        stale_series,
+        timestamp,
+        alerts_to_send,
+        error: None,
+    })
 }
 
 /// Returns the outcome of a global rule whose query has failed. Its active alerts are resent,
@@ -272,13 +312,18 @@ fn build_recording_rule_samples(
     for sample in result {
         let labels = rule.recording_rule_output_labels(&sample.labels)?;
         if !seen.insert(labels.clone()) {
-            return Err("vector contains metrics with the same labelset after applying rule labels".into());
+            return Err(
+                "vector contains metrics with the same labelset after applying rule labels".into(),
+            );
         }
         samples.push((labels, sample.value.clone()));
     }
 
     if samples.len() > limit {
-        return Err(format!("exceeded limit of {limit} with {} series", samples.len()));
+        return Err(format!(
+            "exceeded limit of {limit} with {} series",
+            samples.len()
+        ));
     }
     Ok(samples)
 }
@@ -288,7 +333,11 @@ fn build_pending_alerts_from_query_result(
     rule: &Rule,
     annotations: &[(String, TemplateText)],
     result: &[Sample],
-    EvaluationTime { eval_time, coverage, .. }: EvaluationTime<'_>,
+    EvaluationTime {
+        eval_time,
+        coverage,
+        ..
+    }: EvaluationTime<'_>,
     template_env: &TemplateEnvironment,
     functions: &TemplateFunctions<'_>,
 ) -> Result<BTreeMap<Labels, Alert>, String> {
@@ -296,11 +345,14 @@ fn build_pending_alerts_from_query_result(
     for sample in result {
         let inherited = rule.inherited_labels(&sample.labels);
         // Templates see the region as both `__region__` and `source_region`.
-        let labels = sample
-            .labels
-            .get(REGION_LABEL)
-            .map_or_else(|| inherited.clone(), |region| inherited.with_label(REGION_LABEL, region));
-        let data = template_env.template_data(&Sample { labels, value: sample.value.clone() });
+        let labels = sample.labels.get(REGION_LABEL).map_or_else(
+            || inherited.clone(),
+            |region| inherited.with_label(REGION_LABEL, region),
+        );
+        let data = template_env.template_data(&Sample {
+            labels,
+            value: sample.value.clone(),
+        });
 
         let mut builder = LabelsBuilder::from_labels(&inherited);
         builder.remove(METRIC_NAME);
@@ -325,7 +377,9 @@ fn build_pending_alerts_from_query_result(
             )
         };
         if alerts.insert(labels, alert).is_some() {
-            return Err("vector contains metrics with the same labelset after applying alert labels".into());
+            return Err(
+                "vector contains metrics with the same labelset after applying alert labels".into(),
+            );
         }
     }
     Ok(alerts)
@@ -335,7 +389,11 @@ fn build_pending_alerts_from_query_result(
 fn update_alert_states(
     alerts: &mut BTreeMap<Labels, Alert>,
     new_alerts: BTreeMap<Labels, Alert>,
-    EvaluationTime { eval_time, coverage, .. }: EvaluationTime<'_>,
+    EvaluationTime {
+        eval_time,
+        coverage,
+        ..
+    }: EvaluationTime<'_>,
     for_duration: i64,
     keep_firing_for: i64,
 ) {
@@ -344,7 +402,9 @@ fn update_alert_states(
         match alerts.get_mut(&labels) {
             Some(existing) if existing.state != AlertState::Inactive => {
                 (existing.value, existing.annotations) = (new.value, new.annotations);
-                new.evidence.into_iter().for_each(|evidence| existing.confirm_alert_still_active(evidence));
+                new.evidence
+                    .into_iter()
+                    .for_each(|evidence| existing.confirm_alert_still_active(evidence));
             }
             _ => drop(alerts.insert(labels, new)),
         }
@@ -356,7 +416,8 @@ fn update_alert_states(
         } else {
             let is_active = alert.state != AlertState::Inactive;
             if is_active
-                && coverage.is_some_and(|coverage| !alert.try_confirm_alert_resolved(coverage, eval_time))
+                && coverage
+                    .is_some_and(|coverage| !alert.try_confirm_alert_resolved(coverage, eval_time))
             {
                 return true;
             }
@@ -367,8 +428,9 @@ fn update_alert_states(
                 keeps_firing = eval_time - since < keep_firing_for;
             }
             if !keeps_firing {
-                let is_past_retention =
-                    alert.resolved_at.is_some_and(|at| eval_time - at > RESOLVED_RETENTION);
+                let is_past_retention = alert
+                    .resolved_at
+                    .is_some_and(|at| eval_time - at > RESOLVED_RETENTION);
                 if alert.state == AlertState::Pending || is_past_retention {
                     return false;
                 }
@@ -397,9 +459,15 @@ fn update_alert_states(
 }
 
 /// Returns the `ALERTS` and `ALERTS_FOR_STATE` samples of the active alerts.
-fn alert_series_samples(rule: &Rule, alerts: &BTreeMap<Labels, Alert>) -> Vec<(Labels, SampleValue)> {
+fn alert_series_samples(
+    rule: &Rule,
+    alerts: &BTreeMap<Labels, Alert>,
+) -> Vec<(Labels, SampleValue)> {
     let mut samples = Vec::new();
-    for (labels, alert) in alerts.iter().filter(|(_, alert)| alert.state != AlertState::Inactive) {
+    for (labels, alert) in alerts
+        .iter()
+        .filter(|(_, alert)| alert.state != AlertState::Inactive)
+    {
         let mut builder = LabelsBuilder::new();
         for (name, text) in &rule.labels {
             builder.set(name, text.as_str());
@@ -410,7 +478,9 @@ fn alert_series_samples(rule: &Rule, alerts: &BTreeMap<Labels, Alert>) -> Vec<(L
 
         builder.set(METRIC_NAME, "ALERTS_FOR_STATE");
         let for_state_labels = builder.build();
-        builder.set(METRIC_NAME, "ALERTS").set("alertstate", alert.state.as_str());
+        builder
+            .set(METRIC_NAME, "ALERTS")
+            .set("alertstate", alert.state.as_str());
         let seconds = alert.active_at.div_euclid(1000) as f64;
         for (labels, value) in [(builder.build(), 1.0), (for_state_labels, seconds)] {
             // Building the label set cannot fail: the labels were valid before, and no name is
@@ -428,12 +498,24 @@ fn take_alerts_to_send(
     timing: EvaluationTime<'_>,
     interval: i64,
 ) -> Vec<OutgoingAlert> {
-    let EvaluationTime { eval_time, resend_delay, .. } = timing;
+    let EvaluationTime {
+        eval_time,
+        resend_delay,
+        ..
+    } = timing;
     let mut outgoing = Vec::new();
-    for (labels, alert) in alerts.iter_mut().filter(|(_, alert)| alert.state != AlertState::Pending) {
-        let is_newly_resolved =
-            alert.resolved_at.is_some_and(|at| alert.last_sent_at.is_none_or(|sent| at > sent));
-        if !is_newly_resolved && alert.last_sent_at.is_some_and(|sent| sent + resend_delay >= eval_time) {
+    for (labels, alert) in alerts
+        .iter_mut()
+        .filter(|(_, alert)| alert.state != AlertState::Pending)
+    {
+        let is_newly_resolved = alert
+            .resolved_at
+            .is_some_and(|at| alert.last_sent_at.is_none_or(|sent| at > sent));
+        if !is_newly_resolved
+            && alert
+                .last_sent_at
+                .is_some_and(|sent| sent + resend_delay >= eval_time)
+        {
             continue;
         }
 
@@ -442,7 +524,9 @@ fn take_alerts_to_send(
             labels: labels.clone(),
             annotations: alert.annotations.clone(),
             starts_at: alert.fired_at.unwrap_or(alert.active_at),
-            ends_at: alert.resolved_at.unwrap_or(eval_time + VALID_PERIODS * interval.max(resend_delay)),
+            ends_at: alert
+                .resolved_at
+                .unwrap_or(eval_time + VALID_PERIODS * interval.max(resend_delay)),
             expr: rule.expr.clone(),
             evaluated_at: eval_time,
             owner: None,

@@ -16,10 +16,16 @@ struct Fixture {
 }
 
 fn build_group_with_one_rule(rule: &str, limit: usize) -> Group {
-    let text = format!("groups:\n- name: g\n  interval: 1m\n  limit: {limit}\n  rules:\n  - {{{rule}}}\n");
+    let text =
+        format!("groups:\n- name: g\n  interval: 1m\n  limit: {limit}\n  rules:\n  - {{{rule}}}\n");
     let file = crate::parse_rule_file(&text, false, &ParseOptions::default()).unwrap();
-    let defaults = Defaults { interval: 60_000, query_offset: 0 };
-    Group::from_rule_file("f", &file, defaults, &ParseOptions::default()).unwrap().remove(0)
+    let defaults = Defaults {
+        interval: 60_000,
+        query_offset: 0,
+    };
+    Group::from_rule_file("f", &file, defaults, &ParseOptions::default())
+        .unwrap()
+        .remove(0)
 }
 
 fn parse_labels(text: &str) -> Labels {
@@ -28,7 +34,10 @@ fn parse_labels(text: &str) -> Labels {
 
 impl Fixture {
     fn new(rule: &str) -> Self {
-        let state = RuleState { restored: true, ..RuleState::default() };
+        let state = RuleState {
+            restored: true,
+            ..RuleState::default()
+        };
         Self {
             group: build_group_with_one_rule(rule, 0),
             state,
@@ -39,10 +48,17 @@ impl Fixture {
     fn evaluate_rule_at_minute(&mut self, minute: i64, result: &[(&str, f64)]) -> Outcome {
         let result: Vec<Sample> = result
             .iter()
-            .map(|(text, value)| Sample { labels: parse_labels(text), value: SampleValue::Float(*value) })
+            .map(|(text, value)| Sample {
+                labels: parse_labels(text),
+                value: SampleValue::Float(*value),
+            })
             .collect();
 
-        let timing = EvaluationTime { eval_time: minute * 60_000, resend_delay: 60_000, coverage: None };
+        let timing = EvaluationTime {
+            eval_time: minute * 60_000,
+            resend_delay: 60_000,
+            coverage: None,
+        };
         let rule = &self.group.rules[0];
         let step_result = evaluate_rule(
             &self.group,
@@ -53,10 +69,18 @@ impl Fixture {
             &self.template_env,
             &TemplateQueryResults::new(),
         );
-        let Step::Done(outcome) = step_result else { panic!("{step_result:?}") };
+        let Step::Done(outcome) = step_result else {
+            panic!("{step_result:?}")
+        };
 
         self.state = outcome.state.clone();
-        self.state.series = Arc::new(outcome.samples.iter().map(|(labels, _)| labels.clone()).collect());
+        self.state.series = Arc::new(
+            outcome
+                .samples
+                .iter()
+                .map(|(labels, _)| labels.clone())
+                .collect(),
+        );
         outcome
     }
 
@@ -66,13 +90,23 @@ impl Fixture {
         let outcome = self.evaluate_rule_at_minute(minute, result);
         let mut out = String::new();
         for (labels, value) in &outcome.samples {
-            let _ = write!(out, "{}={} ", format_series_as_promql(labels), value.float_or_zero());
+            let _ = write!(
+                out,
+                "{}={} ",
+                format_series_as_promql(labels),
+                value.float_or_zero()
+            );
         }
         for labels in &outcome.stale_series {
             let _ = write!(out, "-{} ", format_series_as_promql(labels));
         }
         for alert in &outcome.alerts_to_send {
-            let _ = write!(out, "> {}..{} ", alert.starts_at / 60_000, alert.ends_at / 60_000);
+            let _ = write!(
+                out,
+                "> {}..{} ",
+                alert.starts_at / 60_000,
+                alert.ends_at / 60_000
+            );
         }
         out + &outcome.error.unwrap_or_default()
     }
@@ -82,7 +116,10 @@ impl Fixture {
 fn recording_rule_writes_series_and_marks_missing_ones_stale() {
     let mut fixture = Fixture::new("record: r, expr: up, labels: {x: '{{ y }}', job: ''}");
     assert_eq!(
-        fixture.evaluate_rule_and_format_outcome(1, &[(r#"up{a="1",job="j"}"#, 1.0), (r#"up{a="2"}"#, 2.0)]),
+        fixture.evaluate_rule_and_format_outcome(
+            1,
+            &[(r#"up{a="1",job="j"}"#, 1.0), (r#"up{a="2"}"#, 2.0)]
+        ),
         r#"r{a="1", x="{{ y }}"}=1 r{a="2", x="{{ y }}"}=2 "#
     );
     assert_eq!(
@@ -112,8 +149,14 @@ fn alert_is_pending_then_fires_is_resent_and_resolves() {
         )
     };
 
-    assert_eq!(fixture.evaluate_rule_and_format_outcome(10, &up), series("pending", 600));
-    assert_eq!(fixture.evaluate_rule_and_format_outcome(11, &up), series("pending", 600));
+    assert_eq!(
+        fixture.evaluate_rule_and_format_outcome(10, &up),
+        series("pending", 600)
+    );
+    assert_eq!(
+        fixture.evaluate_rule_and_format_outcome(11, &up),
+        series("pending", 600)
+    );
     let pending = r#"-ALERTS{alertname="A", alertstate="pending", i="1", l="7"} "#;
     assert_eq!(
         fixture.evaluate_rule_and_format_outcome(12, &up),
@@ -121,24 +164,40 @@ fn alert_is_pending_then_fires_is_resent_and_resolves() {
     );
 
     // The alert is resent only once more than the resend delay has passed.
-    assert_eq!(fixture.evaluate_rule_and_format_outcome(13, &up), series("firing", 600));
+    assert_eq!(
+        fixture.evaluate_rule_and_format_outcome(13, &up),
+        series("firing", 600)
+    );
     assert_eq!(
         fixture.evaluate_rule_and_format_outcome(14, &up),
         format!("{}> 12..18 ", series("firing", 600))
     );
 
     let ended = r#"-ALERTS{alertname="A", alertstate="firing", i="1", l="7"} -ALERTS_FOR_STATE{alertname="A", i="1", l="7"} "#;
-    assert_eq!(fixture.evaluate_rule_and_format_outcome(15, &[]), format!("{ended}> 12..15 "));
+    assert_eq!(
+        fixture.evaluate_rule_and_format_outcome(15, &[]),
+        format!("{ended}> 12..15 ")
+    );
     assert_eq!(fixture.evaluate_rule_and_format_outcome(16, &[]), "");
-    assert_eq!(fixture.evaluate_rule_and_format_outcome(17, &[]), "> 12..15 ");
+    assert_eq!(
+        fixture.evaluate_rule_and_format_outcome(17, &[]),
+        "> 12..15 "
+    );
 
     // A resolved alert is dropped after 15 minutes. If it returns, it starts as pending.
     assert_eq!(fixture.evaluate_rule_and_format_outcome(31, &[]), "");
     assert!(fixture.state.alerts.is_empty());
-    assert_eq!(fixture.evaluate_rule_and_format_outcome(40, &up), series("pending", 2400));
+    assert_eq!(
+        fixture.evaluate_rule_and_format_outcome(40, &up),
+        series("pending", 2400)
+    );
 
     // A pending alert whose condition clears is never sent.
-    assert!(!fixture.evaluate_rule_and_format_outcome(41, &[]).contains('>'));
+    assert!(
+        !fixture
+            .evaluate_rule_and_format_outcome(41, &[])
+            .contains('>')
+    );
 }
 
 #[test]
@@ -160,7 +219,11 @@ fn keep_firing_for_keeps_an_alert_firing_through_short_gaps() {
     fixture.evaluate_rule_and_format_outcome(8, &up);
     fixture.evaluate_rule_and_format_outcome(9, &[]);
     fixture.evaluate_rule_and_format_outcome(11, &[]);
-    assert_eq!(state(&fixture), AlertState::Firing, "keep_firing_for restarts with each gap");
+    assert_eq!(
+        state(&fixture),
+        AlertState::Firing,
+        "keep_firing_for restarts with each gap"
+    );
 }
 
 #[test]
@@ -174,7 +237,10 @@ fn exceeding_the_rule_group_alert_limit_clears_all_alerts() {
     );
     assert!(fixture.state.alerts.is_empty());
     let error = "vector contains metrics with the same labelset after applying alert labels";
-    assert_eq!(fixture.evaluate_rule_and_format_outcome(3, &[("a", 1.0), ("b", 1.0)]), error);
+    assert_eq!(
+        fixture.evaluate_rule_and_format_outcome(3, &[("a", 1.0), ("b", 1.0)]),
+        error
+    );
 }
 
 #[test]
@@ -187,12 +253,21 @@ fn longer_for_duration_makes_a_firing_alert_pending_again() {
         &mut fixture.group,
         build_group_with_one_rule("alert: A, expr: up > 0, for: 5m", 0),
     );
-    let before = GroupState { rules: vec![fixture.state.clone()], ..GroupState::default() };
-    fixture.state = before.carry_rule_state_over_reload(&old, &fixture.group).rules.remove(0);
+    let before = GroupState {
+        rules: vec![fixture.state.clone()],
+        ..GroupState::default()
+    };
+    fixture.state = before
+        .carry_rule_state_over_reload(&old, &fixture.group)
+        .rules
+        .remove(0);
     fixture.evaluate_rule_and_format_outcome(3, &[("up", 1.0)]);
 
     let alert = fixture.state.alerts.values().next().unwrap();
-    assert_eq!((alert.state, alert.active_at), (AlertState::Pending, 60_000));
+    assert_eq!(
+        (alert.state, alert.active_at),
+        (AlertState::Pending, 60_000)
+    );
 }
 
 #[test]
@@ -200,10 +275,22 @@ fn series_of_a_removed_rule_are_queued_for_staleness_markers() {
     let mut fixture = Fixture::new("record: r, expr: up");
     fixture.evaluate_rule_and_format_outcome(1, &[("up", 1.0)]);
     let new = build_group_with_one_rule("record: s, expr: up", 0);
-    let state = GroupState { rules: vec![fixture.state.clone()], ..GroupState::default() };
+    let state = GroupState {
+        rules: vec![fixture.state.clone()],
+        ..GroupState::default()
+    };
     let state = state.carry_rule_state_over_reload(&fixture.group, &new);
-    assert_eq!(state.removed_rule_series.into_iter().collect::<Vec<_>>(), [parse_labels("r")]);
-    assert_eq!(state.rules, [RuleState { restored: true, ..RuleState::default() }]);
+    assert_eq!(
+        state.removed_rule_series.into_iter().collect::<Vec<_>>(),
+        [parse_labels("r")]
+    );
+    assert_eq!(
+        state.rules,
+        [RuleState {
+            restored: true,
+            ..RuleState::default()
+        }]
+    );
 }
 
 #[test]
@@ -235,7 +322,10 @@ fn alert_pending_time_is_restored_after_a_restart_excluding_the_downtime() {
             &last_samples,
         );
         assert!(fixture.state.restored);
-        assert_eq!(fixture.state.alerts.values().next().unwrap().active_at, expected * MINUTE);
+        assert_eq!(
+            fixture.state.alerts.values().next().unwrap().active_at,
+            expected * MINUTE
+        );
     };
 
     // The alert had been pending for 5 of 30 minutes, and the node was down for 20.
@@ -249,6 +339,7 @@ fn alert_pending_time_is_restored_after_a_restart_excluding_the_downtime() {
     // If `for` is shorter than the grace period, the alert's pending time restarts from zero.
     check("5m", 102, 100, 130, 130);
     assert!(
-        alerts_for_state_matchers(&build_group_with_one_rule("record: a, expr: up", 0).rules[0]).is_none()
+        alerts_for_state_matchers(&build_group_with_one_rule("record: a, expr: up", 0).rules[0])
+            .is_none()
     );
 }

@@ -71,14 +71,20 @@ pub(crate) struct RulePositions {
 impl RuleSpec {
     /// Returns the alert name or the recorded metric name.
     pub fn name(&self) -> &str {
-        if self.alert.is_empty() { &self.record } else { &self.alert }
+        if self.alert.is_empty() {
+            &self.record
+        } else {
+            &self.alert
+        }
     }
 }
 
 /// Reads a rule or test file as text. Like go-yaml, this accepts UTF-16 with a byte-order mark.
 pub fn read_rule_file_text(path: &Path) -> Result<String, String> {
     let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-    model::text::decode_utf8_or_utf16_text(&bytes).map(String::from).map_err(|error| error.to_string())
+    model::text::decode_utf8_or_utf16_text(&bytes)
+        .map(String::from)
+        .map_err(|error| error.to_string())
 }
 
 /// Returns a warning if the file has content that Prometheus and [`parse_rule_file`] ignore.
@@ -90,20 +96,30 @@ pub(crate) fn ignored_content_warning(text: &str) -> Option<String> {
 
 /// Parses and validates a rule file. Fails with all errors, in order. With `lenient`, unknown
 /// fields are ignored.
-pub fn parse_rule_file(text: &str, lenient: bool, options: &ParseOptions) -> Result<RuleFile, Vec<String>> {
-    let root = yaml::parse_as_go_yaml_version(text, Version::V3).map_err(|error| vec![error.to_string()])?;
+pub fn parse_rule_file(
+    text: &str,
+    lenient: bool,
+    options: &ParseOptions,
+) -> Result<RuleFile, Vec<String>> {
+    let root = yaml::parse_as_go_yaml_version(text, Version::V3)
+        .map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::new(lenient);
     let file = decode_rule_file(&mut decoder, &root);
     let mut errors = decoder.into_errors();
     if errors.is_empty() {
         errors = validate_rule_file(&file, options);
     }
-    if errors.is_empty() { Ok(file) } else { Err(errors) }
+    if errors.is_empty() {
+        Ok(file)
+    } else {
+        Err(errors)
+    }
 }
 
 /// Parses and validates a single group, as in Mimir's API. Unknown fields are ignored.
 pub fn parse_rule_group(text: &str, options: &ParseOptions) -> Result<GroupSpec, Vec<String>> {
-    let root = yaml::parse_as_go_yaml_version(text, Version::V3).map_err(|error| vec![error.to_string()])?;
+    let root = yaml::parse_as_go_yaml_version(text, Version::V3)
+        .map_err(|error| vec![error.to_string()])?;
     let mut decoder = Decoder::new(true);
     let group = decode_rule_group(&mut decoder, &root);
     let errors = decoder.into_errors();
@@ -111,7 +127,9 @@ pub fn parse_rule_group(text: &str, options: &ParseOptions) -> Result<GroupSpec,
         return Err(errors);
     }
 
-    let file = RuleFile { groups: vec![group] };
+    let file = RuleFile {
+        groups: vec![group],
+    };
     let errors = validate_rule_file(&file, options);
     match file.groups.into_iter().next() {
         Some(group) if errors.is_empty() => Ok(group),
@@ -119,7 +137,8 @@ pub fn parse_rule_group(text: &str, options: &ParseOptions) -> Result<GroupSpec,
     }
 }
 
-/// go-yaml v3 skips a null in a list of groups or rules, such as a `-` whose content is commented out.
+/// go-yaml v3 skips a null in a list of groups or rules, such as a `-` whose content is commented
+/// out.
 fn is_non_null_yaml_node(node: &&Node) -> bool {
     node.kind != Kind::Null
 }
@@ -145,13 +164,17 @@ fn decode_rule_file(decoder: &mut Decoder, root: &Node) -> RuleFile {
 
 fn decode_rule_group(decoder: &mut Decoder, node: &Node) -> GroupSpec {
     const TYPE: &str = "rulefmt.RuleGroup";
-    let mut group = GroupSpec { position: (node.line, node.column), ..GroupSpec::default() };
+    let mut group = GroupSpec {
+        position: (node.line, node.column),
+        ..GroupSpec::default()
+    };
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
         match key.scalar_text().unwrap_or_default() {
             "name" => group.name = decoder.decode_string(value),
             "interval" => group.interval = decoder.decode_duration(value),
             "query_offset" => {
-                group.query_offset = (value.kind != Kind::Null).then(|| decoder.decode_duration(value))
+                group.query_offset =
+                    (value.kind != Kind::Null).then(|| decoder.decode_duration(value))
             }
             "limit" => group.limit = decoder.decode_int(value),
             "labels" => group.labels = decoder.decode_string_map(value),
@@ -173,14 +196,26 @@ fn decode_rule_spec(decoder: &mut Decoder, node: &Node) -> RuleSpec {
     const TYPE: &str = "rulefmt.Rule";
     let position = (node.line, node.column);
     // Errors about a missing field are reported at the position of the rule.
-    let positions = RulePositions { rule: position, record: position, alert: position, expr: position };
-    let mut rule = RuleSpec { positions, ..RuleSpec::default() };
+    let positions = RulePositions {
+        rule: position,
+        record: position,
+        alert: position,
+        expr: position,
+    };
+    let mut rule = RuleSpec {
+        positions,
+        ..RuleSpec::default()
+    };
 
     for (key, value) in decoder.mapping_pairs(node, TYPE) {
         let position = (value.line, value.column);
         match key.scalar_text().unwrap_or_default() {
-            "record" => (rule.record, rule.positions.record) = (decoder.decode_string(value), position),
-            "alert" => (rule.alert, rule.positions.alert) = (decoder.decode_string(value), position),
+            "record" => {
+                (rule.record, rule.positions.record) = (decoder.decode_string(value), position)
+            }
+            "alert" => {
+                (rule.alert, rule.positions.alert) = (decoder.decode_string(value), position)
+            }
             "expr" => (rule.expr, rule.positions.expr) = (decoder.decode_string(value), position),
             "for" => rule.for_duration = decoder.decode_duration(value),
             "keep_firing_for" => rule.keep_firing_for = decoder.decode_duration(value),
@@ -201,12 +236,17 @@ fn validate_rule_file(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
             errors.push(format!("{line}:{column}: Groupname must not be empty"));
         }
         if names.contains(&group.name.as_str()) {
-            errors
-                .push(format!("{line}:{column}: groupname: \"{}\" is repeated in the same file", group.name));
+            errors.push(format!(
+                "{line}:{column}: groupname: \"{}\" is repeated in the same file",
+                group.name
+            ));
         }
         names.push(&group.name);
 
-        let label_errors = group.labels.keys().filter_map(|name| label_name_error(name));
+        let label_errors = group
+            .labels
+            .keys()
+            .filter_map(|name| label_name_error(name));
         errors.extend(label_errors.map(|message| format!("{line}:{column}: {message}")));
 
         for (index, rule) in group.rules.iter().enumerate() {
@@ -215,7 +255,10 @@ fn validate_rule_file(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
                 let positions: String = positions.into_iter().map(format_position).collect();
                 let group = golang::quote_go_string(&group.name);
                 let name = golang::quote_go_string(rule.name());
-                errors.push(format!("{positions}group {group}, rule {}, {name}: {message}", index + 1));
+                errors.push(format!(
+                    "{positions}group {group}, rule {}, {name}: {message}",
+                    index + 1
+                ));
             }
         }
     }
@@ -228,14 +271,23 @@ fn label_name_error(name: &str) -> Option<String> {
 
 fn validate_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<FilePosition>, String)> {
     let mut errors: Vec<(Vec<FilePosition>, String)> = Vec::new();
-    let RulePositions { rule: rule_position, record, alert, expr } = rule.positions;
+    let RulePositions {
+        rule: rule_position,
+        record,
+        alert,
+        expr,
+    } = rule.positions;
     let is_record = !rule.record.is_empty();
 
     match (is_record, rule.alert.is_empty()) {
-        (true, false) => {
-            errors.push((vec![record, alert], "only one of 'record' and 'alert' must be set".into()))
-        }
-        (false, true) => errors.push((vec![rule_position], "one of 'record' or 'alert' must be set".into())),
+        (true, false) => errors.push((
+            vec![record, alert],
+            "only one of 'record' and 'alert' must be set".into(),
+        )),
+        (false, true) => errors.push((
+            vec![rule_position],
+            "one of 'record' or 'alert' must be set".into(),
+        )),
         _ => {}
     }
 
@@ -252,7 +304,10 @@ fn validate_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<FilePositi
             ("keep_firing_for", rule.keep_firing_for != 0),
         ];
         for (field, _) in alert_only_fields.iter().filter(|(_, is_set)| *is_set) {
-            errors.push((vec![record], format!("invalid field '{field}' in recording rule")));
+            errors.push((
+                vec![record],
+                format!("invalid field '{field}' in recording rule"),
+            ));
         }
         if rule.record.contains(['{', '}']) {
             let message = "braces present in the recording rule name; should it be in expr?";
@@ -267,7 +322,10 @@ fn validate_rule(rule: &RuleSpec, options: &ParseOptions) -> Vec<(Vec<FilePositi
             .map(|message| (vec![rule_position], message)),
     );
     for name in rule.annotations.keys().filter(|name| name.is_empty()) {
-        errors.push((vec![rule_position], format!("invalid annotation name: {name}")));
+        errors.push((
+            vec![rule_position],
+            format!("invalid annotation name: {name}"),
+        ));
     }
 
     if !rule.alert.is_empty() {
@@ -297,17 +355,36 @@ mod tests {
     fn nulls_numbers_and_merge_keys_are_read_as_by_prometheus() {
         let text = "groups:\n-\n- name: g\n  limit: 1e3\n  interval:\n  rules:\n  - # record: old\n  - alert: A\n    \
                     <<: {alert: B, expr: up}\n    for: ~\n    labels: {a: null, b: no}\n";
-        let groups = parse_rule_file(text, false, &ParseOptions::default()).unwrap().groups;
-        assert_eq!((groups.len(), groups[0].limit, groups[0].rules.len()), (1, 1000, 1));
+        let groups = parse_rule_file(text, false, &ParseOptions::default())
+            .unwrap()
+            .groups;
+        assert_eq!(
+            (groups.len(), groups[0].limit, groups[0].rules.len()),
+            (1, 1000, 1)
+        );
         let rule = &groups[0].rules[0];
-        assert_eq!([&rule.alert, &rule.expr, &rule.labels["a"], &rule.labels["b"]], ["A", "up", "", "no"]);
+        assert_eq!(
+            [
+                &rule.alert,
+                &rule.expr,
+                &rule.labels["a"],
+                &rule.labels["b"]
+            ],
+            ["A", "up", "", "no"]
+        );
     }
 
     #[test]
     fn rule_file_content_after_the_first_yaml_document_causes_a_warning() {
         let text = " groups: []\ngroups: [{name: ignored}]\n";
-        let report =
-            crate::check_rule_file_text("f", "f", Ok(text.into()), false, false, &ParseOptions::default());
+        let report = crate::check_rule_file_text(
+            "f",
+            "f",
+            Ok(text.into()),
+            false,
+            false,
+            &ParseOptions::default(),
+        );
         assert!(
             !report.is_invalid && report.stderr.contains("WARNING: line 2: another document"),
             "{}",
@@ -339,19 +416,31 @@ groups:
 
         let file = parse_rule_file(text, false, &ParseOptions::default()).unwrap();
         let group = &file.groups[0];
-        assert_eq!((group.interval, group.query_offset, group.limit), (30_000, Some(60_000), 10));
+        assert_eq!(
+            (group.interval, group.query_offset, group.limit),
+            (30_000, Some(60_000), 10)
+        );
         assert_eq!(group.labels["tier"], "1");
-        assert_eq!((group.rules[1].for_duration, group.rules[1].keep_firing_for), (300_000, 3_600_000));
-        assert_eq!(parse_rule_file("", false, &ParseOptions::default()).unwrap(), RuleFile::default());
+        assert_eq!(
+            (group.rules[1].for_duration, group.rules[1].keep_firing_for),
+            (300_000, 3_600_000)
+        );
+        assert_eq!(
+            parse_rule_file("", false, &ParseOptions::default()).unwrap(),
+            RuleFile::default()
+        );
     }
 
     #[test]
     fn rule_file_error_messages_match_promtool() {
-        let check =
-            |text: &str, expected: &[&str]| assert_eq!(rule_file_parse_errors(text), expected, "{text}");
+        let check = |text: &str, expected: &[&str]| {
+            assert_eq!(rule_file_parse_errors(text), expected, "{text}")
+        };
         check(
             "groups: x",
-            &["yaml: unmarshal errors:\n  line 1: cannot unmarshal !!str `x` into []rulefmt.RuleGroup"],
+            &[
+                "yaml: unmarshal errors:\n  line 1: cannot unmarshal !!str `x` into []rulefmt.RuleGroup",
+            ],
         );
         check(
             "groups:\n- name: a\n  intervall: 5s\n  rules:\n  - alrt: x\n",
@@ -359,9 +448,18 @@ groups:
                 "yaml: unmarshal errors:\n  line 3: field intervall not found in type rulefmt.RuleGroup\n  line 5: field alrt not found in type rulefmt.Rule",
             ],
         );
-        check("groups:\n- name: a\n- name: a\n", &["3:3: groupname: \"a\" is repeated in the same file"]);
-        check("groups:\n- rules: []\n", &["2:3: Groupname must not be empty"]);
-        check("groups:\n- name: a\n  interval: 5x\n", &["3:13: unknown unit \"x\" in duration \"5x\""]);
+        check(
+            "groups:\n- name: a\n- name: a\n",
+            &["3:3: groupname: \"a\" is repeated in the same file"],
+        );
+        check(
+            "groups:\n- rules: []\n",
+            &["2:3: Groupname must not be empty"],
+        );
+        check(
+            "groups:\n- name: a\n  interval: 5x\n",
+            &["3:13: unknown unit \"x\" in duration \"5x\""],
+        );
 
         let rule = |rule: &str| {
             rule_file_parse_errors(&format!("groups:\n- name: a\n  rules:\n  - {rule}\n")).join("|")
@@ -379,7 +477,10 @@ groups:
             rule("{expr: up}"),
             "4:5: group \"a\", rule 1, \"\": one of 'record' or 'alert' must be set"
         );
-        assert_eq!(rule("{alert: a}"), "4:5: group \"a\", rule 1, \"a\": field 'expr' must be set in rule");
+        assert_eq!(
+            rule("{alert: a}"),
+            "4:5: group \"a\", rule 1, \"a\": field 'expr' must be set in rule"
+        );
         assert_eq!(
             rule("{alert: a, expr: up, annotations: {x: '{{ nope }}'}, labels: {__name__: x}}"),
             "4:5: group \"a\", rule 1, \"a\": invalid label name: __name__\

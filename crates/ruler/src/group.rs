@@ -19,7 +19,8 @@ use crate::evaluation::{AlertState, EvaluationTime, Outcome, RuleState, Step, ev
 use crate::global::{Coverage, GlobalRecordingRules, ScheduledRule};
 use crate::metrics::{GroupLabel, Metrics};
 use crate::restore::{
-    GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, alerts_for_state_matchers, restore_pending_alert_start_times,
+    GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, alerts_for_state_matchers,
+    restore_pending_alert_start_times,
 };
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::Sample;
@@ -155,16 +156,29 @@ pub(crate) struct DueEvaluation {
 impl RunningGroup {
     /// Creates a running group that continues from `state`.
     pub(crate) fn new(group: Group, mut state: GroupState, shared: &Arc<Shared>) -> Self {
-        let tenant = if group.tenant == TenantId::anonymous() { "" } else { group.tenant.as_str() };
+        let tenant = if group.tenant == TenantId::anonymous() {
+            ""
+        } else {
+            group.tenant.as_str()
+        };
         let slash = if tenant.is_empty() { "" } else { "/" };
         // The `rule_group` metric label of a group created through the ruler API uses
         // `group.source`. That equals the group's API namespace, unless a rule file has the same
         // name.
-        let file = if group.is_from_api { &group.source } else { &group.file };
-        let label = GroupLabel { rule_group: format!("{tenant}{slash}{file};{}", group.name) };
+        let file = if group.is_from_api {
+            &group.source
+        } else {
+            &group.file
+        };
+        let label = GroupLabel {
+            rule_group: format!("{tenant}{slash}{file};{}", group.name),
+        };
 
-        let rules =
-            state.rules.drain(..).map(|rule| Mutex::new((rule, EvaluationReport::default()))).collect();
+        let rules = state
+            .rules
+            .drain(..)
+            .map(|rule| Mutex::new((rule, EvaluationReport::default())))
+            .collect();
         Self {
             queries: shared
                 .queries
@@ -186,7 +200,11 @@ impl RunningGroup {
     /// Returns a copy of the group's whole state, including that of its rules.
     pub(crate) fn snapshot_state(&self) -> GroupState {
         let mut state = self.group_state.lock().0.clone();
-        state.rules = self.rules.iter().map(|rule| rule.lock().0.clone()).collect();
+        state.rules = self
+            .rules
+            .iter()
+            .map(|rule| rule.lock().0.clone())
+            .collect();
         state
     }
 
@@ -203,7 +221,11 @@ impl RunningGroup {
     pub(crate) fn postpone_pending_alerts(&self, ms: i64) {
         for rule in &self.rules {
             let mut rule = rule.lock();
-            let pending = rule.0.alerts.values_mut().filter(|alert| alert.state == AlertState::Pending);
+            let pending = rule
+                .0
+                .alerts
+                .values_mut()
+                .filter(|alert| alert.state == AlertState::Pending);
             pending.for_each(|alert| alert.active_at += ms);
         }
     }
@@ -228,9 +250,15 @@ impl RunningGroup {
         let template_env = Arc::clone(&shared.template_env.read());
 
         let (mut samples, batches) = match &self.group.aggregation {
-            Some(spec) => (Box::pin(self.evaluate_aggregation_once(spec, due)).await, &[][..]),
+            Some(spec) => (
+                Box::pin(self.evaluate_aggregation_once(spec, due)).await,
+                &[][..],
+            ),
             None if global_rules.is_empty() => (0, &self.group.batches[..]),
-            None => match self.evaluate_global_rules(global_rules, due, &template_env).await {
+            None => match self
+                .evaluate_global_rules(global_rules, due, &template_env)
+                .await
+            {
                 Some(samples) => (samples, &[][..]),
                 None => return,
             },
@@ -254,7 +282,9 @@ impl RunningGroup {
                 return;
             }
             tracing::debug!(group = %self.group.name, slot = eval_time, "storing rule results");
-            samples += self.send_alerts_and_store_samples(results, due, &template_env).await;
+            samples += self
+                .send_alerts_and_store_samples(results, due, &template_env)
+                .await;
         }
 
         self.mark_removed_rule_series_stale(eval_time).await;
@@ -267,20 +297,45 @@ impl RunningGroup {
             (group_state.1, group_state.2) = (started_ms, duration);
         }
 
-        shared.metrics.samples.get_or_create(&self.label).set(samples as i64);
-        shared.metrics.last_duration.get_or_create(&self.label).set(duration.as_secs_f64());
-        shared.metrics.last_evaluation.get_or_create(&self.label).set(started_ms as f64 / 1000.0);
+        shared
+            .metrics
+            .samples
+            .get_or_create(&self.label)
+            .set(samples as i64);
+        shared
+            .metrics
+            .last_duration
+            .get_or_create(&self.label)
+            .set(duration.as_secs_f64());
+        shared
+            .metrics
+            .last_evaluation
+            .get_or_create(&self.label)
+            .set(started_ms as f64 / 1000.0);
     }
 
     /// Runs the expressions of a batch of independent rules once, without retries. Returns the
     /// results in the order of `batch`.
-    async fn run_queries_of_rule_batch(&self, batch: &[usize], due: DueEvaluation) -> Vec<TimedQueryResult> {
+    async fn run_queries_of_rule_batch(
+        &self,
+        batch: &[usize],
+        due: DueEvaluation,
+    ) -> Vec<TimedQueryResult> {
         let group = &self.group;
         let shared = &self.shared;
         let requests = batch.chunks(MAX_EXPRS_PER_REQUEST).map(|requests| async {
-            let _permit = shared.eval_permits.request_permit(&group.tenant).wait_until_granted().await;
-            let exprs = requests.iter().map(|index| group.rules[*index].expr.as_str()).collect();
-            self.queries.instant_queries(&group.tenant, exprs, due.eval_time - group.query_offset).await
+            let _permit = shared
+                .eval_permits
+                .request_permit(&group.tenant)
+                .wait_until_granted()
+                .await;
+            let exprs = requests
+                .iter()
+                .map(|index| group.rules[*index].expr.as_str())
+                .collect();
+            self.queries
+                .instant_queries(&group.tenant, exprs, due.eval_time - group.query_offset)
+                .await
         });
         join_all(requests).await.into_iter().flatten().collect()
     }
@@ -312,14 +367,20 @@ impl RunningGroup {
             .await;
         let outcome = match result {
             Ok(result) => {
-                self.compute_rule_outcome(rule, &previous_state, due, template_env, (&result, None)).await
+                self.compute_rule_outcome(rule, &previous_state, due, template_env, (&result, None))
+                    .await
             }
             Err(failure) => Err(failure.message),
         };
 
         let duration = query_duration + shared.clock.monotonic_time().saturating_sub(started);
         shared.metrics.duration.observe(duration.as_secs_f64());
-        RuleResult { index, started_at, duration, outcome }
+        RuleResult {
+            index,
+            started_at,
+            duration,
+            outcome,
+        }
     }
 
     /// Records the health and timing of a rule's evaluation. An empty `error` means success.
@@ -332,14 +393,23 @@ impl RunningGroup {
         error: String,
     ) {
         let shared = &self.shared;
-        let health = if error.is_empty() { Health::Ok } else { Health::Err };
+        let health = if error.is_empty() {
+            Health::Ok
+        } else {
+            Health::Err
+        };
         if health == Health::Err && !self.stop.is_cancelled() {
             shared.metrics.failures.get_or_create(&self.label).inc();
             let Group { file, name, .. } = &self.group;
             let rule = &self.group.rules[index];
             tracing::warn!(%file, group = %name, rule = %rule.name, index, slot = eval_time, %error, "failed to evaluate a rule");
         }
-        self.rules[index].lock().1 = EvaluationReport { health, error, started_at, duration };
+        self.rules[index].lock().1 = EvaluationReport {
+            health,
+            error,
+            started_at,
+            duration,
+        };
     }
 
     pub(crate) fn eval_time_with_resend_delay<'c>(
@@ -347,7 +417,11 @@ impl RunningGroup {
         due: DueEvaluation,
         coverage: Option<&'c Coverage>,
     ) -> EvaluationTime<'c> {
-        EvaluationTime { eval_time: due.eval_time, resend_delay: self.shared.settings.resend_delay, coverage }
+        EvaluationTime {
+            eval_time: due.eval_time,
+            resend_delay: self.shared.settings.resend_delay,
+            coverage,
+        }
     }
 
     /// Computes the outcome of a rule from its query result, running template queries as needed.
@@ -366,8 +440,15 @@ impl RunningGroup {
         let mut template_results = TemplateQueryResults::new();
 
         loop {
-            match evaluate_rule(group, rule, previous_state, timing, result, template_env, &template_results)
-            {
+            match evaluate_rule(
+                group,
+                rule,
+                previous_state,
+                timing,
+                result,
+                template_env,
+                &template_results,
+            ) {
                 Step::Done(outcome) => return Ok(outcome),
                 Step::NeedsQueries(queries) => {
                     if template_results.len() + queries.len() > MAX_TEMPLATE_QUERIES {
@@ -389,11 +470,21 @@ impl RunningGroup {
 
     /// Writes staleness markers for the series of removed rules.
     async fn mark_removed_rule_series_stale(&self, eval_time: i64) {
-        let orphans: Vec<Labels> = self.group_state.lock().0.removed_rule_series.iter().cloned().collect();
+        let orphans: Vec<Labels> = self
+            .group_state
+            .lock()
+            .0
+            .removed_rule_series
+            .iter()
+            .cloned()
+            .collect();
         if orphans.is_empty() {
             return;
         }
-        match self.write_stale_markers(&orphans, (eval_time - self.group.query_offset).into()).await {
+        match self
+            .write_stale_markers(&orphans, (eval_time - self.group.query_offset).into())
+            .await
+        {
             Ok(()) => self.group_state.lock().0.removed_rule_series.clear(),
             Err(error) => {
                 tracing::warn!(group = %self.group.name, %error, "failed to mark series of removed rules as stale; will retry at the next evaluation");
@@ -415,8 +506,16 @@ impl RunningGroup {
             // Waits until the assignment of rule groups to nodes shows that this node no longer
             // owns the rule group, and then until another node owns it. Both waits fail only on
             // shutdown.
-            drop(takeover_watch.wait_for(|roster| !roster.is_owned_by(id, local_peer)).await);
-            drop(takeover_watch.wait_for(|roster| roster.rule_group_has_owner(id)).await);
+            drop(
+                takeover_watch
+                    .wait_for(|roster| !roster.is_owned_by(id, local_peer))
+                    .await,
+            );
+            drop(
+                takeover_watch
+                    .wait_for(|roster| roster.rule_group_has_owner(id))
+                    .await,
+            );
         };
         tokio::select! {
             () = taken_over => {}
@@ -448,10 +547,16 @@ impl RunningGroup {
 
         let state = self.snapshot_state();
         let mut series: BTreeSet<Labels> = state.removed_rule_series;
-        series.extend(state.rules.iter().flat_map(|rule| rule.series.iter().cloned()));
+        series.extend(
+            state
+                .rules
+                .iter()
+                .flat_map(|rule| rule.series.iter().cloned()),
+        );
         if !series.is_empty()
-            && let Err(error) =
-                self.write_stale_markers(&series.into_iter().collect::<Vec<_>>(), removed_at.into()).await
+            && let Err(error) = self
+                .write_stale_markers(&series.into_iter().collect::<Vec<_>>(), removed_at.into())
+                .await
         {
             tracing::warn!(group = %self.group.name, %error, "failed to mark series of a removed group as stale");
         }
@@ -470,14 +575,20 @@ impl RunningGroup {
         let attempts = AtomicUsize::new(usize::from(first_result.is_some()));
         let read = || {
             attempts.fetch_add(1, Ordering::Relaxed);
-            self.queries.instant_query(&self.group.tenant, expr, time, &rule.name)
+            self.queries
+                .instant_query(&self.group.tenant, expr, time, &rule.name)
         };
-        let result = self.retry_until_deadline(due.retry_until, first_result, read).await?;
+        let result = self
+            .retry_until_deadline(due.retry_until, first_result, read)
+            .await?;
 
         // A query that needed retries suggests an outage. If ingestion was down at the evaluation
         // time, the samples for that time may not have arrived yet, so the result is rejected.
         if attempts.into_inner() > 1 && self.is_in_ingestion_outage(due.eval_time).await {
-            return Err(Failure::unavailable("ingestion was unavailable at this time", Duration::ZERO));
+            return Err(Failure::unavailable(
+                "ingestion was unavailable at this time",
+                Duration::ZERO,
+            ));
         }
         Ok(result)
     }
@@ -502,8 +613,14 @@ impl RunningGroup {
                 Err(failure) => failure,
             };
 
-            let is_retryable = matches!(failure.code, Code::Unavailable | Code::WrongOwner | Code::Timeout);
-            let wait = failure.retry_after.unwrap_or(backoff).min(Duration::from_secs(5));
+            let is_retryable = matches!(
+                failure.code,
+                Code::Unavailable | Code::WrongOwner | Code::Timeout
+            );
+            let wait = failure
+                .retry_after
+                .unwrap_or(backoff)
+                .min(Duration::from_secs(5));
             // Retries stop half a second before the next evaluation is due.
             let remaining_ms = deadline - 500 - shared.clock.now_ms();
             if !is_retryable || remaining_ms < i64::try_from(wait.as_millis()).unwrap_or(i64::MAX) {
@@ -558,9 +675,20 @@ impl RunningGroup {
     pub(crate) fn init_metrics(&self) {
         let metrics = &self.shared.metrics;
         let label = &self.label;
-        metrics.interval.get_or_create(label).set(self.group.interval as f64 / 1000.0);
-        metrics.rules.get_or_create(label).set(self.group.rules.len() as i64);
-        for family in [&metrics.evaluations, &metrics.failures, &metrics.iterations, &metrics.missed] {
+        metrics
+            .interval
+            .get_or_create(label)
+            .set(self.group.interval as f64 / 1000.0);
+        metrics
+            .rules
+            .get_or_create(label)
+            .set(self.group.rules.len() as i64);
+        for family in [
+            &metrics.evaluations,
+            &metrics.failures,
+            &metrics.iterations,
+            &metrics.missed,
+        ] {
             drop(family.get_or_create(label));
         }
         if self.group.aggregation.is_some() {
@@ -575,7 +703,15 @@ impl RunningGroup {
 
     /// Returns the group as the rules API and the web UI show it.
     pub(crate) fn to_rules_api_view(&self) -> GroupView {
-        let Group { tenant, name, file, interval, limit, rules, .. } = &self.group;
+        let Group {
+            tenant,
+            name,
+            file,
+            interval,
+            limit,
+            rules,
+            ..
+        } = &self.group;
         let (last_evaluation, duration) = {
             let group_state = self.group_state.lock();
             (group_state.1, group_state.2)
@@ -601,10 +737,21 @@ impl RunningGroup {
 fn build_rule_api_view(rule: &Rule, (state, report): &(RuleState, EvaluationReport)) -> RuleView {
     let alerting = match &rule.kind {
         RuleKind::Recording => None,
-        RuleKind::Alerting { for_duration, keep_firing_for, annotations } => {
-            let active = state.alerts.iter().filter(|(_, alert)| alert.state != AlertState::Inactive);
-            let highest_state =
-                state.alerts.values().map(|alert| alert.state).max().unwrap_or(AlertState::Inactive);
+        RuleKind::Alerting {
+            for_duration,
+            keep_firing_for,
+            annotations,
+        } => {
+            let active = state
+                .alerts
+                .iter()
+                .filter(|(_, alert)| alert.state != AlertState::Inactive);
+            let highest_state = state
+                .alerts
+                .values()
+                .map(|alert| alert.state)
+                .max()
+                .unwrap_or(AlertState::Inactive);
             let mut builder = LabelsBuilder::new();
             for (name, text) in annotations {
                 builder.set(name, text.as_str());
@@ -615,7 +762,9 @@ fn build_rule_api_view(rule: &Rule, (state, report): &(RuleState, EvaluationRepo
                 duration: *for_duration as f64 / 1000.0,
                 keep_firing_for: *keep_firing_for as f64 / 1000.0,
                 annotations: builder.build().unwrap_or_else(|_| Labels::empty()),
-                alerts: active.map(|(labels, alert)| AlertView::from_alert(labels, alert)).collect(),
+                alerts: active
+                    .map(|(labels, alert)| AlertView::from_alert(labels, alert))
+                    .collect(),
             })
         }
     };

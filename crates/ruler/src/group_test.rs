@@ -40,7 +40,11 @@ impl Queries for ScriptedQueries {
         _: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
         self.executed.lock().push(format!("{expr}@{}", time / 1000));
-        let result = self.results.lock().pop_front().unwrap_or_else(|| Ok(vec![("up{i=\"1\"}", 1.0)]));
+        let result = self
+            .results
+            .lock()
+            .pop_front()
+            .unwrap_or_else(|| Ok(vec![("up{i=\"1\"}", 1.0)]));
         let sample = |(text, value): (&str, f64)| Sample {
             labels: promql::parse_metric(text, &ParseOptions::default()).unwrap(),
             value: SampleValue::Float(value),
@@ -74,7 +78,11 @@ struct EmptyCoordinationStore;
 
 impl CoordinationStore for EmptyCoordinationStore {
     fn local_peer(&self) -> Peer {
-        Peer { node: 1, incarnation: 1, live_since: 0 }
+        Peer {
+            node: 1,
+            incarnation: 1,
+            live_since: 0,
+        }
     }
 
     fn live_peers(&self) -> Vec<Peer> {
@@ -112,7 +120,12 @@ impl CoordinationStore for EmptyCoordinationStore {
 }
 
 fn rule_group_evaluation_due_at(eval_time: i64) -> DueEvaluation {
-    DueEvaluation { eval_time, retry_until: eval_time + 60_000, is_resumed: false, claimed_at: Duration::MAX }
+    DueEvaluation {
+        eval_time,
+        retry_until: eval_time + 60_000,
+        is_resumed: false,
+        claimed_at: Duration::MAX,
+    }
 }
 
 struct Fixture {
@@ -138,7 +151,13 @@ fn new_rule_manager_fixture() -> Fixture {
         Arc::clone(&clock) as _,
         &mut registry,
     );
-    Fixture { queries, sink, alerts, clock, manager }
+    Fixture {
+        queries,
+        sink,
+        alerts,
+        clock,
+        manager,
+    }
 }
 
 fn parse_test_rule_groups(rules: &str) -> Vec<Group> {
@@ -148,7 +167,10 @@ fn parse_test_rule_groups(rules: &str) -> Vec<Group> {
         &ParseOptions::default(),
     )
     .unwrap();
-    let defaults = Defaults { interval: 60_000, query_offset: 10_000 };
+    let defaults = Defaults {
+        interval: 60_000,
+        query_offset: 10_000,
+    };
     Group::from_rule_file("f", &file, defaults, &ParseOptions::default()).unwrap()
 }
 
@@ -163,7 +185,9 @@ impl Fixture {
         let batches = self.sink.take_batches();
         let floats = batches.iter().flat_map(RecordingSink::float_samples);
         floats
-            .map(|(labels, at, value)| format!("{}={value}@{}", format_series_as_promql(&labels), at / 1000))
+            .map(|(labels, at, value)| {
+                format!("{}={value}@{}", format_series_as_promql(&labels), at / 1000)
+            })
             .collect()
     }
 }
@@ -173,15 +197,21 @@ async fn recording_rule_results_are_written_at_the_evaluation_time_minus_the_que
     let fixture = new_rule_manager_fixture();
     let group = fixture.running_group("  - {record: r, expr: up}\n");
 
-    group.evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut []).await;
+    group
+        .evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut [])
+        .await;
     assert_eq!(*fixture.queries.executed.lock(), ["up@990"]);
     assert_eq!(fixture.take_written_samples(), [r#"r{i="1"}=1@990"#]);
 
     fixture.queries.results.lock().push_back(Ok(vec![]));
-    group.evaluate_group(rule_group_evaluation_due_at(1_060_000), &mut []).await;
+    group
+        .evaluate_group(rule_group_evaluation_due_at(1_060_000), &mut [])
+        .await;
     assert_eq!(fixture.take_written_samples(), [r#"r{i="1"}=NaN@1050"#]);
 
-    group.evaluate_group(rule_group_evaluation_due_at(1_120_000), &mut []).await;
+    group
+        .evaluate_group(rule_group_evaluation_due_at(1_120_000), &mut [])
+        .await;
     assert_eq!(group.to_rules_api_view().rules[0].health, Health::Ok);
     assert_eq!(group.snapshot_state().last_eval_time, Some(1_120_000));
 }
@@ -193,15 +223,28 @@ async fn alerts_carry_external_labels_and_template_query_results() {
         external_labels: Labels::from_pairs([("region", "eu"), ("i", "x")]).unwrap(),
         ..TemplateEnvironment::default()
     };
-    *fixture.manager.shared_state_for_tests().template_env.write() = Arc::new(template_env);
+    *fixture
+        .manager
+        .shared_state_for_tests()
+        .template_env
+        .write() = Arc::new(template_env);
     let rule = r#"  - {alert: A, expr: up, annotations: {a: '{{ with query "load" }}{{ . | first | value }}{{ end }}'}}"#;
     let group = fixture.running_group(rule);
-    fixture.queries.results.lock().extend([Ok(vec![("up{i=\"1\"}", 1.0)]), Ok(vec![("load", 7.5)])]);
+    fixture
+        .queries
+        .results
+        .lock()
+        .extend([Ok(vec![("up{i=\"1\"}", 1.0)]), Ok(vec![("load", 7.5)])]);
 
-    group.evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut []).await;
+    group
+        .evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut [])
+        .await;
     assert_eq!(*fixture.queries.executed.lock(), ["up@990", "load@1000"]);
     let alert = fixture.alerts.0.lock().pop().unwrap();
-    assert_eq!(format_series_as_promql(&alert.labels), r#"{alertname="A", i="1", region="eu"}"#);
+    assert_eq!(
+        format_series_as_promql(&alert.labels),
+        r#"{alertname="A", i="1", region="eu"}"#
+    );
     assert_eq!(alert.annotations.get("a"), Some("7.5"));
     assert_eq!(fixture.take_written_samples().len(), 2);
 }
@@ -212,7 +255,11 @@ async fn group_tenant_overrides_the_tenant_label_of_a_series_or_rule() {
     for (labels, series, expected) in [
         ("{}", "up", r#"{alertname="A", tenant="a"}"#),
         ("{}", r#"up{tenant="a"}"#, r#"{alertname="A", tenant="a"}"#),
-        ("{}", r#"up{tenant="b"}"#, r#"{alertname="A", exported_tenant="b", tenant="a"}"#),
+        (
+            "{}",
+            r#"up{tenant="b"}"#,
+            r#"{alertname="A", exported_tenant="b", tenant="a"}"#,
+        ),
         (
             "{tenant: c}",
             r#"up{exported_tenant="b"}"#,
@@ -220,15 +267,23 @@ async fn group_tenant_overrides_the_tenant_label_of_a_series_or_rule() {
         ),
     ] {
         let group =
-            parse_test_rule_groups(&format!("  - {{alert: A, expr: up, labels: {labels}}}")).remove(0);
+            parse_test_rule_groups(&format!("  - {{alert: A, expr: up, labels: {labels}}}"))
+                .remove(0);
         let group = group.with_tenant(TenantId::new("a").unwrap());
         let state = GroupState::new(&group, true);
-        fixture.queries.results.lock().push_back(Ok(vec![(series, 1.0)]));
+        fixture
+            .queries
+            .results
+            .lock()
+            .push_back(Ok(vec![(series, 1.0)]));
 
         RunningGroup::new(group, state, &fixture.manager.shared_state_for_tests())
             .evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut [])
             .await;
-        assert_eq!(format_series_as_promql(&fixture.alerts.0.lock().pop().unwrap().labels), expected);
+        assert_eq!(
+            format_series_as_promql(&fixture.alerts.0.lock().pop().unwrap().labels),
+            expected
+        );
     }
 }
 
@@ -236,19 +291,39 @@ async fn group_tenant_overrides_the_tenant_label_of_a_series_or_rule() {
 async fn rule_query_with_unavailable_data_is_retried_until_the_deadline() {
     let fixture = new_rule_manager_fixture();
     let group = fixture.running_group("  - {record: r, expr: up}\n");
-    let unavailable = || Err(Failure::unavailable("shard 3 has no leader", Duration::from_millis(1)));
+    let unavailable = || {
+        Err(Failure::unavailable(
+            "shard 3 has no leader",
+            Duration::from_millis(1),
+        ))
+    };
 
-    fixture.queries.results.lock().extend([unavailable(), unavailable(), Ok(vec![("up", 1.0)])]);
-    group.evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut []).await;
+    fixture
+        .queries
+        .results
+        .lock()
+        .extend([unavailable(), unavailable(), Ok(vec![("up", 1.0)])]);
+    group
+        .evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut [])
+        .await;
     assert_eq!(fixture.take_written_samples(), ["r=1@990"]);
 
     // After the evaluation's deadline, the query is not retried.
     fixture.clock.advance(Duration::from_secs(60));
-    fixture.queries.results.lock().extend([unavailable(), Ok(vec![("up", 1.0)])]);
-    group.evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut []).await;
+    fixture
+        .queries
+        .results
+        .lock()
+        .extend([unavailable(), Ok(vec![("up", 1.0)])]);
+    group
+        .evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut [])
+        .await;
     assert_eq!(fixture.take_written_samples(), Vec::<String>::new());
     let rule = group.to_rules_api_view().rules.remove(0);
-    assert_eq!((rule.health, rule.last_error.as_str()), (Health::Err, "shard 3 has no leader"));
+    assert_eq!(
+        (rule.health, rule.last_error.as_str()),
+        (Health::Err, "shard 3 has no leader")
+    );
 }
 
 #[tokio::test]
@@ -257,21 +332,32 @@ async fn reload_keeps_unchanged_rule_groups_and_marks_series_of_removed_rules_st
     let rules = "  - {record: r, expr: up}\n";
     fixture
         .manager
-        .replace_running_rule_groups(parse_test_rule_groups(rules), TemplateEnvironment::default())
+        .replace_running_rule_groups(
+            parse_test_rule_groups(rules),
+            TemplateEnvironment::default(),
+        )
         .await;
-    assert_eq!(fixture.manager.local_group_views()[0].rules[0].health, Health::Unknown);
+    assert_eq!(
+        fixture.manager.local_group_views()[0].rules[0].health,
+        Health::Unknown
+    );
 
     let before = Arc::clone(&fixture.manager.running_groups_for_tests()[0]);
     fixture
         .manager
-        .replace_running_rule_groups(parse_test_rule_groups(rules), TemplateEnvironment::default())
+        .replace_running_rule_groups(
+            parse_test_rule_groups(rules),
+            TemplateEnvironment::default(),
+        )
         .await;
     assert!(
         Arc::ptr_eq(&before, &fixture.manager.running_groups_for_tests()[0]),
         "an unchanged group keeps running"
     );
 
-    before.evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut []).await;
+    before
+        .evaluate_group(rule_group_evaluation_due_at(1_000_000), &mut [])
+        .await;
     fixture
         .manager
         .replace_running_rule_groups(
@@ -281,10 +367,18 @@ async fn reload_keeps_unchanged_rule_groups_and_marks_series_of_removed_rules_st
         .await;
     let after = Arc::clone(&fixture.manager.running_groups_for_tests()[0]);
     fixture.take_written_samples();
-    after.evaluate_group(rule_group_evaluation_due_at(1_060_000), &mut []).await;
-    assert_eq!(fixture.take_written_samples(), [r#"s{i="1"}=1@1050"#, r#"r{i="1"}=NaN@1050"#]);
+    after
+        .evaluate_group(rule_group_evaluation_due_at(1_060_000), &mut [])
+        .await;
+    assert_eq!(
+        fixture.take_written_samples(),
+        [r#"s{i="1"}=1@1050"#, r#"r{i="1"}=NaN@1050"#]
+    );
 
-    fixture.manager.replace_running_rule_groups(Vec::new(), TemplateEnvironment::default()).await;
+    fixture
+        .manager
+        .replace_running_rule_groups(Vec::new(), TemplateEnvironment::default())
+        .await;
     assert!(fixture.manager.local_group_views().is_empty());
     fixture.manager.shutdown().await;
 }

@@ -36,15 +36,21 @@ impl RuleFile {
     /// Describes the rule file at `path`, which is named by the configuration file in `config_dir`.
     pub fn from_path(path: &Path, config_dir: &Path) -> Self {
         let absolute = |path: &Path| {
-            std::path::absolute(Path::new(".").join(path)).ok().map(|path| normalize_path(&path))
+            std::path::absolute(Path::new(".").join(path))
+                .ok()
+                .map(|path| normalize_path(&path))
         };
         let canonical = |dir: &Path| Path::new(".").join(dir).canonicalize().ok();
         // Resolve only the directory: the files of a ConfigMap are links whose targets change with
         // every update.
-        let resolved =
-            path.parent().and_then(canonical).zip(path.file_name()).map(|(dir, name)| dir.join(name));
-        let relative_to =
-            |path: Option<&Path>, dir: Option<PathBuf>| Some(normalize_path(path?.strip_prefix(dir?).ok()?));
+        let resolved = path
+            .parent()
+            .and_then(canonical)
+            .zip(path.file_name())
+            .map(|(dir, name)| dir.join(name));
+        let relative_to = |path: Option<&Path>, dir: Option<PathBuf>| {
+            Some(normalize_path(path?.strip_prefix(dir?).ok()?))
+        };
 
         let paths = [
             relative_to(absolute(path).as_deref(), absolute(config_dir)),
@@ -53,14 +59,24 @@ impl RuleFile {
             absolute(path),
             resolved,
         ];
-        let paths = paths.into_iter().flatten().map(|path| path.to_string_lossy().into_owned()).collect();
-        Self { spelling: path.to_string_lossy().into_owned(), paths }
+        let paths = paths
+            .into_iter()
+            .flatten()
+            .map(|path| path.to_string_lossy().into_owned())
+            .collect();
+        Self {
+            spelling: path.to_string_lossy().into_owned(),
+            paths,
+        }
     }
 
     /// Creates the identity of rule groups that do not come from a file. `title` takes the place of
     /// the path, and is the same on every node.
     pub fn without_file_on_disk(title: &str) -> Self {
-        Self { spelling: title.to_owned(), paths: vec![title.to_owned()] }
+        Self {
+            spelling: title.to_owned(),
+            paths: vec![title.to_owned()],
+        }
     }
 }
 
@@ -86,12 +102,19 @@ impl RuleFileAliases {
 
     /// Returns a unique cluster-wide name for each of the rule `files`, keyed by the path as this
     /// node's configuration spells it.
-    pub fn cluster_wide_rule_file_names<'f>(&self, files: &'f [RuleFile]) -> BTreeMap<&'f str, String> {
-        let (recorded, new): (Vec<_>, Vec<_>) =
-            files.iter().partition(|file| self.cluster_wide_name(file).is_some());
+    pub fn cluster_wide_rule_file_names<'f>(
+        &self,
+        files: &'f [RuleFile],
+    ) -> BTreeMap<&'f str, String> {
+        let (recorded, new): (Vec<_>, Vec<_>) = files
+            .iter()
+            .partition(|file| self.cluster_wide_name(file).is_some());
         let mut taken = BTreeSet::new();
         let source = |file: &'f RuleFile| {
-            let mut source = self.cluster_wide_name(file).unwrap_or(&file.spelling).clone();
+            let mut source = self
+                .cluster_wide_name(file)
+                .unwrap_or(&file.spelling)
+                .clone();
             while !taken.insert(source.clone()) {
                 source = format!("{source}:{}", file.spelling);
             }
@@ -105,16 +128,25 @@ impl RuleFileAliases {
     pub fn cluster_wide_namespace_name(&self, namespace: &str) -> String {
         // The prefix cannot collide with another namespace, because no namespace begins with a
         // slash.
-        let prefix = if self.0.values().any(|file| file == namespace) { "/stored/" } else { "" };
+        let prefix = if self.0.values().any(|file| file == namespace) {
+            "/stored/"
+        } else {
+            ""
+        };
         format!("{prefix}{namespace}")
     }
 
     /// Adds the rule `files` that have no cluster-wide name yet, and returns the new entries.
     pub fn register_new_rule_files(&mut self, files: &[RuleFile]) -> BTreeMap<String, String> {
         let sources = self.cluster_wide_rule_file_names(files);
-        let unknown = files.iter().filter(|file| self.cluster_wide_name(file).is_none());
-        let records = unknown
-            .flat_map(|file| file.paths.iter().map(|path| (path.clone(), sources[&*file.spelling].clone())));
+        let unknown = files
+            .iter()
+            .filter(|file| self.cluster_wide_name(file).is_none());
+        let records = unknown.flat_map(|file| {
+            file.paths
+                .iter()
+                .map(|path| (path.clone(), sources[&*file.spelling].clone()))
+        });
         let records: BTreeMap<String, String> = records.collect();
         self.0.extend(records.clone());
         records
@@ -138,7 +170,11 @@ mod tests {
         let mut source = |path: &str, config: &str| {
             let files = [RuleFile::from_path(&at(path), &at(config))];
             aliases.register_new_rule_files(&files);
-            aliases.cluster_wide_rule_file_names(&files).into_values().next().unwrap()
+            aliases
+                .cluster_wide_rule_file_names(&files)
+                .into_values()
+                .next()
+                .unwrap()
         };
 
         let first = source("a/rules/r.yml", "a");
@@ -154,7 +190,10 @@ mod tests {
         }
 
         assert_ne!(source("a/r.yml", "a"), first);
-        assert_eq!(source("shared/r.yml", "c"), source("b/../shared/r.yml", "b"));
+        assert_eq!(
+            source("shared/r.yml", "c"),
+            source("b/../shared/r.yml", "b")
+        );
     }
 
     #[test]
@@ -162,8 +201,10 @@ mod tests {
         let recorded = |path: &str| (path.to_owned(), "r.yml".to_owned());
         let aliases = RuleFileAliases([recorded("x.yml"), recorded("y.yml")].into());
         let files = ["r.yml", "x.yml", "y.yml"].map(RuleFile::without_file_on_disk);
-        let mut identities: BTreeSet<String> =
-            aliases.cluster_wide_rule_file_names(&files).into_values().collect();
+        let mut identities: BTreeSet<String> = aliases
+            .cluster_wide_rule_file_names(&files)
+            .into_values()
+            .collect();
         identities.insert(aliases.cluster_wide_namespace_name("r.yml"));
         assert_eq!(identities.len(), 4, "{identities:?}");
         assert_eq!(aliases.cluster_wide_namespace_name("team"), "team");

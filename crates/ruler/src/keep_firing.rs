@@ -34,19 +34,27 @@ pub(crate) fn alert_record_key_prefix_per_rule(
     has_records: fn(&Rule) -> bool,
 ) -> Vec<(usize, String)> {
     let mut seen: HashMap<u128, usize> = HashMap::new();
-    let rules = group.rules.iter().enumerate().filter(|(_, rule)| has_records(rule)).map(|(index, rule)| {
-        let labels = Labels::from_pairs(rule.configured_labels()).unwrap_or_default();
-        let hash = labels.with_label("alertname", &rule.name).hash128();
-        let nth = seen.entry(hash).and_modify(|nth| *nth += 1).or_default();
-        (index, format!("{prefix}{hash:032x}.{nth}-"))
-    });
+    let rules = group
+        .rules
+        .iter()
+        .enumerate()
+        .filter(|(_, rule)| has_records(rule))
+        .map(|(index, rule)| {
+            let labels = Labels::from_pairs(rule.configured_labels()).unwrap_or_default();
+            let hash = labels.with_label("alertname", &rule.name).hash128();
+            let nth = seen.entry(hash).and_modify(|nth| *nth += 1).or_default();
+            (index, format!("{prefix}{hash:032x}.{nth}-"))
+        });
     rules.collect()
 }
 
 impl RunningGroup {
     /// Reads, for each rule, the alerts that `keep_firing_for` kept firing after the evaluation at
     /// `last_eval_time`.
-    pub(crate) fn read_keep_firing_alerts(&self, last_eval_time: i64) -> Vec<BTreeMap<Labels, Alert>> {
+    pub(crate) fn read_keep_firing_alerts(
+        &self,
+        last_eval_time: i64,
+    ) -> Vec<BTreeMap<Labels, Alert>> {
         let mut kept = vec![BTreeMap::new(); self.group.rules.len()];
         for (index, prefix) in alert_record_key_prefix_per_rule(
             &self.group,
@@ -62,9 +70,18 @@ impl RunningGroup {
                 .iter()
                 .filter_map(|(_, value)| wire::decode_versioned_rule_status::<AlertView>(value));
             for view in views.filter(|view| view.keep_firing_since <= Some(last_eval_time)) {
-                let AlertView { labels, annotations, state, active_at, keep_firing_since, value } = view;
+                let AlertView {
+                    labels,
+                    annotations,
+                    state,
+                    active_at,
+                    keep_firing_since,
+                    value,
+                } = view;
                 let fired_at = Some(
-                    self.group.firing_start_time(&self.group.rules[index], active_at).min(last_eval_time),
+                    self.group
+                        .firing_start_time(&self.group.rules[index], active_at)
+                        .min(last_eval_time),
                 );
                 let resolved_at = None;
                 let last_sent_at = None;
@@ -105,8 +122,12 @@ impl RunningGroup {
                 }
             }
         }
-        self.replace_stored_alert_records(&keep_firing_alerts_key_prefix(&self.group), records, <[u8]>::eq)
-            .await;
+        self.replace_stored_alert_records(
+            &keep_firing_alerts_key_prefix(&self.group),
+            records,
+            <[u8]>::eq,
+        )
+        .await;
     }
 
     /// Deletes the `keep_firing_for` records of a removed group.
@@ -132,20 +153,36 @@ impl RunningGroup {
             let mut changes = Vec::new();
             for (key, value) in coordination.list_prefix(prefix)? {
                 let new_value = records.remove(&key);
-                if new_value.as_ref().is_none_or(|new_value| !is_same(new_value, &value)) {
+                if new_value
+                    .as_ref()
+                    .is_none_or(|new_value| !is_same(new_value, &value))
+                {
                     changes.push(coordination.compare_and_set(key, Some(value), new_value));
                 }
             }
             changes.extend(
-                records.into_iter().map(|(key, value)| coordination.compare_and_set(key, None, Some(value))),
+                records
+                    .into_iter()
+                    .map(|(key, value)| coordination.compare_and_set(key, None, Some(value))),
             );
             // A failed compare-and-set means that the local view of the store was stale. The next
             // evaluation repeats the change.
-            join_all(changes).await.into_iter().try_for_each(|changed| changed.map(drop))
+            join_all(changes)
+                .await
+                .into_iter()
+                .try_for_each(|changed| changed.map(drop))
         };
 
-        let timeout_error = |_| Err(Failure::unavailable("no quorum responded in time", WRITE_TIMEOUT));
-        if let Err(error) = tokio::time::timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(timeout_error) {
+        let timeout_error = |_| {
+            Err(Failure::unavailable(
+                "no quorum responded in time",
+                WRITE_TIMEOUT,
+            ))
+        };
+        if let Err(error) = tokio::time::timeout(WRITE_TIMEOUT, write)
+            .await
+            .unwrap_or_else(timeout_error)
+        {
             tracing::warn!(group = %self.group.name, %error, "the state of firing alerts is not recorded yet");
         }
     }

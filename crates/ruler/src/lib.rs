@@ -18,8 +18,8 @@
 //! evaluation is caught up only if some node saw ingestion available at that time
 //! (`server/src/role/availability.rs`).
 //!
-//! [`identity`] determines which rule files are the same file on all nodes. [`quorum_alert`] defines
-//! the alert that is sent while the cluster has no quorum and so evaluates no rules.
+//! [`identity`] determines which rule files are the same file on all nodes. [`quorum_alert`]
+//! defines the alert that is sent while the cluster has no quorum and so evaluates no rules.
 //!
 //! # Global rules
 //!
@@ -78,7 +78,9 @@ pub use check::{CheckReport, check_rule_file_text, check_rule_files, lint_duplic
 pub use evaluation::{
     Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, evaluate_rule,
 };
-pub use file::{GroupSpec, RuleFile, RuleSpec, parse_rule_file, parse_rule_group, read_rule_file_text};
+pub use file::{
+    GroupSpec, RuleFile, RuleSpec, parse_rule_file, parse_rule_group, read_rule_file_text,
+};
 pub use global::{Coverage, Evidence, Outages};
 pub use group::Settings;
 pub use manager::{LoadError, Manager, load_rule_groups_from_text};
@@ -90,7 +92,8 @@ pub use rule::{Defaults, Group, Rule, RuleKind};
 pub use sample::{Sample, SampleValue, to_instant_vector};
 pub use scope::{RuleScope, check_global_rule_names};
 pub use seam::{
-    AlertSink, CoordinationStore, Queries, RegionFilter, RegionalResult, SeriesVisitor, TimedQueryResult,
+    AlertSink, CoordinationStore, Queries, RegionFilter, RegionalResult, SeriesVisitor,
+    TimedQueryResult,
 };
 pub use slo::{SLO_ID_LABEL, SLO_RETENTION, Slo, SloPeriod, parse_slos};
 pub use templates::{TemplateEnvironment, TemplateQueryResults, TemplateText};

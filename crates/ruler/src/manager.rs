@@ -1,4 +1,5 @@
-//! Manages the running groups: applies a configuration atomically and keeps the state of unchanged groups.
+//! Manages the running groups: applies a configuration atomically and keeps the state of unchanged
+//! groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -70,7 +71,11 @@ pub struct Manager {
 fn recorded_metric_names_by_tenant(groups: &[Group]) -> BTreeMap<TenantId, Arc<BTreeSet<String>>> {
     let mut by_tenant: BTreeMap<TenantId, Arc<BTreeSet<String>>> = BTreeMap::new();
     for group in groups.iter().filter(|group| group.aggregation.is_none()) {
-        let names = group.rules.iter().filter(|rule| !rule.is_alerting()).map(|rule| rule.name.clone());
+        let names = group
+            .rules
+            .iter()
+            .filter(|rule| !rule.is_alerting())
+            .map(|rule| rule.name.clone());
         Arc::make_mut(by_tenant.entry(group.tenant.clone()).or_default()).extend(names);
     }
     by_tenant
@@ -107,7 +112,10 @@ impl Manager {
         let shared = Arc::new(shared);
 
         let published_groups = watch::channel(None).0;
-        tokio::spawn(run_group_assignment_sync(Arc::clone(&shared), published_groups.subscribe()));
+        tokio::spawn(run_group_assignment_sync(
+            Arc::clone(&shared),
+            published_groups.subscribe(),
+        ));
         Self {
             shared,
             groups: Mutex::default(),
@@ -131,13 +139,21 @@ impl Manager {
                 Err(file_errors) => errors.extend(file_errors),
             }
         }
-        if errors.is_empty() { Ok(groups) } else { Err(LoadError(errors)) }
+        if errors.is_empty() {
+            Ok(groups)
+        } else {
+            Err(LoadError(errors))
+        }
     }
 
     /// Replaces the running groups with `groups`. Unchanged groups keep running. In changed groups,
     /// rules with the same name and labels keep their state. The series of removed rules are marked
     /// stale.
-    pub async fn replace_running_rule_groups(&self, groups: Vec<Group>, template_env: TemplateEnvironment) {
+    pub async fn replace_running_rule_groups(
+        &self,
+        groups: Vec<Group>,
+        template_env: TemplateEnvironment,
+    ) {
         let mut has_applied_before = self.apply_lock.lock().await;
         if self.shared.shutdown.is_cancelled() {
             return;
@@ -198,7 +214,8 @@ impl Manager {
         }
 
         let ids = running.values().map(|(group, _)| group.group.id_hash());
-        let (_, encoded) = encode_loaded_rule_groups_of_node(self.shared.coordination.local_peer().node, ids);
+        let (_, encoded) =
+            encode_loaded_rule_groups_of_node(self.shared.coordination.local_peer().node, ids);
         self.published_groups.send_replace(Some(encoded));
         (previous, replacements)
     }
@@ -206,7 +223,9 @@ impl Manager {
     /// Sets whether retention rules select series by their labels, in which case an SLO's error
     /// series may expire before its series of total events.
     pub fn set_has_per_series_retention(&self, is_selective: bool) {
-        self.shared.has_selective_retention.store(is_selective, Ordering::Relaxed);
+        self.shared
+            .has_selective_retention
+            .store(is_selective, Ordering::Relaxed);
     }
 
     fn start_group(&self, group: Group, state: GroupState) -> GroupTask {
@@ -217,9 +236,15 @@ impl Manager {
 
     /// Replaces a running group. The current evaluation of the old group finishes first, so that
     /// nothing is evaluated twice.
-    fn restart_changed_rule_group(&self, (old, task): GroupTask, group: Group) -> (GroupTask, StartSignal) {
+    fn restart_changed_rule_group(
+        &self,
+        (old, task): GroupTask,
+        group: Group,
+    ) -> (GroupTask, StartSignal) {
         old.stop.cancel();
-        let state = old.snapshot_state().carry_rule_state_over_reload(&old.group, &group);
+        let state = old
+            .snapshot_state()
+            .carry_rule_state_over_reload(&old.group, &group);
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
 
         let new = Arc::clone(&running);
@@ -231,8 +256,12 @@ impl Manager {
             if old.group.file != new.group.file {
                 old.remove_metrics();
             }
-            new.set_state(old.snapshot_state().carry_rule_state_over_reload(&old.group, &new.group));
-            new.evaluated_at.store(new.last_eval_time().unwrap_or(0), Ordering::Relaxed);
+            new.set_state(
+                old.snapshot_state()
+                    .carry_rule_state_over_reload(&old.group, &new.group),
+            );
+            new.evaluated_at
+                .store(new.last_eval_time().unwrap_or(0), Ordering::Relaxed);
             drop((old, started));
             new.evaluate_rule_group_while_owner().await;
         });
@@ -242,8 +271,15 @@ impl Manager {
 
     /// Returns whether some node has completed an evaluation of `group` for a time at or after
     /// `since` (ms).
-    pub fn was_rule_group_evaluated_since(&self, group: &Group, since: i64) -> Result<bool, Failure> {
-        let progress = self.shared.coordination.get(&rule_group_progress_key(group.id_hash()))?;
+    pub fn was_rule_group_evaluated_since(
+        &self,
+        group: &Group,
+        since: i64,
+    ) -> Result<bool, Failure> {
+        let progress = self
+            .shared
+            .coordination
+            .get(&rule_group_progress_key(group.id_hash()))?;
         let progress = progress.as_deref().and_then(Progress::decode);
         Ok(progress.is_some_and(|progress| {
             progress.eval_time - if progress.is_done { 0 } else { group.interval } >= since
@@ -253,27 +289,47 @@ impl Manager {
     /// Returns whether a global (multi-region) rule group was evaluated recently, and its alerting
     /// rules could read the data of all their regions.
     pub fn has_global_rule_group_read_all_regions(&self, group: &Group) -> Result<bool, Failure> {
-        let is_recent =
-            self.was_rule_group_evaluated_since(group, self.shared.clock.now_ms() - 3 * group.interval)?;
-        Ok(is_recent && self.shared.coordination.get(&key_of_all_regions_evaluated_marker(group))?.is_some())
+        let is_recent = self.was_rule_group_evaluated_since(
+            group,
+            self.shared.clock.now_ms() - 3 * group.interval,
+        )?;
+        Ok(is_recent
+            && self
+                .shared
+                .coordination
+                .get(&key_of_all_regions_evaluated_marker(group))?
+                .is_some())
     }
 
     fn running_groups(&self) -> Vec<Arc<RunningGroup>> {
-        self.groups.lock().values().map(|(group, _)| Arc::clone(group)).collect()
+        self.groups
+            .lock()
+            .values()
+            .map(|(group, _)| Arc::clone(group))
+            .collect()
     }
 
     /// Returns the groups that this node has loaded, sorted by tenant, file and name. Groups that
     /// another node evaluates appear as not evaluated.
     pub fn local_group_views(&self) -> Vec<GroupView> {
-        self.running_groups().iter().map(|group| group.to_rules_api_view()).collect()
+        self.running_groups()
+            .iter()
+            .map(|group| group.to_rules_api_view())
+            .collect()
     }
 
     /// Encodes the views of the groups that this node evaluates, for
     /// [`Manager::cluster_group_views`] on other nodes.
     pub fn encode_owned_group_views(&self) -> Vec<u8> {
         let running = self.running_groups();
-        let owned = running.iter().filter(|group| group.is_evaluated_locally.load(Ordering::Relaxed));
-        wire::encode_versioned_rule_status(&owned.map(|group| group.to_rules_api_view()).collect::<Vec<_>>())
+        let owned = running
+            .iter()
+            .filter(|group| group.is_evaluated_locally.load(Ordering::Relaxed));
+        wire::encode_versioned_rule_status(
+            &owned
+                .map(|group| group.to_rules_api_view())
+                .collect::<Vec<_>>(),
+        )
     }
 
     /// Returns the groups of all nodes, sorted by tenant, file and name, each as reported by its
@@ -281,12 +337,20 @@ impl Manager {
     pub async fn cluster_group_views(&self) -> (Vec<GroupView>, Vec<String>) {
         let coordination = &self.shared.coordination;
         let local_peer = coordination.local_peer();
-        let others = coordination.live_peers().into_iter().filter(|peer| peer.node != local_peer.node);
+        let others = coordination
+            .live_peers()
+            .into_iter()
+            .filter(|peer| peer.node != local_peer.node);
         let responses = others.map(|peer| async move {
             let response =
-                tokio::time::timeout(PEER_TIMEOUT, coordination.fetch_rule_group_statuses(peer)).await;
-            let timeout_error =
-                |_| Err(Failure::unavailable(format!("no response within {PEER_TIMEOUT:?}"), PEER_TIMEOUT));
+                tokio::time::timeout(PEER_TIMEOUT, coordination.fetch_rule_group_statuses(peer))
+                    .await;
+            let timeout_error = |_| {
+                Err(Failure::unavailable(
+                    format!("no response within {PEER_TIMEOUT:?}"),
+                    PEER_TIMEOUT,
+                ))
+            };
             let groups = response
                 .unwrap_or_else(timeout_error)
                 .map(|bytes| wire::decode_versioned_rule_status::<Vec<GroupView>>(&bytes));
@@ -303,11 +367,15 @@ impl Manager {
         // The nodes' lists of rule groups are deduplicated by the hash of the group ID (`token`)
         // rather than by file and name, because nodes may spell the same file path differently.
         let mut add = |group: GroupView| views.insert(group.token.clone(), group);
-        self.local_group_views().into_iter().for_each(|group| drop(add(group)));
+        self.local_group_views()
+            .into_iter()
+            .for_each(|group| drop(add(group)));
         for response in responses {
             match response {
                 Ok(groups) => groups.into_iter().for_each(|group| drop(add(group))),
-                Err(error) => warnings.push(format!("the rule state of another node is missing: {error}")),
+                Err(error) => warnings.push(format!(
+                    "the rule state of another node is missing: {error}"
+                )),
             }
         }
 
@@ -387,13 +455,22 @@ async fn run_group_assignment_sync(
     }
 }
 
-async fn sync_group_assignment(shared: &Shared, own_groups: Option<Vec<u8>>) -> Result<(), Failure> {
+async fn sync_group_assignment(
+    shared: &Shared,
+    own_groups: Option<Vec<u8>>,
+) -> Result<(), Failure> {
     if let Some(own_groups) = own_groups {
-        let key =
-            encode_loaded_rule_groups_of_node(shared.coordination.local_peer().node, std::iter::empty()).0;
+        let key = encode_loaded_rule_groups_of_node(
+            shared.coordination.local_peer().node,
+            std::iter::empty(),
+        )
+        .0;
         let stored = shared.coordination.get(&key)?;
         if stored.as_ref() != Some(&own_groups) {
-            shared.coordination.compare_and_set(key, stored, Some(own_groups)).await?;
+            shared
+                .coordination
+                .compare_and_set(key, stored, Some(own_groups))
+                .await?;
         }
     }
 
@@ -427,7 +504,11 @@ pub fn load_rule_groups_from_text(
     defaults: Defaults,
     options: &ParseOptions,
 ) -> Result<Vec<Group>, Vec<String>> {
-    let rule_file = crate::parse_rule_file(text, false, options)
-        .map_err(|errors| errors.into_iter().map(|error| format!("{file}: {error}")).collect::<Vec<_>>())?;
+    let rule_file = crate::parse_rule_file(text, false, options).map_err(|errors| {
+        errors
+            .into_iter()
+            .map(|error| format!("{file}: {error}"))
+            .collect::<Vec<_>>()
+    })?;
     Group::from_rule_file(file, &rule_file, defaults, options).map_err(|error| vec![error])
 }

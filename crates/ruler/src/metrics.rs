@@ -75,7 +75,11 @@ impl Metrics {
         );
 
         let counters = [
-            ("prometheus_rule_evaluations", "The total number of rule evaluations", &metrics.evaluations),
+            (
+                "prometheus_rule_evaluations",
+                "The total number of rule evaluations",
+                &metrics.evaluations,
+            ),
             (
                 "prometheus_rule_evaluation_failures",
                 "The total number of rule evaluation failures",
@@ -117,7 +121,11 @@ impl Metrics {
         }
 
         let gauges = [
-            ("prometheus_rule_group_interval_seconds", "The interval of a rule group", &metrics.interval),
+            (
+                "prometheus_rule_group_interval_seconds",
+                "The interval of a rule group",
+                &metrics.interval,
+            ),
             (
                 "prometheus_rule_group_last_evaluation_timestamp_seconds",
                 "The timestamp of the last rule group evaluation in seconds",
@@ -144,7 +152,11 @@ impl Metrics {
             metrics.unconfirmed_alerts.clone(),
         );
 
-        registry.register("prometheus_rule_group_rules", "The number of rules", metrics.rules.clone());
+        registry.register(
+            "prometheus_rule_group_rules",
+            "The number of rules",
+            metrics.rules.clone(),
+        );
         registry.register(
             "prometheus_rule_group_last_evaluation_samples",
             "The number of samples returned during the last rule group evaluation",

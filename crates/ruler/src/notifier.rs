@@ -111,8 +111,16 @@ pub struct PreparedNotifier {
 fn url_from_labels(labels: &Labels) -> String {
     let part = |name| labels.get(name).unwrap_or_default();
     let path = part(PATH_LABEL);
-    let slash = if path.starts_with('/') || path.is_empty() { "" } else { "/" };
-    format!("{}://{}{slash}{path}", part("__scheme__"), part("__address__"))
+    let slash = if path.starts_with('/') || path.is_empty() {
+        ""
+    } else {
+        "/"
+    };
+    format!(
+        "{}://{}{slash}{path}",
+        part("__scheme__"),
+        part("__address__")
+    )
 }
 
 /// Returns `url` without user, password and query, which relabelling may have added.
@@ -120,7 +128,11 @@ fn redact_url(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let host = authority.rsplit('@').next().unwrap_or_default();
-    format!("{scheme}://{host}{path}").split('?').next().unwrap_or_default().to_owned()
+    format!("{scheme}://{host}{path}")
+        .split('?')
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// Returns the path for posting alerts, like Go's `path.Join("/", prefix, "/api/v2/alerts")`.
@@ -139,13 +151,18 @@ fn alerts_api_path(prefix: &str) -> String {
 
 /// Relabels the targets in `groups`. Returns the URLs of the kept Alertmanagers and of the dropped
 /// ones.
-fn relabel_alertmanagers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (Vec<String>, Vec<String>) {
+fn relabel_alertmanagers(
+    config: &AlertmanagerSet,
+    groups: &[TargetGroup],
+) -> (Vec<String>, Vec<String>) {
     let mut kept = Vec::new();
     let mut dropped = Vec::new();
     for group in groups {
         for target in &group.targets {
             let mut labels = LabelsBuilder::new();
-            labels.set("__scheme__", &config.scheme).set(PATH_LABEL, &alerts_api_path(&config.path_prefix));
+            labels
+                .set("__scheme__", &config.scheme)
+                .set(PATH_LABEL, &alerts_api_path(&config.path_prefix));
             for (name, value) in &group.labels {
                 labels.set(name, value);
             }
@@ -176,14 +193,18 @@ fn relabel_alert(rules: &[model::relabel::Rule], labels: &Labels) -> Option<Labe
         return Some(labels.clone());
     }
     let mut builder = LabelsBuilder::from_labels(labels);
-    apply_relabel_rules(rules, &mut builder).then(|| builder.build().ok()).flatten()
+    apply_relabel_rules(rules, &mut builder)
+        .then(|| builder.build().ok())
+        .flatten()
 }
 
 fn format_timestamp(ms: i64) -> String {
     let text = model::time::format_rfc3339(ms);
     // Pads the fraction of a second, so that the timestamp always has three fractional digits.
-    let (seconds, fraction) =
-        text.trim_end_matches('Z').split_once('.').unwrap_or((text.trim_end_matches('Z'), ""));
+    let (seconds, fraction) = text
+        .trim_end_matches('Z')
+        .split_once('.')
+        .unwrap_or((text.trim_end_matches('Z'), ""));
     format!("{seconds}.{fraction:0<3}Z")
 }
 
@@ -207,16 +228,30 @@ impl Alertmanagers {
         config: &AlertingSection,
     ) -> Result<PreparedNotifier, String> {
         let build_client = |set: &AlertmanagerSet| {
-            let client = RequestClient::new(&set.http, http_client::USER_AGENT, Arc::clone(&self.clock));
-            client.check_config().map_err(|error| format!("alerting.alertmanagers: {error}"))?;
+            let client =
+                RequestClient::new(&set.http, http_client::USER_AGENT, Arc::clone(&self.clock));
+            client
+                .check_config()
+                .map_err(|error| format!("alerting.alertmanagers: {error}"))?;
             Ok(Arc::new(client))
         };
-        let clients = config.sets.iter().map(build_client).collect::<Result<_, String>>()?;
-        Ok(PreparedNotifier { config: config.clone(), clients })
+        let clients = config
+            .sets
+            .iter()
+            .map(build_client)
+            .collect::<Result<_, String>>()?;
+        Ok(PreparedNotifier {
+            config: config.clone(),
+            clients,
+        })
     }
 
     /// Activates a configuration. Unchanged Alertmanager sets keep their queues.
-    pub fn apply_config(self: &Arc<Self>, prepared: PreparedNotifier, discovery: &discovery::Context) {
+    pub fn apply_config(
+        self: &Arc<Self>,
+        prepared: PreparedNotifier,
+        discovery: &discovery::Context,
+    ) {
         let previous = Arc::clone(&self.current.lock());
         let mut old: Vec<Arc<RunningSet>> = previous.sets.clone();
         let mut sets = Vec::new();
@@ -229,12 +264,21 @@ impl Alertmanagers {
 
             let stop = CancellationToken::new();
             let groups = discovery.subscribe_to_discovered_targets(&config.discovery, stop.clone());
-            let set = Arc::new(RunningSet { config, client, discovered: Mutex::default(), stop });
-            self.tasks.spawn(Arc::clone(self).watch_discovered_alertmanagers(Arc::clone(&set), groups));
+            let set = Arc::new(RunningSet {
+                config,
+                client,
+                discovered: Mutex::default(),
+                stop,
+            });
+            self.tasks
+                .spawn(Arc::clone(self).watch_discovered_alertmanagers(Arc::clone(&set), groups));
             sets.push(set);
         }
 
-        *self.current.lock() = Arc::new(ActiveConfig { relabel: prepared.config.relabel, sets });
+        *self.current.lock() = Arc::new(ActiveConfig {
+            relabel: prepared.config.relabel,
+            sets,
+        });
         for set in old {
             self.stop_alertmanager_set(&set);
         }
@@ -260,11 +304,14 @@ impl Alertmanagers {
                 let mut discovered = set.discovered.lock();
                 let mut old = std::mem::take(&mut discovered.0);
                 for url in kept {
-                    let endpoint = old.remove(&url).unwrap_or_else(|| self.start_alert_sender(&set, &url));
+                    let endpoint = old
+                        .remove(&url)
+                        .unwrap_or_else(|| self.start_alert_sender(&set, &url));
                     discovered.0.insert(url, endpoint);
                 }
                 discovered.1 = dropped;
-                old.values().for_each(|removed| self.stop_alert_sender(removed));
+                old.values()
+                    .for_each(|removed| self.stop_alert_sender(removed));
             }
 
             self.update_discovered_gauge();
@@ -279,7 +326,11 @@ impl Alertmanagers {
         let endpoint = Arc::new(Endpoint {
             url: Secret::new(url),
             display_url: redact_url(url),
-            origin: redact_url(url).splitn(4, '/').take(3).collect::<Vec<_>>().join("/"),
+            origin: redact_url(url)
+                .splitn(4, '/')
+                .take(3)
+                .collect::<Vec<_>>()
+                .join("/"),
             overflow_log_limit: LogLimit::default(),
             failure_log_limit: LogLimit::default(),
             queue: Mutex::default(),
@@ -287,11 +338,15 @@ impl Alertmanagers {
             stop: CancellationToken::new(),
         });
 
-        self.metrics.init_alertmanager_metrics(&endpoint.display_url);
+        self.metrics
+            .init_alertmanager_metrics(&endpoint.display_url);
         let this = Arc::clone(self);
         let set = Arc::clone(set);
         let task_endpoint = Arc::clone(&endpoint);
-        self.tasks.spawn(async move { this.send_queued_alerts_until_stopped(&set, &task_endpoint).await });
+        self.tasks.spawn(async move {
+            this.send_queued_alerts_until_stopped(&set, &task_endpoint)
+                .await
+        });
         endpoint
     }
 
@@ -302,12 +357,18 @@ impl Alertmanagers {
     fn stop_alertmanager_set(&self, set: &RunningSet) {
         set.stop.cancel();
         let removed = std::mem::take(&mut set.discovered.lock().0);
-        removed.values().for_each(|endpoint| self.stop_alert_sender(endpoint));
+        removed
+            .values()
+            .for_each(|endpoint| self.stop_alert_sender(endpoint));
     }
 
     fn update_discovered_gauge(&self) {
         let current = Arc::clone(&self.current.lock());
-        let count: usize = current.sets.iter().map(|set| set.discovered.lock().0.len()).sum();
+        let count: usize = current
+            .sets
+            .iter()
+            .map(|set| set.discovered.lock().0.len())
+            .sum();
         self.metrics.discovered.set(count as i64);
     }
 
@@ -315,7 +376,10 @@ impl Alertmanagers {
     pub fn relabel_alerts(&self, alerts: Vec<OutgoingAlert>) -> Vec<OutgoingAlert> {
         let current = Arc::clone(&self.current.lock());
         let kept = alerts.into_iter().filter_map(|alert| {
-            Some(OutgoingAlert { labels: relabel_alert(&current.relabel, &alert.labels)?, ..alert })
+            Some(OutgoingAlert {
+                labels: relabel_alert(&current.relabel, &alert.labels)?,
+                ..alert
+            })
         });
         kept.collect()
     }
@@ -333,7 +397,8 @@ impl Alertmanagers {
         }
 
         let is_held = Arc::clone(&self.hold.lock());
-        let outgoing: Vec<&OutgoingAlert> = outgoing.iter().filter(|alert| !is_held(alert)).collect();
+        let outgoing: Vec<&OutgoingAlert> =
+            outgoing.iter().filter(|alert| !is_held(alert)).collect();
         let fields: Vec<serde_json::Value> = outgoing
             .iter()
             .map(|alert| {
@@ -417,7 +482,10 @@ impl Alertmanagers {
                 let error = match post_alerts(set, endpoint.url.expose(), part).await {
                     Ok(200..300) => {
                         let latency = self.clock.monotonic_time().saturating_sub(started);
-                        self.metrics.latency.get_or_create(&label).observe(latency.as_secs_f64());
+                        self.metrics
+                            .latency
+                            .get_or_create(&label)
+                            .observe(latency.as_secs_f64());
                         self.metrics.sent.get_or_create(&label).inc_by(count);
                         continue;
                     }
@@ -436,14 +504,16 @@ impl Alertmanagers {
                     .failure_log_limit
                     .record_events_and_take_count_to_log(part.len(), Instant::now().into_std())
                 {
-                    let alertname =
-                        model::text::truncate_for_message(part[0].0.get("alertname").unwrap_or_default());
+                    let alertname = model::text::truncate_for_message(
+                        part[0].0.get("alertname").unwrap_or_default(),
+                    );
                     tracing::error!(alertmanager = %endpoint.origin, alerts, alertname, %error, "failed to send alerts; those still firing will be resent");
                 }
             }
         }
 
-        self.metrics.remove_alertmanager_metrics(&endpoint.display_url);
+        self.metrics
+            .remove_alertmanager_metrics(&endpoint.display_url);
     }
 
     /// Returns the URLs of the active Alertmanagers, and of those that relabelling dropped.
@@ -453,7 +523,12 @@ impl Alertmanagers {
         let mut dropped = Vec::new();
         for set in &current.sets {
             let discovered = set.discovered.lock();
-            active.extend(discovered.0.values().map(|endpoint| endpoint.display_url.clone()));
+            active.extend(
+                discovered
+                    .0
+                    .values()
+                    .map(|endpoint| endpoint.display_url.clone()),
+            );
             dropped.extend(discovered.1.iter().cloned());
         }
         (active, dropped)
@@ -462,9 +537,15 @@ impl Alertmanagers {
     /// Sends the queued alerts for a bounded time, and then stops.
     pub async fn shutdown(&self) {
         let current = std::mem::take(&mut *self.current.lock());
-        current.sets.iter().for_each(|set| self.stop_alertmanager_set(set));
+        current
+            .sets
+            .iter()
+            .for_each(|set| self.stop_alertmanager_set(set));
         self.tasks.close();
-        if tokio::time::timeout(DRAIN_TIMEOUT, self.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.tasks.wait())
+            .await
+            .is_err()
+        {
             tracing::warn!("not all queued alerts were sent before shutdown");
         }
     }
@@ -476,7 +557,11 @@ fn alerts_fitting_in_request(queue: &VecDeque<QueuedAlert>, max_count: usize) ->
         *total += alert.2;
         Some(*total)
     });
-    totals.take_while(|total| *total <= BATCH_BYTES).count().max(1).min(queue.len())
+    totals
+        .take_while(|total| *total <= BATCH_BYTES)
+        .count()
+        .max(1)
+        .min(queue.len())
 }
 
 fn labels_to_json(labels: &Labels) -> serde_json::Value {
@@ -509,8 +594,11 @@ async fn post_alerts(set: &RunningSet, url: &str, alerts: &[QueuedAlert]) -> Res
         response_limit: MAX_RESPONSE_BYTES,
         timeout: set.config.timeout,
     };
-    let (response, _) =
-        set.client.send_request_ignoring_body_errors(request).await.map_err(|error| error.to_string())?;
+    let (response, _) = set
+        .client
+        .send_request_ignoring_body_errors(request)
+        .await
+        .map_err(|error| error.to_string())?;
     Ok(response.status)
 }
 
@@ -520,7 +608,13 @@ mod tests {
 
     use super::*;
 
-    fn build_relabel_rule(source: &str, regex: &str, action: &str, target: &str, replacement: &str) -> Rule {
+    fn build_relabel_rule(
+        source: &str,
+        regex: &str,
+        action: &str,
+        target: &str,
+        replacement: &str,
+    ) -> Rule {
         let config = RelabelConfig {
             source_labels: vec![source.into()],
             regex: regex.into(),
@@ -549,14 +643,25 @@ mod tests {
 
         let group = |targets: &[&str], labels: &[(&str, &str)]| TargetGroup {
             targets: targets.iter().map(|t| (*t).to_owned()).collect(),
-            labels: labels.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect(),
+            labels: labels
+                .iter()
+                .map(|(n, v)| ((*n).to_owned(), (*v).to_owned()))
+                .collect(),
             source: "0".into(),
         };
-        let groups =
-            [group(&["a:9093", "old:9093", "bad/path", "a:9093"], &[]), group(&["b:9093"], &[("dc", "eu")])];
+        let groups = [
+            group(&["a:9093", "old:9093", "bad/path", "a:9093"], &[]),
+            group(&["b:9093"], &[("dc", "eu")]),
+        ];
 
         let (kept, dropped) = relabel_alertmanagers(&config, &groups);
-        assert_eq!(kept, ["https://a:9093/x/api/v2/alerts", "https://b:9093/eu/api/v2/alerts"]);
+        assert_eq!(
+            kept,
+            [
+                "https://a:9093/x/api/v2/alerts",
+                "https://b:9093/eu/api/v2/alerts"
+            ]
+        );
         assert_eq!(dropped, ["https://old:9093/x/api/v2/alerts"]);
         assert_eq!(alerts_api_path(""), "/api/v2/alerts");
     }
@@ -573,13 +678,19 @@ mod tests {
     fn alertmanager_requests_are_bounded_by_alert_count_and_bytes() {
         let length = |sizes: &[usize]| {
             alerts_fitting_in_request(
-                &sizes.iter().map(|size| Arc::new((Labels::empty(), json!({}), *size))).collect(),
+                &sizes
+                    .iter()
+                    .map(|size| Arc::new((Labels::empty(), json!({}), *size)))
+                    .collect(),
                 3,
             )
         };
         let half = BATCH_BYTES / 2;
         let huge = BATCH_BYTES * 9;
-        assert_eq!([&[][..], &[1; 5], &[half; 5], &[huge, 1], &[1, huge]].map(length), [0, 3, 2, 1, 1]);
+        assert_eq!(
+            [&[][..], &[1; 5], &[half; 5], &[huge, 1], &[1, huge]].map(length),
+            [0, 3, 2, 1, 1]
+        );
     }
 
     #[test]

@@ -4,7 +4,12 @@ use super::*;
 
 impl World {
     /// Stops `node`, which must have the id 0, and starts it again after `downtime`.
-    async fn restart_node(self: &Arc<Self>, node: &Manager, downtime: Duration, rules: &str) -> Arc<Manager> {
+    async fn restart_node(
+        self: &Arc<Self>,
+        node: &Manager,
+        downtime: Duration,
+        rules: &str,
+    ) -> Arc<Manager> {
         node.shutdown().await;
         self.remove_peer(0);
         sleep(downtime).await;
@@ -14,16 +19,28 @@ impl World {
     /// Asserts that the alert has so far neither resolved nor expired before it was resent.
     fn assert_alert_fired_continuously(&self) {
         let sent = self.sent_alerts.lock();
-        let next = sent.iter().skip(1).map(|(at, _)| *at).chain([self.clock.now_ms()]);
+        let next = sent
+            .iter()
+            .skip(1)
+            .map(|(at, _)| *at)
+            .chain([self.clock.now_ms()]);
         assert!(!sent.is_empty());
-        assert!(sent.iter().zip(next).all(|((_, alert), next)| alert.ends_at > next), "{sent:#?}");
+        assert!(
+            sent.iter()
+                .zip(next)
+                .all(|((_, alert), next)| alert.ends_at > next),
+            "{sent:#?}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn evaluations_during_an_ingestion_outage_are_not_caught_up() {
     let world = World::new();
-    let mut nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
+    let mut nodes = vec![
+        world.start_node(0, 1, RULES).await,
+        world.start_node(1, 1, RULES).await,
+    ];
     sleep(SECOND * 11).await;
     let owner = nodes_evaluating_rule_groups(&nodes)[0];
 
@@ -38,8 +55,14 @@ async fn evaluations_during_an_ingestion_outage_are_not_caught_up() {
     let (before, after): (Vec<_>, Vec<_>) = writes.iter().partition(|(at, _)| *at < outage.start);
     assert_no_gap_between_samples(&before, 5_000);
     assert_no_gap_between_samples(&after, 5_000);
-    assert!(before.last().unwrap().0 >= outage.start - 5_000, "{writes:?}");
-    assert!((outage.end..outage.end + 5_000).contains(&after[0].0), "{writes:?}");
+    assert!(
+        before.last().unwrap().0 >= outage.start - 5_000,
+        "{writes:?}"
+    );
+    assert!(
+        (outage.end..outage.end + 5_000).contains(&after[0].0),
+        "{writes:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -50,14 +73,22 @@ async fn evaluation_delayed_by_an_ingestion_outage_writes_no_samples() {
         let _node = world.start_node(0, 1, rules).await;
         sleep(SECOND * 61).await;
 
-        let next = world.series_write_counts_by_timestamp(r#"r{i="1"}"#).last().unwrap().0 + 60_000;
+        let next = world
+            .series_write_counts_by_timestamp(r#"r{i="1"}"#)
+            .last()
+            .unwrap()
+            .0
+            + 60_000;
         *world.outage.lock() = next - 1..next + 30_000;
         if waits_for_claim {
             *world.lost_response.lock() = Some((0, "begun", false));
         } else {
             *world.failing_until.lock() = next + 30_000;
         }
-        sleep(Duration::from_millis((next + 30_000 - world.clock.now_ms()) as u64)).await;
+        sleep(Duration::from_millis(
+            (next + 30_000 - world.clock.now_ms()) as u64,
+        ))
+        .await;
         *world.lost_response.lock() = None;
         sleep(SECOND * 40).await;
 
@@ -89,11 +120,26 @@ async fn an_alert_stays_firing_while_its_rule_cannot_be_evaluated() {
         sleep(SECOND * 290).await;
 
         assert!(
-            world.series_write_counts_by_timestamp(r#"r{i="1"}"#).last().unwrap().0 <= broken_at,
+            world
+                .series_write_counts_by_timestamp(r#"r{i="1"}"#)
+                .last()
+                .unwrap()
+                .0
+                <= broken_at,
             "{cause}"
         );
         world.assert_alert_fired_continuously();
-        assert_eq!(world.sent_alerts.lock().last().unwrap().1.annotations.get("i"), Some("of 1"));
+        assert_eq!(
+            world
+                .sent_alerts
+                .lock()
+                .last()
+                .unwrap()
+                .1
+                .annotations
+                .get("i"),
+            Some("of 1")
+        );
     }
 }
 
@@ -108,8 +154,18 @@ async fn alerts_unreadable_at_takeover_do_not_become_pending_again() {
     let node = world.restart_node(&node, SECOND, RULES).await;
     sleep(SECOND * 101).await;
 
-    let alerts = node.local_group_views().remove(0).rules.remove(1).alerting.unwrap().alerts;
-    assert_eq!((alerts[0].state, alerts[0].annotations.get("i")), (crate::AlertState::Firing, Some("of 1")));
+    let alerts = node
+        .local_group_views()
+        .remove(0)
+        .rules
+        .remove(1)
+        .alerting
+        .unwrap()
+        .alerts;
+    assert_eq!(
+        (alerts[0].state, alerts[0].annotations.get("i")),
+        (crate::AlertState::Firing, Some("of 1"))
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,8 +185,13 @@ async fn keep_firing_for_keeps_its_deadline_and_annotations_across_a_restart() {
         let node = world.start_node(0, 1, &rules).await;
         sleep(SECOND * 180).await;
         let alerts = |node: &Manager| {
-            let rules = node.local_group_views().into_iter().flat_map(|group| group.rules);
-            rules.flat_map(|rule| rule.alerting.unwrap().alerts).collect::<Vec<_>>()
+            let rules = node
+                .local_group_views()
+                .into_iter()
+                .flat_map(|group| group.rules);
+            rules
+                .flat_map(|rule| rule.alerting.unwrap().alerts)
+                .collect::<Vec<_>>()
         };
         let before = alerts(&node);
         assert_eq!(before[0].annotations.get("v"), Some("7"));
@@ -141,9 +202,18 @@ async fn keep_firing_for_keeps_its_deadline_and_annotations_across_a_restart() {
 
         sleep(SECOND * 1_200).await;
         let (_, resolved) = world.sent_alerts.lock().pop().unwrap();
-        assert_eq!(resolved.ends_at, before[0].keep_firing_since.unwrap() + 1_200_000);
+        assert_eq!(
+            resolved.ends_at,
+            before[0].keep_firing_since.unwrap() + 1_200_000
+        );
         assert_eq!(resolved.annotations.get("v"), Some("7"));
-        assert!(!world.table.lock().keys().any(|key| key.starts_with("kept/")));
+        assert!(
+            !world
+                .table
+                .lock()
+                .keys()
+                .any(|key| key.starts_with("kept/"))
+        );
     }
 }
 
@@ -154,5 +224,7 @@ async fn a_shutdown_does_not_wait_for_a_query_that_hangs() {
     *world.next_query_delay.lock() = Some(SECOND * 300);
     sleep(SECOND * 6).await;
     assert!(world.next_query_delay.lock().is_none());
-    tokio::time::timeout(SECOND * 5, node.shutdown()).await.unwrap();
+    tokio::time::timeout(SECOND * 5, node.shutdown())
+        .await
+        .unwrap();
 }

@@ -31,7 +31,10 @@ pub(crate) struct SampleMetadata {
 
 impl From<i64> for SampleMetadata {
     fn from(timestamp: i64) -> Self {
-        Self { timestamp, missing_regions: RegionMask::default() }
+        Self {
+            timestamp,
+            missing_regions: RegionMask::default(),
+        }
     }
 }
 
@@ -60,11 +63,23 @@ impl RunningGroup {
         let mut missing_regions = RegionMask::default();
         let mut alerts = Vec::new();
         let mut outputs = Vec::with_capacity(results.len());
-        for RuleResult { index, started_at, duration, outcome } in results {
+        for RuleResult {
+            index,
+            started_at,
+            duration,
+            outcome,
+        } in results
+        {
             let samples = Vec::new();
             let stale_series = Vec::new();
-            let mut output =
-                RuleOutput { index, started_at, duration, samples, stale_series, error: String::new() };
+            let mut output = RuleOutput {
+                index,
+                started_at,
+                duration,
+                samples,
+                stale_series,
+                error: String::new(),
+            };
             match outcome {
                 Err(error) => output.error = error,
                 Ok(outcome) => {
@@ -85,14 +100,18 @@ impl RunningGroup {
             outputs.push(output);
         }
 
-        let metadata = SampleMetadata { timestamp, missing_regions };
+        let metadata = SampleMetadata {
+            timestamp,
+            missing_regions,
+        };
         let sent = async {
             if !alerts.is_empty() {
                 self.shared.alerts.send_alerts(alerts).await;
             }
         };
         let written = async {
-            self.write_rule_samples(&mut outputs, metadata, due.is_resumed).await;
+            self.write_rule_samples(&mut outputs, metadata, due.is_resumed)
+                .await;
             self.mark_missing_series_stale(&mut outputs, metadata).await;
         };
         // The rule evaluation is complete only once its alerts are sent and its samples are stored:
@@ -101,7 +120,15 @@ impl RunningGroup {
         futures::join!(sent, written);
 
         let mut count = 0;
-        for RuleOutput { index, started_at, duration, samples, error, .. } in outputs {
+        for RuleOutput {
+            index,
+            started_at,
+            duration,
+            samples,
+            error,
+            ..
+        } in outputs
+        {
             count += if error.is_empty() { samples.len() } else { 0 };
             self.record_rule_health(index, started_at, duration, due.eval_time, error);
         }
@@ -125,8 +152,10 @@ impl RunningGroup {
         }
 
         let mut builder = LabelsBuilder::from_labels(&alert.labels);
-        for (name, value) in
-            template_env.external_labels.iter().filter(|(name, _)| alert.labels.get(name).is_none())
+        for (name, value) in template_env
+            .external_labels
+            .iter()
+            .filter(|(name, _)| alert.labels.get(name).is_none())
         {
             builder.set(name, value);
         }
@@ -139,8 +168,8 @@ impl RunningGroup {
     /// default tenant has no name.
     fn enforced_tenant_label(&self) -> Option<&TenantId> {
         let group = &self.group;
-        let belongs_to_tenant =
-            group.tenant != TenantId::anonymous() || group.is_from_api && self.shared.settings.tenancy;
+        let belongs_to_tenant = group.tenant != TenantId::anonymous()
+            || group.is_from_api && self.shared.settings.tenancy;
         belongs_to_tenant.then_some(&group.tenant)
     }
 
@@ -158,11 +187,19 @@ impl RunningGroup {
         }
 
         let combined_result = self.write_samples(&all_samples, metadata, is_resumed).await;
-        for output in outputs.iter_mut().filter(|output| !output.samples.is_empty()) {
+        for output in outputs
+            .iter_mut()
+            .filter(|output| !output.samples.is_empty())
+        {
             let outcome = match &combined_result {
                 Ok(None) => Ok(None),
                 Ok(Some(_)) => {
-                    self.write_samples(&output.samples.iter().collect::<Vec<_>>(), metadata, is_resumed).await
+                    self.write_samples(
+                        &output.samples.iter().collect::<Vec<_>>(),
+                        metadata,
+                        is_resumed,
+                    )
+                    .await
                 }
                 Err(failure) => Err(failure.clone()),
             };
@@ -170,7 +207,11 @@ impl RunningGroup {
                 Ok(rejected) => {
                     // Series that the rule no longer produces stay in its list of written series
                     // until their staleness markers are stored.
-                    let series = output.samples.iter().map(|(labels, _)| labels).chain(&output.stale_series);
+                    let series = output
+                        .samples
+                        .iter()
+                        .map(|(labels, _)| labels)
+                        .chain(&output.stale_series);
                     self.rules[output.index].lock().0.series = Arc::new(series.cloned().collect());
                     output.error = rejected.unwrap_or_default();
                 }
@@ -186,23 +227,38 @@ impl RunningGroup {
     }
 
     /// Stores staleness markers for the series that the rules no longer produce.
-    async fn mark_missing_series_stale(&self, outputs: &mut [RuleOutput], metadata: SampleMetadata) {
-        let stale_series: Vec<Labels> =
-            outputs.iter().flat_map(|output| output.stale_series.iter().cloned()).collect();
+    async fn mark_missing_series_stale(
+        &self,
+        outputs: &mut [RuleOutput],
+        metadata: SampleMetadata,
+    ) {
+        let stale_series: Vec<Labels> = outputs
+            .iter()
+            .flat_map(|output| output.stale_series.iter().cloned())
+            .collect();
         if stale_series.is_empty() {
             return;
         }
 
         let outcome = self.write_stale_markers(&stale_series, metadata).await;
-        for output in outputs.iter_mut().filter(|output| !output.stale_series.is_empty()) {
+        for output in outputs
+            .iter_mut()
+            .filter(|output| !output.stale_series.is_empty())
+        {
             match &outcome {
                 Ok(()) => {
                     let marked: BTreeSet<&Labels> = output.stale_series.iter().collect();
                     let state = &mut self.rules[output.index].lock().0;
-                    let remaining = state.series.iter().filter(|labels| !marked.contains(labels)).cloned();
+                    let remaining = state
+                        .series
+                        .iter()
+                        .filter(|labels| !marked.contains(labels))
+                        .cloned();
                     state.series = Arc::new(remaining.collect());
                 }
-                Err(failure) => output.error = format!("staleness markers were not stored: {failure}"),
+                Err(failure) => {
+                    output.error = format!("staleness markers were not stored: {failure}")
+                }
             }
         }
     }
@@ -215,13 +271,26 @@ impl RunningGroup {
         metadata: SampleMetadata,
         is_resumed: bool,
     ) -> Result<Option<String>, Failure> {
-        let report = self.shared.sink.write(build_write_batch(&self.group.tenant, samples, metadata)).await?;
-        let is_error = |reason: &RejectReason| !is_resumed || *reason != RejectReason::DuplicateTimestamp;
-        let rejected: u64 =
-            report.rejected.iter().filter(|(reason, _)| is_error(reason)).map(|(_, n)| n).sum();
+        let report = self
+            .shared
+            .sink
+            .write(build_write_batch(&self.group.tenant, samples, metadata))
+            .await?;
+        let is_error =
+            |reason: &RejectReason| !is_resumed || *reason != RejectReason::DuplicateTimestamp;
+        let rejected: u64 = report
+            .rejected
+            .iter()
+            .filter(|(reason, _)| is_error(reason))
+            .map(|(_, n)| n)
+            .sum();
         let first_reason = report.first_reasons.first().cloned().unwrap_or_default();
-        Ok((rejected > 0)
-            .then(|| format!("{rejected} of {} samples were rejected: {first_reason}", samples.len())))
+        Ok((rejected > 0).then(|| {
+            format!(
+                "{rejected} of {} samples were rejected: {first_reason}",
+                samples.len()
+            )
+        }))
     }
 
     /// Stores staleness markers. If another writer has continued a series, its sample is kept.
@@ -230,18 +299,31 @@ impl RunningGroup {
         series: &[Labels],
         metadata: SampleMetadata,
     ) -> Result<(), Failure> {
-        let markers: Samples =
-            series.iter().map(|labels| (labels.clone(), SampleValue::Float(stale_nan()))).collect();
+        let markers: Samples = series
+            .iter()
+            .map(|labels| (labels.clone(), SampleValue::Float(stale_nan())))
+            .collect();
         let markers: Vec<&(Labels, SampleValue)> = markers.iter().collect();
-        let report =
-            self.shared.sink.write(build_write_batch(&self.group.tenant, &markers, metadata)).await?;
+        let report = self
+            .shared
+            .sink
+            .write(build_write_batch(&self.group.tenant, &markers, metadata))
+            .await?;
 
-        let expected = [RejectReason::DuplicateTimestamp, RejectReason::OutOfOrder, RejectReason::TooOld];
-        let unexpected = report.rejected.iter().find(|(reason, _)| !expected.contains(reason));
+        let expected = [
+            RejectReason::DuplicateTimestamp,
+            RejectReason::OutOfOrder,
+            RejectReason::TooOld,
+        ];
+        let unexpected = report
+            .rejected
+            .iter()
+            .find(|(reason, _)| !expected.contains(reason));
         match unexpected {
-            Some((reason, count)) => {
-                Err(Failure::invalid(format!("{count} were rejected: {}", reason.as_str())))
-            }
+            Some((reason, count)) => Err(Failure::invalid(format!(
+                "{count} were rejected: {}",
+                reason.as_str()
+            ))),
             None => Ok(()),
         }
     }
@@ -253,11 +335,24 @@ pub(crate) fn build_write_batch(
     samples: &[&(Labels, SampleValue)],
     metadata: SampleMetadata,
 ) -> WriteBatch {
-    let SampleMetadata { timestamp, missing_regions } = metadata;
-    let mut batch = WriteBatch { origin: WriteOrigin::Rule, ..WriteBatch::new(tenant.clone()) };
+    let SampleMetadata {
+        timestamp,
+        missing_regions,
+    } = metadata;
+    let mut batch = WriteBatch {
+        origin: WriteOrigin::Rule,
+        ..WriteBatch::new(tenant.clone())
+    };
     for (labels, value) in samples {
         match value {
-            SampleValue::Float(value) => batch.push(labels, [model::Sample { timestamp, value: *value }], []),
+            SampleValue::Float(value) => batch.push(
+                labels,
+                [model::Sample {
+                    timestamp,
+                    value: *value,
+                }],
+                [],
+            ),
             SampleValue::Histogram(histogram) => {
                 batch.push(labels, [], [(timestamp, Arc::clone(histogram))]);
             }

@@ -36,11 +36,16 @@ pub struct OutageDetector {
 impl OutageDetector {
     /// Records whether a periodic check found a quorum. Call this once per [`CHECK_INTERVAL`].
     pub fn record_quorum_check(&mut self, has_quorum: bool) {
-        self.healthy_checks = if has_quorum { self.healthy_checks.saturating_add(1) } else { 0 };
+        self.healthy_checks = if has_quorum {
+            self.healthy_checks.saturating_add(1)
+        } else {
+            0
+        };
         self.checks_without_quorum = if self.healthy_checks >= RECOVER_AFTER_CHECKS {
             0
         } else {
-            self.checks_without_quorum.saturating_add(u32::from(!has_quorum))
+            self.checks_without_quorum
+                .saturating_add(u32::from(!has_quorum))
         };
         if has_quorum && !std::mem::replace(&mut self.had_quorum, true) {
             self.checks_without_quorum = 0;
@@ -52,12 +57,16 @@ impl OutageDetector {
         self.checks_without_quorum
     }
 
-    /// Returns whether the last check found no quorum, and the outage has lasted long enough for the
-    /// alert to fire.
+    /// Returns whether the last check found no quorum, and the outage has lasted long enough for
+    /// the alert to fire.
     pub fn should_fire_quorum_alert(&self) -> bool {
         self.healthy_checks == 0
             && self.checks_without_quorum
-                >= if self.had_quorum { FIRE_AFTER_CHECKS } else { STARTUP_FIRE_AFTER_CHECKS }
+                >= if self.had_quorum {
+                    FIRE_AFTER_CHECKS
+                } else {
+                    STARTUP_FIRE_AFTER_CHECKS
+                }
     }
 }
 
@@ -75,7 +84,11 @@ pub struct QuorumLoss<'a> {
 }
 
 /// Returns the alert for a loss of quorum, firing from `now` (ms).
-pub fn quorum_lost_alert(quorum: QuorumLoss<'_>, external_labels: &Labels, now: i64) -> OutgoingAlert {
+pub fn quorum_lost_alert(
+    quorum: QuorumLoss<'_>,
+    external_labels: &Labels,
+    now: i64,
+) -> OutgoingAlert {
     let problem = match (quorum.has_meta_quorum, quorum.lost_shards) {
         (false, _) => "The Isobar cluster has lost its quorum".to_owned(),
         (true, 1) => "A shard of the Isobar cluster has lost its quorum".to_owned(),
@@ -90,8 +103,12 @@ pub fn quorum_lost_alert(quorum: QuorumLoss<'_>, external_labels: &Labels, now: 
                        Restore the nodes or the network between them.";
 
     OutgoingAlert {
-        labels: external_labels.with_label("alertname", NAME).with_label("severity", "critical"),
-        annotations: Labels::empty().with_label("summary", &summary).with_label("description", description),
+        labels: external_labels
+            .with_label("alertname", NAME)
+            .with_label("severity", "critical"),
+        annotations: Labels::empty()
+            .with_label("summary", &summary)
+            .with_label("description", description),
         starts_at: now,
         ends_at: now + ALERT_VALIDITY_MS,
         expr: String::new(),
@@ -110,10 +127,16 @@ mod tests {
         let mut detector = OutageDetector::default();
         let mut state_after = |checks: u32, has_quorum: bool| {
             (0..checks).for_each(|_| detector.record_quorum_check(has_quorum));
-            (detector.should_fire_quorum_alert(), detector.checks_without_quorum > 0)
+            (
+                detector.should_fire_quorum_alert(),
+                detector.checks_without_quorum > 0,
+            )
         };
 
-        assert_eq!(state_after(STARTUP_FIRE_AFTER_CHECKS - 1, false), (false, true));
+        assert_eq!(
+            state_after(STARTUP_FIRE_AFTER_CHECKS - 1, false),
+            (false, true)
+        );
         assert_eq!(state_after(1, true), (false, false));
 
         for _ in 0..3 {

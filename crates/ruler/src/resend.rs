@@ -28,7 +28,8 @@ impl RunningGroup {
         loop {
             let sleep_start = clock.monotonic_time();
             tokio::time::sleep(check_interval).await;
-            if clock.monotonic_time().saturating_sub(sleep_start) > check_interval + FREEZE_THRESHOLD
+            if clock.monotonic_time().saturating_sub(sleep_start)
+                > check_interval + FREEZE_THRESHOLD
                 || !self.is_owned_locally()
             {
                 continue;
@@ -52,13 +53,17 @@ impl RunningGroup {
             let state = &mut state.lock().0;
             // Stamp resent alerts with the last evaluation time, not the current time, so that a
             // later resolution by another node takes precedence.
-            let evaluated_at =
-                if rule.is_global { state.last_eval_time } else { self.evaluated_at.load(Ordering::Relaxed) };
+            let evaluated_at = if rule.is_global {
+                state.last_eval_time
+            } else {
+                self.evaluated_at.load(Ordering::Relaxed)
+            };
             for (labels, alert) in &mut state.alerts {
                 // Regular evaluations resend an alert within two resend periods, so it is overdue
                 // only after that. An alert that another node sent last may already be that old.
-                let resend_at =
-                    alert.last_sent_at.map_or(started + self.group.interval, |sent| sent + period * 5 / 2);
+                let resend_at = alert
+                    .last_sent_at
+                    .map_or(started + self.group.interval, |sent| sent + period * 5 / 2);
                 if alert.state != AlertState::Firing || now < resend_at {
                     continue;
                 }
@@ -72,10 +77,10 @@ impl RunningGroup {
                     expr: rule.expr.clone(),
                     evaluated_at,
                     owner: None,
-                    evidence: alert
-                        .evidence
-                        .clone()
-                        .map(|evidence| Evidence { is_current: false, ..evidence }),
+                    evidence: alert.evidence.clone().map(|evidence| Evidence {
+                        is_current: false,
+                        ..evidence
+                    }),
                 };
                 overdue.push(self.add_tenant_and_external_labels(outgoing, &template_env));
             }

@@ -1,4 +1,5 @@
-//! Restores the `for` state of alerts from `ALERTS_FOR_STATE` after a restart, and carries state over a reload.
+//! Restores the `for` state of alerts from `ALERTS_FOR_STATE` after a restart, and carries state
+//! over a reload.
 
 use std::collections::BTreeSet;
 
@@ -25,9 +26,14 @@ pub fn alerts_for_state_matchers(rule: &Rule) -> Option<Vec<Matcher>> {
     if !rule.is_alerting() {
         return None;
     }
-    let static_labels = rule.labels.iter().filter(|(name, text)| !text.is_template() && name != "alertname");
-    let mut matchers =
-        vec![Matcher::equal(METRIC_NAME, "ALERTS_FOR_STATE"), Matcher::equal("alertname", &rule.name)];
+    let static_labels = rule
+        .labels
+        .iter()
+        .filter(|(name, text)| !text.is_template() && name != "alertname");
+    let mut matchers = vec![
+        Matcher::equal(METRIC_NAME, "ALERTS_FOR_STATE"),
+        Matcher::equal("alertname", &rule.name),
+    ];
     matchers.extend(static_labels.map(|(name, text)| Matcher::equal(name, text.as_str())));
     Some(matchers)
 }
@@ -42,13 +48,17 @@ pub fn restore_pending_alert_start_times(
     last_samples: &[LastSample],
 ) {
     state.restored = true;
-    let RuleKind::Alerting { for_duration, .. } = &rule.kind else { return };
+    let RuleKind::Alerting { for_duration, .. } = &rule.kind else {
+        return;
+    };
 
     for (labels, down_at, seconds) in last_samples {
         if is_stale(*seconds) || !seconds.is_finite() {
             continue;
         }
-        let Some(alert) = state.alerts.get_mut(&labels.without_label(METRIC_NAME)) else { continue };
+        let Some(alert) = state.alerts.get_mut(&labels.without_label(METRIC_NAME)) else {
+            continue;
+        };
 
         // The value is whole seconds since the Unix epoch, so the cast cannot overflow.
         let active_since = *seconds as i64 * 1000;
@@ -83,8 +93,14 @@ impl GroupState {
     /// Creates the state of a group that has never run. `restored` means that there is no earlier
     /// `for` state to restore.
     pub fn new(group: &Group, restored: bool) -> Self {
-        let rule = || RuleState { restored, ..RuleState::default() };
-        Self { rules: group.rules.iter().map(|_| rule()).collect(), ..Self::default() }
+        let rule = || RuleState {
+            restored,
+            ..RuleState::default()
+        };
+        Self {
+            rules: group.rules.iter().map(|_| rule()).collect(),
+            ..Self::default()
+        }
     }
 
     /// Carries the state over from group `old` to group `new` on a reload. Rules are matched by
@@ -97,10 +113,15 @@ impl GroupState {
                 .rules
                 .iter()
                 .zip(&old_states)
-                .position(|(old_rule, state)| state.is_some() && rule.inherits_state_from(old_rule));
+                .position(|(old_rule, state)| {
+                    state.is_some() && rule.inherits_state_from(old_rule)
+                });
             index
                 .and_then(|index| old_states[index].take())
-                .unwrap_or(RuleState { restored, ..RuleState::default() })
+                .unwrap_or(RuleState {
+                    restored,
+                    ..RuleState::default()
+                })
         };
 
         self.rules = new.rules.iter().map(take).collect();
@@ -115,6 +136,10 @@ impl GroupState {
 
     /// Returns the number of alerts in `state`.
     pub fn count_alerts(&self, state: AlertState) -> usize {
-        self.rules.iter().flat_map(|rule| rule.alerts.values()).filter(|alert| alert.state == state).count()
+        self.rules
+            .iter()
+            .flat_map(|rule| rule.alerts.values())
+            .filter(|alert| alert.state == state)
+            .count()
     }
 }

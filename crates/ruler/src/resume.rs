@@ -50,7 +50,10 @@ impl RunningGroup {
         let now = shared.clock.now_ms();
         let retry_until = now + group.interval;
         let (alert_samples, unread_eval_time) = match self
-            .read_last_samples_of_alerts_series(last_eval_time, retry_until.max(now + RESUME_TIMEOUT))
+            .read_last_samples_of_alerts_series(
+                last_eval_time,
+                retry_until.max(now + RESUME_TIMEOUT),
+            )
             .await
         {
             Ok(samples) => (samples, None),
@@ -64,7 +67,9 @@ impl RunningGroup {
         };
 
         if group.scope != RuleScope::Local {
-            let rules = self.resume_global_rules(last_eval_time, &alert_samples).await;
+            let rules = self
+                .resume_global_rules(last_eval_time, &alert_samples)
+                .await;
             self.set_state(GroupState {
                 rules,
                 last_eval_time: Some(last_eval_time),
@@ -80,9 +85,13 @@ impl RunningGroup {
             is_resumed: true,
             claimed_at: shared.clock.monotonic_time(),
         };
-        let rules = group.rules.iter().zip(self.read_keep_firing_alerts(last_eval_time));
-        let rules = rules
-            .map(|(rule, kept)| self.restore_rule_state_by_reevaluation(rule, kept, &alert_samples, due));
+        let rules = group
+            .rules
+            .iter()
+            .zip(self.read_keep_firing_alerts(last_eval_time));
+        let rules = rules.map(|(rule, kept)| {
+            self.restore_rule_state_by_reevaluation(rule, kept, &alert_samples, due)
+        });
         let (rules, reports): (Vec<_>, Vec<_>) = join_all(rules).await.into_iter().unzip();
         self.set_state(GroupState {
             rules,
@@ -111,58 +120,109 @@ impl RunningGroup {
     ) -> (RuleState, EvaluationReport) {
         let group = &self.group;
         let last_eval_time = due.eval_time;
-        let _permit = self.shared.eval_permits.request_permit(&group.tenant).wait_until_granted().await;
+        let _permit = self
+            .shared
+            .eval_permits
+            .request_permit(&group.tenant)
+            .wait_until_granted()
+            .await;
         let template_env = Arc::clone(&self.shared.template_env.read());
-        let mut stored_state = rule_state_from_alert_series(group, rule, last_eval_time, alert_samples);
+        let mut stored_state =
+            rule_state_from_alert_series(group, rule, last_eval_time, alert_samples);
         stored_state.alerts.extend(kept);
 
         let evaluated = async {
             let query_result = self
-                .query_with_retries(&rule.expr, last_eval_time - group.query_offset, due, rule, None)
+                .query_with_retries(
+                    &rule.expr,
+                    last_eval_time - group.query_offset,
+                    due,
+                    rule,
+                    None,
+                )
                 .await;
             let mut result = query_result.map_err(|failure| failure.message)?;
-            let first_outcome =
-                self.compute_rule_outcome(rule, &stored_state, due, &template_env, (&result, None)).await?;
+            let first_outcome = self
+                .compute_rule_outcome(rule, &stored_state, due, &template_env, (&result, None))
+                .await?;
 
-            let lost = stored_alerts_produced_only_by_rule(group, rule, alert_samples).filter(|labels| {
-                !is_alert_reproduced_by_reevaluation(labels, &stored_state, &first_outcome.state)
-            });
+            let lost =
+                stored_alerts_produced_only_by_rule(group, rule, alert_samples).filter(|labels| {
+                    !is_alert_reproduced_by_reevaluation(
+                        labels,
+                        &stored_state,
+                        &first_outcome.state,
+                    )
+                });
             let original_len = result.len();
             // Some alerts in `ALERTS_FOR_STATE` were active although repeating the last evaluation
             // did not produce them. Keep them active with NaN placeholder samples, so that the next
             // evaluation resolves them and marks their series stale.
-            result.extend(lost.map(|labels| Sample { labels, value: SampleValue::Float(f64::NAN) }));
+            result.extend(lost.map(|labels| Sample {
+                labels,
+                value: SampleValue::Float(f64::NAN),
+            }));
             if result.len() == original_len {
                 Ok(first_outcome)
             } else {
-                self.compute_rule_outcome(rule, &stored_state, due, &template_env, (&result, None)).await
+                self.compute_rule_outcome(rule, &stored_state, due, &template_env, (&result, None))
+                    .await
             }
         };
 
         let (state, error) = match evaluated.await {
-            Ok(Outcome { error: Some(error), .. }) | Err(error) => (stored_state, error),
-            Ok(outcome) => (merge_stored_and_reevaluated_rule_state(&stored_state, outcome), String::new()),
+            Ok(Outcome {
+                error: Some(error), ..
+            })
+            | Err(error) => (stored_state, error),
+            Ok(outcome) => (
+                merge_stored_and_reevaluated_rule_state(&stored_state, outcome),
+                String::new(),
+            ),
         };
-        let health = if error.is_empty() { Health::Ok } else { Health::Err };
-        (state, EvaluationReport { health, error, started_at: last_eval_time, duration: Duration::ZERO })
+        let health = if error.is_empty() {
+            Health::Ok
+        } else {
+            Health::Err
+        };
+        (
+            state,
+            EvaluationReport {
+                health,
+                error,
+                started_at: last_eval_time,
+                duration: Duration::ZERO,
+            },
+        )
     }
 
     /// Resumes a group after an outage that is too long to continue from `last_eval_time`. Restores
     /// only the alerts whose `keep_firing_for` outlasts the outage, and global alerts, which may
     /// have kept firing in other regions.
-    pub(crate) async fn restore_alerts_after_long_outage(&self, last_eval_time: i64, outage_ms: i64) {
+    pub(crate) async fn restore_alerts_after_long_outage(
+        &self,
+        last_eval_time: i64,
+        outage_ms: i64,
+    ) {
         let mut state = GroupState::new(&self.group, false);
-        let is_kept =
-            |rule: &Rule| rule.keep_firing_for() > outage_ms || rule.is_global && rule.is_alerting();
+        let is_kept = |rule: &Rule| {
+            rule.keep_firing_for() > outage_ms || rule.is_global && rule.is_alerting()
+        };
         if self.group.rules.iter().any(is_kept) {
             self.restore_rule_group_state(last_eval_time).await;
-            for ((rule, new), old) in
-                self.group.rules.iter().zip(&mut state.rules).zip(self.snapshot_state().rules)
+            for ((rule, new), old) in self
+                .group
+                .rules
+                .iter()
+                .zip(&mut state.rules)
+                .zip(self.snapshot_state().rules)
             {
                 if is_kept(rule) {
                     (new.last_eval_time, new.outages) = (old.last_eval_time, old.outages);
                     new.alerts.extend(
-                        old.alerts.into_iter().filter(|(_, alert)| alert.state == AlertState::Firing),
+                        old.alerts
+                            .into_iter()
+                            .filter(|(_, alert)| alert.state == AlertState::Firing),
                     );
                 }
             }
@@ -170,25 +230,33 @@ impl RunningGroup {
         self.set_state(state);
     }
 
-    /// Retries reading the firing alerts that [`RunningGroup::restore_rule_group_state`] could not read,
-    /// so that they do not become pending again.
+    /// Retries reading the firing alerts that [`RunningGroup::restore_rule_group_state`] could not
+    /// read, so that they do not become pending again.
     pub(crate) async fn retry_restoring_firing_alerts(&self) {
-        let Some(last_eval_time) = self.group_state.lock().0.unread_eval_time else { return };
+        let Some(last_eval_time) = self.group_state.lock().0.unread_eval_time else {
+            return;
+        };
         // A read error is not logged again here; it was logged when this node took the group over.
-        let Ok(alert_samples) = self.read_last_samples_of_alerts_series(last_eval_time, 0).await else {
+        let Ok(alert_samples) = self
+            .read_last_samples_of_alerts_series(last_eval_time, 0)
+            .await
+        else {
             return;
         };
         self.group_state.lock().0.unread_eval_time = None;
 
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
             let mut stored_alerts =
-                rule_state_from_alert_series(&self.group, rule, last_eval_time, &alert_samples).alerts;
+                rule_state_from_alert_series(&self.group, rule, last_eval_time, &alert_samples)
+                    .alerts;
             let current_alerts = &mut state.lock().0.alerts;
             for labels in stored_alerts_produced_only_by_rule(&self.group, rule, &alert_samples) {
-                let is_new =
-                    current_alerts.get(&labels).is_none_or(|alert| alert.state == AlertState::Pending);
-                if let Some(alert) =
-                    stored_alerts.remove(&labels).filter(|alert| is_new && alert.state == AlertState::Firing)
+                let is_new = current_alerts
+                    .get(&labels)
+                    .is_none_or(|alert| alert.state == AlertState::Pending);
+                if let Some(alert) = stored_alerts
+                    .remove(&labels)
+                    .filter(|alert| is_new && alert.state == AlertState::Firing)
                 {
                     current_alerts.insert(labels, alert);
                 }
@@ -203,12 +271,21 @@ impl RunningGroup {
         last_eval_time: i64,
         deadline: i64,
     ) -> Result<Vec<LastSample>, Failure> {
-        let Some(matchers) = alert_series_matchers(&self.group) else { return Ok(Vec::new()) };
+        let Some(matchers) = alert_series_matchers(&self.group) else {
+            return Ok(Vec::new());
+        };
         let timestamp = last_eval_time - self.group.query_offset;
-        let range =
-            TimeRange::from_inclusive_bounds(timestamp - self.shared.settings.outage_tolerance, timestamp);
-        let read =
-            || self.shared.queries.query_last_sample_per_series(&self.group.tenant, matchers.clone(), range);
+        let range = TimeRange::from_inclusive_bounds(
+            timestamp - self.shared.settings.outage_tolerance,
+            timestamp,
+        );
+        let read = || {
+            self.shared.queries.query_last_sample_per_series(
+                &self.group.tenant,
+                matchers.clone(),
+                range,
+            )
+        };
         self.retry_until_deadline(deadline, None, read).await
     }
 }
@@ -216,8 +293,12 @@ impl RunningGroup {
 /// Returns the matchers for a group's `ALERTS` and `ALERTS_FOR_STATE` series, or `None` if it has
 /// no alerting rules.
 fn alert_series_matchers(group: &Group) -> Option<Vec<Matcher>> {
-    let mut names: Vec<String> =
-        group.rules.iter().filter(|rule| rule.is_alerting()).map(|rule| regex::escape(&rule.name)).collect();
+    let mut names: Vec<String> = group
+        .rules
+        .iter()
+        .filter(|rule| rule.is_alerting())
+        .map(|rule| regex::escape(&rule.name))
+        .collect();
     names.sort();
     names.dedup();
     if names.is_empty() {
@@ -232,8 +313,10 @@ fn alert_series_matchers(group: &Group) -> Option<Vec<Matcher>> {
 
 /// Returns whether `rule` can produce an alert with `labels`.
 fn can_rule_produce_alert_labels(rule: &Rule, labels: &Labels) -> bool {
-    let mut static_labels =
-        rule.labels.iter().filter(|(name, text)| !text.is_template() && name != "alertname");
+    let mut static_labels = rule
+        .labels
+        .iter()
+        .filter(|(name, text)| !text.is_template() && name != "alertname");
     rule.is_alerting()
         && labels.get("alertname") == Some(&rule.name)
         && static_labels.all(|(name, text)| labels.get(name).unwrap_or("") == text.as_str())
@@ -248,14 +331,15 @@ pub(crate) fn stored_alerts_produced_only_by_rule(
 ) -> impl Iterator<Item = Labels> {
     let is_own = move |labels: &Labels, eval_time: i64| {
         group.eval_time_at_or_before(eval_time) == eval_time
-            && group
-                .rules
-                .iter()
-                .all(|other| can_rule_produce_alert_labels(other, labels) == std::ptr::eq(other, rule))
+            && group.rules.iter().all(|other| {
+                can_rule_produce_alert_labels(other, labels) == std::ptr::eq(other, rule)
+            })
     };
     alert_samples
         .iter()
-        .filter(|(labels, _, since)| labels.metric_name() == "ALERTS_FOR_STATE" && since.is_finite())
+        .filter(|(labels, _, since)| {
+            labels.metric_name() == "ALERTS_FOR_STATE" && since.is_finite()
+        })
         .filter(move |(labels, at, _)| {
             can_rule_produce_alert_labels(rule, labels) && is_own(labels, at + group.query_offset)
         })
@@ -270,9 +354,16 @@ fn is_alert_reproduced_by_reevaluation(
     stored_state: &RuleState,
     reevaluated: &RuleState,
 ) -> bool {
-    let is_kept =
-        |state: &RuleState| state.alerts.get(labels).is_some_and(|alert| alert.keep_firing_since.is_some());
-    let is_active = reevaluated.alerts.get(labels).is_some_and(|alert| alert.state != AlertState::Inactive);
+    let is_kept = |state: &RuleState| {
+        state
+            .alerts
+            .get(labels)
+            .is_some_and(|alert| alert.keep_firing_since.is_some())
+    };
+    let is_active = reevaluated
+        .alerts
+        .get(labels)
+        .is_some_and(|alert| alert.state != AlertState::Inactive);
     is_kept(stored_state) || is_active && !is_kept(reevaluated)
 }
 
@@ -284,7 +375,10 @@ pub(crate) fn rule_state_from_alert_series(
     last_eval_time: i64,
     alert_samples: &[LastSample],
 ) -> RuleState {
-    let mut state = RuleState { restored: true, ..RuleState::default() };
+    let mut state = RuleState {
+        restored: true,
+        ..RuleState::default()
+    };
     if !rule.is_alerting() {
         return state;
     }
@@ -293,7 +387,12 @@ pub(crate) fn rule_state_from_alert_series(
     let mut firing: BTreeMap<Labels, i64> = BTreeMap::new();
     for (labels, at, value) in alert_samples {
         if labels.get("alertstate") == Some(AlertState::Firing.as_str()) && !is_stale(*value) {
-            firing.insert(labels.without_label(METRIC_NAME).without_label("alertstate"), *at);
+            firing.insert(
+                labels
+                    .without_label(METRIC_NAME)
+                    .without_label("alertstate"),
+                *at,
+            );
         }
     }
 
@@ -312,11 +411,16 @@ pub(crate) fn rule_state_from_alert_series(
             .unwrap_or(since);
         let is_firing = firing.get(&labels) == Some(at);
         let alert = Alert {
-            state: if is_firing { AlertState::Firing } else { AlertState::Pending },
+            state: if is_firing {
+                AlertState::Firing
+            } else {
+                AlertState::Pending
+            },
             annotations: Labels::empty(),
             value: 0.0,
             active_at,
-            fired_at: is_firing.then_some(group.firing_start_time(rule, active_at).min(last_eval_time)),
+            fired_at: is_firing
+                .then_some(group.firing_start_time(rule, active_at).min(last_eval_time)),
             resolved_at: None,
             last_sent_at: None,
             keep_firing_since: None,
@@ -329,7 +433,10 @@ pub(crate) fn rule_state_from_alert_series(
 
 /// Reconstructs the state that a rule had after its last evaluation, from the alerts that were read
 /// from storage and the outcome of repeating that evaluation.
-fn merge_stored_and_reevaluated_rule_state(stored_state: &RuleState, outcome: Outcome) -> RuleState {
+fn merge_stored_and_reevaluated_rule_state(
+    stored_state: &RuleState,
+    outcome: Outcome,
+) -> RuleState {
     let mut state = outcome.state;
     // Drops the alerts that repeating the evaluation did not produce, which belong to another rule
     // of the same name, and the inactive alerts, which had already resolved.
@@ -340,7 +447,9 @@ fn merge_stored_and_reevaluated_rule_state(stored_state: &RuleState, outcome: Ou
     });
 
     let is_foreign = |series: &Labels| {
-        let alert = series.without_label(METRIC_NAME).without_label("alertstate");
+        let alert = series
+            .without_label(METRIC_NAME)
+            .without_label("alertstate");
         reevaluated.alerts.contains_key(&alert) && !state.alerts.contains_key(&alert)
     };
     let series = outcome.samples.into_iter().map(|(labels, _)| labels);

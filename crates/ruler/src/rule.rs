@@ -156,20 +156,26 @@ impl Rule {
     pub(crate) fn keep_firing_for(&self) -> i64 {
         match self.kind {
             RuleKind::Recording => 0,
-            RuleKind::Alerting { keep_firing_for, .. } => keep_firing_for,
+            RuleKind::Alerting {
+                keep_firing_for, ..
+            } => keep_firing_for,
         }
     }
 
     /// Returns whether the rule inherits the state of `other` on a reload, which requires the same
     /// name, kind and labels.
     pub(crate) fn inherits_state_from(&self, other: &Self) -> bool {
-        (&self.name, &self.labels, self.is_alerting()) == (&other.name, &other.labels, other.is_alerting())
+        (&self.name, &self.labels, self.is_alerting())
+            == (&other.name, &other.labels, other.is_alerting())
     }
 
     /// Returns the rule's labels as written, including those with an empty value, which remove a
     /// label.
     pub fn configured_labels(&self) -> BTreeMap<String, String> {
-        self.labels.iter().map(|(name, text)| (name.clone(), text.as_str().to_owned())).collect()
+        self.labels
+            .iter()
+            .map(|(name, text)| (name.clone(), text.as_str().to_owned()))
+            .collect()
     }
 }
 
@@ -200,10 +206,17 @@ impl Group {
         options: &ParseOptions,
     ) -> Result<Vec<Self>, String> {
         let group = |spec: &GroupSpec| -> Result<Self, String> {
-            let rules: Result<Vec<Rule>, String> =
-                spec.rules.iter().map(|rule| Rule::new(spec, rule, options)).collect();
-            let rules = rules
-                .map_err(|error| format!("{file}: group {}: {error}", golang::quote_go_string(&spec.name)))?;
+            let rules: Result<Vec<Rule>, String> = spec
+                .rules
+                .iter()
+                .map(|rule| Rule::new(spec, rule, options))
+                .collect();
+            let rules = rules.map_err(|error| {
+                format!(
+                    "{file}: group {}: {error}",
+                    golang::quote_go_string(&spec.name)
+                )
+            })?;
 
             Ok(Self {
                 tenant: TenantId::anonymous(),
@@ -212,9 +225,16 @@ impl Group {
                 is_from_api: false,
                 scope: RuleScope::Local,
                 name: spec.name.clone(),
-                interval: if spec.interval > 0 { spec.interval } else { defaults.interval },
+                interval: if spec.interval > 0 {
+                    spec.interval
+                } else {
+                    defaults.interval
+                },
                 query_offset: spec.query_offset.unwrap_or(defaults.query_offset),
-                limit: usize::try_from(spec.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
+                limit: usize::try_from(spec.limit)
+                    .ok()
+                    .filter(|limit| *limit > 0)
+                    .unwrap_or(usize::MAX),
                 batches: batching::split_rules_into_concurrent_batches(&rules),
                 rules: rules.into(),
                 aggregation: None,
@@ -256,32 +276,57 @@ impl Group {
         let rules = self.rules.iter().map(|rule| {
             let timing = match &rule.kind {
                 RuleKind::Recording => None,
-                RuleKind::Alerting { for_duration, keep_firing_for, annotations } => Some((
+                RuleKind::Alerting {
+                    for_duration,
+                    keep_firing_for,
+                    annotations,
+                } => Some((
                     for_duration,
                     keep_firing_for,
                     annotations.iter().map(|(name, _)| name).collect::<Vec<_>>(),
                 )),
             };
-            let texts: Vec<&str> = rule.label_and_annotation_texts().map(TemplateText::as_str).collect();
+            let texts: Vec<&str> = rule
+                .label_and_annotation_texts()
+                .map(TemplateText::as_str)
+                .collect();
             let names: Vec<&String> = rule.labels.iter().map(|(name, _)| name).collect();
             (&rule.name, &rule.expr, names, timing, texts)
         });
 
         // Hash only strings, numbers and standard containers, so that the `Debug` text contains no
         // type or field names.
-        let fields =
-            (&self.source, &self.name, self.interval, self.query_offset, self.limit, Vec::from_iter(rules));
-        let aggregation = self.aggregation.as_ref().map(|spec| spec.settings_text_for_group_digest());
-        let partial = if self.scope == RuleScope::Partial { "partial" } else { "" };
+        let fields = (
+            &self.source,
+            &self.name,
+            self.interval,
+            self.query_offset,
+            self.limit,
+            Vec::from_iter(rules),
+        );
+        let aggregation = self
+            .aggregation
+            .as_ref()
+            .map(|spec| spec.settings_text_for_group_digest());
+        let partial = if self.scope == RuleScope::Partial {
+            "partial"
+        } else {
+            ""
+        };
         Labels::empty()
-            .with_label("group", &format!("{fields:?}{partial}{}", aggregation.unwrap_or_default()))
+            .with_label(
+                "group",
+                &format!("{fields:?}{partial}{}", aggregation.unwrap_or_default()),
+            )
             .hash128()
     }
 
     /// Returns the evaluation time at which an alert of `rule` starts firing if it has been active
     /// since `active_at`.
     pub(crate) fn firing_start_time(&self, rule: &Rule, active_at: i64) -> i64 {
-        let RuleKind::Alerting { for_duration, .. } = rule.kind else { return active_at };
+        let RuleKind::Alerting { for_duration, .. } = rule.kind else {
+            return active_at;
+        };
         active_at + (for_duration + self.interval - 1) / self.interval * self.interval
     }
 
@@ -315,17 +360,33 @@ mod tests {
             false,
             &ParseOptions::default(),
         );
-        let defaults = Defaults { interval: 60_000, query_offset: 0 };
-        let groups = Group::from_rule_file("f", &file.unwrap(), defaults, &ParseOptions::default()).unwrap();
-        assert_eq!((groups[0].interval, groups[1].interval, groups[1].limit), (7_000, 60_000, usize::MAX));
+        let defaults = Defaults {
+            interval: 60_000,
+            query_offset: 0,
+        };
+        let groups =
+            Group::from_rule_file("f", &file.unwrap(), defaults, &ParseOptions::default()).unwrap();
+        assert_eq!(
+            (groups[0].interval, groups[1].interval, groups[1].limit),
+            (7_000, 60_000, usize::MAX)
+        );
 
         for now in [-5, 0, 1_766_080_513_120, 1_766_080_513_121] {
             let eval_time = groups[0].eval_time_at_or_before(now);
-            assert!(eval_time <= now && now - eval_time < 7_000, "{now}: {eval_time}");
+            assert!(
+                eval_time <= now && now - eval_time < 7_000,
+                "{now}: {eval_time}"
+            );
             assert_eq!(groups[0].eval_time_at_or_before(eval_time), eval_time);
-            assert_eq!(groups[0].eval_time_at_or_before(eval_time + 7_000), eval_time + 7_000);
+            assert_eq!(
+                groups[0].eval_time_at_or_before(eval_time + 7_000),
+                eval_time + 7_000
+            );
         }
-        assert_ne!(groups[1].eval_time_at_or_before(0), groups[0].eval_time_at_or_before(0));
+        assert_ne!(
+            groups[1].eval_time_at_or_before(0),
+            groups[0].eval_time_at_or_before(0)
+        );
     }
 
     fn hash_text_as_group_label(text: &str) -> u128 {
@@ -338,13 +399,21 @@ mod tests {
             {alert: A, expr: up, for: 1s, keep_firing_for: 2s, annotations: {c: d}}]}]";
         let options = ParseOptions::default();
         let file = crate::parse_rule_file(text, false, &options).unwrap();
-        let defaults = Defaults { interval: 60_000, query_offset: 5 };
-        let mut group = Group::from_rule_file("f", &file, defaults, &options).unwrap().remove(0);
+        let defaults = Defaults {
+            interval: 60_000,
+            query_offset: 5,
+        };
+        let mut group = Group::from_rule_file("f", &file, defaults, &options)
+            .unwrap()
+            .remove(0);
 
         let expected = r#"("f", "g", 60000, 5, 3, [("r", "up", ["a"], None, ["b"]), ("A", "up", [], Some((1000, 2000, ["c"])), ["d"])])"#;
         assert_eq!(group.content_digest(), hash_text_as_group_label(expected));
         group.scope = RuleScope::Partial;
-        assert_eq!(group.content_digest(), hash_text_as_group_label(&format!("{expected}partial")));
+        assert_eq!(
+            group.content_digest(),
+            hash_text_as_group_label(&format!("{expected}partial"))
+        );
     }
 
     #[test]
@@ -365,8 +434,14 @@ mod tests {
                 r#"("isobar.stream_aggregation", "n", 60000, 0, {}, [("*:1m_total", "m", [], None, [])])"#,
                 usize::MAX
             );
-            let digest = aggregation.to_rule_group(&TenantId::anonymous()).unwrap().content_digest();
-            assert_eq!(digest, hash_text_as_group_label(&format!("{group}{settle} 7")));
+            let digest = aggregation
+                .to_rule_group(&TenantId::anonymous())
+                .unwrap()
+                .content_digest();
+            assert_eq!(
+                digest,
+                hash_text_as_group_label(&format!("{group}{settle} 7"))
+            );
         }
     }
 }

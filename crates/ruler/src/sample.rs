@@ -44,13 +44,18 @@ pub fn to_instant_vector(value: Value) -> Result<Vec<Sample>, Failure> {
     match value {
         Value::Vector(samples) => Ok(samples
             .into_iter()
-            .map(|sample| Sample { labels: sample.labels, value: convert(sample.value) })
+            .map(|sample| Sample {
+                labels: sample.labels,
+                value: convert(sample.value),
+            })
             .collect()),
-        Value::Scalar(point) => {
-            Ok(vec![Sample { labels: Labels::empty(), value: SampleValue::Float(point.value) }])
-        }
-        Value::String(..) | Value::Matrix(_) => {
-            Err(Failure::new(Code::Invalid, "rule result is not a vector or scalar"))
-        }
+        Value::Scalar(point) => Ok(vec![Sample {
+            labels: Labels::empty(),
+            value: SampleValue::Float(point.value),
+        }]),
+        Value::String(..) | Value::Matrix(_) => Err(Failure::new(
+            Code::Invalid,
+            "rule result is not a vector or scalar",
+        )),
     }
 }

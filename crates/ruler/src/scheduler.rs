@@ -62,14 +62,19 @@ impl RunningGroup {
         while !self.stop.is_cancelled() {
             let ownership = async {
                 self.hand_over_rule_group().await;
-                roster.wait_for(|roster| roster.is_owned_by(id, local_peer)).await.is_ok()
+                roster
+                    .wait_for(|roster| roster.is_owned_by(id, local_peer))
+                    .await
+                    .is_ok()
             };
             tokio::select! {
                 is_owner = ownership => if !is_owner { return },
                 () = self.stop.cancelled() => return,
             }
 
-            let Some(start) = self.take_over_rule_group().await else { continue };
+            let Some(start) = self.take_over_rule_group().await else {
+                continue;
+            };
             self.init_metrics();
             self.is_evaluated_locally.store(true, Ordering::Relaxed);
             tokio::select! {
@@ -87,7 +92,10 @@ impl RunningGroup {
 
     /// Returns whether this node owns the group.
     pub(crate) fn is_owned_locally(&self) -> bool {
-        self.shared.roster.borrow().is_owned_by(self.group.id_hash(), self.shared.coordination.local_peer())
+        self.shared
+            .roster
+            .borrow()
+            .is_owned_by(self.group.id_hash(), self.shared.coordination.local_peer())
     }
 
     fn read_evaluation_progress(&self) -> Option<Progress> {
@@ -111,12 +119,19 @@ impl RunningGroup {
             changes.borrow_and_update();
             let stored_progress = self.read_evaluation_progress();
             let first_future_time = group.eval_time_at_or_before(clock.now_ms()) + group.interval;
-            let fresh_start =
-                StartPoint { progress: stored_progress, eval_time: first_future_time, first_future_time };
-            let Some(progress) = stored_progress else { return Some(fresh_start) };
+            let fresh_start = StartPoint {
+                progress: stored_progress,
+                eval_time: first_future_time,
+                first_future_time,
+            };
+            let Some(progress) = stored_progress else {
+                return Some(fresh_start);
+            };
 
             let local_peer = self.shared.coordination.local_peer();
-            if progress.is_claimed_by(local_peer) && self.last_eval_time() == Some(progress.eval_time) {
+            if progress.is_claimed_by(local_peer)
+                && self.last_eval_time() == Some(progress.eval_time)
+            {
                 // The group's state is still in this node's memory, either after a reload or
                 // because the group was assigned to another node only briefly.
                 return Some(self.plan_evaluation_catch_up(
@@ -128,7 +143,10 @@ impl RunningGroup {
 
             let (live_since, is_claimant_live) = {
                 let roster = self.shared.roster.borrow();
-                (roster.oldest_node_live_since_ms(), roster.is_claimant_live(&progress))
+                (
+                    roster.oldest_node_live_since_ms(),
+                    roster.is_claimant_live(&progress),
+                )
             };
             if is_claimant_live && !progress.is_done && !progress.is_claimed_by(local_peer) {
                 tokio::select! {
@@ -147,7 +165,11 @@ impl RunningGroup {
             let had_live_peer = first_missed > live_since;
             let last_eval_time = first_missed - group.interval;
             if !had_live_peer && first_future_time - first_missed > SHORT_OUTAGE {
-                self.restore_alerts_after_long_outage(last_eval_time, first_future_time - first_missed).await;
+                self.restore_alerts_after_long_outage(
+                    last_eval_time,
+                    first_future_time - first_missed,
+                )
+                .await;
                 return Some(fresh_start);
             }
 
@@ -168,11 +190,17 @@ impl RunningGroup {
                     // Skip the missed rule evaluations instead of running them late: no node was
                     // live at those times, so their input samples may be missing too.
                     self.postpone_pending_alerts(first_future_time - first_missed);
-                    self.count_missed_evaluations((first_future_time - first_missed) / group.interval);
+                    self.count_missed_evaluations(
+                        (first_future_time - first_missed) / group.interval,
+                    );
                 }
                 return Some(fresh_start);
             }
-            return Some(self.plan_evaluation_catch_up(first_missed, stored_progress, first_future_time));
+            return Some(self.plan_evaluation_catch_up(
+                first_missed,
+                stored_progress,
+                first_future_time,
+            ));
         }
     }
 
@@ -185,15 +213,24 @@ impl RunningGroup {
         progress: Option<Progress>,
         first_future_time: i64,
     ) -> StartPoint {
-        let eval_time = first_missed.max(first_future_time - MAX_CATCH_UP_EVALS * self.group.interval);
+        let eval_time =
+            first_missed.max(first_future_time - MAX_CATCH_UP_EVALS * self.group.interval);
         self.count_missed_evaluations((eval_time - first_missed) / self.group.interval);
-        StartPoint { progress, eval_time, first_future_time }
+        StartPoint {
+            progress,
+            eval_time,
+            first_future_time,
+        }
     }
 
     async fn run_evaluation_loop(&self, start: StartPoint) {
         let clock = Arc::clone(&self.shared.clock);
         let interval = self.group.interval;
-        let StartPoint { mut progress, mut eval_time, first_future_time } = start;
+        let StartPoint {
+            mut progress,
+            mut eval_time,
+            first_future_time,
+        } = start;
         let mut roster = self.shared.roster.subscribe();
         let local_peer = self.shared.coordination.local_peer();
         let mut completed = 0u64;
@@ -218,11 +255,14 @@ impl RunningGroup {
                 }
             }
 
-            let is_resumed =
-                progress.is_some_and(|progress| progress.eval_time == eval_time && !progress.is_done);
+            let is_resumed = progress
+                .is_some_and(|progress| progress.eval_time == eval_time && !progress.is_done);
             let retry_until = eval_time.max(clock.now_ms()) + interval;
             let claimed_at = clock.monotonic_time();
-            match self.claim_evaluation_unless_ingestion_outage(&mut progress, eval_time, retry_until).await {
+            match self
+                .claim_evaluation_unless_ingestion_outage(&mut progress, eval_time, retry_until)
+                .await
+            {
                 Claim::Acquired => {
                     if skipped > 0 {
                         let Group { file, name, .. } = &self.group;
@@ -233,7 +273,12 @@ impl RunningGroup {
                     tracing::debug!(group = %self.group.name, slot = eval_time, "evaluation started");
                     self.retry_restoring_firing_alerts().await;
                     self.evaluate_group(
-                        DueEvaluation { eval_time, retry_until, is_resumed, claimed_at },
+                        DueEvaluation {
+                            eval_time,
+                            retry_until,
+                            is_resumed,
+                            claimed_at,
+                        },
                         &mut global_rules,
                     )
                     .await;
@@ -269,17 +314,33 @@ impl RunningGroup {
             };
             // A slow rule group that queries several regions skips missed evaluations: a region
             // that is slow now is slow for past times too, and alerts must reflect the present.
-            let waited = clock.monotonic_time().saturating_sub(claimed_at).as_millis() as i64;
-            let max_lag = if !global_rules.is_empty() && waited > interval / 4 { 0 } else { max_lag };
-            eval_time = next.max(self.group.eval_time_at_or_before(clock.now_ms()) - max_lag * interval);
+            let waited = clock
+                .monotonic_time()
+                .saturating_sub(claimed_at)
+                .as_millis() as i64;
+            let max_lag = if !global_rules.is_empty() && waited > interval / 4 {
+                0
+            } else {
+                max_lag
+            };
+            eval_time =
+                next.max(self.group.eval_time_at_or_before(clock.now_ms()) - max_lag * interval);
             self.count_missed_evaluations((eval_time - next) / interval);
         }
     }
 
     pub(crate) fn count_missed_evaluations(&self, evaluations: i64) {
         if evaluations > 0 {
-            self.shared.metrics.missed.get_or_create(&self.label).inc_by(evaluations.unsigned_abs());
-            self.shared.metrics.iterations.get_or_create(&self.label).inc_by(evaluations.unsigned_abs());
+            self.shared
+                .metrics
+                .missed
+                .get_or_create(&self.label)
+                .inc_by(evaluations.unsigned_abs());
+            self.shared
+                .metrics
+                .iterations
+                .get_or_create(&self.label)
+                .inc_by(evaluations.unsigned_abs());
         }
     }
 
@@ -288,7 +349,11 @@ impl RunningGroup {
     /// wrong value.
     pub(crate) async fn is_in_ingestion_outage(&self, eval_time: i64) -> bool {
         self.shared.clock.now_ms() - eval_time > CATCH_UP_THRESHOLD
-            && !self.shared.coordination.was_cluster_ingesting_at(eval_time).await
+            && !self
+                .shared
+                .coordination
+                .was_cluster_ingesting_at(eval_time)
+                .await
     }
 
     /// Claims `eval_time` unless it fell into an ingestion outage. Checks again afterwards, because
@@ -357,9 +422,16 @@ impl RunningGroup {
         if now.saturating_sub(due.claimed_at) < TAKEOVER_AFTER {
             return true;
         }
-        let mut progress = Some(Progress::new(due.eval_time, self.shared.coordination.local_peer()));
+        let mut progress = Some(Progress::new(
+            due.eval_time,
+            self.shared.coordination.local_peer(),
+        ));
         due.claimed_at = now;
-        matches!(self.claim_evaluation(&mut progress, due.eval_time, due.retry_until).await, Claim::Acquired)
+        matches!(
+            self.claim_evaluation(&mut progress, due.eval_time, due.retry_until)
+                .await,
+            Claim::Acquired
+        )
     }
 
     async fn compare_and_set_evaluation_progress(
@@ -410,13 +482,14 @@ impl RunningGroup {
         let mut roster = self.shared.roster.subscribe();
         loop {
             let owner = roster.borrow_and_update().group_owner(id).copied();
-            let Some(owner) = owner
-                .filter(|owner| (owner.node, owner.incarnation) != (local_peer.node, local_peer.incarnation))
-            else {
+            let Some(owner) = owner.filter(|owner| {
+                (owner.node, owner.incarnation) != (local_peer.node, local_peer.incarnation)
+            }) else {
                 return;
             };
-            let Some(progress) =
-                self.read_evaluation_progress().filter(|progress| !progress.is_claimed_by(owner))
+            let Some(progress) = self
+                .read_evaluation_progress()
+                .filter(|progress| !progress.is_claimed_by(owner))
             else {
                 return;
             };
@@ -429,7 +502,11 @@ impl RunningGroup {
                 if let Err(error) = self
                     .compare_and_set_evaluation_progress(
                         Some(progress),
-                        Some(Progress { is_done, incarnation, ..progress }),
+                        Some(Progress {
+                            is_done,
+                            incarnation,
+                            ..progress
+                        }),
                     )
                     .await
                 {
@@ -445,8 +522,13 @@ impl RunningGroup {
 
     /// Deletes the stored evaluation progress of a rule group that no node has loaded any more.
     pub(crate) async fn delete_evaluation_progress(&self) {
-        let Some(progress) = self.read_evaluation_progress() else { return };
-        if let Err(error) = self.compare_and_set_evaluation_progress(Some(progress), None).await {
+        let Some(progress) = self.read_evaluation_progress() else {
+            return;
+        };
+        if let Err(error) = self
+            .compare_and_set_evaluation_progress(Some(progress), None)
+            .await
+        {
             tracing::info!(group = %self.group.name, %error, "failed to delete the state of a removed rule group");
         }
     }

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use model::seam::fake::{MemorySource, RecordingSink};
 use model::seam::{
-    BoxFuture, Clock, QueryBudget, RejectReason, SampleSink, SelectRequest, SeriesData, SeriesSource,
-    WriteBatch, WriteReport,
+    BoxFuture, Clock, QueryBudget, RejectReason, SampleSink, SelectRequest, SeriesData,
+    SeriesSource, WriteBatch, WriteReport,
 };
 use model::{Failure, Labels, Matcher, TenantId, TimeRange};
 use parking_lot::Mutex;
@@ -21,8 +21,8 @@ use crate::templates::format_series_as_promql;
 use crate::unit::Engine as _;
 use crate::unit::tests::Promql;
 use crate::{
-    AlertSink, CoordinationStore, Defaults, LastSample, Manager, OutgoingAlert, Queries, Sample, Settings,
-    TemplateEnvironment,
+    AlertSink, CoordinationStore, Defaults, LastSample, Manager, OutgoingAlert, Queries, Sample,
+    Settings, TemplateEnvironment,
 };
 
 #[path = "outage_test.rs"]
@@ -93,7 +93,9 @@ impl Queries for World {
         if self.clock.now_ms() < *self.failing_until.lock() {
             return Box::pin(async { Err(Failure::unavailable("no quorum", SECOND)) });
         }
-        let result = Promql.evaluate_instant(&self.data.lock(), expr, time, 60_000).map_err(Failure::invalid);
+        let result = Promql
+            .evaluate_instant(&self.data.lock(), expr, time, 60_000)
+            .map_err(Failure::invalid);
         Box::pin(async move {
             let delay = self.next_query_delay.lock().take();
             let latency = *self.query_latency.lock();
@@ -149,7 +151,10 @@ impl SampleSink for World {
                 .or_insert(1)
                 .to_owned();
             if times > 1 {
-                *report.rejected.entry(RejectReason::DuplicateTimestamp).or_default() += 1;
+                *report
+                    .rejected
+                    .entry(RejectReason::DuplicateTimestamp)
+                    .or_default() += 1;
             } else {
                 self.data.lock().push(&labels, at, value);
             }
@@ -161,7 +166,9 @@ impl SampleSink for World {
 impl AlertSink for World {
     fn send_alerts(&self, alerts: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
         let now = self.clock.now_ms();
-        self.sent_alerts.lock().extend(alerts.into_iter().map(|alert| (now, alert)));
+        self.sent_alerts
+            .lock()
+            .extend(alerts.into_iter().map(|alert| (now, alert)));
         Box::pin(async {})
     }
 }
@@ -201,7 +208,9 @@ impl CoordinationStore for NodeCoordination {
             sleep(Duration::from_millis(3)).await;
             let fault = self.0.lost_response.lock().filter(|(node, suffix, _)| {
                 *node == self.1.node
-                    && new_value.as_ref().is_some_and(|value| value.ends_with(suffix.as_bytes()))
+                    && new_value
+                        .as_ref()
+                        .is_some_and(|value| value.ends_with(suffix.as_bytes()))
             });
             let lost = || Failure::unavailable("no response", SECOND);
             if fault.is_some_and(|(_, _, is_committed)| !is_committed) {
@@ -231,7 +240,12 @@ impl CoordinationStore for NodeCoordination {
     }
 
     fn fetch_rule_group_statuses(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        let views = self.0.managers.lock().get(&peer.node).map(|manager| manager.encode_owned_group_views());
+        let views = self
+            .0
+            .managers
+            .lock()
+            .get(&peer.node)
+            .map(|manager| manager.encode_owned_group_views());
         Box::pin(async move { views.ok_or_else(|| Failure::unavailable("gone", SECOND)) })
     }
 }
@@ -263,14 +277,33 @@ impl World {
     }
 
     /// Starts a simulated node and loads `rules` on it.
-    async fn start_node(self: &Arc<Self>, node: u64, incarnation: u64, rules: &str) -> Arc<Manager> {
-        let peer = Peer { node, incarnation, live_since: self.clock.now_ms() };
-        let settings = Settings { resend_delay: *self.resend_delay.lock(), ..Settings::default() };
+    async fn start_node(
+        self: &Arc<Self>,
+        node: u64,
+        incarnation: u64,
+        rules: &str,
+    ) -> Arc<Manager> {
+        let peer = Peer {
+            node,
+            incarnation,
+            live_since: self.clock.now_ms(),
+        };
+        let settings = Settings {
+            resend_delay: *self.resend_delay.lock(),
+            ..Settings::default()
+        };
         let this = || Arc::clone(self);
         let coordination = Arc::new(NodeCoordination(this(), peer));
         let clock = Arc::clone(&self.clock) as Arc<dyn Clock>;
-        let manager =
-            Manager::new(settings, this(), this(), this(), coordination, clock, &mut Registry::default());
+        let manager = Manager::new(
+            settings,
+            this(),
+            this(),
+            this(),
+            coordination,
+            clock,
+            &mut Registry::default(),
+        );
 
         self.peers.lock().push(peer);
         self.version.send_modify(|version| *version += 1);
@@ -283,9 +316,14 @@ impl World {
     /// Replaces the rules of a node.
     async fn reload_rules(&self, manager: &Manager, rules: &str) {
         let file = crate::parse_rule_file(rules, false, &ParseOptions::default()).unwrap();
-        let defaults = Defaults { interval: 5_000, query_offset: 0 };
+        let defaults = Defaults {
+            interval: 5_000,
+            query_offset: 0,
+        };
         let groups = Group::from_rule_file("f", &file, defaults, &ParseOptions::default()).unwrap();
-        manager.replace_running_rule_groups(groups, TemplateEnvironment::default()).await;
+        manager
+            .replace_running_rule_groups(groups, TemplateEnvironment::default())
+            .await;
     }
 
     /// Removes a node from the live peers, as when the others detect its failure.
@@ -298,15 +336,27 @@ impl World {
     /// written.
     fn series_write_counts_by_timestamp(&self, series: &str) -> Vec<(i64, usize)> {
         let written = self.write_counts.lock();
-        written.iter().filter(|((name, _), _)| name == series).map(|((_, at), times)| (*at, *times)).collect()
+        written
+            .iter()
+            .filter(|((name, _), _)| name == series)
+            .map(|((_, at), times)| (*at, *times))
+            .collect()
     }
 }
 
 fn nodes_evaluating_rule_groups(managers: &[Arc<Manager>]) -> Vec<usize> {
     let running = |manager: &Arc<Manager>| {
-        manager.running_groups_for_tests().iter().any(|g| g.is_evaluated_locally.load(Ordering::Relaxed))
+        manager
+            .running_groups_for_tests()
+            .iter()
+            .any(|g| g.is_evaluated_locally.load(Ordering::Relaxed))
     };
-    managers.iter().enumerate().filter(|(_, manager)| running(manager)).map(|(index, _)| index).collect()
+    managers
+        .iter()
+        .enumerate()
+        .filter(|(_, manager)| running(manager))
+        .map(|(index, _)| index)
+        .collect()
 }
 
 const RULES: &str = "
@@ -335,7 +385,10 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
     let owner = nodes_evaluating_rule_groups(&nodes);
     assert_eq!(owner.len(), 1, "{owner:?}");
     let views = nodes[owner[0]].cluster_group_views().await;
-    assert_eq!(views.0[0].rules[1].alerting.as_ref().unwrap().alerts.len(), 1);
+    assert_eq!(
+        views.0[0].rules[1].alerting.as_ref().unwrap().alerts.len(),
+        1
+    );
     for node in &nodes {
         assert_eq!(node.cluster_group_views().await, views);
     }
@@ -346,7 +399,10 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
     sleep(SECOND * 30).await;
     assert_eq!(nodes_evaluating_rule_groups(&nodes).len(), 1);
     let writes = world.series_write_counts_by_timestamp(r#"r{i="1"}"#);
-    assert!(writes.len() >= 12 && writes.iter().all(|(_, times)| *times == 1), "{writes:?}");
+    assert!(
+        writes.len() >= 12 && writes.iter().all(|(_, times)| *times == 1),
+        "{writes:?}"
+    );
     assert_no_gap_between_samples(&writes, 5_000);
 
     // The alert fires at the same time as it would without the failover, and has the correct start
@@ -355,13 +411,21 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
     let (sent_at, alert) = &sent[0];
     let active_at = writes[0].0;
     assert_eq!((alert.starts_at, sent.len()), (active_at + 40_000, 1));
-    assert!(sent_at - alert.starts_at < 5_000, "sent {} ms late", sent_at - alert.starts_at);
+    assert!(
+        sent_at - alert.starts_at < 5_000,
+        "sent {} ms late",
+        sent_at - alert.starts_at
+    );
     assert_eq!(alert.annotations.get("i"), Some("of 1"));
 
     // An alert that fired before a failover is resolved by the next owner.
     let last = nodes_evaluating_rule_groups(&nodes)[0];
     nodes.remove(last).kill_for_tests();
-    world.remove_peer(if owner[0] <= last { last as u64 + 1 } else { last as u64 });
+    world.remove_peer(if owner[0] <= last {
+        last as u64 + 1
+    } else {
+        last as u64
+    });
 
     let labels = Labels::from_pairs([("__name__", "x"), ("i", "1")]).unwrap();
     let mut changed = MemorySource::new();
@@ -371,8 +435,16 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
     }
     changed.push(&labels, now + 10_000, 0.0);
     for (series, at) in world.write_counts.lock().keys() {
-        let value = if series.starts_with("ALERTS_FOR") { (active_at / 1000) as f64 } else { 1.0 };
-        changed.push(&promql::parse_metric(series, &ParseOptions::default()).unwrap(), *at, value);
+        let value = if series.starts_with("ALERTS_FOR") {
+            (active_at / 1000) as f64
+        } else {
+            1.0
+        };
+        changed.push(
+            &promql::parse_metric(series, &ParseOptions::default()).unwrap(),
+            *at,
+            value,
+        );
     }
     *world.data.lock() = changed;
 
@@ -380,7 +452,9 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
     let sent = world.sent_alerts.lock();
     let resolved = &sent.last().unwrap().1;
     assert!(
-        resolved.ends_at > now && resolved.ends_at < now + 20_000 && resolved.starts_at == active_at + 40_000,
+        resolved.ends_at > now
+            && resolved.ends_at < now + 20_000
+            && resolved.starts_at == active_at + 40_000,
         "{sent:?}"
     );
 }
@@ -388,8 +462,9 @@ async fn one_of_three_nodes_evaluates_a_group_and_another_takes_over_when_it_die
 #[tokio::test(start_paused = true)]
 async fn a_group_moves_to_a_new_node_without_a_gap() {
     let world = World::new();
-    let rules: String =
-        (0..12).map(|n| format!("- {{name: g{n}, rules: [{{record: r{n}, expr: x}}]}}\n")).collect();
+    let rules: String = (0..12)
+        .map(|n| format!("- {{name: g{n}, rules: [{{record: r{n}, expr: x}}]}}\n"))
+        .collect();
     let rules = format!("groups:\n{rules}");
 
     let mut nodes = vec![world.start_node(0, 1, &rules).await];
@@ -404,7 +479,10 @@ async fn a_group_moves_to_a_new_node_without_a_gap() {
             .count()
     };
     let counts: Vec<usize> = nodes.iter().map(running).collect();
-    assert!(counts.iter().sum::<usize>() == 12 && counts.iter().all(|count| *count > 1), "{counts:?}");
+    assert!(
+        counts.iter().sum::<usize>() == 12 && counts.iter().all(|count| *count > 1),
+        "{counts:?}"
+    );
 
     // After a graceful shutdown, all groups move back, again without a missed evaluation.
     nodes.pop().unwrap().shutdown().await;
@@ -414,18 +492,27 @@ async fn a_group_moves_to_a_new_node_without_a_gap() {
 
     for n in 0..12 {
         let writes = world.series_write_counts_by_timestamp(&format!("r{n}{{i=\"1\"}}"));
-        assert!(writes.len() >= 12 && writes.iter().all(|(_, times)| *times == 1), "{writes:?}");
+        assert!(
+            writes.len() >= 12 && writes.iter().all(|(_, times)| *times == 1),
+            "{writes:?}"
+        );
         assert_no_gap_between_samples(&writes, 5_000);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn group_handover_succeeds_when_progress_writes_get_no_response() {
-    let rules: String =
-        (0..12).map(|n| format!("- {{name: g{n}, rules: [{{record: r{n}, expr: x}}]}}\n")).collect();
+    let rules: String = (0..12)
+        .map(|n| format!("- {{name: g{n}, rules: [{{record: r{n}, expr: x}}]}}\n"))
+        .collect();
     let rules = format!("groups:\n{rules}");
 
-    for (suffix, is_committed) in [("done", false), ("done", true), ("begun", false), ("begun", true)] {
+    for (suffix, is_committed) in [
+        ("done", false),
+        ("done", true),
+        ("begun", false),
+        ("begun", true),
+    ] {
         // Test both handovers: the first node keeps some of the rule groups, or gives up all of
         // them.
         for keeps_groups in [true, false] {
@@ -444,11 +531,18 @@ async fn group_handover_succeeds_when_progress_writes_get_no_response() {
 
             let lags: Vec<_> = (0..12)
                 .map(|n| {
-                    world.series_write_counts_by_timestamp(&format!("r{n}{{i=\"1\"}}")).last().unwrap().0
+                    world
+                        .series_write_counts_by_timestamp(&format!("r{n}{{i=\"1\"}}"))
+                        .last()
+                        .unwrap()
+                        .0
                 })
                 .map(|last| world.clock.now_ms() - last)
                 .collect();
-            assert!(lags.iter().all(|ms| *ms < 6_000), "{suffix} {is_committed} {keeps_groups}: {lags:?}");
+            assert!(
+                lags.iter().all(|ms| *ms < 6_000),
+                "{suffix} {is_committed} {keeps_groups}: {lags:?}"
+            );
         }
     }
 }
@@ -467,12 +561,16 @@ async fn short_cluster_outage_keeps_alert_state_and_skips_missed_evaluations() {
     sleep(SECOND * 20).await;
 
     let writes = world.series_write_counts_by_timestamp(r#"r{i="1"}"#);
-    assert!(writes[writes_before_stop.len()].0 - writes_before_stop.last().unwrap().0 > 55_000, "{writes:?}");
+    assert!(
+        writes[writes_before_stop.len()].0 - writes_before_stop.last().unwrap().0 > 55_000,
+        "{writes:?}"
+    );
 
     // The alert fires after 40 s of uptime; the downtime does not count towards `for`.
     let sent = world.sent_alerts.lock().clone();
     assert_eq!(sent.len(), 1, "{sent:?}");
-    let downtime = writes[writes_before_stop.len()].0 - writes_before_stop.last().unwrap().0 - 5_000;
+    let downtime =
+        writes[writes_before_stop.len()].0 - writes_before_stop.last().unwrap().0 - 5_000;
     assert_eq!(sent[0].1.starts_at, writes[0].0 + 40_000 + downtime);
     node.shutdown().await;
 }
@@ -480,7 +578,10 @@ async fn short_cluster_outage_keeps_alert_state_and_skips_missed_evaluations() {
 #[tokio::test(start_paused = true)]
 async fn interrupted_evaluation_is_completed_by_the_next_owner() {
     let world = World::new();
-    let mut nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
+    let mut nodes = vec![
+        world.start_node(0, 1, RULES).await,
+        world.start_node(1, 1, RULES).await,
+    ];
     sleep(SECOND * 11).await;
     let owner = nodes_evaluating_rule_groups(&nodes)[0];
     let node = nodes.remove(owner);
@@ -489,10 +590,22 @@ async fn interrupted_evaluation_is_completed_by_the_next_owner() {
     node.kill_for_tests();
 
     // Simulate a crash after only the first of the two rules has written its series.
-    let progress =
-        Progress::new(interrupted_time, Peer { node: owner as u64, incarnation: 1, live_since: 0 });
-    world.table.lock().insert(rule_group_progress_key(group.group.id_hash()), progress.encode());
-    world.write_counts.lock().insert((r#"r{i="1"}"#.into(), interrupted_time), 1);
+    let progress = Progress::new(
+        interrupted_time,
+        Peer {
+            node: owner as u64,
+            incarnation: 1,
+            live_since: 0,
+        },
+    );
+    world.table.lock().insert(
+        rule_group_progress_key(group.group.id_hash()),
+        progress.encode(),
+    );
+    world
+        .write_counts
+        .lock()
+        .insert((r#"r{i="1"}"#.into(), interrupted_time), 1);
     sleep(SECOND * 6).await;
     world.remove_peer(owner as u64);
     sleep(SECOND * 6).await;
@@ -506,13 +619,19 @@ async fn interrupted_evaluation_is_completed_by_the_next_owner() {
             .contains(&(interrupted_time, 1))
     );
     let view = nodes[0].local_group_views().remove(0);
-    assert!(view.rules.iter().all(|rule| rule.last_error.is_empty()), "{view:?}");
+    assert!(
+        view.rules.iter().all(|rule| rule.last_error.is_empty()),
+        "{view:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn results_of_a_frozen_node_are_dropped_after_a_takeover() {
     let world = World::new();
-    let nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
+    let nodes = vec![
+        world.start_node(0, 1, RULES).await,
+        world.start_node(1, 1, RULES).await,
+    ];
     sleep(SECOND * 52).await;
     let owner = nodes_evaluating_rule_groups(&nodes)[0];
     assert_eq!(world.sent_alerts.lock().len(), 1);
@@ -527,7 +646,10 @@ async fn results_of_a_frozen_node_are_dropped_after_a_takeover() {
     assert_eq!(nodes_evaluating_rule_groups(&nodes), [1 - owner]);
     for series in [r#"r{i="1"}"#, r#"ALERTS_FOR_STATE{alertname="A", i="1"}"#] {
         let writes = world.series_write_counts_by_timestamp(series);
-        assert!(writes.len() >= 20 && writes.iter().all(|(_, times)| *times == 1), "{writes:?}");
+        assert!(
+            writes.len() >= 20 && writes.iter().all(|(_, times)| *times == 1),
+            "{writes:?}"
+        );
         assert_no_gap_between_samples(&writes, 5_000);
     }
 
@@ -545,11 +667,17 @@ async fn groups_stay_listed_while_a_reload_waits_for_an_evaluation() {
 
     *world.next_query_delay.lock() = Some(SECOND * 30);
     sleep(SECOND * 9).await;
-    assert!(world.next_query_delay.lock().is_none(), "an evaluation is running");
+    assert!(
+        world.next_query_delay.lock().is_none(),
+        "an evaluation is running"
+    );
 
     let changed_rules = RULES.replace("x > 0", "x > 1");
     let mut reload = std::pin::pin!(world.reload_rules(&node, &changed_rules));
-    assert!(tokio::time::timeout(SECOND / 2, &mut reload).await.is_err(), "the reload waits");
+    assert!(
+        tokio::time::timeout(SECOND / 2, &mut reload).await.is_err(),
+        "the reload waits"
+    );
     assert_eq!(node.local_group_views().len(), group_count);
     reload.await;
 }
@@ -566,10 +694,15 @@ async fn reload_just_after_a_start_still_resolves_alerts() {
 
     // The restarted node has restored the alert's state, but has not evaluated the rule yet.
     sleep(Duration::from_millis(100)).await;
-    assert_eq!(nodes_evaluating_rule_groups(std::slice::from_ref(&node)), [0]);
+    assert_eq!(
+        nodes_evaluating_rule_groups(std::slice::from_ref(&node)),
+        [0]
+    );
 
     let sent_before = world.sent_alerts.lock().len();
-    world.reload_rules(&node, &RULES.replace("x > 0", "x < 0")).await;
+    world
+        .reload_rules(&node, &RULES.replace("x > 0", "x < 0"))
+        .await;
     sleep(SECOND * 11).await;
     let sent = world.sent_alerts.lock().clone();
     assert_eq!((sent_before, sent.len()), (1, 2), "{sent:?}");
@@ -579,7 +712,10 @@ async fn reload_just_after_a_start_still_resolves_alerts() {
 #[tokio::test(start_paused = true)]
 async fn evaluations_that_become_due_during_a_catch_up_are_not_skipped() {
     let world = World::new();
-    let mut nodes = vec![world.start_node(0, 1, RULES).await, world.start_node(1, 1, RULES).await];
+    let mut nodes = vec![
+        world.start_node(0, 1, RULES).await,
+        world.start_node(1, 1, RULES).await,
+    ];
     sleep(SECOND * 11).await;
     let owner = nodes_evaluating_rule_groups(&nodes)[0];
     nodes.remove(owner).kill_for_tests();
@@ -592,7 +728,10 @@ async fn evaluations_that_become_due_during_a_catch_up_are_not_skipped() {
 
     let writes = world.series_write_counts_by_timestamp(r#"r{i="1"}"#);
     assert_no_gap_between_samples(&writes, 5_000);
-    assert!(world.clock.now_ms() - writes.last().unwrap().0 < 7_000, "{writes:?}");
+    assert!(
+        world.clock.now_ms() - writes.last().unwrap().0 < 7_000,
+        "{writes:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -606,14 +745,30 @@ async fn takeover_with_a_changed_rule_resolves_only_the_alerts_of_that_rule() {
         world.remove_peer(0);
 
         *world.unreadable_until.lock() = world.clock.now_ms() + unreadable_ms;
-        let _next = world.start_node(1, 1, &rules.replace("x > 0", "x < 0")).await;
+        let _next = world
+            .start_node(1, 1, &rules.replace("x > 0", "x < 0"))
+            .await;
         sleep(SECOND * 30).await;
 
         let now = world.clock.now_ms();
         let sent = world.sent_alerts.lock().clone();
         let resolved = sent.iter().filter(|(_, alert)| alert.ends_at <= now);
-        assert_eq!(resolved.map(|(_, alert)| alert.annotations.get("i")).collect::<Vec<_>>(), [Some("of 1")]);
-        let remaining = world.instant_query(&TenantId::anonymous(), "ALERTS", now, "").await.unwrap();
-        assert_eq!(remaining.iter().map(|alert| alert.labels.get("i")).collect::<Vec<_>>(), [None]);
+        assert_eq!(
+            resolved
+                .map(|(_, alert)| alert.annotations.get("i"))
+                .collect::<Vec<_>>(),
+            [Some("of 1")]
+        );
+        let remaining = world
+            .instant_query(&TenantId::anonymous(), "ALERTS", now, "")
+            .await
+            .unwrap();
+        assert_eq!(
+            remaining
+                .iter()
+                .map(|alert| alert.labels.get("i"))
+                .collect::<Vec<_>>(),
+            [None]
+        );
     }
 }

@@ -1,8 +1,11 @@
-//! Global rules: groups that read all regions. Their output is the same in every region that evaluates them.
+//! Global rules: groups that read all regions. Their output is the same in every region that
+//! evaluates them.
 
 use std::collections::BTreeSet;
 
-use model::scope::{GLOBAL, REGION_LABEL, SCOPE_LABEL, SOURCE_REGION_LABEL, has_global_rule_scope_label};
+use model::scope::{
+    GLOBAL, REGION_LABEL, SCOPE_LABEL, SOURCE_REGION_LABEL, has_global_rule_scope_label,
+};
 use model::{Labels, METRIC_NAME, Matcher};
 
 use crate::{Group, Rule, TemplateText};
@@ -27,17 +30,32 @@ impl Group {
             return self;
         }
         let marked = self.rules.iter().cloned().map(|mut rule| {
-            rule.labels.push((SCOPE_LABEL.to_owned(), TemplateText::from_literal(GLOBAL)));
-            Rule { is_global: true, ..rule }
+            rule.labels
+                .push((SCOPE_LABEL.to_owned(), TemplateText::from_literal(GLOBAL)));
+            Rule {
+                is_global: true,
+                ..rule
+            }
         });
-        Self { scope, rules: marked.collect(), ..self }
+        Self {
+            scope,
+            rules: marked.collect(),
+            ..self
+        }
     }
 
     /// Converts a local group to a global one for rule unit tests. Its output has no scope label,
     /// which is how global queries return it.
     pub(crate) fn into_global_group_for_unit_tests(self) -> Self {
         Self {
-            rules: self.rules.iter().map(|rule| Rule { is_global: true, ..rule.clone() }).collect(),
+            rules: self
+                .rules
+                .iter()
+                .map(|rule| Rule {
+                    is_global: true,
+                    ..rule.clone()
+                })
+                .collect(),
             ..self
         }
     }
@@ -58,9 +76,9 @@ impl Rule {
     /// Returns the labels that the rule's output inherits from a sample of the query result.
     pub(crate) fn inherited_labels(&self, labels: &Labels) -> Labels {
         match labels.get(REGION_LABEL) {
-            Some(region) if self.is_global => {
-                labels.without_label(REGION_LABEL).with_label(SOURCE_REGION_LABEL, region)
-            }
+            Some(region) if self.is_global => labels
+                .without_label(REGION_LABEL)
+                .with_label(SOURCE_REGION_LABEL, region),
             _ if has_global_rule_scope_label(labels) => labels.without_label(SCOPE_LABEL),
             _ => labels.clone(),
         }
@@ -70,18 +88,26 @@ impl Rule {
 /// Fails if a global rule records a metric that also exists in the regions, because a global sum
 /// over that metric would count everything twice.
 pub fn check_global_rule_names(groups: &[Group]) -> Result<(), String> {
-    let rules = groups.iter().flat_map(|group| group.rules.iter().map(move |rule| (group, rule)));
-    let (global, local): (Vec<_>, Vec<_>) =
-        rules.filter(|(_, rule)| !rule.is_alerting()).partition(|(_, rule)| rule.is_global);
+    let rules = groups
+        .iter()
+        .flat_map(|group| group.rules.iter().map(move |rule| (group, rule)));
+    let (global, local): (Vec<_>, Vec<_>) = rules
+        .filter(|(_, rule)| !rule.is_alerting())
+        .partition(|(_, rule)| rule.is_global);
     let local: BTreeSet<&String> = local.iter().map(|(_, rule)| &rule.name).collect();
 
     for (group, rule) in global {
         let same_name = Matcher::equal(METRIC_NAME, &rule.name);
         let only_global = Matcher::equal(REGION_LABEL, "");
-        let is_input =
-            |matchers: &[Matcher]| matchers.contains(&same_name) && !matchers.contains(&only_global);
+        let is_input = |matchers: &[Matcher]| {
+            matchers.contains(&same_name) && !matchers.contains(&only_global)
+        };
         if local.contains(&rule.name)
-            || rule.tree.all_selectors().iter().any(|(selector, _)| is_input(&selector.matchers))
+            || rule
+                .tree
+                .all_selectors()
+                .iter()
+                .any(|(selector, _)| is_input(&selector.matchers))
         {
             return Err(format!(
                 "{}: a global rule must not record the name of its input or of a local rule, which global queries would count twice",
@@ -99,7 +125,10 @@ mod tests {
 
     fn group_with_one_recording_rule(file: &str, expr: &str, scope: RuleScope) -> Group {
         let text = format!("groups: [{{name: g, rules: [{{record: r, expr: '{expr}'}}]}}]");
-        let defaults = Defaults { interval: 60_000, query_offset: 0 };
+        let defaults = Defaults {
+            interval: 60_000,
+            query_offset: 0,
+        };
         load_rule_groups_from_text(file, &text, defaults, &Default::default())
             .unwrap()
             .remove(0)
@@ -110,13 +139,20 @@ mod tests {
     fn global_rule_output_has_scope_label_and_same_timestamps_in_all_regions() {
         let eu = group_with_one_recording_rule("a.yml", "up", RuleScope::Global);
         let us = group_with_one_recording_rule("b.yml", "up", RuleScope::Partial);
-        assert_eq!(eu.eval_time_at_or_before(1_000_000), us.eval_time_at_or_before(1_000_000));
+        assert_eq!(
+            eu.eval_time_at_or_before(1_000_000),
+            us.eval_time_at_or_before(1_000_000)
+        );
         let recorded = eu.rules[0]
             .recording_rule_output_labels(&Labels::empty().with_label(REGION_LABEL, "ap"))
             .unwrap();
         assert_eq!(
             Vec::from_iter(&recorded),
-            [("__name__", "r"), ("__scope__", "global"), ("source_region", "ap")]
+            [
+                ("__name__", "r"),
+                ("__scope__", "global"),
+                ("source_region", "ap")
+            ]
         );
         assert!(!has_global_rule_scope_label(
             &group_with_one_recording_rule("c.yml", "r", RuleScope::Local).rules[0]
@@ -136,6 +172,9 @@ mod tests {
             ])
             .is_err()
         );
-        assert_eq!(check_global_rule_names(&[global(r#"sum(up) or r{__region__=""}"#)]), Ok(()));
+        assert_eq!(
+            check_global_rule_names(&[global(r#"sum(up) or r{__region__=""}"#)]),
+            Ok(())
+        );
     }
 }

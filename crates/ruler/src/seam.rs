@@ -56,8 +56,12 @@ pub trait Queries: Send + Sync {
         exprs: Vec<&'a str>,
         time: i64,
     ) -> BoxFuture<'a, Vec<TimedQueryResult>> {
-        let run_query =
-            move |expr| async move { (self.instant_query(tenant, expr, time, "").await, Duration::ZERO) };
+        let run_query = move |expr| async move {
+            (
+                self.instant_query(tenant, expr, time, "").await,
+                Duration::ZERO,
+            )
+        };
         Box::pin(join_all(exprs.into_iter().map(run_query)))
     }
 
@@ -71,7 +75,12 @@ pub trait Queries: Send + Sync {
         time: i64,
         _depends_on: &'a RegionFilter<'a>,
     ) -> BoxFuture<'a, RegionalResult> {
-        Box::pin(async move { (self.instant_query(tenant, expr, time, "").await, Coverage::default()) })
+        Box::pin(async move {
+            (
+                self.instant_query(tenant, expr, time, "").await,
+                Coverage::default(),
+            )
+        })
     }
 
     /// Runs a range query at low priority. The result is never partial.
@@ -81,7 +90,9 @@ pub trait Queries: Send + Sync {
         _: &'a str,
         _: StepGrid,
     ) -> BoxFuture<'a, Result<Vec<engine::Series>, Failure>> {
-        Box::pin(std::future::ready(Err(Failure::internal("this source evaluates no range queries"))))
+        Box::pin(std::future::ready(Err(Failure::internal(
+            "this source evaluates no range queries",
+        ))))
     }
 
     /// Calls `visit` with the raw samples in `range` of each matching series, one selector after
@@ -102,7 +113,9 @@ pub trait Queries: Send + Sync {
         _: Vec<Vec<Matcher>>,
         _: TimeRange,
     ) -> BoxFuture<'a, Result<bool, Failure>> {
-        Box::pin(std::future::ready(Err(Failure::internal("this source has no indexes"))))
+        Box::pin(std::future::ready(Err(Failure::internal(
+            "this source has no indexes",
+        ))))
     }
 
     /// Returns the last float sample in the range of every matching series, including staleness

@@ -2,8 +2,9 @@
 //!
 //! `file` parses them. `indicator`, `operands`, `filters` and `counting` rewrite their queries to
 //! count exactly the stored events. `inputs`, `buckets` and `groups` determine when there is data
-//! to count. `rules` and `alerts` expand each SLO to a rule group. `recompute` computes an SLO's past
-//! from stored samples, and `backfill` schedules that. `expiry` detects expired or deleted samples.
+//! to count. `rules` and `alerts` expand each SLO to a rule group. `recompute` computes an SLO's
+//! past from stored samples, and `backfill` schedules that. `expiry` detects expired or deleted
+//! samples.
 
 mod alerts;
 mod backfill;
@@ -136,16 +137,25 @@ impl Slo {
         }
 
         // Invalid queries are reported when the SLO is expanded to rules.
-        if let Ok((_, findings)) = self.indicator.normalize_slo_queries_for_window("5m", options) {
+        if let Ok((_, findings)) = self
+            .indicator
+            .normalize_slo_queries_for_window("5m", options)
+        {
             let guards = findings.inventing_guards.iter();
-            warnings.extend(
-                guards.map(|guard| format!("`{}` is ignored, since it would count as events", guard.text)),
-            );
+            warnings.extend(guards.map(|guard| {
+                format!(
+                    "`{}` is ignored, since it would count as events",
+                    guard.text
+                )
+            }));
             if findings.inputs.traffic.is_empty() {
                 warnings.push("its series may be absent while it is healthy, so it has no no-data alert and no backfill".to_owned());
             }
         }
 
-        warnings.into_iter().map(|warning| format!("SLO {}: {warning}", self.id())).collect()
+        warnings
+            .into_iter()
+            .map(|warning| format!("SLO {}: {warning}", self.id()))
+            .collect()
     }
 }

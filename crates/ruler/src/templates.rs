@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use golang::humanize;
 use golang::{
-    Budget, Functions, Kind, Limits, Markup, Mode, Param, STRING_MAP, Signature, TemplateError, Templates,
-    Value, regexp,
+    Budget, Functions, Kind, Limits, Markup, Mode, Param, STRING_MAP, Signature, TemplateError,
+    Templates, Value, regexp,
 };
 use model::{Histogram, Labels};
 
@@ -22,7 +22,10 @@ const PRELUDE: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabel
                        {{$value := .Value}}";
 
 /// The limits for expanding one template. A million steps take about 100 ms.
-const LIMITS: Limits = Limits { steps: 1_000_000, output: 1 << 20 };
+const LIMITS: Limits = Limits {
+    steps: 1_000_000,
+    output: 1 << 20,
+};
 
 static DATA: Kind = Kind::new_type_without_methods(
     "struct { Labels map[string]string; ExternalLabels map[string]string; ExternalURL string; Value interface {} }",
@@ -33,7 +36,11 @@ static SAMPLE: Kind = Kind::new_type_without_methods("*template.sample", false);
 /// of that name, which templates use like the method.
 static HISTOGRAM: Kind = Kind {
     string_method: Some(|histogram| {
-        histogram.get_struct_field("String").and_then(Value::as_text).unwrap_or_default().to_owned()
+        histogram
+            .get_struct_field("String")
+            .and_then(Value::as_text)
+            .unwrap_or_default()
+            .to_owned()
     }),
     ..Kind::new_type_without_methods("*histogram.FloatHistogram", false)
 };
@@ -68,7 +75,8 @@ impl TemplateEnvironment {
             (
                 "String",
                 "",
-                self.format_histogram.map_or_else(|| "<histogram>".into(), |show| show(histogram).into()),
+                self.format_histogram
+                    .map_or_else(|| "<histogram>".into(), |show| show(histogram).into()),
             ),
         ];
         Value::new_struct(&HISTOGRAM, fields)
@@ -77,8 +85,16 @@ impl TemplateEnvironment {
     /// Returns the value of `.` in the templates of the alert for `sample`.
     pub(crate) fn template_data(&self, sample: &Sample) -> Value {
         let fields = vec![
-            ("Labels", "", Value::new_string_map(&STRING_MAP, &sample.labels)),
-            ("ExternalLabels", "", Value::new_string_map(&STRING_MAP, &self.external_labels)),
+            (
+                "Labels",
+                "",
+                Value::new_string_map(&STRING_MAP, &sample.labels),
+            ),
+            (
+                "ExternalLabels",
+                "",
+                Value::new_string_map(&STRING_MAP, &self.external_labels),
+            ),
             ("ExternalURL", "", self.external_url.as_str().into()),
             ("Value", "", self.to_template_value(&sample.value)),
         ];
@@ -87,7 +103,11 @@ impl TemplateEnvironment {
 
     /// Returns the path of the external URL.
     fn path_prefix(&self) -> &str {
-        let url = self.external_url.split(['?', '#']).next().unwrap_or_default();
+        let url = self
+            .external_url
+            .split(['?', '#'])
+            .next()
+            .unwrap_or_default();
         let host = url.split_once("://").map_or(url, |(_, rest)| rest);
         host.find('/').map_or("", |at| &host[at..])
     }
@@ -113,15 +133,25 @@ impl TemplateText {
         if text.contains("{{") {
             let name = format!("__alert_{alert}");
             let mut templates = Templates::default();
-            templates.add_templates(&name, &format!("{PRELUDE}{text}"), &TemplateFunctions::default())?;
+            templates.add_templates(
+                &name,
+                &format!("{PRELUDE}{text}"),
+                &TemplateFunctions::default(),
+            )?;
             template = Some((name, templates));
         }
-        Ok(Self { text: text.to_owned(), template })
+        Ok(Self {
+            text: text.to_owned(),
+            template,
+        })
     }
 
     /// Creates a label or annotation value that is used literally and never expanded as a template.
     pub(crate) fn from_literal(text: &str) -> Self {
-        Self { text: text.to_owned(), template: None }
+        Self {
+            text: text.to_owned(),
+            template: None,
+        }
     }
 
     /// Returns the label or annotation value as written, without template expansion.
@@ -138,16 +168,27 @@ impl TemplateText {
     /// word `query` may occur between two actions.
     pub(crate) fn may_run_query(&self) -> bool {
         let actions = self.text.find("{{").map_or("", |first| &self.text[first..]);
-        self.is_template() && actions.split(|c: char| !c.is_alphanumeric()).any(|word| word == "query")
+        self.is_template()
+            && actions
+                .split(|c: char| !c.is_alphanumeric())
+                .any(|word| word == "query")
     }
 
     /// Expands the template for one alert. As in Prometheus, an error is returned as the text
     /// itself: a broken annotation is better than no alert.
-    pub(crate) fn expand_for_alert(&self, data: &Value, functions: &TemplateFunctions<'_>) -> String {
-        let Some((name, templates)) = &self.template else { return self.text.clone() };
+    pub(crate) fn expand_for_alert(
+        &self,
+        data: &Value,
+        functions: &TemplateFunctions<'_>,
+    ) -> String {
+        let Some((name, templates)) = &self.template else {
+            return self.text.clone();
+        };
         match templates.execute_by_name(name, data, functions, Mode::Text, &Budget::new(LIMITS)) {
             Ok(text) => text,
-            Err(error) => format!("<error expanding template: error executing template {name}: {error}>"),
+            Err(error) => {
+                format!("<error expanding template: error executing template {name}: {error}>")
+            }
         }
     }
 }
@@ -191,16 +232,25 @@ impl<'a> TemplateFunctions<'a> {
 
         let samples = result.as_ref().map_err(Clone::clone)?;
         let value = |sample: &Sample| {
-            let value = self.template_env.map_or(Value::Nil, |env| env.to_template_value(&sample.value));
+            let value = self
+                .template_env
+                .map_or(Value::Nil, |env| env.to_template_value(&sample.value));
             Value::new_struct(
                 &SAMPLE,
                 vec![
-                    ("Labels", "Labels", Value::new_string_map(&STRING_MAP, &sample.labels)),
+                    (
+                        "Labels",
+                        "Labels",
+                        Value::new_string_map(&STRING_MAP, &sample.labels),
+                    ),
                     ("Value", "Value", value),
                 ],
             )
         };
-        Ok(Value::new_list(&RESULT, samples.iter().map(value).collect()))
+        Ok(Value::new_list(
+            &RESULT,
+            samples.iter().map(value).collect(),
+        ))
     }
 
     fn cached_regex(&self, pattern: &str, budget: &Budget) -> Result<regex::Regex, String> {
@@ -210,7 +260,9 @@ impl<'a> TemplateFunctions<'a> {
         // Charge the template's step budget, because compiling a large regex takes about 10 ms.
         budget.charge_template_execution_steps(20_000)?;
         let regex = regexp::compile_unanchored(pattern).map_err(|error| error.0)?;
-        self.regexes.borrow_mut().insert(pattern.to_owned(), regex.clone());
+        self.regexes
+            .borrow_mut()
+            .insert(pattern.to_owned(), regex.clone());
         Ok(regex)
     }
 }
@@ -234,27 +286,50 @@ impl Functions for TemplateFunctions<'_> {
             "value" | "strvalue" => Signature::with_fixed_params(ONE_SAMPLE),
             "sortByLabel" => Signature::with_fixed_params(NAME_AND_RESULTS),
             "args" => Signature::with_variadic_params(ANY),
-            "reReplaceAll" => Signature::with_fixed_params(&[Param::Text, Param::Text, Param::Text]),
+            "reReplaceAll" => {
+                Signature::with_fixed_params(&[Param::Text, Param::Text, Param::Text])
+            }
             "match" => Signature::with_fixed_params(&[Param::Text, Param::Text]),
-            "humanize" | "humanize1024" | "humanizeDuration" | "humanizePercentage" | "humanizeTimestamp"
-            | "toTime" | "toDuration" => Signature::with_fixed_params(ANY),
+            "humanize" | "humanize1024" | "humanizeDuration" | "humanizePercentage"
+            | "humanizeTimestamp" | "toTime" | "toDuration" => Signature::with_fixed_params(ANY),
             "now" | "pathPrefix" | "externalURL" => Signature::with_fixed_params(&[]),
             _ => return None,
         })
     }
 
-    fn call_function(&self, name: &str, arguments: &[Value], budget: &Budget) -> Result<Value, String> {
-        let text = |index: usize| arguments.get(index).and_then(Value::as_text).unwrap_or_default();
+    fn call_function(
+        &self,
+        name: &str,
+        arguments: &[Value],
+        budget: &Budget,
+    ) -> Result<Value, String> {
+        let text = |index: usize| {
+            arguments
+                .get(index)
+                .and_then(Value::as_text)
+                .unwrap_or_default()
+        };
         let number = || humanize::template_value_to_float(arguments.first().unwrap_or(&Value::Nil));
         let label = |sample: &Value, name: &str| -> String {
-            let labels = sample.get_struct_field("Labels").and_then(Value::as_map_entries);
-            labels.and_then(|labels| labels.get(name)).and_then(Value::as_text).unwrap_or_default().to_owned()
+            let labels = sample
+                .get_struct_field("Labels")
+                .and_then(Value::as_map_entries);
+            labels
+                .and_then(|labels| labels.get(name))
+                .and_then(Value::as_text)
+                .unwrap_or_default()
+                .to_owned()
         };
         let sample = |index: usize| match arguments.get(index) {
             Some(sample @ Value::Struct(_)) => Ok(sample),
             _ => Err("runtime error: invalid memory address or nil pointer dereference".to_owned()),
         };
-        let link = |tab: u8| format!("/graph?g0.expr={}&g0.tab={tab}", golang::query_escape(text(0)));
+        let link = |tab: u8| {
+            format!(
+                "/graph?g0.expr={}&g0.tab={tab}",
+                golang::query_escape(text(0))
+            )
+        };
 
         Ok(match name {
             "query" => self.lookup_query_result(text(0))?,
@@ -263,17 +338,24 @@ impl Functions for TemplateFunctions<'_> {
                 _ => return Err("first() called on vector with no elements".into()),
             },
             "label" => label(sample(1)?, text(0)).into(),
-            "value" => sample(0)?.get_struct_field("Value").cloned().unwrap_or_default(),
+            "value" => sample(0)?
+                .get_struct_field("Value")
+                .cloned()
+                .unwrap_or_default(),
             "strvalue" => label(sample(0)?, "__value__").into(),
             "args" => {
-                let named =
-                    arguments.iter().enumerate().map(|(index, value)| (format!("arg{index}"), value.clone()));
+                let named = arguments
+                    .iter()
+                    .enumerate()
+                    .map(|(index, value)| (format!("arg{index}"), value.clone()));
                 Value::new_untyped_map(named.collect())
             }
-            "reReplaceAll" => {
-                regexp::replace_all_regex_matches(&self.cached_regex(text(0), budget)?, text(2), text(1))
-                    .into()
-            }
+            "reReplaceAll" => regexp::replace_all_regex_matches(
+                &self.cached_regex(text(0), budget)?,
+                text(2),
+                text(1),
+            )
+            .into(),
             "match" => Value::Bool(self.cached_regex(text(0), budget)?.is_match(text(1))),
             "safeHtml" => Value::Markup(Markup::Html, text(0).into()),
             "title" => golang::to_title_case(text(0), false).into(),
@@ -283,11 +365,17 @@ impl Functions for TemplateFunctions<'_> {
             "tableLink" => link(1).into(),
             "urlQueryEscape" => golang::query_escape(text(0)).into(),
             "sortByLabel" => {
-                let mut items = arguments.get(1).and_then(Value::as_list_items).unwrap_or_default().to_vec();
+                let mut items = arguments
+                    .get(1)
+                    .and_then(Value::as_list_items)
+                    .unwrap_or_default()
+                    .to_vec();
                 items.sort_by_cached_key(|item| label(item, text(0)));
                 Value::new_list(&RESULT, items)
             }
-            "stripPort" => split_host_port(text(0)).map_or(text(0), |(host, _)| host).into(),
+            "stripPort" => split_host_port(text(0))
+                .map_or(text(0), |(host, _)| host)
+                .into(),
             "stripDomain" => strip_domain_from_host(text(0)).into(),
             "humanize" => humanize::humanize_with_si_prefix(number()?).into(),
             "humanize1024" => humanize::humanize_1024(number()?).into(),
@@ -298,10 +386,14 @@ impl Functions for TemplateFunctions<'_> {
             // The cast to nanoseconds saturates if the duration is out of range.
             "toDuration" => Value::Duration((number()? * 1e9) as i64),
             "now" => Value::Float(self.now_ms as f64 / 1000.0),
-            "pathPrefix" => self.template_env.map_or("", TemplateEnvironment::path_prefix).into(),
+            "pathPrefix" => self
+                .template_env
+                .map_or("", TemplateEnvironment::path_prefix)
+                .into(),
             "externalURL" => self.template_env.map_or("", |env| &env.external_url).into(),
             "parseDuration" => {
-                let ms = model::time::parse_signed_duration(text(0)).map_err(|error| error.to_string())?;
+                let ms = model::time::parse_signed_duration(text(0))
+                    .map_err(|error| error.to_string())?;
                 Value::Float(ms as f64 / 1000.0)
             }
             _ => return Err(format!("{name} is not known")),
@@ -316,18 +408,30 @@ pub(crate) fn format_label_set(labels: &Labels) -> String {
         name.chars().all(word) && !name.starts_with(|c: char| c.is_ascii_digit())
     };
     let pair = |(name, value): (&str, &str)| {
-        let name = if is_legacy_name(name) { name.to_owned() } else { golang::quote_go_string(name) };
+        let name = if is_legacy_name(name) {
+            name.to_owned()
+        } else {
+            golang::quote_go_string(name)
+        };
         format!("{name}={}", golang::quote_go_string(value))
     };
-    format!("{{{}}}", labels.iter().map(pair).collect::<Vec<_>>().join(", "))
+    format!(
+        "{{{}}}",
+        labels.iter().map(pair).collect::<Vec<_>>().join(", ")
+    )
 }
 
 /// Formats a series in the usual PromQL notation: `up{job="a"}`.
 #[cfg(test)]
 pub(crate) fn format_series_as_promql(labels: &Labels) -> String {
     let name = labels.get("__name__").unwrap_or_default();
-    let rest = Labels::from_pairs(labels.iter().filter(|(name, _)| *name != "__name__")).unwrap_or_default();
-    if rest.is_empty() { name.to_owned() } else { format!("{name}{}", format_label_set(&rest)) }
+    let rest = Labels::from_pairs(labels.iter().filter(|(name, _)| *name != "__name__"))
+        .unwrap_or_default();
+    if rest.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{name}{}", format_label_set(&rest))
+    }
 }
 
 /// Splits `host:port` or `[host]:port`, like Go's `net.SplitHostPort`. Returns `None` for anything
@@ -335,9 +439,13 @@ pub(crate) fn format_series_as_promql(labels: &Labels) -> String {
 fn split_host_port(text: &str) -> Option<(&str, &str)> {
     if let Some(rest) = text.strip_prefix('[') {
         let (host, port) = rest.split_once(']')?;
-        return port.strip_prefix(':').filter(|port| !port.contains(':')).map(|port| (host, port));
+        return port
+            .strip_prefix(':')
+            .filter(|port| !port.contains(':'))
+            .map(|port| (host, port));
     }
-    text.split_once(':').filter(|(host, port)| !port.contains([':', '[', ']']) && !host.contains(['[', ']']))
+    text.split_once(':')
+        .filter(|(host, port)| !port.contains([':', '[', ']']) && !host.contains(['[', ']']))
 }
 
 fn strip_domain_from_host(text: &str) -> String {
@@ -359,8 +467,12 @@ mod tests {
     use super::*;
 
     fn example_up_metric_sample(instance: &str, value: f64) -> Sample {
-        let labels = Labels::from_pairs([("__name__", "up"), ("instance", instance), ("job", "a")]).unwrap();
-        Sample { labels, value: SampleValue::Float(value) }
+        let labels =
+            Labels::from_pairs([("__name__", "up"), ("instance", instance), ("job", "a")]).unwrap();
+        Sample {
+            labels,
+            value: SampleValue::Float(value),
+        }
     }
 
     fn expand_test_alert_template(text: &str) -> String {
@@ -372,7 +484,10 @@ mod tests {
         let query_results = TemplateQueryResults::from([
             (
                 "up".to_owned(),
-                Ok(vec![example_up_metric_sample("b:1", 1.0), example_up_metric_sample("a:1", 0.5)]),
+                Ok(vec![
+                    example_up_metric_sample("b:1", 1.0),
+                    example_up_metric_sample("a:1", 0.5),
+                ]),
             ),
             ("none".to_owned(), Ok(vec![])),
             ("bad(".to_owned(), Err("parse error".to_owned())),
@@ -424,7 +539,10 @@ mod tests {
                 r#"{{ graphLink "a + b" }} {{ tableLink "up" }} {{ urlQueryEscape "a b" }}"#,
                 "/graph?g0.expr=a+%2B+b&g0.tab=0 /graph?g0.expr=up&g0.tab=1 a+b",
             ),
-            (r#"{{ define "t" }}{{ .arg0 }}-{{ .arg1 }}{{ end }}{{ template "t" (args 1 "b") }}"#, "1-b"),
+            (
+                r#"{{ define "t" }}{{ .arg0 }}-{{ .arg1 }}{{ end }}{{ template "t" (args 1 "b") }}"#,
+                "1-b",
+            ),
         ] {
             assert_eq!(expand_test_alert_template(text), expected, "{text}");
         }
@@ -447,7 +565,8 @@ mod tests {
         );
         assert!(expand_test_alert_template(r#"{{ query "bad(" }}"#).contains("parse error"));
         assert!(
-            expand_test_alert_template("{{ range 100000000 }}{{ end }}").contains("more than 1000000 steps")
+            expand_test_alert_template("{{ range 100000000 }}{{ end }}")
+                .contains("more than 1000000 steps")
         );
         assert!(
             expand_test_alert_template(r#"{{ match "(a{1000}){1000}" "a" }}"#)
@@ -457,16 +576,28 @@ mod tests {
 
     #[test]
     fn alert_template_exposes_count_and_sum_of_a_histogram_value() {
-        let environment =
-            TemplateEnvironment { format_histogram: Some(|_| "{shown}".into()), ..Default::default() };
-        let histogram = Histogram { count: 4.0, sum: 2500.0, ..Histogram::default() };
+        let environment = TemplateEnvironment {
+            format_histogram: Some(|_| "{shown}".into()),
+            ..Default::default()
+        };
+        let histogram = Histogram {
+            count: 4.0,
+            sum: 2500.0,
+            ..Histogram::default()
+        };
         let data = environment.template_data(&Sample {
             labels: Labels::default(),
             value: SampleValue::Histogram(histogram.into()),
         });
-        let text =
-            TemplateText::new("A", "{{ $value }} {{ $value.Count }} {{ humanize $value.Sum }}").unwrap();
-        assert_eq!(text.expand_for_alert(&data, &TemplateFunctions::default()), "{shown} 4 2.5k");
+        let text = TemplateText::new(
+            "A",
+            "{{ $value }} {{ $value.Count }} {{ humanize $value.Sum }}",
+        )
+        .unwrap();
+        assert_eq!(
+            text.expand_for_alert(&data, &TemplateFunctions::default()),
+            "{shown} 4 2.5k"
+        );
     }
 
     #[test]
@@ -476,8 +607,16 @@ mod tests {
         let functions = TemplateFunctions::new(0, &template_env, &query_results);
         let data = template_env.template_data(&example_up_metric_sample("a", 1.0));
         for text in [r#"{{ query "a" }}"#, r#"{{ query "b" }}{{ query "c" }}"#] {
-            TemplateText::new("A", text).unwrap().expand_for_alert(&data, &functions);
+            TemplateText::new("A", text)
+                .unwrap()
+                .expand_for_alert(&data, &functions);
         }
-        assert_eq!(functions.into_unresolved_template_queries().into_iter().collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(
+            functions
+                .into_unresolved_template_queries()
+                .into_iter()
+                .collect::<Vec<_>>(),
+            ["a", "b"]
+        );
     }
 }

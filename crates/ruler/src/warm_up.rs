@@ -1,7 +1,8 @@
 //! Computes how long an alerting rule undercounts after a gap in its samples.
 //!
-//! `rate(requests[10m])` is too low until its window has filled. A rule that tests for a high value then resolves too early,
-//! and one that tests for a low value fires. A ratio of such values is not affected.
+//! `rate(requests[10m])` is too low until its window has filled. A rule that tests for a high value
+//! then resolves too early, and one that tests for a low value fires. A ratio of such values is not
+//! affected.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +13,15 @@ use promql::{Expr, ExprKind};
 use crate::rule::{Group, Rule};
 
 /// The PromQL functions whose result grows with the part of the window that has samples.
-const ACCUMULATING: [&str; 7] =
-    ["rate", "increase", "delta", "changes", "resets", "count_over_time", "sum_over_time"];
+const ACCUMULATING: [&str; 7] = [
+    "rate",
+    "increase",
+    "delta",
+    "changes",
+    "resets",
+    "count_over_time",
+    "sum_over_time",
+];
 /// The PromQL functions that compute a ratio within their input, so that a partly empty window does
 /// not lower their result.
 const NORMALIZING: [&str; 3] = ["histogram_quantile", "histogram_fraction", "histogram_avg"];
@@ -46,8 +54,9 @@ impl RecordedWindows {
                 for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
                     let tenant_windows = next.0.entry(group.tenant.clone()).or_default();
                     let longest = tenant_windows.entry(rule.name.clone()).or_default();
-                    *longest =
-                        windows.undercount_duration_after_sample_gap(&group.tenant, &rule.tree).max(*longest);
+                    *longest = windows
+                        .undercount_duration_after_sample_gap(&group.tenant, &rule.tree)
+                        .max(*longest);
                 }
             }
             windows = next;
@@ -72,7 +81,12 @@ impl RecordedWindows {
             .map(|child| self.undercount_duration_after_sample_gap(tenant, child))
             .collect();
         let longest = children.iter().copied().max().unwrap_or(0);
-        let recorded = |name: &str| self.0.get(tenant).and_then(|windows| windows.get(name)).copied();
+        let recorded = |name: &str| {
+            self.0
+                .get(tenant)
+                .and_then(|windows| windows.get(name))
+                .copied()
+        };
 
         match &expr.kind {
             ExprKind::Selector(selector) => recorded(&selector.name).unwrap_or(0),
@@ -81,7 +95,11 @@ impl RecordedWindows {
             ExprKind::Call(call) if ACCUMULATING.contains(&call.function.name) => {
                 longest.saturating_add(call.args.first().map_or(0, range_duration_ms))
             }
-            ExprKind::Binary(binary) if binary.op == BinaryOp::Div && children == [longest, longest] => 0,
+            ExprKind::Binary(binary)
+                if binary.op == BinaryOp::Div && children == [longest, longest] =>
+            {
+                0
+            }
             _ => longest,
         }
     }
@@ -101,7 +119,11 @@ impl RecordedWindows {
         // lowers them by the same factor, and the result is unaffected.
         let own_window = operands.map_or(0, |(low, high)| {
             let window = self.undercount_duration_after_sample_gap(tenant, low);
-            if window > self.undercount_duration_after_sample_gap(tenant, high) { window } else { 0 }
+            if window > self.undercount_duration_after_sample_gap(tenant, high) {
+                window
+            } else {
+                0
+            }
         });
 
         expr.children()

@@ -55,8 +55,8 @@ pub(crate) fn encode_versioned_rule_status(value: &impl Wire) -> Vec<u8> {
     model::wire::encode_with_version_byte(VERSION, value)
 }
 
-/// Decodes the output of [`encode_versioned_rule_status`]. Returns `None` if the bytes are corrupt or have another
-/// version.
+/// Decodes the output of [`encode_versioned_rule_status`]. Returns `None` if the bytes are corrupt
+/// or have another version.
 pub(crate) fn decode_versioned_rule_status<T: Wire>(bytes: &[u8]) -> Option<T> {
     model::wire::decode_with_version_byte(VERSION, bytes)
 }
@@ -114,9 +114,16 @@ mod tests {
         assert_eq!(decode_versioned_rule_status(&bytes), Some(groups));
 
         for cut in 0..bytes.len() {
-            assert_eq!(decode_versioned_rule_status::<Vec<GroupView>>(&bytes[..cut]), None, "cut at {cut}");
+            assert_eq!(
+                decode_versioned_rule_status::<Vec<GroupView>>(&bytes[..cut]),
+                None,
+                "cut at {cut}"
+            );
         }
         // A huge element count is rejected without allocating.
-        assert_eq!(decode_versioned_rule_status::<Vec<GroupView>>(&[VERSION, 255, 255, 255, 255]), None);
+        assert_eq!(
+            decode_versioned_rule_status::<Vec<GroupView>>(&[VERSION, 255, 255, 255, 255]),
+            None
+        );
     }
 }

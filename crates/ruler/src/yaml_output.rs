@@ -8,14 +8,21 @@ use model::time::format_duration;
 use crate::file::{GroupSpec, RuleSpec};
 
 impl GroupSpec {
-    /// Serializes the group as a standalone YAML document, which [`crate::parse_rule_group`] can read.
+    /// Serializes the group as a standalone YAML document, which [`crate::parse_rule_group`] can
+    /// read.
     pub fn to_yaml_document(&self) -> String {
-        self.to_yaml(0).lines().map(|line| format!("{}\n", line.get(2..).unwrap_or_default())).collect()
+        self.to_yaml(0)
+            .lines()
+            .map(|line| format!("{}\n", line.get(2..).unwrap_or_default()))
+            .collect()
     }
 
     /// Serializes the group as a YAML list item that is indented by `indent` spaces.
     pub fn to_yaml(&self, indent: usize) -> String {
-        let mut out = YamlWriter { out: String::new(), indent: indent + 2 };
+        let mut out = YamlWriter {
+            out: String::new(),
+            indent: indent + 2,
+        };
         out.write_string("name", &self.name);
         if self.interval != 0 {
             out.write_unquoted("interval", &format_duration(self.interval));
@@ -30,8 +37,13 @@ impl GroupSpec {
 
         out.write_unquoted("rules", if self.rules.is_empty() { "[]" } else { "" });
         for rule in &self.rules {
-            let inner = YamlWriter { out: String::new(), indent: indent + 6 }.render_rule(rule);
-            out.out.push_str(&format_as_yaml_list_item(&inner, indent + 4));
+            let inner = YamlWriter {
+                out: String::new(),
+                indent: indent + 6,
+            }
+            .render_rule(rule);
+            out.out
+                .push_str(&format_as_yaml_list_item(&inner, indent + 4));
         }
         format_as_yaml_list_item(&out.out, indent)
     }
@@ -39,7 +51,11 @@ impl GroupSpec {
 
 /// Turns lines that are indented by `indent` + 2 spaces into a YAML list item.
 fn format_as_yaml_list_item(lines: &str, indent: usize) -> String {
-    format!("{:indent$}- {}", "", lines.get(indent + 2..).unwrap_or_default())
+    format!(
+        "{:indent$}- {}",
+        "",
+        lines.get(indent + 2..).unwrap_or_default()
+    )
 }
 
 struct YamlWriter {
@@ -76,12 +92,19 @@ impl YamlWriter {
     }
 
     fn render_rule(mut self, rule: &RuleSpec) -> String {
-        for (key, text) in [("record", &rule.record), ("alert", &rule.alert), ("expr", &rule.expr)] {
+        for (key, text) in [
+            ("record", &rule.record),
+            ("alert", &rule.alert),
+            ("expr", &rule.expr),
+        ] {
             if !text.is_empty() {
                 self.write_string(key, text);
             }
         }
-        for (key, ms) in [("for", rule.for_duration), ("keep_firing_for", rule.keep_firing_for)] {
+        for (key, ms) in [
+            ("for", rule.for_duration),
+            ("keep_firing_for", rule.keep_firing_for),
+        ] {
             if ms != 0 {
                 self.write_unquoted(key, &format_duration(ms));
             }
@@ -98,7 +121,10 @@ pub fn yaml_scalar(text: &str) -> String {
     let is_word_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '/');
     let is_reserved = ["true", "false", "yes", "no", "on", "off", "null", "y", "n"]
         .contains(&text.to_ascii_lowercase().as_str());
-    if text.starts_with(|c: char| c.is_ascii_alphabetic()) && text.chars().all(is_word_char) && !is_reserved {
+    if text.starts_with(|c: char| c.is_ascii_alphabetic())
+        && text.chars().all(is_word_char)
+        && !is_reserved
+    {
         return text.to_owned();
     }
 
@@ -161,10 +187,18 @@ rules:
             (&b.expr, &b.labels, &b.annotations, b.for_duration)
         );
         assert_eq!(file.groups[1].labels["team"], "yes");
-        assert!(yaml.starts_with("  - name: \"a: b\"\n    interval: 1m30s\n"), "{yaml}");
+        assert!(
+            yaml.starts_with("  - name: \"a: b\"\n    interval: 1m30s\n"),
+            "{yaml}"
+        );
 
         assert!(crate::parse_rule_group("name: a\nrules: [{record: a}]", &options).is_err());
-        assert_eq!(crate::parse_rule_group(&group.to_yaml_document(), &options).unwrap().to_yaml(2), yaml);
+        assert_eq!(
+            crate::parse_rule_group(&group.to_yaml_document(), &options)
+                .unwrap()
+                .to_yaml(2),
+            yaml
+        );
         let empty = crate::parse_rule_group("name: a", &options).unwrap();
         assert_eq!(empty.to_yaml(0), "- name: a\n  rules: []\n");
     }

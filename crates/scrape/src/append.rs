@@ -1,4 +1,5 @@
-//! Turns the body of one scrape into series and samples: cache, target labels, metric relabelling and limits.
+//! Turns the body of one scrape into series and samples: cache, target labels, metric relabelling
+//! and limits.
 //!
 //! The module keeps no state of its own. Its counts, and the errors that fail a scrape, follow
 //! upstream's `scrapeLoop.append`.
@@ -16,8 +17,8 @@ use formats::text::{Entry, ExemplarEntry, Parser, SeriesEntry, TextFormat, decod
 use model::relabel::{NameScheme, apply_relabel_rules};
 use model::seam::{BatchSeries, Shared};
 use model::{
-    Exemplar, Histogram, Labels, LabelsBuilder, METRIC_NAME, MetricKind, MetricMetadata, Sample, TYPE_LABEL,
-    UNIT_LABEL,
+    Exemplar, Histogram, Labels, LabelsBuilder, METRIC_NAME, MetricKind, MetricMetadata, Sample,
+    TYPE_LABEL, UNIT_LABEL,
 };
 
 use crate::cache::{MAX_LABEL_BYTES, SeriesCache, SeriesResolution};
@@ -120,15 +121,19 @@ pub(crate) fn parse_scrape_into_samples(
     job: &JobConfig,
     cache: &mut SeriesCache,
 ) -> (AppendStats, Result<(), AppendError>) {
-    if let Some(parsed) =
-        cache.previous_scrape_for_fast_parsing().and_then(|parsed| parsed.try_parse_sample_values_only(input))
+    if let Some(parsed) = cache
+        .previous_scrape_for_fast_parsing()
+        .and_then(|parsed| parsed.try_parse_sample_values_only(input))
     {
         return (parsed, Ok(()));
     }
 
     cache.begin_scrape();
     let capacity = cache.series_count_hint() + 16;
-    let out = AppendStats { samples: Vec::with_capacity(capacity), ..AppendStats::default() };
+    let out = AppendStats {
+        samples: Vec::with_capacity(capacity),
+        ..AppendStats::default()
+    };
     let mut reader = BodyReader {
         job,
         input,
@@ -239,7 +244,11 @@ enum Exemplars<'a> {
 impl BodyReader<'_> {
     fn append_text_body(&mut self, format: TextFormat) -> Result<(), AppendError> {
         let parser = Parser::new(self.input.body, format);
-        let HistogramOptions { convert, keep_classic, .. } = self.input.histograms;
+        let HistogramOptions {
+            convert,
+            keep_classic,
+            ..
+        } = self.input.histograms;
         if convert {
             return self.append_text_body_converting_classic_histograms(CustomBucketsParser::new(
                 parser,
@@ -270,16 +279,19 @@ impl BodyReader<'_> {
         while let Some(converted) = parser.next()? {
             match converted {
                 ConvertedEntry::Entry(entry) => self.append_exposition_entry(&entry)?,
-                ConvertedEntry::Histogram { series, histogram, timestamp, exemplars } => {
-                    self.append_sample(ScrapedSample {
-                        series: &series,
-                        kind: MetricKind::Unknown,
-                        value: Value::Histogram(Arc::new(histogram)),
-                        timestamp,
-                        start: 0,
-                        exemplars: Exemplars::Texts(exemplars),
-                    })?
-                }
+                ConvertedEntry::Histogram {
+                    series,
+                    histogram,
+                    timestamp,
+                    exemplars,
+                } => self.append_sample(ScrapedSample {
+                    series: &series,
+                    kind: MetricKind::Unknown,
+                    value: Value::Histogram(Arc::new(histogram)),
+                    timestamp,
+                    start: 0,
+                    exemplars: Exemplars::Texts(exemplars),
+                })?,
             }
         }
         Ok(())
@@ -287,7 +299,13 @@ impl BodyReader<'_> {
 
     fn append_exposition_entry(&mut self, entry: &Entry<'_>) -> Result<(), AppendError> {
         match entry {
-            Entry::Series(SeriesEntry { series, kind, value, timestamp, exemplar }) => {
+            Entry::Series(SeriesEntry {
+                series,
+                kind,
+                value,
+                timestamp,
+                exemplar,
+            }) => {
                 return self.append_sample(ScrapedSample {
                     series,
                     kind: *kind,
@@ -302,7 +320,8 @@ impl BodyReader<'_> {
                 if let Some(family) = &mut self.family {
                     family.switch_to_metric_family(&name).kind = *kind;
                 }
-                self.cache.record_metadata(&name, |m| m.kind == *kind, |m| m.kind = *kind);
+                self.cache
+                    .record_metadata(&name, |m| m.kind == *kind, |m| m.kind = *kind);
             }
             Entry::Help { family, help } => {
                 let help = help.to_unescaped();
@@ -317,8 +336,11 @@ impl BodyReader<'_> {
             }
             Entry::Unit { family, unit } => {
                 if let Some(current_family) = &mut self.family {
-                    (*unit)
-                        .clone_into(&mut current_family.switch_to_metric_family(&family.to_unescaped()).unit);
+                    (*unit).clone_into(
+                        &mut current_family
+                            .switch_to_metric_family(&family.to_unescaped())
+                            .unit,
+                    );
                 }
                 self.cache.record_metadata(
                     &family.to_unescaped(),
@@ -332,12 +354,18 @@ impl BodyReader<'_> {
 
     fn append_protobuf_body(&mut self) -> Result<(), AppendError> {
         protobuf::parse_exposition(self.input.body, self.input.histograms, |item| match item {
-            Item::Family { name, kind, help, unit } => {
+            Item::Family {
+                name,
+                kind,
+                help,
+                unit,
+            } => {
                 if let Some(family) = &mut self.family {
                     family.switch_to_metric_family(name).kind = kind;
                     unit.clone_into(&mut family.unit);
                 }
-                let is_current = |m: &MetricMetadata| m.kind == kind && m.help == help && m.unit == unit;
+                let is_current =
+                    |m: &MetricMetadata| m.kind == kind && m.help == help && m.unit == unit;
                 self.cache.record_metadata(name, is_current, |m| {
                     m.kind = kind;
                     help.clone_into(&mut m.help);
@@ -345,7 +373,13 @@ impl BodyReader<'_> {
                 });
                 Ok(())
             }
-            Item::Sample(protobuf::ParsedSample { series, value, timestamp, start, exemplars }) => {
+            Item::Sample(protobuf::ParsedSample {
+                series,
+                value,
+                timestamp,
+                start,
+                exemplars,
+            }) => {
                 let exemplars = Exemplars::Decoded(exemplars);
                 self.append_sample(ScrapedSample {
                     series,
@@ -367,7 +401,13 @@ impl BodyReader<'_> {
         // The same series text with a different type or unit is a different series.
         let mut key = std::mem::take(&mut family.key);
         key.clear();
-        for part in [sample.series, "\0", family.kind.as_str(), "\0", &family.unit] {
+        for part in [
+            sample.series,
+            "\0",
+            family.kind.as_str(),
+            "\0",
+            &family.unit,
+        ] {
             key.push_str(part);
         }
 
@@ -385,7 +425,11 @@ impl BodyReader<'_> {
         sample: ScrapedSample<'_>,
     ) -> Result<(), AppendError> {
         self.out.scraped += 1;
-        let exposed_timestamp = if self.job.honor_timestamps { sample.timestamp } else { None };
+        let exposed_timestamp = if self.job.honor_timestamps {
+            sample.timestamp
+        } else {
+            None
+        };
         let cached = self.cache.get(key, sample.kind);
         let labels = match cached {
             Some(SeriesResolution::Dropped) => return Ok(()),
@@ -405,7 +449,9 @@ impl BodyReader<'_> {
             None => match self.build_series_labels(sample.series, sample.kind)? {
                 Some(labels) => Some(labels),
                 None => {
-                    self.cache.insert(key, sample.kind, None).ok_or(AppendError::LabelBytes)?;
+                    self.cache
+                        .insert(key, sample.kind, None)
+                        .ok_or(AppendError::LabelBytes)?;
                     return Ok(());
                 }
             },
@@ -433,7 +479,9 @@ impl BodyReader<'_> {
             (Some(labels), _) => labels,
             (None, new) => {
                 self.out.series_added += 1;
-                self.cache.insert(key, sample.kind, new.as_ref()).ok_or(AppendError::LabelBytes)?
+                self.cache
+                    .insert(key, sample.kind, new.as_ref())
+                    .ok_or(AppendError::LabelBytes)?
             }
         };
 
@@ -470,7 +518,9 @@ impl BodyReader<'_> {
         if limit == 0 && self.max_schema == MAX_SCHEMA {
             return Some(value);
         }
-        let Value::Histogram(mut histogram) = value else { return Some(value) };
+        let Value::Histogram(mut histogram) = value else {
+            return Some(value);
+        };
         let inner = Arc::make_mut(&mut histogram);
         if limit > 0 && !reduce_histogram_to_bucket_limit(inner, limit) {
             return None;
@@ -489,15 +539,23 @@ impl BodyReader<'_> {
                 out.extend(entry.and_then(|entry| entry.decode(default_timestamp).ok()))
             }
             Exemplars::Texts(entries) => {
-                let timestamped = entries.into_iter().filter(|entry| entry.timestamp.is_some());
+                let timestamped = entries
+                    .into_iter()
+                    .filter(|entry| entry.timestamp.is_some());
                 out.extend(timestamped.filter_map(|entry| entry.decode(default_timestamp).ok()));
             }
             Exemplars::Decoded(parsed) => {
-                out.extend(parsed.into_iter().map(|ParsedExemplar { labels, value, timestamp }| Exemplar {
-                    labels,
-                    value,
-                    timestamp: timestamp.unwrap_or(default_timestamp),
-                }));
+                out.extend(parsed.into_iter().map(
+                    |ParsedExemplar {
+                         labels,
+                         value,
+                         timestamp,
+                     }| Exemplar {
+                        labels,
+                        value,
+                        timestamp: timestamp.unwrap_or(default_timestamp),
+                    },
+                ));
             }
         }
 
@@ -506,15 +564,23 @@ impl BodyReader<'_> {
 
     /// Builds and validates the labels of an uncached series. Returns `None` if relabelling drops
     /// it.
-    fn build_series_labels(&mut self, series: &str, kind: MetricKind) -> Result<Option<Labels>, AppendError> {
-        let error = |error| AppendError::Labels { series: series.chars().take(200).collect(), error };
+    fn build_series_labels(
+        &mut self,
+        series: &str,
+        kind: MetricKind,
+    ) -> Result<Option<Labels>, AppendError> {
+        let error = |error| AppendError::Labels {
+            series: series.chars().take(200).collect(),
+            error,
+        };
         decode_series_labels(series, kind, &mut self.builder).map_err(error)?;
         if let Some(family) = &self.family {
             family.set_type_and_unit_labels(&mut self.builder);
         }
         let exposed = self.builder.build().map_err(error)?;
 
-        let labels = add_target_labels_and_relabel(&exposed, &self.builder, self.input.target, self.job);
+        let labels =
+            add_target_labels_and_relabel(&exposed, &self.builder, self.input.target, self.job);
         let Some(labels) = labels.map_err(error)? else {
             return Ok(None);
         };
@@ -563,11 +629,18 @@ fn add_target_labels_and_relabel(
 
 fn validate_metric_and_label_names(labels: &Labels, scheme: NameScheme) -> Result<(), AppendError> {
     let name = labels.get(METRIC_NAME).ok_or(AppendError::NoName)?;
-    let valid =
-        scheme.is_valid_metric_name(name) && labels.iter().all(|(name, _)| scheme.is_valid_label_name(name));
+    let valid = scheme.is_valid_metric_name(name)
+        && labels
+            .iter()
+            .all(|(name, _)| scheme.is_valid_label_name(name));
     if !valid {
         let mut shown = format!("{labels:?}");
-        shown.truncate(shown.char_indices().nth(200).map_or(shown.len(), |(at, _)| at));
+        shown.truncate(
+            shown
+                .char_indices()
+                .nth(200)
+                .map_or(shown.len(), |(at, _)| at),
+        );
         return Err(AppendError::BadName(shown));
     }
     Ok(())

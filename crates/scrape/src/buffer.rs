@@ -53,15 +53,27 @@ struct State {
 
 impl State {
     fn should_log_failure_now(&mut self, kind: Option<DropReason>) -> bool {
-        let is_due = self.last_logged.get(&kind).is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
+        let is_due = self
+            .last_logged
+            .get(&kind)
+            .is_none_or(|last| last.elapsed() >= LOG_INTERVAL);
         if is_due {
             self.last_logged.insert(kind, Instant::now());
         }
         is_due
     }
 
-    fn count_dropped_scrapes(&mut self, metrics: &Metrics, reason: DropReason, scrapes: usize, error: &str) {
-        let total = metrics.dropped_scrapes_counter(reason).inc_by(scrapes as u64) + scrapes as u64;
+    fn count_dropped_scrapes(
+        &mut self,
+        metrics: &Metrics,
+        reason: DropReason,
+        scrapes: usize,
+        error: &str,
+    ) {
+        let total = metrics
+            .dropped_scrapes_counter(reason)
+            .inc_by(scrapes as u64)
+            + scrapes as u64;
         if self.should_log_failure_now(Some(reason)) {
             tracing::error!(reason = reason.as_str(), total, %error, "scrapes were dropped without being stored");
         }
@@ -76,7 +88,11 @@ pub(crate) async fn store_and_forward_scraped_samples(
     batch: WriteBatch,
     interval: Duration,
 ) -> Delivery {
-    let forward = shared.options.forward.as_ref().map(|sink| (sink, batch.clone()));
+    let forward = shared
+        .options
+        .forward
+        .as_ref()
+        .map(|sink| (sink, batch.clone()));
     let delivery = match enqueue_scrape_for_storage(shared, target, batch) {
         Err(delivery) => delivery,
         Ok(outcome) => {
@@ -112,11 +128,18 @@ fn enqueue_scrape_for_storage(
     batch: WriteBatch,
 ) -> Result<oneshot::Receiver<Delivery>, Delivery> {
     let mut state = shared.buffer.0.lock();
-    let previous = state.queues.get(&target).and_then(VecDeque::back).map(|(previous, _)| previous);
+    let previous = state
+        .queues
+        .get(&target)
+        .and_then(VecDeque::back)
+        .map(|(previous, _)| previous);
     let is_first = previous.is_none();
     let bytes = write_batch_memory_bytes(&batch, previous);
     let reason = |state: &State| {
-        state.last_error.clone().unwrap_or_else(|| "earlier scrapes are not stored yet".into())
+        state
+            .last_error
+            .clone()
+            .unwrap_or_else(|| "earlier scrapes are not stored yet".into())
     };
 
     // The buffer's size limit exempts a target's first queued scrape, which is in memory anyway,
@@ -124,10 +147,16 @@ fn enqueue_scrape_for_storage(
     if !is_first && !batch.series.is_empty() && state.bytes + bytes > shared.options.buffer_bytes {
         let reason = reason(&state);
         state.count_dropped_scrapes(&shared.metrics, DropReason::BufferFull, 1, &reason);
-        return Err(Delivery::Dropped(format!("the scrape buffer is full: {reason}")));
+        return Err(Delivery::Dropped(format!(
+            "the scrape buffer is full: {reason}"
+        )));
     }
 
-    state.queues.entry(target).or_default().push_back((batch, bytes));
+    state
+        .queues
+        .entry(target)
+        .or_default()
+        .push_back((batch, bytes));
     state.bytes += bytes;
     shared.metrics.buffer_bytes.set(state.bytes as i64);
     if !is_first {
@@ -135,11 +164,9 @@ fn enqueue_scrape_for_storage(
     }
 
     let (outcome_sender, outcome) = oneshot::channel();
-    shared.spawn_until_shutdown(shared.pending_writes.track_future(write_buffered_scrapes_of_target(
-        Arc::clone(shared),
-        target,
-        outcome_sender,
-    )));
+    shared.spawn_until_shutdown(shared.pending_writes.track_future(
+        write_buffered_scrapes_of_target(Arc::clone(shared), target, outcome_sender),
+    ));
     Ok(outcome)
 }
 
@@ -152,10 +179,17 @@ async fn write_buffered_scrapes_of_target(
 ) {
     let mut first_outcome = Some(first_outcome);
     loop {
-        let oldest = shared.buffer.0.lock().queues.get(&target).and_then(|queue| queue.front().cloned());
+        let oldest = shared
+            .buffer
+            .0
+            .lock()
+            .queues
+            .get(&target)
+            .and_then(|queue| queue.front().cloned());
         let Some((batch, _)) = oldest else { return };
 
-        let delivery = classify_and_count_scrape_write_result(&shared, shared.sink.write(batch).await);
+        let delivery =
+            classify_and_count_scrape_write_result(&shared, shared.sink.write(batch).await);
         let is_buffered = matches!(delivery, Delivery::Buffered(_));
         let is_last = !is_buffered && remove_oldest_buffered_scrape(&shared, target);
         if let Some(first_outcome) = first_outcome.take() {
@@ -168,8 +202,12 @@ async fn write_buffered_scrapes_of_target(
             return;
         }
         if is_buffered {
-            tokio::time::sleep(if shared.draining.is_cancelled() { RETRY_DELAYS.1 } else { RETRY_DELAYS.0 })
-                .await;
+            tokio::time::sleep(if shared.draining.is_cancelled() {
+                RETRY_DELAYS.1
+            } else {
+                RETRY_DELAYS.0
+            })
+            .await;
         }
     }
 }
@@ -195,7 +233,10 @@ fn classify_and_count_scrape_write_result(
     metrics.write_failures.inc();
     let mut state = shared.buffer.0.lock();
     let error = failure.to_string();
-    if !matches!(failure.code, Code::Unavailable | Code::Timeout | Code::WrongOwner) {
+    if !matches!(
+        failure.code,
+        Code::Unavailable | Code::Timeout | Code::WrongOwner
+    ) {
         state.count_dropped_scrapes(metrics, DropReason::Rejected, 1, &error);
         return Delivery::Dropped(error);
     }
@@ -212,7 +253,9 @@ fn classify_and_count_scrape_write_result(
 /// queue is now empty.
 fn remove_oldest_buffered_scrape(shared: &Shared, target: u64) -> bool {
     let mut state = shared.buffer.0.lock();
-    let Some(queue) = state.queues.get_mut(&target) else { return true };
+    let Some(queue) = state.queues.get_mut(&target) else {
+        return true;
+    };
     let bytes = queue.pop_front().map_or(0, |(_, bytes)| bytes);
     let is_last = queue.is_empty();
     state.bytes -= bytes;
@@ -229,26 +272,44 @@ fn remove_oldest_buffered_scrape(shared: &Shared, target: u64) -> bool {
 /// Discards the remaining scrapes at the end of a shutdown, and counts and logs them.
 pub(crate) fn discard_buffered_scrapes(shared: &Shared) {
     let mut state = shared.buffer.0.lock();
-    let scrapes = std::mem::take(&mut state.queues).values().map(VecDeque::len).sum();
+    let scrapes = std::mem::take(&mut state.queues)
+        .values()
+        .map(VecDeque::len)
+        .sum();
     if scrapes > 0 {
-        let error = state.last_error.take().unwrap_or_else(|| "storage did not respond in time".into());
+        let error = state
+            .last_error
+            .take()
+            .unwrap_or_else(|| "storage did not respond in time".into());
         state.count_dropped_scrapes(&shared.metrics, DropReason::Shutdown, scrapes, &error);
     }
 }
 
 /// Returns the memory size of `batch` in bytes, excluding labels shared with the `previous` scrape.
 fn write_batch_memory_bytes(batch: &WriteBatch, previous: Option<&WriteBatch>) -> usize {
-    let labels = match previous.is_some_and(|previous| batch.has_same_series(&previous.weak_series_ref())) {
-        true => 0,
-        false => batch.buffer.len() + batch.series.len() * size_of::<BatchSeries>(),
-    };
-    let histograms = batch.histograms.iter().map(|(_, histogram)| 24 + histogram.memory_bytes());
-    let exemplars =
-        batch.exemplars.iter().map(|exemplar| size_of_val(exemplar) + exemplar.labels.as_bytes().len());
-    let metadata =
-        batch.metadata.iter().map(|entry| size_of_val(entry) + entry.family.len() + entry.help.len());
-    let floats = batch.samples.capacity() * size_of::<model::Sample>() + size_of_val(&batch.starts[..]);
-    size_of_val(batch) + labels + floats + histograms.chain(exemplars).chain(metadata).sum::<usize>()
+    let labels =
+        match previous.is_some_and(|previous| batch.has_same_series(&previous.weak_series_ref())) {
+            true => 0,
+            false => batch.buffer.len() + batch.series.len() * size_of::<BatchSeries>(),
+        };
+    let histograms = batch
+        .histograms
+        .iter()
+        .map(|(_, histogram)| 24 + histogram.memory_bytes());
+    let exemplars = batch
+        .exemplars
+        .iter()
+        .map(|exemplar| size_of_val(exemplar) + exemplar.labels.as_bytes().len());
+    let metadata = batch
+        .metadata
+        .iter()
+        .map(|entry| size_of_val(entry) + entry.family.len() + entry.help.len());
+    let floats =
+        batch.samples.capacity() * size_of::<model::Sample>() + size_of_val(&batch.starts[..]);
+    size_of_val(batch)
+        + labels
+        + floats
+        + histograms.chain(exemplars).chain(metadata).sum::<usize>()
 }
 
 #[cfg(test)]

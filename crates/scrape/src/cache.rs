@@ -97,7 +97,11 @@ fn le_or_quantile_normalisation_class(kind: MetricKind) -> u8 {
 impl SeriesCache {
     /// Creates an empty scrape cache whose buffer of encoded labels begins with `prefix`.
     pub(crate) fn new(prefix: &[u8]) -> Self {
-        Self { label_bytes: prefix.to_vec().into(), prefix_len: prefix.len(), ..Self::default() }
+        Self {
+            label_bytes: prefix.to_vec().into(),
+            prefix_len: prefix.len(),
+            ..Self::default()
+        }
     }
 
     /// Returns the body and series of the previous scrape, if the next scrape can use them to parse
@@ -115,12 +119,20 @@ impl SeriesCache {
     /// Call it before finishing a successful scrape. Does nothing if a cached series or metadata
     /// entry is missing from this scrape, because eviction is then about to move labels or remove
     /// metadata.
-    pub(crate) fn save_scrape_for_fast_parsing(&mut self, body: CachedBody, series: &Shared<BatchSeries>) {
+    pub(crate) fn save_scrape_for_fast_parsing(
+        &mut self,
+        body: CachedBody,
+        series: &Shared<BatchSeries>,
+    ) {
         let all_entries_seen = self.seen_count == self.entries.len();
         if all_entries_seen
-            && self.metadata.values().all(|metadata| metadata.last_scrape == self.scrape_number)
+            && self
+                .metadata
+                .values()
+                .all(|metadata| metadata.last_scrape == self.scrape_number)
         {
-            self.previous_scrape_for_fast_parsing = Some(body.into_fast_path_template(series.clone()));
+            self.previous_scrape_for_fast_parsing =
+                Some(body.into_fast_path_template(series.clone()));
         }
     }
 
@@ -156,7 +168,10 @@ impl SeriesCache {
             Some(slot) if is_match(&self.entries[slot as usize]) => slot,
             _ => {
                 let hash = self.hasher.hash_one((class, text));
-                let found = self.index.find(hash, |slot| is_match(&self.entries[*slot as usize])).copied()?;
+                let found = self
+                    .index
+                    .find(hash, |slot| is_match(&self.entries[*slot as usize]))
+                    .copied()?;
                 // The series is not at the position predicted from the previous scrape, so the
                 // target may have removed or added series. Move the cursor to the cache entry that
                 // was found, so that the next lookup tries its successor first.
@@ -187,7 +202,11 @@ impl SeriesCache {
         Some(if entry.dropped {
             SeriesResolution::Dropped
         } else {
-            SeriesResolution::Kept { start, end, repeated }
+            SeriesResolution::Kept {
+                start,
+                end,
+                repeated,
+            }
         })
     }
 
@@ -221,9 +240,11 @@ impl SeriesCache {
 
         let entries = &self.entries;
         let hasher = &self.hasher;
-        let rehash =
-            |slot: &u32| hasher.hash_one((entries[*slot as usize].kind, &*entries[*slot as usize].text));
-        self.index.insert_unique(hasher.hash_one((class, text)), slot, rehash);
+        let rehash = |slot: &u32| {
+            hasher.hash_one((entries[*slot as usize].kind, &*entries[*slot as usize].text))
+        };
+        self.index
+            .insert_unique(hasher.hash_one((class, text)), slot, rehash);
 
         self.seen_count += 1;
         self.new_order.push(slot);
@@ -247,7 +268,8 @@ impl SeriesCache {
         if flush || forced {
             std::mem::swap(&mut self.order, &mut self.new_order);
             let scrape = self.scrape_number;
-            self.metadata.retain(|_, metadata| scrape - metadata.last_scrape <= METADATA_RETENTION_SCRAPES);
+            self.metadata
+                .retain(|_, metadata| scrape - metadata.last_scrape <= METADATA_RETENTION_SCRAPES);
             if self.seen_count < self.entries.len() {
                 self.evict_unseen_series();
             }
@@ -258,15 +280,22 @@ impl SeriesCache {
     /// Evicts the cache entries that the current scrape did not see, and stores the rest in scrape
     /// order.
     fn evict_unseen_series(&mut self) {
-        let mut old: Vec<Option<Entry>> = std::mem::take(&mut self.entries).into_iter().map(Some).collect();
+        let mut old: Vec<Option<Entry>> = std::mem::take(&mut self.entries)
+            .into_iter()
+            .map(Some)
+            .collect();
         let old_bytes = std::mem::take(&mut self.label_bytes);
         let mut bytes = old_bytes[..self.prefix_len].to_vec();
         self.index.clear();
 
         for slot in &mut self.order {
-            let Some(mut entry) = old[*slot as usize].take() else { continue };
+            let Some(mut entry) = old[*slot as usize].take() else {
+                continue;
+            };
             let start = bytes.len() as u32;
-            bytes.extend_from_slice(&old_bytes[entry.labels.start as usize..entry.labels.end as usize]);
+            bytes.extend_from_slice(
+                &old_bytes[entry.labels.start as usize..entry.labels.end as usize],
+            );
             entry.labels = start..bytes.len() as u32;
             *slot = self.entries.len() as u32;
             self.entries.push(entry);
@@ -275,8 +304,9 @@ impl SeriesCache {
 
         let entries = &self.entries;
         let hasher = &self.hasher;
-        let rehash =
-            |slot: &u32| hasher.hash_one((entries[*slot as usize].kind, &*entries[*slot as usize].text));
+        let rehash = |slot: &u32| {
+            hasher.hash_one((entries[*slot as usize].kind, &*entries[*slot as usize].text))
+        };
         for slot in 0..entries.len() as u32 {
             self.index.insert_unique(rehash(&slot), slot, rehash);
         }
@@ -292,11 +322,18 @@ impl SeriesCache {
         update: impl FnOnce(&mut MetricMetadata),
     ) {
         let Some(metadata) = self.metadata.get_mut(family) else {
-            let mut value = MetricMetadata { family: family.to_owned(), ..MetricMetadata::default() };
+            let mut value = MetricMetadata {
+                family: family.to_owned(),
+                ..MetricMetadata::default()
+            };
             if !is_current(&value) {
                 update(&mut value);
             }
-            let metadata = Metadata { value: Arc::new(value), last_scrape: self.scrape_number, sent: false };
+            let metadata = Metadata {
+                value: Arc::new(value),
+                last_scrape: self.scrape_number,
+                sent: false,
+            };
             self.metadata.insert(family.to_owned(), metadata);
             self.has_unsent_metadata = true;
             return;
@@ -333,7 +370,11 @@ impl SeriesCache {
 
     /// Returns the metadata of all families, sorted by family name.
     pub(crate) fn all_metadata(&self) -> Vec<Arc<MetricMetadata>> {
-        let mut sorted: Vec<_> = self.metadata.values().map(|metadata| Arc::clone(&metadata.value)).collect();
+        let mut sorted: Vec<_> = self
+            .metadata
+            .values()
+            .map(|metadata| Arc::clone(&metadata.value))
+            .collect();
         sorted.sort_by(|a, b| a.family.cmp(&b.family));
         sorted
     }
@@ -363,16 +404,23 @@ mod tests {
         for text in texts {
             match cache.get(text, KIND) {
                 Some(SeriesResolution::Dropped) => out.push("-".to_owned()),
-                Some(SeriesResolution::Kept { start, end, repeated }) => {
-                    let labels =
-                        Labels::from_canonical_bytes(&cache.label_bytes()[start as usize..end as usize])
-                            .unwrap();
+                Some(SeriesResolution::Kept {
+                    start,
+                    end,
+                    repeated,
+                }) => {
+                    let labels = Labels::from_canonical_bytes(
+                        &cache.label_bytes()[start as usize..end as usize],
+                    )
+                    .unwrap();
                     assert_eq!(labels.metric_name(), *text);
                     out.push(if repeated { "again" } else { "known" }.to_owned());
                 }
                 None => {
                     let labels = Labels::from_pairs([(model::METRIC_NAME, *text)]).unwrap();
-                    cache.insert(text, KIND, (!text.starts_with('d')).then_some(&labels)).unwrap();
+                    cache
+                        .insert(text, KIND, (!text.starts_with('d')).then_some(&labels))
+                        .unwrap();
                     out.push("new".to_owned());
                 }
             }
@@ -396,9 +444,18 @@ mod tests {
             simulate_scrape_and_list_cache_hits(&mut cache, &["c", "a", "a", "x", "b"], true),
             "known known again new known"
         );
-        assert_eq!(simulate_scrape_and_list_cache_hits(&mut cache, &["d", "x"], true), "new known");
-        assert_eq!(simulate_scrape_and_list_cache_hits(&mut cache, &["a"], false), "new");
-        assert_eq!(simulate_scrape_and_list_cache_hits(&mut cache, &["x", "d", "a"], true), "known - known");
+        assert_eq!(
+            simulate_scrape_and_list_cache_hits(&mut cache, &["d", "x"], true),
+            "new known"
+        );
+        assert_eq!(
+            simulate_scrape_and_list_cache_hits(&mut cache, &["a"], false),
+            "new"
+        );
+        assert_eq!(
+            simulate_scrape_and_list_cache_hits(&mut cache, &["x", "d", "a"], true),
+            "known - known"
+        );
     }
 
     #[test]
@@ -414,7 +471,11 @@ mod tests {
             }
             forced += usize::from(cache.finish_scrape(false));
         }
-        assert!(forced > 0 && cache.entries.len() <= 1100, "{forced} {}", cache.entries.len());
+        assert!(
+            forced > 0 && cache.entries.len() <= 1100,
+            "{forced} {}",
+            cache.entries.len()
+        );
         assert_eq!(cache.index.len(), cache.entries.len());
     }
 

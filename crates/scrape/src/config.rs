@@ -1,6 +1,7 @@
 //! The scrape configuration: plain structs, validated and with defaults applied.
 //!
-//! They are read from YAML elsewhere. The fields follow upstream's `scrape_config`, and each may change on reload.
+//! They are read from YAML elsewhere. The fields follow upstream's `scrape_config`, and each may
+//! change on reload.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -74,8 +75,8 @@ pub struct JobConfig {
     /// Value of the label `__always_scrape_classic_histograms__`: whether classic series are kept
     /// in addition to the native histogram.
     pub always_scrape_classic_histograms: bool,
-    /// Value of the label `__convert_classic_histograms_to_nhcb__`: classic histograms become native ones with custom
-    /// buckets.
+    /// Value of the label `__convert_classic_histograms_to_nhcb__`: classic histograms become
+    /// native ones with custom buckets.
     pub convert_classic_histograms: bool,
     /// The maximum number of buckets of a native histogram; 0 = no limit. A histogram with more has
     /// its resolution reduced, and fails the scrape if that is not enough.
@@ -180,8 +181,13 @@ impl JobConfig {
     /// discovery, each node runs its own.
     pub(crate) fn can_share_discovery(&self) -> bool {
         let is_static = |source: &&Discovery| matches!(source, Discovery::Static(_));
-        let mut dynamic_sources = self.discovery.iter().filter(|source| !is_static(source)).peekable();
-        dynamic_sources.peek().is_some() && dynamic_sources.all(Discovery::yields_same_targets_on_all_nodes)
+        let mut dynamic_sources = self
+            .discovery
+            .iter()
+            .filter(|source| !is_static(source))
+            .peekable();
+        dynamic_sources.peek().is_some()
+            && dynamic_sources.all(Discovery::yields_same_targets_on_all_nodes)
     }
 }
 
@@ -199,7 +205,10 @@ mod tests {
             http: Box::new(HttpConfig::default()),
         };
         let static_source = Discovery::Static(Vec::new());
-        let file = Discovery::File { patterns: Vec::new(), refresh: Duration::from_secs(1) };
+        let file = Discovery::File {
+            patterns: Vec::new(),
+            refresh: Duration::from_secs(1),
+        };
         let remote = http("https://u:p@sd.example.org:80/targets?a=b");
 
         for (sources, is_shared) in [

@@ -41,12 +41,28 @@ pub(crate) struct FastPathTemplate {
 impl CachedBody {
     /// Caches the text around the sample values of a scrape body that was parsed without error,
     /// given its sample `lines`.
-    pub(crate) fn new(input: &ScrapeInput<'_>, lines: SampleLines, stats: &AppendStats) -> Option<Self> {
-        let AppendStats { scraped, after_relabelling, duplicates, .. } = *stats;
+    pub(crate) fn new(
+        input: &ScrapeInput<'_>,
+        lines: SampleLines,
+        stats: &AppendStats,
+    ) -> Option<Self> {
+        let AppendStats {
+            scraped,
+            after_relabelling,
+            duplicates,
+            ..
+        } = *stats;
         let template = Template::new(input.body, &lines.ends)?;
         let format = input.format;
         let appended = lines.appended;
-        Some(Self { template, format, appended, scraped, after_relabelling, duplicates })
+        Some(Self {
+            template,
+            format,
+            appended,
+            scraped,
+            after_relabelling,
+            duplicates,
+        })
     }
 
     /// Completes the fast-path template with the `series` of the whole batch, including report
@@ -59,7 +75,10 @@ impl CachedBody {
 impl FastPathTemplate {
     /// Parses `input` on the fast path. Returns `None` if it differs from the cached body in more
     /// than its values.
-    pub(crate) fn try_parse_sample_values_only(&self, input: &ScrapeInput<'_>) -> Option<AppendStats> {
+    pub(crate) fn try_parse_sample_values_only(
+        &self,
+        input: &ScrapeInput<'_>,
+    ) -> Option<AppendStats> {
         let cached = &self.body;
         if input.format != cached.format {
             return None;
@@ -67,11 +86,17 @@ impl FastPathTemplate {
 
         let mut samples = Vec::with_capacity(self.series.len());
         let mut appended = cached.appended.iter();
-        let matches_template = cached.template.read_sample_values_if_matching(input.body, |value| {
-            if appended.next() == Some(&true) {
-                samples.push(Sample { timestamp: input.timestamp, value });
-            }
-        });
+        let matches_template =
+            cached
+                .template
+                .read_sample_values_if_matching(input.body, |value| {
+                    if appended.next() == Some(&true) {
+                        samples.push(Sample {
+                            timestamp: input.timestamp,
+                            value,
+                        });
+                    }
+                });
 
         matches_template.then(|| AppendStats {
             series: self.series.clone(),
@@ -113,13 +138,25 @@ mod tests {
     impl Scraper {
         fn new() -> Self {
             let mut job = JobConfig::new("j");
-            let dropped =
-                RelabelConfig { regex: "d.*".into(), action: Action::Drop, ..RelabelConfig::default() };
-            let name = RelabelConfig { source_labels: vec!["__name__".into()], ..dropped };
+            let dropped = RelabelConfig {
+                regex: "d.*".into(),
+                action: Action::Drop,
+                ..RelabelConfig::default()
+            };
+            let name = RelabelConfig {
+                source_labels: vec!["__name__".into()],
+                ..dropped
+            };
             job.metric_relabel = vec![Rule::new(name, NameScheme::Utf8).unwrap()];
             let target = Labels::from_pairs([("job", "j"), ("instance", "i")]).unwrap();
             let labels = ReportLabels::new(&target).unwrap();
-            Self { job, target, cache: labels.new_series_cache(), labels, fast_path_scrapes: 0 }
+            Self {
+                job,
+                target,
+                cache: labels.new_series_cache(),
+                labels,
+                fast_path_scrapes: 0,
+            }
         }
 
         /// Scrapes `body`. Returns a text rendering of the batch and the cached metadata, and the
@@ -134,7 +171,8 @@ mod tests {
                 type_and_unit_labels: false,
             };
 
-            let (mut appended, result) = parse_scrape_into_samples(&input, &self.job, &mut self.cache);
+            let (mut appended, result) =
+                parse_scrape_into_samples(&input, &self.job, &mut self.cache);
             self.fast_path_scrapes += usize::from(appended.used_fast_path);
             if result.is_err() {
                 appended = AppendStats::default();
@@ -150,7 +188,10 @@ mod tests {
             };
             let duplicates = appended.duplicates;
 
-            let mark = ScrapeMark { target: 1, timestamp };
+            let mark = ScrapeMark {
+                target: 1,
+                timestamp,
+            };
             let tenant = TenantId::anonymous();
             let batch = build_scrape_batch(
                 &tenant,
@@ -162,7 +203,8 @@ mod tests {
             );
 
             if let Some(cached_body) = cached_body {
-                self.cache.save_scrape_for_fast_parsing(cached_body, &batch.series);
+                self.cache
+                    .save_scrape_for_fast_parsing(cached_body, &batch.series);
             }
             self.cache.finish_scrape(report.up);
             (
@@ -179,8 +221,12 @@ mod tests {
     fn format_write_batch_as_text(batch: &WriteBatch) -> String {
         let series = batch.series.iter().map(|series| {
             let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
-            let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
-            format!("{:?} {samples:?}", Labels::from_canonical_bytes(region).unwrap())
+            let samples =
+                &batch.samples[series.samples.start as usize..series.samples.end as usize];
+            format!(
+                "{:?} {samples:?}",
+                Labels::from_canonical_bytes(region).unwrap()
+            )
         });
         series.collect::<Vec<_>>().join("\n")
     }

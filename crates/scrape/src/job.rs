@@ -22,7 +22,11 @@ pub(crate) struct JobRuntime {
 impl JobRuntime {
     pub(crate) fn new(job: &JobConfig, shared: &Shared) -> Self {
         let fingerprint = hash_scrape_job_config(job);
-        Self { job: Arc::new(job.clone()), client: HttpClient::new(&job.http, &shared.client), fingerprint }
+        Self {
+            job: Arc::new(job.clone()),
+            client: HttpClient::new(&job.http, &shared.client),
+            fingerprint,
+        }
     }
 }
 
@@ -31,8 +35,15 @@ impl JobRuntime {
 /// `config/src/job_fingerprint_tests.rs` pins that output.
 fn hash_scrape_job_config(job: &JobConfig) -> u64 {
     // The fingerprint excludes secrets and the node-specific `loopback_name`.
-    let node_independent = JobConfig { loopback_name: None, ..job.clone() };
-    let servers = job.discovery.iter().flat_map(Discovery::server_urls).map(mask_url_passwords);
+    let node_independent = JobConfig {
+        loopback_name: None,
+        ..job.clone()
+    };
+    let servers = job
+        .discovery
+        .iter()
+        .flat_map(Discovery::server_urls)
+        .map(mask_url_passwords);
     let servers: Vec<_> = servers.collect();
     xxh3_64(format!("{node_independent:?} {servers:?}").as_bytes())
 }

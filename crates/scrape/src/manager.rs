@@ -1,11 +1,14 @@
-//! A node's scrape manager: applies configurations, runs one pool per job, and serves the targets page.
+//! A node's scrape manager: applies configurations, runs one pool per job, and serves the targets
+//! page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use model::relabel::Rule;
-use model::seam::{BoxFuture, Clock, ClusterTargets, SampleSink, TargetMetadata, TargetStatus, TargetsView};
+use model::seam::{
+    BoxFuture, Clock, ClusterTargets, SampleSink, TargetMetadata, TargetStatus, TargetsView,
+};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 
@@ -37,21 +40,36 @@ impl Manager {
         registry: &mut Registry,
     ) -> Self {
         let shared = Shared::new(options, sink, clock, registry);
-        Self { shared: Arc::new(shared), pools: Mutex::default(), apply_lock: tokio::sync::Mutex::new(()) }
+        Self {
+            shared: Arc::new(shared),
+            pools: Mutex::default(),
+            apply_lock: tokio::sync::Mutex::new(()),
+        }
     }
 
     /// Shards the targets across the nodes of `store`. This node then scrapes only the targets
     /// assigned to it and its node-local ones. Call it once, before the first configuration is
     /// applied.
     pub fn enable_sharding(&self, store: Arc<dyn CoordinationStore>) {
-        if self.shared.coordination_store.set(Arc::clone(&store)).is_ok() {
-            self.shared.share.enable_target_sharding(store.node_id(), store.cluster_seed());
-            self.shared.spawn_until_shutdown(sharding::watch_target_assignments(
-                Arc::clone(&self.shared),
-                Arc::clone(&store),
-            ));
+        if self
+            .shared
+            .coordination_store
+            .set(Arc::clone(&store))
+            .is_ok()
+        {
             self.shared
-                .spawn_until_shutdown(sharding::run_scrape_target_assigner(Arc::clone(&self.shared), store));
+                .share
+                .enable_target_sharding(store.node_id(), store.cluster_seed());
+            self.shared
+                .spawn_until_shutdown(sharding::watch_target_assignments(
+                    Arc::clone(&self.shared),
+                    Arc::clone(&store),
+                ));
+            self.shared
+                .spawn_until_shutdown(sharding::run_scrape_target_assigner(
+                    Arc::clone(&self.shared),
+                    store,
+                ));
         }
     }
 
@@ -84,7 +102,11 @@ impl Manager {
         let changed: Vec<_> = config
             .jobs
             .iter()
-            .filter(|job| running.get(&job.job_name).is_none_or(|pool| *pool.job_config() != **job))
+            .filter(|job| {
+                running
+                    .get(&job.job_name)
+                    .is_none_or(|pool| *pool.job_config() != **job)
+            })
             .cloned()
             .collect();
 
@@ -99,7 +121,9 @@ impl Manager {
                 .map(|job| (job.job_name.clone(), PreparedJob::new(job, &shared)))
                 .collect::<Vec<_>>()
         };
-        let prepared = tokio::task::spawn_blocking(prepare).await.map_err(|_| ScrapeError::ShutDown)?;
+        let prepared = tokio::task::spawn_blocking(prepare)
+            .await
+            .map_err(|_| ScrapeError::ShutDown)?;
 
         for (name, prepared) in prepared {
             match running.get(&name) {
@@ -119,7 +143,11 @@ impl Manager {
         }
 
         let sharded_jobs = config.jobs.iter().filter(|job| !job.own);
-        self.shared.share.set_jobs(sharded_jobs.map(|job| scrape_job_id(&job.job_name)).collect());
+        self.shared.share.set_jobs(
+            sharded_jobs
+                .map(|job| scrape_job_id(&job.job_name))
+                .collect(),
+        );
         Ok(())
     }
 
@@ -132,8 +160,10 @@ impl Manager {
     /// one node owns).
     pub(crate) fn scrape_load_per_sharding_bucket(&self) -> BucketLoads {
         let mut loads: BTreeMap<u16, (u64, u8)> = BTreeMap::new();
-        for (bucket, load) in
-            self.scrape_pools_by_job().values().flat_map(|pool| pool.samples_per_minute_by_target())
+        for (bucket, load) in self
+            .scrape_pools_by_job()
+            .values()
+            .flat_map(|pool| pool.samples_per_minute_by_target())
         {
             let sum = loads.entry(bucket).or_insert((0, 1));
             match load {
@@ -141,7 +171,10 @@ impl Manager {
                 Err(estimate) => *sum = (sum.0 + estimate, 0),
             }
         }
-        loads.into_iter().map(|(bucket, (load, is_measured))| (bucket, load, is_measured)).collect()
+        loads
+            .into_iter()
+            .map(|(bucket, (load, is_measured))| (bucket, load, is_measured))
+            .collect()
     }
 
     /// Hands the targets over to the other nodes, if any, before a shutdown. Takes a few seconds at
@@ -175,7 +208,10 @@ impl Manager {
 impl TargetsView for Manager {
     fn active_targets(&self) -> Vec<TargetStatus> {
         let pools = self.pools.lock().clone();
-        pools.values().flat_map(|pool| pool.active_targets()).collect()
+        pools
+            .values()
+            .flat_map(|pool| pool.active_targets())
+            .collect()
     }
 
     fn dropped_targets(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
@@ -196,7 +232,10 @@ impl TargetsView for Manager {
 
     fn target_metadata(&self) -> TargetMetadata {
         let pools = self.pools.lock().clone();
-        pools.values().flat_map(|pool| pool.target_metadata()).collect()
+        pools
+            .values()
+            .flat_map(|pool| pool.target_metadata())
+            .collect()
     }
 
     fn relabel_rules(&self, pool: &str) -> Option<Vec<Rule>> {
@@ -208,7 +247,9 @@ impl TargetsView for Manager {
         Box::pin(self.cluster_targets())
     }
 
-    fn dropped_targets_on_all_nodes(&self) -> BoxFuture<'_, (Vec<TargetStatus>, BTreeMap<String, usize>)> {
+    fn dropped_targets_on_all_nodes(
+        &self,
+    ) -> BoxFuture<'_, (Vec<TargetStatus>, BTreeMap<String, usize>)> {
         Box::pin(self.cluster_dropped_targets())
     }
 

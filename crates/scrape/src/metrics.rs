@@ -89,7 +89,11 @@ impl Metrics {
         };
 
         metrics.register_scrape_metrics(registry);
-        for reason in [DropReason::BufferFull, DropReason::Rejected, DropReason::Shutdown] {
+        for reason in [
+            DropReason::BufferFull,
+            DropReason::Rejected,
+            DropReason::Shutdown,
+        ] {
             metrics.dropped_scrapes_counter(reason);
         }
         metrics
@@ -98,14 +102,26 @@ impl Metrics {
     fn register_scrape_metrics(&self, registry: &mut Registry) {
         let counters = [
             ("isobar_scrapes", "Scrapes performed", &self.scrapes),
-            ("isobar_scrape_failures", "Scrapes that failed (up is 0)", &self.failures),
-            ("isobar_scrape_write_failures", "Failed attempts to store a scrape", &self.write_failures),
+            (
+                "isobar_scrape_failures",
+                "Scrapes that failed (up is 0)",
+                &self.failures,
+            ),
+            (
+                "isobar_scrape_write_failures",
+                "Failed attempts to store a scrape",
+                &self.write_failures,
+            ),
             (
                 "isobar_scrape_fenced",
                 "Scrapes that were not stored because the target had moved to another node",
                 &self.fenced,
             ),
-            ("isobar_scrape_samples_rejected", "Scraped samples that were not stored", &self.rejected),
+            (
+                "isobar_scrape_samples_rejected",
+                "Scraped samples that were not stored",
+                &self.rejected,
+            ),
             (
                 "prometheus_target_scrapes_exceeded_body_size_limit",
                 "Total number of scrapes that hit the body size limit",
@@ -194,7 +210,9 @@ impl Metrics {
     }
 
     pub(crate) fn dropped_scrapes_counter(&self, reason: DropReason) -> Counter {
-        self.dropped.get_or_create(&[("reason", reason.as_str())]).clone()
+        self.dropped
+            .get_or_create(&[("reason", reason.as_str())])
+            .clone()
     }
 
     /// Counts the samples of a scrape that storage rejected.
@@ -204,7 +222,9 @@ impl Metrics {
             match reason {
                 RejectReason::DuplicateTimestamp => self.duplicates.inc_by(*count),
                 RejectReason::OutOfOrder => self.out_of_order.inc_by(*count),
-                RejectReason::TooOld | RejectReason::TooFarAhead => self.out_of_bounds.inc_by(*count),
+                RejectReason::TooOld | RejectReason::TooFarAhead => {
+                    self.out_of_bounds.inc_by(*count)
+                }
                 _ => 0,
             };
         }

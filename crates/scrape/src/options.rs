@@ -71,11 +71,17 @@ impl Options {
     /// Returns `url` as reachable from outside: a loopback host is replaced with the external host,
     /// as on Prometheus's targets page.
     pub(crate) fn externally_reachable_url(&self, url: &str) -> String {
-        let Some(external) = &self.external_url else { return url.to_owned() };
-        let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
+        let Some(external) = &self.external_url else {
+            return url.to_owned();
+        };
+        let Some((scheme, rest)) = url.split_once("://") else {
+            return url.to_owned();
+        };
         let end = rest.find(['/', '?']).unwrap_or(rest.len());
         let (authority, path) = rest.split_at(end);
-        let Some((host, port)) = authority.rsplit_once(':') else { return url.to_owned() };
+        let Some((host, port)) = authority.rsplit_once(':') else {
+            return url.to_owned();
+        };
         if !is_loopback_host(host) {
             return url.to_owned();
         }
@@ -83,7 +89,10 @@ impl Options {
         if port.parse() == Ok(external.own_port) {
             return format!("{}://{}{path}", external.scheme, external.host);
         }
-        let (external_host, _) = external.host.rsplit_once(':').unwrap_or((&external.host, ""));
+        let (external_host, _) = external
+            .host
+            .rsplit_once(':')
+            .unwrap_or((&external.host, ""));
         format!("{scheme}://{external_host}:{port}{path}")
     }
 }

@@ -1,5 +1,6 @@
-//! The scrape pool of one job: its active and dropped targets and their shared state. If one node runs discovery for all,
-//! `shared_discovery` selects that node and `target_updates` distributes its results.
+//! The scrape pool of one job: its active and dropped targets and their shared state. If one node
+//! runs discovery for all, `shared_discovery` selects that node and `target_updates` distributes
+//! its results.
 
 mod shared_discovery;
 pub(crate) mod target_updates;
@@ -38,10 +39,15 @@ impl PreparedJob {
     /// job does not stop the others.
     pub(crate) fn new(job: &JobConfig, shared: &Shared) -> Self {
         let runtime = JobRuntime::new(job, shared);
-        let sources: Vec<Source> = job.discovery.iter().map(|d| Source::new(d, &shared.discovery)).collect();
+        let sources: Vec<Source> = job
+            .discovery
+            .iter()
+            .map(|d| Source::new(d, &shared.discovery))
+            .collect();
         let checks = sources.iter().map(Source::check_client_config);
-        for error in
-            std::iter::once(runtime.client.check_config_is_usable()).chain(checks).filter_map(Result::err)
+        for error in std::iter::once(runtime.client.check_config_is_usable())
+            .chain(checks)
+            .filter_map(Result::err)
         {
             tracing::error!(job = %job.job_name, %error, "the job's scrapes or discovery will fail until this is fixed");
         }
@@ -197,7 +203,8 @@ impl Pool {
                 }
             };
             let kept_groups: Vec<_> = new.discovery.iter().map(groups_of).collect();
-            (state.discovery_fingerprint.is_some() || !self.uses_shared_discovery()).then_some(kept_groups)
+            (state.discovery_fingerprint.is_some() || !self.uses_shared_discovery())
+                .then_some(kept_groups)
         };
 
         if let Some(kept_groups) = kept_groups {
@@ -220,7 +227,11 @@ impl Pool {
     }
 
     /// Replaces the running discovery sources with `sources`, whose initial groups are `groups`.
-    fn start_discovery(self: &Arc<Self>, sources: Vec<Source>, mut groups: Vec<Option<Vec<TargetGroup>>>) {
+    fn start_discovery(
+        self: &Arc<Self>,
+        sources: Vec<Source>,
+        mut groups: Vec<Option<Vec<TargetGroup>>>,
+    ) {
         groups.resize(sources.len(), None);
         let stop = CancellationToken::new();
         {
@@ -235,7 +246,12 @@ impl Pool {
 
         let (sender, mut receiver) = mpsc::channel::<Update>(16);
         for (i, source) in sources.into_iter().enumerate() {
-            self.shared.spawn_until_shutdown(source.run_service_discovery(i, sender.clone(), stop.clone()));
+            self.shared
+                .spawn_until_shutdown(source.run_service_discovery(
+                    i,
+                    sender.clone(),
+                    stop.clone(),
+                ));
         }
 
         let pool = Arc::clone(self);
@@ -281,7 +297,8 @@ impl Pool {
                     }
                     Ok(RelabelOutcome::Dropped(labels)) => {
                         dropped_count += 1;
-                        if job.keep_dropped_targets == 0 || (dropped.len() as u64) < job.keep_dropped_targets
+                        if job.keep_dropped_targets == 0
+                            || (dropped.len() as u64) < job.keep_dropped_targets
                         {
                             dropped.push(labels);
                         }
@@ -301,9 +318,14 @@ impl Pool {
             metrics.target_limit.inc();
         }
         let limit = job.target_limit;
-        let limit_error =
-            || Arc::new(format!("target_limit exceeded (number of targets: {count}, limit: {limit})"));
-        self.pool_shared.job_wide_scrape_error.store(exceeds_limit.then(limit_error));
+        let limit_error = || {
+            Arc::new(format!(
+                "target_limit exceeded (number of targets: {count}, limit: {limit})"
+            ))
+        };
+        self.pool_shared
+            .job_wide_scrape_error
+            .store(exceeds_limit.then(limit_error));
 
         for target in wanted.values() {
             self.upsert_target(
@@ -335,12 +357,24 @@ impl Pool {
     fn upsert_target(&self, state: &mut State, target: Arc<Target>, hash: u64, is_from_peer: bool) {
         match state.discovered.get_mut(&target.key) {
             Some(entry) => {
-                entry.target.discovered.lock().clone_from(&target.discovered.lock());
+                entry
+                    .target
+                    .discovered
+                    .lock()
+                    .clone_from(&target.discovered.lock());
                 (entry.hash, entry.is_from_peer) = (hash, is_from_peer);
             }
             None => {
                 let bucket = self.scrape_sharding_bucket_of_target(&target);
-                state.discovered.insert(target.key, DiscoveredTarget { target, bucket, hash, is_from_peer });
+                state.discovered.insert(
+                    target.key,
+                    DiscoveredTarget {
+                        target,
+                        bucket,
+                        hash,
+                        is_from_peer,
+                    },
+                );
             }
         }
     }
@@ -349,7 +383,10 @@ impl Pool {
     /// node-local target, which every node scrapes.
     fn scrape_sharding_bucket_of_target(&self, target: &Target) -> Option<u16> {
         (!target.is_node_local).then(|| {
-            scrape_target_bucket_of_placement_key(placement_key(&self.shared.options.tenant, &target.labels))
+            scrape_target_bucket_of_placement_key(placement_key(
+                &self.shared.options.tenant,
+                &target.labels,
+            ))
         })
     }
 
@@ -357,7 +394,9 @@ impl Pool {
     /// longer owns.
     fn reconcile_scrape_target_ownership(&self, state: &mut State) {
         let owned_buckets = self.shared.share.owned_buckets();
-        let State { discovered, active, .. } = state;
+        let State {
+            discovered, active, ..
+        } = state;
         for (key, DiscoveredTarget { target, bucket, .. }) in &*discovered {
             let ownership = bucket.map(|bucket| owned_buckets.target_ownership(self.id, bucket));
             match (active.get(key), ownership) {
@@ -377,12 +416,17 @@ impl Pool {
                 (None, None) => {
                     active.insert(
                         *key,
-                        self.start_target_loop(Arc::clone(target), OwnershipPeriod::for_node_local_target()),
+                        self.start_target_loop(
+                            Arc::clone(target),
+                            OwnershipPeriod::for_node_local_target(),
+                        ),
                     );
                 }
                 (Some(_), Some(Ownership::Remote(from))) => {
                     if let Some(active) = active.remove(key) {
-                        active.ownership.end_ownership_at(from, self.shared.clock.now_ms());
+                        active
+                            .ownership
+                            .end_ownership_at(from, self.shared.clock.now_ms());
                         self.shared.unregister_active_target(active.target.id);
                     }
                 }
@@ -394,7 +438,11 @@ impl Pool {
 
     fn update_target_gauge(&self, state: &State) {
         let count = i64::try_from(state.active.len()).unwrap_or(i64::MAX);
-        self.shared.metrics.targets.get_or_create(&self.job_label()).set(count);
+        self.shared
+            .metrics
+            .targets
+            .get_or_create(&self.job_label())
+            .set(count);
     }
 
     /// Removes the discovered targets for which `keep` returns false, and schedules their end
@@ -405,7 +453,13 @@ impl Pool {
         let owned_buckets = self.shared.share.owned_buckets();
         let now = self.shared.clock.monotonic_time();
         let serves_peers = state.discovery_fingerprint.is_some() && self.uses_shared_discovery();
-        let State { discovered, active, discovery_fingerprint, removed, .. } = state;
+        let State {
+            discovered,
+            active,
+            discovery_fingerprint,
+            removed,
+            ..
+        } = state;
         removed.retain(|target| discovery_fingerprint.is_none() || target.expires_at > now);
 
         discovered.retain(|key, entry| {
@@ -416,7 +470,10 @@ impl Pool {
             let DiscoveredTarget { target, bucket, .. } = entry;
             let is_owned_by_peer = || {
                 bucket.is_some_and(|bucket| {
-                    matches!(owned_buckets.target_ownership(self.id, bucket), Ownership::Remote(_))
+                    matches!(
+                        owned_buckets.target_ownership(self.id, bucket),
+                        Ownership::Remote(_)
+                    )
                 })
             };
             if let Some(active) = active.remove(key) {
@@ -448,8 +505,12 @@ impl Pool {
     fn start_target_loop(&self, target: Arc<Target>, ownership: OwnershipPeriod) -> ActiveTarget {
         self.shared.register_active_target(target.id);
         let ownership = Arc::new(ownership);
-        let active =
-            ActiveTarget { target, ownership, health: Arc::default(), stop: CancellationToken::new() };
+        let active = ActiveTarget {
+            target,
+            ownership,
+            health: Arc::default(),
+            stop: CancellationToken::new(),
+        };
         let target_loop = TargetLoop {
             shared: Arc::clone(&self.shared),
             pool: Arc::clone(&self.pool_shared),
@@ -458,11 +519,14 @@ impl Pool {
             health: Arc::clone(&active.health),
             stop: active.stop.clone(),
         };
-        self.shared.spawn_until_shutdown(target_loop.run_scrape_loop());
+        self.shared
+            .spawn_until_shutdown(target_loop.run_scrape_loop());
         active
     }
 
     fn job_label(&self) -> JobLabel {
-        JobLabel { scrape_job: self.pool_shared.name.clone() }
+        JobLabel {
+            scrape_job: self.pool_shared.name.clone(),
+        }
     }
 }

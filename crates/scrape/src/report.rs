@@ -6,7 +6,9 @@
 use std::ops::Range;
 
 use model::seam::{BatchSeries, FencingToken, ScrapeMark, Shared, WriteBatch};
-use model::{LabelError, Labels, LabelsBuilder, METRIC_NAME, SCRAPE_REPORT_NAMES as NAMES, Sample, TenantId};
+use model::{
+    LabelError, Labels, LabelsBuilder, METRIC_NAME, SCRAPE_REPORT_NAMES as NAMES, Sample, TenantId,
+};
 
 use crate::append::AppendStats;
 use crate::cache::SeriesCache;
@@ -54,7 +56,9 @@ impl ReportLabels {
         let mut bytes = Vec::new();
         let mut ranges: [Range<u32>; NAMES.len()] = Default::default();
         for (range, name) in ranges.iter_mut().zip(NAMES) {
-            let labels = LabelsBuilder::from_labels(target).set(METRIC_NAME, name).build()?;
+            let labels = LabelsBuilder::from_labels(target)
+                .set(METRIC_NAME, name)
+                .build()?;
             let start = bytes.len() as u32;
             bytes.extend_from_slice(labels.as_bytes());
             *range = start..bytes.len() as u32;
@@ -102,14 +106,21 @@ pub(crate) fn build_scrape_batch(
     }
 
     if !is_steady {
-        let report_series = labels.ranges.iter().take(values.len()).zip(samples.len() as u32..);
+        let report_series = labels
+            .ranges
+            .iter()
+            .take(values.len())
+            .zip(samples.len() as u32..);
         series.extend(report_series.map(|(range, index)| BatchSeries {
             labels: range.clone(),
             samples: index..index + 1,
             ..BatchSeries::default()
         }));
     }
-    samples.extend(values.into_iter().map(|value| Sample { timestamp: mark.timestamp, value }));
+    samples.extend(values.into_iter().map(|value| Sample {
+        timestamp: mark.timestamp,
+        value,
+    }));
     if !starts.is_empty() {
         starts.resize(samples.len(), 0);
     }
@@ -133,5 +144,9 @@ pub(crate) fn build_target_staleness_batch(
     mark: ScrapeMark,
     token: Option<FencingToken>,
 ) -> WriteBatch {
-    WriteBatch { scrape: Some(mark), token, ..WriteBatch::new(tenant.clone()) }
+    WriteBatch {
+        scrape: Some(mark),
+        token,
+        ..WriteBatch::new(tenant.clone())
+    }
 }

@@ -26,7 +26,10 @@ impl Schedule {
     pub(crate) fn new(interval: Duration, key: u64, seed: u64) -> Self {
         let interval = interval.as_millis().clamp(1, 1 << 60) as i64;
         let phase = (key ^ seed).cast_signed().rem_euclid(interval);
-        Self { interval, phase: phase - phase % (interval / MIN_OFFSETS).clamp(1, MAX_STEP_MS) }
+        Self {
+            interval,
+            phase: phase - phase % (interval / MIN_OFFSETS).clamp(1, MAX_STEP_MS),
+        }
     }
 
     /// Returns the first scheduled scrape time that is not before `from`.
@@ -45,13 +48,21 @@ impl Schedule {
     /// A missed scrape is made up immediately, unless the next one is near.
     pub(crate) fn next_scrape_time(self, last: i64, now: i64) -> i64 {
         let due = self.scheduled_scrape_time_for(now);
-        if due == last || now - due > self.interval * 3 / 4 { due + self.interval } else { due.max(now) }
+        if due == last || now - due > self.interval * 3 / 4 {
+            due + self.interval
+        } else {
+            due.max(now)
+        }
     }
 
     /// Returns the sample timestamp of a scrape that starts at `now`.
     pub(crate) fn aligned_scrape_timestamp(self, now: i64) -> i64 {
         let due = self.scheduled_scrape_time_for(now);
-        if (0..=TOLERANCE_MS.min(self.interval / 100)).contains(&(now - due)) { due } else { now }
+        if (0..=TOLERANCE_MS.min(self.interval / 100)).contains(&(now - due)) {
+            due
+        } else {
+            now
+        }
     }
 }
 
@@ -61,7 +72,10 @@ mod tests {
 
     use super::*;
 
-    const EVERY_16S: Schedule = Schedule { interval: 16_000, phase: 0 };
+    const EVERY_16S: Schedule = Schedule {
+        interval: 16_000,
+        phase: 0,
+    };
 
     #[test]
     fn targets_are_spread_evenly_over_stable_offsets() {
@@ -79,7 +93,9 @@ mod tests {
         }
         assert_eq!(targets_by_offset.len(), 60);
         assert!(
-            targets_by_offset.values().all(|targets| (60..140).contains(targets)),
+            targets_by_offset
+                .values()
+                .all(|targets| (60..140).contains(targets)),
             "{targets_by_offset:?}"
         );
     }
@@ -88,7 +104,11 @@ mod tests {
     fn time_between_two_scheduled_scrapes_maps_to_the_earlier_one() {
         let due = |now| EVERY_16S.scheduled_scrape_time_for(now);
         assert_eq!([0, 1, 5000, 14_990].map(due), [0; 4]);
-        assert_eq!([-990, -1].map(due), [0; 2], "a clock that is a little behind");
+        assert_eq!(
+            [-990, -1].map(due),
+            [0; 2],
+            "a clock that is a little behind"
+        );
         assert_eq!([15_010, 16_000].map(due), [16_000; 2]);
     }
 
@@ -100,9 +120,14 @@ mod tests {
             [16_000, 16_000, 16_000, 17_000, 32_000, 32_000]
         );
         assert!(
-            (0..50_000).all(|now| next(now) >= now && EVERY_16S.scheduled_scrape_time_for(next(now)) > 0)
+            (0..50_000)
+                .all(|now| next(now) >= now && EVERY_16S.scheduled_scrape_time_for(next(now)) > 0)
         );
-        assert_eq!(next(-160_000), -160_000, "a clock that was set back is not waited for");
+        assert_eq!(
+            next(-160_000),
+            -160_000,
+            "a clock that was set back is not waited for"
+        );
     }
 
     #[test]

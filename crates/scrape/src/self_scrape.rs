@@ -23,7 +23,9 @@ pub struct OwnMetrics(Arc<RenderFn>);
 impl OwnMetrics {
     /// Creates an in-process metrics endpoint that calls `render` with the `Accept` header of each
     /// scrape.
-    pub fn new(render: impl Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync + 'static) -> Self {
+    pub fn new(
+        render: impl Fn(&str) -> Result<SelfScrapeResponse, String> + Send + Sync + 'static,
+    ) -> Self {
         Self(Arc::new(render))
     }
 

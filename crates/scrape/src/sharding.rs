@@ -82,17 +82,24 @@ impl OwnedBuckets {
     /// Returns the ownership of the targets of `job` in `bucket`.
     pub(crate) fn target_ownership(&self, job: u64, bucket: u16) -> Ownership {
         let Some((local_node, _)) = self.membership else {
-            return Ownership::Local(OwnedSince { epoch: 0, from: i64::MIN });
+            return Ownership::Local(OwnedSince {
+                epoch: 0,
+                from: i64::MIN,
+            });
         };
-        let (Some(since), Some(owner)) =
-            (self.table.bucket_ownership_start(bucket), self.table.target_owner(job, bucket))
-        else {
+        let (Some(since), Some(owner)) = (
+            self.table.bucket_ownership_start(bucket),
+            self.table.target_owner(job, bucket),
+        ) else {
             return Ownership::Pending;
         };
         if owner != local_node {
             return Ownership::Remote(since.from);
         }
-        let term = self.fenced_buckets.get(&bucket).filter(|term| term.epoch == since.epoch);
+        let term = self
+            .fenced_buckets
+            .get(&bucket)
+            .filter(|term| term.epoch == since.epoch);
         term.map_or(Ownership::Pending, |term| Ownership::Local(*term))
     }
 
@@ -129,7 +136,10 @@ pub(crate) struct TargetShare {
 
 impl Default for TargetShare {
     fn default() -> Self {
-        Self { owned_buckets: watch::channel(Arc::default()).0, jobs: watch::channel(None).0 }
+        Self {
+            owned_buckets: watch::channel(Arc::default()).0,
+            jobs: watch::channel(None).0,
+        }
     }
 }
 
@@ -156,12 +166,16 @@ impl TargetShare {
     }
 
     fn update_owned_buckets(&self, change: impl FnOnce(&mut OwnedBuckets)) {
-        self.owned_buckets.send_modify(|owned| change(Arc::make_mut(owned)));
+        self.owned_buckets
+            .send_modify(|owned| change(Arc::make_mut(owned)));
     }
 }
 
 /// Applies each change of the assignment table, until the scraper is shut down.
-pub(crate) async fn watch_target_assignments(shared: Arc<Shared>, store: Arc<dyn CoordinationStore>) {
+pub(crate) async fn watch_target_assignments(
+    shared: Arc<Shared>,
+    store: Arc<dyn CoordinationStore>,
+) {
     let mut changes = store.subscribe_changes();
     let mut jobs = shared.share.jobs.subscribe();
     let mut applied_table = Vec::new();
@@ -170,7 +184,8 @@ pub(crate) async fn watch_target_assignments(shared: Arc<Shared>, store: Arc<dyn
     loop {
         changes.borrow_and_update();
         let local_jobs = jobs.borrow_and_update().clone();
-        let outcome = sync_target_assignments(&shared, &store, local_jobs, &mut applied_table).await;
+        let outcome =
+            sync_target_assignments(&shared, &store, local_jobs, &mut applied_table).await;
         if let Err(error) = &outcome
             && !last_sync_failed
         {
@@ -197,18 +212,28 @@ async fn sync_target_assignments(
 ) -> Result<(), Failure> {
     if let Some(jobs) = jobs {
         let key = format!("{JOBS_KEY_PREFIX}{:016x}", store.node_id().0);
-        let value =
-            model::wire::encode_with_version_byte(JOBS_VERSION, &jobs.into_iter().collect::<Vec<_>>());
-        if store.read_keys_with_prefix(&key)?.first().map(|(_, stored)| stored) != Some(&value) {
+        let value = model::wire::encode_with_version_byte(
+            JOBS_VERSION,
+            &jobs.into_iter().collect::<Vec<_>>(),
+        );
+        if store
+            .read_keys_with_prefix(&key)?
+            .first()
+            .map(|(_, stored)| stored)
+            != Some(&value)
+        {
             store.write_key_owned_by_node(key, value).await?;
         }
     }
 
-    let Some((_, bytes)) = store.read_keys_with_prefix(TABLE_KEY)?.into_iter().next() else { return Ok(()) };
+    let Some((_, bytes)) = store.read_keys_with_prefix(TABLE_KEY)?.into_iter().next() else {
+        return Ok(());
+    };
     if bytes == *applied_table {
         return Ok(());
     }
-    let decode_error = || Failure::internal("the target assignment table is corrupt or from a newer version");
+    let decode_error =
+        || Failure::internal("the target assignment table is corrupt or from a newer version");
     let table = Arc::new(AssignmentTable::decode(&bytes).ok_or_else(decode_error)?);
     let assigned = table.buckets_owned_by(store.node_id());
 
@@ -216,10 +241,15 @@ async fn sync_target_assignments(
     let mut gained: BTreeMap<OwnedSince, Vec<u16>> = BTreeMap::new();
     shared.share.update_owned_buckets(|owned| {
         owned.membership = Some((store.node_id(), store.cluster_seed()));
-        owned.fenced_buckets.retain(|bucket, _| assigned.binary_search(bucket).is_ok());
+        owned
+            .fenced_buckets
+            .retain(|bucket, _| assigned.binary_search(bucket).is_ok());
         for bucket in &assigned {
             if let Some(since) = table.bucket_ownership_start(*bucket)
-                && owned.fenced_buckets.get(bucket).is_none_or(|term| term.epoch != since.epoch)
+                && owned
+                    .fenced_buckets
+                    .get(bucket)
+                    .is_none_or(|term| term.epoch != since.epoch)
             {
                 gained.entry(since).or_default().push(*bucket);
             }
@@ -231,18 +261,37 @@ async fn sync_target_assignments(
         // Cap the wait for the time at which this node takes over the scrape targets, because the
         // clock of the node that set that time may be wrong.
         let from = since.from.min(shared.clock.now_ms() + HANDOVER_DELAY_MS);
-        Fence { buckets, epoch: since.epoch, from }
+        Fence {
+            buckets,
+            epoch: since.epoch,
+            from,
+        }
     });
     let fences: Vec<Fence> = fences.collect();
-    join_all(fences.iter().map(|fence| fence_former_scrapers_with_retries(shared, store, fence))).await;
+    join_all(
+        fences
+            .iter()
+            .map(|fence| fence_former_scrapers_with_retries(shared, store, fence)),
+    )
+    .await;
 
     let now = shared.clock.now_ms();
     shared.share.update_owned_buckets(|owned| {
-        for Fence { buckets, epoch, from } in &fences {
+        for Fence {
+            buckets,
+            epoch,
+            from,
+        } in &fences
+        {
             // Samples that the targets' former scraper wrote before the handover time `from` remain
             // valid, so this node starts scraping only after it.
-            let since = OwnedSince { epoch: *epoch, from: now.max(*from) };
-            owned.fenced_buckets.extend(buckets.iter().map(|bucket| (*bucket, since)));
+            let since = OwnedSince {
+                epoch: *epoch,
+                from: now.max(*from),
+            };
+            owned
+                .fenced_buckets
+                .extend(buckets.iter().map(|bucket| (*bucket, since)));
         }
     });
 
@@ -258,8 +307,12 @@ async fn fence_former_scrapers_with_retries(
     store: &Arc<dyn CoordinationStore>,
     fence: &Fence,
 ) {
-    let timeout_error =
-        || Failure::unavailable(format!("not all shards responded within {FENCE_TIMEOUT:?}"), RETRY_DELAY);
+    let timeout_error = || {
+        Failure::unavailable(
+            format!("not all shards responded within {FENCE_TIMEOUT:?}"),
+            RETRY_DELAY,
+        )
+    };
     let result = tokio::time::timeout(FENCE_TIMEOUT, store.fence_former_scrapers(fence))
         .await
         .unwrap_or_else(|_| Err(timeout_error()));
@@ -281,7 +334,10 @@ async fn fence_former_scrapers_with_retries(
 /// Hands all scrape targets over to the other nodes, if there are any.
 pub(crate) async fn hand_over_scrape_targets(shared: &Shared, store: &dyn CoordinationStore) {
     let local_node = store.node_id();
-    let has_peers = store.reachable_nodes().into_iter().any(|node| node != local_node);
+    let has_peers = store
+        .reachable_nodes()
+        .into_iter()
+        .any(|node| node != local_node);
     let deadline = tokio::time::Instant::now() + HANDOVER_TIMEOUT;
     store.announce_scraping_stopped().await;
     if !has_peers {
@@ -289,16 +345,23 @@ pub(crate) async fn hand_over_scrape_targets(shared: &Shared, store: &dyn Coordi
     }
 
     let mut owned = shared.share.subscribe_owned_buckets();
-    let owns_no_buckets = |owned: &Arc<OwnedBuckets>| owned.table.buckets_owned_by(local_node).is_empty();
+    let owns_no_buckets =
+        |owned: &Arc<OwnedBuckets>| owned.table.buckets_owned_by(local_node).is_empty();
     let handover = async {
-        if let Ok(owned) = owned.wait_for(owns_no_buckets).await.map(|owned| Arc::clone(&owned)) {
+        if let Ok(owned) = owned
+            .wait_for(owns_no_buckets)
+            .await
+            .map(|owned| Arc::clone(&owned))
+        {
             // Keep scraping until the nodes that take over the targets start to scrape them.
             let from = (0..)
                 .map_while(|bucket| owned.table.bucket_ownership_start(bucket))
                 .map(|since| since.from)
                 .max();
-            let remaining_ms =
-                from.unwrap_or(0).saturating_sub(shared.clock.now_ms()).clamp(0, HANDOVER_DELAY_MS);
+            let remaining_ms = from
+                .unwrap_or(0)
+                .saturating_sub(shared.clock.now_ms())
+                .clamp(0, HANDOVER_DELAY_MS);
             tokio::time::sleep(Duration::from_millis(remaining_ms.unsigned_abs())).await;
         }
     };

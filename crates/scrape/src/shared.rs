@@ -118,7 +118,9 @@ impl Shared {
     /// node-local target if that is `None`.
     pub(crate) fn scrape_offset_seed(&self, bucket: Option<u16>) -> u64 {
         let local_seed = self.options.offset_seed;
-        bucket.map_or(local_seed, |_| self.share.owned_buckets().scrape_offset_seed(local_seed))
+        bucket.map_or(local_seed, |_| {
+            self.share.owned_buckets().scrape_offset_seed(local_seed)
+        })
     }
 
     /// Returns whether any loop scrapes the target `id`.

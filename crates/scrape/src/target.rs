@@ -1,13 +1,16 @@
 //! Builds a scrape target from a discovered address: default labels, relabelling, validation and
 //! the scrape URL.
 //!
-//! Source: upstream `scrape/target.go` (`PopulateDiscoveredLabels`, `PopulateLabels`, `Target.URL`).
+//! Source: upstream `scrape/target.go` (`PopulateDiscoveredLabels`, `PopulateLabels`,
+//! `Target.URL`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use discovery::{GroupLabels, TargetGroup, check_target_address, is_loopback_address, is_loopback_host};
+use discovery::{
+    GroupLabels, TargetGroup, check_target_address, is_loopback_address, is_loopback_host,
+};
 use formats::protobuf::HistogramOptions;
 use http_client::{
     MASK, Redactor, is_secret_parameter, is_secret_url_parameter_label, redact_url, redact_urls,
@@ -96,7 +99,10 @@ pub(crate) fn rebuild_loopback_target_for_this_node(
     discovered: &Labels,
     job: &JobConfig,
 ) -> Option<Arc<Target>> {
-    let group = discovered.iter().filter(|(name, _)| *name != ADDRESS).collect();
+    let group = discovered
+        .iter()
+        .filter(|(name, _)| *name != ADDRESS)
+        .collect();
     match build_scrape_target(discovered.get(ADDRESS)?, &group, job) {
         Ok(RelabelOutcome::Kept(target)) => Some(target),
         Ok(RelabelOutcome::Dropped(_)) | Err(_) => None,
@@ -111,9 +117,8 @@ fn build_scrape_target(
     let (discovered, labels) = build_and_relabel_target_labels(address, group, job)?;
     match labels {
         None => Ok(RelabelOutcome::Dropped(discovered)),
-        Some(labels) => {
-            Target::new(&labels, discovered, job).map(|target| RelabelOutcome::Kept(Arc::new(target)))
-        }
+        Some(labels) => Target::new(&labels, discovered, job)
+            .map(|target| RelabelOutcome::Kept(Arc::new(target))),
     }
 }
 
@@ -164,15 +169,23 @@ pub fn build_and_relabel_target_labels(
     }
 
     if builder.get(INSTANCE).is_none() {
-        builder.set(INSTANCE, &default_instance_label(&address, job.loopback_name.as_deref()));
+        builder.set(
+            INSTANCE,
+            &default_instance_label(&address, job.loopback_name.as_deref()),
+        );
     }
-    builder.build().map(|labels| (discovered, Some(labels))).map_err(|e| e.to_string())
+    builder
+        .build()
+        .map(|labels| (discovered, Some(labels)))
+        .map_err(|e| e.to_string())
 }
 
 /// Returns the default `instance` label: the address, with a loopback host replaced by the node's
 /// name.
 fn default_instance_label(address: &str, node: Option<&str>) -> String {
-    let Some(node) = node else { return address.to_owned() };
+    let Some(node) = node else {
+        return address.to_owned();
+    };
     match address.rsplit_once(':') {
         _ if is_loopback_host(address) => node.to_owned(),
         Some((host, port)) if is_loopback_host(host) => format!("{node}:{port}"),
@@ -180,7 +193,11 @@ fn default_instance_label(address: &str, node: Option<&str>) -> String {
     }
 }
 
-fn target_labels_before_relabelling(address: &str, group: &GroupLabels, job: &JobConfig) -> LabelsBuilder {
+fn target_labels_before_relabelling(
+    address: &str,
+    group: &GroupLabels,
+    job: &JobConfig,
+) -> LabelsBuilder {
     let mut builder = LabelsBuilder::new();
     for (name, value) in group {
         builder.set(name, value);
@@ -199,8 +216,11 @@ fn target_labels_before_relabelling(address: &str, group: &GroupLabels, job: &Jo
     set_default(METRICS_PATH, &job.metrics_path);
     set_default(SCHEME, &job.scheme);
 
-    let flags =
-        [job.convert_classic_histograms, job.always_scrape_classic_histograms, job.scrape_native_histograms];
+    let flags = [
+        job.convert_classic_histograms,
+        job.always_scrape_classic_histograms,
+        job.scrape_native_histograms,
+    ];
     for ((name, _), flag) in BOOL_LABELS.iter().zip(flags) {
         set_default(name, if flag { "true" } else { "false" });
     }
@@ -221,12 +241,18 @@ fn parse_positive_duration(text: &str, setting_name: &str) -> Result<i64, String
 }
 
 fn is_go_bool(text: &str) -> bool {
-    matches!(text, "1" | "t" | "T" | "TRUE" | "true" | "True" | "0" | "f" | "F" | "FALSE" | "false" | "False")
+    matches!(
+        text,
+        "1" | "t" | "T" | "TRUE" | "true" | "True" | "0" | "f" | "F" | "FALSE" | "false" | "False"
+    )
 }
 
-/// Returns whether a boolean label is true. [`build_and_relabel_target_labels`] has validated its value.
+/// Returns whether a boolean label is true. [`build_and_relabel_target_labels`] has validated its
+/// value.
 fn is_label_true(labels: &Labels, name: &str) -> bool {
-    labels.get(name).is_some_and(|text| matches!(text, "1" | "t" | "T" | "TRUE" | "true" | "True"))
+    labels
+        .get(name)
+        .is_some_and(|text| matches!(text, "1" | "t" | "T" | "TRUE" | "true" | "True"))
 }
 
 /// Returns the labels for display, with secrets in URLs, parameters and addresses redacted.
@@ -256,8 +282,14 @@ impl Target {
     /// which may contain those secrets.
     pub(crate) fn redact_error(&self, error: &str, job: &JobConfig) -> String {
         let mut redactor = Redactor::new([], &job.http);
-        let pairs = self.url.split(['?', '&']).skip(1).filter_map(|pair| pair.split_once('='));
-        pairs.filter(|(name, _)| is_secret_parameter(name)).for_each(|(_, value)| redactor.add_secret(value));
+        let pairs = self
+            .url
+            .split(['?', '&'])
+            .skip(1)
+            .filter_map(|pair| pair.split_once('='));
+        pairs
+            .filter(|(name, _)| is_secret_parameter(name))
+            .for_each(|(_, value)| redactor.add_secret(value));
         redactor.redact_secrets(&redact_urls(error))
     }
 
@@ -287,7 +319,8 @@ impl Target {
         };
         let address = labels.get(ADDRESS).unwrap_or("");
         let default_instance = default_instance_label(address, job.loopback_name.as_deref());
-        let without_timing = labels.filter_labels_by_name(|name| name != INTERVAL && name != TIMEOUT);
+        let without_timing =
+            labels.filter_labels_by_name(|name| name != INTERVAL && name != TIMEOUT);
 
         Ok(Self {
             key: hash(labels, ""),
@@ -317,7 +350,9 @@ fn build_scrape_url(labels: &Labels, params: &BTreeMap<String, Vec<String>>) -> 
         .map(|(name, values)| (name.as_str(), values.iter().map(String::as_str).collect()))
         .collect();
     for (name, value) in labels {
-        let Some(name) = name.strip_prefix(PARAM_PREFIX) else { continue };
+        let Some(name) = name.strip_prefix(PARAM_PREFIX) else {
+            continue;
+        };
         let values = params.entry(name).or_default();
         match values.first_mut() {
             Some(first) => *first = value,
@@ -327,8 +362,17 @@ fn build_scrape_url(labels: &Labels, params: &BTreeMap<String, Vec<String>>) -> 
 
     let get = |name| labels.get(name).unwrap_or("");
     let path = get(METRICS_PATH);
-    let slash = if path.is_empty() || path.starts_with('/') { "" } else { "/" };
-    let mut url = format!("{}://{}{slash}{}", get(SCHEME), get(ADDRESS), escape_url_path(path));
+    let slash = if path.is_empty() || path.starts_with('/') {
+        ""
+    } else {
+        "/"
+    };
+    let mut url = format!(
+        "{}://{}{slash}{}",
+        get(SCHEME),
+        get(ADDRESS),
+        escape_url_path(path)
+    );
 
     let mut separator = '?';
     for (name, values) in &params {
@@ -372,7 +416,12 @@ mod tests {
         job
     }
 
-    fn build_replace_relabel_rule(source: &str, regex: &str, target: &str, replacement: &str) -> Rule {
+    fn build_replace_relabel_rule(
+        source: &str,
+        regex: &str,
+        target: &str,
+        replacement: &str,
+    ) -> Rule {
         let config = RelabelConfig {
             source_labels: vec![source.into()],
             regex: regex.into(),
@@ -390,11 +439,22 @@ mod tests {
         group: &[(&str, &str)],
         want: &str,
     ) {
-        let labels = group.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
-        let group = TargetGroup { targets: vec![address.into()], labels, source: "0".into() };
+        let labels = group
+            .iter()
+            .map(|(n, v)| ((*n).to_owned(), (*v).to_owned()))
+            .collect();
+        let group = TargetGroup {
+            targets: vec![address.into()],
+            labels,
+            source: "0".into(),
+        };
         let got = match build_scrape_targets_from_group(&group, job).remove(0) {
             Ok(RelabelOutcome::Kept(target)) => {
-                let pairs: Vec<String> = target.labels.iter().map(|(n, v)| format!("{n}={v}")).collect();
+                let pairs: Vec<String> = target
+                    .labels
+                    .iter()
+                    .map(|(n, v)| format!("{n}={v}"))
+                    .collect();
                 format!("{} {}", target.url, pairs.join(","))
             }
             Ok(RelabelOutcome::Dropped(_)) => "dropped".into(),
@@ -440,7 +500,12 @@ mod tests {
             &[("instance", "x")],
             "http://localhost:80/metrics instance=x,job=node",
         );
-        assert_address_yields_scrape_target(&job, "a:80", &[], "http://a:80/metrics instance=a:80,job=node");
+        assert_address_yields_scrape_target(
+            &job,
+            "a:80",
+            &[],
+            "http://a:80/metrics instance=a:80,job=node",
+        );
     }
 
     #[test]
@@ -451,7 +516,12 @@ mod tests {
                 ("x".into(), vec!["1".into()]),
             ]);
             job.relabel = vec![
-                build_replace_relabel_rule("__address__", "(.*)", "__param_target", "https://$1/?q=1"),
+                build_replace_relabel_rule(
+                    "__address__",
+                    "(.*)",
+                    "__param_target",
+                    "https://$1/?q=1",
+                ),
                 build_replace_relabel_rule("__param_target", "(.*)", "instance", "$1"),
                 build_replace_relabel_rule("nothing", "(.*)", "__address__", "prober:9115"),
                 build_replace_relabel_rule("nothing", "(.*)", "__metrics_path__", "/probe me"),
@@ -520,7 +590,9 @@ mod tests {
                 ]),
                 source: String::new(),
             };
-            match build_scrape_targets_from_group(&group, &build_test_scrape_job_config(|_| ())).remove(0) {
+            match build_scrape_targets_from_group(&group, &build_test_scrape_job_config(|_| ()))
+                .remove(0)
+            {
                 Ok(RelabelOutcome::Kept(target)) => target,
                 _ => panic!("expected relabelling to keep the target"),
             }
@@ -531,6 +603,9 @@ mod tests {
         let c = build("30s", "/n");
         assert!(a.key != b.key && a.id == b.id);
         assert!(a.key != c.key && a.id != c.id);
-        assert_eq!((b.interval, b.timeout), (Duration::from_secs(60), Duration::from_secs(10)));
+        assert_eq!(
+            (b.interval, b.timeout),
+            (Duration::from_secs(60), Duration::from_secs(10))
+        );
     }
 }

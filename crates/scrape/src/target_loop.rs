@@ -25,7 +25,9 @@ use crate::buffer::{Delivery, store_and_forward_scraped_samples};
 use crate::cache::SeriesCache;
 use crate::config::{DEFAULT_BODY_LIMIT, JobConfig};
 use crate::job::{JobRuntime, PoolShared};
-use crate::report::{ExtraReport, Report, ReportLabels, build_scrape_batch, build_target_staleness_batch};
+use crate::report::{
+    ExtraReport, Report, ReportLabels, build_scrape_batch, build_target_staleness_batch,
+};
 use crate::schedule::Schedule;
 use crate::self_scrape::{OwnMetrics, SelfScrapeResponse};
 use crate::sharding::{HANDOVER_DELAY_MS, OwnedSince, Ownership, scrape_job_id};
@@ -71,7 +73,11 @@ struct OversizeBackoff {
 impl OversizeBackoff {
     /// Returns the body limit for the next scrape, given the job's `limit`.
     fn effective_body_limit(&self, limit: u64) -> u64 {
-        if self.remaining_scrapes > 0 { limit.min(BACKOFF_BODY_LIMIT) } else { limit }
+        if self.remaining_scrapes > 0 {
+            limit.min(BACKOFF_BODY_LIMIT)
+        } else {
+            limit
+        }
     }
 
     /// Returns whether the target is in backoff, so that its body is likely to be too large again.
@@ -149,7 +155,13 @@ pub(crate) struct OwnershipPeriod {
 impl OwnershipPeriod {
     /// Creates the ownership period of a node-local target, which has no start and no end.
     pub(crate) fn for_node_local_target() -> Self {
-        Self::new(None, OwnedSince { epoch: 0, from: i64::MIN })
+        Self::new(
+            None,
+            OwnedSince {
+                epoch: 0,
+                from: i64::MIN,
+            },
+        )
     }
 
     /// Creates an open-ended period in which this node owns a scrape target. `since` gives the
@@ -157,7 +169,12 @@ impl OwnershipPeriod {
     pub(crate) fn new(bucket: Option<u16>, since: OwnedSince) -> Self {
         let epoch = AtomicU64::new(since.epoch);
         let until = AtomicI64::new(i64::MAX);
-        Self { bucket, from: since.from, epoch, until }
+        Self {
+            bucket,
+            from: since.from,
+            epoch,
+            until,
+        }
     }
 
     /// Updates the ownership epoch after the target's sharding bucket was reassigned but stayed on
@@ -170,7 +187,10 @@ impl OwnershipPeriod {
     /// node takes over. The end is at most `HANDOVER_DELAY_MS` after `now`, so that another node's
     /// clock that is far ahead cannot keep the target on this node.
     pub(crate) fn end_ownership_at(&self, from: i64, now: i64) {
-        self.until.store(from.min(now.saturating_add(HANDOVER_DELAY_MS)), Ordering::Relaxed);
+        self.until.store(
+            from.min(now.saturating_add(HANDOVER_DELAY_MS)),
+            Ordering::Relaxed,
+        );
     }
 
     /// Returns whether the scrape scheduled for `due` belongs to another node.
@@ -180,7 +200,8 @@ impl OwnershipPeriod {
 
     fn fencing_token(&self, due: i64) -> Option<FencingToken> {
         let epoch = self.epoch.load(Ordering::Relaxed);
-        self.bucket.map(|bucket| FencingToken { bucket, epoch, due })
+        self.bucket
+            .map(|bucket| FencingToken { bucket, epoch, due })
     }
 }
 
@@ -217,14 +238,16 @@ impl TargetLoop {
             let due = schedule.scheduled_scrape_time_for(now);
             // Start no scrape after ownership has ended or during a shutdown. A shutdown waits only
             // for scrapes that are being stored, so a new one would be cancelled.
-            if self.ownership.has_ownership_ended_by(due) || self.shared.pending_writes.is_closed() {
+            if self.ownership.has_ownership_ended_by(due) || self.shared.pending_writes.is_closed()
+            {
                 return;
             }
 
             let timestamp = schedule.aligned_scrape_timestamp(now);
             let token = self.ownership.fencing_token(due);
-            let scrape =
-                std::panic::AssertUnwindSafe(scraper.scrape_and_store(timestamp, token)).catch_unwind().await;
+            let scrape = std::panic::AssertUnwindSafe(scraper.scrape_and_store(timestamp, token))
+                .catch_unwind()
+                .await;
             (needs_end_marker, next) = (true, schedule.next_scrape_time(due, clock.now_ms()));
             if scrape.is_err() {
                 self.shared.metrics.failures.inc();
@@ -235,16 +258,23 @@ impl TargetLoop {
         }
 
         if needs_end_marker {
-            mark_removed_target_stale(&self.shared, &self.pool.name, &self.target, self.ownership.bucket)
-                .await;
+            mark_removed_target_stale(
+                &self.shared,
+                &self.pool.name,
+                &self.target,
+                self.ownership.bucket,
+            )
+            .await;
         }
     }
 }
 
 /// Sleeps until the wall clock reaches `deadline_ms`.
 async fn sleep_until(shared: &Shared, deadline_ms: i64) {
-    tokio::time::sleep(Duration::from_millis((deadline_ms - shared.clock.now_ms()).max(0).unsigned_abs()))
-        .await;
+    tokio::time::sleep(Duration::from_millis(
+        (deadline_ms - shared.clock.now_ms()).max(0).unsigned_abs(),
+    ))
+    .await;
 }
 
 /// Marks the series of a removed target of `job` stale by writing an empty scrape. As in
@@ -261,7 +291,9 @@ pub(crate) async fn mark_removed_target_stale(
     let schedule = Schedule::new(interval, target.key, shared.scrape_offset_seed(bucket));
     sleep_until(
         shared,
-        schedule.first_scrape_at_or_after(schedule.scheduled_scrape_time_for(shared.clock.now_ms()) + 1),
+        schedule.first_scrape_at_or_after(
+            schedule.scheduled_scrape_time_for(shared.clock.now_ms()) + 1,
+        ),
     )
     .await;
     let timestamp = shared.clock.now_ms();
@@ -270,17 +302,28 @@ pub(crate) async fn mark_removed_target_stale(
         return;
     }
 
-    let token = match bucket
-        .map(|bucket| (bucket, shared.share.owned_buckets().target_ownership(scrape_job_id(job), bucket)))
-    {
+    let token = match bucket.map(|bucket| {
+        (
+            bucket,
+            shared
+                .share
+                .owned_buckets()
+                .target_ownership(scrape_job_id(job), bucket),
+        )
+    }) {
         None => None,
-        Some((bucket, Ownership::Local(since))) => {
-            Some(FencingToken { bucket, epoch: since.epoch, due: timestamp })
-        }
+        Some((bucket, Ownership::Local(since))) => Some(FencingToken {
+            bucket,
+            epoch: since.epoch,
+            due: timestamp,
+        }),
         Some((_, Ownership::Pending | Ownership::Remote(_))) => return,
     };
 
-    let mark = ScrapeMark { target: target.id, timestamp };
+    let mark = ScrapeMark {
+        target: target.id,
+        timestamp,
+    };
     store_and_forward_scraped_samples(
         shared,
         target.id,
@@ -318,7 +361,8 @@ impl Scraper {
     /// Creates a scraper with an empty cache. Fails if the target's labels are unusable.
     pub(crate) fn new(target_loop: &TargetLoop) -> Result<Self, String> {
         let runtime = target_loop.pool.runtime.load_full();
-        let report_labels = ReportLabels::new(&target_loop.target.labels).map_err(|e| e.to_string())?;
+        let report_labels =
+            ReportLabels::new(&target_loop.target.labels).map_err(|e| e.to_string())?;
         Ok(Self {
             shared: Arc::clone(&target_loop.shared),
             pool: Arc::clone(&target_loop.pool),
@@ -378,11 +422,18 @@ impl Scraper {
         {
             let mut health = self.health.lock();
             (health.last_scrape_ms, health.duration) = (timestamp, duration);
-            health.samples = if report.up { Some(report.scraped) } else { health.samples };
+            health.samples = if report.up {
+                Some(report.scraped)
+            } else {
+                health.samples
+            };
             health.error = outcome.error.take().unwrap_or_default();
         }
 
-        let mark = ScrapeMark { target: self.target.id, timestamp };
+        let mark = ScrapeMark {
+            target: self.target.id,
+            timestamp,
+        };
         let mut batch = build_scrape_batch(
             &shared.options.tenant,
             (mark, token),
@@ -396,7 +447,8 @@ impl Scraper {
         }
 
         if let Some(cached_body) = cached_body {
-            self.cache.save_scrape_for_fast_parsing(cached_body, &batch.series);
+            self.cache
+                .save_scrape_for_fast_parsing(cached_body, &batch.series);
         }
         // Call `finish_scrape` only after the write batch is built: it may evict series from the
         // scrape cache, which moves the label bytes that the batch refers to.
@@ -413,35 +465,44 @@ impl Scraper {
         let sent = (batch.samples.len() + batch.histograms.len()) as u64;
         let _storing = shared.pending_writes.token();
         self.wait_for_batched_write_time().await;
-        let warning =
-            match store_and_forward_scraped_samples(&shared, self.target.id, batch, self.target.interval)
-                .await
-            {
-                Delivery::Stored(written) => {
-                    // Series that were rejected by the series limit may have lost their metadata too,
-                    // so send it again.
-                    if written.rejected.contains_key(&RejectReason::SeriesLimit) {
-                        self.cache.mark_metadata_unsent();
-                    }
-                    self.report_rejected_samples(written, sent, skipped)
-                }
-                Delivery::Buffered(reason) => format!("the scrape is held until it can be stored: {reason}"),
-                Delivery::Fenced => {
+        let warning = match store_and_forward_scraped_samples(
+            &shared,
+            self.target.id,
+            batch,
+            self.target.interval,
+        )
+        .await
+        {
+            Delivery::Stored(written) => {
+                // Series that were rejected by the series limit may have lost their metadata
+                // too, so send it again.
+                if written.rejected.contains_key(&RejectReason::SeriesLimit) {
                     self.cache.mark_metadata_unsent();
-                    "nothing of the scrape was stored: another node has the target now".to_owned()
                 }
-                Delivery::Dropped(reason) => {
-                    self.cache.mark_metadata_unsent();
-                    format!("nothing of the scrape was stored: {reason}")
-                }
-            };
+                self.report_rejected_samples(written, sent, skipped)
+            }
+            Delivery::Buffered(reason) => {
+                format!("the scrape is held until it can be stored: {reason}")
+            }
+            Delivery::Fenced => {
+                self.cache.mark_metadata_unsent();
+                "nothing of the scrape was stored: another node has the target now".to_owned()
+            }
+            Delivery::Dropped(reason) => {
+                self.cache.mark_metadata_unsent();
+                format!("nothing of the scrape was stored: {reason}")
+            }
+        };
         self.health.lock().warning = warning;
     }
 
     /// Waits for the next periodic tick at which the finished scrapes of all targets are written
     /// together.
     async fn wait_for_batched_write_time(&self) {
-        let tick_ms = MAX_WRITE_TICK_INTERVAL.min(self.target.interval / 15).as_millis().max(1) as i64;
+        let tick_ms = MAX_WRITE_TICK_INTERVAL
+            .min(self.target.interval / 15)
+            .as_millis()
+            .max(1) as i64;
         let remaining_ms = tick_ms - self.shared.clock.now_ms().rem_euclid(tick_ms);
         tokio::select! {
             () = tokio::time::sleep(Duration::from_millis(remaining_ms.unsigned_abs())) => {}
@@ -481,8 +542,11 @@ impl Scraper {
             body_bytes,
         };
 
-        if let Some(error) =
-            self.target.unsupported_reason.clone().or_else(|| self.pool.job_wide_scrape_error())
+        if let Some(error) = self
+            .target
+            .unsupported_reason
+            .clone()
+            .or_else(|| self.pool.job_wide_scrape_error())
         {
             return failed(error, 0.0);
         }
@@ -492,7 +556,11 @@ impl Scraper {
         };
 
         let job = Arc::clone(&self.runtime.job);
-        let body_limit = if job.body_size_limit == 0 { DEFAULT_BODY_LIMIT } else { job.body_size_limit };
+        let body_limit = if job.body_size_limit == 0 {
+            DEFAULT_BODY_LIMIT
+        } else {
+            job.body_size_limit
+        };
         let fetch = FetchRequest {
             url,
             headers: &self.headers,
@@ -526,7 +594,11 @@ impl Scraper {
 
         let body_bytes = response.body.len() as f64;
         match self.parse_scrape_response(response, timestamp, job).await {
-            Ok((appended, error)) => ScrapeOutcome { appended, error, body_bytes },
+            Ok((appended, error)) => ScrapeOutcome {
+                appended,
+                error,
+                body_bytes,
+            },
             Err(error) => failed(error, body_bytes),
         }
     }
@@ -534,9 +606,12 @@ impl Scraper {
     /// Scrapes this node's `/metrics` in-process.
     fn fetch_own_metrics(&self, own_metrics: &OwnMetrics) -> Result<FetchResponse, FetchError> {
         let accept = self.headers.iter().find(|(name, _)| name == ACCEPT);
-        let accept = accept.and_then(|(_, value)| value.to_str().ok()).unwrap_or("");
-        let SelfScrapeResponse { content_type, body } =
-            own_metrics.render_response(accept).map_err(FetchError::SelfScrape)?;
+        let accept = accept
+            .and_then(|(_, value)| value.to_str().ok())
+            .unwrap_or("");
+        let SelfScrapeResponse { content_type, body } = own_metrics
+            .render_response(accept)
+            .map_err(FetchError::SelfScrape)?;
         Ok(FetchResponse::from_local_body(content_type, body))
     }
 
@@ -554,8 +629,8 @@ impl Scraper {
             return Ok((AppendStats::default(), None));
         }
 
-        let (format, warning) =
-            detect_scrape_format(&response.content_type, job.fallback_protocol).map_err(|e| e.to_string())?;
+        let (format, warning) = detect_scrape_format(&response.content_type, job.fallback_protocol)
+            .map_err(|e| e.to_string())?;
         if let Some(warning) = warning {
             tracing::debug!(job = %self.pool.name, url = %self.target.redacted_url(), %warning, "unusual content type");
         }
@@ -589,8 +664,11 @@ impl Scraper {
         }
 
         let is_huge = response.body.len() > HUGE_BYTES;
-        let permits =
-            if is_huge { &self.shared.huge_parse_permits } else { &self.shared.large_parse_permits };
+        let permits = if is_huge {
+            &self.shared.huge_parse_permits
+        } else {
+            &self.shared.large_parse_permits
+        };
         let _permit = permits.acquire().await.map_err(|e| e.to_string())?;
         let mut cache = std::mem::take(&mut self.cache);
         let target = Arc::clone(&self.target);
@@ -601,7 +679,10 @@ impl Scraper {
 
         let (cache, outcome) = match work.await {
             Ok((cache, outcome)) => (cache, Ok(outcome)),
-            Err(error) => (self.report_labels.new_series_cache(), Err(format!("internal error: {error}"))),
+            Err(error) => (
+                self.report_labels.new_series_cache(),
+                Err(format!("internal error: {error}")),
+            ),
         };
         self.cache = cache;
         outcome
@@ -611,12 +692,25 @@ impl Scraper {
     /// were. `sent` samples went to the sink, and `skipped` counts those skipped before
     /// (duplicates, too far ahead). Logs the warning when the reasons change. Exemplars are
     /// ignored, since targets keep exposing old ones.
-    fn report_rejected_samples(&mut self, written: WriteReport, sent: u64, skipped: (u64, u64)) -> String {
+    fn report_rejected_samples(
+        &mut self,
+        written: WriteReport,
+        sent: u64,
+        skipped: (u64, u64),
+    ) -> String {
         let mut rejected = written.rejected;
         let mut texts = written.first_reasons;
         for (reason, count, text) in [
-            (RejectReason::DuplicateTimestamp, skipped.0, "a series appears more than once in the scrape"),
-            (RejectReason::TooFarAhead, skipped.1, "a timestamp is more than 10 minutes ahead"),
+            (
+                RejectReason::DuplicateTimestamp,
+                skipped.0,
+                "a series appears more than once in the scrape",
+            ),
+            (
+                RejectReason::TooFarAhead,
+                skipped.1,
+                "a timestamp is more than 10 minutes ahead",
+            ),
         ] {
             if count > 0 {
                 *rejected.entry(reason).or_default() += count;
@@ -634,9 +728,15 @@ impl Scraper {
         let lost = rejected.values().sum::<u64>();
         let total = sent + skipped.0 + skipped.1;
         let names: Vec<&str> = reasons.iter().map(|reason| reason.as_str()).collect();
-        let first = texts.iter().find(|text| !text.starts_with("exemplar")).map_or("", String::as_str);
+        let first = texts
+            .iter()
+            .find(|text| !text.starts_with("exemplar"))
+            .map_or("", String::as_str);
         let colon = if first.is_empty() { "" } else { ": " };
-        let text = format!("{lost} of {total} samples were not stored ({}){colon}{first}", names.join(", "));
+        let text = format!(
+            "{lost} of {total} samples were not stored ({}){colon}{first}",
+            names.join(", ")
+        );
         if changed {
             tracing::warn!(job = %self.pool.name, url = %self.target.redacted_url(), "{text}");
         }
@@ -646,9 +746,17 @@ impl Scraper {
 
 /// Returns whether the same exposed text yields the same labels under both configurations.
 fn scrape_configs_yield_same_series_labels(a: &JobConfig, b: &JobConfig) -> bool {
-    (a.honor_labels, a.name_scheme, &a.metric_relabel) == (b.honor_labels, b.name_scheme, &b.metric_relabel)
-        && (a.label_limit, a.label_name_length_limit, a.label_value_length_limit)
-            == (b.label_limit, b.label_name_length_limit, b.label_value_length_limit)
+    (a.honor_labels, a.name_scheme, &a.metric_relabel)
+        == (b.honor_labels, b.name_scheme, &b.metric_relabel)
+        && (
+            a.label_limit,
+            a.label_name_length_limit,
+            a.label_value_length_limit,
+        ) == (
+            b.label_limit,
+            b.label_name_length_limit,
+            b.label_value_length_limit,
+        )
 }
 
 fn build_scrape_request_headers(
@@ -657,8 +765,21 @@ fn build_scrape_request_headers(
 ) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let value = |text: &str| HeaderValue::from_str(text).map_err(|e| e.to_string());
     Ok(vec![
-        (ACCEPT, value(&build_scrape_accept_header(&job.protocols, job.escaping.as_str()))?),
-        (ACCEPT_ENCODING, HeaderValue::from_static(if job.enable_compression { "gzip" } else { "identity" })),
+        (
+            ACCEPT,
+            value(&build_scrape_accept_header(
+                &job.protocols,
+                job.escaping.as_str(),
+            ))?,
+        ),
+        (
+            ACCEPT_ENCODING,
+            HeaderValue::from_static(if job.enable_compression {
+                "gzip"
+            } else {
+                "identity"
+            }),
+        ),
         (
             HeaderName::from_static("x-prometheus-scrape-timeout-seconds"),
             value(&model::number::format_float(timeout.as_secs_f64()))?,

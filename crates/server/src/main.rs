@@ -10,12 +10,18 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Makes jemalloc return freed pages to the system within one second instead of ten. Under load,
 /// such pages were a quarter of a node's memory.
-#[allow(unsafe_code, reason = "jemalloc reads its settings from this symbol before `main`")]
+#[allow(
+    unsafe_code,
+    reason = "jemalloc reads its settings from this symbol before `main`"
+)]
 // SAFETY: jemalloc declares this symbol, weakly, as a pointer to a C string, and this value is one.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 #[used]
 static ALLOCATOR_SETTINGS: &[u8; 20] = b"dirty_decay_ms:1000\0";
 
 fn main() -> ExitCode {
-    cli::run_command_line(&std::env::args().collect::<Vec<_>>(), server::role::run_server)
+    cli::run_command_line(
+        &std::env::args().collect::<Vec<_>>(),
+        server::role::run_server,
+    )
 }

@@ -95,11 +95,19 @@ impl StatefulSet {
             shutdown_delayed.clone(),
         );
 
-        let Some(StatefulSetOptions { namespace, name, pod, kubeconfig, bootstrap_expect }) = options else {
+        let Some(StatefulSetOptions {
+            namespace,
+            name,
+            pod,
+            kubeconfig,
+            bootstrap_expect,
+        }) = options
+        else {
             return Ok(None);
         };
         let mut set = Self {
-            client: ApiClient::from_environment(kubeconfig.as_deref()).map_err(|error| error.to_string()),
+            client: ApiClient::from_environment(kubeconfig.as_deref())
+                .map_err(|error| error.to_string()),
             namespace,
             name,
             pod,
@@ -137,32 +145,50 @@ impl StatefulSet {
     }
 
     fn pod_ordinal(&self, node: &str) -> Option<usize> {
-        node.strip_prefix(&self.name)?.strip_prefix('-')?.parse().ok()
+        node.strip_prefix(&self.name)?
+            .strip_prefix('-')?
+            .parse()
+            .ok()
     }
 
     /// Returns whether a scale-down removes `node`. Scaling to zero only stops the cluster.
     fn is_removed_by_scale_down(&self, node: &str, spec: &StatefulSetSpec) -> bool {
-        spec.replicas > 0 && self.pod_ordinal(node).is_some_and(|ordinal| ordinal >= spec.replicas)
+        spec.replicas > 0
+            && self
+                .pod_ordinal(node)
+                .is_some_and(|ordinal| ordinal >= spec.replicas)
     }
 
     async fn get_kubernetes_resource(&self, group: &str, path: &str) -> Result<Value, ApiError> {
         let client = self.client.as_ref().map_err(ApiError::from_message)?;
-        client.get(&format!("/{group}/namespaces/{}/{path}", self.namespace)).await
+        client
+            .get(&format!("/{group}/namespaces/{}/{path}", self.namespace))
+            .await
     }
 
     async fn fetch_statefulset_spec(&self) -> Result<StatefulSetSpec, ApiError> {
-        let set =
-            self.get_kubernetes_resource("apis/apps/v1", &format!("statefulsets/{}", self.name)).await?;
-        let replicas = set["spec"]["replicas"].as_u64().and_then(|count| usize::try_from(count).ok());
-        let replicas =
-            replicas.ok_or_else(|| ApiError::from_message("the StatefulSet has no spec.replicas"))?;
-        let labels = set["spec"]["selector"]["matchLabels"].as_object().into_iter().flatten();
-        let terms: Vec<_> =
-            labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
+        let set = self
+            .get_kubernetes_resource("apis/apps/v1", &format!("statefulsets/{}", self.name))
+            .await?;
+        let replicas = set["spec"]["replicas"]
+            .as_u64()
+            .and_then(|count| usize::try_from(count).ok());
+        let replicas = replicas
+            .ok_or_else(|| ApiError::from_message("the StatefulSet has no spec.replicas"))?;
+        let labels = set["spec"]["selector"]["matchLabels"]
+            .as_object()
+            .into_iter()
+            .flatten();
+        let terms: Vec<_> = labels
+            .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
+            .collect();
 
         self.was_read.store(true, Ordering::Relaxed);
         let is_deleted = set["metadata"]["deletionTimestamp"].is_string();
-        Ok(StatefulSetSpec { replicas: if is_deleted { 0 } else { replicas }, selector: terms.join(",") })
+        Ok(StatefulSetSpec {
+            replicas: if is_deleted { 0 } else { replicas },
+            selector: terms.join(","),
+        })
     }
 
     async fn fetch_pods(&self, spec: &StatefulSetSpec) -> Result<Pods, ApiError> {
@@ -178,12 +204,21 @@ impl StatefulSet {
             let deadline_ms = model::time::parse_rfc3339(metadata["deletionTimestamp"].as_str()?)?;
             let seconds = metadata["deletionGracePeriodSeconds"].as_u64().unwrap_or(0);
             let requested_ms = deadline_ms.saturating_sub_unsigned(seconds.saturating_mul(1000));
-            Some(PodDeletion { requested_ms, grace_period: Duration::from_secs(seconds) })
+            Some(PodDeletion {
+                requested_ms,
+                grace_period: Duration::from_secs(seconds),
+            })
         };
 
-        let pod_metadata = list["items"].as_array().into_iter().flatten().map(|pod| &pod["metadata"]);
+        let pod_metadata = list["items"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|pod| &pod["metadata"]);
         Ok(pod_metadata
-            .filter_map(|metadata| Some((metadata["name"].as_str()?.to_owned(), deletion(metadata))))
+            .filter_map(|metadata| {
+                Some((metadata["name"].as_str()?.to_owned(), deletion(metadata)))
+            })
             .collect())
     }
 }

@@ -21,15 +21,33 @@ pub(super) fn quorum_impact_of_stopping_node(
     is_stopping: impl Fn(&str) -> bool,
 ) -> QuorumImpact {
     let name = |node: NodeId| {
-        status.members.iter().find(|member| member.node == node).map_or("", |member| &member.name)
+        status
+            .members
+            .iter()
+            .find(|member| member.node == node)
+            .map_or("", |member| &member.name)
     };
-    let meta = status.members.iter().filter(|member| member.meta_voter).map(|member| {
-        let view = ReplicaView { is_voter: true, ready: true, ..ReplicaView::default() };
-        (member.name.as_str(), member.is_reachable.then_some(view))
-    });
+    let meta = status
+        .members
+        .iter()
+        .filter(|member| member.meta_voter)
+        .map(|member| {
+            let view = ReplicaView {
+                is_voter: true,
+                ready: true,
+                ..ReplicaView::default()
+            };
+            (member.name.as_str(), member.is_reachable.then_some(view))
+        });
     let shards = status.shards.iter().map(|shard| {
-        let replicas = shard.replicas.iter().map(|replica| (name(replica.node), replica.view));
-        (format!("shard {}", shard.shard), replicas.collect::<Vec<_>>())
+        let replicas = shard
+            .replicas
+            .iter()
+            .map(|replica| (name(replica.node), replica.view));
+        (
+            format!("shard {}", shard.shard),
+            replicas.collect::<Vec<_>>(),
+        )
     });
 
     let groups = shards.chain([("the meta group".to_owned(), meta.collect())]);
@@ -49,10 +67,15 @@ fn quorum_impact_on_raft_group(
     local_node: &str,
     is_stopping: impl Fn(&str) -> bool,
 ) -> QuorumImpact {
-    let quorum = replicas.iter().filter(|(_, view)| view.is_none_or(|view| view.is_voter)).count() / 2 + 1;
-    let working = replicas
+    let quorum = replicas
         .iter()
-        .filter_map(|(node, view)| Some((*node, view.filter(|view| view.is_voter && !view.failed)?)));
+        .filter(|(_, view)| view.is_none_or(|view| view.is_voter))
+        .count()
+        / 2
+        + 1;
+    let working = replicas.iter().filter_map(|(node, view)| {
+        Some((*node, view.filter(|view| view.is_voter && !view.failed)?))
+    });
 
     // A Raft group with a single replica is unavailable during every restart, so delaying the
     // shutdown would gain nothing.
@@ -76,8 +99,14 @@ fn quorum_impact_on_raft_group(
         .map(|(node, _)| *node)
         .filter(|node| *node != local_node && !remaining.contains(node))
         .collect();
-    let awaited = if missing.is_empty() { "a change of its voters".to_owned() } else { missing.join(", ") };
-    QuorumImpact::Loses(format!("{group} would lose its quorum; waiting for {awaited}"))
+    let awaited = if missing.is_empty() {
+        "a change of its voters".to_owned()
+    } else {
+        missing.join(", ")
+    };
+    QuorumImpact::Loses(format!(
+        "{group} would lose its quorum; waiting for {awaited}"
+    ))
 }
 
 #[cfg(test)]
@@ -93,8 +122,10 @@ mod tests {
             failed: state == "failed",
             ..ReplicaView::default()
         };
-        let replicas: Vec<_> =
-            states.split(' ').map(|state| (state, (state != "down").then(|| view(state)))).collect();
+        let replicas: Vec<_> = states
+            .split(' ')
+            .map(|state| (state, (state != "down").then(|| view(state))))
+            .collect();
         quorum_impact_on_raft_group("g", &replicas, replicas[0].0, |node| node == "stopping")
     }
 
@@ -108,7 +139,11 @@ mod tests {
             "learner up up down",
             "own up up learner",
         ] {
-            assert_eq!(quorum_impact_for_replica_states(states), QuorumImpact::None, "{states}");
+            assert_eq!(
+                quorum_impact_for_replica_states(states),
+                QuorumImpact::None,
+                "{states}"
+            );
         }
 
         for (states, awaited) in [
@@ -126,6 +161,9 @@ mod tests {
                 QuorumImpact::Loses(format!("g would lose its quorum; waiting for {awaited}"))
             );
         }
-        assert_eq!(quorum_impact_for_replica_states("own down down"), QuorumImpact::AlreadyLost);
+        assert_eq!(
+            quorum_impact_for_replica_states("own down down"),
+            QuorumImpact::AlreadyLost
+        );
     }
 }

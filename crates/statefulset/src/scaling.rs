@@ -67,21 +67,28 @@ impl StatefulSet {
             return Ok(());
         }
 
-        let records = replication.coordinator().list_entries_with_key_prefix(DRAINED_PREFIX.as_bytes())?;
-        let recorded =
-            records.iter().map(|(key, _)| String::from_utf8_lossy(&key[DRAINED_PREFIX.len()..]).into_owned());
+        let records = replication
+            .coordinator()
+            .list_entries_with_key_prefix(DRAINED_PREFIX.as_bytes())?;
+        let recorded = records
+            .iter()
+            .map(|(key, _)| String::from_utf8_lossy(&key[DRAINED_PREFIX.len()..]).into_owned());
         let leaving: BTreeSet<_> = members
             .into_iter()
             .filter(|name| self.is_removed_by_scale_down(name, spec))
             .chain(recorded)
             .collect();
-        self.surplus_nodes.set(i64::try_from(leaving.len()).unwrap_or(i64::MAX));
+        self.surplus_nodes
+            .set(i64::try_from(leaving.len()).unwrap_or(i64::MAX));
         if leaving.is_empty() {
             return Ok(());
         }
 
         let status = replication.cluster_status().await;
-        let is_leader = status.members.iter().any(|member| member.node == status.node && member.meta_leader);
+        let is_leader = status
+            .members
+            .iter()
+            .any(|member| member.node == status.node && member.meta_leader);
         for node in &leaving {
             let Some(member) = status.members.iter().find(|member| member.name == *node) else {
                 if is_leader {
@@ -121,12 +128,17 @@ impl StatefulSet {
         status: &ClusterStatus,
         spec: &StatefulSetSpec,
     ) -> Result<()> {
-        let factor =
-            status.settings.get("replication-factor").and_then(|text| text.parse().ok()).unwrap_or(1);
+        let factor = status
+            .settings
+            .get("replication-factor")
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(1);
         let remaining = status
             .members
             .iter()
-            .filter(|member| member.is_storage_node && !self.is_removed_by_scale_down(&member.name, spec))
+            .filter(|member| {
+                member.is_storage_node && !self.is_removed_by_scale_down(&member.name, spec)
+            })
             .count();
         ensure!(
             remaining >= factor,
@@ -137,9 +149,19 @@ impl StatefulSet {
     }
 }
 
-async fn persist_node_drain_flag(replication: &Replication, node: &str, is_drained: bool) -> Result<()> {
-    let write = (format!("{DRAINED_PREFIX}{node}").into_bytes(), is_drained.then(|| vec![1]));
-    replication.coordinator().compare_and_set(Vec::new(), vec![write]).await?;
+async fn persist_node_drain_flag(
+    replication: &Replication,
+    node: &str,
+    is_drained: bool,
+) -> Result<()> {
+    let write = (
+        format!("{DRAINED_PREFIX}{node}").into_bytes(),
+        is_drained.then(|| vec![1]),
+    );
+    replication
+        .coordinator()
+        .compare_and_set(Vec::new(), vec![write])
+        .await?;
     Ok(())
 }
 
@@ -150,7 +172,10 @@ async fn drain_surplus_node(replication: &Replication, node: &str) -> Result<()>
         // already deleted, so force it rather than lose the replicas together with the pod.
         Err(failure) if failure.code == Code::Invalid => {
             replication.set_drained(node.to_owned(), true, true).await?;
-            tracing::warn!(node, "after this scale-down, the replicas of a shard span fewer zones");
+            tracing::warn!(
+                node,
+                "after this scale-down, the replicas of a shard span fewer zones"
+            );
         }
         outcome => outcome?,
     }

@@ -48,10 +48,17 @@ impl StatefulSet {
                 }
             }
 
-            let Some((spec, pods)) = &last_state else { continue };
+            let Some((spec, pods)) = &last_state else {
+                continue;
+            };
             // If the pod is not being deleted, the kubelet is restarting the container or the
             // machine is shutting down, so stop without waiting.
-            let Some(deletion) = pods.get(&self.pod).copied().flatten().filter(|_| spec.replicas > 0) else {
+            let Some(deletion) = pods
+                .get(&self.pod)
+                .copied()
+                .flatten()
+                .filter(|_| spec.replicas > 0)
+            else {
                 return;
             };
 
@@ -59,7 +66,8 @@ impl StatefulSet {
             // pod list does not count as running.
             let status = replication.cluster_status().await;
             let reason = if self.is_removed_by_scale_down(&self.pod, spec) {
-                self.unfinished_drain_reason(replication, &status, spec).await
+                self.unfinished_drain_reason(replication, &status, spec)
+                    .await
             } else {
                 let impact = quorum_impact_of_stopping_node(&status, |node| {
                     self.is_ahead_in_shutdown_queue(node, spec, pods)
@@ -84,7 +92,10 @@ impl StatefulSet {
             }
 
             self.shutdown_delayed.set(1);
-            let note = format!("pod {} is deleted and delays its shutdown: {reason}", self.pod);
+            let note = format!(
+                "pod {} is deleted and delays its shutdown: {reason}",
+                self.pod
+            );
             if replication.set_cluster_status_message("shutdown", Some(&note)) {
                 tracing::warn!("{note}");
             }
@@ -95,7 +106,12 @@ impl StatefulSet {
     /// deleted. Pods that a scale-down removes are not counted: they keep running until they are
     /// drained.
     fn is_ahead_in_shutdown_queue(&self, node: &str, spec: &StatefulSetSpec, pods: &Pods) -> bool {
-        let position = |name: &str| Some((pods.get(name)?.as_ref()?.requested_ms, self.pod_ordinal(name)));
+        let position = |name: &str| {
+            Some((
+                pods.get(name)?.as_ref()?.requested_ms,
+                self.pod_ordinal(name),
+            ))
+        };
         !self.is_removed_by_scale_down(node, spec)
             && position(node).is_some_and(|other| Some(other) < position(&self.pod))
     }
@@ -106,7 +122,10 @@ impl StatefulSet {
         status: &ClusterStatus,
         spec: &StatefulSetSpec,
     ) -> Option<String> {
-        let local = status.members.iter().find(|member| member.node == status.node)?;
+        let local = status
+            .members
+            .iter()
+            .find(|member| member.node == status.node)?;
         if !local.drained || local.replicas > 0 || local.meta_voter {
             return Some(match self.check_enough_nodes_remain(status, spec) {
                 Ok(()) => format!("draining, {} replicas left to move", local.replicas),

@@ -15,7 +15,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::seam::{RejectReason, RunningTotal, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
+use model::seam::{
+    RejectReason, RunningTotal, ShardBatch, ShardReport, ShardSeries, ShardWriteError,
+};
 use model::{Failure, Histogram, MetricMetadata};
 
 use crate::histogram_sum;
@@ -75,15 +77,25 @@ impl BatchPieces {
     /// A label set, histogram or exemplar that exceeds the limit by itself is rejected, and the
     /// rest is stored.
     pub fn split_batch_if_too_large(batch: &Arc<ShardBatch>, max_bytes: usize) -> Option<Self> {
-        let tenant_len = batch.tenant.as_ref().map_or(0, |tenant_len| tenant_len.as_str().len());
-        let limit = max_bytes.saturating_sub(ENTRY_BYTES + 2 * tenant_len).max(1);
+        let tenant_len = batch
+            .tenant
+            .as_ref()
+            .map_or(0, |tenant_len| tenant_len.as_str().len());
+        let limit = max_bytes
+            .saturating_sub(ENTRY_BYTES + 2 * tenant_len)
+            .max(1);
 
         // Fast path: nearly all batches have only floats and metadata, and fit into one log entry
         // even if every sample is encoded at its largest possible size.
         let float_bytes = batch.samples.len() * (SAMPLE_BYTES + ROW_BYTES + START_BYTES)
-            + batch.series.iter().map(max_encoded_new_series_bytes).sum::<usize>();
-        let metadata_bytes =
-            |item: &MetricMetadata| RECORD_BYTES + item.family.len() + item.help.len() + item.unit.len();
+            + batch
+                .series
+                .iter()
+                .map(max_encoded_new_series_bytes)
+                .sum::<usize>();
+        let metadata_bytes = |item: &MetricMetadata| {
+            RECORD_BYTES + item.family.len() + item.help.len() + item.unit.len()
+        };
         if float_bytes + batch.metadata.iter().map(metadata_bytes).sum::<usize>() <= limit
             && batch.histograms.is_empty()
             && batch.exemplars.is_empty()
@@ -91,9 +103,16 @@ impl BatchPieces {
             return None;
         }
 
-        let mut splitter =
-            Splitter { max_bytes: limit, pieces: Vec::new(), last_piece_bytes: 0, total_bytes: 0 };
-        let mut report = ShardReport { refs: vec![None; batch.series.len()], ..ShardReport::default() };
+        let mut splitter = Splitter {
+            max_bytes: limit,
+            pieces: Vec::new(),
+            last_piece_bytes: 0,
+            total_bytes: 0,
+        };
+        let mut report = ShardReport {
+            refs: vec![None; batch.series.len()],
+            ..ShardReport::default()
+        };
         split_samples_into_sub_batches(batch, &mut splitter, &mut report);
         for (index, (series, exemplar)) in batch.exemplars.iter().enumerate() {
             let series_index = *series as usize;
@@ -133,7 +152,12 @@ impl BatchPieces {
         }
         let mut pieces = VecDeque::from(splitter.pieces);
         pieces.extend(batch.scrape.map(|_| PieceContent::Mark));
-        Some(Self { batch: Arc::clone(batch), pending: pieces, origins: Vec::new(), report })
+        Some(Self {
+            batch: Arc::clone(batch),
+            pending: pieces,
+            origins: Vec::new(),
+            report,
+        })
     }
 
     /// Returns the next piece of the split batch to commit, or `None` when all pieces are
@@ -147,7 +171,9 @@ impl BatchPieces {
         let batch = Arc::clone(&self.batch);
 
         let mut piece = match content {
-            PieceContent::Samples(from, until) => self.build_sub_batch_with_samples(&batch, from, until),
+            PieceContent::Samples(from, until) => {
+                self.build_sub_batch_with_samples(&batch, from, until)
+            }
             PieceContent::Exemplars(range) => {
                 let mut wanted = vec![false; batch.series.len()];
                 for (series, _) in &batch.exemplars[range.clone()] {
@@ -156,10 +182,12 @@ impl BatchPieces {
                     }
                 }
                 let mut piece = self.build_sub_batch_with_series(|index| wanted[index]);
-                let exemplars = batch.exemplars[range].iter().filter_map(|(series, exemplar)| {
-                    let index = self.origins.binary_search(&(*series as usize)).ok()?;
-                    Some((index as u32, exemplar.clone()))
-                });
+                let exemplars = batch.exemplars[range]
+                    .iter()
+                    .filter_map(|(series, exemplar)| {
+                        let index = self.origins.binary_search(&(*series as usize)).ok()?;
+                        Some((index as u32, exemplar.clone()))
+                    });
                 piece.exemplars = exemplars.collect();
                 piece
             }
@@ -177,13 +205,17 @@ impl BatchPieces {
                     refs[index].is_some() || matches!(batch.series[index], ShardSeries::Known(_))
                 });
                 piece.scrape = batch.scrape;
-                let untracked = |index: &usize| batch.untracked.get(*index).copied().unwrap_or(false);
+                let untracked =
+                    |index: &usize| batch.untracked.get(*index).copied().unwrap_or(false);
                 piece.untracked = self.origins.iter().map(untracked).collect();
                 piece
             }
         };
 
-        piece.ends.resize(piece.series.len(), (piece.samples.len() as u32, piece.histograms.len() as u32));
+        piece.ends.resize(
+            piece.series.len(),
+            (piece.samples.len() as u32, piece.histograms.len() as u32),
+        );
         Some(Arc::new(piece))
     }
 
@@ -201,24 +233,40 @@ impl BatchPieces {
             *merged.rejected.entry(reason).or_default() += count;
         }
 
-        let origin = |index: u32| self.origins.get(index as usize).map_or(0, |origin| *origin as u32);
-        merged
-            .rejections
-            .extend(report.rejections.into_iter().map(|(index, time, reason)| (origin(index), time, reason)));
+        let origin = |index: u32| {
+            self.origins
+                .get(index as usize)
+                .map_or(0, |origin| *origin as u32)
+        };
+        merged.rejections.extend(
+            report
+                .rejections
+                .into_iter()
+                .map(|(index, time, reason)| (origin(index), time, reason)),
+        );
         let totals = report.totals.into_iter();
-        merged.totals.extend(totals.map(|total| RunningTotal { series: origin(total.series), ..total }));
+        merged.totals.extend(totals.map(|total| RunningTotal {
+            series: origin(total.series),
+            ..total
+        }));
     }
 
     /// Converts the write error of the current sub-batch into an error of the whole batch. If a
     /// leader change invalidated series refs that only earlier sub-batches had obtained, the error
     /// is retryable, and the batch must be resent unchanged.
     pub fn to_whole_batch_write_error(&self, error: ShardWriteError) -> ShardWriteError {
-        let had_refs = self.batch.series.iter().any(|series| matches!(series, ShardSeries::Known(_)));
+        let had_refs = self
+            .batch
+            .series
+            .iter()
+            .any(|series| matches!(series, ShardSeries::Known(_)));
         match error {
-            ShardWriteError::UnknownRefs if !had_refs => ShardWriteError::Failed(Failure::unavailable(
-                "the shard leader changed while a large write was being stored in parts",
-                RETRY_DELAY,
-            )),
+            ShardWriteError::UnknownRefs if !had_refs => {
+                ShardWriteError::Failed(Failure::unavailable(
+                    "the shard leader changed while a large write was being stored in parts",
+                    RETRY_DELAY,
+                ))
+            }
             error => error,
         }
     }
@@ -237,8 +285,9 @@ impl BatchPieces {
         until: BatchOffsets,
     ) -> ShardBatch {
         let ranges_of = |index: usize| {
-            let first =
-                index.checked_sub(1).map_or((0, 0), |before| series_sample_end_offsets(batch, before));
+            let first = index
+                .checked_sub(1)
+                .map_or((0, 0), |before| series_sample_end_offsets(batch, before));
             let end = series_sample_end_offsets(batch, index);
             let samples = first.0.max(from.0)..end.0.min(until.0);
             let histograms = first.1.max(from.1)..end.1.min(until.1);
@@ -254,12 +303,23 @@ impl BatchPieces {
         });
         for index in &self.origins {
             let (samples, histograms) = ranges_of(*index);
-            piece.starts.extend_from_slice(batch.starts.get(samples.clone()).unwrap_or_default());
-            piece.samples.extend_from_slice(batch.samples.get(samples).unwrap_or_default());
-            let starts = batch.histogram_starts.get(histograms.clone()).unwrap_or_default();
+            piece
+                .starts
+                .extend_from_slice(batch.starts.get(samples.clone()).unwrap_or_default());
+            piece
+                .samples
+                .extend_from_slice(batch.samples.get(samples).unwrap_or_default());
+            let starts = batch
+                .histogram_starts
+                .get(histograms.clone())
+                .unwrap_or_default();
             piece.histogram_starts.extend_from_slice(starts);
-            piece.histograms.extend_from_slice(batch.histograms.get(histograms).unwrap_or_default());
-            piece.ends.push((piece.samples.len() as u32, piece.histograms.len() as u32));
+            piece
+                .histograms
+                .extend_from_slice(batch.histograms.get(histograms).unwrap_or_default());
+            piece
+                .ends
+                .push((piece.samples.len() as u32, piece.histograms.len() as u32));
         }
         piece
     }
@@ -270,7 +330,8 @@ impl BatchPieces {
     fn build_sub_batch_with_series(&mut self, is_wanted: impl Fn(usize) -> bool) -> ShardBatch {
         let batch = &self.batch;
         let is_known = |index: usize| matches!(batch.series[index], ShardSeries::Known(_));
-        let has_known_series = (0..batch.series.len()).any(|index| is_known(index) && is_wanted(index));
+        let has_known_series =
+            (0..batch.series.len()).any(|index| is_known(index) && is_wanted(index));
 
         let mut piece = ShardBatch {
             tenant: batch.tenant.clone(),
@@ -357,11 +418,23 @@ impl Splitter {
     }
 }
 
-fn split_samples_into_sub_batches(batch: &ShardBatch, splitter: &mut Splitter, report: &mut ShardReport) {
-    let start_bytes = if batch.starts.is_empty() { 0 } else { START_BYTES };
+fn split_samples_into_sub_batches(
+    batch: &ShardBatch,
+    splitter: &mut Splitter,
+    report: &mut ShardReport,
+) {
+    let start_bytes = if batch.starts.is_empty() {
+        0
+    } else {
+        START_BYTES
+    };
     // For a delta histogram the log entry stores the running total, which can have more buckets, so
     // reserve space for them.
-    let growth = if batch.is_delta { 2 * NUMBER_BYTES * histogram_sum::MAX_BUCKETS as usize } else { 0 };
+    let growth = if batch.is_delta {
+        2 * NUMBER_BYTES * histogram_sum::MAX_BUCKETS as usize
+    } else {
+        0
+    };
 
     let mut last_timestamp = None;
     let mut offsets: BatchOffsets = (0, 0);
@@ -372,7 +445,11 @@ fn split_samples_into_sub_batches(batch: &ShardBatch, splitter: &mut Splitter, r
 
         while offsets.0 < until.0 {
             let timestamp = batch.samples.get(offsets.0).map(|sample| sample.timestamp);
-            let row_bytes = if timestamp == last_timestamp { 0 } else { ROW_BYTES };
+            let row_bytes = if timestamp == last_timestamp {
+                0
+            } else {
+                ROW_BYTES
+            };
             last_timestamp = timestamp;
             let next = (offsets.0 + 1, offsets.1);
             if too_large
@@ -400,8 +477,11 @@ fn split_samples_into_sub_batches(batch: &ShardBatch, splitter: &mut Splitter, r
                         definition_bytes + max_encoded_histogram_bytes(histogram) + growth,
                     ))
             {
-                let reason =
-                    if too_large { RejectReason::LabelLimit } else { RejectReason::InvalidHistogram };
+                let reason = if too_large {
+                    RejectReason::LabelLimit
+                } else {
+                    RejectReason::InvalidHistogram
+                };
                 record_rejected_sample_in_report(report, number, *timestamp, reason);
             } else {
                 definition_bytes = 0;
@@ -431,7 +511,10 @@ fn series_sample_end_offsets(batch: &ShardBatch, series: usize) -> BatchOffsets 
 fn max_encoded_histogram_bytes(histogram: &Histogram) -> usize {
     let spans = histogram.positive_spans.len() + histogram.negative_spans.len();
     let buckets = histogram.positive_buckets.len() + histogram.negative_buckets.len();
-    let bounds = histogram.custom_values.as_ref().map_or(0, |bounds| bounds.len());
+    let bounds = histogram
+        .custom_values
+        .as_ref()
+        .map_or(0, |bounds| bounds.len());
     RECORD_BYTES + NUMBER_BYTES * (spans + buckets + bounds)
 }
 

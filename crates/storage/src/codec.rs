@@ -56,7 +56,10 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn invalid_field(&self, field: &'static str) -> DecodeError {
-        DecodeError::Invalid { what: field, at: self.offset }
+        DecodeError::Invalid {
+            what: field,
+            at: self.offset,
+        }
     }
 
     pub(crate) fn take_bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
@@ -79,10 +82,11 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub(crate) fn read_varint(&mut self) -> Result<u64, DecodeError> {
-        let (value, len) = varint::read_varint(&self.bytes[self.offset..]).map_err(|error| match error {
-            VarintError::Truncated => DecodeError::Truncated(self.bytes.len()),
-            VarintError::Overflow => self.invalid_field("varint"),
-        })?;
+        let (value, len) =
+            varint::read_varint(&self.bytes[self.offset..]).map_err(|error| match error {
+                VarintError::Truncated => DecodeError::Truncated(self.bytes.len()),
+                VarintError::Overflow => self.invalid_field("varint"),
+            })?;
         self.offset += len;
         Ok(value)
     }
@@ -90,8 +94,8 @@ impl<'a> Reader<'a> {
     /// Reads a little-endian integer of `len` (at most 8) bytes.
     #[inline]
     pub(crate) fn read_uint_le(&mut self, len: usize) -> Result<u64, DecodeError> {
-        let number =
-            varint::read_le_uint(self.remaining_bytes(), len).ok_or(DecodeError::Truncated(self.offset))?;
+        let number = varint::read_le_uint(self.remaining_bytes(), len)
+            .ok_or(DecodeError::Truncated(self.offset))?;
         self.offset += len;
         Ok(number)
     }
@@ -107,7 +111,8 @@ impl<'a> Reader<'a> {
     /// Reads the number of items that follow, each of at least `min_item_bytes`. The count is
     /// bounded by the remaining input, so it is safe for reserving memory.
     pub(crate) fn read_count(&mut self, min_item_bytes: usize) -> Result<usize, DecodeError> {
-        let count = usize::try_from(self.read_varint()?).map_err(|_| self.invalid_field("count"))?;
+        let count =
+            usize::try_from(self.read_varint()?).map_err(|_| self.invalid_field("count"))?;
         if count > self.remaining_len() / min_item_bytes.max(1) {
             return Err(self.invalid_field("count"));
         }
@@ -191,7 +196,10 @@ mod tests {
     fn decoding_a_storage_record_verifies_its_version_and_checksum() {
         let record = encode_checksummed_record(1, b"abc");
         assert_eq!(decode_checksummed_record(1, &record).unwrap(), b"abc");
-        assert_eq!(decode_checksummed_record(2, &record), Err(DecodeError::Version(1)));
+        assert_eq!(
+            decode_checksummed_record(2, &record),
+            Err(DecodeError::Version(1))
+        );
         for at in 1..record.len() {
             let mut corrupted = record.clone();
             corrupted[at] ^= 4;

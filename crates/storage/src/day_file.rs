@@ -1,7 +1,9 @@
-//! Day files: the samples and label indexes of one shard and sealed day, ordered by metric. `FORMAT.md` specifies the bytes.
+//! Day files: the samples and label indexes of one shard and sealed day, ordered by metric.
+//! `FORMAT.md` specifies the bytes.
 //!
-//! A file is a function of its series and samples, and is named by its hash. Replicas that seal a day independently
-//! therefore have the same file, and neither a transfer nor a backup copies it twice.
+//! A file is a function of its series and samples, and is named by its hash. Replicas that seal a
+//! day independently therefore have the same file, and neither a transfer nor a backup copies it
+//! twice.
 //!
 //! | file | content |
 //! |---|---|
@@ -33,7 +35,9 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::StorageError;
-use crate::codec::{DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_varint};
+use crate::codec::{
+    DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_varint,
+};
 use crate::head::DAY_MS;
 use crate::kv::Files;
 
@@ -73,7 +77,10 @@ impl FileId {
     }
 
     pub(crate) fn decode_from(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self { hash: reader.read_u128()?, size: reader.read_varint()? })
+        Ok(Self {
+            hash: reader.read_u128()?,
+            size: reader.read_varint()?,
+        })
     }
 }
 
@@ -96,13 +103,19 @@ impl FileRecord {
 
     pub(crate) fn decode(record: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(decode_checksummed_record(VERSION, record)?);
-        Ok(Self { id: FileId::decode_from(&mut reader)?, sequence: reader.read_varint()? })
+        Ok(Self {
+            id: FileId::decode_from(&mut reader)?,
+            sequence: reader.read_varint()?,
+        })
     }
 }
 
 /// Formats a day number as a date, such as `2026-01-31`.
 pub(crate) fn format_day_as_date(day: i64) -> String {
-    model::time::format_rfc3339(day.saturating_mul(DAY_MS)).chars().take_while(|c| *c != 'T').collect()
+    model::time::format_rfc3339(day.saturating_mul(DAY_MS))
+        .chars()
+        .take_while(|c| *c != 'T')
+        .collect()
 }
 
 /// Returns the common prefix of a shard's file names.
@@ -111,7 +124,12 @@ pub(crate) fn shard_file_name_prefix(shard: ShardId) -> String {
 }
 
 pub(crate) fn day_file_name(shard: ShardId, day: i64, id: FileId) -> String {
-    format!("{}{}_{:032x}{SUFFIX}", shard_file_name_prefix(shard), format_day_as_date(day), id.hash)
+    format!(
+        "{}{}_{:032x}{SUFFIX}",
+        shard_file_name_prefix(shard),
+        format_day_as_date(day),
+        id.hash
+    )
 }
 
 /// The state shared by all day files of one replica.
@@ -152,7 +170,9 @@ impl ShardFiles {
     pub(crate) fn report_corruption(&self, location: &str, message: String) -> StorageError {
         self.corruptions.inc();
         let error = StorageError::corrupt(format!("shard {}: {location}", self.shard), message);
-        self.corruption.lock().get_or_insert_with(|| error.to_string());
+        self.corruption
+            .lock()
+            .get_or_insert_with(|| error.to_string());
         error
     }
 }
@@ -183,7 +203,11 @@ impl DayFile {
         let error = StorageError::corrupt(location, reason.to_string());
 
         let key = (self.day, self.record.id.hash);
-        self.shard.corrupt_files.lock().entry(key).or_insert_with(|| error.to_string());
+        self.shard
+            .corrupt_files
+            .lock()
+            .entry(key)
+            .or_insert_with(|| error.to_string());
         error
     }
 

@@ -61,12 +61,19 @@ pub enum StorageError {
 impl StorageError {
     /// Creates a corruption error for the record or file named by `place`.
     pub fn corrupt(place: impl Into<String>, message: impl Into<String>) -> Self {
-        Self::Corrupt { place: place.into(), message: message.into() }
+        Self::Corrupt {
+            place: place.into(),
+            message: message.into(),
+        }
     }
 
     /// Creates an error from a failed file system operation.
     pub(crate) fn from_io_error(what: String, error: &std::io::Error) -> Self {
-        Self::Io { what, message: error.to_string(), full: error.kind() == std::io::ErrorKind::StorageFull }
+        Self::Io {
+            what,
+            message: error.to_string(),
+            full: error.kind() == std::io::ErrorKind::StorageFull,
+        }
     }
 
     /// Returns whether the error was caused by a full disk.

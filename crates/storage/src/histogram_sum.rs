@@ -1,4 +1,5 @@
-//! Adds a delta histogram to a running total, by the rules of the OpenTelemetry Collector's `deltatocumulative` processor.
+//! Adds a delta histogram to a running total, by the rules of the OpenTelemetry Collector's
+//! `deltatocumulative` processor.
 
 use std::collections::BTreeMap;
 
@@ -98,12 +99,17 @@ fn add_bucket_counts_reducing_schema(
     schema_reduction: i8,
 ) {
     for (index, count) in buckets.into_iter().filter(|(_, count)| *count != 0.0) {
-        *side.entry(((index - 1) >> schema_reduction) + 1).or_default() += count;
+        *side
+            .entry(((index - 1) >> schema_reduction) + 1)
+            .or_default() += count;
     }
 }
 
 fn exceeds_max_buckets(side: &Buckets) -> bool {
-    side.keys().next().zip(side.keys().next_back()).is_some_and(|(first, last)| last - first >= MAX_BUCKETS)
+    side.keys()
+        .next()
+        .zip(side.keys().next_back())
+        .is_some_and(|(first, last)| last - first >= MAX_BUCKETS)
 }
 
 /// Merges the buckets that begin inside the zero bucket into it, and raises its threshold to their
@@ -112,11 +118,13 @@ fn widen_zero_bucket(out: &mut Histogram, sides: &mut [Buckets; 2]) {
     let schema = out.schema;
     let threshold = out.zero_threshold;
     for side in sides {
-        while let Some(bucket) =
-            side.first_entry().filter(|b| exponential_bucket_upper_bound(b.key() - 1, schema) < threshold)
+        while let Some(bucket) = side
+            .first_entry()
+            .filter(|b| exponential_bucket_upper_bound(b.key() - 1, schema) < threshold)
         {
-            out.zero_threshold =
-                out.zero_threshold.max(exponential_bucket_upper_bound(*bucket.key(), schema));
+            out.zero_threshold = out
+                .zero_threshold
+                .max(exponential_bucket_upper_bound(*bucket.key(), schema));
             out.zero_count += bucket.remove();
         }
     }
@@ -128,7 +136,10 @@ fn to_spans_and_counts(side: &Buckets) -> Option<(Vec<Span>, Vec<f64>)> {
     for index in side.keys() {
         match spans.last_mut() {
             Some(span) if *index == end => span.length += 1,
-            _ => spans.push(Span { offset: i32::try_from(index - end).ok()?, length: 1 }),
+            _ => spans.push(Span {
+                offset: i32::try_from(index - end).ok()?,
+                length: 1,
+            }),
         }
         end = index + 1;
     }
@@ -157,18 +168,34 @@ mod tests {
     }
 
     fn assert_histogram_sum(total: &Histogram, delta: &Histogram, expected: &Histogram) {
-        for found in [add_delta_histogram(total, delta).unwrap(), add_delta_histogram(delta, total).unwrap()]
-        {
+        for found in [
+            add_delta_histogram(total, delta).unwrap(),
+            add_delta_histogram(delta, total).unwrap(),
+        ] {
             assert!(found.is_bitwise_equal(expected), "{found:?}");
         }
     }
 
     #[test]
     fn sum_of_histograms_has_the_coarser_schema() {
-        let fine =
-            histogram_with_buckets(2, &[(-2, 1.0), (-1, 1.0), (0, 2.0), (1, 4.0), (2, 8.0), (3, 16.0)]);
-        let expected = histogram_with_buckets(1, &[(-1, 1.0), (0, 3.0), (1, 13.0), (2, 16.0), (9, 1.0)]);
-        assert_histogram_sum(&fine, &histogram_with_buckets(1, &[(1, 1.0), (9, 1.0)]), &expected);
+        let fine = histogram_with_buckets(
+            2,
+            &[
+                (-2, 1.0),
+                (-1, 1.0),
+                (0, 2.0),
+                (1, 4.0),
+                (2, 8.0),
+                (3, 16.0),
+            ],
+        );
+        let expected =
+            histogram_with_buckets(1, &[(-1, 1.0), (0, 3.0), (1, 13.0), (2, 16.0), (9, 1.0)]);
+        assert_histogram_sum(
+            &fine,
+            &histogram_with_buckets(1, &[(1, 1.0), (9, 1.0)]),
+            &expected,
+        );
     }
 
     #[test]
@@ -188,10 +215,23 @@ mod tests {
 
     #[test]
     fn wider_zero_bucket_absorbs_overlapping_buckets_when_histograms_are_added() {
-        let wide = Histogram { zero_threshold: 3.0, ..histogram_with_buckets(0, &[(4, 1.0)]) };
+        let wide = Histogram {
+            zero_threshold: 3.0,
+            ..histogram_with_buckets(0, &[(4, 1.0)])
+        };
         let expected = histogram_with_buckets(0, &[(3, 4.0), (4, 1.0)]);
-        let expected = Histogram { zero_threshold: 4.0, zero_count: 3.0, count: 8.0, sum: 8.0, ..expected };
-        assert_histogram_sum(&histogram_with_buckets(0, &[(1, 1.0), (2, 2.0), (3, 4.0)]), &wide, &expected);
+        let expected = Histogram {
+            zero_threshold: 4.0,
+            zero_count: 3.0,
+            count: 8.0,
+            sum: 8.0,
+            ..expected
+        };
+        assert_histogram_sum(
+            &histogram_with_buckets(0, &[(1, 1.0), (2, 2.0), (3, 4.0)]),
+            &wide,
+            &expected,
+        );
     }
 
     #[test]

@@ -9,27 +9,27 @@
 //!
 //! # Writing
 //!
-//! `Shard::plan_raft_write_entry` runs on the leader and turns the waiting batches into one log entry, which records
-//! every decision that could differ between replicas. It allocates refs and slots, detects
-//! duplicates and adds staleness markers for complete scrapes. In `shard/write/`:
+//! `Shard::plan_raft_write_entry` runs on the leader and turns the waiting batches into one log
+//! entry, which records every decision that could differ between replicas. It allocates refs and
+//! slots, detects duplicates and adds staleness markers for complete scrapes. In `shard/write/`:
 //!
 //! - `plan_order.rs` checks out-of-order samples.
 //! - `plan_deltas.rs` turns OTLP deltas into running totals, whose start timestamps hold a receipt
 //!   for each delta (`delta_receipt.rs`).
-//! - `plan_ha_pairs.rs` drops the samples that another replica of an HA pair has covered, or makes the
-//!   router resend the batch unless it came through a relay (`ha_dedup.rs`). Coverage follows from
-//!   the stored samples, so nothing about pairs is replicated. `ha_churn.rs` handles series that
-//!   begin or end.
+//! - `plan_ha_pairs.rs` drops the samples that another replica of an HA pair has covered, or makes
+//!   the router resend the batch unless it came through a relay (`ha_dedup.rs`). Coverage follows
+//!   from the stored samples, so nothing about pairs is replicated. `ha_churn.rs` handles series
+//!   that begin or end.
 //!
 //! An entry holds at most 8 MiB, and one batch half of that. A larger batch is committed in pieces
 //! (`batch_split.rs`), and a scrape is complete with its last piece. A single label set, histogram
 //! or exemplar above the limit is rejected alone.
 //!
-//! The WAL does one `fdatasync` for the waiting entries of all groups. `Shard::apply_entry` merges a
-//! committed entry into the head, using no clock or randomness. A tile is sealed into chunks after
-//! 32 rows or by its age in log time, off the path of the write that closed it. A flush writes
-//! sealed chunks, unsealed rows, series, the mark and the ref counter in one atomic batch; the log
-//! can then be purged up to that point.
+//! The WAL does one `fdatasync` for the waiting entries of all groups. `Shard::apply_entry` merges
+//! a committed entry into the head, using no clock or randomness. A tile is sealed into chunks
+//! after 32 rows or by its age in log time, off the path of the write that closed it. A flush
+//! writes sealed chunks, unsealed rows, series, the mark and the ref counter in one atomic batch;
+//! the log can then be purged up to that point.
 //!
 //! # Day files and deletion
 //!
@@ -88,8 +88,8 @@ pub use error::StorageError;
 pub use meta::{MetaPair, MetaTable, MetaWrite};
 pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};
 pub use shard::{
-    CheckedUpTo, CleanupStats, CorruptDayFile, Digest, DigestBuilder, FlushStats, MaintenanceProgress, Plan,
-    PlannedBatch, Shard,
+    CheckedUpTo, CleanupStats, CorruptDayFile, Digest, DigestBuilder, FlushStats,
+    MaintenanceProgress, Plan, PlannedBatch, Shard,
 };
 pub use status::StatusSum;
 pub use store::{Store, StoreConfig};

@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 
 use crate::StorageError;
 use crate::codec::{
-    Reader, decode_checksummed_record, encode_checksummed_record, put_length_prefixed_bytes, put_varint,
+    Reader, decode_checksummed_record, encode_checksummed_record, put_length_prefixed_bytes,
+    put_varint,
 };
 use crate::kv::{Batch, Family, Kv, for_each_key_with_prefix};
 use crate::transfer::{IncomingState, Packer, PieceSink, Subject};
@@ -69,23 +70,34 @@ fn database_key_for_meta_table_key(key: &[u8]) -> Vec<u8> {
 
 impl MetaTable {
     pub(crate) fn open(kv: Arc<dyn Kv>) -> Result<Self, StorageError> {
-        let corruption_error =
-            |e: crate::entry::DecodeError| StorageError::corrupt("mark of the meta table", e.to_string());
+        let corruption_error = |e: crate::entry::DecodeError| {
+            StorageError::corrupt("mark of the meta table", e.to_string())
+        };
         let record = kv.get(Family::Meta, &MARK_KEY)?;
         let has_applied = record.is_some();
         let mark = match record {
             None => (0, Vec::new()),
             Some(record) => {
-                let mut reader =
-                    Reader::new(decode_checksummed_record(VERSION, &record).map_err(corruption_error)?);
+                let mut reader = Reader::new(
+                    decode_checksummed_record(VERSION, &record).map_err(corruption_error)?,
+                );
                 (
                     reader.read_varint().map_err(corruption_error)?,
                     reader.read_bytes().map_err(corruption_error)?.to_vec(),
                 )
             }
         };
-        let marks = Mutex::new(Marks { has_applied, applied: mark.clone(), durable: mark });
-        Ok(Self { kv, marks, first_corruption: OnceLock::new(), change_counts: Mutex::default() })
+        let marks = Mutex::new(Marks {
+            has_applied,
+            applied: mark.clone(),
+            durable: mark,
+        });
+        Ok(Self {
+            kv,
+            marks,
+            first_corruption: OnceLock::new(),
+            change_counts: Mutex::default(),
+        })
     }
 
     /// Returns the number of changes to records whose keys begin with `prefix`, which is a whole
@@ -93,13 +105,17 @@ impl MetaTable {
     /// changed.
     pub fn change_count_for_key_prefix(&self, prefix: &[u8]) -> u64 {
         let changes = self.change_counts.lock();
-        changes.get(prefix).copied().unwrap_or(0) + changes.get(WHOLE_TABLE_KEY).copied().unwrap_or(0)
+        changes.get(prefix).copied().unwrap_or(0)
+            + changes.get(WHOLE_TABLE_KEY).copied().unwrap_or(0)
     }
 
     fn increment_key_change_counts<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let mut changes = self.change_counts.lock();
         for key in keys {
-            let prefix = key.iter().position(|byte| *byte == b'/').map_or(key, |slash| &key[..=slash]);
+            let prefix = key
+                .iter()
+                .position(|byte| *byte == b'/')
+                .map_or(key, |slash| &key[..=slash]);
             match changes.get_mut(prefix) {
                 Some(count) => *count += 1,
                 None => drop(changes.insert(prefix.to_vec(), 1)),
@@ -112,7 +128,11 @@ impl MetaTable {
         self.first_corruption.get().cloned()
     }
 
-    fn decode_value_and_record_corruption(&self, key: &[u8], record: &[u8]) -> Result<Vec<u8>, StorageError> {
+    fn decode_value_and_record_corruption(
+        &self,
+        key: &[u8],
+        record: &[u8],
+    ) -> Result<Vec<u8>, StorageError> {
         decode_meta_record(key, record).inspect_err(|error| {
             // Ignores the result, because only the first corruption is remembered.
             let _ = self.first_corruption.set(error.to_string());
@@ -121,9 +141,14 @@ impl MetaTable {
 
     /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        match self.kv.get(Family::Meta, &database_key_for_meta_table_key(key))? {
+        match self
+            .kv
+            .get(Family::Meta, &database_key_for_meta_table_key(key))?
+        {
             None => Ok(None),
-            Some(record) => self.decode_value_and_record_corruption(key, &record).map(Some),
+            Some(record) => self
+                .decode_value_and_record_corruption(key, &record)
+                .map(Some),
         }
     }
 
@@ -135,7 +160,10 @@ impl MetaTable {
             Family::Meta,
             &database_key_for_meta_table_key(prefix),
             |key, record| {
-                pairs.push((key[1..].to_vec(), self.decode_value_and_record_corruption(&key[1..], record)?));
+                pairs.push((
+                    key[1..].to_vec(),
+                    self.decode_value_and_record_corruption(&key[1..], record)?,
+                ));
                 Ok(())
             },
         )?;
@@ -165,14 +193,20 @@ impl MetaTable {
                         encode_checksummed_record(VERSION, value),
                     );
                 }
-                MetaWrite::Delete { key } => batch.delete(Family::Meta, database_key_for_meta_table_key(key)),
+                MetaWrite::Delete { key } => {
+                    batch.delete(Family::Meta, database_key_for_meta_table_key(key))
+                }
             }
         }
 
         let mut body = Vec::new();
         put_varint(&mut body, index.0);
         put_length_prefixed_bytes(&mut body, mark);
-        batch.put(Family::Meta, MARK_KEY.to_vec(), encode_checksummed_record(VERSION, &body));
+        batch.put(
+            Family::Meta,
+            MARK_KEY.to_vec(),
+            encode_checksummed_record(VERSION, &body),
+        );
 
         self.kv.write(batch)?;
         marks.has_applied = true;
@@ -283,9 +317,18 @@ mod tests {
     fn applied_writes_are_visible_at_once_and_durable_after_a_flush() {
         let kv = Arc::new(MemoryKv::new());
         let table = MetaTable::open(kv.clone()).unwrap();
-        let put = |k: &str, v: &str| MetaWrite::Put { key: k.into(), value: v.into() };
+        let put = |k: &str, v: &str| MetaWrite::Put {
+            key: k.into(),
+            value: v.into(),
+        };
 
-        table.apply_writes(LogIndex(3), &[put("a/1", "x"), put("a/2", "y"), put("b", "z")], b"m3").unwrap();
+        table
+            .apply_writes(
+                LogIndex(3),
+                &[put("a/1", "x"), put("a/2", "y"), put("b", "z")],
+                b"m3",
+            )
+            .unwrap();
         assert_eq!(table.get(b"a/1").unwrap(), Some(b"x".to_vec()));
         assert_eq!(table.scan_by_prefix(b"a/").unwrap().len(), 2);
         assert_eq!(
@@ -295,13 +338,24 @@ mod tests {
         assert_eq!(table.durable_index_and_raft_state().0, LogIndex(0));
 
         assert_eq!(table.flush().unwrap(), LogIndex(3));
-        table.apply_writes(LogIndex(4), &[MetaWrite::Delete { key: b"b".to_vec() }], b"m4").unwrap();
-        table.apply_writes(LogIndex(4), &[put("b", "again")], b"m4").unwrap();
+        table
+            .apply_writes(
+                LogIndex(4),
+                &[MetaWrite::Delete { key: b"b".to_vec() }],
+                b"m4",
+            )
+            .unwrap();
+        table
+            .apply_writes(LogIndex(4), &[put("b", "again")], b"m4")
+            .unwrap();
         assert_eq!(table.get(b"b").unwrap(), None);
 
         kv.cut_power();
         let table = MetaTable::open(kv.clone()).unwrap();
-        assert_eq!(table.applied_index_and_raft_state(), (LogIndex(3), b"m3".to_vec()));
+        assert_eq!(
+            table.applied_index_and_raft_state(),
+            (LogIndex(3), b"m3".to_vec())
+        );
         assert_eq!(table.get(b"b").unwrap(), Some(b"z".to_vec()));
 
         kv.corrupt_value(Family::Meta, &database_key_for_meta_table_key(b"b"), |v| {

@@ -20,7 +20,8 @@ pub struct Metrics {
     pub duplicates: Counter,
     /// The number of samples that arrived when their series already had a newer one.
     pub out_of_order_samples: Counter,
-    /// Out-of-order samples that fell between samples of their series, in shards that this node leads.
+    /// Out-of-order samples that fell between samples of their series, in shards that this node
+    /// leads.
     pub interleaved: Counter,
     /// Out-of-order staleness markers that shards led by this node dropped.
     pub dropped_markers: Counter,
@@ -70,7 +71,11 @@ impl Metrics {
         let metrics = Self::default();
         let sub = registry.sub_registry_with_prefix("isobar_storage");
         for (name, help, counter) in [
-            ("entries_applied", "Log entries applied by shards of this node", &metrics.entries),
+            (
+                "entries_applied",
+                "Log entries applied by shards of this node",
+                &metrics.entries,
+            ),
             (
                 "samples",
                 "Samples stored, or found to be stored already with the same value",
@@ -81,7 +86,11 @@ impl Metrics {
                 "Native histograms stored, or found to be stored already with the same value",
                 &metrics.histograms,
             ),
-            ("exemplars", "Exemplars stored, or found to be stored already", &metrics.exemplars),
+            (
+                "exemplars",
+                "Exemplars stored, or found to be stored already",
+                &metrics.exemplars,
+            ),
             (
                 "duplicate_samples",
                 "Samples rejected because a different value is stored",
@@ -109,20 +118,56 @@ impl Metrics {
             ),
             ("series_created", "Series created", &metrics.series_created),
             ("flushes", "Flushes to the database", &metrics.flushes),
-            ("flush_failures", "Flushes to the database that failed", &metrics.flush_failures),
-            ("flushed_bytes", "Bytes of pages written by flushes", &metrics.flushed_bytes),
-            ("merged_bytes", "Bytes of pages written by compactions", &metrics.compacted_bytes),
-            ("corruptions", "Corrupt records encountered when reading", &metrics.corruptions),
-            ("day_files_written", "Day files written", &metrics.day_files_written),
-            ("day_file_failures", "Attempts to write a day file that failed", &metrics.day_file_failures),
-            ("expired_samples", "Samples removed from disk by retention rules", &metrics.expired_samples),
-            ("sources_removed", "Retired sources removed from memory", &metrics.sources_removed),
+            (
+                "flush_failures",
+                "Flushes to the database that failed",
+                &metrics.flush_failures,
+            ),
+            (
+                "flushed_bytes",
+                "Bytes of pages written by flushes",
+                &metrics.flushed_bytes,
+            ),
+            (
+                "merged_bytes",
+                "Bytes of pages written by compactions",
+                &metrics.compacted_bytes,
+            ),
+            (
+                "corruptions",
+                "Corrupt records encountered when reading",
+                &metrics.corruptions,
+            ),
+            (
+                "day_files_written",
+                "Day files written",
+                &metrics.day_files_written,
+            ),
+            (
+                "day_file_failures",
+                "Attempts to write a day file that failed",
+                &metrics.day_file_failures,
+            ),
+            (
+                "expired_samples",
+                "Samples removed from disk by retention rules",
+                &metrics.expired_samples,
+            ),
+            (
+                "sources_removed",
+                "Retired sources removed from memory",
+                &metrics.sources_removed,
+            ),
             (
                 "index_cache_misses",
                 "Label indexes and directories of sealed days that were not cached",
                 &metrics.index_cache_misses,
             ),
-            ("block_cache_misses", "Blocks of day files that were not cached", &metrics.block_cache_misses),
+            (
+                "block_cache_misses",
+                "Blocks of day files that were not cached",
+                &metrics.block_cache_misses,
+            ),
         ] {
             sub.register(name, help, counter.clone());
         }

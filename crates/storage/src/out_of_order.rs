@@ -39,13 +39,17 @@ pub(crate) struct OutOfOrderWindow {
 
 impl OutOfOrderWindow {
     /// An out-of-order window that accepts every sample.
-    pub(crate) const UNLIMITED: Self = Self { length_ms: None, tenant_newest: i64::MIN };
+    pub(crate) const UNLIMITED: Self = Self {
+        length_ms: None,
+        tenant_newest: i64::MIN,
+    };
 
     /// Returns whether a sample that is older than `series_newest` is accepted. As in Prometheus,
     /// the window ends at the newest sample of any series.
     pub(crate) fn accepts_sample(self, timestamp: i64, series_newest: i64) -> bool {
         let end = self.tenant_newest.max(series_newest);
-        self.length_ms.is_none_or(|length| timestamp >= end.saturating_sub(length))
+        self.length_ms
+            .is_none_or(|length| timestamp >= end.saturating_sub(length))
     }
 }
 
@@ -87,20 +91,34 @@ impl OutOfOrderPolicy {
     }
 
     /// Returns the out-of-order window that applies to a write by `tenant`.
-    pub(crate) fn out_of_order_window_for_tenant(&self, tenant: &TenantId, now_ms: i64) -> OutOfOrderWindow {
-        let Some(length) = *self.window_ms.lock() else { return OutOfOrderWindow::UNLIMITED };
+    pub(crate) fn out_of_order_window_for_tenant(
+        &self,
+        tenant: &TenantId,
+        now_ms: i64,
+    ) -> OutOfOrderWindow {
+        let Some(length) = *self.window_ms.lock() else {
+            return OutOfOrderWindow::UNLIMITED;
+        };
         let newest = self
             .newest_by_tenant
             .lock()
             .get(tenant)
             .copied()
             .filter(|newest| !is_far_future(*newest, now_ms));
-        OutOfOrderWindow { length_ms: Some(length), tenant_newest: newest.unwrap_or(i64::MIN) }
+        OutOfOrderWindow {
+            length_ms: Some(length),
+            tenant_newest: newest.unwrap_or(i64::MIN),
+        }
     }
 
     /// Moves the end of the tenant's out-of-order window to `timestamp`, if that is newer or the
     /// current end is far in the future.
-    pub(crate) fn advance_out_of_order_window(&self, tenant: &TenantId, timestamp: i64, now_ms: i64) {
+    pub(crate) fn advance_out_of_order_window(
+        &self,
+        tenant: &TenantId,
+        timestamp: i64,
+        now_ms: i64,
+    ) {
         let mut newest_by_tenant = self.newest_by_tenant.lock();
         let newest = newest_by_tenant.entry(tenant.clone()).or_insert(timestamp);
         if timestamp > *newest || is_far_future(*newest, now_ms) {
@@ -128,8 +146,10 @@ impl OutOfOrderPolicy {
         let key = (tenant.clone(), anomaly);
         if warnings.len() >= MAX_WARNINGS
             && !warnings.contains_key(&key)
-            && let Some(oldest) =
-                warnings.iter().min_by_key(|(_, w)| w.report.last_ms).map(|(key, _)| key.clone())
+            && let Some(oldest) = warnings
+                .iter()
+                .min_by_key(|(_, w)| w.report.last_ms)
+                .map(|(key, _)| key.clone())
         {
             warnings.remove(&oldest);
         }
@@ -173,6 +193,10 @@ impl OutOfOrderPolicy {
     }
 
     pub(crate) fn list_out_of_order_warnings(&self) -> Vec<OrderWarning> {
-        self.warnings.lock().values().map(|warning| warning.report.clone()).collect()
+        self.warnings
+            .lock()
+            .values()
+            .map(|warning| warning.report.clone())
+            .collect()
     }
 }

@@ -10,7 +10,12 @@ use crate::index::{IndexError, SeriesIndex};
 
 /// The label matcher operators. The index of each is the number that represents it in an encoded
 /// selector.
-const OPERATORS: [MatchOp; 4] = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::NotRegex];
+const OPERATORS: [MatchOp; 4] = [
+    MatchOp::Equal,
+    MatchOp::NotEqual,
+    MatchOp::Regex,
+    MatchOp::NotRegex,
+];
 
 /// The series of one or all tenants that satisfy all matchers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,12 +28,17 @@ pub struct SeriesSelector {
 
 impl SeriesSelector {
     fn applies_to_tenant(&self, tenant: &TenantId) -> bool {
-        self.tenant.as_ref().is_none_or(|selected| selected == tenant)
+        self.tenant
+            .as_ref()
+            .is_none_or(|selected| selected == tenant)
     }
 
     fn matches(&self, tenant: &TenantId, labels: &Labels) -> bool {
         self.applies_to_tenant(tenant)
-            && self.matchers.iter().all(|m| m.matches(labels.get(m.name()).unwrap_or("")))
+            && self
+                .matchers
+                .iter()
+                .all(|m| m.matches(labels.get(m.name()).unwrap_or("")))
     }
 }
 
@@ -44,11 +54,20 @@ impl SelectorTable {
         for (selector, ms) in &self.0 {
             put_length_prefixed_bytes(
                 &mut out,
-                selector.tenant.as_ref().map_or("", TenantId::as_str).as_bytes(),
+                selector
+                    .tenant
+                    .as_ref()
+                    .map_or("", TenantId::as_str)
+                    .as_bytes(),
             );
             put_varint(&mut out, selector.matchers.len() as u64);
             for matcher in &selector.matchers {
-                out.push(OPERATORS.iter().position(|op| *op == matcher.match_op()).unwrap_or_default() as u8);
+                out.push(
+                    OPERATORS
+                        .iter()
+                        .position(|op| *op == matcher.match_op())
+                        .unwrap_or_default() as u8,
+                );
                 put_length_prefixed_bytes(&mut out, matcher.name().as_bytes());
                 put_length_prefixed_bytes(&mut out, matcher.value().as_bytes());
             }
@@ -63,7 +82,10 @@ impl SelectorTable {
         let mut rows = Vec::new();
         while !reader.is_empty() {
             let tenant = Some(reader.read_str()?).filter(|name| !name.is_empty());
-            let tenant = tenant.map(TenantId::new).transpose().map_err(|_| reader.invalid_field("tenant"))?;
+            let tenant = tenant
+                .map(TenantId::new)
+                .transpose()
+                .map_err(|_| reader.invalid_field("tenant"))?;
             let mut matchers = Vec::new();
             for _ in 0..reader.read_count(3)? {
                 let op = OPERATORS
@@ -72,7 +94,10 @@ impl SelectorTable {
                 let matcher = Matcher::new(reader.read_str()?, *op, reader.read_str()?);
                 matchers.push(matcher.map_err(|_| reader.invalid_field("regular expression"))?);
             }
-            rows.push((SeriesSelector { tenant, matchers }, reader.read_signed_varint()?));
+            rows.push((
+                SeriesSelector { tenant, matchers },
+                reader.read_signed_varint()?,
+            ));
         }
         Ok(Self(rows))
     }
@@ -91,22 +116,31 @@ impl SelectorTable {
 pub struct SeriesFloors(pub Vec<SelectorTable>);
 
 impl SeriesFloors {
-    pub(crate) fn selectors_with_retention_floors(&self) -> impl Iterator<Item = &(SeriesSelector, i64)> {
+    pub(crate) fn selectors_with_retention_floors(
+        &self,
+    ) -> impl Iterator<Item = &(SeriesSelector, i64)> {
         self.0.iter().flat_map(|table| &table.0)
     }
 
     /// Returns an upper bound on the retention floors of the tenant's series.
     pub(crate) fn highest_retention_floor(&self, tenant: &TenantId) -> i64 {
-        let tenant_rules =
-            self.selectors_with_retention_floors().filter(|(selector, _)| selector.applies_to_tenant(tenant));
-        tenant_rules.map(|(_, floor)| *floor).max().unwrap_or(i64::MIN)
+        let tenant_rules = self
+            .selectors_with_retention_floors()
+            .filter(|(selector, _)| selector.applies_to_tenant(tenant));
+        tenant_rules
+            .map(|(_, floor)| *floor)
+            .max()
+            .unwrap_or(i64::MIN)
     }
 
     /// Returns the time before which the samples of a series are expired, or `i64::MIN` if no
     /// retention rule limits it.
     pub fn retention_floor_for_series(&self, tenant: &TenantId, labels: &Labels) -> i64 {
         let floor = |table: &SelectorTable| {
-            let row = table.0.iter().find(|(selector, _)| selector.matches(tenant, labels));
+            let row = table
+                .0
+                .iter()
+                .find(|(selector, _)| selector.matches(tenant, labels));
             row.map_or(i64::MIN, |(_, floor)| *floor)
         };
         self.0.iter().map(floor).min().unwrap_or(i64::MIN)
@@ -126,7 +160,10 @@ impl SeriesFloors {
         let mut expired = index.all_series().into_owned();
         for table in &self.0 {
             let mut undecided = std::mem::take(&mut expired);
-            for (selector, floor) in table.0.iter().filter(|(selector, _)| selector.applies_to_tenant(tenant))
+            for (selector, floor) in table
+                .0
+                .iter()
+                .filter(|(selector, _)| selector.applies_to_tenant(tenant))
             {
                 let matching = index.select_series(&selector.matchers)? & &undecided;
                 undecided -= &matching;
@@ -141,8 +178,11 @@ impl SeriesFloors {
     /// Returns whether some series may have a lower retention floor, and so keep older samples,
     /// than under `other`.
     pub(crate) fn may_retain_longer_than(&self, other: &Self) -> bool {
-        let has_same_shape =
-            self.0.iter().map(|table| table.0.len()).eq(other.0.iter().map(|table| table.0.len()));
+        let has_same_shape = self
+            .0
+            .iter()
+            .map(|table| table.0.len())
+            .eq(other.0.iter().map(|table| table.0.len()));
         let only_rises = self
             .selectors_with_retention_floors()
             .zip(other.selectors_with_retention_floors())
@@ -159,12 +199,18 @@ impl SeriesFloors {
                 .map(|(selector, floor)| (selector, day < day_number_of_timestamp(*floor)))
                 .collect::<Vec<_>>()
         });
-        this != other && this.iter().chain(&other).any(|(_, has_expired)| *has_expired)
+        this != other
+            && this
+                .iter()
+                .chain(&other)
+                .any(|(_, has_expired)| *has_expired)
     }
 
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         put_varint(out, self.0.len() as u64);
-        self.0.iter().for_each(|table| put_length_prefixed_bytes(out, &table.encode()));
+        self.0
+            .iter()
+            .for_each(|table| put_length_prefixed_bytes(out, &table.encode()));
     }
 
     pub(crate) fn decode_from(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {

@@ -2,7 +2,8 @@
 //! family, so that the rest can be opened. If blocks of the database are unreadable, the readable
 //! data is copied into a new database.
 //!
-//! This is an operator's decision: data that was moved or unreadable is lost to queries, and the report lists it.
+//! This is an operator's decision: data that was moved or unreadable is lost to queries, and the
+//! report lists it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,9 @@ use crate::day_file::{self, FileRecord};
 use crate::index::SealedIndex;
 use crate::kv::{Batch, Family, Kv, RocksConfig, RocksKv};
 use crate::page::{PageReader, PageScratch};
-use crate::shard::{PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key};
+use crate::shard::{
+    PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key,
+};
 
 /// The batch size in bytes when copying readable records.
 const COPY_BATCH_BYTES: usize = 4 << 20;
@@ -80,7 +83,10 @@ pub fn salvage_database(dir: &Path, repair: bool) -> Result<SalvageReport, Stora
     };
 
     let new_dir = sibling_path(".salvaged");
-    if new_dir.try_exists().map_err(io_error("check existence", &new_dir))? {
+    if new_dir
+        .try_exists()
+        .map_err(io_error("check existence", &new_dir))?
+    {
         std::fs::remove_dir_all(&new_dir).map_err(io_error("remove", &new_dir))?;
     }
     let new = RocksKv::open(&new_dir, &config)?;
@@ -99,7 +105,10 @@ pub fn salvage_database(dir: &Path, repair: bool) -> Result<SalvageReport, Stora
     let mut number = 0;
     let old_database = loop {
         let path = sibling_path(&format!(".damaged-{number}"));
-        if !path.try_exists().map_err(io_error("check existence", &path))? {
+        if !path
+            .try_exists()
+            .map_err(io_error("check existence", &path))?
+        {
             break path;
         }
         number += 1;
@@ -112,7 +121,11 @@ pub fn salvage_database(dir: &Path, repair: bool) -> Result<SalvageReport, Stora
             .and_then(|parent| parent.sync_all())
             .map_err(io_error("fsync", parent))?;
     }
-    Ok(SalvageReport { corrupt: salvaged.corrupt, old_database: Some(old_database), ..report })
+    Ok(SalvageReport {
+        corrupt: salvaged.corrupt,
+        old_database: Some(old_database),
+        ..report
+    })
 }
 
 /// A range of unreadable records, between two readable keys.
@@ -141,7 +154,9 @@ fn scan_readable_database_records(
             last = Some(key.to_vec());
             cursor.move_to_next_key();
         }
-        let Err(error) = cursor.check_iteration_error() else { return Ok(gaps) };
+        let Err(error) = cursor.check_iteration_error() else {
+            return Ok(gaps);
+        };
 
         let next = next_readable_key(kv, family, last.as_deref().unwrap_or(&[]));
         cursor = kv.open_cursor(family);
@@ -150,7 +165,11 @@ fn scan_readable_database_records(
             cursor.seek(next);
             before = cursor.current_key_and_value().map(|(key, _)| key.to_vec());
         }
-        gaps.push(UnreadableRange { after: last.clone(), before: before.clone(), reason: error.to_string() });
+        gaps.push(UnreadableRange {
+            after: last.clone(),
+            before: before.clone(),
+            reason: error.to_string(),
+        });
         if before.is_none() {
             return Ok(gaps);
         }
@@ -171,7 +190,9 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
     for position in (0..=from.len()).rev() {
         let first = from.get(position).map_or(0, |byte| usize::from(*byte) + 1);
         let key_with_byte = |byte: usize| [&from[..position], &[byte as u8]].concat();
-        let Some(mut high) = (first..256).find(|byte| is_readable(&key_with_byte(*byte))) else { continue };
+        let Some(mut high) = (first..256).find(|byte| is_readable(&key_with_byte(*byte))) else {
+            continue;
+        };
         if high == first {
             return Some(key_with_byte(high));
         }
@@ -196,7 +217,9 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
                 break;
             }
             key = [&below[..], &[high as u8]].concat();
-            let Some(under) = high.checked_sub(1) else { break };
+            let Some(under) = high.checked_sub(1) else {
+                break;
+            };
             below.push(under as u8);
         }
         return Some(key);
@@ -241,8 +264,9 @@ fn recover_records_from_intact_database_files(
     config: &RocksConfig,
     to: &dyn Kv,
 ) -> Result<(), StorageError> {
-    let intact =
-        from.clone_without_files(dir, config, |name| gaps.iter().any(|(_, gap)| gap.reason.contains(name)))?;
+    let intact = from.clone_without_files(dir, config, |name| {
+        gaps.iter().any(|(_, gap)| gap.reason.contains(name))
+    })?;
 
     for (family, gap) in gaps {
         let mut cursor = intact.open_cursor(*family);
@@ -288,24 +312,37 @@ impl Findings {
         reason: String,
         should_quarantine: bool,
     ) {
-        self.report.corrupt.push(SalvagedRecord { name, reason, moved: should_quarantine });
+        self.report.corrupt.push(SalvagedRecord {
+            name,
+            reason,
+            moved: should_quarantine,
+        });
         if should_quarantine {
             let mut quarantine_key = vec![family as u8];
             quarantine_key.extend_from_slice(key);
-            self.batch.put(Family::Quarantine, quarantine_key, value.to_vec());
+            self.batch
+                .put(Family::Quarantine, quarantine_key, value.to_vec());
             self.batch.delete(family, key.to_vec());
         }
     }
 
     fn add_unreadable_ranges(&mut self, family: Family, gaps: &[UnreadableRange]) {
-        for UnreadableRange { after, before, reason } in gaps {
+        for UnreadableRange {
+            after,
+            before,
+            reason,
+        } in gaps
+        {
             let name = |key: &Option<Vec<u8>>, fallback: &str| {
-                key.as_deref().map_or(fallback.into(), |key| describe_database_record(family, key))
+                key.as_deref()
+                    .map_or(fallback.into(), |key| describe_database_record(family, key))
             };
             let after = name(after, "the beginning");
             let before = name(before, "the end");
             let family = family.name();
-            self.report.unreadable.push(format!("{family}: data between {after} and {before}: {reason}"));
+            self.report.unreadable.push(format!(
+                "{family}: data between {after} and {before}: {reason}"
+            ));
         }
     }
 }
@@ -313,9 +350,10 @@ impl Findings {
 /// Returns a human-readable description of the record with this key.
 pub(crate) fn describe_database_record(family: Family, key: &[u8]) -> String {
     match family {
-        Family::Pages => {
-            PageKey::decode(key).map_or_else(|| format!("page {key:02x?}"), |k| k.format_page_description())
-        }
+        Family::Pages => PageKey::decode(key).map_or_else(
+            || format!("page {key:02x?}"),
+            |k| k.format_page_description(),
+        ),
         Family::State => classify_shard_state_key(key).0,
         Family::Index => format!("label index {key:02x?}"),
         Family::Meta => format!("meta record {:?}", String::from_utf8_lossy(key)),
@@ -358,14 +396,28 @@ fn find_and_quarantine_corrupt_records(
         findings.count_checked_record(value);
         if let Err(error) = decode_checksummed_record(1, value) {
             let name = describe_database_record(Family::Meta, key);
-            findings.add_corrupt_record((Family::Meta, key, value), name, error.to_string(), key != [0]);
+            findings.add_corrupt_record(
+                (Family::Meta, key, value),
+                name,
+                error.to_string(),
+                key != [0],
+            );
         }
         Ok(())
     })?;
     findings.add_unreadable_ranges(Family::Meta, &gaps);
 
-    let Findings { mut report, mut batch, mut files } = findings;
-    if has_lost_records || batch.changes.iter().any(|change| change.column_family() == Family::Index) {
+    let Findings {
+        mut report,
+        mut batch,
+        mut files,
+    } = findings;
+    if has_lost_records
+        || batch
+            .changes
+            .iter()
+            .any(|change| change.column_family() == Family::Index)
+    {
         // Register again each day file (a file with samples of one day) whose database record was
         // lost. Otherwise the file would be deleted as unused.
         for file @ (shard, day, record) in
@@ -380,17 +432,27 @@ fn find_and_quarantine_corrupt_records(
         kv.write(batch)?;
         kv.flush()?;
     } else if !repair {
-        report.corrupt.iter_mut().for_each(|record| record.moved = false);
+        report
+            .corrupt
+            .iter_mut()
+            .for_each(|record| record.moved = false);
     }
 
     for file in files {
         report.bytes += file.2.id.size;
-        report.corrupt.extend(day_file::salvage::verify_and_salvage_day_file(kv, file, repair)?);
+        report
+            .corrupt
+            .extend(day_file::salvage::verify_and_salvage_day_file(
+                kv, file, repair,
+            )?);
     }
     Ok(report)
 }
 
-fn find_corrupt_shard_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
+fn find_corrupt_shard_state_records(
+    kv: &dyn Kv,
+    findings: &mut Findings,
+) -> Result<(), StorageError> {
     let mut marks: BTreeSet<u32> = BTreeSet::new();
     let mut without_mark: BTreeSet<u32> = BTreeSet::new();
     let mut sources: BTreeSet<(u32, u32)> = BTreeSet::new();
@@ -400,7 +462,9 @@ fn find_corrupt_shard_state_records(kv: &dyn Kv, findings: &mut Findings) -> Res
     let gaps = scan_readable_database_records(kv, Family::State, |key, value| {
         findings.count_checked_record(value);
         let (name, kind) = classify_shard_state_key(key);
-        let shard = key.first_chunk().map_or(0, |shard| u32::from_be_bytes(*shard));
+        let shard = key
+            .first_chunk()
+            .map_or(0, |shard| u32::from_be_bytes(*shard));
         if kind == StateRecordKind::Mark {
             marks.insert(shard);
         } else if !marks.contains(&shard) {
@@ -409,7 +473,12 @@ fn find_corrupt_shard_state_records(kv: &dyn Kv, findings: &mut Findings) -> Res
 
         let record = (Family::State, key, value);
         if let Err(error) = decode_checksummed_record(crate::shard::STATE_VERSION, value) {
-            findings.add_corrupt_record(record, name, error.to_string(), kind != StateRecordKind::Mark);
+            findings.add_corrupt_record(
+                record,
+                name,
+                error.to_string(),
+                kind != StateRecordKind::Mark,
+            );
             return Ok(());
         }
         match kind {
@@ -419,7 +488,12 @@ fn find_corrupt_shard_state_records(kv: &dyn Kv, findings: &mut Findings) -> Res
             StateRecordKind::Series { shard } => {
                 let source = crate::shard::scrape_source_id_of_series_record(value);
                 if let Some(source) = source.filter(|source| !sources.contains(&(shard, *source))) {
-                    findings.add_corrupt_record(record, name, format!("its source {source} is lost"), true);
+                    findings.add_corrupt_record(
+                        record,
+                        name,
+                        format!("its source {source} is lost"),
+                        true,
+                    );
                 }
             }
             StateRecordKind::Mark | StateRecordKind::Other => {}
@@ -431,12 +505,19 @@ fn find_corrupt_shard_state_records(kv: &dyn Kv, findings: &mut Findings) -> Res
     for shard in without_mark {
         let name = format!("mark of shard {shard}");
         let reason = "it is lost: the shard cannot be opened".to_owned();
-        findings.report.corrupt.push(SalvagedRecord { name, reason, moved: false });
+        findings.report.corrupt.push(SalvagedRecord {
+            name,
+            reason,
+            moved: false,
+        });
     }
     Ok(())
 }
 
-fn find_corrupt_label_index_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), StorageError> {
+fn find_corrupt_label_index_records(
+    kv: &dyn Kv,
+    findings: &mut Findings,
+) -> Result<(), StorageError> {
     let mut lost_days: BTreeSet<Vec<u8>> = BTreeSet::new();
     let gaps = scan_readable_database_records(kv, Family::Index, |key, value| {
         findings.count_checked_record(value);
@@ -449,7 +530,9 @@ fn find_corrupt_label_index_records(kv: &dyn Kv, findings: &mut Findings) -> Res
                 true,
             );
         }
-        if let (Some((shard, day)), Ok(record)) = (parse_day_file_key(key), FileRecord::decode(value)) {
+        if let (Some((shard, day)), Ok(record)) =
+            (parse_day_file_key(key), FileRecord::decode(value))
+        {
             findings.files.push((shard, day, record));
         }
         Ok(())
@@ -458,8 +541,10 @@ fn find_corrupt_label_index_records(kv: &dyn Kv, findings: &mut Findings) -> Res
 
     // Mark each day whose label index is corrupt or may be incomplete as not sealed, so that the
     // index is rebuilt from the day's sample pages.
-    let day_of =
-        |key: &Option<Vec<u8>>| key.as_deref().map(|key| key.get(..DAY_PREFIX_LEN).unwrap_or(key).to_vec());
+    let day_of = |key: &Option<Vec<u8>>| {
+        key.as_deref()
+            .map(|key| key.get(..DAY_PREFIX_LEN).unwrap_or(key).to_vec())
+    };
     let is_lost = |day: &[u8]| {
         let in_gap = |gap: &UnreadableRange| {
             day_of(&gap.after).is_none_or(|after| *after <= *day)
@@ -471,9 +556,12 @@ fn find_corrupt_label_index_records(kv: &dyn Kv, findings: &mut Findings) -> Res
     scan_readable_database_records(kv, Family::Index, |key, value| {
         let is_seal = key.get(DAY_PREFIX_LEN..DAY_PREFIX_LEN + 4) == Some(&[0xff; 4][..])
             && parse_day_file_key(key).is_none();
-        if is_seal && decode_checksummed_record(1, value).is_ok() && is_lost(&key[..DAY_PREFIX_LEN]) {
-            let name_and_reason =
-                (format!("seal of a day {key:02x?}"), "an index of the day is corrupt".to_owned());
+        if is_seal && decode_checksummed_record(1, value).is_ok() && is_lost(&key[..DAY_PREFIX_LEN])
+        {
+            let name_and_reason = (
+                format!("seal of a day {key:02x?}"),
+                "an index of the day is corrupt".to_owned(),
+            );
             findings.add_corrupt_record(
                 (Family::Index, key, value),
                 name_and_reason.0,
@@ -494,9 +582,13 @@ pub(crate) fn verify_label_index_record(key: &[u8], value: &[u8]) -> Result<(), 
         && key[DAY_PREFIX_LEN + 4..] == [0; 4]
         && key[DAY_PREFIX_LEN..DAY_PREFIX_LEN + 4] != [0xff; 4];
     if is_index {
-        SealedIndex::open(value).map(|_| ()).map_err(|e| e.to_string())
+        SealedIndex::open(value)
+            .map(|_| ())
+            .map_err(|e| e.to_string())
     } else {
-        decode_checksummed_record(1, value).map(|_| ()).map_err(|e| e.to_string())
+        decode_checksummed_record(1, value)
+            .map(|_| ())
+            .map_err(|e| e.to_string())
     }
 }
 
@@ -507,7 +599,8 @@ pub(crate) fn verify_page_decodes(value: &[u8]) -> Result<(), String> {
     let mut data = SeriesData::default();
     for position in 0..page.len() {
         data.clear();
-        page.read_series(position, TimeRange::ALL, &mut scratch, &mut data).map_err(|e| e.to_string())?;
+        page.read_series(position, TimeRange::ALL, &mut scratch, &mut data)
+            .map_err(|e| e.to_string())?;
     }
     Ok(())
 }

@@ -19,7 +19,10 @@ pub fn request_short_time_slices() {
     }
 }
 
-#[allow(unsafe_code, reason = "neither the standard library nor rustix has this call")]
+#[allow(
+    unsafe_code,
+    reason = "neither the standard library nor rustix has this call"
+)]
 fn set_thread_scheduler_time_slice(slice_ns: u64) -> io::Result<()> {
     let mut attributes = read_thread_scheduling_attributes()?;
     // Keep a policy or priority set by the operator: with `SCHED_FLAG_RESET_ON_FORK`, new threads
@@ -27,26 +30,42 @@ fn set_thread_scheduler_time_slice(slice_ns: u64) -> io::Result<()> {
     if attributes.sched_policy != libc::SCHED_OTHER.cast_unsigned() || attributes.sched_nice < 0 {
         return Ok(());
     }
-    (attributes.sched_runtime, attributes.sched_flags) = (slice_ns, libc::SCHED_FLAG_RESET_ON_FORK as u64);
+    (attributes.sched_runtime, attributes.sched_flags) =
+        (slice_ns, libc::SCHED_FLAG_RESET_ON_FORK as u64);
     // SAFETY: the kernel reads only as many bytes as the struct's size field states, and does not
     // retain the pointer.
-    check_syscall_result(unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) })
+    check_syscall_result(unsafe {
+        libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0)
+    })
 }
 
-#[allow(unsafe_code, reason = "neither the standard library nor rustix has this call")]
+#[allow(
+    unsafe_code,
+    reason = "neither the standard library nor rustix has this call"
+)]
 fn read_thread_scheduling_attributes() -> io::Result<libc::sched_attr> {
     // SAFETY: `sched_attr` has only integer fields, so all zeroes is a valid value.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     // SAFETY: the kernel writes at most the number of bytes passed, and does not retain the
     // pointer.
     check_syscall_result(unsafe {
-        libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0)
+        libc::syscall(
+            libc::SYS_sched_getattr,
+            0,
+            &raw mut attributes,
+            size_of_val(&attributes),
+            0,
+        )
     })?;
     Ok(attributes)
 }
 
 fn check_syscall_result(result: libc::c_long) -> io::Result<()> {
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    if result < 0 {
+        Err(io::Error::last_os_error())
+    } else {
+        Ok(())
+    }
 }
 
 #[cfg(test)]
@@ -64,7 +83,13 @@ mod tests {
         let default_slice = slice_and_nice().0;
         set_thread_scheduler_time_slice(SLICE_NS).unwrap();
         // Kernels that do not support custom scheduler time slices report a slice of 0.
-        assert_eq!(slice_and_nice(), (if default_slice == 0 { 0 } else { SLICE_NS }, nice));
-        assert_eq!(std::thread::spawn(slice_and_nice).join().unwrap(), (default_slice, nice));
+        assert_eq!(
+            slice_and_nice(),
+            (if default_slice == 0 { 0 } else { SLICE_NS }, nice)
+        );
+        assert_eq!(
+            std::thread::spawn(slice_and_nice).join().unwrap(),
+            (default_slice, nice)
+        );
     }
 }

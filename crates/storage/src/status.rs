@@ -1,5 +1,6 @@
-//! The TSDB status over several shards. A label value may be in any number of them, so each shard lists all of its label
-//! pairs and the lists are merged: neither distinct values nor the largest counts follow from the shards' own totals.
+//! The TSDB status over several shards. A label value may be in any number of them, so each shard
+//! lists all of its label pairs and the lists are merged: neither distinct values nor the largest
+//! counts follow from the shards' own totals.
 //!
 //! A shard's status is encoded, since it may come from another node: version u8, series varint,
 //! chunks varint, oldest and newest timestamp zigzag, and then the name, value and series count of
@@ -25,7 +26,12 @@ pub(crate) struct Totals {
 
 impl Default for Totals {
     fn default() -> Self {
-        Self { series: 0, chunks: 0, min_time: i64::MAX, max_time: i64::MIN }
+        Self {
+            series: 0,
+            chunks: 0,
+            min_time: i64::MAX,
+            max_time: i64::MIN,
+        }
     }
 }
 
@@ -77,7 +83,12 @@ impl StatusSum {
         while !reader.is_empty() {
             let name = reader.read_str()?;
             let value = reader.read_str()?;
-            let series = self.labels.entry_ref(name).or_default().entry_ref(value).or_default();
+            let series = self
+                .labels
+                .entry_ref(name)
+                .or_default()
+                .entry_ref(value)
+                .or_default();
             *series = series.saturating_add(reader.read_varint()?);
         }
         Ok(())
@@ -85,16 +96,32 @@ impl StatusSum {
 
     /// Returns the merged status, with each list truncated to `limit` entries.
     pub fn into_tsdb_status(self, limit: usize) -> StorageStatus {
-        let Totals { series, chunks, min_time, max_time } = self.totals;
-        let owned = |list: Vec<(&String, u64)>| list.into_iter().map(|(name, n)| (name.clone(), n)).collect();
+        let Totals {
+            series,
+            chunks,
+            min_time,
+            max_time,
+        } = self.totals;
+        let owned = |list: Vec<(&String, u64)>| {
+            list.into_iter()
+                .map(|(name, n)| (name.clone(), n))
+                .collect()
+        };
         let by_label = |count: fn(&HashMap<String, u64>) -> usize| {
             owned(top_entries_by_count(
-                self.labels.iter().map(|(name, values)| (name, count(values) as u64)),
+                self.labels
+                    .iter()
+                    .map(|(name, values)| (name, count(values) as u64)),
                 limit,
             ))
         };
 
-        let metrics = self.labels.get(METRIC_NAME).into_iter().flatten().map(|(name, n)| (name, *n));
+        let metrics = self
+            .labels
+            .get(METRIC_NAME)
+            .into_iter()
+            .flatten()
+            .map(|(name, n)| (name, *n));
         let pairs = self
             .labels
             .iter()
@@ -110,14 +137,19 @@ impl StatusSum {
             series_by_metric: owned(top_entries_by_count(metrics, limit)),
             values_by_label: by_label(HashMap::len),
             memory_by_label: by_label(|values| values.keys().map(String::len).sum()),
-            series_by_pair: pairs.map(|((name, value), n)| (format!("{name}={value}"), n)).collect(),
+            series_by_pair: pairs
+                .map(|((name, value), n)| (format!("{name}={value}"), n))
+                .collect(),
             warnings: Vec::new(),
         }
     }
 }
 
 /// Returns the `limit` largest counts, largest first. Ties are ordered by name.
-fn top_entries_by_count<T: Ord>(counts: impl Iterator<Item = (T, u64)>, limit: usize) -> Vec<(T, u64)> {
+fn top_entries_by_count<T: Ord>(
+    counts: impl Iterator<Item = (T, u64)>,
+    limit: usize,
+) -> Vec<(T, u64)> {
     let order = |a: &(T, u64), b: &(T, u64)| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0));
     let mut counts: Vec<_> = counts.collect();
     if limit < counts.len() {

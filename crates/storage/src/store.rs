@@ -78,11 +78,16 @@ struct StoreSizes(Weak<Store>);
 
 impl Collector for StoreSizes {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let Some(store) = self.0.upgrade() else { return Ok(()) };
+        let Some(store) = self.0.upgrade() else {
+            return Ok(());
+        };
         let shared = &store.shared;
         let memory = store.kv.memory_usage();
-        let days_in_pages =
-            store.list_open_shards().iter().map(|shard| shard.count_days_with_pages() as u64).sum();
+        let days_in_pages = store
+            .list_open_shards()
+            .iter()
+            .map(|shard| shard.count_days_with_pages() as u64)
+            .sum();
         for (name, help, value) in [
             (
                 "isobar_storage_write_buffer_bytes",
@@ -94,7 +99,11 @@ impl Collector for StoreSizes {
                 "Memory used by the read caches",
                 memory.cache + shared.page_cache.memory_bytes() + shared.day_cache.memory_bytes(),
             ),
-            ("isobar_storage_day_file_bytes", "Size of the day files", store.day_file_bytes()),
+            (
+                "isobar_storage_day_file_bytes",
+                "Size of the day files",
+                store.day_file_bytes(),
+            ),
             (
                 "isobar_storage_days_in_pages",
                 "Days with samples that are not in a day file yet, counted in each shard",
@@ -134,7 +143,11 @@ pub struct Store {
 
 impl Store {
     /// Opens or creates the database in `dir`, which the caller has locked.
-    pub fn open(dir: &Path, config: StoreConfig, registry: &mut Registry) -> Result<Arc<Self>, StorageError> {
+    pub fn open(
+        dir: &Path,
+        config: StoreConfig,
+        registry: &mut Registry,
+    ) -> Result<Arc<Self>, StorageError> {
         let rocks = RocksConfig {
             // RocksDB's block cache mostly holds the index blocks of its files, because queries
             // bypass it.
@@ -165,14 +178,23 @@ impl Store {
             config,
             metrics,
         };
-        let store =
-            Arc::new(Self { kv, shared, meta, shards: Mutex::default(), load_locks: Mutex::default() });
+        let store = Arc::new(Self {
+            kv,
+            shared,
+            meta,
+            shards: Mutex::default(),
+            load_locks: Mutex::default(),
+        });
         registry.register_collector(Box::new(StoreSizes(Arc::downgrade(&store))));
         Ok(store)
     }
 
     fn list_open_shards(&self) -> Vec<Arc<Shard>> {
-        self.shards.lock().values().map(|(_, shard)| Arc::clone(shard)).collect()
+        self.shards
+            .lock()
+            .values()
+            .map(|(_, shard)| Arc::clone(shard))
+            .collect()
     }
 
     fn shard_load_lock(&self, shard: ShardId) -> Arc<Mutex<()>> {
@@ -182,7 +204,10 @@ impl Store {
     /// Enables writing completed days to day files. Versions before data format 3 cannot read such
     /// files.
     pub fn enable_day_files(&self) {
-        self.shared.compaction.writes_day_files.store(true, Ordering::Relaxed);
+        self.shared
+            .compaction
+            .writes_day_files
+            .store(true, Ordering::Relaxed);
     }
 
     /// Sets how much disk space may be used for writing day files. Normal writes may use
@@ -196,19 +221,29 @@ impl Store {
     /// Returns whether work that would free disk space has failed because the disk was too full,
     /// and resets that flag.
     pub fn take_disk_space_exhausted_flag(&self) -> bool {
-        self.shared.compaction.space.is_exhausted.swap(false, Ordering::Relaxed)
+        self.shared
+            .compaction
+            .space
+            .is_exhausted
+            .swap(false, Ordering::Relaxed)
     }
 
     /// Frees the disk space of the pages that day files have replaced, if they amount to about
     /// `min_bytes`. Blocks.
     pub fn reclaim_disk_space(&self, min_bytes: u64) -> Result<(), StorageError> {
-        self.shared.compaction.reclaim_space_of_deleted_pages(&*self.kv, min_bytes)
+        self.shared
+            .compaction
+            .reclaim_space_of_deleted_pages(&*self.kv, min_bytes)
     }
 
     /// Links the day files of the local replica of `shard`, if there is one, into an incoming
     /// snapshot, so that they need not be transferred.
     pub fn link_local_day_files_into_snapshot(&self, shard: ShardId, incoming: &mut IncomingState) {
-        let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
+        let open = self
+            .shards
+            .lock()
+            .get(&shard)
+            .map(|(_, handle)| Arc::clone(handle));
         if let Some(Err(error)) =
             open.map(|handle| handle.reuse_local_day_files_for_incoming_snapshot(incoming))
         {
@@ -219,7 +254,11 @@ impl Store {
     /// Returns the replica of `shard` on this node, with its durable state loaded (empty if it is
     /// new). Repeated calls return the same handle. Fails if the data belongs to another replica
     /// id.
-    pub fn get_or_open_shard(&self, shard: ShardId, replica: ReplicaId) -> Result<Arc<Shard>, StorageError> {
+    pub fn get_or_open_shard(
+        &self,
+        shard: ShardId,
+        replica: ReplicaId,
+    ) -> Result<Arc<Shard>, StorageError> {
         let load_lock = self.shard_load_lock(shard);
         let _guard = load_lock.lock();
         if let Some((open_replica, handle)) = self.shards.lock().get(&shard) {
@@ -232,14 +271,25 @@ impl Store {
             });
         }
 
-        let handle = Arc::new(Shard::open(shard, replica, Arc::clone(&self.kv), self.shared.clone())?);
-        self.shards.lock().insert(shard, (replica, Arc::clone(&handle)));
+        let handle = Arc::new(Shard::open(
+            shard,
+            replica,
+            Arc::clone(&self.kv),
+            self.shared.clone(),
+        )?);
+        self.shards
+            .lock()
+            .insert(shard, (replica, Arc::clone(&handle)));
         Ok(handle)
     }
 
     /// Returns the shard and replica id of each open replica.
     pub fn list_open_replicas(&self) -> Vec<(ShardId, ReplicaId)> {
-        self.shards.lock().iter().map(|(shard, (replica, _))| (*shard, *replica)).collect()
+        self.shards
+            .lock()
+            .iter()
+            .map(|(shard, (replica, _))| (*shard, *replica))
+            .collect()
     }
 
     /// Returns the id of the replica of `shard` that is stored on this node, whether or not it is
@@ -276,9 +326,11 @@ impl Store {
         };
         drop(guard);
 
-        let ranges = days.iter().flat_map(|day| crate::shard::day_key_ranges(shard, *day));
-        for (family, from, until) in
-            ranges.filter(|(family, from, until)| self.kv.disk_bytes_in_range(*family, from, until) > 0)
+        let ranges = days
+            .iter()
+            .flat_map(|day| crate::shard::day_key_ranges(shard, *day));
+        for (family, from, until) in ranges
+            .filter(|(family, from, until)| self.kv.disk_bytes_in_range(*family, from, until) > 0)
         {
             // Space that is not freed now is freed when the database next compacts these files.
             if let Err(error) = self.kv.compact_range(family, &from, &until) {
@@ -303,12 +355,16 @@ impl Store {
             Subject::Shard(shard) => {
                 let load_lock = self.shard_load_lock(shard);
                 let _guard = load_lock.lock();
-                let open = self.shards.lock().get(&shard).map(|(_, handle)| Arc::clone(handle));
+                let open = self
+                    .shards
+                    .lock()
+                    .get(&shard)
+                    .map(|(_, handle)| Arc::clone(handle));
                 match open {
                     Some(handle) => handle.install_snapshot(replica, incoming),
-                    None => {
-                        crate::shard::replace_shard_records_with_snapshot(&*self.kv, shard, replica, incoming)
-                    }
+                    None => crate::shard::replace_shard_records_with_snapshot(
+                        &*self.kv, shard, replica, incoming,
+                    ),
                 }
             }
         }
@@ -321,7 +377,9 @@ impl Store {
 
     /// Changes the out-of-order time window ([`StoreConfig::out_of_order_window_ms`]) at runtime.
     pub fn set_out_of_order_window(&self, window_ms: Option<i64>) {
-        self.shared.out_of_order.set_out_of_order_window_length(window_ms);
+        self.shared
+            .out_of_order
+            .set_out_of_order_window_length(window_ms);
     }
 
     /// Returns the warnings about out-of-order samples that this node recorded while it led shards.
@@ -331,7 +389,10 @@ impl Store {
 
     /// Returns the status of the HA pairs that wrote to the local shards while they were leaders.
     pub fn ha_pair_statuses(&self, now_ms: i64) -> Vec<HaPairStatus> {
-        self.list_open_shards().iter().flat_map(|shard| shard.ha_pair_statuses(now_ms)).collect()
+        self.list_open_shards()
+            .iter()
+            .flat_map(|shard| shard.ha_pair_statuses(now_ms))
+            .collect()
     }
 
     /// Returns the key-value table that holds the state of the meta Raft group.
@@ -363,13 +424,18 @@ impl Store {
             self.meta.record_flushed_raft_state(meta);
         }
 
-        let message = flushed.as_ref().err().map(|e| (e.to_string(), e.is_disk_full()));
+        let message = flushed
+            .as_ref()
+            .err()
+            .map(|e| (e.to_string(), e.is_disk_full()));
         for flush in pending {
             let result = match &message {
                 None => Ok(()),
-                Some((message, full)) => {
-                    Err(StorageError::Io { what: "flush".into(), message: message.clone(), full: *full })
-                }
+                Some((message, full)) => Err(StorageError::Io {
+                    what: "flush".into(),
+                    message: message.clone(),
+                    full: *full,
+                }),
             };
             // Ignore this shard's result: the database's flush error is returned after the loop.
             let _ = flush.finish(result);
@@ -380,7 +446,11 @@ impl Store {
 
     /// Returns the TSDB status of one tenant over all open shards, with each list truncated to
     /// `limit` entries.
-    pub fn tsdb_status(&self, tenant: &TenantId, limit: usize) -> Result<StorageStatus, StorageError> {
+    pub fn tsdb_status(
+        &self,
+        tenant: &TenantId,
+        limit: usize,
+    ) -> Result<StorageStatus, StorageError> {
         let mut sum = StatusSum::default();
         for shard in self.list_open_shards() {
             sum.add_shard_status(&shard.tsdb_status(tenant)?)?;
@@ -405,7 +475,9 @@ impl Store {
     /// data in the database is then at risk, because compacting the affected files would stop the
     /// database.
     pub fn first_corruption(&self) -> Option<String> {
-        self.kv.first_corruption().or_else(|| self.meta.first_corruption())
+        self.kv
+            .first_corruption()
+            .or_else(|| self.meta.first_corruption())
     }
 
     /// Returns the size of the database's files and the day files, in bytes.
@@ -414,6 +486,9 @@ impl Store {
     }
 
     fn day_file_bytes(&self) -> u64 {
-        self.list_open_shards().iter().map(|shard| shard.day_file_bytes()).sum()
+        self.list_open_shards()
+            .iter()
+            .map(|shard| shard.day_file_bytes())
+            .sum()
     }
 }

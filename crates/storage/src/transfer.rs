@@ -1,11 +1,13 @@
 //! Snapshot transfer between nodes: pieces, their staging directory, and installation.
 //!
-//! The sender reads the database at one durable mark and emits pieces of about 1 MiB: the oldest days first, then the state
-//! records. A piece is identified by the hash of its bytes and has content-defined boundaries, so the pieces of an
-//! interrupted transfer are reused by the next one even though the mark has moved. The receiver stores pieces as files and
-//! records their order at the end (`COMPLETE`). Only then is the old state replaced from those files. After a crash in
-//! between, the next start repeats the replacement from the beginning, so the state is either old or new, never a mixture.
-//! Day files are sent before the records, unless the receiver has them. `FORMAT.md` specifies the layouts.
+//! The sender reads the database at one durable mark and emits pieces of about 1 MiB: the oldest
+//! days first, then the state records. A piece is identified by the hash of its bytes and has
+//! content-defined boundaries, so the pieces of an interrupted transfer are reused by the next one
+//! even though the mark has moved. The receiver stores pieces as files and records their order at
+//! the end (`COMPLETE`). Only then is the old state replaced from those files. After a crash in
+//! between, the next start repeats the replacement from the beginning, so the state is either old
+//! or new, never a mixture. Day files are sent before the records, unless the receiver has them.
+//! `FORMAT.md` specifies the layouts.
 
 mod files;
 mod losses;
@@ -21,8 +23,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::StorageError;
 use crate::codec::{
-    DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_length_prefixed_bytes,
-    put_varint,
+    DecodeError, Reader, decode_checksummed_record, encode_checksummed_record,
+    put_length_prefixed_bytes, put_varint,
 };
 use crate::day_file::{DayFile, FileId};
 use crate::kv::{Batch, Family, Kv};
@@ -61,9 +63,9 @@ impl Subject {
     /// Decodes a Raft group from its wire number: 0 is the meta group, and n + 1 is shard n.
     /// Returns `None` if the shard id is out of range.
     pub fn from_raft_group_number(number: u64) -> Option<Self> {
-        number
-            .checked_sub(1)
-            .map_or(Some(Self::Meta), |shard| Some(Self::Shard(ShardId(shard.try_into().ok()?))))
+        number.checked_sub(1).map_or(Some(Self::Meta), |shard| {
+            Some(Self::Shard(ShardId(shard.try_into().ok()?)))
+        })
     }
 
     /// Returns the number that identifies the Raft group on the wire: 0 for the meta group, and n +
@@ -101,7 +103,14 @@ impl<'a> Packer<'a> {
         put_varint(&mut body, mark.0.0);
         put_length_prefixed_bytes(&mut body, &mark.1);
         let wants_more = sink(encode_checksummed_record(VERSION, &body));
-        Self { sink, known_hashes, family: Family::Pages, body: Vec::new(), piece_count: 0, wants_more }
+        Self {
+            sink,
+            known_hashes,
+            family: Family::Pages,
+            body: Vec::new(),
+            piece_count: 0,
+            wants_more,
+        }
     }
 
     /// Returns whether the receiver accepts more pieces.
@@ -144,7 +153,11 @@ impl<'a> Packer<'a> {
             return;
         }
 
-        let mut body = vec![RECORDS, column_family_number(self.family), u8::from(is_continued)];
+        let mut body = vec![
+            RECORDS,
+            column_family_number(self.family),
+            u8::from(is_continued),
+        ];
         body.append(&mut self.body);
         let hash = xxh3_128(&body);
         if self.known_hashes.contains(&hash) {
@@ -185,7 +198,10 @@ impl<'a> Packer<'a> {
 }
 
 fn column_family_number(family: Family) -> u8 {
-    Family::ALL.iter().position(|candidate| *candidate == family).unwrap_or_default() as u8
+    Family::ALL
+        .iter()
+        .position(|candidate| *candidate == family)
+        .unwrap_or_default() as u8
 }
 
 /// A snapshot that is being received, staged in its own directory.
@@ -219,9 +235,13 @@ impl IncomingState {
 
         std::fs::create_dir_all(dir).map_err(|e| incoming.io_error("make", &e))?;
         for entry in std::fs::read_dir(dir).map_err(|e| incoming.io_error("list", &e))? {
-            let name = entry.map_err(|e| incoming.io_error("list", &e))?.file_name();
+            let name = entry
+                .map_err(|e| incoming.io_error("list", &e))?
+                .file_name();
             let hash = name.to_str().filter(|name| name.len() == 32);
-            incoming.staged.extend(hash.and_then(|name| u128::from_str_radix(name, 16).ok()));
+            incoming
+                .staged
+                .extend(hash.and_then(|name| u128::from_str_radix(name, 16).ok()));
             incoming
                 .register_staged_day_file(&name.to_string_lossy())
                 .map_err(|e| incoming.io_error("list", &e))?;
@@ -273,9 +293,16 @@ impl IncomingState {
     /// and all pieces are on disk. Fails if the piece is corrupt, out of order, or from another
     /// snapshot.
     pub fn receive_snapshot_piece(&mut self, piece: &[u8]) -> Result<bool, StorageError> {
-        let invalid = |reason| Err(StorageError::corrupt("a state chunk from another node", reason));
+        let invalid = |reason| {
+            Err(StorageError::corrupt(
+                "a state chunk from another node",
+                reason,
+            ))
+        };
         match (Piece::decode(piece)?, self.mark.is_some()) {
-            (Piece::File(id, offset, bytes), _) => self.receive_day_file_bytes(id, offset, bytes)?,
+            (Piece::File(id, offset, bytes), _) => {
+                self.receive_day_file_bytes(id, offset, bytes)?
+            }
             (Piece::Begin(subject, ..), false) if subject != self.subject => {
                 return invalid("it belongs to another shard");
             }
@@ -289,7 +316,9 @@ impl IncomingState {
                 self.order.push(hash);
             }
             (Piece::Same(hash), _) if self.staged.contains(&hash) => self.order.push(hash),
-            (Piece::Files(files), _) if files.iter().all(|file| self.has_complete_day_file(*file)) => {
+            (Piece::Files(files), _)
+                if files.iter().all(|file| self.has_complete_day_file(*file)) =>
+            {
                 File::open(&self.dir)
                     .and_then(|dir| dir.sync_all())
                     .map_err(|e| self.io_error("sync", &e))?;
@@ -336,7 +365,9 @@ impl IncomingState {
     }
 
     fn write_snapshot_piece_order_file(&self) -> Result<(), StorageError> {
-        let Some((index, mark)) = &self.mark else { return Ok(()) };
+        let Some((index, mark)) = &self.mark else {
+            return Ok(());
+        };
         let mut body = Vec::new();
         put_varint(&mut body, self.subject.raft_group_number());
         put_varint(&mut body, index.0);
@@ -350,10 +381,14 @@ impl IncomingState {
 
     fn load_snapshot_piece_order(&mut self, order_file: &[u8]) -> Result<(), StorageError> {
         let corrupt = |e: DecodeError| {
-            StorageError::corrupt(format!("{}", self.dir.join(ORDER_FILE).display()), e.to_string())
+            StorageError::corrupt(
+                format!("{}", self.dir.join(ORDER_FILE).display()),
+                e.to_string(),
+            )
         };
 
-        let mut reader = Reader::new(decode_checksummed_record(VERSION, order_file).map_err(corrupt)?);
+        let mut reader =
+            Reader::new(decode_checksummed_record(VERSION, order_file).map_err(corrupt)?);
         let subject = reader.read_varint().map_err(corrupt)?;
         let index = LogIndex(reader.read_varint().map_err(corrupt)?);
         let mark = reader.read_bytes().map_err(corrupt)?.to_vec();
@@ -377,21 +412,24 @@ impl IncomingState {
         out: &mut Vec<u8>,
     ) -> Result<(Family, bool), StorageError> {
         let path = self.dir.join(format!("{hash:032x}"));
-        let corrupt = |message: String| StorageError::corrupt(format!("{}", path.display()), message);
+        let corrupt =
+            |message: String| StorageError::corrupt(format!("{}", path.display()), message);
         let mut piece = Vec::new();
         File::open(&path)
             .and_then(|mut f| f.read_to_end(&mut piece))
             .map_err(|e| self.io_error("read", &e))?;
 
-        let body = decode_checksummed_record(VERSION, &piece).map_err(|e| corrupt(e.to_string()))?;
+        let body =
+            decode_checksummed_record(VERSION, &piece).map_err(|e| corrupt(e.to_string()))?;
         if xxh3_128(body) != hash {
             return Err(corrupt("its content does not match its name".to_owned()));
         }
         let [RECORDS, family, is_continued, records @ ..] = body else {
             return Err(corrupt("it holds no records".to_owned()));
         };
-        let family =
-            *Family::ALL.get(usize::from(*family)).ok_or_else(|| corrupt("an unknown family".into()))?;
+        let family = *Family::ALL
+            .get(usize::from(*family))
+            .ok_or_else(|| corrupt("an unknown family".into()))?;
 
         out.extend_from_slice(records);
         Ok((family, *is_continued != 0))
@@ -405,7 +443,8 @@ impl IncomingState {
         let mut buffer: Vec<u8> = Vec::new();
         for hash in &self.order {
             let path = self.dir.join(format!("{hash:032x}"));
-            let corrupt = |message: String| StorageError::corrupt(format!("{}", path.display()), message);
+            let corrupt =
+                |message: String| StorageError::corrupt(format!("{}", path.display()), message);
             let (family, is_continued) = self.read_staged_snapshot_piece(*hash, &mut buffer)?;
             if is_continued {
                 continue;
@@ -435,7 +474,10 @@ pub(crate) fn write_snapshot_records(
     let mut bytes = 0;
     incoming.for_each_snapshot_record(|family, key, value| {
         if !allowed.contains(&family) {
-            return Err(StorageError::corrupt("state from another node", "a record of an unexpected family"));
+            return Err(StorageError::corrupt(
+                "state from another node",
+                "a record of an unexpected family",
+            ));
         }
         bytes += key.len() + value.len();
         batch.put(family, key.to_vec(), map_value(family, key, value)?);
@@ -467,12 +509,17 @@ mod tests {
         packer.begin_column_family_section(Family::Meta);
         packer.add_key_value_to_snapshot(&[1, b'a'], b"xyz");
         packer.finish_snapshot();
-        assert_eq!(pieces[1], example::read_example_bytes_from_format_doc("state piece"));
+        assert_eq!(
+            pieces[1],
+            example::read_example_bytes_from_format_doc("state piece")
+        );
 
         let dir = tempfile::tempdir().unwrap();
         let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
-        let done: Vec<bool> =
-            pieces.iter().map(|piece| incoming.receive_snapshot_piece(piece).unwrap()).collect();
+        let done: Vec<bool> = pieces
+            .iter()
+            .map(|piece| incoming.receive_snapshot_piece(piece).unwrap())
+            .collect();
         assert_eq!(done, [false, false, true]);
         assert_eq!(incoming.snapshot_index_and_raft_state(), Some(&mark));
 
@@ -497,7 +544,8 @@ mod tests {
             true
         };
 
-        let mut packer = Packer::begin_snapshot(Subject::Meta, &(LogIndex(5), Vec::new()), &known, &mut sink);
+        let mut packer =
+            Packer::begin_snapshot(Subject::Meta, &(LogIndex(5), Vec::new()), &known, &mut sink);
         packer.begin_column_family_section(Family::Meta);
         packer.add_key_value_to_snapshot(b"k", &large);
         packer.add_key_value_to_snapshot(b"l", b"small");

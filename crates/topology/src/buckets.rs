@@ -44,7 +44,10 @@ fn rendezvous_score(bucket: usize, node: NodeId) -> (u64, NodeId) {
 /// Returns the node with the highest rendezvous hash for a bucket of scrape targets, or `None` if
 /// `nodes` is empty.
 pub fn preferred_scraper_for_target_bucket(bucket: u16, nodes: &[NodeId]) -> Option<NodeId> {
-    nodes.iter().copied().max_by_key(|node| rendezvous_score(usize::from(bucket), *node))
+    nodes
+        .iter()
+        .copied()
+        .max_by_key(|node| rendezvous_score(usize::from(bucket), *node))
 }
 
 /// Returns the node that scrapes each bucket of targets, given the previous owners (initially
@@ -60,11 +63,16 @@ pub fn assign_target_buckets_to_nodes(
     }
 
     let mut assignment = Assignment::new(nodes, loads);
-    let is_new: Vec<bool> = nodes.iter().map(|node| !previous_owners.contains(node)).collect();
+    let is_new: Vec<bool> = nodes
+        .iter()
+        .map(|node| !previous_owners.contains(node))
+        .collect();
     let mut unassigned = Vec::new();
     for bucket in 0..BUCKETS {
         let preferred = assignment.nodes_by_preference(bucket)[0];
-        let owner = previous_owners.get(bucket).and_then(|owner| nodes.iter().position(|node| node == owner));
+        let owner = previous_owners
+            .get(bucket)
+            .and_then(|owner| nodes.iter().position(|node| node == owner));
         match owner {
             _ if is_new[preferred] => assignment.assign_target_bucket(bucket, preferred),
             Some(owner) => assignment.assign_target_bucket(bucket, owner),
@@ -80,12 +88,20 @@ pub fn assign_target_buckets_to_nodes(
         let has_capacity = |node: &&usize| {
             assignment.node_weights[**node] + assignment.weights[bucket] <= assignment.max_weight
         };
-        let node = order.iter().find(has_capacity).copied().unwrap_or_else(|| assignment.least_loaded_node());
+        let node = order
+            .iter()
+            .find(has_capacity)
+            .copied()
+            .unwrap_or_else(|| assignment.least_loaded_node());
         assignment.assign_target_bucket(bucket, node);
     }
 
     assignment.rebalance_target_buckets();
-    assignment.owners.iter().map(|owner| nodes[*owner]).collect()
+    assignment
+        .owners
+        .iter()
+        .map(|owner| nodes[*owner])
+        .collect()
 }
 
 /// An assignment of scrape target buckets to nodes that is being computed. Owners are indexes into
@@ -102,9 +118,17 @@ struct Assignment<'a> {
 
 impl<'a> Assignment<'a> {
     fn new(nodes: &'a [NodeId], loads: &[u64]) -> Self {
-        let total_load: u128 = loads.iter().take(BUCKETS).map(|load| u128::from(*load)).sum();
+        let total_load: u128 = loads
+            .iter()
+            .take(BUCKETS)
+            .map(|load| u128::from(*load))
+            .sum();
         let load = |bucket: usize| u128::from(loads.get(bucket).copied().unwrap_or(0));
-        let weight = |bucket| 1 + (load(bucket) * TOTAL_WEIGHT).checked_div(total_load).unwrap_or(0) as u64;
+        let weight = |bucket| {
+            1 + (load(bucket) * TOTAL_WEIGHT)
+                .checked_div(total_load)
+                .unwrap_or(0) as u64
+        };
         let weights: Vec<u64> = (0..BUCKETS).map(weight).collect();
         let mean = weights.iter().sum::<u64>() / nodes.len() as u64;
 
@@ -130,7 +154,9 @@ impl<'a> Assignment<'a> {
     }
 
     fn least_loaded_node(&self) -> usize {
-        (0..self.node_weights.len()).min_by_key(|node| (self.node_weights[*node], *node)).unwrap_or(0)
+        (0..self.node_weights.len())
+            .min_by_key(|node| (self.node_weights[*node], *node))
+            .unwrap_or(0)
     }
 
     /// Moves buckets from the most to the least loaded node while the former exceeds `max_weight`
@@ -146,12 +172,15 @@ impl<'a> Assignment<'a> {
                 return;
             }
 
-            let gain = |bucket: usize| self.weights[bucket].min(gap.saturating_sub(self.weights[bucket]));
+            let gain =
+                |bucket: usize| self.weights[bucket].min(gap.saturating_sub(self.weights[bucket]));
             let owned = (0..BUCKETS).filter(|bucket| self.owners[*bucket] == from);
             let best = owned.max_by_key(|bucket| (gain(*bucket), Reverse(*bucket)));
             // Stop rebalancing if even the best move of a target bucket barely narrows the load gap
             // between the two nodes; otherwise empty buckets would be moved for no benefit.
-            let Some(bucket) = best.filter(|bucket| gain(*bucket) > self.mean_weight / 2000) else { return };
+            let Some(bucket) = best.filter(|bucket| gain(*bucket) > self.mean_weight / 2000) else {
+                return;
+            };
             self.node_weights[from] -= self.weights[bucket];
             self.assign_target_bucket(bucket, to);
         }
@@ -164,18 +193,23 @@ mod tests {
 
     fn scrambled_node_ids(ids: std::ops::Range<u64>) -> Vec<NodeId> {
         // Scramble the ids, because real node ids are random.
-        ids.map(|id| NodeId((id + 1).wrapping_mul(0xd134_2543_de82_ef95))).collect()
+        ids.map(|id| NodeId((id + 1).wrapping_mul(0xd134_2543_de82_ef95)))
+            .collect()
     }
 
     fn moved_load_fraction(before: &[NodeId], after: &[NodeId], loads: &[u64]) -> f64 {
         let moved_buckets = (0..BUCKETS).filter(|index| before[*index] != after[*index]);
-        moved_buckets.map(|index| loads[index]).sum::<u64>() as f64 / loads.iter().sum::<u64>() as f64
+        moved_buckets.map(|index| loads[index]).sum::<u64>() as f64
+            / loads.iter().sum::<u64>() as f64
     }
 
     /// Returns the highest load of any node, as a multiple of the mean.
     fn max_node_load_relative_to_mean(owners: &[NodeId], nodes: &[NodeId], loads: &[u64]) -> f64 {
         let node_load = |node: &NodeId| {
-            (0..BUCKETS).filter(|index| owners[*index] == *node).map(|index| loads[index]).sum::<u64>()
+            (0..BUCKETS)
+                .filter(|index| owners[*index] == *node)
+                .map(|index| loads[index])
+                .sum::<u64>()
         };
         let total: u64 = loads.iter().sum();
         nodes.iter().map(node_load).max().unwrap_or(0) as f64 * nodes.len() as f64 / total as f64
@@ -207,7 +241,11 @@ mod tests {
                     // split between nodes.
                     let bound = 1.16 + nodes.len() as f64 / targets as f64;
                     let max_load = max_node_load_relative_to_mean(owners, nodes, &loads);
-                    assert!(max_load <= bound, "{targets} targets, {} nodes: {max_load}", nodes.len());
+                    assert!(
+                        max_load <= bound,
+                        "{targets} targets, {} nodes: {max_load}",
+                        nodes.len()
+                    );
                 }
 
                 let even_share = 1.0 / (n + 1) as f64;
@@ -243,7 +281,10 @@ mod tests {
             };
             let counts: Vec<u64> = three.iter().map(|node| target_count(*node)).collect();
             assert_eq!(counts.iter().sum::<u64>(), targets);
-            assert!(counts.iter().all(|count| count.abs_diff(targets / 3) <= 1), "{counts:?}");
+            assert!(
+                counts.iter().all(|count| count.abs_diff(targets / 3) <= 1),
+                "{counts:?}"
+            );
         }
         assert_eq!(assign_target_buckets_to_nodes(&[], &[], &[]), []);
     }
@@ -260,9 +301,14 @@ mod tests {
         (0..BUCKETS)
             .filter(|index| before[*index] == three[0])
             .for_each(|index| heavier[index] += heavier[index] / 10);
-        assert_eq!(assign_target_buckets_to_nodes(&before, &three, &heavier), before);
+        assert_eq!(
+            assign_target_buckets_to_nodes(&before, &three, &heavier),
+            before
+        );
 
-        (0..BUCKETS).filter(|index| before[*index] == three[0]).for_each(|index| loads[index] *= 2);
+        (0..BUCKETS)
+            .filter(|index| before[*index] == three[0])
+            .for_each(|index| loads[index] *= 2);
         let after = assign_target_buckets_to_nodes(&before, &three, &loads);
         assert!(max_node_load_relative_to_mean(&after, &three, &loads) <= 1.16);
         assert!(moved_load_fraction(&before, &after, &loads) < 0.2);

@@ -31,8 +31,8 @@ pub fn encode_shard_map(map: &ShardMap) -> Vec<u8> {
     out
 }
 
-/// Decodes a shard map from the output of [`encode_shard_map`]. Fails if the input is truncated, has trailing
-/// bytes or does not describe a valid map.
+/// Decodes a shard map from the output of [`encode_shard_map`]. Fails if the input is truncated,
+/// has trailing bytes or does not describe a valid map.
 pub fn decode_shard_map(bytes: &[u8]) -> Result<ShardMap, TopologyError> {
     let mut offset = 0;
     let epoch = Epoch(read_varint(bytes, &mut offset)?);
@@ -50,8 +50,13 @@ pub fn decode_shard_map(bytes: &[u8]) -> Result<ShardMap, TopologyError> {
         for _ in 0..n_ranges {
             let start = offset;
             let delta = read_varint(bytes, &mut offset)?;
-            let first = previous.checked_add(delta).ok_or(TopologyError::Corrupt(start))?;
-            ranges.push(KeyRange { first, shard: ShardId(read_varint_u32(bytes, &mut offset)?) });
+            let first = previous
+                .checked_add(delta)
+                .ok_or(TopologyError::Corrupt(start))?;
+            ranges.push(KeyRange {
+                first,
+                shard: ShardId(read_varint_u32(bytes, &mut offset)?),
+            });
             previous = first;
         }
         versions.push(MapVersion::new(day, ranges));
@@ -87,7 +92,10 @@ mod tests {
         let half = [0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x01];
         let expected = [&[1, 1, 1][..], &day, &[2, 0, 1], &half, &[2]].concat();
         assert_eq!(bytes, expected);
-        assert_eq!(decode_shard_map(&bytes), Ok(ShardMap::new_with_equal_key_ranges(2)));
+        assert_eq!(
+            decode_shard_map(&bytes),
+            Ok(ShardMap::new_with_equal_key_ranges(2))
+        );
     }
 
     #[test]
@@ -96,7 +104,10 @@ mod tests {
         for cut in 0..bytes.len() {
             assert!(decode_shard_map(&bytes[..cut]).is_err(), "cut at {cut}");
         }
-        assert_eq!(decode_shard_map(&[&bytes[..], &[0]].concat()), Err(TopologyError::TrailingBytes(1)));
+        assert_eq!(
+            decode_shard_map(&[&bytes[..], &[0]].concat()),
+            Err(TopologyError::TrailingBytes(1))
+        );
     }
 
     proptest! {

@@ -18,8 +18,8 @@ pub mod shard_map;
 pub mod space;
 
 pub use placement::{
-    Placement, SourceKey, compute_shard_and_scrape_source_keys, metric_metadata_placement_key, placement_key,
-    scrape_source_key_of_series,
+    Placement, SourceKey, compute_shard_and_scrape_source_keys, metric_metadata_placement_key,
+    placement_key, scrape_source_key_of_series,
 };
 pub use shard_map::{KeyRange, MapVersion, ShardMap, day_of_timestamp};
 

@@ -1,5 +1,5 @@
-//! Plans the next replica moves, in this order: replicas of lost nodes, surplus replicas, replicas on drained nodes,
-//! replicas that needlessly share a zone, and load balancing.
+//! Plans the next replica moves, in this order: replicas of lost nodes, surplus replicas, replicas
+//! on drained nodes, replicas that needlessly share a zone, and load balancing.
 //!
 //! Pure functions of a [`Layout`]. A move waits for disk space or a free transfer slot in the best
 //! zone, and never takes a worse zone instead. Each balancing step narrows the load gap by more
@@ -88,22 +88,35 @@ impl Layout {
     /// mean of the shard's shares of all bytes, of all series and of the number of shards.
     pub fn set_shard_weights(&mut self, loads: &BTreeMap<ShardId, (u64, u64)>) {
         let load = |shard: &ShardId| loads.get(shard).copied().unwrap_or_default();
-        let sum =
-            |field: fn((u64, u64)) -> u64| self.shards.keys().map(|shard| field(load(shard)) as f64).sum();
+        let sum = |field: fn((u64, u64)) -> u64| {
+            self.shards
+                .keys()
+                .map(|shard| field(load(shard)) as f64)
+                .sum()
+        };
         let bytes: f64 = sum(|load| load.0);
         let series: f64 = sum(|load| load.1);
 
         let even_share = 1.0 / self.shards.len().max(1) as f64;
-        let share = |amount: u64, total: f64| if total > 0.0 { amount as f64 / total } else { even_share };
+        let share = |amount: u64, total: f64| {
+            if total > 0.0 {
+                amount as f64 / total
+            } else {
+                even_share
+            }
+        };
         for (shard, replicas) in &mut self.shards {
             let (shard_bytes, shard_series) = load(shard);
-            replicas.weight = (share(shard_bytes, bytes) + share(shard_series, series) + even_share) / 3.0;
+            replicas.weight =
+                (share(shard_bytes, bytes) + share(shard_series, series) + even_share) / 3.0;
         }
     }
 
     fn node_capacity(&self, node: NodeId) -> NodeCapacity {
         // A node that is no longer a member counts as lost.
-        self.nodes.get(&node).map_or(NodeCapacity::Lost, |(_, capacity)| *capacity)
+        self.nodes
+            .get(&node)
+            .map_or(NodeCapacity::Lost, |(_, capacity)| *capacity)
     }
 
     /// Counts the other members of `nodes` that are in the same zone as `node`.
@@ -138,26 +151,47 @@ impl Layout {
     /// Whether `node` accepts new replicas and has disk space for one of `shard`. It needs no extra
     /// space if it still holds a replica of the shard that is being moved away.
     pub fn can_accept_replica(&self, shard: ShardId, node: NodeId) -> bool {
-        let holds_replica = self.shards.get(&shard).is_some_and(|replicas| replicas.leaving.contains(&node));
+        let holds_replica = self
+            .shards
+            .get(&shard)
+            .is_some_and(|replicas| replicas.leaving.contains(&node));
 
         self.node_capacity(node) == NodeCapacity::Open
-            && (holds_replica || self.space.as_ref().is_none_or(|space| space.replica_fits(shard, node)))
+            && (holds_replica
+                || self
+                    .space
+                    .as_ref()
+                    .is_none_or(|space| space.replica_fits(shard, node)))
     }
 
     /// Returns the candidate nodes for a replica that joins the replicas on `current`, or replaces
     /// the one on `from`: those in the zones with the fewest other replicas of the shard. Includes
     /// nodes that cannot accept the replica right now.
-    fn candidates_in_best_zones(&self, current: &BTreeSet<NodeId>, from: Option<NodeId>) -> Vec<NodeId> {
-        let others = current.iter().copied().filter(|node| Some(*node) != from).collect();
+    fn candidates_in_best_zones(
+        &self,
+        current: &BTreeSet<NodeId>,
+        from: Option<NodeId>,
+    ) -> Vec<NodeId> {
+        let others = current
+            .iter()
+            .copied()
+            .filter(|node| Some(*node) != from)
+            .collect();
         let ranked: Vec<(usize, NodeId)> = self
             .nodes
             .iter()
-            .filter(|(node, (_, capacity))| *capacity < NodeCapacity::Drained && !current.contains(node))
+            .filter(|(node, (_, capacity))| {
+                *capacity < NodeCapacity::Drained && !current.contains(node)
+            })
             .map(|(node, _)| (self.replicas_in_same_zone(*node, &others), *node))
             .collect();
 
         let best = ranked.iter().map(|(same_zone, _)| *same_zone).min();
-        ranked.into_iter().filter(|(same_zone, _)| Some(*same_zone) == best).map(|(_, node)| node).collect()
+        ranked
+            .into_iter()
+            .filter(|(same_zone, _)| Some(*same_zone) == best)
+            .map(|(_, node)| node)
+            .collect()
     }
 
     /// Picks a node that can take over the replica of `shard` from node `from` right now.
@@ -168,13 +202,20 @@ impl Layout {
         self.candidates_in_best_zones(&replicas.nodes, Some(from))
             .into_iter()
             .filter(|node| self.can_start_transfer(*node) && self.can_accept_replica(shard, *node))
-            .min_by(|a, b| needs_transfer(a).cmp(&needs_transfer(b)).then(loads[a].total_cmp(&loads[b])))
+            .min_by(|a, b| {
+                needs_transfer(a)
+                    .cmp(&needs_transfer(b))
+                    .then(loads[a].total_cmp(&loads[b]))
+            })
     }
 
     /// Whether a shard has too few replicas although there are enough nodes. Moves in progress must
     /// finish first.
     fn lacks_replicas(&self, replicas: &ShardReplicas) -> bool {
-        let usable = self.nodes.values().filter(|(_, capacity)| *capacity < NodeCapacity::Drained);
+        let usable = self
+            .nodes
+            .values()
+            .filter(|(_, capacity)| *capacity < NodeCapacity::Drained);
 
         replicas.nodes.len() < self.replication_factor
             && !replicas.is_moving()
@@ -205,14 +246,26 @@ impl Layout {
     /// Adds the missing replicas for which there is space, and returns them. Shards with the fewest
     /// replicas come first.
     pub fn add_missing_replicas(&mut self) -> Vec<(ShardId, NodeId)> {
-        let lacking = self.shards.iter().filter(|(_, replicas)| self.lacks_replicas(replicas));
-        let lacking: BTreeSet<_> = lacking.map(|(shard, replicas)| (replicas.nodes.len(), *shard)).collect();
+        let lacking = self
+            .shards
+            .iter()
+            .filter(|(_, replicas)| self.lacks_replicas(replicas));
+        let lacking: BTreeSet<_> = lacking
+            .map(|(shard, replicas)| (replicas.nodes.len(), *shard))
+            .collect();
 
         let mut added = Vec::new();
         for (_, shard) in lacking {
-            for node in self.pick_targets_for_missing_replicas(shard).unwrap_or_default() {
+            for node in self
+                .pick_targets_for_missing_replicas(shard)
+                .unwrap_or_default()
+            {
                 self.apply_replica_change_to_layout(
-                    &ReplicaChange { shard, from: None, to: Some(node) },
+                    &ReplicaChange {
+                        shard,
+                        from: None,
+                        to: Some(node),
+                    },
                     false,
                 );
                 added.push((shard, node));
@@ -241,14 +294,20 @@ impl Layout {
             let candidates = self.eviction_target_candidates(replicas);
             !replicas.is_leaderless
                 && !candidates.is_empty()
-                && !candidates.iter().any(|node| self.can_accept_replica(**shard, *node))
+                && !candidates
+                    .iter()
+                    .any(|node| self.can_accept_replica(**shard, *node))
         });
         waiting.map(|(shard, _)| *shard).collect()
     }
 
     /// Returns the lost or drained node whose replica moves next.
     fn next_node_to_move_replica_off(&self, replicas: &ShardReplicas) -> Option<NodeId> {
-        let threshold = if replicas.is_moving() { NodeCapacity::Lost } else { NodeCapacity::Drained };
+        let threshold = if replicas.is_moving() {
+            NodeCapacity::Lost
+        } else {
+            NodeCapacity::Drained
+        };
         replicas
             .nodes
             .iter()
@@ -266,8 +325,14 @@ impl Layout {
     /// Counts the zones with nodes that are not drained. A node without a zone counts as a separate
     /// zone.
     pub fn zone_count(&self) -> usize {
-        let in_use = self.nodes.values().filter(|(_, capacity)| *capacity != NodeCapacity::Drained);
-        in_use.map(|(site, _)| site.zone_key()).collect::<BTreeSet<_>>().len()
+        let in_use = self
+            .nodes
+            .values()
+            .filter(|(_, capacity)| *capacity != NodeCapacity::Drained);
+        in_use
+            .map(|(site, _)| site.zone_key())
+            .collect::<BTreeSet<_>>()
+            .len()
     }
 
     /// Returns the replicated shards that have a quorum of their replicas in a single zone although
@@ -277,10 +342,15 @@ impl Layout {
             return Vec::new();
         }
 
-        let exposed = self.shards.iter().filter(|(_, ShardReplicas { nodes, .. })| {
-            nodes.len() > 1
-                && nodes.iter().any(|node| (self.replicas_in_same_zone(*node, nodes) + 1) * 2 > nodes.len())
-        });
+        let exposed = self
+            .shards
+            .iter()
+            .filter(|(_, ShardReplicas { nodes, .. })| {
+                nodes.len() > 1
+                    && nodes.iter().any(|node| {
+                        (self.replicas_in_same_zone(*node, nodes) + 1) * 2 > nodes.len()
+                    })
+            });
         exposed.map(|(shard, _)| *shard).collect()
     }
 
@@ -289,28 +359,43 @@ impl Layout {
     /// concern one shard; shards with the fewest live replicas come first.
     pub fn next_required_replica_changes(&self) -> Vec<ReplicaChange> {
         let live_replicas = |replicas: &ShardReplicas| {
-            replicas.nodes.iter().filter(|node| self.node_capacity(**node) != NodeCapacity::Lost).count()
+            replicas
+                .nodes
+                .iter()
+                .filter(|node| self.node_capacity(**node) != NodeCapacity::Lost)
+                .count()
         };
 
         // Filter the shards cheaply before computing their required changes. Usually no shard
         // passes the filter.
         let may_need_change = |replicas: &ShardReplicas| {
-            let needs_eviction =
-                || replicas.nodes.iter().any(|node| self.node_capacity(*node) >= NodeCapacity::Drained);
-            !replicas.is_leaderless && (replicas.nodes.len() > self.replication_factor || needs_eviction())
+            let needs_eviction = || {
+                replicas
+                    .nodes
+                    .iter()
+                    .any(|node| self.node_capacity(*node) >= NodeCapacity::Drained)
+            };
+            !replicas.is_leaderless
+                && (replicas.nodes.len() > self.replication_factor || needs_eviction())
         };
-        let mut shards: Vec<_> =
-            self.shards.iter().filter(|(_, replicas)| may_need_change(replicas)).collect();
+        let mut shards: Vec<_> = self
+            .shards
+            .iter()
+            .filter(|(_, replicas)| may_need_change(replicas))
+            .collect();
         if shards.is_empty() {
             return Vec::new();
         }
 
         shards.sort_by_cached_key(|(shard, replicas)| (live_replicas(replicas), **shard));
         let loads = self.node_loads();
-        let per_shard = shards
+        let per_shard = shards.into_iter().map(|(shard, replicas)| {
+            self.required_replica_changes_for_shard(*shard, replicas, &loads)
+        });
+        per_shard
             .into_iter()
-            .map(|(shard, replicas)| self.required_replica_changes_for_shard(*shard, replicas, &loads));
-        per_shard.into_iter().find(|changes| !changes.is_empty()).unwrap_or_default()
+            .find(|changes| !changes.is_empty())
+            .unwrap_or_default()
     }
 
     fn required_replica_changes_for_shard(
@@ -319,7 +404,11 @@ impl Layout {
         replicas: &ShardReplicas,
         loads: &Loads,
     ) -> Vec<ReplicaChange> {
-        let change = |from, to| ReplicaChange { shard, from: Some(from), to };
+        let change = |from, to| ReplicaChange {
+            shard,
+            from: Some(from),
+            to,
+        };
 
         if replicas.nodes.len() > self.replication_factor && !replicas.is_moving() {
             let mut remaining = replicas.nodes.clone();
@@ -327,10 +416,16 @@ impl Layout {
             while remaining.len() > self.replication_factor.max(1) {
                 let worst = remaining.iter().copied().max_by(|a, b| {
                     let key = |node: NodeId| {
-                        (self.node_capacity(node), self.replicas_in_same_zone(node, &remaining))
+                        (
+                            self.node_capacity(node),
+                            self.replicas_in_same_zone(node, &remaining),
+                        )
                     };
                     let load = |node: &NodeId| loads.get(node).copied().unwrap_or(0.0);
-                    key(*a).cmp(&key(*b)).then(load(a).total_cmp(&load(b))).then(a.cmp(b))
+                    key(*a)
+                        .cmp(&key(*b))
+                        .then(load(a).total_cmp(&load(b)))
+                        .then(a.cmp(b))
                 });
                 let Some(worst) = worst else { break };
                 remaining.remove(&worst);
@@ -339,25 +434,39 @@ impl Layout {
             return removals;
         }
 
-        let Some(from) = self.next_node_to_move_replica_off(replicas) else { return Vec::new() };
-        self.pick_move_target(shard, from, loads).map(|to| change(from, Some(to))).into_iter().collect()
+        let Some(from) = self.next_node_to_move_replica_off(replicas) else {
+            return Vec::new();
+        };
+        self.pick_move_target(shard, from, loads)
+            .map(|to| change(from, Some(to)))
+            .into_iter()
+            .collect()
     }
 
     /// Returns the next move that improves zone spread or load balance, or `None` if none is
     /// needed. Do not call this while an unhealthy node is marked [`NodeCapacity::Closed`].
     pub fn next_balancing_move(&self) -> Option<ReplicaChange> {
-        self.next_zone_spreading_move().or_else(|| self.next_load_balancing_move())
+        self.next_zone_spreading_move()
+            .or_else(|| self.next_load_balancing_move())
     }
 
     /// Returns a move for a replica that needlessly shares a zone with another replica of its
     /// shard.
     fn next_zone_spreading_move(&self) -> Option<ReplicaChange> {
-        let open = self.nodes.values().filter(|(_, capacity)| *capacity == NodeCapacity::Open);
-        let zones = open.map(|(site, _)| site.zone_key()).collect::<BTreeSet<_>>().len();
+        let open = self
+            .nodes
+            .values()
+            .filter(|(_, capacity)| *capacity == NodeCapacity::Open);
+        let zones = open
+            .map(|(site, _)| site.zone_key())
+            .collect::<BTreeSet<_>>()
+            .len();
         let loads = self.node_loads();
 
-        let movable =
-            self.shards.iter().filter(|(_, replicas)| !replicas.is_moving() && !replicas.is_leaderless);
+        let movable = self
+            .shards
+            .iter()
+            .filter(|(_, replicas)| !replicas.is_moving() && !replicas.is_leaderless);
         movable.into_iter().find_map(|(shard, replicas)| {
             let from = replicas
                 .nodes
@@ -365,9 +474,16 @@ impl Layout {
                 .copied()
                 .max_by_key(|node| self.replicas_in_same_zone(*node, &replicas.nodes))?;
             // Replicas that already cover every zone cannot be spread further.
-            let sites = replicas.nodes.iter().filter_map(|node| self.nodes.get(node));
+            let sites = replicas
+                .nodes
+                .iter()
+                .filter_map(|node| self.nodes.get(node));
             if self.replicas_in_same_zone(from, &replicas.nodes) == 0
-                || sites.map(|(site, _)| site.zone_key()).collect::<BTreeSet<_>>().len() >= zones
+                || sites
+                    .map(|(site, _)| site.zone_key())
+                    .collect::<BTreeSet<_>>()
+                    .len()
+                    >= zones
             {
                 return None;
             }
@@ -376,7 +492,11 @@ impl Layout {
             let others = node_set_excluding(&replicas.nodes, from);
             let improves_spread =
                 self.replicas_in_same_zone(to, &others) < self.replicas_in_same_zone(from, &others);
-            improves_spread.then_some(ReplicaChange { shard: *shard, from: Some(from), to: Some(to) })
+            improves_spread.then_some(ReplicaChange {
+                shard: *shard,
+                from: Some(from),
+                to: Some(to),
+            })
         })
     }
 
@@ -384,10 +504,13 @@ impl Layout {
     fn next_load_balancing_move(&self) -> Option<ReplicaChange> {
         let loads = self.node_loads();
         let is_open = |node: &NodeId| self.node_capacity(*node) == NodeCapacity::Open;
-        let mut nodes: Vec<(NodeId, f64)> = loads.into_iter().filter(|(node, _)| is_open(node)).collect();
+        let mut nodes: Vec<(NodeId, f64)> = loads
+            .into_iter()
+            .filter(|(node, _)| is_open(node))
+            .collect();
         nodes.sort_by(|a, b| a.1.total_cmp(&b.1).then(a.0.cmp(&b.0)));
-        let tolerance =
-            BALANCE_TOLERANCE * nodes.iter().map(|(_, load)| load).sum::<f64>() / nodes.len().max(1) as f64;
+        let tolerance = BALANCE_TOLERANCE * nodes.iter().map(|(_, load)| load).sum::<f64>()
+            / nodes.len().max(1) as f64;
 
         for (to, to_load) in &nodes {
             if !self.can_start_transfer(*to) {
@@ -412,10 +535,14 @@ impl Layout {
 
                 // Pick the shard whose move leaves the two nodes' loads closest together.
                 let imbalance = |replicas: &ShardReplicas| (gap / 2.0 - replicas.weight).abs();
-                let best =
-                    movable.min_by(|(a, x), (b, y)| imbalance(x).total_cmp(&imbalance(y)).then(a.cmp(b)));
+                let best = movable
+                    .min_by(|(a, x), (b, y)| imbalance(x).total_cmp(&imbalance(y)).then(a.cmp(b)));
                 if let Some((shard, _)) = best {
-                    return Some(ReplicaChange { shard: *shard, from: Some(*from), to: Some(*to) });
+                    return Some(ReplicaChange {
+                        shard: *shard,
+                        from: Some(*from),
+                        to: Some(*to),
+                    });
                 }
             }
         }
@@ -424,7 +551,9 @@ impl Layout {
 
     /// Updates the layout as if `change` were in progress, or complete if `is_done` is set.
     pub fn apply_replica_change_to_layout(&mut self, change: &ReplicaChange, is_done: bool) {
-        let Some(replicas) = self.shards.get_mut(&change.shard) else { return };
+        let Some(replicas) = self.shards.get_mut(&change.shard) else {
+            return;
+        };
         if let Some(space) = &mut self.space {
             if let Some(to) = change.to.filter(|to| !replicas.leaving.contains(to)) {
                 space.reserve_replica_space(change.shard, to);
@@ -449,7 +578,10 @@ impl Layout {
     /// These are the required changes, plus load balancing moves if `allow_balancing` is set and no
     /// node is temporarily closed to new replicas.
     pub fn start_replica_changes(&mut self, allow_balancing: bool) -> Vec<ReplicaChange> {
-        let is_healthy = self.nodes.values().all(|(_, capacity)| *capacity != NodeCapacity::Closed);
+        let is_healthy = self
+            .nodes
+            .values()
+            .all(|(_, capacity)| *capacity != NodeCapacity::Closed);
         let mut started = Vec::new();
 
         // Two iterations per shard suffice, because a shard with a move in progress is skipped, and
@@ -462,7 +594,8 @@ impl Layout {
             if next.is_empty() {
                 break;
             }
-            next.iter().for_each(|change| self.apply_replica_change_to_layout(change, false));
+            next.iter()
+                .for_each(|change| self.apply_replica_change_to_layout(change, false));
             started.extend(next);
         }
         started
@@ -474,7 +607,10 @@ impl Layout {
         self.max_incoming_transfers = usize::MAX;
         for (shard, replicas) in &mut self.shards {
             if let Some(space) = &mut self.space {
-                replicas.leaving.iter().for_each(|node| space.release_replica_space(*shard, *node));
+                replicas
+                    .leaving
+                    .iter()
+                    .for_each(|node| space.release_replica_space(*shard, *node));
             }
             replicas.leaving.clear();
             replicas.is_leaderless = false;
@@ -492,7 +628,8 @@ impl Layout {
             if next.is_empty() {
                 break;
             }
-            next.iter().for_each(|change| self.apply_replica_change_to_layout(change, true));
+            next.iter()
+                .for_each(|change| self.apply_replica_change_to_layout(change, true));
             plan.extend(next);
         }
         plan
@@ -518,7 +655,11 @@ impl Layout {
         }
 
         let zones = |excluded| {
-            remaining_sites(excluded).map(Site::zone_key).collect::<BTreeSet<_>>().len().min(factor)
+            remaining_sites(excluded)
+                .map(Site::zone_key)
+                .collect::<BTreeSet<_>>()
+                .len()
+                .min(factor)
         };
         let before = zones(None);
         let after = zones(Some(node));
@@ -533,7 +674,11 @@ impl Layout {
 }
 
 fn node_set_excluding(nodes: &BTreeSet<NodeId>, excluded: NodeId) -> BTreeSet<NodeId> {
-    nodes.iter().copied().filter(|node| *node != excluded).collect()
+    nodes
+        .iter()
+        .copied()
+        .filter(|node| *node != excluded)
+        .collect()
 }
 
 #[cfg(test)]
@@ -546,12 +691,23 @@ mod tests {
     fn build_initial_replica_layout(zones: &[&str], weights: &[u64], factor: usize) -> Layout {
         let sites: Vec<Site> = (1..)
             .zip(zones)
-            .map(|(node, zone)| Site { node: NodeId(node), zone: (*zone).to_owned() })
+            .map(|(node, zone)| Site {
+                node: NodeId(node),
+                zone: (*zone).to_owned(),
+            })
             .collect();
-        let shards =
-            (1..).zip(weights).map(|(shard, _)| (ShardId(shard), ShardReplicas::default())).collect();
-        let empty = (1..).zip(weights).map(|(shard, _)| (ShardId(shard), Vec::new())).collect();
-        let nodes = sites.iter().map(|site| (site.node, (site.clone(), NodeCapacity::Open))).collect();
+        let shards = (1..)
+            .zip(weights)
+            .map(|(shard, _)| (ShardId(shard), ShardReplicas::default()))
+            .collect();
+        let empty = (1..)
+            .zip(weights)
+            .map(|(shard, _)| (ShardId(shard), Vec::new()))
+            .collect();
+        let nodes = sites
+            .iter()
+            .map(|site| (site.node, (site.clone(), NodeCapacity::Open)))
+            .collect();
 
         let mut layout = Layout {
             nodes,
@@ -561,22 +717,36 @@ mod tests {
             ..Layout::default()
         };
         for (shard, node) in crate::replicas::place_missing_replicas(&sites, &empty, factor) {
-            layout.apply_replica_change_to_layout(&ReplicaChange { shard, from: None, to: Some(node) }, true);
+            layout.apply_replica_change_to_layout(
+                &ReplicaChange {
+                    shard,
+                    from: None,
+                    to: Some(node),
+                },
+                true,
+            );
         }
         layout.set_shard_weights(
-            &(1..).zip(weights).map(|(shard, bytes)| (ShardId(shard), (*bytes, *bytes))).collect(),
+            &(1..)
+                .zip(weights)
+                .map(|(shard, bytes)| (ShardId(shard), (*bytes, *bytes)))
+                .collect(),
         );
         layout
     }
 
     fn add_node_to_replica_layout(layout: &mut Layout, node: u64, zone: &str) {
-        let site = Site { node: NodeId(node), zone: zone.to_owned() };
+        let site = Site {
+            node: NodeId(node),
+            zone: zone.to_owned(),
+        };
         layout.nodes.insert(site.node, (site, NodeCapacity::Open));
     }
 
     fn layout_after_replica_changes(layout: &Layout, plan: &[ReplicaChange]) -> Layout {
         let mut after = layout.clone();
-        plan.iter().for_each(|change| after.apply_replica_change_to_layout(change, true));
+        plan.iter()
+            .for_each(|change| after.apply_replica_change_to_layout(change, true));
         after
     }
 
@@ -585,21 +755,39 @@ mod tests {
         for count in [3, 4, 7, 11_usize] {
             for seed in 0..4_u64 {
                 // Some shards are five times as large as others.
-                let weights: Vec<u64> = (0..64).map(|n| 100 + (n * 7919 + seed * 104_729) % 400).collect();
+                let weights: Vec<u64> = (0..64)
+                    .map(|n| 100 + (n * 7919 + seed * 104_729) % 400)
+                    .collect();
                 let mut layout = build_initial_replica_layout(&vec![""; count], &weights, 3);
                 // Balance the replicas by shard size first, as a running cluster would have done.
-                layout = layout_after_replica_changes(&layout, &layout.clone().plan_all_replica_changes());
-                assert_eq!(layout.clone().plan_all_replica_changes(), [], "the layout is balanced");
+                layout = layout_after_replica_changes(
+                    &layout,
+                    &layout.clone().plan_all_replica_changes(),
+                );
+                assert_eq!(
+                    layout.clone().plan_all_replica_changes(),
+                    [],
+                    "the layout is balanced"
+                );
 
                 add_node_to_replica_layout(&mut layout, 100, "");
                 let plan = layout.clone().plan_all_replica_changes();
-                let moved: f64 = plan.iter().map(|change| layout.shards[&change.shard].weight).sum();
-                assert!(moved / 3.0 <= 1.2 / count as f64, "{count} nodes, seed {seed}: {moved}");
+                let moved: f64 = plan
+                    .iter()
+                    .map(|change| layout.shards[&change.shard].weight)
+                    .sum();
+                assert!(
+                    moved / 3.0 <= 1.2 / count as f64,
+                    "{count} nodes, seed {seed}: {moved}"
+                );
 
                 let after = layout_after_replica_changes(&layout, &plan);
                 let mean = 3.0 / (count + 1) as f64;
                 assert!(
-                    after.node_loads().values().all(|load| (0.75 * mean..1.25 * mean).contains(load)),
+                    after
+                        .node_loads()
+                        .values()
+                        .all(|load| (0.75 * mean..1.25 * mean).contains(load)),
                     "{after:?}"
                 );
                 assert_eq!(after.plan_all_replica_changes(), []);
@@ -614,12 +802,19 @@ mod tests {
         layout.nodes.get_mut(&NodeId(2)).unwrap().1 = NodeCapacity::Lost;
 
         let lost = |layout: &Layout| {
-            layout.shards.values().filter(|replicas| replicas.nodes.contains(&NodeId(2))).count()
+            layout
+                .shards
+                .values()
+                .filter(|replicas| replicas.nodes.contains(&NodeId(2)))
+                .count()
         };
         let mut moves = 0;
         while lost(&layout) > 0 {
             let next = layout.next_required_replica_changes();
-            assert!(next.len() == 1 && next[0].from == Some(NodeId(2)), "{next:?}");
+            assert!(
+                next.len() == 1 && next[0].from == Some(NodeId(2)),
+                "{next:?}"
+            );
             layout.apply_replica_change_to_layout(&next[0], true);
             moves += 1;
         }
@@ -640,7 +835,12 @@ mod tests {
             let mut few = build_initial_replica_layout(&[""; 4], &[1], 3);
             let replica_nodes = few.shards[&ShardId(1)].nodes.clone();
             few.nodes.get_mut(replica_nodes.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
-            let spare = few.nodes.keys().copied().find(|node| !replica_nodes.contains(node)).unwrap();
+            let spare = few
+                .nodes
+                .keys()
+                .copied()
+                .find(|node| !replica_nodes.contains(node))
+                .unwrap();
             few.nodes.get_mut(&spare).unwrap().1 = capacity;
             assert_eq!(!few.next_required_replica_changes().is_empty(), has_target);
         }
@@ -650,7 +850,10 @@ mod tests {
         // changes.
         let mut lost = build_initial_replica_layout(&[""; 5], &[1], 3);
         let replica_nodes = lost.shards[&ShardId(1)].nodes.clone();
-        lost.nodes.get_mut(replica_nodes.first().unwrap()).unwrap().1 = NodeCapacity::Lost;
+        lost.nodes
+            .get_mut(replica_nodes.first().unwrap())
+            .unwrap()
+            .1 = NodeCapacity::Lost;
         let replicas = lost.shards.get_mut(&ShardId(1)).unwrap();
         let leaving_node = NodeId(replicas.nodes.last().unwrap().0 % 5 + 1);
         replicas.leaving.insert(leaving_node);
@@ -676,7 +879,8 @@ mod tests {
     fn replica_placement_prefers_zone_spread_to_load_and_drops_surplus_from_drained_nodes() {
         let mut layout = build_initial_replica_layout(&["a", "a", "b"], &[1; 6], 3);
         add_node_to_replica_layout(&mut layout, 4, "c");
-        let spread_out = layout_after_replica_changes(&layout, &layout.clone().plan_all_replica_changes());
+        let spread_out =
+            layout_after_replica_changes(&layout, &layout.clone().plan_all_replica_changes());
         for replicas in spread_out.shards.values() {
             assert!(
                 replicas.nodes.contains(&NodeId(3)) && replicas.nodes.contains(&NodeId(4)),
@@ -686,14 +890,18 @@ mod tests {
 
         layout.replication_factor = 1;
         layout.nodes.get_mut(&NodeId(3)).unwrap().1 = NodeCapacity::Drained;
-        let unreplicated = layout_after_replica_changes(&layout, &layout.clone().plan_all_replica_changes());
+        let unreplicated =
+            layout_after_replica_changes(&layout, &layout.clone().plan_all_replica_changes());
         assert!(
             unreplicated
                 .shards
                 .values()
                 .all(|replicas| replicas.nodes.len() == 1 && !replicas.nodes.contains(&NodeId(3)))
         );
-        assert!(unreplicated.node_loads().values().all(|load| *load < 0.51), "{unreplicated:?}");
+        assert!(
+            unreplicated.node_loads().values().all(|load| *load < 0.51),
+            "{unreplicated:?}"
+        );
     }
 
     const SIX_NODES_IN_THREE_ZONES: [&str; 6] = ["a", "b", "c", "a", "b", "c"];
@@ -704,17 +912,32 @@ mod tests {
 
     /// Returns a copy of `layout` with 100 bytes per shard, and with the disk capacity `capacity`
     /// and the size limit `limit` on every node.
-    fn replica_layout_with_disk_sizes(layout: &Layout, capacity: u64, limit: Option<u64>) -> Layout {
-        let empty = NodeSpace { used: 0, capacity, limit, headroom: HEADROOM };
+    fn replica_layout_with_disk_sizes(
+        layout: &Layout,
+        capacity: u64,
+        limit: Option<u64>,
+    ) -> Layout {
+        let empty = NodeSpace {
+            used: 0,
+            capacity,
+            limit,
+            headroom: HEADROOM,
+        };
         let mut space = Space {
             nodes: layout.nodes.keys().map(|node| (*node, empty)).collect(),
             shards: layout.shards.keys().map(|shard| (*shard, 100)).collect(),
         };
         for (shard, replicas) in &layout.shards {
-            replicas.nodes.iter().for_each(|node| space.reserve_replica_space(*shard, *node));
+            replicas
+                .nodes
+                .iter()
+                .for_each(|node| space.reserve_replica_space(*shard, *node));
         }
         space.allow_nodes_to_match_fullest_node();
-        Layout { space: Some(space), ..layout.clone() }
+        Layout {
+            space: Some(space),
+            ..layout.clone()
+        }
     }
 
     #[test]
@@ -726,8 +949,11 @@ mod tests {
             assert_eq!(layout.start_replica_changes(false), []);
 
             set_node_capacity(&mut layout, 4, NodeCapacity::Open);
-            let targets: Vec<_> =
-                layout.start_replica_changes(false).iter().map(|change| change.to).collect();
+            let targets: Vec<_> = layout
+                .start_replica_changes(false)
+                .iter()
+                .map(|change| change.to)
+                .collect();
             assert_eq!(targets, [Some(NodeId(4)); 2]);
             assert_eq!(layout.shards_waiting_for_space(), []);
             assert_eq!(layout.shards_with_quorum_in_one_zone(), []);
@@ -741,11 +967,19 @@ mod tests {
         set_node_capacity(&mut layout, 3, NodeCapacity::Lost);
         set_node_capacity(&mut layout, 6, NodeCapacity::Lost);
 
-        for (capacity, limit, moves) in
-            [(9000, Some(500), 0), (9000, Some(600), 4), (520, None, 0), (600, None, 4), (9000, None, 8)]
-        {
+        for (capacity, limit, moves) in [
+            (9000, Some(500), 0),
+            (9000, Some(600), 4),
+            (520, None, 0),
+            (600, None, 4),
+            (9000, None, 8),
+        ] {
             let mut layout = replica_layout_with_disk_sizes(&layout, capacity, limit);
-            assert_eq!(layout.start_replica_changes(true).len(), moves, "{capacity} {limit:?}");
+            assert_eq!(
+                layout.start_replica_changes(true).len(),
+                moves,
+                "{capacity} {limit:?}"
+            );
             assert_eq!(layout.shards_waiting_for_space().len(), 8 - moves);
             assert_eq!(layout.shards_with_quorum_in_one_zone().len(), moves);
         }
@@ -755,9 +989,20 @@ mod tests {
     fn replica_moves_wait_while_node_or_shard_sizes_are_unknown() {
         let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES, &[1; 8], 3);
         set_node_capacity(&mut layout, 1, NodeCapacity::Lost);
-        let Space { nodes, shards } = replica_layout_with_disk_sizes(&layout, 9000, None).space.unwrap();
+        let Space { nodes, shards } = replica_layout_with_disk_sizes(&layout, 9000, None)
+            .space
+            .unwrap();
 
-        for space in [Space { nodes, ..Space::default() }, Space { shards, ..Space::default() }] {
+        for space in [
+            Space {
+                nodes,
+                ..Space::default()
+            },
+            Space {
+                shards,
+                ..Space::default()
+            },
+        ] {
             layout.space = Some(space);
             assert_eq!(layout.start_replica_changes(true), []);
             assert_eq!(layout.shards_waiting_for_space().len(), 4);
@@ -769,13 +1014,17 @@ mod tests {
         let mut layout = build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 8], 3);
         add_node_to_replica_layout(&mut layout, 4, "a");
         assert_eq!(
-            replica_layout_with_disk_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(),
+            replica_layout_with_disk_sizes(&layout, 1000, Some(801))
+                .plan_all_replica_changes()
+                .len(),
             4
         );
 
         set_node_capacity(&mut layout, 1, NodeCapacity::Drained);
         assert_eq!(
-            replica_layout_with_disk_sizes(&layout, 1000, Some(801)).plan_all_replica_changes().len(),
+            replica_layout_with_disk_sizes(&layout, 1000, Some(801))
+                .plan_all_replica_changes()
+                .len(),
             8
         );
     }
@@ -786,7 +1035,12 @@ mod tests {
             replication_factor: 3,
             ..build_initial_replica_layout(&SIX_NODES_IN_THREE_ZONES[..3], &[1; 6], 1)
         };
-        assert_eq!(replica_layout_with_disk_sizes(&layout, 9000, None).add_missing_replicas().len(), 12);
+        assert_eq!(
+            replica_layout_with_disk_sizes(&layout, 9000, None)
+                .add_missing_replicas()
+                .len(),
+            12
+        );
 
         let mut layout = replica_layout_with_disk_sizes(&layout, 9000, Some(500));
         assert_eq!(layout.add_missing_replicas().len(), 6);
@@ -797,7 +1051,10 @@ mod tests {
     fn rejected_node_drain_reports_too_few_zones_or_nodes() {
         let layout = build_initial_replica_layout(&["a", "b", "c", "c"], &[1; 4], 3);
         assert!(
-            layout.drain_rejection_reason(NodeId(1), false).unwrap().contains("in 3 zones and would be in 2")
+            layout
+                .drain_rejection_reason(NodeId(1), false)
+                .unwrap()
+                .contains("in 3 zones and would be in 2")
         );
         assert_eq!(layout.drain_rejection_reason(NodeId(1), true), None);
         assert_eq!(layout.drain_rejection_reason(NodeId(4), false), None);

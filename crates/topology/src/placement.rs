@@ -7,10 +7,10 @@
 //! | with `instance` | hash(tenant, `job`, `instance`) | hash(labels without name, `job`, `instance`, `le`, `quantile`) |
 //! | without | hash(tenant, labels without name, `le`, `quantile`) | the same hash |
 //!
-//! The name is `__name__`, `__type__` and `__unit__`, which PromQL drops together. So the series of a target
-//! are neighbours, the series of a classic histogram or summary share one key, and so do the two sides of
-//! `a / b` and all series that become the same when their names are dropped. A change here is a new placement
-//! scheme ([`crate::shard_map::SCHEME`]).
+//! The name is `__name__`, `__type__` and `__unit__`, which PromQL drops together. So the series of
+//! a target are neighbours, the series of a classic histogram or summary share one key, and so do
+//! the two sides of `a / b` and all series that become the same when their names are dropped. A
+//! change here is a new placement scheme ([`crate::shard_map::SCHEME`]).
 
 use model::labels::push_label_pair;
 use model::{Labels, METRIC_NAME, TenantId};
@@ -77,12 +77,18 @@ pub fn compute_shard_and_scrape_source_keys(tenant: &TenantId, labels: &Labels) 
 
     if instance.is_empty() {
         let key = placement_key_without_instance(tenant, job, &rest[1..]);
-        return Placement { key, source: storage_group_key_for_series_without_instance(tenant, job, key) };
+        return Placement {
+            key,
+            source: storage_group_key_for_series_without_instance(tenant, job, key),
+        };
     }
 
     let target = hash_tenant_job_and_instance(tenant, job, instance);
     let low = xxh3_64(&rest) >> (64 - LOW_BITS);
-    Placement { key: target_key_prefix(target) | low, source: SourceKey(target) }
+    Placement {
+        key: target_key_prefix(target) | low,
+        source: SourceKey(target),
+    }
 }
 
 /// Returns the first and last placement key that series of the target (tenant, `job`, `instance`)
@@ -121,7 +127,11 @@ fn placement_key_without_instance(tenant: &TenantId, job: &str, rest: &[u8]) -> 
     xxh3_64(&bytes)
 }
 
-fn storage_group_key_for_series_without_instance(tenant: &TenantId, job: &str, key: u64) -> SourceKey {
+fn storage_group_key_for_series_without_instance(
+    tenant: &TenantId,
+    job: &str,
+    key: u64,
+) -> SourceKey {
     let top = (key >> 56) as u8;
     let mut bytes = vec![domain::SOURCE_WITHOUT_INSTANCE, top];
     push_label_pair(&mut bytes, tenant.as_str(), job);
@@ -140,8 +150,12 @@ mod tests {
 
     /// Parses labels written as `a=x,b=y`.
     fn parse_labels(text: &str) -> Labels {
-        Labels::from_pairs(text.split(',').filter(|p| !p.is_empty()).map(|p| p.split_once('=').unwrap()))
-            .unwrap()
+        Labels::from_pairs(
+            text.split(',')
+                .filter(|p| !p.is_empty())
+                .map(|p| p.split_once('=').unwrap()),
+        )
+        .unwrap()
     }
 
     fn placement_key_of_labels(text: &str) -> u64 {
@@ -155,9 +169,17 @@ mod tests {
         let check = |tenant_name: &str, text: &str, expected: &str| {
             let Placement { key, source } =
                 compute_shard_and_scrape_source_keys(&tenant_id(tenant_name), &parse_labels(text));
-            assert_eq!(format!("{key:016x} {:032x}", source.0), expected, "{tenant_name} {text}");
+            assert_eq!(
+                format!("{key:016x} {:032x}", source.0),
+                expected,
+                "{tenant_name} {text}"
+            );
         };
-        check("anonymous", "", "affdc09c28bebfb5 af35254704bd1a9e491fa00c4f95fa18");
+        check(
+            "anonymous",
+            "",
+            "affdc09c28bebfb5 af35254704bd1a9e491fa00c4f95fa18",
+        );
         check(
             "anonymous",
             "__name__=up,instance=localhost:9090,job=isobar",
@@ -183,9 +205,16 @@ mod tests {
             "__name__=job:errors:rate5m,job=api,code=500",
             "b50d050b955a2db9 b57590c9304eb42db15b1d1e5ac6bf29",
         );
-        check("anonymous", "__name__=x,zone=eu", "5725cf49c837991f 5722cf381f094ca411b65167ea2c26e6");
+        check(
+            "anonymous",
+            "__name__=x,zone=eu",
+            "5725cf49c837991f 5722cf381f094ca411b65167ea2c26e6",
+        );
         assert_eq!(
-            format!("{:016x}", metric_metadata_placement_key(&tenant_id("anonymous"), "up")),
+            format!(
+                "{:016x}",
+                metric_metadata_placement_key(&tenant_id("anonymous"), "up")
+            ),
             "ce4d318bd12d62c6"
         );
     }
@@ -222,18 +251,30 @@ mod tests {
     #[test]
     fn series_differing_only_in_name_le_or_quantile_share_a_shard_placement_key() {
         for target in ["instance=a:80,job=api,", "job=api,", ""] {
-            let bucket = placement_key_of_labels(&format!("{target}__name__=h_bucket,le=0.5,code=200"));
+            let bucket =
+                placement_key_of_labels(&format!("{target}__name__=h_bucket,le=0.5,code=200"));
             assert_eq!(
                 bucket,
                 placement_key_of_labels(&format!("{target}__name__=h_bucket,le=+Inf,code=200"))
             );
-            assert_eq!(bucket, placement_key_of_labels(&format!("{target}__name__=h_sum,code=200")));
-            assert_eq!(bucket, placement_key_of_labels(&format!("{target}__name__=s,quantile=0.9,code=200")));
             assert_eq!(
                 bucket,
-                placement_key_of_labels(&format!("{target}__name__=g,__type__=gauge,__unit__=s,code=200"))
+                placement_key_of_labels(&format!("{target}__name__=h_sum,code=200"))
             );
-            assert_ne!(bucket, placement_key_of_labels(&format!("{target}__name__=h_sum,code=500")));
+            assert_eq!(
+                bucket,
+                placement_key_of_labels(&format!("{target}__name__=s,quantile=0.9,code=200"))
+            );
+            assert_eq!(
+                bucket,
+                placement_key_of_labels(&format!(
+                    "{target}__name__=g,__type__=gauge,__unit__=s,code=200"
+                ))
+            );
+            assert_ne!(
+                bucket,
+                placement_key_of_labels(&format!("{target}__name__=h_sum,code=500"))
+            );
         }
     }
 
@@ -242,9 +283,18 @@ mod tests {
         let placement = |tenant_name: &str, text: &str| {
             compute_shard_and_scrape_source_keys(&tenant_id(tenant_name), &parse_labels(text))
         };
-        assert_ne!(placement("ab", "job=c,instance=d"), placement("a", "job=bc,instance=d"));
-        assert_ne!(placement("a", "job=cd,instance=d"), placement("a", "job=c,instance=dd"));
-        assert_ne!(placement("a", "job=cd").key, placement("a", "job=c,d=d").key);
+        assert_ne!(
+            placement("ab", "job=c,instance=d"),
+            placement("a", "job=bc,instance=d")
+        );
+        assert_ne!(
+            placement("a", "job=cd,instance=d"),
+            placement("a", "job=c,instance=dd")
+        );
+        assert_ne!(
+            placement("a", "job=cd").key,
+            placement("a", "job=c,d=d").key
+        );
     }
 
     proptest! {

@@ -1,7 +1,8 @@
-//! Decides which nodes get the replicas of shards, which nodes vote in the meta group, and which leadership moves next.
+//! Decides which nodes get the replicas of shards, which nodes vote in the meta group, and which
+//! leadership moves next.
 //!
-//! Pure functions of the membership, so every node gets the same result. Operators name the zones. A replica in another zone
-//! survives a zone outage, so zones take precedence over even load.
+//! Pure functions of the membership, so every node gets the same result. Operators name the zones.
+//! A replica in another zone survives a zone outage, so zones take precedence over even load.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +20,19 @@ pub struct Site {
 impl Site {
     /// Whether both nodes are in the same zone. A node without a zone shares it only with itself.
     pub(crate) fn is_in_same_zone(&self, other: &Self) -> bool {
-        if self.zone.is_empty() { self.node == other.node } else { self.zone == other.zone }
+        if self.zone.is_empty() {
+            self.node == other.node
+        } else {
+            self.zone == other.zone
+        }
     }
 
     pub(crate) fn zone_key(&self) -> (String, u64) {
-        if self.zone.is_empty() { (String::new(), self.node.0) } else { (self.zone.clone(), 0) }
+        if self.zone.is_empty() {
+            (String::new(), self.node.0)
+        } else {
+            (self.zone.clone(), 0)
+        }
     }
 }
 
@@ -41,8 +50,10 @@ pub fn place_missing_replicas(
     for node in placed.values().flatten() {
         *load.entry(*node).or_default() += 1;
     }
-    let zones: BTreeMap<NodeId, (String, u64)> =
-        sites.iter().map(|site| (site.node, site.zone_key())).collect();
+    let zones: BTreeMap<NodeId, (String, u64)> = sites
+        .iter()
+        .map(|site| (site.node, site.zone_key()))
+        .collect();
 
     let mut missing = Vec::new();
     for (shard, nodes) in placed {
@@ -52,7 +63,11 @@ pub fn place_missing_replicas(
             let candidates = sites.iter().filter(|site| !nodes.contains(&site.node));
             let best = candidates.min_by_key(|site| {
                 let is_zone_used = used_zones.contains(&zones[&site.node]);
-                (is_zone_used, load.get(&site.node).copied().unwrap_or(0), site.node)
+                (
+                    is_zone_used,
+                    load.get(&site.node).copied().unwrap_or(0),
+                    site.node,
+                )
             });
             let Some(best) = best else { break };
 
@@ -106,8 +121,9 @@ pub fn next_leadership_transfer(
     load: &BTreeMap<NodeId, usize>,
 ) -> Option<(ShardId, NodeId)> {
     let load = |node: &NodeId| load.get(node).copied().unwrap_or(0);
-    let moves =
-        led_shards.iter().flat_map(|(shard, nodes)| nodes.iter().map(|node| (load(node), *shard, *node)));
+    let moves = led_shards
+        .iter()
+        .flat_map(|(shard, nodes)| nodes.iter().map(|node| (load(node), *shard, *node)));
     let (min_load, shard, node) = moves.min()?;
     (min_load + 2 <= load(&from)).then_some((shard, node))
 }
@@ -117,11 +133,19 @@ mod tests {
     use super::*;
 
     fn test_nodes_in_zones(zones: &[&str]) -> Vec<Site> {
-        (1..).zip(zones).map(|(node, zone)| Site { node: NodeId(node), zone: (*zone).to_owned() }).collect()
+        (1..)
+            .zip(zones)
+            .map(|(node, zone)| Site {
+                node: NodeId(node),
+                zone: (*zone).to_owned(),
+            })
+            .collect()
     }
 
     fn shards_without_replicas(shards: u32) -> BTreeMap<ShardId, Vec<NodeId>> {
-        (1..=shards).map(|shard| (ShardId(shard), Vec::new())).collect()
+        (1..=shards)
+            .map(|shard| (ShardId(shard), Vec::new()))
+            .collect()
     }
 
     #[test]
@@ -143,17 +167,28 @@ mod tests {
                 "two replicas in zone a: {nodes:?}"
             );
         }
-        assert!(by_node.values().all(|count| (3..=8).contains(count)), "{by_node:?}");
-        assert!(place_missing_replicas(&sites, &by_shard, 3).is_empty(), "existing replicas are kept");
+        assert!(
+            by_node.values().all(|count| (3..=8).contains(count)),
+            "{by_node:?}"
+        );
+        assert!(
+            place_missing_replicas(&sites, &by_shard, 3).is_empty(),
+            "existing replicas are kept"
+        );
     }
 
     #[test]
     fn new_nodes_get_missing_replicas_up_to_one_per_node() {
-        let placed: BTreeMap<_, _> = (1..=8).map(|shard| (ShardId(shard), vec![NodeId(1)])).collect();
+        let placed: BTreeMap<_, _> = (1..=8)
+            .map(|shard| (ShardId(shard), vec![NodeId(1)]))
+            .collect();
         let missing = place_missing_replicas(&test_nodes_in_zones(&["", "", ""]), &placed, 3);
         assert_eq!(missing.len(), 16);
         assert!(missing.iter().all(|(_, node)| *node != NodeId(1)));
-        assert_eq!(place_missing_replicas(&test_nodes_in_zones(&["", ""]), &placed, 3).len(), 8);
+        assert_eq!(
+            place_missing_replicas(&test_nodes_in_zones(&["", ""]), &placed, 3).len(),
+            8
+        );
     }
 
     #[test]
@@ -161,14 +196,20 @@ mod tests {
         let none = BTreeSet::new();
         assert_eq!(meta_voters(&test_nodes_in_zones(&[""]), &none).len(), 1);
         assert_eq!(
-            meta_voters(&test_nodes_in_zones(&["", ""]), &BTreeSet::from([NodeId(2)])),
+            meta_voters(
+                &test_nodes_in_zones(&["", ""]),
+                &BTreeSet::from([NodeId(2)])
+            ),
             BTreeSet::from([NodeId(2)])
         );
 
         let spread = meta_voters(&test_nodes_in_zones(&["a", "a", "b", "c"]), &none);
         assert_eq!(spread, BTreeSet::from([NodeId(1), NodeId(3), NodeId(4)]));
         let current = BTreeSet::from([NodeId(2), NodeId(3), NodeId(4)]);
-        assert_eq!(meta_voters(&test_nodes_in_zones(&["a", "a", "b", "c"]), &current), current);
+        assert_eq!(
+            meta_voters(&test_nodes_in_zones(&["a", "a", "b", "c"]), &current),
+            current
+        );
 
         assert_eq!(meta_voters(&test_nodes_in_zones(&["a"; 7]), &none).len(), 5);
     }
@@ -178,17 +219,32 @@ mod tests {
         // Each shard has replicas on three of five nodes. Initially the node with the lowest id
         // leads.
         let replicas = |shard: u64| [0, 1, 3].map(|step| NodeId((shard + step) % 5 + 1));
-        let mut leaders: BTreeMap<u64, NodeId> =
-            (1..=16).map(|shard| (shard, replicas(shard).into_iter().min().unwrap())).collect();
+        let mut leaders: BTreeMap<u64, NodeId> = (1..=16)
+            .map(|shard| (shard, replicas(shard).into_iter().min().unwrap()))
+            .collect();
 
         let load = |leaders: &BTreeMap<u64, NodeId>| {
-            let count = |node| (node, leaders.values().filter(|leader| **leader == node).count());
-            (1..=5).map(|n| count(NodeId(n))).collect::<BTreeMap<_, _>>()
+            let count = |node| {
+                (
+                    node,
+                    leaders.values().filter(|leader| **leader == node).count(),
+                )
+            };
+            (1..=5)
+                .map(|n| count(NodeId(n)))
+                .collect::<BTreeMap<_, _>>()
         };
         let next = |leaders: &BTreeMap<u64, NodeId>, from: NodeId| {
             let led = leaders.iter().filter(|(_, leader)| **leader == from);
-            let others = |shard| replicas(shard).into_iter().filter(|node| *node != from).collect();
-            let led = led.map(|(shard, _)| (ShardId(*shard as u32), others(*shard))).collect();
+            let others = |shard| {
+                replicas(shard)
+                    .into_iter()
+                    .filter(|node| *node != from)
+                    .collect()
+            };
+            let led = led
+                .map(|(shard, _)| (ShardId(*shard as u32), others(*shard)))
+                .collect();
             next_leadership_transfer(from, &led, &load(leaders))
         };
 
@@ -199,6 +255,9 @@ mod tests {
             assert!(moves <= 16, "leadership transfers do not converge");
         }
 
-        assert!(load(&leaders).values().all(|led| (3..=4).contains(led)), "{leaders:?}");
+        assert!(
+            load(&leaders).values().all(|led| (3..=4).contains(led)),
+            "{leaders:?}"
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! The shard map: which shard holds a placement key, versioned by sample time.
 //!
-//! Changing the number or the ranges of shards creates a version that applies from a future partition boundary (a UTC day);
-//! older data stays where it is. Writes and reads thus route by (time, key), and nothing is rewritten. The epoch counts
-//! changes of the whole map: a shard notifies a node that has an older epoch, which then fetches the new map.
+//! Changing the number or the ranges of shards creates a version that applies from a future
+//! partition boundary (a UTC day); older data stays where it is. Writes and reads thus route by
+//! (time, key), and nothing is rewritten. The epoch counts changes of the whole map: a shard
+//! notifies a node that has an older epoch, which then fetches the new map.
 
 use model::{Epoch, MatchOp, Matcher, ShardId, TenantId, TimeRange};
 
@@ -42,7 +43,10 @@ impl MapVersion {
     /// Creates a shard map version without validating it; [`ShardMap::new`] does that.
     /// `valid_from_day` is `i64::MIN` for the first version of a map.
     pub fn new(valid_from_day: i64, ranges: Vec<KeyRange>) -> Self {
-        Self { valid_from_day, key_ranges: ranges }
+        Self {
+            valid_from_day,
+            key_ranges: ranges,
+        }
     }
 
     /// Returns the first day to which this shard map version applies. `i64::MIN` means no lower
@@ -86,7 +90,11 @@ impl ShardMap {
     /// Creates a map from `versions`, which must ascend in time and start at `i64::MIN`. Fails if
     /// they are out of order, if a version's ranges do not cover all keys in ascending order, or if
     /// the scheme is unknown.
-    pub fn new(epoch: Epoch, scheme: u32, versions: Vec<MapVersion>) -> Result<Self, TopologyError> {
+    pub fn new(
+        epoch: Epoch,
+        scheme: u32,
+        versions: Vec<MapVersion>,
+    ) -> Result<Self, TopologyError> {
         if scheme != SCHEME {
             return Err(TopologyError::UnknownScheme(scheme));
         }
@@ -105,15 +113,33 @@ impl ShardMap {
             }
             previous = Some(version.valid_from_day);
 
-            if version.key_ranges.first().is_none_or(|range| range.first != 0) {
-                return Err(TopologyError::RangeOrder { version: index, range: 0 });
+            if version
+                .key_ranges
+                .first()
+                .is_none_or(|range| range.first != 0)
+            {
+                return Err(TopologyError::RangeOrder {
+                    version: index,
+                    range: 0,
+                });
             }
-            if let Some(bad) = version.key_ranges.windows(2).position(|pair| pair[0].first >= pair[1].first) {
-                return Err(TopologyError::RangeOrder { version: index, range: bad + 1 });
+            if let Some(bad) = version
+                .key_ranges
+                .windows(2)
+                .position(|pair| pair[0].first >= pair[1].first)
+            {
+                return Err(TopologyError::RangeOrder {
+                    version: index,
+                    range: bad + 1,
+                });
             }
         }
 
-        Ok(Self { epoch, placement_key_version: scheme, versions })
+        Ok(Self {
+            epoch,
+            placement_key_version: scheme,
+            versions,
+        })
     }
 
     /// Creates the first map of a cluster: `n_shards` equal ranges (at least one) for shards 1 to
@@ -121,7 +147,12 @@ impl ShardMap {
     pub fn new_with_equal_key_ranges(n_shards: u32) -> Self {
         let n = n_shards.max(1);
         let first_key = |i: u32| ((u128::from(i) << 64) / u128::from(n)) as u64;
-        let ranges = (0..n).map(|i| KeyRange { first: first_key(i), shard: ShardId(i + 1) }).collect();
+        let ranges = (0..n)
+            .map(|i| KeyRange {
+                first: first_key(i),
+                shard: ShardId(i + 1),
+            })
+            .collect();
         Self {
             epoch: Epoch(1),
             placement_key_version: SCHEME,
@@ -149,9 +180,18 @@ impl ShardMap {
     /// range.
     pub fn map_version_at_timestamp(&self, timestamp: i64) -> (usize, TimeRange) {
         let day = day_of_timestamp(timestamp);
-        let next = self.versions.partition_point(|version| version.valid_from_day <= day);
-        let until = self.versions.get(next).map_or(i64::MAX, |version| version.first_timestamp() - 1);
-        let after = if next <= 1 { i64::MIN } else { self.versions[next - 1].first_timestamp() - 1 };
+        let next = self
+            .versions
+            .partition_point(|version| version.valid_from_day <= day);
+        let until = self
+            .versions
+            .get(next)
+            .map_or(i64::MAX, |version| version.first_timestamp() - 1);
+        let after = if next <= 1 {
+            i64::MIN
+        } else {
+            self.versions[next - 1].first_timestamp() - 1
+        };
         (next - 1, TimeRange { after, until })
     }
 
@@ -180,7 +220,10 @@ impl ShardMap {
         range: TimeRange,
     ) -> Vec<ShardId> {
         let equality_value = |name: &str| {
-            matchers.iter().find(|m| m.match_op() == MatchOp::Equal && m.name() == name).map(Matcher::value)
+            matchers
+                .iter()
+                .find(|m| m.match_op() == MatchOp::Equal && m.name() == name)
+                .map(Matcher::value)
         };
         match (equality_value("job"), equality_value("instance")) {
             (Some(job), Some(instance)) if !instance.is_empty() => {
@@ -197,7 +240,9 @@ impl ShardMap {
             return Vec::new();
         }
 
-        let oldest = self.map_version_at_timestamp(range.after.saturating_add(1)).0;
+        let oldest = self
+            .map_version_at_timestamp(range.after.saturating_add(1))
+            .0;
         let newest = self.map_version_at_timestamp(range.until).0;
         let mut shards: Vec<ShardId> = self.versions[oldest..=newest]
             .iter()
@@ -221,12 +266,19 @@ mod tests {
     use proptest::prelude::*;
 
     fn build_key_ranges(list: &[(u64, u32)]) -> Vec<KeyRange> {
-        list.iter().map(|(first, shard)| KeyRange { first: *first, shard: ShardId(*shard) }).collect()
+        list.iter()
+            .map(|(first, shard)| KeyRange {
+                first: *first,
+                shard: ShardId(*shard),
+            })
+            .collect()
     }
 
     fn build_shard_map(versions: &[(i64, &[(u64, u32)])]) -> Result<ShardMap, TopologyError> {
-        let versions =
-            versions.iter().map(|(day, list)| MapVersion::new(*day, build_key_ranges(list))).collect();
+        let versions = versions
+            .iter()
+            .map(|(day, list)| MapVersion::new(*day, build_key_ranges(list)))
+            .collect();
         ShardMap::new(Epoch(3), SCHEME, versions)
     }
 
@@ -238,18 +290,33 @@ mod tests {
         assert_eq!(map.route_sample(u64::MAX, i64::MIN), ShardId(8));
         assert_eq!(map.route_sample(1 << 61, i64::MAX), ShardId(2));
         assert_eq!(map.route_sample((1 << 61) - 1, -1), ShardId(1));
-        assert_eq!(ShardMap::new_with_equal_key_ranges(0), ShardMap::new_with_equal_key_ranges(1));
-        let rebuilt = ShardMap::new(map.epoch(), map.placement_key_version(), map.versions().to_vec());
+        assert_eq!(
+            ShardMap::new_with_equal_key_ranges(0),
+            ShardMap::new_with_equal_key_ranges(1)
+        );
+        let rebuilt = ShardMap::new(
+            map.epoch(),
+            map.placement_key_version(),
+            map.versions().to_vec(),
+        );
         assert_eq!(rebuilt.as_ref(), Ok(&map));
     }
 
     #[test]
     fn later_shard_map_version_applies_only_from_its_first_day() {
-        let map = build_shard_map(&[(i64::MIN, &[(0, 1)]), (10, &[(0, 1), (1 << 63, 2)]), (20, &[(0, 3)])])
-            .unwrap();
+        let map = build_shard_map(&[
+            (i64::MIN, &[(0, 1)]),
+            (10, &[(0, 1), (1 << 63, 2)]),
+            (20, &[(0, 3)]),
+        ])
+        .unwrap();
         let high = u64::MAX;
         let check = |timestamp: i64, shard: u32| {
-            assert_eq!(map.route_sample(high, timestamp), ShardId(shard), "{timestamp}")
+            assert_eq!(
+                map.route_sample(high, timestamp),
+                ShardId(shard),
+                "{timestamp}"
+            )
         };
         check(i64::MIN, 1);
         check(10 * DAY_MS - 1, 1);
@@ -259,7 +326,10 @@ mod tests {
         check(i64::MAX, 3);
 
         let shards = |after, until| {
-            map.shards_in_time_range(TimeRange { after, until }).iter().map(|s| s.0).collect::<Vec<_>>()
+            map.shards_in_time_range(TimeRange { after, until })
+                .iter()
+                .map(|s| s.0)
+                .collect::<Vec<_>>()
         };
         assert_eq!(shards(0, 5), [1]);
         assert_eq!(shards(10 * DAY_MS - 2, 10 * DAY_MS - 1), [1]);
@@ -272,19 +342,39 @@ mod tests {
     fn job_and_instance_matchers_select_a_single_shard() {
         let map = ShardMap::new_with_equal_key_ranges(8);
         let tenant = TenantId::anonymous();
-        let both =
-            [Matcher::equal("job", "api"), Matcher::equal("instance", "a:80"), Matcher::equal("x", "y")];
-        let labels =
-            Labels::from_pairs([("job", "api"), ("instance", "a:80"), ("x", "y"), ("__name__", "up")])
-                .unwrap();
+        let both = [
+            Matcher::equal("job", "api"),
+            Matcher::equal("instance", "a:80"),
+            Matcher::equal("x", "y"),
+        ];
+        let labels = Labels::from_pairs([
+            ("job", "api"),
+            ("instance", "a:80"),
+            ("x", "y"),
+            ("__name__", "up"),
+        ])
+        .unwrap();
         let shard = map.route_sample(placement_key(&tenant, &labels), 0);
-        assert_eq!(map.candidate_shards(&tenant, &both, TimeRange::ALL), [shard]);
-        assert_eq!(map.candidate_shards(&tenant, &both[1..], TimeRange::ALL).len(), 8);
+        assert_eq!(
+            map.candidate_shards(&tenant, &both, TimeRange::ALL),
+            [shard]
+        );
+        assert_eq!(
+            map.candidate_shards(&tenant, &both[1..], TimeRange::ALL)
+                .len(),
+            8
+        );
 
         let absent = [Matcher::equal("job", "api"), Matcher::equal("instance", "")];
-        assert_eq!(map.candidate_shards(&tenant, &absent, TimeRange::ALL).len(), 8);
+        assert_eq!(
+            map.candidate_shards(&tenant, &absent, TimeRange::ALL).len(),
+            8
+        );
 
-        let without_job = [Matcher::equal("job", ""), Matcher::equal("instance", "a:80")];
+        let without_job = [
+            Matcher::equal("job", ""),
+            Matcher::equal("instance", "a:80"),
+        ];
         let labels = Labels::from_pairs([("instance", "a:80"), ("__name__", "up")]).unwrap();
         assert_eq!(
             map.candidate_shards(&tenant, &without_job, TimeRange::ALL),
@@ -295,24 +385,39 @@ mod tests {
     #[test]
     fn unordered_maps_are_rejected() {
         assert_eq!(build_shard_map(&[]), Err(TopologyError::VersionOrder(0)));
-        assert_eq!(build_shard_map(&[(0, &[(0, 1)])]), Err(TopologyError::VersionOrder(0)));
+        assert_eq!(
+            build_shard_map(&[(0, &[(0, 1)])]),
+            Err(TopologyError::VersionOrder(0))
+        );
         assert_eq!(
             build_shard_map(&[(i64::MIN, &[(0, 1)]), (i64::MIN, &[(0, 1)])]),
             Err(TopologyError::VersionOrder(1))
         );
         assert_eq!(
             build_shard_map(&[(i64::MIN, &[])]),
-            Err(TopologyError::RangeOrder { version: 0, range: 0 })
+            Err(TopologyError::RangeOrder {
+                version: 0,
+                range: 0
+            })
         );
         assert_eq!(
             build_shard_map(&[(i64::MIN, &[(1, 1)])]),
-            Err(TopologyError::RangeOrder { version: 0, range: 0 })
+            Err(TopologyError::RangeOrder {
+                version: 0,
+                range: 0
+            })
         );
         assert_eq!(
             build_shard_map(&[(i64::MIN, &[(0, 1), (0, 2)])]),
-            Err(TopologyError::RangeOrder { version: 0, range: 1 })
+            Err(TopologyError::RangeOrder {
+                version: 0,
+                range: 1
+            })
         );
-        assert_eq!(ShardMap::new(Epoch(1), 9, vec![]), Err(TopologyError::UnknownScheme(9)));
+        assert_eq!(
+            ShardMap::new(Epoch(1), 9, vec![]),
+            Err(TopologyError::UnknownScheme(9))
+        );
     }
 
     proptest! {

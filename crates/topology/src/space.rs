@@ -40,7 +40,8 @@ impl NodeSpace {
     /// Whether `bytes` additional bytes fit on the disk and within the size limit.
     pub fn has_space_for(&self, bytes: u64) -> bool {
         let used_after = self.used.saturating_add(bytes) as f64;
-        let within_limit = |limit: u64| used_after <= (limit as f64 * (1.0 - self.headroom)).round();
+        let within_limit =
+            |limit: u64| used_after <= (limit as f64 * (1.0 - self.headroom)).round();
 
         used_after * (1.0 + HEADROOM) <= self.capacity as f64 && self.limit.is_none_or(within_limit)
     }
@@ -69,7 +70,10 @@ impl Space {
     /// limit. Size-based retention follows the fullest node, so nothing is deleted earlier. Without
     /// this, a cluster at its size limit could not move replicas to an empty node.
     pub fn allow_nodes_to_match_fullest_node(&mut self) {
-        let shares = self.nodes.values().filter_map(|space| Some(space.used as f64 / space.limit? as f64));
+        let shares = self
+            .nodes
+            .values()
+            .filter_map(|space| Some(space.used as f64 / space.limit? as f64));
         let unused = 1.0 - shares.fold(0.0, f64::max).min(1.0);
 
         for space in self.nodes.values_mut() {
@@ -83,10 +87,14 @@ impl Space {
     /// equally full one causes no further deletion.
     pub fn size_limit_for_replacement_node(&self, limit: u64) -> u64 {
         let scaled_usage = |space: &NodeSpace| {
-            let scaled = (u128::from(space.used) * u128::from(limit)).checked_div(space.limit?.into())?;
+            let scaled =
+                (u128::from(space.used) * u128::from(limit)).checked_div(space.limit?.into())?;
             u64::try_from(scaled).ok()
         };
-        self.nodes.values().filter_map(scaled_usage).fold(limit, u64::max)
+        self.nodes
+            .values()
+            .filter_map(scaled_usage)
+            .fold(limit, u64::max)
     }
 
     pub(crate) fn reserve_replica_space(&mut self, shard: ShardId, node: NodeId) {
@@ -109,19 +117,41 @@ mod tests {
     #[test]
     fn short_retention_reserves_disk_space_for_a_whole_day_of_samples() {
         let days = |days: i64| unused_disk_fraction_for_retention(days * 86_400_000);
-        assert_eq!([days(0), days(15), days(3), days(1)], [HEADROOM, HEADROOM, 0.25, 0.5]);
+        assert_eq!(
+            [days(0), days(15), days(3), days(1)],
+            [HEADROOM, HEADROOM, 0.25, 0.5]
+        );
     }
 
     #[test]
     fn replacement_node_may_exceed_its_size_limit_only_as_much_as_another_node() {
         let with_node = |used, limit| {
-            let node = NodeSpace { used, limit, ..NodeSpace::default() };
-            Space { nodes: [(NodeId(1), node)].into(), ..Space::default() }
+            let node = NodeSpace {
+                used,
+                limit,
+                ..NodeSpace::default()
+            };
+            Space {
+                nodes: [(NodeId(1), node)].into(),
+                ..Space::default()
+            }
         };
 
-        assert_eq!(with_node(700, Some(1000)).size_limit_for_replacement_node(1000), 1000);
-        assert_eq!(with_node(1030, Some(1000)).size_limit_for_replacement_node(1000), 1030);
-        assert_eq!(with_node(1030, Some(1000)).size_limit_for_replacement_node(500), 515);
-        assert_eq!(with_node(1030, None).size_limit_for_replacement_node(500), 500);
+        assert_eq!(
+            with_node(700, Some(1000)).size_limit_for_replacement_node(1000),
+            1000
+        );
+        assert_eq!(
+            with_node(1030, Some(1000)).size_limit_for_replacement_node(1000),
+            1030
+        );
+        assert_eq!(
+            with_node(1030, Some(1000)).size_limit_for_replacement_node(500),
+            515
+        );
+        assert_eq!(
+            with_node(1030, None).size_limit_for_replacement_node(500),
+            500
+        );
     }
 }

@@ -23,16 +23,28 @@ const IMAGE: &str = "image/svg+xml";
 /// Expands to the URL path, media type and text of a JavaScript file of the web UI.
 macro_rules! script {
     ($name:literal) => {
-        (concat!("/ui/", $name), SCRIPT, include_str!(concat!("../assets/", $name)))
+        (
+            concat!("/ui/", $name),
+            SCRIPT,
+            include_str!(concat!("../assets/", $name)),
+        )
     };
 }
 
 /// The static files of the web UI, each as URL path, media type and text.
 pub const FILES: &[(&str, &str, &str)] = &[
-    ("/ui/app.css", "text/css; charset=utf-8", include_str!("../assets/app.css")),
+    (
+        "/ui/app.css",
+        "text/css; charset=utf-8",
+        include_str!("../assets/app.css"),
+    ),
     ("/favicon.svg", IMAGE, ICON),
     ("/favicon.ico", IMAGE, ICON),
-    ("/ui/dashboard.css", "text/css; charset=utf-8", include_str!("../assets/dashboard.css")),
+    (
+        "/ui/dashboard.css",
+        "text/css; charset=utf-8",
+        include_str!("../assets/dashboard.css"),
+    ),
     script!("alert.js"),
     script!("alerts.js"),
     script!("app.js"),
@@ -110,15 +122,21 @@ pub const FILES: &[(&str, &str, &str)] = &[
 /// The HTML document. It preloads all scripts, so that the browser fetches them in parallel instead
 /// of following their imports.
 pub static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
-    let scripts = FILES.iter().filter(|(path, media, _)| *media == SCRIPT && *path != "/ui/load.js");
-    let links: String =
-        scripts.map(|(path, ..)| format!("<link rel=\"modulepreload\" href=\"{}\">\n", &path[1..])).collect();
+    let scripts = FILES
+        .iter()
+        .filter(|(path, media, _)| *media == SCRIPT && *path != "/ui/load.js");
+    let links: String = scripts
+        .map(|(path, ..)| format!("<link rel=\"modulepreload\" href=\"{}\">\n", &path[1..]))
+        .collect();
     PAGE.replace("</head>", &(links + "</head>"))
 });
 
 /// Returns the Markdown of a documentation page, by its path under `docs/`.
 pub fn find_documentation_page_markdown(page: &str) -> Option<&'static str> {
-    MANUAL.iter().find(|(path, _)| *path == page).map(|(_, text)| *text)
+    MANUAL
+        .iter()
+        .find(|(path, _)| *path == page)
+        .map(|(_, text)| *text)
 }
 
 #[cfg(test)]
@@ -139,7 +157,10 @@ mod tests {
             ("/ui/app.css", "text/css; charset=utf-8"),
             ("/favicon.ico", "image/svg+xml"),
         ] {
-            let (_, media, text) = FILES.iter().find(|(file_path, ..)| *file_path == path).unwrap();
+            let (_, media, text) = FILES
+                .iter()
+                .find(|(file_path, ..)| *file_path == path)
+                .unwrap();
             assert_eq!(*media, expected_media, "{path}");
             assert!(!text.contains("innerHTML"), "{path}");
         }

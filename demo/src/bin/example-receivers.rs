@@ -25,22 +25,35 @@ type Outcome = (Option<String>, &'static str, String);
 fn handle_slack_message(message: &Value) -> Outcome {
     let attachment = &message["attachments"][0];
     let texts = [&attachment["title"], &attachment["text"], &message["text"]];
-    let parts: Vec<&str> =
-        texts.iter().filter_map(|text| text.as_str()).filter(|text| !text.is_empty()).collect();
+    let parts: Vec<&str> = texts
+        .iter()
+        .filter_map(|text| text.as_str())
+        .filter(|text| !text.is_empty())
+        .collect();
     if parts.is_empty() {
         return (None, "400 Bad Request", "no_text".into());
     }
     let channel = message["channel"].as_str().unwrap_or("its own channel");
-    (Some(format!("{channel}: {}", parts.join(" · "))), "200 OK", "ok".into())
+    (
+        Some(format!("{channel}: {}", parts.join(" · "))),
+        "200 OK",
+        "ok".into(),
+    )
 }
 
 /// Handles an event like PagerDuty's Events API v2.
 fn handle_pagerduty_event(event: &Value) -> Outcome {
-    let text = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .filter(|text| !text.is_empty())
+            .map(str::to_owned)
+    };
     let action = text(&event["event_action"]);
     let payload = &event["payload"];
-    let has_required_fields =
-        ["summary", "source", "severity"].iter().all(|field| text(&payload[field]).is_some());
+    let has_required_fields = ["summary", "source", "severity"]
+        .iter()
+        .all(|field| text(&payload[field]).is_some());
 
     match (text(&event["routing_key"]), action.as_deref()) {
         (Some(_), Some("trigger")) if has_required_fields => {}
@@ -54,7 +67,11 @@ fn handle_pagerduty_event(event: &Value) -> Outcome {
     let response =
         json!({"status": "success", "message": "Event processed", "dedup_key": event["dedup_key"]});
     let summary = text(&payload["summary"]).unwrap_or_default();
-    (Some(format!("{}: {summary}", action.unwrap_or_default())), "202 Accepted", response.to_string())
+    (
+        Some(format!("{}: {summary}", action.unwrap_or_default())),
+        "202 Accepted",
+        response.to_string(),
+    )
 }
 
 /// Reads an HTTP request and returns its body.
@@ -83,13 +100,20 @@ fn read_request_body(stream: &TcpStream) -> std::io::Result<Vec<u8>> {
 }
 
 #[allow(clippy::print_stdout, reason = "a program of its own")]
-fn serve_mock_receiver_request(name: &str, mut stream: TcpStream, handler: Handler) -> std::io::Result<()> {
+fn serve_mock_receiver_request(
+    name: &str,
+    mut stream: TcpStream,
+    handler: Handler,
+) -> std::io::Result<()> {
     let body = read_request_body(&stream)?;
     let (summary, status, response) = match serde_json::from_slice(&body) {
         Ok(message) => handler(&message),
         Err(_) => (None, "400 Bad Request", "invalid_payload".into()),
     };
-    println!("{name} {}", summary.unwrap_or_else(|| format!("refuses a message: {response}")));
+    println!(
+        "{name} {}",
+        summary.unwrap_or_else(|| format!("refuses a message: {response}"))
+    );
     write!(
         stream,
         "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{response}",
@@ -104,13 +128,18 @@ fn serve_mock_receiver_request(name: &str, mut stream: TcpStream, handler: Handl
     reason = "a program of its own"
 )]
 fn main() -> std::io::Result<()> {
-    let mut ports: Vec<u16> = std::env::args().skip(1).filter_map(|a| a.parse().ok()).collect();
+    let mut ports: Vec<u16> = std::env::args()
+        .skip(1)
+        .filter_map(|a| a.parse().ok())
+        .collect();
     for default in [8010, 8011].into_iter().skip(ports.len()) {
         ports.push(default);
     }
 
-    let services: [(&'static str, Handler); 2] =
-        [("Slack", handle_slack_message), ("PagerDuty", handle_pagerduty_event)];
+    let services: [(&'static str, Handler); 2] = [
+        ("Slack", handle_slack_message),
+        ("PagerDuty", handle_pagerduty_event),
+    ];
     let mut threads = Vec::new();
     for ((name, handler), port) in services.into_iter().zip(ports) {
         let listener = TcpListener::bind(("127.0.0.1", port))?;

@@ -8,7 +8,9 @@ use model::Histogram;
 /// Fuzzes the decoders of compressed timestamps, values and histograms. The first byte determines
 /// the number of samples, and the rest is the encoded data.
 pub(crate) fn fuzz_chunk_decode(data: &[u8]) {
-    let Some((count, column)) = data.split_first() else { return };
+    let Some((count, column)) = data.split_first() else {
+        return;
+    };
     let count = usize::from(*count) * 5;
     let mut values = Vec::new();
     let mut timestamps = Vec::new();
@@ -26,7 +28,8 @@ pub(crate) fn fuzz_chunk_decode(data: &[u8]) {
         let mut reencoded = Vec::new();
         chunk::Encoder::new().encode_histogram_column(&histograms, &mut reencoded);
         let mut decoded = Vec::new();
-        chunk::decode_histogram_column(&reencoded, count, &mut decoded).expect("encoded histograms decode");
+        chunk::decode_histogram_column(&reencoded, count, &mut decoded)
+            .expect("encoded histograms decode");
         assert_eq!(format!("{decoded:?}"), format!("{histograms:?}"));
     }
 
@@ -36,7 +39,9 @@ pub(crate) fn fuzz_chunk_decode(data: &[u8]) {
 /// Checks that arbitrary floats and integers round-trip. The first byte selects how they are
 /// derived from the remaining bytes.
 pub(crate) fn fuzz_chunk_round_trip(data: &[u8]) {
-    let Some((mode, rest)) = data.split_first() else { return };
+    let Some((mode, rest)) = data.split_first() else {
+        return;
+    };
     let to_i64 = |chunk: &[u8]| i64::from_le_bytes(chunk.try_into().expect("8 bytes"));
     let mut integers: Vec<i64> = match mode % 3 {
         0 => rest.chunks_exact(8).map(to_i64).collect(),
@@ -54,7 +59,10 @@ pub(crate) fn fuzz_chunk_round_trip(data: &[u8]) {
     integers.truncate(4_000);
 
     let floats: Vec<f64> = match mode / 3 % 3 {
-        0 => integers.iter().map(|n| f64::from_bits(n.cast_unsigned())).collect(),
+        0 => integers
+            .iter()
+            .map(|n| f64::from_bits(n.cast_unsigned()))
+            .collect(),
         1 => integers.iter().map(|n| *n as f64).collect(),
         _ => integers.iter().map(|n| *n as f64 / 1000.0).collect(),
     };
@@ -64,12 +72,18 @@ pub(crate) fn fuzz_chunk_round_trip(data: &[u8]) {
     let mut decoded = Vec::new();
     encoder.encode_float_column(&floats, &mut bytes);
     chunk::decode_float_column(&bytes, floats.len(), &mut decoded).expect("encoded values decode");
-    let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
+    let bits = |values: &[f64]| {
+        values
+            .iter()
+            .map(|value| value.to_bits())
+            .collect::<Vec<_>>()
+    };
     assert_eq!(bits(&decoded), bits(&floats));
 
     let mut bytes = Vec::new();
     let mut decoded = Vec::new();
     encoder.encode_timestamp_column(&integers, &mut bytes);
-    chunk::decode_timestamp_column(&bytes, integers.len(), &mut decoded).expect("encoded timestamps decode");
+    chunk::decode_timestamp_column(&bytes, integers.len(), &mut decoded)
+        .expect("encoded timestamps decode");
     assert_eq!(decoded, integers);
 }

@@ -6,7 +6,9 @@ use golang::{Budget, Functions, Limits, Mode, Signature, Templates, Time, Value}
 /// Checks that a valid YAML document round-trips through printing, and that every error has a
 /// position.
 pub(crate) fn fuzz_yaml(data: &[u8]) {
-    let Ok(text) = std::str::from_utf8(data) else { return };
+    let Ok(text) = std::str::from_utf8(data) else {
+        return;
+    };
     assert!(text.starts_with(yaml::first_yaml_document_text(text).0));
     for version in [Version::V2, Version::V3] {
         match yaml::parse_as_go_yaml_version(text, version).map(|node| node.to_flow_yaml()) {
@@ -14,7 +16,10 @@ pub(crate) fn fuzz_yaml(data: &[u8]) {
                 Ok(reparsed) => assert_eq!(reparsed.to_flow_yaml(), flow, "{text:?}"),
                 // Parsing the printed YAML may fail for two reasons: null keys print as empty
                 // strings, and a YAML key without `?` has a limited length.
-                Err(error) => assert!(flow.contains("\"\": ") || flow.len() > 1024, "{text:?}: {error}"),
+                Err(error) => assert!(
+                    flow.contains("\"\": ") || flow.len() > 1024,
+                    "{text:?}: {error}"
+                ),
             },
             Err(error) => assert!(error.line > 0 && error.column > 0, "{text:?}"),
         }
@@ -37,21 +42,37 @@ impl Functions for DateFunctions {
 /// Checks that a Go template terminates within its limits, and that `Mode::Escaped`, which tracks
 /// the `<` characters that come from the template's string constants, does not change its output.
 pub(crate) fn fuzz_template(data: &[u8]) {
-    let Ok(text) = std::str::from_utf8(data) else { return };
-    let limits = Limits { steps: 20_000, output: 10_000 };
+    let Ok(text) = std::str::from_utf8(data) else {
+        return;
+    };
+    let limits = Limits {
+        steps: 20_000,
+        output: 10_000,
+    };
     let data = Value::new_untyped_map(
         [
             ("S", Value::new_text("<a href='x'>é")),
-            ("L", Value::new_untyped_list(vec![Value::Float(1.5), Value::Nil])),
+            (
+                "L",
+                Value::new_untyped_list(vec![Value::Float(1.5), Value::Nil]),
+            ),
             ("T", Value::Time(Time::from_ms(1_766_080_513_120))),
         ]
         .map(|(name, value)| (name.to_owned(), value))
         .into(),
     );
 
-    let [plain, html, tracked] = [Mode::Text, Mode::Html, Mode::Escaped(str::to_owned)].map(|mode| {
-        Templates::default().parse_and_execute("t", text, &data, &DateFunctions, mode, &Budget::new(limits))
-    });
+    let [plain, html, tracked] =
+        [Mode::Text, Mode::Html, Mode::Escaped(str::to_owned)].map(|mode| {
+            Templates::default().parse_and_execute(
+                "t",
+                text,
+                &data,
+                &DateFunctions,
+                mode,
+                &Budget::new(limits),
+            )
+        });
 
     assert!(plain.0.len() <= limits.output && html.0.len() <= limits.output);
     // Skip the comparison if the output has U+FDD0, which `Mode::Escaped` reserves to mark a `<`

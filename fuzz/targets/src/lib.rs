@@ -48,13 +48,21 @@ pub struct Target {
 }
 
 const fn fuzz_target(name: &'static str, run: fn(&[u8])) -> Target {
-    Target { name, run, memory_mib: 4 }
+    Target {
+        name,
+        run,
+        memory_mib: 4,
+    }
 }
 
 /// Defines a target with a higher memory allowance: a regex may compile to a 10 MB automaton, and
 /// the WAL reserves its segments.
 const fn high_memory_fuzz_target(name: &'static str, run: fn(&[u8])) -> Target {
-    Target { name, run, memory_mib: 32 }
+    Target {
+        name,
+        run,
+        memory_mib: 32,
+    }
 }
 
 const BASE_TARGETS: &[Target] = &[

@@ -30,11 +30,21 @@ fn assert_exposition_parser_invariants(data: &[u8], format: TextFormat) {
     let mut entries = 0;
     while let Ok(Some(entry)) = parser.next() {
         entries += 1;
-        assert!(entries <= data.len() + 1, "every entry consumes at least one byte");
+        assert!(
+            entries <= data.len() + 1,
+            "every entry consumes at least one byte"
+        );
         if let Entry::Series(series) = entry {
-            assert!(!model::is_stale(series.value), "text never parses to a staleness marker");
+            assert!(
+                !model::is_stale(series.value),
+                "text never parses to a staleness marker"
+            );
             let decoded = decode_series_labels(series.series, series.kind, &mut builder);
-            assert!(decoded.is_ok(), "a parsed series must decode: {:?}", series.series);
+            assert!(
+                decoded.is_ok(),
+                "a parsed series must decode: {:?}",
+                series.series
+            );
             if let Some(exemplar) = series.exemplar {
                 let _ = exemplar.decode(0);
             }
@@ -43,8 +53,13 @@ fn assert_exposition_parser_invariants(data: &[u8], format: TextFormat) {
 
     let mut converted = CustomBucketsParser::new(Parser::new(data, format), true);
     while let Ok(Some(entry)) = converted.next() {
-        if let ConvertedEntry::Histogram { series, histogram, .. } = entry {
-            assert!(decode_series_labels(&series, model::MetricKind::Unknown, &mut builder).is_ok());
+        if let ConvertedEntry::Histogram {
+            series, histogram, ..
+        } = entry
+        {
+            assert!(
+                decode_series_labels(&series, model::MetricKind::Unknown, &mut builder).is_ok()
+            );
             assert_histogram_is_well_formed(&histogram);
         }
     }
@@ -54,15 +69,26 @@ fn assert_exposition_parser_invariants(data: &[u8], format: TextFormat) {
 pub(crate) fn fuzz_protobuf_scrape(data: &[u8]) {
     let mut builder = LabelsBuilder::new();
     for bits in 0..8 {
-        let histograms =
-            HistogramOptions { native: bits & 1 != 0, keep_classic: bits & 2 != 0, convert: bits & 4 != 0 };
+        let histograms = HistogramOptions {
+            native: bits & 1 != 0,
+            keep_classic: bits & 2 != 0,
+            convert: bits & 4 != 0,
+        };
         let _: Result<(), DecodeError> = protobuf::parse_exposition(data, histograms, |item| {
             if let Item::Sample(sample) = item {
-                let decoded = decode_series_labels(sample.series, model::MetricKind::Unknown, &mut builder);
-                assert!(decoded.is_ok(), "an emitted series must decode: {:?}", sample.series);
+                let decoded =
+                    decode_series_labels(sample.series, model::MetricKind::Unknown, &mut builder);
+                assert!(
+                    decoded.is_ok(),
+                    "an emitted series must decode: {:?}",
+                    sample.series
+                );
                 match sample.value {
                     Value::Float(value) => {
-                        assert!(!model::is_stale(value), "a scrape never yields staleness markers")
+                        assert!(
+                            !model::is_stale(value),
+                            "a scrape never yields staleness markers"
+                        )
                     }
                     Value::Histogram(histogram) => assert_histogram_is_well_formed(&histogram),
                 }
@@ -74,9 +100,11 @@ pub(crate) fn fuzz_protobuf_scrape(data: &[u8]) {
 
 /// Fuzzes decompressed remote write 1.0 requests.
 pub(crate) fn fuzz_remote_write_v1(data: &[u8]) {
-    if let Ok(decoded) =
-        remote_write::decode_remote_write_v1_with_limits(data.to_vec(), TenantId::anonymous(), &LIMITS)
-    {
+    if let Ok(decoded) = remote_write::decode_remote_write_v1_with_limits(
+        data.to_vec(),
+        TenantId::anonymous(),
+        &LIMITS,
+    ) {
         assert_write_batch_ranges_in_bounds(&decoded.batch);
     }
 }
@@ -84,7 +112,8 @@ pub(crate) fn fuzz_remote_write_v1(data: &[u8]) {
 /// Fuzzes decompressed remote write 2.0 requests.
 pub(crate) fn fuzz_remote_write_v2(data: &[u8]) {
     for typed in [false, true] {
-        if let Ok(decoded) = remote_write::decode_remote_write_v2(data, TenantId::anonymous(), &LIMITS, typed)
+        if let Ok(decoded) =
+            remote_write::decode_remote_write_v2(data, TenantId::anonymous(), &LIMITS, typed)
         {
             assert_write_batch_ranges_in_bounds(&decoded.batch);
         }
@@ -95,20 +124,34 @@ pub(crate) fn fuzz_remote_write_v2(data: &[u8]) {
 pub(crate) fn fuzz_remote_read(data: &[u8]) {
     if let Ok(request) = remote_read::decode_remote_read_request(data) {
         assert!(request.queries.len() <= remote_read::MAX_QUERIES);
-        assert!(request.queries.iter().all(|query| query.matchers.len() <= remote_read::MAX_MATCHERS));
+        assert!(
+            request
+                .queries
+                .iter()
+                .all(|query| query.matchers.len() <= remote_read::MAX_MATCHERS)
+        );
     }
 }
 
 /// Fuzzes the parsing of the `Accept` and `Content-Type` headers.
 pub(crate) fn fuzz_negotiation_headers(data: &[u8]) {
-    let Ok(header) = std::str::from_utf8(data) else { return };
+    let Ok(header) = std::str::from_utf8(data) else {
+        return;
+    };
     let _ = negotiate::negotiate_text_format(header);
     let fallback = negotiate::ScrapeProtocol::PrometheusText0_0_4;
-    assert!(negotiate::detect_scrape_format(header, Some(fallback)).is_ok(), "the fallback always applies");
-    for result in
-        [negotiate::detect_scrape_format(header, None).err(), negotiate::parse_write_protocol(header).err()]
-    {
-        assert!(result.is_none_or(|error| error.to_string().len() < 2_000), "messages are short");
+    assert!(
+        negotiate::detect_scrape_format(header, Some(fallback)).is_ok(),
+        "the fallback always applies"
+    );
+    for result in [
+        negotiate::detect_scrape_format(header, None).err(),
+        negotiate::parse_write_protocol(header).err(),
+    ] {
+        assert!(
+            result.is_none_or(|error| error.to_string().len() < 2_000),
+            "messages are short"
+        );
     }
 }
 
@@ -123,21 +166,40 @@ pub(crate) fn fuzz_otlp_json(data: &[u8]) {
 }
 
 fn assert_otlp_translation_invariants(data: &[u8], encoding: OtlpEncoding) {
-    for (strategy, convert_histograms) in
-        [(Strategy::UnderscoreEscapingWithSuffixes, false), (Strategy::NoTranslation, true)]
-    {
-        let settings = Settings { strategy, convert_histograms, promote_scope: true, ..Settings::default() };
-        let context = Context { tenant: TenantId::anonymous(), now_ms: 1_700_000_000_000, limits: LIMITS };
-        let Ok(translated) = translate_otlp_request(data, encoding, &context, &settings) else { continue };
+    for (strategy, convert_histograms) in [
+        (Strategy::UnderscoreEscapingWithSuffixes, false),
+        (Strategy::NoTranslation, true),
+    ] {
+        let settings = Settings {
+            strategy,
+            convert_histograms,
+            promote_scope: true,
+            ..Settings::default()
+        };
+        let context = Context {
+            tenant: TenantId::anonymous(),
+            now_ms: 1_700_000_000_000,
+            limits: LIMITS,
+        };
+        let Ok(translated) = translate_otlp_request(data, encoding, &context, &settings) else {
+            continue;
+        };
 
         assert!(translated.rejected <= translated.points);
         assert_write_batch_ranges_in_bounds(&translated.batch);
 
         let mut builder = LabelsBuilder::new();
         for series in &translated.batch.series {
-            let region = &translated.batch.buffer[series.labels.start as usize..series.labels.end as usize];
-            assert!((translated.batch.decode_labels)(region, &mut builder).is_ok(), "labels are canonical");
-            assert!(builder.get(model::METRIC_NAME).is_some(), "every series has a name");
+            let region =
+                &translated.batch.buffer[series.labels.start as usize..series.labels.end as usize];
+            assert!(
+                (translated.batch.decode_labels)(region, &mut builder).is_ok(),
+                "labels are canonical"
+            );
+            assert!(
+                builder.get(model::METRIC_NAME).is_some(),
+                "every series has a name"
+            );
         }
     }
 }
@@ -161,7 +223,10 @@ pub(crate) fn fuzz_gzip(data: &[u8]) {
 /// limits.
 fn assert_write_batch_ranges_in_bounds(batch: &WriteBatch) {
     let assert_in_bounds = |range: &std::ops::Range<u32>, length: usize| {
-        assert!(range.start <= range.end && range.end as usize <= length, "{range:?} of {length}");
+        assert!(
+            range.start <= range.end && range.end as usize <= length,
+            "{range:?} of {length}"
+        );
     };
 
     for series in &batch.series {
@@ -188,5 +253,8 @@ fn assert_histogram_is_well_formed(histogram: &Histogram) {
         let covered: u64 = spans.iter().map(|span| u64::from(span.length)).sum();
         assert_eq!(covered, counts.len() as u64);
     }
-    assert!(!model::is_stale(histogram.sum), "a scrape never yields staleness markers");
+    assert!(
+        !model::is_stale(histogram.sum),
+        "a scrape never yields staleness markers"
+    );
 }

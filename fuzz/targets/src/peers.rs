@@ -21,7 +21,8 @@ fn assert_reencoding_is_stable<T, E>(
 ) {
     let Ok(value) = decode(data) else { return };
     let bytes = encode(&value);
-    let decoded = decode(&bytes).unwrap_or_else(|_| panic!("an encoded value must decode: {bytes:02x?}"));
+    let decoded =
+        decode(&bytes).unwrap_or_else(|_| panic!("an encoded value must decode: {bytes:02x?}"));
     assert_eq!(encode(&decoded), bytes);
 }
 
@@ -41,7 +42,11 @@ pub(crate) fn fuzz_handshake(data: &[u8]) {
 
 /// Fuzzes the encoding of a write batch for a shard.
 pub(crate) fn fuzz_shard_batch(data: &[u8]) {
-    assert_reencoding_is_stable(data, codec::batch::decode_shard_batch, codec::batch::encode_shard_batch);
+    assert_reencoding_is_stable(
+        data,
+        codec::batch::decode_shard_batch,
+        codec::batch::encode_shard_batch,
+    );
 }
 
 /// Fuzzes the decoder of the series that a peer streams in response to a select request.
@@ -51,7 +56,12 @@ pub(crate) fn fuzz_select_series(data: &[u8]) {
     while let Ok(true) = codec::series::decode_series_records(&mut part, false, &mut decoded) {
         assert_eq!(decoded.timestamps.len(), decoded.values.len());
         assert!(decoded.starts.is_empty() || decoded.starts.len() == decoded.timestamps.len());
-        assert!(decoded.histograms.iter().all(|(index, _)| (*index as usize) < decoded.timestamps.len()));
+        assert!(
+            decoded
+                .histograms
+                .iter()
+                .all(|(index, _)| (*index as usize) < decoded.timestamps.len())
+        );
     }
 }
 
@@ -66,7 +76,11 @@ pub(crate) fn fuzz_shard_write_response_encoding(data: &[u8]) {
 
 /// Fuzzes the encoding of a `Failure`.
 pub(crate) fn fuzz_rpc_error_encoding(data: &[u8]) {
-    assert_reencoding_is_stable(data, codec::status::decode_rpc_failure, codec::status::encode_rpc_failure);
+    assert_reencoding_is_stable(
+        data,
+        codec::status::decode_rpc_failure,
+        codec::status::encode_rpc_failure,
+    );
 }
 
 /// Fuzzes the decoders of the replication layer: Raft messages and responses, the commands and
@@ -84,21 +98,35 @@ pub(crate) fn fuzz_query_fragment(data: &[u8]) {
 /// The pushed-down subexpressions of a few example queries, which together cover each kind of
 /// [`Part`].
 static EXAMPLE_PARTS: LazyLock<Vec<Vec<Part>>> = LazyLock::new(|| {
-    ["g", "sum by (job) (rate(c_total[5m]))", "topk(2, h)", "g + on (job) group_left c_total"]
-        .map(plan_pushdown_subexpressions)
-        .to_vec()
+    [
+        "g",
+        "sum by (job) (rate(c_total[5m]))",
+        "topk(2, h)",
+        "g + on (job) group_left c_total",
+    ]
+    .map(plan_pushdown_subexpressions)
+    .to_vec()
 });
 
 fn plan_pushdown_subexpressions(text: &str) -> Vec<Part> {
     let expr = promql::parse(text, &ParseOptions::ALL).expect("the query is valid");
     let grid = StepGrid::for_range_query(TIME_RANGE_MS.1 / 2, TIME_RANGE_MS.1, TIME_RANGE_MS.1 / 8);
-    let plan = plan_distributed_query(&expr, grid, &range_query_eval_context(), Pushdown::Everything)
-        .expect("the query can be planned");
+    let plan = plan_distributed_query(
+        &expr,
+        grid,
+        &range_query_eval_context(),
+        Pushdown::Everything,
+    )
+    .expect("the query can be planned");
     plan.pushed_down_subexpressions().to_vec()
 }
 
 fn range_query_eval_context() -> EvalContext {
-    EvalContext::for_range_query(TenantId::anonymous(), TIME_RANGE_MS.1, QueryBudget::unlimited())
+    EvalContext::for_range_query(
+        TenantId::anonymous(),
+        TIME_RANGE_MS.1,
+        QueryBudget::unlimited(),
+    )
 }
 
 /// Returns the encoded partial results of the example queries, as fuzzing seeds.
@@ -138,6 +166,10 @@ pub(crate) fn handshake_fuzz_seed() -> Vec<u8> {
 pub(crate) fn fuzz_partial_query_result_encoding(data: &[u8]) {
     let budget = QueryBudget::unlimited();
     for parts in EXAMPLE_PARTS.iter() {
-        assert_reencoding_is_stable(data, |bytes| Partial::decode(bytes, parts, &budget), Partial::encode);
+        assert_reencoding_is_stable(
+            data,
+            |bytes| Partial::decode(bytes, parts, &budget),
+            Partial::encode,
+        );
     }
 }

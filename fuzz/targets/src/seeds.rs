@@ -9,7 +9,8 @@ use engine::distribute::Fragment;
 use model::histogram::Span;
 use model::seam::{ReadLevel, SeriesData, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
 use model::{
-    Code, Epoch, Exemplar, Failure, Histogram, Labels, LogIndex, Sample, ShardId, StepGrid, TenantId,
+    Code, Epoch, Exemplar, Failure, Histogram, Labels, LogIndex, Sample, ShardId, StepGrid,
+    TenantId,
 };
 use rpc::codec;
 use storage::page::{PageBuilder, PageMeta, SeriesInput};
@@ -23,7 +24,16 @@ fn example_histogram() -> Histogram {
         sum: 12.5,
         integer: true,
         zero_count: 1.0,
-        positive_spans: vec![Span { offset: -1, length: 2 }, Span { offset: 3, length: 1 }],
+        positive_spans: vec![
+            Span {
+                offset: -1,
+                length: 2,
+            },
+            Span {
+                offset: 3,
+                length: 1,
+            },
+        ],
         positive_buckets: vec![1.0, 2.0, 3.0],
         ..Histogram::default()
     }
@@ -45,12 +55,25 @@ fn example_shard_write_batch() -> ShardBatch {
         tenant: Some(TenantId::anonymous()),
         series: series.to_vec(),
         ends: vec![(2, 0), (2, 1)],
-        samples: vec![Sample { timestamp: NOW, value: 1.0 }, Sample { timestamp: NOW + 15_000, value: 1.5 }],
+        samples: vec![
+            Sample {
+                timestamp: NOW,
+                value: 1.0,
+            },
+            Sample {
+                timestamp: NOW + 15_000,
+                value: 1.5,
+            },
+        ],
         starts: vec![0, NOW - 1],
         histograms: vec![(NOW, Arc::new(example_histogram()))],
         exemplars: vec![(
             0,
-            Exemplar { labels: labels_from_pairs(&[("trace_id", "x")]), value: 0.5, timestamp: NOW },
+            Exemplar {
+                labels: labels_from_pairs(&[("trace_id", "x")]),
+                value: 0.5,
+                timestamp: NOW,
+            },
         )],
         min_timestamp: 0,
         max_timestamp: i64::MAX,
@@ -98,7 +121,10 @@ fn encoded_sample_column_fuzz_seeds() -> [Vec<u8>; 3] {
     let mut encoder = chunk::Encoder::new();
     let mut columns = [vec![1], vec![1], vec![1]];
     encoder.encode_float_column(&[1.5, 2.25, 2.25, 1e300, f64::NAN], &mut columns[0]);
-    encoder.encode_timestamp_column(&[NOW, NOW + 15_000, NOW + 30_000, NOW + 45_001, NOW], &mut columns[1]);
+    encoder.encode_timestamp_column(
+        &[NOW, NOW + 15_000, NOW + 30_000, NOW + 45_001, NOW],
+        &mut columns[1],
+    );
     encoder.encode_histogram_column(&vec![example_histogram(); 5], &mut columns[2]);
     columns
 }
@@ -142,25 +168,45 @@ fn remote_read_and_import_fuzz_seeds() -> [Vec<u8>; 2] {
 
     let mut frame = Vec::new();
     let chunks = formats::remote_read::encode_samples_as_chunks(&series([10, 20, 30, 41]));
-    formats::remote_read::write_chunked_frames(&mut frame, &[("__name__", "h")], &chunks, 0, 1 << 20);
+    formats::remote_read::write_chunked_frames(
+        &mut frame,
+        &[("__name__", "h")],
+        &chunks,
+        0,
+        1 << 20,
+    );
     let header_len = model::varint::read_varint(&frame).expect("a length").1 + 4;
 
     let range = model::TimeRange::from_inclusive_bounds(0, 99);
-    let request = [[10, 20, 30, 41], [10, 25, 30, 60]]
-        .map(|timestamps| formats::import::Series { range, data: series(timestamps) });
-    [frame.split_off(header_len), formats::import::encode_import_request(&request)]
+    let request = [[10, 20, 30, 41], [10, 25, 30, 60]].map(|timestamps| formats::import::Series {
+        range,
+        data: series(timestamps),
+    });
+    [
+        frame.split_off(header_len),
+        formats::import::encode_import_request(&request),
+    ]
 }
 
 /// Returns the generated seeds as (target name, seed name, bytes).
 pub fn generate_fuzz_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     let mut seeds: Vec<(&str, &str, Vec<u8>)> = Vec::new();
-    for (name, column) in
-        ["values", "stamps", "histograms"].into_iter().zip(encoded_sample_column_fuzz_seeds())
+    for (name, column) in ["values", "stamps", "histograms"]
+        .into_iter()
+        .zip(encoded_sample_column_fuzz_seeds())
     {
         seeds.push(("chunk_decode", name, column));
     }
-    seeds.push(("chunk_round_trip", "distances", [&[8u8; 1][..], &[60; 40], &[0, 1, 255, 60]].concat()));
-    seeds.push(("chunk_round_trip", "bits", [&[0u8; 1][..], &f64::NAN.to_le_bytes(), &[7; 24]].concat()));
+    seeds.push((
+        "chunk_round_trip",
+        "distances",
+        [&[8u8; 1][..], &[60; 40], &[0, 1, 255, 60]].concat(),
+    ));
+    seeds.push((
+        "chunk_round_trip",
+        "bits",
+        [&[0u8; 1][..], &f64::NAN.to_le_bytes(), &[7; 24]].concat(),
+    ));
 
     let [frame, request] = remote_read_and_import_fuzz_seeds();
     seeds.push(("remote_read_frame", "three_chunks", frame));
@@ -175,10 +221,22 @@ pub fn generate_fuzz_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
     seeds.push(("tsdb_meta", "thanos", meta.into()));
 
     seeds.push(("page", "two_series", storage_page_fuzz_seed()));
-    seeds.push(("index", "three_series", stored::sealed_label_index_fuzz_seed()));
+    seeds.push((
+        "index",
+        "three_series",
+        stored::sealed_label_index_fuzz_seed(),
+    ));
     seeds.push(("entry", "write", raft_log_entry_fuzz_seed()));
-    seeds.push(("state_transfer", "shard", stored::shard_snapshot_fuzz_seed(example_shard_write_batch())));
-    seeds.push(("log", "header_of_the_second_record", [&[0x20, 0x10, 4][..], &[0xff; 4]].concat()));
+    seeds.push((
+        "state_transfer",
+        "shard",
+        stored::shard_snapshot_fuzz_seed(example_shard_write_batch()),
+    ));
+    seeds.push((
+        "log",
+        "header_of_the_second_record",
+        [&[0x20, 0x10, 4][..], &[0xff; 4]].concat(),
+    ));
 
     seeds.push((
         "shard_map",
@@ -186,15 +244,27 @@ pub fn generate_fuzz_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
         topology::encoding::encode_shard_map(&ShardMap::new_with_equal_key_ranges(8)),
     ));
     seeds.push(("handshake", "hello", peers::handshake_fuzz_seed()));
-    seeds.push(("peer_batch", "each_kind", codec::batch::encode_shard_batch(&example_shard_write_batch())));
-    seeds.push(("peer_series", "floats_and_a_histogram", encoded_series_fuzz_seed()));
+    seeds.push((
+        "peer_batch",
+        "each_kind",
+        codec::batch::encode_shard_batch(&example_shard_write_batch()),
+    ));
+    seeds.push((
+        "peer_series",
+        "floats_and_a_histogram",
+        encoded_series_fuzz_seed(),
+    ));
     seeds.push((
         "peer_report",
         "report",
         codec::report::encode_shard_write_response(&Ok(ShardReport::default())),
     ));
     let failure = ShardWriteError::Failed(Failure::new(Code::Unavailable, "no leader"));
-    seeds.push(("peer_report", "failure", codec::report::encode_shard_write_response(&Err(failure))));
+    seeds.push((
+        "peer_report",
+        "failure",
+        codec::report::encode_shard_write_response(&Err(failure)),
+    ));
     seeds.push((
         "peer_failure",
         "unavailable",
@@ -205,9 +275,14 @@ pub fn generate_fuzz_seeds() -> Vec<(&'static str, String, Vec<u8>)> {
         seeds.push(("raft", name, bytes));
     }
 
-    let mut seeds: Vec<_> =
-        seeds.into_iter().map(|(target, name, bytes)| (target, name.to_owned(), bytes)).collect();
-    for (i, bytes) in peers::partial_query_result_fuzz_seeds().into_iter().enumerate() {
+    let mut seeds: Vec<_> = seeds
+        .into_iter()
+        .map(|(target, name, bytes)| (target, name.to_owned(), bytes))
+        .collect();
+    for (i, bytes) in peers::partial_query_result_fuzz_seeds()
+        .into_iter()
+        .enumerate()
+    {
         seeds.push(("partial", format!("of_query_{i}"), bytes));
     }
     seeds

@@ -20,7 +20,9 @@ use storage::{IncomingState, Shard, Store, StoreConfig, Subject};
 pub(crate) fn fuzz_storage_page_reader(data: &[u8]) {
     let mut bytes = data.to_vec();
     bytes.extend_from_slice(&crc32c::crc32c(data).to_le_bytes());
-    let Ok(page) = PageReader::open(bytes) else { return };
+    let Ok(page) = PageReader::open(bytes) else {
+        return;
+    };
     assert!(page.min_time() <= page.max_time());
 
     let mut scratch = PageScratch::new();
@@ -29,7 +31,10 @@ pub(crate) fn fuzz_storage_page_reader(data: &[u8]) {
     for (i, entry) in entries.iter().enumerate() {
         assert_eq!(page.series_position_of_slot(entry.slot), Some(i));
         series.clear();
-        if page.read_series(i, TimeRange::ALL, &mut scratch, &mut series).is_ok() {
+        if page
+            .read_series(i, TimeRange::ALL, &mut scratch, &mut series)
+            .is_ok()
+        {
             assert!(series.timestamps.len() <= entry.rows);
             assert_eq!(series.timestamps.len(), series.values.len());
         }
@@ -47,7 +52,9 @@ pub(crate) fn fuzz_sealed_label_index(data: &[u8]) {
         bytes[4..8].copy_from_slice(&sum.to_le_bytes());
     }
 
-    let Ok(index) = SealedIndex::open(bytes) else { return };
+    let Ok(index) = SealedIndex::open(bytes) else {
+        return;
+    };
     let _ = index.find_label_names_or_values(Terms::Names, None, &|_| true);
     let _ = index.find_label_names_or_values(Terms::ValuesOf("job"), None, &|_| true);
     let _ = index.series_with_label_name_or_value(Terms::Names, "job");
@@ -59,7 +66,9 @@ pub(crate) fn fuzz_sealed_label_index(data: &[u8]) {
 
     let mut visited = 0u64;
     if let Ok(everything) = index.select_series(&[])
-        && index.visit_labels(&everything, &mut |_, _| count_visited_series(&mut visited)).is_ok()
+        && index
+            .visit_labels(&everything, &mut |_, _| count_visited_series(&mut visited))
+            .is_ok()
     {
         assert!(visited <= index.len());
     }
@@ -78,7 +87,9 @@ pub(crate) fn sealed_label_index_fuzz_seed() -> Vec<u8> {
         index.insert(ordinal, &labels);
     }
     let mut out = Vec::new();
-    index.serialize_index_into(&mut out).expect("writing to memory succeeds");
+    index
+        .serialize_index_into(&mut out)
+        .expect("writing to memory succeeds");
     out
 }
 
@@ -87,7 +98,9 @@ pub(crate) fn sealed_label_index_fuzz_seed() -> Vec<u8> {
 pub(crate) fn encode_batch_as_log_entry(batch: ShardBatch) -> Vec<u8> {
     let shard = empty_shard();
     shard.begin_term(1);
-    shard.plan_raft_write_entry(&[Arc::new(batch)], 1_700_000_000_000).entry
+    shard
+        .plan_raft_write_entry(&[Arc::new(batch)], 1_700_000_000_000)
+        .entry
 }
 
 /// Returns a fuzzing seed with the exported state of a shard that holds `batch`, in the input
@@ -96,7 +109,9 @@ pub(crate) fn shard_snapshot_fuzz_seed(batch: ShardBatch) -> Vec<u8> {
     let shard = empty_shard();
     shard.begin_term(1);
     let plan = shard.plan_raft_write_entry(&[Arc::new(batch)], 1_700_000_000_000);
-    shard.apply_entry(LogIndex(1), &plan.entry, b"mark").expect("a planned entry applies");
+    shard
+        .apply_entry(LogIndex(1), &plan.entry, b"mark")
+        .expect("a planned entry applies");
 
     let mut out = Vec::new();
     let mut append_piece = |mut piece: Vec<u8>| {
@@ -105,13 +120,16 @@ pub(crate) fn shard_snapshot_fuzz_seed(batch: ShardBatch) -> Vec<u8> {
         out.append(&mut piece);
         true
     };
-    shard.export_snapshot(&HashSet::new(), &mut append_piece).expect("reading from memory succeeds");
+    shard
+        .export_snapshot(&HashSet::new(), &mut append_piece)
+        .expect("reading from memory succeeds");
     out
 }
 
 fn empty_shard() -> Arc<Shard> {
     let kv = Arc::new(MemoryKv::new()) as Arc<dyn Kv>;
-    let store = Store::open_on_key_value_backend(kv, StoreConfig::default(), &mut Registry::default());
+    let store =
+        Store::open_on_key_value_backend(kv, StoreConfig::default(), &mut Registry::default());
     store
         .and_then(|store| store.get_or_open_shard(ShardId(0), ReplicaId(1)))
         .expect("an in-memory store opens")
@@ -120,7 +138,9 @@ fn empty_shard() -> Arc<Shard> {
 /// Fuzzes applying a log entry to an empty shard, twice. The input is an entry without its
 /// checksum: {version, kind, body}.
 pub(crate) fn fuzz_applying_raft_log_entry(data: &[u8]) {
-    let Some((head, body)) = data.split_first_chunk::<2>() else { return };
+    let Some((head, body)) = data.split_first_chunk::<2>() else {
+        return;
+    };
     let mut bytes = head.to_vec();
     bytes.extend_from_slice(&crc32c::crc32c_append(crc32c::crc32c(head), body).to_le_bytes());
     bytes.extend_from_slice(body);
@@ -129,7 +149,9 @@ pub(crate) fn fuzz_applying_raft_log_entry(data: &[u8]) {
     if shard.apply_entry(LogIndex(1), &bytes, b"").is_ok() {
         let hash = shard.state_hash();
         assert!(
-            shard.apply_entry(LogIndex(1), &bytes, b"").is_ok_and(|reports| reports.is_empty()),
+            shard
+                .apply_entry(LogIndex(1), &bytes, b"")
+                .is_ok_and(|reports| reports.is_empty()),
             "an entry is applied only once"
         );
         assert_eq!(shard.state_hash(), hash);
@@ -140,14 +162,26 @@ pub(crate) fn fuzz_applying_raft_log_entry(data: &[u8]) {
 const GROUPS: [GroupId; 2] = [GroupId(7), GroupId(9)];
 
 fn deterministic_test_wal_entry(group: GroupId, index: u64) -> LogEntry {
-    let bytes: Vec<u8> = (0..index * 9 + group.0).map(|i| (i * index) as u8).collect();
-    LogEntry { id: LogId { term: 1 + index / 3, index }, tag: 1, bytes: Bytes::from(bytes) }
+    let bytes: Vec<u8> = (0..index * 9 + group.0)
+        .map(|i| (i * index) as u8)
+        .collect();
+    LogEntry {
+        id: LogId {
+            term: 1 + index / 3,
+            index,
+        },
+        tag: 1,
+        bytes: Bytes::from(bytes),
+    }
 }
 
 /// Corrupts a WAL with the entries of two Raft groups, and checks that it never returns a corrupt
 /// entry. The input is a list of patches: {offset (2 bytes), length (1 byte), bytes}.
 pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
-    let config = LogConfig { segment_bytes: 16 << 10, ..LogConfig::default() };
+    let config = LogConfig {
+        segment_bytes: 16 << 10,
+        ..LogConfig::default()
+    };
     let open = |files: &FaultyFiles| {
         Wal::open(
             Arc::new(files.clone()),
@@ -168,8 +202,12 @@ pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
     log.close().expect("writing to memory succeeds");
 
     let files = files.simulate_process_kill();
-    let name =
-        files.list_names().expect("listing in-memory files succeeds").into_iter().max().unwrap_or_default();
+    let name = files
+        .list_names()
+        .expect("listing in-memory files succeeds")
+        .into_iter()
+        .max()
+        .unwrap_or_default();
     files.corrupt_file(&name, |bytes| {
         let mut rest = data;
         while let [low, high, length, tail @ ..] = rest {
@@ -211,7 +249,9 @@ pub(crate) fn fuzz_wal_corruption(data: &[u8]) {
 pub(crate) fn fuzz_receiving_shard_snapshot(data: &[u8]) {
     let Ok(dir) = tempfile::tempdir() else { return };
     let subject = Subject::Shard(ShardId(0));
-    let Ok(mut incoming) = IncomingState::open(&dir.path().join("in"), subject) else { return };
+    let Ok(mut incoming) = IncomingState::open(&dir.path().join("in"), subject) else {
+        return;
+    };
 
     let mut rest = data;
     let mut accepted = 0;
@@ -220,10 +260,13 @@ pub(crate) fn fuzz_receiving_shard_snapshot(data: &[u8]) {
         let (piece, after) = tail.split_at(length.min(tail.len()));
         rest = after;
 
-        let Some((version, body)) = piece.split_first() else { continue };
+        let Some((version, body)) = piece.split_first() else {
+            continue;
+        };
         let mut with_checksum = vec![*version];
-        with_checksum
-            .extend_from_slice(&crc32c::crc32c_append(crc32c::crc32c(&[*version]), body).to_le_bytes());
+        with_checksum.extend_from_slice(
+            &crc32c::crc32c_append(crc32c::crc32c(&[*version]), body).to_le_bytes(),
+        );
         with_checksum.extend_from_slice(body);
 
         match incoming.receive_snapshot_piece(&with_checksum) {
@@ -235,13 +278,17 @@ pub(crate) fn fuzz_receiving_shard_snapshot(data: &[u8]) {
 
     assert!(incoming.hashes_of_received_snapshot_data().len() <= accepted);
     if incoming.is_complete() {
-        let reopened =
-            IncomingState::open(&dir.path().join("in"), subject).expect("the received state reopens");
+        let reopened = IncomingState::open(&dir.path().join("in"), subject)
+            .expect("the received state reopens");
         assert!(reopened.is_complete());
         let kv = Arc::new(MemoryKv::new()) as Arc<dyn Kv>;
-        let store = Store::open_on_key_value_backend(kv, StoreConfig::default(), &mut Registry::default());
+        let store =
+            Store::open_on_key_value_backend(kv, StoreConfig::default(), &mut Registry::default());
         let store = store.expect("an in-memory store opens");
-        if store.install_snapshot(subject, ReplicaId(2), &reopened).is_ok() {
+        if store
+            .install_snapshot(subject, ReplicaId(2), &reopened)
+            .is_ok()
+        {
             let _ = store.get_or_open_shard(ShardId(0), ReplicaId(2));
         }
     }

@@ -18,14 +18,23 @@ fn memory_limit_for_fuzz_input(target: &Target, length: usize) -> usize {
 
 /// Returns the corpus files and generated seeds of a fuzz target, with their names.
 fn load_corpus(target: &str) -> Vec<(String, Vec<u8>)> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(target);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../corpus")
+        .join(target);
     let mut files: Vec<PathBuf> = match std::fs::read_dir(&dir) {
-        Ok(entries) => entries.map(|entry| entry.expect("a readable directory").path()).collect(),
+        Ok(entries) => entries
+            .map(|entry| entry.expect("a readable directory").path())
+            .collect(),
         Err(_) => Vec::new(),
     };
     files.sort();
 
-    let read = |path: PathBuf| (path.display().to_string(), std::fs::read(&path).expect("a readable file"));
+    let read = |path: PathBuf| {
+        (
+            path.display().to_string(),
+            std::fs::read(&path).expect("a readable file"),
+        )
+    };
     let generated = generate_fuzz_seeds()
         .into_iter()
         .filter(|(seed_target, ..)| *seed_target == target)
@@ -38,7 +47,10 @@ struct Random(u64);
 
 impl Random {
     fn random_below(&mut self, end: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % end.max(1)
     }
 }
@@ -92,7 +104,9 @@ fn fuzz_with_mutated_inputs_until_deadline(
     files: Vec<(String, Vec<u8>)>,
     random: &mut Random,
 ) {
-    let seconds = std::env::var("ISOBAR_FUZZ_SECONDS").ok().map_or(0, |text| text.parse().expect("a number"));
+    let seconds = std::env::var("ISOBAR_FUZZ_SECONDS")
+        .ok()
+        .map_or(0, |text| text.parse().expect("a number"));
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(seconds);
     let mut pool: Vec<Vec<u8>> = files.into_iter().map(|(_, input)| input).collect();
     let mut count = 0;
@@ -100,7 +114,11 @@ fn fuzz_with_mutated_inputs_until_deadline(
     while std::time::Instant::now() < deadline {
         let from = random.random_below(pool.len());
         let mutated = mutate_fuzz_input(&pool[from], random);
-        assert_fuzz_target_within_memory_limit(target, &mutated, &format!("mutation {mutated:02x?}"));
+        assert_fuzz_target_within_memory_limit(
+            target,
+            &mutated,
+            &format!("mutation {mutated:02x?}"),
+        );
         count += 1;
 
         if pool.len() < 200 {
@@ -145,17 +163,25 @@ fn fuzz_corpora_and_their_mutations_run_within_memory_limits() {
 #[test]
 fn every_corpus_directory_and_seed_belongs_to_a_fuzz_target() {
     let corpus_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus");
-    let dir_names =
-        std::fs::read_dir(corpus_dir).expect("the corpus").map(|entry| entry.expect("an entry").file_name());
+    let dir_names = std::fs::read_dir(corpus_dir)
+        .expect("the corpus")
+        .map(|entry| entry.expect("an entry").file_name());
     let dir_names = dir_names.map(|name| name.into_string().expect("a plain name"));
-    for name in dir_names.chain(generate_fuzz_seeds().into_iter().map(|(target, ..)| target.to_owned())) {
+    for name in dir_names.chain(
+        generate_fuzz_seeds()
+            .into_iter()
+            .map(|(target, ..)| target.to_owned()),
+    ) {
         assert!(find(&name).is_some(), "{name} is not a fuzz target");
     }
 }
 
 /// Writes the seeds for the fuzzer to the directory that `ISOBAR_SEEDS` names.
 #[test]
-#[allow(clippy::disallowed_methods, reason = "the environment names the directory")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the environment names the directory"
+)]
 fn fuzz_seeds_are_written_to_the_requested_directory() {
     let Ok(dir) = std::env::var("ISOBAR_SEEDS") else {
         println!("skipped: tier fuzz: ISOBAR_SEEDS names no directory to write the seed corpus to");

@@ -1,8 +1,8 @@
 //! Alerting faults: nodes are killed or frozen at each step from a rule to its notification,
 //! receivers misbehave, and the notifying node has a wrong clock.
 //!
-//! Steps are detected in the debug log of the process, and are stretched by a slow network between the nodes:
-//! a fault injected at the line that begins a step falls within that step.
+//! Steps are detected in the debug log of the process, and are stretched by a slow network between
+//! the nodes: a fault injected at the line that begins a step falls within that step.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use super::{
-    Fault, clocks, run_workload_for_jittered_duration, run_workload_until_condition, wait_for_load_progress,
+    Fault, clocks, run_workload_for_jittered_duration, run_workload_until_condition,
+    wait_for_load_progress,
 };
 use crate::alerts::PATH;
 use crate::proxy::LinkCondition;
@@ -20,7 +21,8 @@ use crate::scenario::{RECOVERY_TIMEOUT, Scenario};
 /// How long a test waits for an expected alert notification before it fails.
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(40);
 /// The delay and the jitter of messages between nodes, which stretch the steps of an evaluation.
-const STEP_DELAY_AND_JITTER: (Duration, Duration) = (Duration::from_millis(60), Duration::from_millis(30));
+const STEP_DELAY_AND_JITTER: (Duration, Duration) =
+    (Duration::from_millis(60), Duration::from_millis(30));
 /// How long the notifying node has a wrong clock. Several alerts fire and resolve in that time.
 const WRONG_CLOCK_MS: u64 = 12_000;
 
@@ -49,7 +51,10 @@ impl Step {
 
 /// Returns the value of the field `name` in a log line.
 fn log_field(line: &str, name: &str) -> Result<String> {
-    let rest = line.split(&format!(" {name}=")).nth(1).with_context(|| format!("{name} in {line}"))?;
+    let rest = line
+        .split(&format!(" {name}="))
+        .nth(1)
+        .with_context(|| format!("{name} in {line}"))?;
     Ok(rest.split(' ').next().unwrap_or(rest).to_owned())
 }
 
@@ -66,7 +71,10 @@ fn wait_for_log_line(
         if let Some(found) = s.cluster.find_log_line_after(positions, &predicate) {
             return Ok(found);
         }
-        ensure!(s.clock.monotonic_time() < deadline, "no node logged within {timeout:?}: {description}");
+        ensure!(
+            s.clock.monotonic_time() < deadline,
+            "no node logged within {timeout:?}: {description}"
+        );
         s.load.run_for(Duration::from_millis(1));
     }
 }
@@ -80,15 +88,23 @@ fn inject_fault_during_rule_evaluation(
     inject: impl Fn(&mut Scenario, usize) -> Result<()>,
 ) -> Result<bool> {
     let (delay, jitter) = STEP_DELAY_AND_JITTER;
-    s.cluster.proxy.set_baseline_link_faults(&LinkCondition::with_delay(delay, jitter));
+    s.cluster
+        .proxy
+        .set_baseline_link_faults(&LinkCondition::with_delay(delay, jitter));
     run_workload_for_jittered_duration(s, 1_000, 2_000);
 
     let positions = s.cluster.log_line_counts();
-    let step_line = wait_for_log_line(s, &positions, RECOVERY_TIMEOUT, step.log_message(), |line| {
-        line.contains(step.log_message())
-    });
+    let step_line = wait_for_log_line(
+        s,
+        &positions,
+        RECOVERY_TIMEOUT,
+        step.log_message(),
+        |line| line.contains(step.log_message()),
+    );
     let injected = step_line.and_then(|(node, line)| inject(s, node).map(|()| line));
-    s.cluster.proxy.set_baseline_link_faults(&LinkCondition::default());
+    s.cluster
+        .proxy
+        .set_baseline_link_faults(&LinkCondition::default());
     let step_line = injected?;
 
     let group = log_field(&step_line, "group")?;
@@ -109,7 +125,10 @@ fn inject_fault_during_rule_evaluation(
     // The node may have recorded the evaluation as complete before the fault hit, so that the node
     // that takes over the rule group starts at a later evaluation time.
     let was_recorded = step == Step::RecordCompletion && resumed_time > eval_time;
-    let finished = format!("{} group={group} slot={eval_time}", Step::RecordCompletion.log_message());
+    let finished = format!(
+        "{} group={group} slot={eval_time}",
+        Step::RecordCompletion.log_message()
+    );
     if !was_recorded && resumed_time > eval_time && s.cluster.all_node_logs().contains(&finished) {
         return Ok(false);
     }
@@ -122,7 +141,9 @@ fn inject_fault_during_rule_evaluation(
 
 /// Repeats a fault injection until it interrupts the intended evaluation step, which a signal can
 /// miss on a busy machine. Any error ends the test.
-fn retry_until_fault_interrupts_evaluation(mut inject: impl FnMut() -> Result<bool>) -> Result<u64> {
+fn retry_until_fault_interrupts_evaluation(
+    mut inject: impl FnMut() -> Result<bool>,
+) -> Result<u64> {
     for _ in 0..5 {
         if inject()? {
             return Ok(1);
@@ -134,7 +155,8 @@ fn retry_until_fault_interrupts_evaluation(mut inject: impl FnMut() -> Result<bo
 /// Kills a node at `step` of an evaluation, which another node must then complete.
 pub(super) fn kill_evaluating_node(s: &mut Scenario, step: Step) -> Result<u64> {
     retry_until_fault_interrupts_evaluation(|| {
-        let is_hit = inject_fault_during_rule_evaluation(s, step, |s, node| s.cluster.kill_node(node))?;
+        let is_hit =
+            inject_fault_during_rule_evaluation(s, step, |s, node| s.cluster.kill_node(node))?;
         wait_for_load_progress(s)?;
         s.cluster.restart_stopped_nodes()?;
         Ok(is_hit)
@@ -161,19 +183,36 @@ pub(super) fn freeze_evaluating_node(s: &mut Scenario) -> Result<u64> {
 }
 
 pub(super) fn alert_receivers(s: &Scenario) -> Result<Receivers> {
-    Ok(s.cluster.alerts.as_ref().context("a cluster with alerts")?.receivers.clone())
+    Ok(s.cluster
+        .alerts
+        .as_ref()
+        .context("a cluster with alerts")?
+        .receivers
+        .clone())
 }
 
 /// Waits until a node that satisfies `is_candidate` reports that it sends the notifications, and
 /// returns its index.
-pub(super) fn wait_for_notifying_node(s: &Scenario, is_candidate: impl Fn(usize) -> bool) -> Result<usize> {
+pub(super) fn wait_for_notifying_node(
+    s: &Scenario,
+    is_candidate: impl Fn(usize) -> bool,
+) -> Result<usize> {
     let mut found = None;
     run_workload_until_condition(s, "a node sends the notifications", |s| {
-        for node in s.cluster.running_node_indexes().into_iter().filter(|node| is_candidate(*node)) {
+        for node in s
+            .cluster
+            .running_node_indexes()
+            .into_iter()
+            .filter(|node| is_candidate(*node))
+        {
             // A node that does not respond is treated as not being the one that sends
             // notifications.
-            let metrics =
-                s.cluster.running_node(node)?.http_get("/metrics").map(|(_, text)| text).unwrap_or_default();
+            let metrics = s
+                .cluster
+                .running_node(node)?
+                .http_get("/metrics")
+                .map(|(_, text)| text)
+                .unwrap_or_default();
             if metrics.lines().any(|line| line == "isobar_alerting_here 1") {
                 found = Some(node);
                 return Ok(true);
@@ -195,7 +234,11 @@ fn wait_for_notifications(
 ) -> Result<Vec<Received>> {
     let deadline = s.clock.monotonic_time() + NOTIFICATION_TIMEOUT;
     loop {
-        let matching = alert_receivers(s)?.notifications_at(PATH).into_iter().skip(skip).filter(&predicate);
+        let matching = alert_receivers(s)?
+            .notifications_at(PATH)
+            .into_iter()
+            .skip(skip)
+            .filter(&predicate);
         let matching: Vec<Received> = matching.collect();
         if matching.len() >= count {
             return Ok(matching);
@@ -212,7 +255,11 @@ fn wait_for_notifications(
 }
 
 fn notification_idempotency_key(message: &Received) -> String {
-    message.headers.get("idempotency-key").cloned().unwrap_or_default()
+    message
+        .headers
+        .get("idempotency-key")
+        .cloned()
+        .unwrap_or_default()
 }
 
 /// Kills the notifying node while it waits for a receiver's response: before the response is sent
@@ -296,13 +343,20 @@ pub(super) fn skew_notifying_node_clock(s: &mut Scenario) -> Result<u64> {
 
 /// Makes the receiver respond with `behavior` for a while, and checks that rejected notifications
 /// are retried. Returns the number of affected notifications.
-pub(super) fn inject_alert_receiver_fault(s: &mut Scenario, behavior: ReceiverBehavior) -> Result<u64> {
+pub(super) fn inject_alert_receiver_fault(
+    s: &mut Scenario,
+    behavior: ReceiverBehavior,
+) -> Result<u64> {
     let receiver = alert_receivers(s)?;
     let before = receiver.notifications_at(PATH).len();
     receiver.set_mock_receiver_behavior(PATH, behavior);
-    let affected = wait_for_notifications(s, before, 3, "notifications get the faulty response", |message| {
-        message.status != 0
-    });
+    let affected = wait_for_notifications(
+        s,
+        before,
+        3,
+        "notifications get the faulty response",
+        |message| message.status != 0,
+    );
     receiver.set_mock_receiver_behavior(PATH, ReceiverBehavior::Status(200));
     let affected = affected?;
 
@@ -310,8 +364,10 @@ pub(super) fn inject_alert_receiver_fault(s: &mut Scenario, behavior: ReceiverBe
         let retry = affected.iter().skip(1).find(|message| {
             notification_idempotency_key(message) == notification_idempotency_key(&affected[0])
         });
-        let waited_ms =
-            retry.context("the notification was not retried")?.received_ms - affected[0].received_ms;
+        let waited_ms = retry
+            .context("the notification was not retried")?
+            .received_ms
+            - affected[0].received_ms;
         ensure!(
             waited_ms >= i64::from(seconds) * 1000,
             "the retry should wait for {seconds} s, not {waited_ms} ms"
@@ -319,12 +375,21 @@ pub(super) fn inject_alert_receiver_fault(s: &mut Scenario, behavior: ReceiverBe
     }
 
     let is_rejected = |message: &&Received| message.status != 200;
-    let keys: BTreeSet<String> =
-        affected.iter().filter(is_rejected).map(notification_idempotency_key).collect();
+    let keys: BTreeSet<String> = affected
+        .iter()
+        .filter(is_rejected)
+        .map(notification_idempotency_key)
+        .collect();
     for rejected_key in keys {
-        wait_for_notifications(s, before, 1, "the rejected notification is delivered", |message| {
-            notification_idempotency_key(message) == rejected_key && message.status == 200
-        })?;
+        wait_for_notifications(
+            s,
+            before,
+            1,
+            "the rejected notification is delivered",
+            |message| {
+                notification_idempotency_key(message) == rejected_key && message.status == 200
+            },
+        )?;
     }
     Ok(affected.len() as u64)
 }
@@ -334,10 +399,12 @@ pub(super) fn break_receiver_tls(s: &mut Scenario) -> Result<u64> {
     let receiver = alert_receivers(s)?;
     let before = receiver.tls_handshakes();
     set_webhook_url_scheme_and_reload(s, "https")?;
-    let attempted =
-        run_load_until_with_timeout(s, NOTIFICATION_TIMEOUT, "a TLS handshake is attempted", |_| {
-            Ok(receiver.tls_handshakes() >= before + 2)
-        });
+    let attempted = run_load_until_with_timeout(
+        s,
+        NOTIFICATION_TIMEOUT,
+        "a TLS handshake is attempted",
+        |_| Ok(receiver.tls_handshakes() >= before + 2),
+    );
     set_webhook_url_scheme_and_reload(s, "http")?;
     attempted?;
     Ok(receiver.tls_handshakes() - before)
@@ -345,7 +412,11 @@ pub(super) fn break_receiver_tls(s: &mut Scenario) -> Result<u64> {
 
 /// Changes the scheme of the webhook URL and makes all running nodes reload it.
 fn set_webhook_url_scheme_and_reload(s: &Scenario, scheme: &str) -> Result<()> {
-    s.cluster.alerts.as_ref().context("a cluster with alerts")?.set_webhook_scheme(scheme)?;
+    s.cluster
+        .alerts
+        .as_ref()
+        .context("a cluster with alerts")?
+        .set_webhook_scheme(scheme)?;
     s.cluster
         .running_node_indexes()
         .into_iter()
@@ -360,7 +431,10 @@ fn run_load_until_with_timeout(
 ) -> Result<()> {
     let deadline = s.clock.monotonic_time() + timeout;
     while !condition(s)? {
-        ensure!(s.clock.monotonic_time() < deadline, "not within {timeout:?}: {description}");
+        ensure!(
+            s.clock.monotonic_time() < deadline,
+            "not within {timeout:?}: {description}"
+        );
         s.load.run_for(Duration::from_millis(50));
     }
     Ok(())

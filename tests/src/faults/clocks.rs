@@ -14,7 +14,11 @@ const TOLERANCE_MS: i64 = 60_000;
 
 /// Applies a clock fault to each of `nodes` in turn. Returns the number of clocks that were
 /// verified to be wrong.
-pub(super) fn skew_node_clocks_in_turn(s: &mut Scenario, fault: Fault, nodes: &[usize]) -> Result<u64> {
+pub(super) fn skew_node_clocks_in_turn(
+    s: &mut Scenario,
+    fault: Fault,
+    nodes: &[usize],
+) -> Result<u64> {
     for node in nodes {
         let outcome = apply_clock_fault(s, fault, *node);
         node_clocks(s)?.set_clock(*node, "+0")?;
@@ -27,9 +31,14 @@ pub(super) fn skew_node_clocks_in_turn(s: &mut Scenario, fault: Fault, nodes: &[
 }
 
 /// Applies a clock fault to a node, and keeps it for `duration_ms` after it has been verified.
-pub(super) fn skew_clock_for(s: &mut Scenario, fault: Fault, node: usize, duration_ms: u64) -> Result<()> {
-    let outcome =
-        apply_clock_fault(s, fault, node).map(|()| run_workload_for_jittered_duration(s, duration_ms, 1));
+pub(super) fn skew_clock_for(
+    s: &mut Scenario,
+    fault: Fault,
+    node: usize,
+    duration_ms: u64,
+) -> Result<()> {
+    let outcome = apply_clock_fault(s, fault, node)
+        .map(|()| run_workload_for_jittered_duration(s, duration_ms, 1));
     node_clocks(s)?.set_clock(node, "+0")?;
     outcome.with_context(|| format!("the clock of node {node}"))?;
     wait_for_load_progress(s)
@@ -43,7 +52,9 @@ pub(super) fn restart_nodes_with_clocks_ahead(s: &mut Scenario, first: usize) ->
     let mut verified = 0;
     for nodes in [vec![first], all_nodes] {
         s.cluster.kill_nodes_simultaneously(&nodes)?;
-        nodes.iter().try_for_each(|node| node_clocks(s)?.set_clock(*node, "+3456000"))?;
+        nodes
+            .iter()
+            .try_for_each(|node| node_clocks(s)?.set_clock(*node, "+3456000"))?;
         s.cluster.restart_stopped_nodes()?;
 
         for node in &nodes {
@@ -58,7 +69,9 @@ pub(super) fn restart_nodes_with_clocks_ahead(s: &mut Scenario, first: usize) ->
         wait_for_load_progress(s)?;
         run_workload_for_jittered_duration(s, 4_000, 1);
         wait_for_load_progress(s)?;
-        nodes.iter().try_for_each(|node| node_clocks(s)?.set_clock(*node, "+0"))?;
+        nodes
+            .iter()
+            .try_for_each(|node| node_clocks(s)?.set_clock(*node, "+0"))?;
         wait_for_load_progress(s)?;
     }
     Ok(verified)
@@ -67,7 +80,8 @@ pub(super) fn restart_nodes_with_clocks_ahead(s: &mut Scenario, first: usize) ->
 /// Makes the clocks of all nodes wrong in different ways, until [`correct_all_clocks`] is called.
 pub(super) fn skew_all_clocks(s: &Scenario) -> Result<()> {
     let settings = ["+3600", "-3600", "+0 x10"];
-    (0..s.cluster.len()).try_for_each(|node| node_clocks(s)?.set_clock(node, settings[node % settings.len()]))
+    (0..s.cluster.len())
+        .try_for_each(|node| node_clocks(s)?.set_clock(node, settings[node % settings.len()]))
 }
 
 /// Corrects all clocks, and returns how many were wrong.
@@ -81,33 +95,47 @@ pub(super) fn correct_all_clocks(s: &Scenario) -> Result<u64> {
 }
 
 fn node_clocks(s: &Scenario) -> Result<&crate::clock::Clocks> {
-    s.cluster.clocks.as_ref().context("the nodes have no fake clocks")
+    s.cluster
+        .clocks
+        .as_ref()
+        .context("the nodes have no fake clocks")
 }
 
 /// Measures how far a node's clock is ahead, in milliseconds.
 fn clock_offset_ms(s: &Scenario, node: usize) -> Result<i64> {
-    let result = s.cluster.running_node(node)?.instant_query("time()", None)?;
+    let result = s
+        .cluster
+        .running_node(node)?
+        .instant_query("time()", None)?;
     let seconds: f64 = result[1].as_str().context("a scalar")?.parse()?;
     Ok((seconds * 1000.0) as i64 - s.clock.now_ms())
 }
 
 fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> {
     let set_clock = |s: &Scenario, setting: &str| node_clocks(s)?.set_clock(node, setting);
-    let check_offset = |s: &Scenario, expectation: &str, is_expected: fn(i64) -> bool| -> Result<()> {
-        let offset_ms = clock_offset_ms(s, node)?;
-        ensure!(is_expected(offset_ms), "the clock should {expectation}, but it is {offset_ms} ms ahead");
-        Ok(())
-    };
+    let check_offset =
+        |s: &Scenario, expectation: &str, is_expected: fn(i64) -> bool| -> Result<()> {
+            let offset_ms = clock_offset_ms(s, node)?;
+            ensure!(
+                is_expected(offset_ms),
+                "the clock should {expectation}, but it is {offset_ms} ms ahead"
+            );
+            Ok(())
+        };
 
     match fault {
         Fault::ClockAhead => {
             set_clock(s, "+3600")?;
-            check_offset(s, "be an hour ahead", |offset_ms| (offset_ms - HOUR_MS).abs() < TOLERANCE_MS)?;
+            check_offset(s, "be an hour ahead", |offset_ms| {
+                (offset_ms - HOUR_MS).abs() < TOLERANCE_MS
+            })?;
             wait_for_load_progress(s)
         }
         Fault::ClockBehind => {
             set_clock(s, "-3600")?;
-            check_offset(s, "be an hour behind", |offset_ms| (offset_ms + HOUR_MS).abs() < TOLERANCE_MS)?;
+            check_offset(s, "be an hour behind", |offset_ms| {
+                (offset_ms + HOUR_MS).abs() < TOLERANCE_MS
+            })?;
             wait_for_load_progress(s)?;
             check_future_timestamp_limit(s, node)
         }
@@ -135,7 +163,11 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
         _ => {
             let mut times_ahead = 0;
             let mut times_behind = 0;
-            for step in ["+90", "-90", "+1", "-1", "+7200", "-7200"].iter().cycle().take(18) {
+            for step in ["+90", "-90", "+1", "-1", "+7200", "-7200"]
+                .iter()
+                .cycle()
+                .take(18)
+            {
                 set_clock(s, step)?;
                 run_workload_for_jittered_duration(s, 50, 100);
                 let offset_ms = clock_offset_ms(s, node)?;
@@ -157,8 +189,10 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
 fn check_future_timestamp_limit(s: &mut Scenario, slow_node: usize) -> Result<()> {
     let correct_node = (slow_node + 1) % s.cluster.len();
     let leaders = s.cluster.shard_leaders(correct_node)?;
-    let led_shard =
-        all_test_cluster_shard_ids().into_iter().zip(&leaders).find(|(_, leader)| **leader == slow_node);
+    let led_shard = all_test_cluster_shard_ids()
+        .into_iter()
+        .zip(&leaders)
+        .find(|(_, leader)| **leader == slow_node);
     let shard = led_shard.map_or_else(|| all_test_cluster_shard_ids()[0], |(shard, _)| shard);
     let now = s.clock.now_ms();
 
@@ -170,9 +204,13 @@ fn check_future_timestamp_limit(s: &mut Scenario, slow_node: usize) -> Result<()
             ("job", "oracle".to_owned()),
         ];
         let body = encode_remote_write_v1_request([(labels, vec![(time, 1.0)])]);
-        let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
+        let headers = [
+            ("Content-Type", "application/x-protobuf"),
+            ("Content-Encoding", "snappy"),
+        ];
         let mut client = Client::new(&s.cluster.addresses[node]);
-        let (status, text) = client.fetch_status_and_body("POST", "/api/v1/write", &headers, &body)?;
+        let (status, text) =
+            client.fetch_status_and_body("POST", "/api/v1/write", &headers, &body)?;
         Ok((status, String::from_utf8_lossy(&text).into_owned()))
     };
 
@@ -202,7 +240,11 @@ fn check_future_timestamp_limit(s: &mut Scenario, slow_node: usize) -> Result<()
             );
             let body = Client::new(&s.cluster.addresses[node]).get(&path)?;
             let found = String::from_utf8_lossy(&body).contains(",\"1\"]");
-            ensure!(found == is_expected, "I18: {name} at node {node}: {}", String::from_utf8_lossy(&body));
+            ensure!(
+                found == is_expected,
+                "I18: {name} at node {node}: {}",
+                String::from_utf8_lossy(&body)
+            );
         }
     }
     Ok(())

@@ -44,11 +44,20 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
                 ("n", n.to_string()),
                 ("run", run.clone()),
             ];
-            (labels, vec![(now - 60_000, 1.0), (now - 30_000, f64::from_bits(STALE_NAN))])
+            (
+                labels,
+                vec![
+                    (now - 60_000, 1.0),
+                    (now - 30_000, f64::from_bits(STALE_NAN)),
+                ],
+            )
         });
 
         let body = encode_remote_write_v1_request(series);
-        let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
+        let headers = [
+            ("Content-Type", "application/x-protobuf"),
+            ("Content-Encoding", "snappy"),
+        ];
         let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
         while !client
             .fetch_status_and_body("POST", "/api/v1/write", &headers, &body)
@@ -65,13 +74,19 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
     let query_time_seconds = (now - 45_000) as f64 / 1_000.0;
     let count_query = format!("count({selector} @ {query_time_seconds})");
     let found = run_count_query(s, 0, &count_query)?;
-    ensure!(found == SERIES, "{found} of {SERIES} series exist before the deletion");
+    ensure!(
+        found == SERIES,
+        "{found} of {SERIES} series exist before the deletion"
+    );
 
     let mut probe = s.new_probe_writer(Some(shard))?;
     let mut max_latency = Duration::ZERO;
     let deleted = std::thread::scope(|scope| -> Result<_> {
         let deleting = scope.spawn(|| {
-            let path = format!("/api/v1/admin/tsdb/delete_series?match[]={}", percent_encode(&selector));
+            let path = format!(
+                "/api/v1/admin/tsdb/delete_series?match[]={}",
+                percent_encode(&selector)
+            );
             client.fetch_status_and_body("POST", &path, &[], &[])
         });
         let mut remaining_probes = 3;
@@ -85,11 +100,17 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
             max_latency = max_latency.max(s.clock.monotonic_time() - started);
             s.load.run_for(PROBE_INTERVAL);
         }
-        deleting.join().map_err(|_| anyhow::anyhow!("the thread that deletes panicked"))?
+        deleting
+            .join()
+            .map_err(|_| anyhow::anyhow!("the thread that deletes panicked"))?
     });
 
     let (status, text) = deleted.context("deleting many series")?;
-    ensure!(status == 204, "deleting many series: {status} {}", String::from_utf8_lossy(&text));
+    ensure!(
+        status == 204,
+        "deleting many series: {status} {}",
+        String::from_utf8_lossy(&text)
+    );
     ensure!(
         max_latency < s.cluster.timeout_for_latency_limit(MAX_WRITE_LATENCY),
         "I11: a write took {max_latency:?} while {SERIES} series were deleted"
@@ -97,7 +118,10 @@ pub(super) fn delete_many_series(s: &mut Scenario) -> Result<u64> {
 
     for node in 0..s.cluster.len() {
         let remaining = run_count_query(s, node, &count_query)?;
-        ensure!(remaining == 0, "node {node} shows {remaining} deleted series");
+        ensure!(
+            remaining == 0,
+            "node {node} shows {remaining} deleted series"
+        );
     }
     wait_for_load_progress(s)?;
     Ok(SERIES as u64)

@@ -20,7 +20,10 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Fills the disks of `nodes`, which include a leader. The other nodes must take over and writes
 /// must continue. Once there is space again, leadership must be rebalanced.
-pub(super) fn fill_disks_and_check_leader_handover(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
+pub(super) fn fill_disks_and_check_leader_handover(
+    s: &mut Scenario,
+    nodes: &[usize],
+) -> Result<u64> {
     fill_disks_and_wait(s, nodes)?;
     let handover_result = s
         .load
@@ -32,14 +35,23 @@ pub(super) fn fill_disks_and_check_leader_handover(s: &mut Scenario, nodes: &[us
         )
         .and_then(|()| {
             run_workload_until_condition(s, "nodes with full disks lead no shard", |s| {
-                let led_shards =
-                    nodes.iter().map(|node| fetch_node_metric_value(s, *node, "isobar_replication_leaders"));
+                let led_shards = nodes
+                    .iter()
+                    .map(|node| fetch_node_metric_value(s, *node, "isobar_replication_leaders"));
                 Ok(led_shards.sum::<Result<u64>>()? == 0)
             })?;
             let status = s.cluster.fetch_status(nodes[0])?;
-            let full =
-                status["members"].as_array().into_iter().flatten().filter(|m| m["diskFull"] == true).count();
-            ensure!(full == nodes.len(), "I15: the status shows {full} full disks, not {}", nodes.len());
+            let full = status["members"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter(|m| m["diskFull"] == true)
+                .count();
+            ensure!(
+                full == nodes.len(),
+                "I15: the status shows {full} full disks, not {}",
+                nodes.len()
+            );
             wait_for_load_progress(s)
         });
 
@@ -52,7 +64,8 @@ pub(super) fn fill_disks_and_check_leader_handover(s: &mut Scenario, nodes: &[us
     run_workload_until_condition(s, "the node leads again once there is space", |s| {
         // With more nodes than shards, some nodes lead no shard even when leadership is balanced.
         let may_lead_nothing = s.cluster.len() > all_test_cluster_shard_ids().len();
-        Ok(may_lead_nothing || fetch_node_metric_value(s, nodes[0], "isobar_replication_leaders")? > 0)
+        Ok(may_lead_nothing
+            || fetch_node_metric_value(s, nodes[0], "isobar_replication_leaders")? > 0)
     })?;
     Ok(nodes.len() as u64)
 }
@@ -69,7 +82,9 @@ pub(super) fn fill_all_disks(s: &mut Scenario, nodes: &[usize]) -> Result<u64> {
 
     let reply = reply.context("a node whose disk is full must respond")?;
     ensure!(
-        reply.status == 503 && reply.headers.contains("retry-after:") && reply.body.contains("no space left"),
+        reply.status == 503
+            && reply.headers.contains("retry-after:")
+            && reply.body.contains("no space left"),
         "I15: a write for which no node has space must be rejected with 503, Retry-After and the reason: {reply:?}"
     );
 
@@ -90,21 +105,35 @@ fn fill_disks_and_wait(s: &mut Scenario, nodes: &[usize]) -> Result<()> {
         .sum();
     ensure!(filled > 1 << 20, "the disks were already full");
 
-    let detection_result = run_workload_until_condition(s, "nodes notice that their disks are full", |s| {
-        let full = nodes.iter().map(|node| fetch_node_metric_value(s, *node, "isobar_replication_disk_full"));
-        Ok(full.collect::<Result<Vec<_>>>()?.iter().all(|full| *full == 1))
-    });
+    let detection_result =
+        run_workload_until_condition(s, "nodes notice that their disks are full", |s| {
+            let full = nodes
+                .iter()
+                .map(|node| fetch_node_metric_value(s, *node, "isobar_replication_disk_full"));
+            Ok(full
+                .collect::<Result<Vec<_>>>()?
+                .iter()
+                .all(|full| *full == 1))
+        });
     if detection_result.is_err() {
-        nodes.iter().try_for_each(|node| s.cluster.disks[*node].remove_filler_file())?;
+        nodes
+            .iter()
+            .try_for_each(|node| s.cluster.disks[*node].remove_filler_file())?;
     }
     detection_result
 }
 
 /// Makes a node's fsyncs fail: all of them (`"fdatasync:error=EIO"`) or only the first. The node
 /// must acknowledge nothing more, the others must continue, and a restart must repair it.
-pub(super) fn inject_fsync_errors(s: &mut Scenario, node: usize, injection_spec: &str) -> Result<u64> {
-    let injector =
-        SyscallInjector::attach_strace_to_process(s.cluster.running_node(node)?.pid(), injection_spec)?;
+pub(super) fn inject_fsync_errors(
+    s: &mut Scenario,
+    node: usize,
+    injection_spec: &str,
+) -> Result<u64> {
+    let injector = SyscallInjector::attach_strace_to_process(
+        s.cluster.running_node(node)?.pid(),
+        injection_spec,
+    )?;
     wait_for_injected_syscalls(s, &injector, 1)?;
     let outcome = wait_for_load_progress(s);
     let injected = injector.injected_fault_count()?;
@@ -133,14 +162,21 @@ fn check_node_reports_wal_failure(s: &mut Scenario, node: usize) -> Result<()> {
     let reply = probe
         .send_next_write(&s.cluster.addresses[node])
         .context("a node whose WAL has failed must respond")?;
-    ensure!(reply.status < 300, "I16: the shard must accept writes sent through the failed node: {reply:?}");
+    ensure!(
+        reply.status < 300,
+        "I16: the shard must accept writes sent through the failed node: {reply:?}"
+    );
     Ok(())
 }
 
 /// Makes a node's file system read-only, as the kernel does after I/O errors.
 pub(super) fn make_disk_read_only(s: &mut Scenario, node: usize) -> Result<u64> {
     run_workload_for_jittered_duration(s, 0, 300);
-    s.cluster.disks.get(node).context("the node has no disk of its own")?.force_read_only()?;
+    s.cluster
+        .disks
+        .get(node)
+        .context("the node has no disk of its own")?
+        .force_read_only()?;
     wait_for_load_progress(s)?;
     check_node_reports_wal_failure(s, node)?;
 
@@ -154,8 +190,10 @@ pub(super) fn make_disk_read_only(s: &mut Scenario, node: usize) -> Result<u64> 
 /// Makes reads of a node's files fail, then restarts it. The node must not serve results for data
 /// that it cannot read, and the others must continue.
 pub(super) fn inject_disk_read_errors(s: &mut Scenario, node: usize) -> Result<u64> {
-    let injector =
-        SyscallInjector::attach_strace_to_process(s.cluster.running_node(node)?.pid(), "pread64:error=EIO")?;
+    let injector = SyscallInjector::attach_strace_to_process(
+        s.cluster.running_node(node)?.pid(),
+        "pread64:error=EIO",
+    )?;
     let address = s.cluster.running_node(node)?.address.clone();
 
     // Data in memory is served without disk reads, so force reads by triggering a compaction of the
@@ -204,10 +242,19 @@ pub(super) fn inject_file_rename_errors(s: &mut Scenario, node: usize) -> Result
         inject,
         "-o",
     ];
-    let wrapper =
-        strace_args.iter().map(|word| (*word).to_owned()).chain([trace.display().to_string()]).collect();
+    let wrapper = strace_args
+        .iter()
+        .map(|word| (*word).to_owned())
+        .chain([trace.display().to_string()])
+        .collect();
 
-    match s.cluster.spawn_node_with_options(node, &LaunchOptions { wrapper, ..LaunchOptions::default() }) {
+    match s.cluster.spawn_node_with_options(
+        node,
+        &LaunchOptions {
+            wrapper,
+            ..LaunchOptions::default()
+        },
+    ) {
         Ok(()) => {
             wait_for_load_progress(s)?;
             s.cluster.kill_node(node)?;

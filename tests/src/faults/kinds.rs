@@ -1,5 +1,5 @@
-//! The list of faults, with the requirements of each, the invariants it tests and the faults it cannot be
-//! combined with.
+//! The list of faults, with the requirements of each, the invariants it tests and the faults it
+//! cannot be combined with.
 
 /// A fault that can be injected into a cluster. `docs/internals/faults.md` lists them by fault
 /// class.
@@ -169,20 +169,30 @@ pub enum Requirement {
 
 impl Requirement {
     /// Every prerequisite that a fault can have.
-    pub const ALL: [Self; 6] =
-        [Self::Disks, Self::Strace, Self::Clocks, Self::Limits, Self::Namespaces, Self::Alerts];
+    pub const ALL: [Self; 6] = [
+        Self::Disks,
+        Self::Strace,
+        Self::Clocks,
+        Self::Limits,
+        Self::Namespaces,
+        Self::Alerts,
+    ];
 
     /// Returns whether this machine meets the requirement. If not, each call prints the reason
     /// ([`crate::has_test_prerequisites`]).
     pub fn is_met_by_this_machine(self) -> bool {
         match self {
-            Self::Disks => {
-                crate::has_test_prerequisites("root", crate::power::missing_loop_mount_prerequisite())
+            Self::Disks => crate::has_test_prerequisites(
+                "root",
+                crate::power::missing_loop_mount_prerequisite(),
+            ),
+            Self::Strace => crate::has_test_prerequisites(
+                "tools",
+                crate::trace::reason_fault_injection_is_unavailable(),
+            ),
+            Self::Clocks => {
+                crate::has_test_prerequisites("tools", crate::clock::missing_prerequisite())
             }
-            Self::Strace => {
-                crate::has_test_prerequisites("tools", crate::trace::reason_fault_injection_is_unavailable())
-            }
-            Self::Clocks => crate::has_test_prerequisites("tools", crate::clock::missing_prerequisite()),
             Self::Limits => {
                 crate::has_test_prerequisites("root", crate::limits::missing_cgroup_prerequisite())
             }
@@ -288,7 +298,9 @@ impl Fault {
             | Self::StarvedLeader
             | Self::CpuQuota => "I1 to I6, I11",
             Self::Resets | Self::TruncatedBodies => "I1 to I6",
-            Self::StaleDirectory => "I1 to I6, I13 (a node with a stale data directory does not vote)",
+            Self::StaleDirectory => {
+                "I1 to I6, I13 (a node with a stale data directory does not vote)"
+            }
             Self::FullDiskLeader | Self::FullDiskQuorum | Self::FullDiskAll => "I1 to I6, I15",
             Self::FsyncFails | Self::FsyncFailsOnce | Self::ReadOnlyDisk => "I1 to I6, I16",
             Self::ReadsFail | Self::RenamesFail => "I1 to I6, I16, I17",
@@ -321,7 +333,9 @@ impl Fault {
             Self::QuorumLossWithAlerts => {
                 "I1 to I6, I23, I24 (no incident is resolved; the loss is reported)"
             }
-            Self::RollingConfiguration => "I1 to I6, I22 to I24 (drift is shown; tenants stay apart)",
+            Self::RollingConfiguration => {
+                "I1 to I6, I22 to I24 (drift is shown; tenants stay apart)"
+            }
         }
     }
 
@@ -387,10 +401,12 @@ impl Fault {
     pub fn conflicts_with(self, background: Self) -> bool {
         match background {
             Self::SlowNetwork => {
-                self.needs_fault_injection_proxy() && self != Self::IsolateLeader || self.is_overload_fault()
+                self.needs_fault_injection_proxy() && self != Self::IsolateLeader
+                    || self.is_overload_fault()
             }
             Self::SlowFsync => {
-                self.injection_requirements().contains(&Requirement::Strace) || self.is_overload_fault()
+                self.injection_requirements().contains(&Requirement::Strace)
+                    || self.is_overload_fault()
             }
             _ => self.injection_requirements().contains(&Requirement::Clocks),
         }

@@ -26,10 +26,16 @@ pub(super) fn force_oom_kills(s: &mut Scenario, node: usize) -> Result<u64> {
     let mut total_kills = 0;
     let mut percent = 60;
     while total_kills < REQUIRED_OOM_KILLS {
-        ensure!(percent > 0, "no limit on {needed_bytes} bytes of memory caused an OOM kill of the node");
+        ensure!(
+            percent > 0,
+            "no limit on {needed_bytes} bytes of memory caused an OOM kill of the node"
+        );
         let group = Cgroup::with_memory_limit(needed_bytes * percent / 100)?;
         // Tolerate a failed start: the node may be OOM-killed before it serves HTTP.
-        if s.cluster.spawn_node_with_options(node, &group.launch_options()).is_ok() {
+        if s.cluster
+            .spawn_node_with_options(node, &group.launch_options())
+            .is_ok()
+        {
             let deadline = s.clock.monotonic_time() + MAX_SURVIVAL_TIME;
             while s.cluster.is_running(node)? && s.clock.monotonic_time() < deadline {
                 s.load.run_for(Duration::from_millis(100));
@@ -42,7 +48,8 @@ pub(super) fn force_oom_kills(s: &mut Scenario, node: usize) -> Result<u64> {
         if kills == 0 {
             percent -= 10;
         }
-        s.load.wait_for_progress(&s.load.progress_snapshot(), 1, 1, RESUME_TIMEOUT)?;
+        s.load
+            .wait_for_progress(&s.load.progress_snapshot(), 1, 1, RESUME_TIMEOUT)?;
     }
 
     wait_for_load_progress(s)?;

@@ -12,13 +12,19 @@ use super::{
 use crate::proxy::{Counters, LinkCondition, LinkEnd};
 use crate::scenario::{Scenario, all_test_cluster_shard_ids};
 
-pub(super) fn partition_node(s: &mut Scenario, node: usize, links: &[(LinkEnd, LinkEnd)]) -> Result<u64> {
+pub(super) fn partition_node(
+    s: &mut Scenario,
+    node: usize,
+    links: &[(LinkEnd, LinkEnd)],
+) -> Result<u64> {
     let both_ways = links.len() == s.cluster.peer_links(node).len();
     let held_before = s.cluster.proxy.total_traffic_counters().held_bytes;
     run_workload_for_jittered_duration(s, 0, 300);
 
     for (from, to) in links {
-        s.cluster.proxy.set_link_faults(*from, *to, LinkCondition::fully_blocked());
+        s.cluster
+            .proxy
+            .set_link_faults(*from, *to, LinkCondition::fully_blocked());
     }
     wait_for_load_progress(s)?;
     if both_ways {
@@ -34,14 +40,20 @@ pub(super) fn partition_node(s: &mut Scenario, node: usize, links: &[(LinkEnd, L
 
 /// Breaks the link between two nodes, in both directions and then in each one. Both nodes must
 /// still accept writes to every shard.
-pub(super) fn break_peer_link_and_check_writes(s: &mut Scenario, first: usize, second: usize) -> Result<u64> {
+pub(super) fn break_peer_link_and_check_writes(
+    s: &mut Scenario,
+    first: usize,
+    second: usize,
+) -> Result<u64> {
     let forward = (LinkEnd::Node(first), LinkEnd::Node(second));
     let backward = (LinkEnd::Node(second), LinkEnd::Node(first));
     let held_before = s.cluster.proxy.total_traffic_counters().held_bytes;
 
     for broken in [&[forward, backward][..], &[forward], &[backward]] {
         for (from, to) in broken {
-            s.cluster.proxy.set_link_faults(*from, *to, LinkCondition::fully_blocked());
+            s.cluster
+                .proxy
+                .set_link_faults(*from, *to, LinkCondition::fully_blocked());
         }
 
         let deadline = s.clock.monotonic_time() + RESUME_TIMEOUT;
@@ -77,7 +89,9 @@ pub(super) fn isolate_random_nodes(s: &mut Scenario) -> Result<u64> {
     for _ in 0..4 {
         let node = s.random.next_random_below(s.cluster.len());
         for (from, to) in s.cluster.peer_links(node) {
-            s.cluster.proxy.set_link_faults(from, to, LinkCondition::fully_blocked());
+            s.cluster
+                .proxy
+                .set_link_faults(from, to, LinkCondition::fully_blocked());
         }
         run_workload_for_jittered_duration(s, 1_000, 1_500);
         s.cluster.proxy.heal_links();
@@ -100,7 +114,9 @@ pub(super) fn degrade_network_links(
 ) -> Result<u64> {
     let before = counter(&s.cluster.proxy.total_traffic_counters());
     for (from, to) in links {
-        s.cluster.proxy.set_link_faults(*from, *to, condition.clone());
+        s.cluster
+            .proxy
+            .set_link_faults(*from, *to, condition.clone());
     }
 
     // Wait for progress twice, because the first acknowledged writes may have been sent before the
@@ -121,10 +137,16 @@ pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
         let from = s.random.next_random_below(count);
         let to = (from + 1 + s.random.next_random_below(count - 1)) % count;
         if turn % 2 == 0 {
-            s.cluster.proxy.reset_connections(LinkEnd::Node(from), LinkEnd::Node(to));
+            s.cluster
+                .proxy
+                .reset_connections(LinkEnd::Node(from), LinkEnd::Node(to));
         } else {
             let bytes = s.random.next_random_below(30_000) as u64;
-            s.cluster.proxy.reset_connection_after_bytes(LinkEnd::Node(from), LinkEnd::Node(to), bytes);
+            s.cluster.proxy.reset_connection_after_bytes(
+                LinkEnd::Node(from),
+                LinkEnd::Node(to),
+                bytes,
+            );
         }
         run_workload_for_jittered_duration(s, 100, 200);
     }
@@ -135,7 +157,10 @@ pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
     let after = s.cluster.proxy.total_traffic_counters();
     let resets = after.resets - before.resets;
     let cuts = after.cuts - before.cuts;
-    ensure!(resets > 0 && cuts > 0, "{resets} connections were reset, {cuts} cut in the middle");
+    ensure!(
+        resets > 0 && cuts > 0,
+        "{resets} connections were reset, {cuts} cut in the middle"
+    );
     Ok(resets + cuts)
 }
 
@@ -147,7 +172,11 @@ pub(super) fn cut_client_connections(s: &mut Scenario) -> Result<u64> {
         let from = LinkEnd::Client;
         let to = LinkEnd::Node(turn % s.cluster.len());
         if s.random.chance_one_in(4) {
-            s.cluster.proxy.reset_connection_after_bytes(to, from, s.random.next_random_below(400) as u64);
+            s.cluster.proxy.reset_connection_after_bytes(
+                to,
+                from,
+                s.random.next_random_below(400) as u64,
+            );
         } else {
             s.cluster.proxy.reset_connection_after_bytes(
                 from,

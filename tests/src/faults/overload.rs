@@ -99,13 +99,17 @@ fn run_concurrent_clients(
         let started = s.clock.monotonic_time();
         let mut outcome = Ok(());
         while outcome.is_ok() && s.clock.monotonic_time() - started < MIN_STORM_DURATION {
-            outcome = s.load.wait_for_progress(&s.load.progress_snapshot(), 1, 1, RESUME_TIMEOUT);
+            outcome = s
+                .load
+                .wait_for_progress(&s.load.progress_snapshot(), 1, 1, RESUME_TIMEOUT);
         }
 
         should_stop.store(true, Ordering::Relaxed);
-        let client_results = clients
-            .into_iter()
-            .map(|thread| thread.join().unwrap_or_else(|_| Err(anyhow::anyhow!("a client panicked"))));
+        let client_results = clients.into_iter().map(|thread| {
+            thread
+                .join()
+                .unwrap_or_else(|_| Err(anyhow::anyhow!("a client panicked")))
+        });
         outcome.and(client_results.collect::<Result<()>>())
     });
     outcome?;
@@ -117,7 +121,10 @@ fn check_nodes_survived(s: &mut Scenario) -> Result<()> {
     for node in 0..s.cluster.len() {
         ensure!(s.cluster.is_running(node)?, "I25: node {node} has exited");
         let memory = process_memory_bytes(s.cluster.running_node(node)?.pid())?;
-        ensure!(memory < MAX_MEMORY_BYTES, "I25: node {node} has {memory} bytes of memory");
+        ensure!(
+            memory < MAX_MEMORY_BYTES,
+            "I25: node {node} has {memory} bytes of memory"
+        );
     }
     wait_for_load_progress(s)
 }
@@ -140,10 +147,20 @@ pub(super) fn run_write_storm(s: &mut Scenario) -> Result<u64> {
             ];
             (
                 labels,
-                (0..4).map(|index| (start_ms + (call * 4 + index) as i64 * 100, (call + n) as f64)).collect(),
+                (0..4)
+                    .map(|index| {
+                        (
+                            start_ms + (call * 4 + index) as i64 * 100,
+                            (call + n) as f64,
+                        )
+                    })
+                    .collect(),
             )
         });
-        let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
+        let headers = [
+            ("Content-Type", "application/x-protobuf"),
+            ("Content-Encoding", "snappy"),
+        ];
         let response = client.send_request(
             "POST",
             "/api/v1/write",
@@ -171,7 +188,10 @@ pub(super) fn run_write_storm(s: &mut Scenario) -> Result<u64> {
 pub(super) fn run_query_storm(s: &mut Scenario) -> Result<u64> {
     let end = s.clock.now_ms() / 1000;
     let query = percent_encode("sum by (n) (rate(oracle[5m])) / count(oracle)");
-    let path = format!("/api/v1/query_range?query={query}&start={}&end={end}&step=3", end - 9_000);
+    let path = format!(
+        "/api/v1/query_range?query={query}&start={}&end={end}&step=3",
+        end - 9_000
+    );
 
     let reads_before = s.load.progress_snapshot().reads;
     let counts = run_concurrent_clients(s, |client, _, _| {
@@ -191,7 +211,11 @@ pub(super) fn run_query_storm(s: &mut Scenario) -> Result<u64> {
 }
 
 /// Opens `count` connections to each node, and sends `text` over each.
-fn open_tcp_connections_to_all_nodes(s: &Scenario, count: usize, text: &str) -> Result<Vec<TcpStream>> {
+fn open_tcp_connections_to_all_nodes(
+    s: &Scenario,
+    count: usize,
+    text: &str,
+) -> Result<Vec<TcpStream>> {
     let mut streams = Vec::new();
     for node in 0..s.cluster.len() {
         let address = &s.cluster.running_node(node)?.address;
@@ -249,7 +273,10 @@ pub(super) fn run_idle_clients(s: &mut Scenario) -> Result<u64> {
 
     for node in 0..s.cluster.len() {
         let connections = fetch_node_metric_value(s, node, "isobar_http_connections")?;
-        ensure!(connections <= MAX_CONNECTIONS, "node {node} has {connections} connections");
+        ensure!(
+            connections <= MAX_CONNECTIONS,
+            "node {node} has {connections} connections"
+        );
     }
 
     let count = idle.len() as u64;
@@ -277,12 +304,18 @@ pub(super) fn run_reconnect_storm(s: &mut Scenario) -> Result<u64> {
         let mut response = String::new();
         stream.read_to_string(&mut response)?;
         let status = response.split(' ').nth(1).unwrap_or("0").parse()?;
-        Ok((status, response.to_ascii_lowercase().contains("retry-after:")))
+        Ok((
+            status,
+            response.to_ascii_lowercase().contains("retry-after:"),
+        ))
     })?;
 
     let succeeded = counts.succeeded.into_inner();
     let rejected = counts.rejected.into_inner();
-    ensure!(succeeded > 0, "no client of the storm succeeded, {rejected} were rejected");
+    ensure!(
+        succeeded > 0,
+        "no client of the storm succeeded, {rejected} were rejected"
+    );
     check_nodes_survived(s)?;
     Ok(succeeded + rejected)
 }

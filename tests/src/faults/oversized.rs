@@ -28,7 +28,9 @@ fn long_label_value(series: usize, label: usize) -> String {
     let mut state = (series * LONG_LABELS + label) as u64 + 1;
     let mut text = String::with_capacity(VALUE_BYTES + 16);
     while text.len() < VALUE_BYTES {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         text.push_str(&format!("{state:016x}"));
     }
     text
@@ -74,18 +76,25 @@ impl GiantTarget {
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
                 let mut request = [0; 4096];
-                let head =
-                    "HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\nconnection: close\r\n\r\n";
+                let head = "HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\nconnection: close\r\n\r\n";
                 let body = lines[usize::from(should_drop.load(Ordering::SeqCst))..].concat();
                 // The connection only breaks if the scraper was stopped, so errors are ignored.
                 let read = stream.read(&mut request);
-                if read.and_then(|_| stream.write_all(format!("{head}{body}").as_bytes())).is_ok() {
+                if read
+                    .and_then(|_| stream.write_all(format!("{head}{body}").as_bytes()))
+                    .is_ok()
+                {
                     scrape_counter.fetch_add(1, Ordering::SeqCst);
                 }
             }
         });
 
-        Ok(Self { address, drop_first_series, scrapes, bytes })
+        Ok(Self {
+            address,
+            drop_first_series,
+            scrapes,
+            bytes,
+        })
     }
 }
 
@@ -93,7 +102,11 @@ impl GiantTarget {
 /// from the target, and checks that only this one becomes stale. Returns the number of scrapes.
 pub(super) fn scrape_giant_target(s: &mut Scenario, node: usize) -> Result<u64> {
     let target = GiantTarget::start()?;
-    ensure!(target.bytes > 2 * MAX_ENTRY_BYTES, "{} bytes are too few for a giant scrape", target.bytes);
+    ensure!(
+        target.bytes > 2 * MAX_ENTRY_BYTES,
+        "{} bytes are too few for a giant scrape",
+        target.bytes
+    );
     let config = format!(
         "scrape_configs:\n  - job_name: giant\n    scrape_interval: {SCRAPE_INTERVAL_SECONDS}s\n    scrape_timeout: {SCRAPE_INTERVAL_SECONDS}s\n    \
          static_configs:\n      - targets: [\"{}\"]\n",
@@ -117,9 +130,13 @@ pub(super) fn scrape_giant_target(s: &mut Scenario, node: usize) -> Result<u64> 
     wait_for_load_progress(s)?;
 
     target.drop_first_series.store(true, Ordering::SeqCst);
-    run_workload_until_condition(s, "the dropped series is stale", |s| all_nodes_return(s, SERIES - 1))?;
+    run_workload_until_condition(s, "the dropped series is stale", |s| {
+        all_nodes_return(s, SERIES - 1)
+    })?;
     check_scrapes_store_every_series(s, node)?;
-    run_workload_until_condition(s, "all other series continue", |s| all_nodes_return(s, SERIES - 1))?;
+    run_workload_until_condition(s, "all other series continue", |s| {
+        all_nodes_return(s, SERIES - 1)
+    })?;
 
     s.cluster.write_and_reload_config(node, "")?;
     wait_for_load_progress(s)?;
@@ -132,17 +149,36 @@ fn check_scrapes_store_every_series(s: &Scenario, node: usize) -> Result<()> {
     let since = s.clock.now_ms() as f64 / 1000.0;
     let mut times: Vec<f64> = Vec::new();
     run_workload_until_condition(s, "two more scrapes succeed", |s| {
-        let up = s.cluster.running_node(node)?.instant_query("up{job=\"giant\"}[1m]", None)?;
+        let up = s
+            .cluster
+            .running_node(node)?
+            .instant_query("up{job=\"giant\"}[1m]", None)?;
         // A scrape can time out on a busy machine, and the newest one may be partly committed.
-        let committed = up[0]["values"].as_array().into_iter().flatten().rev().skip(1);
+        let committed = up[0]["values"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .rev()
+            .skip(1);
         let successful = committed.filter(|sample| sample[1] == "1");
-        times = successful.filter_map(|sample| sample[0].as_f64()).filter(|time| *time > since).collect();
+        times = successful
+            .filter_map(|sample| sample[0].as_f64())
+            .filter(|time| *time > since)
+            .collect();
         Ok(times.len() >= 2)
     })?;
 
     for time in times {
-        let stored = run_count_query(s, node, &format!("count(count_over_time(giant[10ms] @ {time}))"))?;
-        ensure!(stored == SERIES - 1, "the scrape at {time} stored {stored} of {} series", SERIES - 1);
+        let stored = run_count_query(
+            s,
+            node,
+            &format!("count(count_over_time(giant[10ms] @ {time}))"),
+        )?;
+        ensure!(
+            stored == SERIES - 1,
+            "the scrape at {time} stored {stored} of {} series",
+            SERIES - 1
+        );
     }
     Ok(())
 }
@@ -167,20 +203,33 @@ pub(super) fn send_giant_writes(s: &mut Scenario) -> Result<u64> {
         });
 
         let body = encode_remote_write_v1_request(series);
-        ensure!(body.len() > 2 * MAX_ENTRY_BYTES, "{} bytes are too few for a giant request", body.len());
+        ensure!(
+            body.len() > 2 * MAX_ENTRY_BYTES,
+            "{} bytes are too few for a giant request",
+            body.len()
+        );
 
-        let headers = [("Content-Type", "application/x-protobuf"), ("Content-Encoding", "snappy")];
+        let headers = [
+            ("Content-Type", "application/x-protobuf"),
+            ("Content-Encoding", "snappy"),
+        ];
         let deadline = s.clock.monotonic_time() + RECOVERY_TIMEOUT;
         loop {
             // Retry on 503, as real senders do. Samples that an earlier attempt stored remain.
-            let mut client = Client::new(&s.cluster.addresses[node]).with_read_timeout(RECOVERY_TIMEOUT);
-            let response =
-                client.send_request("POST", "/api/v1/write", &headers, &body).context("a giant request")?;
+            let mut client =
+                Client::new(&s.cluster.addresses[node]).with_read_timeout(RECOVERY_TIMEOUT);
+            let response = client
+                .send_request("POST", "/api/v1/write", &headers, &body)
+                .context("a giant request")?;
             if response.status < 300 {
                 break;
             }
             let text = String::from_utf8_lossy(&response.body);
-            ensure!(response.status == 503, "a giant request got status {}: {text}", response.status);
+            ensure!(
+                response.status == 503,
+                "a giant request got status {}: {text}",
+                response.status
+            );
             ensure!(
                 s.clock.monotonic_time() < deadline,
                 "a giant request is not stored within {RECOVERY_TIMEOUT:?}: {text}"
@@ -190,10 +239,16 @@ pub(super) fn send_giant_writes(s: &mut Scenario) -> Result<u64> {
         bytes += body.len() as u64;
         wait_for_load_progress(s)?;
 
-        let query = format!("count(heavy{{at=\"{node}-{timestamp}\"}} @ {})", timestamp as f64 / 1000.0);
+        let query = format!(
+            "count(heavy{{at=\"{node}-{timestamp}\"}} @ {})",
+            timestamp as f64 / 1000.0
+        );
         for queried_node in 0..s.cluster.len() {
             let found = run_count_query(s, queried_node, &query)?;
-            ensure!(found == SERIES, "I1: node {queried_node} shows {found} of {SERIES} acknowledged series");
+            ensure!(
+                found == SERIES,
+                "I1: node {queried_node} shows {found} of {SERIES} acknowledged series"
+            );
         }
     }
     Ok(bytes)

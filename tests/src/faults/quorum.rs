@@ -7,7 +7,9 @@ use anyhow::{Result, ensure};
 use benches::http::Client;
 
 use super::alerting::{alert_receivers, wait_for_notifying_node};
-use super::{run_workload_for_jittered_duration, run_workload_until_condition, wait_for_load_progress};
+use super::{
+    run_workload_for_jittered_duration, run_workload_until_condition, wait_for_load_progress,
+};
 use crate::alerts::PATH;
 use crate::scenario::Scenario;
 
@@ -26,12 +28,19 @@ fn notified_alerts(s: &Scenario, from: usize, status: &str) -> Result<BTreeSet<S
         .skip(from)
         .filter(|notification| notification.body["status"] == status);
     Ok(notifications
-        .filter_map(|notification| notification.body["groupLabels"]["alertname"].as_str().map(str::to_owned))
+        .filter_map(|notification| {
+            notification.body["groupLabels"]["alertname"]
+                .as_str()
+                .map(str::to_owned)
+        })
         .collect())
 }
 
 fn count_incident_alerts(names: &BTreeSet<String>) -> usize {
-    names.iter().filter(|name| name.starts_with("Incident")).count()
+    names
+        .iter()
+        .filter(|name| name.starts_with("Incident"))
+        .count()
 }
 
 fn shows_quorum_lost_banner(s: &Scenario, node: usize) -> Result<bool> {
@@ -53,8 +62,13 @@ pub(super) fn lose_quorum_while_firing(s: &mut Scenario) -> Result<u64> {
         let group = format!(
             "{{name: g{n}, interval: 1s, rules: [{{alert: Incident{n}, expr: vector(1), for: 2s}}]}}"
         );
-        let (status, body) = client.fetch_status_and_body("POST", NAMESPACE, &[], group.as_bytes())?;
-        ensure!(status == 202, "storing a rule group: {status} {}", String::from_utf8_lossy(&body));
+        let (status, body) =
+            client.fetch_status_and_body("POST", NAMESPACE, &[], group.as_bytes())?;
+        ensure!(
+            status == 202,
+            "storing a rule group: {status} {}",
+            String::from_utf8_lossy(&body)
+        );
     }
 
     run_workload_until_condition(s, "all incidents are notified", |s| {
@@ -64,10 +78,14 @@ pub(super) fn lose_quorum_while_firing(s: &mut Scenario) -> Result<u64> {
 
     for holder_survives in [true, false] {
         let from = alert_receivers(s)?.notifications_at(PATH).len();
-        let survivor =
-            (wait_for_notifying_node(s, |_| true)? + usize::from(!holder_survives)) % s.cluster.len();
-        let others: Vec<usize> =
-            s.cluster.running_node_indexes().into_iter().filter(|node| *node != survivor).collect();
+        let survivor = (wait_for_notifying_node(s, |_| true)? + usize::from(!holder_survives))
+            % s.cluster.len();
+        let others: Vec<usize> = s
+            .cluster
+            .running_node_indexes()
+            .into_iter()
+            .filter(|node| *node != survivor)
+            .collect();
         s.cluster.kill_nodes_simultaneously(&others)?;
 
         run_workload_until_condition(s, "the survivor reports the loss", |s| {
@@ -76,9 +94,15 @@ pub(super) fn lose_quorum_while_firing(s: &mut Scenario) -> Result<u64> {
         run_workload_until_condition(s, "its web UI shows a banner", |s| {
             shows_quorum_lost_banner(s, survivor)
         })?;
-        let (_, listed) = s.cluster.running_node(survivor)?.http_get("/api/v2/alerts")?;
+        let (_, listed) = s
+            .cluster
+            .running_node(survivor)?
+            .http_get("/api/v2/alerts")?;
         let missing = (0..INCIDENTS).find(|n| !listed.contains(&format!("\"Incident{n}\"")));
-        ensure!(missing.is_none(), "I23: incident {missing:?} is not listed without a quorum: {listed}");
+        ensure!(
+            missing.is_none(),
+            "I23: incident {missing:?} is not listed without a quorum: {listed}"
+        );
 
         s.cluster.restart_stopped_nodes()?;
         wait_for_load_progress(s)?;
@@ -101,8 +125,12 @@ pub(super) fn lose_quorum_while_firing(s: &mut Scenario) -> Result<u64> {
         );
     }
 
-    let (status, _) =
-        Client::new(&s.cluster.addresses[0]).fetch_status_and_body("DELETE", NAMESPACE, &[], &[])?;
+    let (status, _) = Client::new(&s.cluster.addresses[0]).fetch_status_and_body(
+        "DELETE",
+        NAMESPACE,
+        &[],
+        &[],
+    )?;
     ensure!(status == 202, "deleting the rule groups: {status}");
     Ok(2)
 }

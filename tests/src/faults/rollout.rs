@@ -16,9 +16,13 @@ const CHANGED_SETTINGS: [&str; 3] = ["alertmanager-config", "rule-files", "tenan
 fn fetch_settings_differing_between_nodes(s: &Scenario, node: usize) -> Result<Vec<String>> {
     let status = s.cluster.fetch_status(node)?;
     let members = status["members"].as_array().context("members")?;
-    let drifts = members.iter().flat_map(|member| member["drift"].as_array().into_iter().flatten());
+    let drifts = members
+        .iter()
+        .flat_map(|member| member["drift"].as_array().into_iter().flatten());
     let settings = drifts.filter_map(|drift: &Value| drift["setting"].as_str().map(str::to_owned));
-    Ok(Vec::from_iter(settings.collect::<std::collections::BTreeSet<_>>()))
+    Ok(Vec::from_iter(
+        settings.collect::<std::collections::BTreeSet<_>>(),
+    ))
 }
 
 /// Restarts each node with tenancy, another spelling of its rule file's path, an additional rule
@@ -28,26 +32,35 @@ pub(super) fn roll_out_and_revert_config(s: &mut Scenario) -> Result<u64> {
     let alerts = s.cluster.alerts.as_ref().context("a cluster with alerts")?;
     let nodes = s.cluster.len();
     let mut steps_with_drift = 0;
-    for (config, forward) in [(alerts.write_alternative_node_config()?, true), (alerts.node_config(), false)]
-    {
+    for (config, forward) in [
+        (alerts.write_alternative_node_config()?, true),
+        (alerts.node_config(), false),
+    ] {
         for restarted in 0..nodes {
             s.cluster.stop_node(restarted)?;
             s.cluster.replace_config(restarted, &config)?;
             s.cluster.restart_stopped_nodes()?;
             s.cluster.wait_until_healthy(RECOVERY_TIMEOUT)?;
 
-            let expected: &[&str] = if restarted + 1 == nodes { &[] } else { &CHANGED_SETTINGS };
+            let expected: &[&str] = if restarted + 1 == nodes {
+                &[]
+            } else {
+                &CHANGED_SETTINGS
+            };
             for node in 0..nodes {
-                run_workload_until_condition(s, &format!("node {node} shows drift in {expected:?}"), |s| {
-                    Ok(fetch_settings_differing_between_nodes(s, node)? == expected)
-                })?;
+                run_workload_until_condition(
+                    s,
+                    &format!("node {node} shows drift in {expected:?}"),
+                    |s| Ok(fetch_settings_differing_between_nodes(s, node)? == expected),
+                )?;
             }
 
             if !expected.is_empty() {
                 steps_with_drift += 1;
                 run_workload_until_condition(s, "the metric shows drift", |s| {
-                    let drift_counts = (0..nodes)
-                        .map(|node| fetch_node_metric_value(s, node, "isobar_cluster_settings_drift"));
+                    let drift_counts = (0..nodes).map(|node| {
+                        fetch_node_metric_value(s, node, "isobar_cluster_settings_drift")
+                    });
                     Ok(drift_counts.sum::<Result<u64>>()? >= CHANGED_SETTINGS.len() as u64)
                 })?;
                 check_tenant_isolation(s, |node| (node <= restarted) == forward)?;
@@ -63,9 +76,9 @@ pub(super) fn roll_out_and_revert_config(s: &mut Scenario) -> Result<u64> {
 fn check_tenant_isolation(s: &Scenario, has_tenancy: impl Fn(usize) -> bool) -> Result<()> {
     for index in 0..s.cluster.len() {
         let node = s.cluster.running_node(index)?;
-        let body = encode_remote_write_v1(&[
-            Series::from_labels(&[("__name__", "of_a_tenant")]).with_float(s.clock.now_ms(), 1.0)
-        ]);
+        let body =
+            encode_remote_write_v1(&[Series::from_labels(&[("__name__", "of_a_tenant")])
+                .with_float(s.clock.now_ms(), 1.0)]);
         let write = || send_write_request(&mut node.client(), Version::V1, Some("team-a"), &body);
         if has_tenancy(index) {
             // Retry the write, because shard leaders may still be changing after the restart.
@@ -74,13 +87,20 @@ fn check_tenant_isolation(s: &Scenario, has_tenancy: impl Fn(usize) -> bool) -> 
             })?;
         } else {
             let status = write()?.status;
-            ensure!(status == 503, "node {index}, without tenancy, responded {status} to a tenant's sample");
+            ensure!(
+                status == 503,
+                "node {index}, without tenancy, responded {status} to a tenant's sample"
+            );
         }
     }
 
     let mut found = Value::Null;
     run_workload_until_condition(s, "a query succeeds", |s| {
-        Ok(s.cluster.running_node(0)?.instant_query("of_a_tenant", None).map(|result| found = result).is_ok())
+        Ok(s.cluster
+            .running_node(0)?
+            .instant_query("of_a_tenant", None)
+            .map(|result| found = result)
+            .is_ok())
     })?;
     ensure!(
         found.as_array().is_some_and(Vec::is_empty),

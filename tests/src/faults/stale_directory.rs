@@ -17,7 +17,12 @@ const STALE_DIR_MESSAGE: &str = "is a stale state of this node";
 /// # Errors
 /// `cp` fails.
 pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
-    let status = Command::new("cp").arg("-a").arg("--sparse=always").arg(from).arg(to).status()?;
+    let status = Command::new("cp")
+        .arg("-a")
+        .arg("--sparse=always")
+        .arg(from)
+        .arg(to)
+        .status()?;
     ensure!(status.success(), "cp failed");
     Ok(())
 }
@@ -40,8 +45,9 @@ pub(super) fn roll_back_data_dir(s: &mut Scenario, node: usize, witness: usize) 
     wait_for_load_progress(s)?;
 
     let has_three_nodes = s.cluster.len() == 3;
-    let third =
-        (0..s.cluster.len()).find(|index| *index != node && *index != witness).context("a third node")?;
+    let third = (0..s.cluster.len())
+        .find(|index| *index != node && *index != witness)
+        .context("a third node")?;
     if has_three_nodes {
         s.cluster.kill_node(third)?;
         wait_for_load_progress(s)?;
@@ -73,6 +79,9 @@ pub(super) fn roll_back_data_dir(s: &mut Scenario, node: usize, witness: usize) 
     s.cluster.restart_stopped_nodes()?;
     wait_for_load_progress(s)?;
     let detections = s.cluster.count_log_lines(node, STALE_DIR_MESSAGE) - detections_before;
-    ensure!(detections > 0, "the node did not detect its stale data directory");
+    ensure!(
+        detections > 0,
+        "the node did not detect its stale data directory"
+    );
     Ok(detections)
 }

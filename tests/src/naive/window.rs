@@ -9,7 +9,9 @@ pub(super) fn eval_range_function(
     start: i64,
     end: i64,
 ) -> Result<Option<f64>, String> {
-    let (Some(first), Some(last)) = (window.first(), window.last()) else { return Ok(None) };
+    let (Some(first), Some(last)) = (window.first(), window.last()) else {
+        return Ok(None);
+    };
     let values = || window.iter().map(|(_, v)| *v);
     let pairs = || window.windows(2).map(|pair| (pair[0].1, pair[1].1));
 
@@ -23,10 +25,16 @@ pub(super) fn eval_range_function(
         "last_over_time" => last.1,
         "first_over_time" => first.1,
         "present_over_time" => 1.0,
-        "changes" => pairs().filter(|(a, b)| a != b && !(a.is_nan() && b.is_nan())).count() as f64,
+        "changes" => pairs()
+            .filter(|(a, b)| a != b && !(a.is_nan() && b.is_nan()))
+            .count() as f64,
         "resets" => pairs().filter(|(a, b)| b < a).count() as f64,
         "irate" | "idelta" => return Ok(instant_delta_or_rate(name == "irate", window)),
-        "stddev_over_time" | "stdvar_over_time" if values().all(|v| v == first.1 && v.is_finite()) => 0.0,
+        "stddev_over_time" | "stdvar_over_time"
+            if values().all(|v| v == first.1 && v.is_finite()) =>
+        {
+            0.0
+        }
         "stddev_over_time" => population_variance(&values().collect::<Vec<_>>()).sqrt(),
         "stdvar_over_time" => population_variance(&values().collect::<Vec<_>>()),
         "quantile_over_time" => interpolated_quantile(params[0], values().collect()),
@@ -62,7 +70,13 @@ fn extrapolated_rate(name: &str, window: &[(i64, f64)], start: i64, end: i64) ->
     let seconds = |ms: i64| ms as f64 / 1000.0;
     let sampled = seconds(last.0 - first.0);
     let average_interval = sampled / (window.len() - 1) as f64;
-    let extrapolation = |gap: f64| if gap >= average_interval * 1.1 { average_interval / 2.0 } else { gap };
+    let extrapolation = |gap: f64| {
+        if gap >= average_interval * 1.1 {
+            average_interval / 2.0
+        } else {
+            gap
+        }
+    };
     let mut to_start = extrapolation(seconds(first.0 - start));
     let to_end = extrapolation(seconds(end - last.0));
     if is_counter && difference > 0.0 && first.1 >= 0.0 {
@@ -94,16 +108,35 @@ pub(super) fn compensated_sum(values: impl Iterator<Item = f64>) -> f64 {
 
 /// Returns the minimum or maximum of `values`, as `better` defines it. NaN is returned only if
 /// there is no other value.
-pub(super) fn min_or_max_value(values: impl Iterator<Item = f64>, better: impl Fn(f64, f64) -> bool) -> f64 {
-    values.fold(f64::NAN, |best, v| if best.is_nan() || better(v, best) { v } else { best })
+pub(super) fn min_or_max_value(
+    values: impl Iterator<Item = f64>,
+    better: impl Fn(f64, f64) -> bool,
+) -> f64 {
+    values.fold(f64::NAN, |best, v| {
+        if best.is_nan() || better(v, best) {
+            v
+        } else {
+            best
+        }
+    })
 }
 
 /// Computes `idelta`, the difference of the last two samples. With `is_counter`, computes `irate`
 /// instead, which is per second and corrected for a counter reset.
 fn instant_delta_or_rate(is_counter: bool, window: &[(i64, f64)]) -> Option<f64> {
-    let [.., previous, last] = window else { return None };
-    let difference = if is_counter && last.1 < previous.1 { last.1 } else { last.1 - previous.1 };
-    Some(if is_counter { difference / ((last.0 - previous.0) as f64 / 1000.0) } else { difference })
+    let [.., previous, last] = window else {
+        return None;
+    };
+    let difference = if is_counter && last.1 < previous.1 {
+        last.1
+    } else {
+        last.1 - previous.1
+    };
+    Some(if is_counter {
+        difference / ((last.0 - previous.0) as f64 / 1000.0)
+    } else {
+        difference
+    })
 }
 
 /// Returns the population variance of `values`.
@@ -114,7 +147,10 @@ pub(super) fn population_variance(values: &[f64]) -> f64 {
         return 0.0;
     }
     // The variance is infinite if the square of any value overflows.
-    if values.len() > 1 && values.iter().all(|v| v.is_finite()) && values.iter().any(|v| v.abs() > 1e154) {
+    if values.len() > 1
+        && values.iter().all(|v| v.is_finite())
+        && values.iter().any(|v| v.abs() > 1e154)
+    {
         return f64::INFINITY;
     }
     compensated_sum(values.iter().map(|v| (v - mean) * (v - mean))) / count
@@ -127,10 +163,17 @@ pub(super) fn interpolated_quantile(q: f64, mut values: Vec<f64>) -> f64 {
         return f64::NAN;
     }
     if !(0.0..=1.0).contains(&q) {
-        return if q < 0.0 { f64::NEG_INFINITY } else { f64::INFINITY };
+        return if q < 0.0 {
+            f64::NEG_INFINITY
+        } else {
+            f64::INFINITY
+        };
     }
 
-    values.sort_by(|a, b| a.partial_cmp(b).unwrap_or_else(|| b.is_nan().cmp(&a.is_nan())));
+    values.sort_by(|a, b| {
+        a.partial_cmp(b)
+            .unwrap_or_else(|| b.is_nan().cmp(&a.is_nan()))
+    });
     let rank = q * (values.len() - 1) as f64;
     let lower = rank.floor() as usize;
     let weight = rank - rank.floor();
@@ -144,7 +187,11 @@ pub(super) fn interpolated_quantile(q: f64, mut values: Vec<f64>) -> f64 {
 /// Returns the per-second slope of the least-squares line through the samples.
 fn regression_slope(window: &[(i64, f64)]) -> f64 {
     if window.iter().all(|(_, v)| *v == window[0].1) {
-        return if window[0].1.is_infinite() { f64::NAN } else { 0.0 };
+        return if window[0].1.is_infinite() {
+            f64::NAN
+        } else {
+            0.0
+        };
     }
 
     let count = window.len() as f64;
@@ -152,5 +199,10 @@ fn regression_slope(window: &[(i64, f64)]) -> f64 {
     let mean_x = compensated_sum(window.iter().map(|(t, _)| x(*t))) / count;
     let mean_y = compensated_sum(window.iter().map(|(_, v)| *v)) / count;
     let covariance = compensated_sum(window.iter().map(|(t, v)| (x(*t) - mean_x) * (v - mean_y)));
-    covariance / compensated_sum(window.iter().map(|(t, _)| (x(*t) - mean_x) * (x(*t) - mean_x)))
+    covariance
+        / compensated_sum(
+            window
+                .iter()
+                .map(|(t, _)| (x(*t) - mean_x) * (x(*t) - mean_x)),
+        )
 }

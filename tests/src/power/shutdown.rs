@@ -17,8 +17,8 @@ const NO_LOG_FLUSH: u32 = 2;
 pub(super) fn shut_down_file_system_without_flush(root: &Path) -> Result<()> {
     let dir = File::open(root)?;
     let flag = NO_LOG_FLUSH;
-    // SAFETY: the descriptor is open for the length of the call, and this ioctl reads one u32 through the pointer,
-    // which points to a live u32; nothing is kept after it returns.
+    // SAFETY: the descriptor is open for the length of the call, and this ioctl reads one u32
+    // through the pointer, which points to a live u32; nothing is kept after it returns.
     let result = unsafe { libc::ioctl(dir.as_raw_fd(), FS_IOC_SHUTDOWN, &raw const flag) };
     if result != 0 {
         return Err(std::io::Error::last_os_error()).context("FS_IOC_SHUTDOWN");

@@ -29,31 +29,53 @@ pub struct Action {
 
 impl Action {
     const fn new(name: &'static str, run: fn(&mut Production) -> Result<()>) -> Self {
-        Self { name, needs_disks: false, soak_only: false, run }
+        Self {
+            name,
+            needs_disks: false,
+            soak_only: false,
+            run,
+        }
     }
 }
 
 /// The rolling restart with which every run starts. Only long runs repeat it.
-pub(super) const ROLLING_RESTART: Action =
-    Action { soak_only: true, ..Action::new("rolling-restart", restart_each_node) };
+pub(super) const ROLLING_RESTART: Action = Action {
+    soak_only: true,
+    ..Action::new("rolling-restart", restart_each_node)
+};
 
 /// All faults and operator actions of the production scenario.
 pub const ACTIONS: &[Action] = &[
     ROLLING_RESTART,
     Action::new("zone-loss", kill_zone_without_space_to_rebuild_replicas),
-    Action { soak_only: true, ..Action::new("zone-repair", kill_zone_with_space_to_rebuild_replicas) },
+    Action {
+        soak_only: true,
+        ..Action::new("zone-repair", kill_zone_with_space_to_rebuild_replicas)
+    },
     Action::new("drain", drain_node),
     Action::new("replace", replace_node),
     Action::new("recover", recovery::lose_quorum_and_recover),
     Action::new("edit-config", roll_out_and_revert_retention_typo),
-    Action { soak_only: true, ..Action::new("expire", expiry::shorten_and_revert_retention_rule) },
-    Action { needs_disks: true, ..Action::new("full-disk", fill_disk) },
+    Action {
+        soak_only: true,
+        ..Action::new("expire", expiry::shorten_and_revert_retention_rule)
+    },
+    Action {
+        needs_disks: true,
+        ..Action::new("full-disk", fill_disk)
+    },
     Action::new("flip-bit", flip_bit_in_day_file),
-    Action::new("second-region", second_region::degrade_and_restore_network_between_regions),
+    Action::new(
+        "second-region",
+        second_region::degrade_and_restore_network_between_regions,
+    ),
     Action::new("restore", backups::run_restore_drill),
     Action {
         soak_only: true,
-        ..Action::new("restore-hold", backups::check_restored_node_holds_notifications)
+        ..Action::new(
+            "restore-hold",
+            backups::check_restored_node_holds_notifications,
+        )
     },
 ];
 
@@ -73,12 +95,15 @@ fn restart_each_node(production: &mut Production) -> Result<()> {
 fn kill_zone(production: &mut Production) -> Result<()> {
     let count_lost = |cluster: &mut Cluster| -> u64 {
         (0..NODES)
-            .map(|node| cluster.count_log_lines(node, "unreachable for too long and is considered lost"))
+            .map(|node| {
+                cluster.count_log_lines(node, "unreachable for too long and is considered lost")
+            })
             .sum()
     };
     let zone = production.random.next_random_below(ZONES);
-    let nodes: Vec<usize> =
-        (0..NODES).filter(|node| production.cluster.node_zone(*node) == Some(zone)).collect();
+    let nodes: Vec<usize> = (0..NODES)
+        .filter(|node| production.cluster.node_zone(*node) == Some(zone))
+        .collect();
     let expected = count_lost(&mut production.cluster) + nodes.len() as u64;
 
     production.cluster.kill_nodes_simultaneously(&nodes)?;
@@ -115,7 +140,9 @@ fn kill_zone_without_space_to_rebuild_replicas(production: &mut Production) -> R
 }
 
 fn kill_zone_with_space_to_rebuild_replicas(production: &mut Production) -> Result<()> {
-    production.size_limit.raise_retention_size_to_default(&production.cluster)?;
+    production
+        .size_limit
+        .raise_retention_size_to_default(&production.cluster)?;
     kill_zone(production)?;
 
     let api = production.random_node_api();
@@ -127,13 +154,20 @@ fn kill_zone_with_space_to_rebuild_replicas(production: &mut Production) -> Resu
 }
 
 fn drain_node(production: &mut Production) -> Result<()> {
-    let name = production.cluster.node_name(production.random.next_random_below(NODES));
+    let name = production
+        .cluster
+        .node_name(production.random.next_random_below(NODES));
     let api = production.random_node_api();
-    ensure!(find_member(&api.cluster_status()?, name)?["replicas"] != 0, "node {name} has nothing to drain");
+    ensure!(
+        find_member(&api.cluster_status()?, name)?["replicas"] != 0,
+        "node {name} has nothing to drain"
+    );
 
     // Raise the size limit, because the other node of the zone has to hold all shards after the
     // drain.
-    production.size_limit.raise_retention_size_to_default(&production.cluster)?;
+    production
+        .size_limit
+        .raise_retention_size_to_default(&production.cluster)?;
     api.post_without_body(&format!("/api/v1/cluster/drain?node={name}"))?;
 
     // Rebalancing corrects a wrong placement later, so every intermediate state is checked.
@@ -148,7 +182,8 @@ fn drain_node(production: &mut Production) -> Result<()> {
     check_replica_in_each_zone(&status)?;
 
     production.await_progress_and_verify_workloads()?;
-    api.post_without_body(&format!("/api/v1/cluster/undrain?node={name}")).map(drop)
+    api.post_without_body(&format!("/api/v1/cluster/undrain?node={name}"))
+        .map(drop)
 }
 
 fn replace_node(production: &mut Production) -> Result<()> {
@@ -158,14 +193,21 @@ fn replace_node(production: &mut Production) -> Result<()> {
 
     production.cluster.kill_node(node)?;
     production.cluster.replace_stopped_node(node)?;
-    ensure!(api.cluster_status()?["node"] != old_id, "the replacement has the old node's id");
+    ensure!(
+        api.cluster_status()?["node"] != old_id,
+        "the replacement has the old node's id"
+    );
     production.verify_workload_data(&api, now_ms())
 }
 
-/// Rolls out a change with a typo that would delete the long-term history, and reverts it within `retention-delay`.
+/// Rolls out a change with a typo that would delete the long-term history, and reverts it within
+/// `retention-delay`.
 fn roll_out_and_revert_retention_typo(production: &mut Production) -> Result<()> {
     let original = production.config.document.to_string();
-    let mistyped = original.replace(history::ARCHIVE_SELECTOR, &history::ARCHIVE_SELECTOR.replace("=~", "="));
+    let mistyped = original.replace(
+        history::ARCHIVE_SELECTOR,
+        &history::ARCHIVE_SELECTOR.replace("=~", "="),
+    );
     let mut edited: Value = serde_json::from_str(&mistyped)?;
     merge_json(
         &mut edited,
@@ -188,7 +230,10 @@ fn roll_out_config(production: &mut Production, config: &str, deletes_history: b
     let api = production.random_node_api();
     retry_until_ok("the status shows whether a deletion is pending", || {
         let notes = api.cluster_status()?["notes"].to_string();
-        ensure!(notes.contains("isobar.retention deletes") == deletes_history, "{notes}");
+        ensure!(
+            notes.contains("isobar.retention deletes") == deletes_history,
+            "{notes}"
+        );
         Ok(())
     })
 }
@@ -200,13 +245,20 @@ fn fill_disk(production: &mut Production) -> Result<()> {
     let node = production.random.next_random_below(NODES);
     let name = production.cluster.node_name(node);
     let api = Api::for_node(&production.cluster, node);
-    let disk = production.cluster.disks.get(node).context("the node has no disk of its own")?;
+    let disk = production
+        .cluster
+        .disks
+        .get(node)
+        .context("the node has no disk of its own")?;
 
     disk.fill_disk_leaving_free_bytes(REMAINING_BYTES)?;
     retry_until_ok("the full node leads no shard", || {
         let status = api.cluster_status()?;
         let member = find_member(&status, name)?;
-        ensure!(member["diskFull"] == true && member["leads"] == 0, "{member}");
+        ensure!(
+            member["diskFull"] == true && member["leads"] == 0,
+            "{member}"
+        );
         Ok(())
     })?;
     production.await_progress_and_verify_workloads()?;
@@ -241,7 +293,11 @@ fn flip_bit_in_day_file(production: &mut Production) -> Result<()> {
     retry_until_ok("the corrupt file is replaced", || {
         let checked = production.verify_workload_data(&api, now_ms());
         let is_corrupt = path.try_exists()? && std::fs::read(path)? == corrupt;
-        ensure!(checked.is_err() || !is_corrupt, "I17: {} is still corrupt", path.display());
+        ensure!(
+            checked.is_err() || !is_corrupt,
+            "I17: {} is still corrupt",
+            path.display()
+        );
         Ok(checked)
     })?
 }

@@ -33,14 +33,21 @@ pub(super) fn configure_backups(config: &mut Config) {
 /// Returns the digits of the date and time, to the second, at the start of a timestamp or of a
 /// backup's name.
 fn extract_date_time_digits(text: &str) -> String {
-    text.chars().filter(char::is_ascii_digit).take("YYYYMMDDhhmmss".len()).collect()
+    text.chars()
+        .filter(char::is_ascii_digit)
+        .take("YYYYMMDDhhmmss".len())
+        .collect()
 }
 
 fn wait_for_backup_newer_than(config: &Config, time_ms: i64) -> Result<()> {
     retry_until_ok("a new scheduled backup is complete", || {
-        let (newest, _) =
-            list_files(&config.file_path(REPOSITORY).join("backups"), "json")?.pop().context("no backup")?;
-        let name = newest.file_name().context("no file name")?.to_string_lossy();
+        let (newest, _) = list_files(&config.file_path(REPOSITORY).join("backups"), "json")?
+            .pop()
+            .context("no backup")?;
+        let name = newest
+            .file_name()
+            .context("no file name")?
+            .to_string_lossy();
         ensure!(
             extract_date_time_digits(&name) > extract_date_time_digits(&format_rfc3339(time_ms)),
             "the newest is {name}"
@@ -51,11 +58,19 @@ fn wait_for_backup_newer_than(config: &Config, time_ms: i64) -> Result<()> {
 
 fn restore_newest_backup(config: &Config, data: &Path, flags: &[&str]) -> Result<()> {
     let output = Command::new(binary_path())
-        .args(["tsdb", "restore", &format!("--storage.tsdb.path={}", data.display())])
+        .args([
+            "tsdb",
+            "restore",
+            &format!("--storage.tsdb.path={}", data.display()),
+        ])
         .args(flags)
         .arg(path_to_file_url(&config.file_path(REPOSITORY)))
         .output()?;
-    ensure!(output.status.success(), "I28 restore: {}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "I28 restore: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(())
 }
 
@@ -79,7 +94,9 @@ pub(super) fn run_restore_drill(production: &mut Production) -> Result<()> {
 
     let restored = RestoredNode::start_from_backup_and_verify(production, &["--drill"], document)?;
 
-    let is_unused = endpoint.accept().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+    let is_unused = endpoint
+        .accept()
+        .is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
     ensure!(is_unused, "I28 drill: the restored node forwarded samples");
     ensure!(
         !restored.directory.path().join(REPOSITORY).try_exists()?,
@@ -96,9 +113,14 @@ pub(super) fn check_restored_node_holds_notifications(production: &mut Productio
 
     let restored = RestoredNode::start_from_backup_and_verify(production, &[], document)?;
 
-    let is_held =
-        restored.api.scrape_node_metric_value("isobar_restore_notifications_held{tenant=\"shop\"}")? == 1.0;
-    ensure!(is_held, "I28 hold: the restored node does not report that it holds notifications");
+    let is_held = restored
+        .api
+        .scrape_node_metric_value("isobar_restore_notifications_held{tenant=\"shop\"}")?
+        == 1.0;
+    ensure!(
+        is_held,
+        "I28 hold: the restored node does not report that it holds notifications"
+    );
     restored.node.kill()
 }
 
@@ -137,16 +159,28 @@ impl RestoredNode {
 
         let mut flags = production.security.node_flags();
         flags.push("--cluster.name=eu".to_owned());
-        flags.push(format!("--config.file={}", config.write_file("restored.yml", &document)?.display()));
+        flags.push(format!(
+            "--config.file={}",
+            config.write_file("restored.yml", &document)?.display()
+        ));
         let mut node = Node::start(&data, &flags.iter().map(String::as_str).collect::<Vec<_>>())?;
         let api = Api::new(&production.security.start_gateway(&node.address)?);
 
         let started_ms = now_ms();
         production.await_progress_and_verify_workloads()?;
         sleep_until_ms(started_ms + RETENTION_INTERVAL_MS + 2_000);
-        production.verify_workload_data(&api, as_of_ms).with_context(|| {
-            format!("on the restored node, whose log is:\n{}", node.read_log().join("\n"))
-        })?;
-        Ok(Self { node, api, directory })
+        production
+            .verify_workload_data(&api, as_of_ms)
+            .with_context(|| {
+                format!(
+                    "on the restored node, whose log is:\n{}",
+                    node.read_log().join("\n")
+                )
+            })?;
+        Ok(Self {
+            node,
+            api,
+            directory,
+        })
     }
 }

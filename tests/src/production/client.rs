@@ -1,4 +1,5 @@
-//! Authenticated requests to one node. Broken connections and 5xx responses are retried, as real clients do.
+//! Authenticated requests to one node. Broken connections and 5xx responses are retried, as real
+//! clients do.
 
 use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
@@ -18,11 +19,21 @@ pub(super) struct Request {
 
 impl Request {
     pub(super) fn get(path: &str) -> Self {
-        Self { method: "GET", path: path.to_owned(), headers: Vec::new(), body: Vec::new() }
+        Self {
+            method: "GET",
+            path: path.to_owned(),
+            headers: Vec::new(),
+            body: Vec::new(),
+        }
     }
 
     pub(super) fn post(path: &str, content_type: &'static str, body: Vec<u8>) -> Self {
-        Self { method: "POST", path: path.to_owned(), headers: vec![("Content-Type", content_type)], body }
+        Self {
+            method: "POST",
+            path: path.to_owned(),
+            headers: vec![("Content-Type", content_type)],
+            body,
+        }
     }
 
     pub(super) fn remote_write(series: &[Series]) -> Result<Self> {
@@ -49,7 +60,10 @@ pub(super) struct Api {
 
 impl Api {
     pub(super) fn new(address: &str) -> Self {
-        Self { address: address.to_owned(), user: User::Operator }
+        Self {
+            address: address.to_owned(),
+            user: User::Operator,
+        }
     }
 
     pub(super) fn for_node(cluster: &Cluster, node: usize) -> Self {
@@ -57,7 +71,10 @@ impl Api {
     }
 
     pub(super) fn with_user(&self, user: User) -> Self {
-        Self { user, ..self.clone() }
+        Self {
+            user,
+            ..self.clone()
+        }
     }
 
     /// Sends a request once and returns the status and the body. Fails only with a retryable error:
@@ -80,19 +97,26 @@ impl Api {
     /// Sends a request, retrying on connection errors and 5xx statuses. Returns the first other
     /// response, which may be a 4xx rejection.
     pub(super) fn send_with_retries(&self, request: &Request) -> Result<(u16, String)> {
-        retry_until_ok(&format!("{} gets a final response", request.path), || self.try_send(request))
+        retry_until_ok(&format!("{} gets a final response", request.path), || {
+            self.try_send(request)
+        })
     }
 
     /// Sends a request with retries and returns the body of the response. Fails if the request is
     /// rejected.
     pub(super) fn send_expecting_success(&self, request: &Request) -> Result<String> {
         let (status, body) = self.send_with_retries(request)?;
-        ensure!(status < 300, "I4 rejected: {}: {status} {body}", request.path);
+        ensure!(
+            status < 300,
+            "I4 rejected: {}: {status} {body}",
+            request.path
+        );
         Ok(body)
     }
 
     pub(super) fn write_series(&self, series: &[Series]) -> Result<()> {
-        self.send_expecting_success(&Request::remote_write(series)?).map(drop)
+        self.send_expecting_success(&Request::remote_write(series)?)
+            .map(drop)
     }
 
     fn send_and_parse_data(&self, request: &Request) -> Result<Value> {
@@ -101,7 +125,11 @@ impl Api {
     }
 
     pub(super) fn post_without_body(&self, path: &str) -> Result<Value> {
-        self.send_and_parse_data(&Request::post(path, "application/x-www-form-urlencoded", Vec::new()))
+        self.send_and_parse_data(&Request::post(
+            path,
+            "application/x-www-form-urlencoded",
+            Vec::new(),
+        ))
     }
 
     pub(super) fn cluster_status(&self) -> Result<Value> {
@@ -111,14 +139,25 @@ impl Api {
     /// Returns the value of one of the node's own metrics.
     pub(super) fn scrape_node_metric_value(&self, name: &str) -> Result<f64> {
         let text = self.send_expecting_success(&Request::get("/metrics"))?;
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        Ok(value.with_context(|| format!("no metric {name}"))?.parse()?)
+        let value = text
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        Ok(value
+            .with_context(|| format!("no metric {name}"))?
+            .parse()?)
     }
 
     /// Evaluates an instant query that returns a vector or a matrix.
-    pub(super) fn instant_query(&self, expression: &str, time_ms: i64) -> Result<Vec<ResultSeries>> {
-        let path =
-            format!("/api/v1/query?query={}&time={}", percent_encode(expression), time_ms as f64 / 1000.0);
+    pub(super) fn instant_query(
+        &self,
+        expression: &str,
+        time_ms: i64,
+    ) -> Result<Vec<ResultSeries>> {
+        let path = format!(
+            "/api/v1/query?query={}&time={}",
+            percent_encode(expression),
+            time_ms as f64 / 1000.0
+        );
         let data = self.send_and_parse_data(&Request::get(&path))?;
 
         let mut result = Vec::new();
@@ -131,7 +170,10 @@ impl Api {
             // results while a second region is configured.
             let mut labels = series["metric"].as_object().context("no labels")?.clone();
             labels.remove("__region__");
-            result.push(ResultSeries { labels: labels.into(), samples: samples.collect::<Result<_>>()? });
+            result.push(ResultSeries {
+                labels: labels.into(),
+                samples: samples.collect::<Result<_>>()?,
+            });
         }
         result.sort_by_cached_key(|series| series.labels.to_string());
         Ok(result)
@@ -140,18 +182,31 @@ impl Api {
     /// Returns the samples of a query that has at most one result series.
     pub(super) fn query_samples(&self, expression: &str, time_ms: i64) -> Result<Vec<(i64, f64)>> {
         let mut result = self.instant_query(expression, time_ms)?;
-        ensure!(result.len() <= 1, "I2 doubled: {expression} returns {} series", result.len());
-        Ok(result.pop().map(|series| series.samples).unwrap_or_default())
+        ensure!(
+            result.len() <= 1,
+            "I2 doubled: {expression} returns {} series",
+            result.len()
+        );
+        Ok(result
+            .pop()
+            .map(|series| series.samples)
+            .unwrap_or_default())
     }
 
     pub(super) fn query_value(&self, expression: &str, time_ms: i64) -> Result<Option<f64>> {
-        Ok(self.query_samples(expression, time_ms)?.pop().map(|(_, value)| value))
+        Ok(self
+            .query_samples(expression, time_ms)?
+            .pop()
+            .map(|(_, value)| value))
     }
 }
 
 fn parse_api_response_sample(pair: &Value) -> Result<(i64, f64)> {
     let seconds = pair[0].as_f64().context("no timestamp")?;
-    Ok(((seconds * 1000.0).round() as i64, pair[1].as_str().context("no value")?.parse()?))
+    Ok((
+        (seconds * 1000.0).round() as i64,
+        pair[1].as_str().context("no value")?.parse()?,
+    ))
 }
 
 /// Returns the elements of a JSON array, or an empty slice for any other value.

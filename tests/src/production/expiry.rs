@@ -19,30 +19,46 @@ pub(super) fn shorten_and_revert_retention_rule(production: &mut Production) -> 
     let time_ms = now_ms() - AGE_MS;
     write_samples_for_retention_test(&production.random_node_api(), time_ms)?;
     production.await_progress_and_verify_workloads()?;
-    production.cluster.kill_node(production.random.next_random_below(NODES))?;
+    production
+        .cluster
+        .kill_node(production.random.next_random_below(NODES))?;
 
     let api = production.random_node_api();
     let mut shorter = production.config.document.clone();
-    merge_json(&mut shorter, json!({"isobar": {"retention": [{"match": METRIC, "time": "2d"}]}}));
+    merge_json(
+        &mut shorter,
+        json!({"isobar": {"retention": [{"match": METRIC, "time": "2d"}]}}),
+    );
     api.post_without_body("/api/v1/cluster/settings?retention-delay=0s")?;
     reload_config_on_running_nodes(production, &shorter.to_string())?;
-    retry_until_ok("the samples expire", || assert_unexpired_sample_count(&api, None))?;
+    retry_until_ok("the samples expire", || {
+        assert_unexpired_sample_count(&api, None)
+    })?;
 
     reload_config_on_running_nodes(production, &production.config.document.to_string())?;
-    retry_until_ok("old samples are accepted again", || write_samples_for_retention_test(&api, time_ms + 1))?;
+    retry_until_ok("old samples are accepted again", || {
+        write_samples_for_retention_test(&api, time_ms + 1)
+    })?;
     api.post_without_body("/api/v1/cluster/settings?retention-delay=1d")?;
 
     production.cluster.restart_stopped_nodes()?;
     production.cluster.wait_until_healthy(CLUSTER_TIMEOUT)?;
     (0..NODES).try_for_each(|node| {
-        assert_unexpired_sample_count(&Api::for_node(&production.cluster, node), Some(SERIES as f64))
+        assert_unexpired_sample_count(
+            &Api::for_node(&production.cluster, node),
+            Some(SERIES as f64),
+        )
     })
 }
 
 fn write_samples_for_retention_test(api: &Api, time_ms: i64) -> Result<()> {
     let series = (0..SERIES).map(|number| {
-        Series::from_labels(&[("__name__", METRIC), ("instance", &number.to_string()), ("job", "expiry")])
-            .with_float(time_ms, 1.0)
+        Series::from_labels(&[
+            ("__name__", METRIC),
+            ("instance", &number.to_string()),
+            ("job", "expiry"),
+        ])
+        .with_float(time_ms, 1.0)
     });
     api.write_series(&series.collect::<Vec<_>>())
 }
@@ -57,6 +73,9 @@ fn reload_config_on_running_nodes(production: &Production, config: &str) -> Resu
 
 fn assert_unexpired_sample_count(api: &Api, expected: Option<f64>) -> Result<()> {
     let count = api.query_value(&format!("sum(count_over_time({METRIC}[7d]))"), now_ms())?;
-    ensure!(count == expected, "I7 expiry: {METRIC} has {count:?} samples instead of {expected:?}");
+    ensure!(
+        count == expected,
+        "I7 expiry: {METRIC} has {count:?} samples instead of {expected:?}"
+    );
     Ok(())
 }

@@ -11,7 +11,9 @@ use super::{NODES, ZONES};
 use crate::cluster::is_healthy_status;
 
 pub(super) fn find_member<'a>(status: &'a Value, name: &str) -> Result<&'a Value> {
-    let member = json_array_items(&status["members"]).iter().find(|member| member["name"] == name);
+    let member = json_array_items(&status["members"])
+        .iter()
+        .find(|member| member["name"] == name);
     member.with_context(|| format!("node {name} is not a member"))
 }
 
@@ -22,21 +24,32 @@ pub(super) fn check_replica_in_each_zone(status: &Value) -> Result<()> {
             .iter()
             .filter(|replica| replica["leaving"] == false)
             .filter_map(|replica| {
-                json_array_items(&status["members"]).iter().find(|member| member["node"] == replica["node"])
+                json_array_items(&status["members"])
+                    .iter()
+                    .find(|member| member["node"] == replica["node"])
             })
             .filter_map(|member| member["zone"].as_str())
             .collect();
-        ensure!(zones.len() == ZONES, "I26 zones: shard {} has replicas only in {zones:?}", shard["shard"]);
+        ensure!(
+            zones.len() == ZONES,
+            "I26 zones: shard {} has replicas only in {zones:?}",
+            shard["shard"]
+        );
     }
     Ok(())
 }
 
 /// Checks that every replica is a leader or a follower, and that none is being moved.
 pub(super) fn assert_all_replicas_are_leaders_or_followers(status: &Value) -> Result<()> {
-    let mut replicas =
-        json_array_items(&status["shards"]).iter().flat_map(|shard| json_array_items(&shard["replicas"]));
-    let all_serve = replicas.all(|replica| replica["state"] == "leader" || replica["state"] == "follower");
-    ensure!(all_serve && json_array_items(&status["moves"]).is_empty(), "{status}");
+    let mut replicas = json_array_items(&status["shards"])
+        .iter()
+        .flat_map(|shard| json_array_items(&shard["replicas"]));
+    let all_serve =
+        replicas.all(|replica| replica["state"] == "leader" || replica["state"] == "follower");
+    ensure!(
+        all_serve && json_array_items(&status["moves"]).is_empty(),
+        "{status}"
+    );
     Ok(())
 }
 

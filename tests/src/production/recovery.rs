@@ -21,7 +21,9 @@ pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()>
     // Pause replica repair, which would preserve the quorum if it ran between the two node
     // failures.
     pause_replica_repair_until(&api, now_ms() + 3_600_000)?;
-    production.size_limit.raise_retention_size_to_default(&production.cluster)?;
+    production
+        .size_limit
+        .raise_retention_size_to_default(&production.cluster)?;
 
     // Once the first of the three replicas is killed, every write needs the final survivor for its
     // quorum. The survivor thus has all acknowledged writes, and the recovery must keep them.
@@ -29,11 +31,15 @@ pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()>
     production.await_progress_and_verify_workloads()?;
     production.cluster.kill_node(second)?;
 
-    let lost = [first, second].map(|node| production.cluster.node_name(node)).join(",");
-    let report =
-        api.post_without_body(&format!("/api/v1/cluster/recover?lost={lost}&accept_data_loss=true"))?;
-    let recovered =
-        production.cluster.count_log_lines(survivor, "recovered a group from the replica on this node");
+    let lost = [first, second]
+        .map(|node| production.cluster.node_name(node))
+        .join(",");
+    let report = api.post_without_body(&format!(
+        "/api/v1/cluster/recover?lost={lost}&accept_data_loss=true"
+    ))?;
+    let recovered = production
+        .cluster
+        .count_log_lines(survivor, "recovered a group from the replica on this node");
     ensure!(recovered > 0, "no shard had lost its quorum: {report}");
     production.await_progress_and_verify_workloads()?;
 
@@ -42,15 +48,24 @@ pub(super) fn lose_quorum_and_recover(production: &mut Production) -> Result<()>
     production.cluster.replace_stopped_node(second)
 }
 
-fn nodes_hosting_shard(production: &Production, status: &Value, shard: &Value) -> Result<Vec<usize>> {
+fn nodes_hosting_shard(
+    production: &Production,
+    status: &Value,
+    shard: &Value,
+) -> Result<Vec<usize>> {
     let node_of = |replica: &Value| {
         let has_replica = |node: &usize| {
             find_member(status, production.cluster.node_name(*node))
                 .is_ok_and(|member| member["node"] == replica["node"])
         };
-        (0..NODES).find(has_replica).with_context(|| format!("no node has the replica {replica}"))
+        (0..NODES)
+            .find(has_replica)
+            .with_context(|| format!("no node has the replica {replica}"))
     };
-    json_array_items(&shard["replicas"]).iter().map(node_of).collect()
+    json_array_items(&shard["replicas"])
+        .iter()
+        .map(node_of)
+        .collect()
 }
 
 fn pause_replica_repair_until(api: &Api, time_ms: i64) -> Result<()> {

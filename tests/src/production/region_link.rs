@@ -39,7 +39,10 @@ pub(super) struct RegionLink {
 impl RegionLink {
     pub(super) fn start(upstream: &str) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let link = Self { address: listener.local_addr()?.to_string(), shared: Arc::default() };
+        let link = Self {
+            address: listener.local_addr()?.to_string(),
+            shared: Arc::default(),
+        };
         let upstream = upstream.to_owned();
         let shared = Arc::clone(&link.shared);
 
@@ -59,7 +62,11 @@ impl RegionLink {
     /// Checks that the link's current fault has affected traffic.
     pub(super) fn ensure_link_fault_affected_traffic(&self) -> Result<()> {
         let shared = self.shared.lock();
-        ensure!(shared.affected > 0, "no request was affected by the state {:?}", shared.state);
+        ensure!(
+            shared.affected > 0,
+            "no request was affected by the state {:?}",
+            shared.state
+        );
         Ok(())
     }
 }

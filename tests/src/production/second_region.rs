@@ -33,7 +33,9 @@ struct TwoRegions {
     _directory: TempDir,
 }
 
-pub(super) fn degrade_and_restore_network_between_regions(production: &mut Production) -> Result<()> {
+pub(super) fn degrade_and_restore_network_between_regions(
+    production: &mut Production,
+) -> Result<()> {
     let mut regions = TwoRegions::start(production)?;
     let outcome = regions.run_region_link_fault_scenario(production);
     let us_log = regions.us.kill_and_take_log()?.join("\n");
@@ -43,7 +45,11 @@ pub(super) fn degrade_and_restore_network_between_regions(production: &mut Produ
 }
 
 fn write_and_reload_config_on_all_nodes(production: &Production, document: &Value) -> Result<()> {
-    (0..NODES).try_for_each(|node| production.cluster.write_and_reload_config(node, &document.to_string()))
+    (0..NODES).try_for_each(|node| {
+        production
+            .cluster
+            .write_and_reload_config(node, &document.to_string())
+    })
 }
 
 /// Writes the global rule file and a copy of the cluster's `alertmanager.yml` with a route to
@@ -52,9 +58,11 @@ fn write_global_alerting_config(production: &Production, receivers: &Receivers) 
     let config = &production.config;
     let rule = json!({"alert": ALERT, "expr": "region_incident == 1"});
     let rules = json!({"groups": [{"name": "global", "interval": "1s", "rules": [rule]}]});
-    let rule_file = json!({"path": config.write_file("global-rules.yml", &rules)?, "partial_response": true});
+    let rule_file =
+        json!({"path": config.write_file("global-rules.yml", &rules)?, "partial_response": true});
 
-    let mut routing: Value = serde_json::from_slice(&std::fs::read(config.file_path("alertmanager.yml"))?)?;
+    let mut routing: Value =
+        serde_json::from_slice(&std::fs::read(config.file_path("alertmanager.yml"))?)?;
     let url = format!("http://{}{}", receivers.address, incidents::PATH);
     merge_json(
         &mut routing,
@@ -91,25 +99,42 @@ impl TwoRegions {
             &[&config_flag, "--cluster.shards=1", "--web.enable-lifecycle"],
         )?;
         let apis = [production.random_node_api(), Api::new(&us.address)];
-        let links = [RegionLink::start(&apis[EU].address)?, RegionLink::start(&apis[US].address)?];
+        let links = [
+            RegionLink::start(&apis[EU].address)?,
+            RegionLink::start(&apis[US].address)?,
+        ];
 
         let receivers = Receivers::start()?;
         let alerting = write_global_alerting_config(production, &receivers)?;
         let mut documents = [production.config.document.clone(), json!({})];
         for (region, document) in documents.iter_mut().enumerate() {
             merge_json(document, alerting.clone());
-            merge_json(document, regions_config(region, &apis[region].address, &links));
+            merge_json(
+                document,
+                regions_config(region, &apis[region].address, &links),
+            );
         }
         write_and_reload_config_on_all_nodes(production, &documents[EU])?;
         production.config.write_file("us.yml", &documents[US])?;
         apis[US].send_expecting_success(&Request::post("/-/reload", "text/plain", Vec::new()))?;
 
         let incidents = Incidents::new(apis.clone(), receivers);
-        Ok(Self { us, apis, links, incidents, _directory: directory })
+        Ok(Self {
+            us,
+            apis,
+            links,
+            incidents,
+            _directory: directory,
+        })
     }
 
     fn run_region_link_fault_scenario(&mut self, production: &mut Production) -> Result<()> {
-        for (name, region) in [("eu-lasting", EU), ("us-lasting", US), ("eu-ending", EU), ("us-ending", US)] {
+        for (name, region) in [
+            ("eu-lasting", EU),
+            ("us-lasting", US),
+            ("eu-ending", EU),
+            ("us-ending", US),
+        ] {
             self.incidents.begin_incident(name, region);
         }
         self.wait_until_regions_agree()?;
@@ -150,12 +175,16 @@ impl TwoRegions {
     /// Sets the state of the links in both directions. For a fault, waits until it has affected
     /// traffic on both.
     fn set_link_states(&self, state: LinkState) -> Result<()> {
-        self.links.iter().for_each(|link| link.set_link_state(state));
+        self.links
+            .iter()
+            .for_each(|link| link.set_link_state(state));
         if state == LinkState::Healthy {
             return Ok(());
         }
         retry_until_ok("the fault takes effect", || {
-            self.links.iter().try_for_each(RegionLink::ensure_link_fault_affected_traffic)
+            self.links
+                .iter()
+                .try_for_each(RegionLink::ensure_link_fault_affected_traffic)
         })
     }
 
@@ -163,21 +192,26 @@ impl TwoRegions {
     /// notifications have arrived.
     fn wait_until_regions_agree(&self) -> Result<()> {
         for (api, region) in self.apis.iter().zip(NAMES) {
-            self.incidents.wait_for_condition_failing_on_wrong_notification(
-                &format!("{region} fires for the live incidents"),
-                || {
-                    let path = format!("/api/v2/alerts?filter=alertname%3D{ALERT}");
-                    let alerts: Value =
-                        serde_json::from_str(&api.send_expecting_success(&Request::get(&path))?)?;
-                    let mut firing: Vec<&str> = json_array_items(&alerts)
-                        .iter()
-                        .filter_map(|alert| alert["labels"]["instance"].as_str())
-                        .collect();
-                    firing.sort_unstable();
-                    ensure!(firing == self.incidents.ongoing_incident_names(), "it fires for {firing:?}");
-                    Ok(())
-                },
-            )?;
+            self.incidents
+                .wait_for_condition_failing_on_wrong_notification(
+                    &format!("{region} fires for the live incidents"),
+                    || {
+                        let path = format!("/api/v2/alerts?filter=alertname%3D{ALERT}");
+                        let alerts: Value = serde_json::from_str(
+                            &api.send_expecting_success(&Request::get(&path))?,
+                        )?;
+                        let mut firing: Vec<&str> = json_array_items(&alerts)
+                            .iter()
+                            .filter_map(|alert| alert["labels"]["instance"].as_str())
+                            .collect();
+                        firing.sort_unstable();
+                        ensure!(
+                            firing == self.incidents.ongoing_incident_names(),
+                            "it fires for {firing:?}"
+                        );
+                        Ok(())
+                    },
+                )?;
         }
         self.incidents.wait_for_firing_notifications()?;
         self.incidents.wait_for_resolved_notifications()
@@ -185,12 +219,20 @@ impl TwoRegions {
 
     fn check_each_region_reports_the_other_missing(&self, production: &Production) -> Result<()> {
         let has_missed = |api: &Api, region: &str| {
-            api.scrape_node_metric_value(&format!("isobar_rule_missing_regions_total{{region=\"{region}\"}}"))
-                .is_ok_and(|count| count > 0.0)
+            api.scrape_node_metric_value(&format!(
+                "isobar_rule_missing_regions_total{{region=\"{region}\"}}"
+            ))
+            .is_ok_and(|count| count > 0.0)
         };
-        ensure!(has_missed(&self.apis[US], "eu"), "the rule of us has not missed eu");
+        ensure!(
+            has_missed(&self.apis[US], "eu"),
+            "the rule of us has not missed eu"
+        );
         let mut nodes = (0..NODES).map(|node| Api::for_node(&production.cluster, node));
-        ensure!(nodes.any(|api| has_missed(&api, "us")), "the rule of eu has not missed us");
+        ensure!(
+            nodes.any(|api| has_missed(&api, "us")),
+            "the rule of eu has not missed us"
+        );
         Ok(())
     }
 
@@ -211,7 +253,10 @@ impl TwoRegions {
         );
         let report: Value = serde_json::from_str(&self.apis[EU].send_expecting_success(&request)?)?;
         ensure!(report["missingRegions"] == json!(["us"]), "{report}");
-        Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("no ID")?))
+        Ok(format!(
+            "/api/v2/silence/{}",
+            report["silenceID"].as_str().context("no ID")?
+        ))
     }
 
     fn wait_and_verify_received_notifications(&self) -> Result<()> {

@@ -47,9 +47,13 @@ impl Sender {
         start_ms: i64,
         encode: impl Fn(&[Round]) -> Result<Request> + Send + 'static,
     ) -> Self {
-        let sender = Self { start_ms, ..Self::default() };
-        let nodes: Vec<Api> =
-            (0..cluster.len()).map(|node| Api::for_node(cluster, node).with_user(user)).collect();
+        let sender = Self {
+            start_ms,
+            ..Self::default()
+        };
+        let nodes: Vec<Api> = (0..cluster.len())
+            .map(|node| Api::for_node(cluster, node).with_user(user))
+            .collect();
         let progress = Arc::downgrade(&sender.progress);
 
         std::thread::spawn(move || {
@@ -71,13 +75,18 @@ impl Sender {
     pub(super) fn sample_batches_acknowledged_before(&self, time_ms: i64) -> Vec<Round> {
         sample_batches_in_range(
             self.start_ms,
-            0..self.progress.lock().acknowledged_ms.partition_point(|time| *time < time_ms),
+            0..self
+                .progress
+                .lock()
+                .acknowledged_ms
+                .partition_point(|time| *time < time_ms),
         )
     }
 
     /// Waits until another batch of samples has been acknowledged since the previous call.
     pub(super) fn wait_for_next_acknowledged_batch(&mut self) -> Result<()> {
-        self.rounds_at_checkpoint = self.wait_for_acknowledged_batches(self.rounds_at_checkpoint + 1)?;
+        self.rounds_at_checkpoint =
+            self.wait_for_acknowledged_batches(self.rounds_at_checkpoint + 1)?;
         Ok(())
     }
 
@@ -113,10 +122,16 @@ impl Sender {
     ) -> Result<()> {
         let stored = api.query_samples(&format!("{selector}[1d]"), now_ms())?;
         let required = self.sample_batches_acknowledged_before(as_of_ms).len();
-        ensure!(stored.len() >= required, "I1 lost: {selector} has {} of {required} samples", stored.len());
+        ensure!(
+            stored.len() >= required,
+            "I1 lost: {selector} has {} of {required} samples",
+            stored.len()
+        );
 
-        let mut sent =
-            self.sent_sample_batches().into_iter().map(|round| (round.time_ms, value(round.number)));
+        let mut sent = self
+            .sent_sample_batches()
+            .into_iter()
+            .map(|round| (round.time_ms, value(round.number)));
         for sample in stored {
             let expected = sent.next();
             ensure!(
@@ -129,7 +144,12 @@ impl Sender {
 }
 
 fn sample_batches_in_range(start_ms: i64, numbers: Range<usize>) -> Vec<Round> {
-    numbers.map(|number| Round { number, time_ms: start_ms + number as i64 * INTERVAL_MS }).collect()
+    numbers
+        .map(|number| Round {
+            number,
+            time_ms: start_ms + number as i64 * INTERVAL_MS,
+        })
+        .collect()
 }
 
 fn send_sample_batches(
@@ -153,8 +173,14 @@ fn send_sample_batches(
             let request = encode(&sample_batches_in_range(start_ms, pending.clone()))?;
             attempts += 1;
             if let Ok((status, body)) = nodes[attempts % nodes.len()].try_send(&request) {
-                ensure!(status < 300, "I4 rejected: rounds {pending:?}: {status} {body}");
-                progress.lock().acknowledged_ms.resize(pending.end, now_ms());
+                ensure!(
+                    status < 300,
+                    "I4 rejected: rounds {pending:?}: {status} {body}"
+                );
+                progress
+                    .lock()
+                    .acknowledged_ms
+                    .resize(pending.end, now_ms());
             }
         }
         std::thread::park_timeout(POLL_INTERVAL);

@@ -34,8 +34,9 @@ impl SizeLimit {
         }
 
         let kibibytes = fullest * (100 + HEADROOM_PERCENT) / 100 / 1024;
-        Api::for_node(cluster, 0)
-            .post_without_body(&format!("/api/v1/cluster/settings?retention-size={kibibytes}KiB"))?;
+        Api::for_node(cluster, 0).post_without_body(&format!(
+            "/api/v1/cluster/settings?retention-size={kibibytes}KiB"
+        ))?;
         self.is_measured = true;
         self.tightened_ms.get_or_insert_with(now_ms);
         Ok(())
@@ -45,13 +46,16 @@ impl SizeLimit {
     /// node.
     pub(super) fn raise_retention_size_to_default(&mut self, cluster: &Cluster) -> Result<()> {
         self.tightened_ms = None;
-        Api::for_node(cluster, 0).post_without_body("/api/v1/cluster/settings?retention-size=80%25").map(drop)
+        Api::for_node(cluster, 0)
+            .post_without_body("/api/v1/cluster/settings?retention-size=80%25")
+            .map(drop)
     }
 
     /// Returns the time by which the lowered `retention-size` is expected to be in force, or 0 if
     /// it is not lowered.
     pub(super) fn retention_size_effective_time_ms(&self) -> i64 {
-        self.tightened_ms.map_or(0, |time| time + RETENTION_INTERVAL_MS)
+        self.tightened_ms
+            .map_or(0, |time| time + RETENTION_INTERVAL_MS)
     }
 }
 
@@ -60,7 +64,10 @@ impl SizeLimit {
 /// sealed pages was reclaimed.
 fn bytes_counted_against_retention_size(data: &Path, is_first: bool) -> Result<u64> {
     let total = |directory: &str, extension: &str| -> Result<u64> {
-        Ok(list_files(&data.join(directory), extension)?.iter().map(|(_, bytes)| bytes).sum())
+        Ok(list_files(&data.join(directory), extension)?
+            .iter()
+            .map(|(_, bytes)| bytes)
+            .sum())
     };
     let tables = total("db", "sst")?;
     let days = total("db/days", "day")?;
@@ -77,7 +84,11 @@ pub(super) fn list_files(directory: &Path, extension: &str) -> Result<Vec<(PathB
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
-        if entry.path().extension().is_some_and(|found| found == extension) {
+        if entry
+            .path()
+            .extension()
+            .is_some_and(|found| found == extension)
+        {
             files.push((entry.path(), entry.metadata()?.len()));
         }
     }

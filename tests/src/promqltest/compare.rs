@@ -38,19 +38,27 @@ fn histogram_matches_expected(
             let expected =
                 query_result::to_json_histogram(&engine::histograms::compacted_histogram(expected));
             let bucket_matches = |e: &(u8, f64, f64, f64), a: &(u8, f64, f64, f64)| {
-                e.0 == a.0 && almost_equal(e.1, a.1) && almost_equal(e.2, a.2) && almost_equal(e.3, a.3)
+                e.0 == a.0
+                    && almost_equal(e.1, a.1)
+                    && almost_equal(e.2, a.2)
+                    && almost_equal(e.3, a.3)
             };
             return almost_equal(expected.count, actual.count)
                 && almost_equal(expected.sum, actual.sum)
                 && expected.buckets.len() == actual.buckets.len()
-                && expected.buckets.iter().zip(&actual.buckets).all(|(e, a)| bucket_matches(e, a));
+                && expected
+                    .buckets
+                    .iter()
+                    .zip(&actual.buckets)
+                    .all(|(e, a)| bucket_matches(e, a));
         }
     };
 
     let expected = engine::histograms::compacted_histogram(expected);
     let actual = engine::histograms::compacted_histogram(actual);
-    let all_almost_equal =
-        |x: &[f64], y: &[f64]| x.len() == y.len() && x.iter().zip(y).all(|(x, y)| almost_equal(*x, *y));
+    let all_almost_equal = |x: &[f64], y: &[f64]| {
+        x.len() == y.len() && x.iter().zip(y).all(|(x, y)| almost_equal(*x, *y))
+    };
     let bounds = |h: &Histogram| h.custom_values.as_deref().unwrap_or(&[]).to_vec();
 
     expected.schema == actual.schema
@@ -111,7 +119,9 @@ pub(super) fn verify_expected_query_value(eval: &Eval, value: &Value) -> Result<
         Value::Matrix(series) => check_expected_matrix_result(eval, series),
         Value::Vector(samples) => check_expected_vector_result(eval, samples),
         Value::Scalar(value) => match eval.scalar {
-            None => Err(format!("expected vector or matrix result, but got scalar {value}")),
+            None => Err(format!(
+                "expected vector or matrix result, but got scalar {value}"
+            )),
             Some(expected) if almost_equal(expected, *value) => Ok(()),
             Some(expected) => Err(format!("expected scalar {expected} but got {value}")),
         },
@@ -148,12 +158,19 @@ fn check_expected_matrix_result(eval: &Eval, series: &[MatrixSeries]) -> Result<
                 SeriesValue::Float(value) => match floats.next() {
                     Some((at, actual)) if *at == time && almost_equal(*actual, *value) => {}
                     other => {
-                        return Err(format!("{:?} at {time}: expected {value}, got {other:?}", s.labels));
+                        return Err(format!(
+                            "{:?} at {time}: expected {value}, got {other:?}",
+                            s.labels
+                        ));
                     }
                 },
-                SeriesValue::Histogram { histogram, hint_set } => match histograms.next() {
+                SeriesValue::Histogram {
+                    histogram,
+                    hint_set,
+                } => match histograms.next() {
                     Some((at, actual))
-                        if *at == time && histogram_matches_expected(histogram, actual, *hint_set) => {}
+                        if *at == time
+                            && histogram_matches_expected(histogram, actual, *hint_set) => {}
                     other => {
                         let got = other.map(|(at, actual)| (at, format_result_histogram(actual)));
                         let expected_text = format_histogram(histogram);
@@ -170,14 +187,21 @@ fn check_expected_matrix_result(eval: &Eval, series: &[MatrixSeries]) -> Result<
             return Err(format!("{:?}: unexpected {extra:?}", s.labels));
         }
         if let Some((at, extra)) = histograms.next() {
-            return Err(format!("{:?}: unexpected {} at {at}", s.labels, format_result_histogram(extra)));
+            return Err(format!(
+                "{:?}: unexpected {} at {at}",
+                s.labels,
+                format_result_histogram(extra)
+            ));
         }
     }
 
     check_no_expected_series_missing(eval, &series.iter().map(|s| &s.labels).collect::<Vec<_>>())
 }
 
-fn check_expected_vector_result(eval: &Eval, samples: &[(Labels, SampleValue)]) -> Result<(), String> {
+fn check_expected_vector_result(
+    eval: &Eval,
+    samples: &[(Labels, SampleValue)],
+) -> Result<(), String> {
     if eval.scalar.is_some() {
         return Err("expected scalar result, but got vector".into());
     }
@@ -187,14 +211,20 @@ fn check_expected_vector_result(eval: &Eval, samples: &[(Labels, SampleValue)]) 
             .map_err(|e| format!("{e}, has {}", format_sample_value(value)))?;
         let position = eval.series.iter().rposition(|e| std::ptr::eq(e, expected));
         if eval.ordered && position != Some(index) {
-            return Err(format!("{labels:?} is at position {index}, expected at {position:?}"));
+            return Err(format!(
+                "{labels:?} is at position {index}, expected at {position:?}"
+            ));
         }
 
         let is_match = match (expected.values.first(), value) {
             (Some(SeriesValue::Float(e)), SampleValue::Float(a)) => almost_equal(*e, *a),
-            (Some(SeriesValue::Histogram { histogram, hint_set }), SampleValue::Histogram(a)) => {
-                histogram_matches_expected(histogram, a, *hint_set)
-            }
+            (
+                Some(SeriesValue::Histogram {
+                    histogram,
+                    hint_set,
+                }),
+                SampleValue::Histogram(a),
+            ) => histogram_matches_expected(histogram, a, *hint_set),
             (Some(SeriesValue::Omitted) | None, SampleValue::Float(a)) => almost_equal(0.0, *a),
             _ => false,
         };
@@ -203,11 +233,17 @@ fn check_expected_vector_result(eval: &Eval, samples: &[(Labels, SampleValue)]) 
                 Some(SeriesValue::Histogram { histogram, .. }) => format_histogram(histogram),
                 other => format!("{other:?}"),
             };
-            return Err(format!("{labels:?}: expected {expected_text}, got {}", format_sample_value(value)));
+            return Err(format!(
+                "{labels:?}: expected {expected_text}, got {}",
+                format_sample_value(value)
+            ));
         }
     }
 
-    check_no_expected_series_missing(eval, &samples.iter().map(|(labels, _)| labels).collect::<Vec<_>>())
+    check_no_expected_series_missing(
+        eval,
+        &samples.iter().map(|(labels, _)| labels).collect::<Vec<_>>(),
+    )
 }
 
 fn format_sample_value(value: &SampleValue) -> String {
@@ -250,17 +286,29 @@ fn check_expected_annotations_of_severity(
     if expected.is_empty() {
         return Ok(());
     }
-    if let Some(e) = expected.iter().find(|e| !actual.iter().any(|a| e.matches(a))) {
-        return Err(format!("expected {kind} annotation {:?}, found {actual:?}", e.as_str()));
+    if let Some(e) = expected
+        .iter()
+        .find(|e| !actual.iter().any(|a| e.matches(a)))
+    {
+        return Err(format!(
+            "expected {kind} annotation {:?}, found {actual:?}",
+            e.as_str()
+        ));
     }
-    match actual.iter().find(|a| !expected.iter().any(|e| e.matches(a))) {
+    match actual
+        .iter()
+        .find(|a| !expected.iter().any(|e| e.matches(a)))
+    {
         None => Ok(()),
         Some(extra) => Err(format!("unexpected {kind} annotation {extra:?}")),
     }
 }
 
 /// Checks the error message of a query that is expected to fail.
-pub(super) fn check_expected_query_error(expected: &[MessageMatcher], actual: &str) -> Result<(), String> {
+pub(super) fn check_expected_query_error(
+    expected: &[MessageMatcher],
+    actual: &str,
+) -> Result<(), String> {
     match expected.iter().find(|e| !e.matches(actual)) {
         None => Ok(()),
         Some(e) => Err(format!("expected error {:?}, got {actual:?}", e.as_str())),

@@ -45,7 +45,11 @@ impl RemoteRunner {
     /// Creates a runner for the nodes of one cluster at `addresses` (`host:port`), which were
     /// started with [`FLAGS`].
     pub fn new<'a>(addresses: impl IntoIterator<Item = &'a str>) -> Self {
-        Self { clients: addresses.into_iter().map(Client::new).collect(), tenant_count: 0, write_error: None }
+        Self {
+            clients: addresses.into_iter().map(Client::new).collect(),
+            tenant_count: 0,
+            write_error: None,
+        }
     }
 
     /// Returns the client of the next node, in round-robin order.
@@ -92,13 +96,18 @@ impl Store for RemoteRunner {
         let mut batched_samples = 0;
         for (labels, samples) in load.series_to_load()? {
             for chunk in samples.chunks(BATCH_SAMPLES) {
-                let mut series = Series { labels: labels.clone(), ..Series::default() };
+                let mut series = Series {
+                    labels: labels.clone(),
+                    ..Series::default()
+                };
                 for (time, value, start) in chunk {
                     match value {
                         SeriesValue::Omitted => {}
                         SeriesValue::Float(value) => series.samples.push((*time, *value, *start)),
                         SeriesValue::Histogram { histogram, .. } => {
-                            series.histograms.push((*time, (**histogram).clone().into(), *start));
+                            series
+                                .histograms
+                                .push((*time, (**histogram).clone().into(), *start));
                         }
                     }
                 }
@@ -117,7 +126,11 @@ impl Store for RemoteRunner {
             }
         }
 
-        if batch.is_empty() { Ok(()) } else { self.write_series(&batch) }
+        if batch.is_empty() {
+            Ok(())
+        } else {
+            self.write_series(&batch)
+        }
     }
 
     fn evaluate_query(
@@ -132,14 +145,21 @@ impl Store for RemoteRunner {
             None => ("/api/v1/query", format!("time={}", seconds(start))),
             Some(step) => (
                 "/api/v1/query_range",
-                format!("start={}&end={}&step={}", seconds(start), seconds(end), seconds(step)),
+                format!(
+                    "start={}&end={}&step={}",
+                    seconds(start),
+                    seconds(end),
+                    seconds(step)
+                ),
             ),
         };
 
         let form = format!("query={}&{time_params}", percent_encode(text));
         let tenant = self.current_tenant();
-        let headers =
-            [("Content-Type", "application/x-www-form-urlencoded"), ("X-Scope-OrgID", tenant.as_str())];
+        let headers = [
+            ("Content-Type", "application/x-www-form-urlencoded"),
+            ("X-Scope-OrgID", tenant.as_str()),
+        ];
         let (status, body) = self
             .next_client()
             .fetch_status_and_body("POST", path, &headers, form.as_bytes())
@@ -154,8 +174,11 @@ impl Store for RemoteRunner {
         if let Some(reason) = &self.write_error {
             return Some(format!("its series cannot be written: {reason}"));
         }
-        let points =
-            if eval.is_range { (eval.end - eval.start).checked_div(eval.step).unwrap_or(0) } else { 0 };
+        let points = if eval.is_range {
+            (eval.end - eval.start).checked_div(eval.step).unwrap_or(0)
+        } else {
+            0
+        };
         (points >= MAX_POINTS)
             .then(|| format!("{points} points are more than the API returns ({MAX_POINTS})"))
     }

@@ -24,7 +24,9 @@ pub(super) fn convert_classic_histograms_to_native(
     let mut by_series: BTreeMap<Labels, BTreeMap<i64, ClassicHistogram>> = BTreeMap::new();
     for (labels, samples) in series {
         let name = labels.metric_name();
-        let Some((base, suffix)) = name.rsplit_once('_') else { continue };
+        let Some((base, suffix)) = name.rsplit_once('_') else {
+            continue;
+        };
         if !matches!(suffix, "bucket" | "sum" | "count") {
             continue;
         }
@@ -40,9 +42,13 @@ pub(super) fn convert_classic_histograms_to_native(
 
         let mut builder = LabelsBuilder::from_labels(labels);
         builder.set(METRIC_NAME, base).remove("le");
-        let by_time = by_series.entry(builder.build().map_err(|e| e.to_string())?).or_default();
+        let by_time = by_series
+            .entry(builder.build().map_err(|e| e.to_string())?)
+            .or_default();
         for (time, value, _) in samples {
-            let SeriesValue::Float(value) = value else { continue };
+            let SeriesValue::Float(value) = value else {
+                continue;
+            };
             let classic = by_time.entry(*time).or_default();
             match suffix {
                 "bucket" => classic.buckets.push((upper, *value)),
@@ -55,7 +61,11 @@ pub(super) fn convert_classic_histograms_to_native(
     let mut converted = Vec::new();
     for (labels, by_time) in by_series {
         for (time, classic) in by_time {
-            converted.push((labels.clone(), time, classic_to_custom_buckets_histogram(classic)?));
+            converted.push((
+                labels.clone(),
+                time,
+                classic_to_custom_buckets_histogram(classic)?,
+            ));
         }
     }
     Ok(converted)
@@ -75,13 +85,18 @@ fn classic_to_custom_buckets_histogram(mut classic: ClassicHistogram) -> Result<
         schema: CUSTOM_BUCKETS_SCHEMA,
         count,
         sum: classic.sum,
-        positive_spans: vec![Span { offset: 0, length: classic.buckets.len() as u32 }],
+        positive_spans: vec![Span {
+            offset: 0,
+            length: classic.buckets.len() as u32,
+        }],
         ..Histogram::default()
     };
 
     for (_, cumulative) in &classic.buckets {
         if *cumulative < previous {
-            return Err(format!("count is not cumulative: {cumulative} < {previous}"));
+            return Err(format!(
+                "count is not cumulative: {cumulative} < {previous}"
+            ));
         }
         h.positive_buckets.push(cumulative - previous);
         previous = *cumulative;
@@ -90,7 +105,12 @@ fn classic_to_custom_buckets_histogram(mut classic: ClassicHistogram) -> Result<
         return Err(format!("count mismatch: count={count} != {previous}"));
     }
 
-    let bounds: Vec<f64> = classic.buckets.iter().map(|b| b.0).filter(|b| b.is_finite()).collect();
+    let bounds: Vec<f64> = classic
+        .buckets
+        .iter()
+        .map(|b| b.0)
+        .filter(|b| b.is_finite())
+        .collect();
     h.custom_values = Some(bounds.into());
     Ok(engine::histograms::compacted_histogram(&h))
 }

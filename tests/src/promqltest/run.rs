@@ -18,7 +18,8 @@ use super::compare;
 use super::query_result::{QueryResult, SampleValue, Value};
 use super::script::{self, Command, Eval, Load};
 use crate::simulated_cluster::{
-    SimulatedCluster, check_query_results_and_annotations_match, evaluate_query_without_distribution,
+    SimulatedCluster, check_query_results_and_annotations_match,
+    evaluate_query_without_distribution,
 };
 
 /// An `eval` that did not return the expected result.
@@ -81,10 +82,20 @@ pub enum Mode {
 /// Runs the script `text` over series in memory. An error means that the script itself cannot be
 /// parsed.
 pub fn run_promql_test_script_in_memory(text: &str, mode: Mode) -> Result<Outcome, String> {
-    run_promql_script_on_store(&mut MemoryStore { source: MemorySource::new(), mode, cluster: None }, text)
+    run_promql_script_on_store(
+        &mut MemoryStore {
+            source: MemorySource::new(),
+            mode,
+            cluster: None,
+        },
+        text,
+    )
 }
 
-pub(super) fn run_promql_script_on_store(store: &mut impl Store, text: &str) -> Result<Outcome, String> {
+pub(super) fn run_promql_script_on_store(
+    store: &mut impl Store,
+    text: &str,
+) -> Result<Outcome, String> {
     store.clear();
     let mut outcome = Outcome::default();
     for command in script::parse_promqltest_script(text)? {
@@ -99,7 +110,11 @@ pub(super) fn run_promql_script_on_store(store: &mut impl Store, text: &str) -> 
                 match run_eval_command(&eval, store) {
                     Ok(()) => outcome.passed += 1,
                     Err((query, message)) => {
-                        outcome.failures.push(Failure { line: eval.line, query, message });
+                        outcome.failures.push(Failure {
+                            line: eval.line,
+                            query,
+                            message,
+                        });
                     }
                 }
             }
@@ -132,11 +147,13 @@ impl Store for MemoryStore {
                     SeriesValue::Omitted => {}
                     SeriesValue::Float(value) => {
                         hints = ResetHintTracker::default();
-                        self.source.push_with_start(&labels, time, value, None, start);
+                        self.source
+                            .push_with_start(&labels, time, value, None, start);
                     }
                     SeriesValue::Histogram { histogram, .. } => {
                         let histogram = hints.assign_counter_reset_hint(&histogram);
-                        self.source.push_with_start(&labels, time, 0.0, Some(histogram), start);
+                        self.source
+                            .push_with_start(&labels, time, 0.0, Some(histogram), start);
                     }
                 }
             }
@@ -165,14 +182,18 @@ impl Store for MemoryStore {
                     use_start_timestamps: true,
                     type_and_unit_labels: false,
                 },
-                ..EvalContext::for_instant_query(TenantId::anonymous(), start, QueryBudget::unlimited())
+                ..EvalContext::for_instant_query(
+                    TenantId::anonymous(),
+                    start,
+                    QueryBudget::unlimited(),
+                )
             };
 
             let result = evaluate_query_without_distribution(&expr, grid, &self.source, &ctx);
             if let Mode::Distributed { shards, nodes } = self.mode {
-                let cluster = self
-                    .cluster
-                    .get_or_insert_with(|| SimulatedCluster::from_source(&self.source, shards, nodes));
+                let cluster = self.cluster.get_or_insert_with(|| {
+                    SimulatedCluster::from_source(&self.source, shards, nodes)
+                });
                 check_query_results_and_annotations_match(
                     &result,
                     &cluster.evaluate(&expr, grid, &ctx),
@@ -182,9 +203,21 @@ impl Store for MemoryStore {
             }
 
             let result = result?;
-            let warnings = result.annotations.warnings().map(|a| a.format_with_position(text)).collect();
-            let infos = result.annotations.infos().map(|a| a.format_with_position(text)).collect();
-            Ok(QueryResult { value: result.value.into(), warnings, infos })
+            let warnings = result
+                .annotations
+                .warnings()
+                .map(|a| a.format_with_position(text))
+                .collect();
+            let infos = result
+                .annotations
+                .infos()
+                .map(|a| a.format_with_position(text))
+                .collect();
+            Ok(QueryResult {
+                value: result.value.into(),
+                warnings,
+                infos,
+            })
         };
         Ok(evaluate())
     }
@@ -210,14 +243,24 @@ impl ResetHintTracker {
             return Arc::new(h);
         }
 
-        let layout = |h: &Histogram| (h.schema, h.zero_threshold.to_bits(), h.custom_values.clone());
+        let layout = |h: &Histogram| {
+            (
+                h.schema,
+                h.zero_threshold.to_bits(),
+                h.custom_values.clone(),
+            )
+        };
         h.reset_hint = match (h.reset_hint, &self.previous) {
             (ResetHint::Gauge, _) => ResetHint::Gauge,
             (ResetHint::Reset, _) => ResetHint::Unknown,
             (_, Some(previous)) if previous.reset_hint != ResetHint::Gauge => {
-                let is_discontinuous =
-                    layout(&h) != layout(previous) || is_histogram_counter_reset_ignoring_hint(&h, previous);
-                if is_discontinuous { ResetHint::Unknown } else { ResetHint::NotReset }
+                let is_discontinuous = layout(&h) != layout(previous)
+                    || is_histogram_counter_reset_ignoring_hint(&h, previous);
+                if is_discontinuous {
+                    ResetHint::Unknown
+                } else {
+                    ResetHint::NotReset
+                }
             }
             _ => ResetHint::Unknown,
         };
@@ -234,7 +277,9 @@ fn verify_query_result_or_error(
     outcome: Result<QueryResult, String>,
 ) -> Result<Option<Value>, String> {
     match (outcome, &eval.expected_errors) {
-        (Err(error), Some(expected)) => compare::check_expected_query_error(expected, &error).map(|()| None),
+        (Err(error), Some(expected)) => {
+            compare::check_expected_query_error(expected, &error).map(|()| None)
+        }
         (Err(error), None) => Err(format!("failed: {error}")),
         (Ok(_), Some(_)) => Err("expected an error but got none".into()),
         (Ok(result), None) => {
@@ -254,21 +299,30 @@ fn run_eval_command(eval: &Eval, store: &mut impl Store) -> Result<(), (String, 
 
     let mut queries = vec![(eval.expr.clone(), eval.eval_time)];
     queries.extend(
-        query_variants_with_at_modifier(&eval.expr, eval.eval_time).map_err(|e| (eval.expr.clone(), e))?,
+        query_variants_with_at_modifier(&eval.expr, eval.eval_time)
+            .map_err(|e| (eval.expr.clone(), e))?,
     );
     for (text, time) in queries {
-        check_instant_query(eval, store, &text, time).map_err(|e| (format!("{text} at {time} ms"), e))?;
+        check_instant_query(eval, store, &text, time)
+            .map_err(|e| (format!("{text} at {time} ms"), e))?;
     }
     Ok(())
 }
 
 /// Checks an instant query, then checks it again as the middle step of a range query.
-fn check_instant_query(eval: &Eval, store: &mut impl Store, text: &str, time: i64) -> Result<(), String> {
-    let Some(value) = verify_query_result_or_error(eval, store.evaluate_query(text, time, time, None)?)?
+fn check_instant_query(
+    eval: &Eval,
+    store: &mut impl Store,
+    text: &str,
+    time: i64,
+) -> Result<(), String> {
+    let Some(value) =
+        verify_query_result_or_error(eval, store.evaluate_query(text, time, time, None)?)?
     else {
         return Ok(());
     };
-    let range_dependent_call = Regex::new(r"(start|end|range|step)\(\)").map_err(|e| e.to_string())?;
+    let range_dependent_call =
+        Regex::new(r"(start|end|range|step)\(\)").map_err(|e| e.to_string())?;
     if eval.only_instant || range_dependent_call.is_match(text) {
         return Ok(());
     }
@@ -281,7 +335,9 @@ fn check_instant_query(eval: &Eval, store: &mut impl Store, text: &str, time: i6
         return Ok(());
     }
 
-    let Value::Matrix(series) = range else { return Err("as a range query: not a matrix".into()) };
+    let Value::Matrix(series) = range else {
+        return Err("as a range query: not a matrix".into());
+    };
     let mut samples = Vec::new();
     for result_series in series {
         let float = result_series
@@ -289,7 +345,10 @@ fn check_instant_query(eval: &Eval, store: &mut impl Store, text: &str, time: i6
             .iter()
             .find(|(timestamp, _)| *timestamp == time)
             .map(|(_, value)| SampleValue::Float(*value));
-        let histogram = result_series.histograms.into_iter().find(|(timestamp, _)| *timestamp == time);
+        let histogram = result_series
+            .histograms
+            .into_iter()
+            .find(|(timestamp, _)| *timestamp == time);
         let histogram = histogram.map(|(_, found)| SampleValue::Histogram(found));
         if let Some(sample) = float.or(histogram) {
             samples.push((result_series.labels, sample));
@@ -300,7 +359,8 @@ fn check_instant_query(eval: &Eval, store: &mut impl Store, text: &str, time: i6
         (Value::Scalar(_), Some((_, SampleValue::Float(value)))) => Value::Scalar(*value),
         _ => Value::Vector(samples),
     };
-    compare::verify_expected_query_value(eval, &middle).map_err(|e| format!("as a range query: {e}"))
+    compare::verify_expected_query_value(eval, &middle)
+        .map_err(|e| format!("as a range query: {e}"))
 }
 
 /// Returns the query with `@ time` on all selectors, paired with several evaluation times. Returns
@@ -311,7 +371,11 @@ fn query_variants_with_at_modifier(text: &str, time: i64) -> Result<Vec<(String,
         return Ok(Vec::new());
     }
     let text = expr.to_string();
-    let times = if time == 0 { vec![-1000, 0, 1000] } else { vec![-10 * time, 0, time / 5, time, 10 * time] };
+    let times = if time == 0 {
+        vec![-1000, 0, 1000]
+    } else {
+        vec![-10 * time, 0, time / 5, time, 10 * time]
+    };
     Ok(times.into_iter().map(|t| (text.clone(), t)).collect())
 }
 
@@ -343,5 +407,7 @@ fn add_at_modifier_to_selectors(expr: &mut Expr, time: i64) -> bool {
     ));
     expr.children_mut()
         .into_iter()
-        .fold(depends_on_time, |found, child| add_at_modifier_to_selectors(child, time) || found)
+        .fold(depends_on_time, |found, child| {
+            add_at_modifier_to_selectors(child, time) || found
+        })
 }

@@ -31,8 +31,13 @@ impl Load {
     pub(super) fn series_to_load(&self) -> Result<Vec<LoadedSeries>, String> {
         let mut series = self.series.clone();
         if self.with_nhcb {
-            for (labels, time, histogram) in nhcb::convert_classic_histograms_to_native(&self.series)? {
-                let value = SeriesValue::Histogram { histogram: Box::new(histogram), hint_set: false };
+            for (labels, time, histogram) in
+                nhcb::convert_classic_histograms_to_native(&self.series)?
+            {
+                let value = SeriesValue::Histogram {
+                    histogram: Box::new(histogram),
+                    hint_set: false,
+                };
                 match series.last_mut() {
                     Some((last, samples)) if *last == labels => samples.push((time, value, 0)),
                     _ => series.push((labels, vec![(time, value, 0)])),
@@ -111,15 +116,20 @@ fn parse_promqltest_series_line(line: &str) -> Result<(Labels, Vec<SeriesValue>)
 
 /// Parses the commands of a script. An error includes the line number.
 pub(super) fn parse_promqltest_script(text: &str) -> Result<Vec<Command>, String> {
-    let lines: Vec<&str> =
-        text.lines().map(str::trim).map(|l| if l.starts_with('#') { "" } else { l }).collect();
+    let lines: Vec<&str> = text
+        .lines()
+        .map(str::trim)
+        .map(|l| if l.starts_with('#') { "" } else { l })
+        .collect();
     let mut commands = Vec::new();
     let mut index = 0;
 
     while index < lines.len() {
         let line = lines[index];
         let keyword = line.split_whitespace().next().unwrap_or("").to_lowercase();
-        let body_end = (index + 1..lines.len()).find(|i| lines[*i].is_empty()).unwrap_or(lines.len());
+        let body_end = (index + 1..lines.len())
+            .find(|i| lines[*i].is_empty())
+            .unwrap_or(lines.len());
         let body = &lines[index + 1..body_end];
         let with_line_number = |e: String| format!("line {}: {e}", index + 1);
 
@@ -129,8 +139,9 @@ pub(super) fn parse_promqltest_script(text: &str) -> Result<Vec<Command>, String
             commands.push(Command::Clear);
             index += 1;
         } else if keyword.starts_with("load") {
-            commands
-                .push(Command::Load(parse_promqltest_load_command(line, body).map_err(with_line_number)?));
+            commands.push(Command::Load(
+                parse_promqltest_load_command(line, body).map_err(with_line_number)?,
+            ));
             index = body_end;
         } else if keyword.starts_with("eval") {
             let (eval, lines_used) =
@@ -145,7 +156,9 @@ pub(super) fn parse_promqltest_script(text: &str) -> Result<Vec<Command>, String
 }
 
 fn parse_promqltest_load_command(line: &str, body: &[&str]) -> Result<Load, String> {
-    let (keyword, step) = line.split_once(char::is_whitespace).ok_or("invalid load command")?;
+    let (keyword, step) = line
+        .split_once(char::is_whitespace)
+        .ok_or("invalid load command")?;
     let step = parse_duration(step.trim()).map_err(|e| e.to_string())?;
 
     let mut series: Vec<LoadedSeries> = Vec::new();
@@ -160,7 +173,9 @@ fn parse_promqltest_load_command(line: &str, body: &[&str]) -> Result<Load, Stri
         let (labels, values) = parse_promqltest_series_line(line)?;
         let offsets = match pending_start_offsets.take() {
             None => Vec::new(),
-            Some((start_labels, offsets)) if start_labels == labels && offsets.len() == values.len() => {
+            Some((start_labels, offsets))
+                if start_labels == labels && offsets.len() == values.len() =>
+            {
                 offsets
             }
             Some(_) => return Err(format!("@st line does not fit the line after it: {line}")),
@@ -168,7 +183,11 @@ fn parse_promqltest_load_command(line: &str, body: &[&str]) -> Result<Load, Stri
 
         let samples = values.into_iter().enumerate().map(|(index, value)| {
             let time = index as i64 * step;
-            let start = offsets.get(index).copied().flatten().map_or(0, |offset| time + offset);
+            let start = offsets
+                .get(index)
+                .copied()
+                .flatten()
+                .map_or(0, |offset| time + offset);
             (time, value, start)
         });
 
@@ -176,7 +195,10 @@ fn parse_promqltest_load_command(line: &str, body: &[&str]) -> Result<Load, Stri
         series.retain(|(other, _)| *other != labels);
         series.push((labels, samples.collect()));
     }
-    Ok(Load { series, with_nhcb: keyword == "load_with_nhcb" })
+    Ok(Load {
+        series,
+        with_nhcb: keyword == "load_with_nhcb",
+    })
 }
 
 /// Parses an `eval` command. Also returns how many lines of `body` belong to it.
@@ -185,11 +207,13 @@ fn parse_promqltest_eval_command(
     body: &[&str],
     line_number: usize,
 ) -> Result<(Eval, usize), String> {
-    let instant = Regex::new(r"^eval(?:_(fail|warn|ordered|info))?\s+instant\s+(?:at\s+(.+?))?\s+(.+)$")
-        .map_err(|e| e.to_string())?;
-    let range =
-        Regex::new(r"^eval(?:_(fail|warn|info))?\s+range\s+from\s+(.+)\s+to\s+(.+)\s+step\s+(.+?)\s+(.+)$")
+    let instant =
+        Regex::new(r"^eval(?:_(fail|warn|ordered|info))?\s+instant\s+(?:at\s+(.+?))?\s+(.+)$")
             .map_err(|e| e.to_string())?;
+    let range = Regex::new(
+        r"^eval(?:_(fail|warn|info))?\s+range\s+from\s+(.+)\s+to\s+(.+)\s+step\s+(.+?)\s+(.+)$",
+    )
+    .map_err(|e| e.to_string())?;
     let parse_time = |text: &str| parse_duration(text).map_err(|e| e.to_string());
 
     let mut eval = Eval {
@@ -223,8 +247,11 @@ fn parse_promqltest_eval_command(
     } else if let Some(parts) = range.captures(line) {
         suffix = parts.get(1).map(|m| m.as_str().to_owned());
         eval.is_range = true;
-        (eval.start, eval.end, eval.step) =
-            (parse_time(&parts[2])?, parse_time(&parts[3])?, parse_time(&parts[4])?);
+        (eval.start, eval.end, eval.step) = (
+            parse_time(&parts[2])?,
+            parse_time(&parts[3])?,
+            parse_time(&parts[4])?,
+        );
         eval.expr = parts[5].to_owned();
     } else {
         return Err(format!("invalid evaluation command {line:?}"));
@@ -249,7 +276,9 @@ fn parse_promqltest_eval_command(
 
         let (labels, values) = parse_promqltest_series_line(line)?;
         if values.len() > 1 && !eval.is_range && !eval.only_instant {
-            return Err(format!("more than one value in an instant evaluation: {line}"));
+            return Err(format!(
+                "more than one value in an instant evaluation: {line}"
+            ));
         }
         eval.series.push(ExpectedSeries { labels, values });
     }
@@ -266,13 +295,17 @@ fn parse_expected_scalar_line(line: &str) -> Option<f64> {
 /// Applies an `expect…` line to `eval`. Returns false if the line is not an expectation.
 fn parse_promqltest_expect_line(eval: &mut Eval, line: &str) -> Result<bool, String> {
     if let Some(message) = line.strip_prefix("expected_fail_message") {
-        eval.expected_errors.get_or_insert_default().push(MessageMatcher::Exact(message.trim().to_owned()));
+        eval.expected_errors
+            .get_or_insert_default()
+            .push(MessageMatcher::Exact(message.trim().to_owned()));
         return Ok(true);
     }
 
     if let Some(pattern) = line.strip_prefix("expected_fail_regexp") {
         let pattern = Regex::new(pattern.trim()).map_err(|e| e.to_string())?;
-        eval.expected_errors.get_or_insert_default().push(MessageMatcher::Pattern(pattern));
+        eval.expected_errors
+            .get_or_insert_default()
+            .push(MessageMatcher::Pattern(pattern));
         return Ok(true);
     }
 
@@ -290,7 +323,9 @@ fn parse_promqltest_expect_line(eval: &mut Eval, line: &str) -> Result<bool, Str
 
     if let Some(text) = line.strip_prefix("expect string ") {
         let ast = promql::parse(text, &ParseOptions::ALL).map_err(|e| e.to_string())?;
-        let promql::ExprKind::String(text) = ast.kind else { return Err("expected a string literal".into()) };
+        let promql::ExprKind::String(text) = ast.kind else {
+            return Err("expected a string literal".into());
+        };
         eval.string = Some(text);
         eval.only_instant = true;
         return Ok(true);

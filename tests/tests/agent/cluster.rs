@@ -14,11 +14,14 @@ use tests::sink::Sink;
 use tests::{has_test_prerequisites, three_nodes};
 
 use super::{
-    TIMEOUT, query_prometheus_value, sequence_numbers_of_forwarded_scrapes, write_scrape_and_forward_config,
+    TIMEOUT, query_prometheus_value, sequence_numbers_of_forwarded_scrapes,
+    write_scrape_and_forward_config,
 };
 
 fn send_one_sample_by_remote_write(node: &Node, time: i64) -> Result<()> {
-    let body = encode_remote_write_v1(&[Series::from_labels(&[("__name__", "sent")]).with_float(time, 1.0)]);
+    let body = encode_remote_write_v1(&[
+        Series::from_labels(&[("__name__", "sent")]).with_float(time, 1.0)
+    ]);
     let response = send_write_request(&mut node.client(), Version::V1, None, &body)?;
     ensure!(response.status == 204, "{response:?}");
     Ok(())
@@ -36,10 +39,15 @@ fn sum_exposed_metric_of_node(node: &Node, name: &str) -> Result<f64> {
 
 /// Starts a node named `d` that joins the cluster through the peer address `join`.
 fn start_node_joining_cluster(dir: &Path, join: &str, flags: &[&str]) -> Result<Node> {
-    let node_flags =
-        ["--cluster.name=eu".to_owned(), "--node.name=d".to_owned(), format!("--cluster.join={join}")];
-    let args: Vec<String> =
-        node_flags.into_iter().chain(flags.iter().map(|flag| (*flag).to_owned())).collect();
+    let node_flags = [
+        "--cluster.name=eu".to_owned(),
+        "--node.name=d".to_owned(),
+        format!("--cluster.join={join}"),
+    ];
+    let args: Vec<String> = node_flags
+        .into_iter()
+        .chain(flags.iter().map(|flag| (*flag).to_owned()))
+        .collect();
     let (mut node, _) = spawn_cluster_node(&dir.join("d"), &args)?;
     node.wait_until_ready()?;
     Ok(node)
@@ -52,7 +60,9 @@ fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() ->
         return Ok(());
     }
 
-    let (Ok(binary), dir) = (binary, tempfile::tempdir()?) else { return Ok(()) };
+    let (Ok(binary), dir) = (binary, tempfile::tempdir()?) else {
+        return Ok(());
+    };
     let (_peer, prometheus_address) =
         start_prometheus(&binary, &dir.path().join("peer"), "--log.level=info")?;
     let proxy = Proxy::new(1)?;
@@ -73,18 +83,25 @@ fn remote_write_from_a_cluster_survives_an_endpoint_outage_and_a_node_crash() ->
         send_one_sample_by_remote_write(&nodes[i % 3], start + 1_000 * i as i64)?;
     }
     nodes[0].poll_until_some(TIMEOUT, "a request has failed", |node| {
-        Ok((sum_exposed_metric_of_node(node, "prometheus_remote_storage_samples_retried_total")? > 0.0)
-            .then_some(()))
+        Ok(
+            (sum_exposed_metric_of_node(node, "prometheus_remote_storage_samples_retried_total")?
+                > 0.0)
+                .then_some(()),
+        )
     })?;
 
     nodes.pop().context("three nodes")?.kill()?;
     proxy.heal_links();
     nodes[1].wait_for_log("remote write waits for older samples of another node")?;
-    nodes.push(three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&join), &flags)?.0);
+    nodes.push(
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "c", Some(&join), &flags)?.0,
+    );
     nodes[0].poll_until_some(TIMEOUT, "Prometheus has all samples", |_| {
-        Ok(query_prometheus_value(&prometheus_address, "count_over_time(sent[1h])")?
-            .filter(|count| *count == 60.0)
-            .map(drop))
+        Ok(
+            query_prometheus_value(&prometheus_address, "count_over_time(sent[1h])")?
+                .filter(|count| *count == 60.0)
+                .map(drop),
+        )
     })
 }
 
@@ -99,7 +116,11 @@ fn drain_and_remove_wait_for_the_remote_write_queue() -> Result<()> {
         &[],
         &format!("http://{}/write", sink.address),
     )?;
-    let flags = [config.as_str(), "--web.enable-admin-api", "--cluster.shards=2"];
+    let flags = [
+        config.as_str(),
+        "--web.enable-admin-api",
+        "--cluster.shards=2",
+    ];
     let (nodes, join) = three_nodes::start_cluster(dir.path(), &flags)?;
     let leaving = start_node_joining_cluster(dir.path(), &join, &flags)?;
     let now = SystemClock::new().now_ms();
@@ -113,7 +134,10 @@ fn drain_and_remove_wait_for_the_remote_write_queue() -> Result<()> {
             &[],
         )?;
         let response = String::from_utf8(response)?;
-        ensure!(status == 503 && response.contains("still has 5 samples"), "{step}: {status} {response}");
+        ensure!(
+            status == 503 && response.contains("still has 5 samples"),
+            "{step}: {status} {response}"
+        );
     }
 
     sink.set_response_status(204);
@@ -128,8 +152,12 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
     let dir = tempfile::tempdir()?;
     let stubs = Stubs::start()?;
     let sink = Sink::start()?;
-    let flags =
-        ["--cluster.name=eu", "--cluster.bootstrap-expect=1", "--node.name=a", "--config.file=/dev/null"];
+    let flags = [
+        "--cluster.name=eu",
+        "--cluster.bootstrap-expect=1",
+        "--node.name=a",
+        "--config.file=/dev/null",
+    ];
     let (mut store, join) = spawn_cluster_node(&dir.path().join("a"), &flags.map(str::to_owned))?;
     store.wait_until_ready()?;
 
@@ -147,22 +175,32 @@ fn scrapes_during_a_storage_outage_are_forwarded_immediately_and_stored_later() 
     store.send_signal("STOP")?;
     let before = sequence_numbers_of_forwarded_scrapes(&sink, "a").len();
     let outage = scraper.poll_until_some(TIMEOUT, "writes fail, and scrapes arrive", |scraper| {
-        let has_failed = sum_exposed_metric_of_node(scraper, "isobar_scrape_write_failures_total")? > 0.0;
-        Ok((has_failed && sequence_numbers_of_forwarded_scrapes(&sink, "a").len() > before + 20)
-            .then_some(()))
+        let has_failed =
+            sum_exposed_metric_of_node(scraper, "isobar_scrape_write_failures_total")? > 0.0;
+        Ok(
+            (has_failed && sequence_numbers_of_forwarded_scrapes(&sink, "a").len() > before + 20)
+                .then_some(()),
+        )
     });
     store.send_signal("CONT")?;
     outage?;
 
     let forwarded: Vec<(i64, f64)> = sink.accepted_samples(METRIC, &[]);
-    ensure!(forwarded.is_sorted_by(|a, b| a.0 < b.0 && a.1 + 1.0 == b.1), "{forwarded:?}");
+    ensure!(
+        forwarded.is_sorted_by(|a, b| a.0 < b.0 && a.1 + 1.0 == b.1),
+        "{forwarded:?}"
+    );
     let last = forwarded.last().context("samples")?.0 as f64 / 1_000.0;
     store.poll_until_some(TIMEOUT, "all forwarded samples are stored", |store| {
         let stored = store.query_value(&format!("count_over_time({METRIC}[1h])"), Some(last))?;
         Ok((stored == Some(forwarded.len() as f64)).then_some(()))
     })?;
 
-    let warnings = scraper.read_log().iter().filter(|line| line.contains("scrapes are held")).count();
+    let warnings = scraper
+        .read_log()
+        .iter()
+        .filter(|line| line.contains("scrapes are held"))
+        .count();
     ensure!(
         (1..=2).contains(&warnings)
             && sum_exposed_metric_of_node(&scraper, "isobar_scrapes_dropped_total")? == 0.0,

@@ -17,8 +17,9 @@ fn files_contain_secret(path: &Path) -> Result<bool> {
             .windows(SECRET_PREFIX.len())
             .any(|bytes| bytes == SECRET_PREFIX.as_bytes()));
     }
-    std::fs::read_dir(path)?
-        .try_fold(false, |found, entry| Ok(found || files_contain_secret(&entry?.path())?))
+    std::fs::read_dir(path)?.try_fold(false, |found, entry| {
+        Ok(found || files_contain_secret(&entry?.path())?)
+    })
 }
 
 #[test]
@@ -26,7 +27,10 @@ fn url_secrets_are_redacted_even_when_an_error_page_echoes_them() -> Result<()> 
     let dir = tempfile::tempdir()?;
     // A scrape error quotes the response body only if the body cannot be parsed.
     let address = start_mock_server(|head, _| {
-        (if head.contains("/metrics") { 200 } else { 500 }, format!("Cannot {head}"))
+        (
+            if head.contains("/metrics") { 200 } else { 500 },
+            format!("Cannot {head}"),
+        )
     })?;
     let config = format!(
         "global: {{scrape_interval: 200ms}}
@@ -46,8 +50,19 @@ scrape_configs:
     let file = dir.path().join("prometheus.yml");
     let data = dir.path().join("data");
     std::fs::write(&file, config)?;
-    let mut node = Node::start(&data, &[&format!("--config.file={}", file.display()), "--log.level=debug"])?;
-    for failure in ["Cannot POST /w?t=xxxxx", "scrape failed", "/sd?x=xxxxx", "Cannot GET /eureka"] {
+    let mut node = Node::start(
+        &data,
+        &[
+            &format!("--config.file={}", file.display()),
+            "--log.level=debug",
+        ],
+    )?;
+    for failure in [
+        "Cannot POST /w?t=xxxxx",
+        "scrape failed",
+        "/sd?x=xxxxx",
+        "Cannot GET /eureka",
+    ] {
         if !node.read_log().iter().any(|line| line.contains(failure)) {
             node.wait_for_log(failure)?;
         }
@@ -57,13 +72,22 @@ scrape_configs:
         ("/api/v1/status/config", "shown"),
         ("/api/v1/scrape_pools/config?scrapePool=j", "shown"),
         ("/api/v1/targets?own=true", "module=shown"),
-        ("/api/v1/targets/relabel_steps?scrapePool=j&labels=%7B%7D", "xxxxx"),
-        ("/api/v1/federation/status", "Cannot GET /api/v1/region?k=xxxxx"),
+        (
+            "/api/v1/targets/relabel_steps?scrapePool=j&labels=%7B%7D",
+            "xxxxx",
+        ),
+        (
+            "/api/v1/federation/status",
+            "Cannot GET /api/v1/region?k=xxxxx",
+        ),
         ("/api/v1/query?query=up", "Cannot POST"),
         ("/metrics", "/w?t=xxxxx"),
     ] {
         let (_, response) = node.http_get(path)?;
-        ensure!(response.contains(expected) && !response.contains(SECRET_PREFIX), "{path}: {response}");
+        ensure!(
+            response.contains(expected) && !response.contains(SECRET_PREFIX),
+            "{path}: {response}"
+        );
     }
 
     let (_, log) = node.stop()?;
@@ -72,7 +96,13 @@ scrape_configs:
     let saved = data.join("last-good-config.json");
     ensure!(saved.metadata()?.permissions().mode() & 0o077 == 0);
     std::fs::remove_file(saved)?;
-    let leaks: Vec<&String> = log.iter().filter(|line| line.contains(SECRET_PREFIX)).collect();
-    ensure!(leaks.is_empty() && !files_contain_secret(&data)?, "{leaks:?}");
+    let leaks: Vec<&String> = log
+        .iter()
+        .filter(|line| line.contains(SECRET_PREFIX))
+        .collect();
+    ensure!(
+        leaks.is_empty() && !files_contain_secret(&data)?,
+        "{leaks:?}"
+    );
     Ok(())
 }

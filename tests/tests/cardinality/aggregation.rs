@@ -6,8 +6,8 @@ use model::histogram::Span;
 use tests::remote_write::Series;
 
 use crate::support::{
-    ApiClient, TIMEOUT, find_node_with_metric, generate_series, now_ms, reload_config, retry_until_ok,
-    start_cluster, start_node,
+    ApiClient, TIMEOUT, find_node_with_metric, generate_series, now_ms, reload_config,
+    retry_until_ok, start_cluster, start_node,
 };
 
 /// Returns sample number `step` of a pod whose count grows by 3 per step, as a counter, a bucket
@@ -16,9 +16,18 @@ fn build_pod_counter_and_histogram_samples(pod: u32, step: i64, start: i64) -> V
     let pod = pod.to_string();
     let time = start + step * 1000;
     let count = 3.0 * step as f64;
-    let new_series =
-        |name, le| Series::from_labels(&[("__name__", name), ("instance", &pod), ("le", le), ("pod", &pod)]);
-    let positive_spans = vec![Span { offset: 0, length: 1 }];
+    let new_series = |name, le| {
+        Series::from_labels(&[
+            ("__name__", name),
+            ("instance", &pod),
+            ("le", le),
+            ("pod", &pod),
+        ])
+    };
+    let positive_spans = vec![Span {
+        offset: 0,
+        length: 1,
+    }];
     let positive_buckets = vec![count];
     let histogram = Histogram {
         integer: true,
@@ -56,9 +65,16 @@ fn aggregated_total_is_exact_despite_delays_retries_and_killed_nodes() -> Result
         }
 
         retry_until_ok(|| {
-            for query in [&outputs[0], &outputs[1], &format!("histogram_count({})", outputs[2])] {
+            for query in [
+                &outputs[0],
+                &outputs[1],
+                &format!("histogram_count({})", outputs[2]),
+            ] {
                 let total = api.query_value(query)?;
-                ensure!(total == f64::from(round * 150), "{query} is {total} in round {round}");
+                ensure!(
+                    total == f64::from(round * 150),
+                    "{query} is {total} in round {round}"
+                );
             }
             Ok(())
         })?;
@@ -81,18 +97,27 @@ fn aggregated_total_is_exact_despite_delays_retries_and_killed_nodes() -> Result
 #[test]
 fn aggregated_total_survives_input_deletion_and_a_restart() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let config =
-        "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";
+    let config = "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";
     for round in 1..=2 {
         let node = start_node(dir.path(), config, &["--web.enable-admin-api"])?;
         let api = ApiClient::for_tenant(&node, "");
 
-        api.expect_status(204, "POST", "/api/v1/admin/tsdb/delete_series?match[]=m", "")?;
+        api.expect_status(
+            204,
+            "POST",
+            "/api/v1/admin/tsdb/delete_series?match[]=m",
+            "",
+        )?;
         // Write samples with future timestamps, because deleting input series makes the
         // aggregation's output final up to the current time, so that older samples no longer change
         // it.
         assert_eq!(
-            api.write_with_retry(&generate_series("m", round * 10..round * 10 + 10, 10, now_ms() + 3000))?,
+            api.write_with_retry(&generate_series(
+                "m",
+                round * 10..round * 10 + 10,
+                10,
+                now_ms() + 3000
+            ))?,
             ""
         );
         retry_until_ok(|| {
@@ -108,8 +133,7 @@ fn aggregated_total_survives_input_deletion_and_a_restart() -> Result<()> {
 #[test]
 fn stream_aggregation_output_has_no_gap_while_late_samples_revise_it() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let config =
-        "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";
+    let config = "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";
     let node = start_node(dir.path(), config, &[])?;
     let api = ApiClient::for_tenant(&node, "");
     let mut sent = 0;
@@ -117,13 +141,20 @@ fn stream_aggregation_output_has_no_gap_while_late_samples_revise_it() -> Result
 
     let revisions = || -> Result<u64> {
         let (_, metrics) = node.http_get("/metrics")?;
-        let line = metrics.lines().find(|line| line.starts_with("isobar_aggregation_revised_series_total"));
-        Ok(line.and_then(|line| line.rsplit(' ').next()).map_or(Ok(0), str::parse)?)
+        let line = metrics
+            .lines()
+            .find(|line| line.starts_with("isobar_aggregation_revised_series_total"));
+        Ok(line
+            .and_then(|line| line.rsplit(' ').next())
+            .map_or(Ok(0), str::parse)?)
     };
 
     while revisions()? < 6 {
         sent += 1;
-        assert_eq!(api.write_with_retry(&generate_series("m", sent..sent + 1, 1, now_ms() - 600_000))?, "");
+        assert_eq!(
+            api.write_with_retry(&generate_series("m", sent..sent + 1, 1, now_ms() - 600_000))?,
+            ""
+        );
         for _ in 0..10 {
             let total = api.query_value("m:1s_by_job_total")?;
             assert!(total >= previous_total, "{total} after {previous_total}");
@@ -162,16 +193,32 @@ isobar:
         assert_eq!(api.write_with_retry(&[series])?, "");
     }
 
-    api.expect_status(200, "POST", "/api/v1/cluster/settings?retention-delay=1s", "")?;
+    api.expect_status(
+        200,
+        "POST",
+        "/api/v1/cluster/settings?retention-delay=1s",
+        "",
+    )?;
     let entry = "{match: '{job=\"shop\"}', interval: 2s, delay: 1s, without: [pod], outputs: [increase], keep_input_for: 1d}";
-    reload_config(&node, dir.path(), &format!("{config}  stream_aggregation: [{entry}]\n"))?;
+    reload_config(
+        &node,
+        dir.path(),
+        &format!("{config}  stream_aggregation: [{entry}]\n"),
+    )?;
 
-    let count_stored_samples = |name: &str| api.query_value(&format!("count_over_time({name}[10d])"));
+    let count_stored_samples =
+        |name: &str| api.query_value(&format!("count_over_time({name}[10d])"));
     retry_until_ok(|| {
-        ensure!(count_stored_samples("m")? < 55.0, "the inputs have not expired");
+        ensure!(
+            count_stored_samples("m")? < 55.0,
+            "the inputs have not expired"
+        );
         Ok(())
     })?;
-    assert_eq!(api.query_value("sum_over_time(m:2s_without_pod_increase[10d])")?, 100.0);
+    assert_eq!(
+        api.query_value("sum_over_time(m:2s_without_pod_increase[10d])")?,
+        100.0
+    );
     for name in &names[1..] {
         assert_eq!(count_stored_samples(name)?, 100.0, "{name}");
     }
@@ -183,13 +230,19 @@ fn aggregation_counts_only_the_increase_after_a_rejected_counter_is_admitted() -
     let dir = tempfile::tempdir()?;
     let config = |limit: u32| {
         let entry = "{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}";
-        format!("isobar: {{tenancy: {{limits: {{max_series: {limit}}}}}, stream_aggregation: [{entry}]}}")
+        format!(
+            "isobar: {{tenancy: {{limits: {{max_series: {limit}}}}}, stream_aggregation: [{entry}]}}"
+        )
     };
     let node = start_node(dir.path(), &config(1), &[])?;
     let api = ApiClient::for_tenant(&node, "");
     let write = |pod: &str, value: f64| {
-        api.write_with_retry(&[Series::from_labels(&[("__name__", "m"), ("job", "shop"), ("pod", pod)])
-            .with_float(now_ms(), value)])
+        api.write_with_retry(&[Series::from_labels(&[
+            ("__name__", "m"),
+            ("job", "shop"),
+            ("pod", pod),
+        ])
+        .with_float(now_ms(), value)])
     };
 
     assert_eq!(write("admitted", 5.0)?, "");

@@ -15,8 +15,8 @@ const DAY_MS: i64 = 86_400_000;
 fn cardinality_is_exact_on_every_node_and_read_stats_survive_a_restart() -> Result<()> {
     let mut cluster = start_cluster("")?;
     let api = ApiClient::for_tenant(cluster.running_node(0)?, "a");
-    let histogram =
-        Series::from_labels(&[("__name__", "native")]).with_histogram(now_ms(), model::Histogram::default());
+    let histogram = Series::from_labels(&[("__name__", "native")])
+        .with_histogram(now_ms(), model::Histogram::default());
     let batches = [
         generate_series("big", 0..300, 30, now_ms()),
         generate_series("small", 0..40, 30, now_ms()),
@@ -43,7 +43,10 @@ fn cardinality_is_exact_on_every_node_and_read_stats_survive_a_restart() -> Resu
         let values = api.get_json("/api/v1/cardinality/label_values?label_names[]=instance&selector=small&limit=1&count_method=active")?;
         let largest = json!([{"label_value": "0", "series_count": 2}]);
         let label = json!({"label_name": "instance", "label_values_count": 30, "series_count": 40, "cardinality": largest});
-        assert_eq!(values, json!({"series_count_total": 342, "labels": [label]}));
+        assert_eq!(
+            values,
+            json!({"series_count_total": 342, "labels": [label]})
+        );
         api.instant_query("big")?;
     }
 
@@ -52,7 +55,8 @@ fn cardinality_is_exact_on_every_node_and_read_stats_survive_a_restart() -> Resu
         json!({"data": [{"__name__": "native"}]})
     );
     assert_eq!(
-        api.get_json("/api/v1/cardinality/active_native_histogram_metrics?selector=native")?["data"][0]["series_count"],
+        api.get_json("/api/v1/cardinality/active_native_histogram_metrics?selector=native")?["data"]
+            [0]["series_count"],
         1
     );
 
@@ -62,11 +66,15 @@ fn cardinality_is_exact_on_every_node_and_read_stats_survive_a_restart() -> Resu
     cluster.restart_stopped_nodes()?;
     cluster.wait_until_healthy(TIMEOUT)?;
 
-    let stats =
-        ApiClient::for_tenant(cluster.running_node(1)?, "a").get_json("/api/v1/status/metric_names_stats")?;
-    let reads: Vec<_> =
-        (0..4).map(|i| ["metricName", "queryRequestsCount"].map(|key| &stats["records"][i][key])).collect();
-    assert_eq!(json!(reads), json!([["native", 0], ["unread", 0], ["small", 1], ["big", 4]]));
+    let stats = ApiClient::for_tenant(cluster.running_node(1)?, "a")
+        .get_json("/api/v1/status/metric_names_stats")?;
+    let reads: Vec<_> = (0..4)
+        .map(|i| ["metricName", "queryRequestsCount"].map(|key| &stats["records"][i][key]))
+        .collect();
+    assert_eq!(
+        json!(reads),
+        json!([["native", 0], ["unread", 0], ["small", 1], ["big", 4]])
+    );
     Ok(())
 }
 
@@ -91,15 +99,21 @@ fn growing_metric_is_ranked_first_and_its_suggested_rules_are_valid() -> Result<
 
     let date = &model::time::format_rfc3339(time)[..10];
     let top_metric =
-        api.get_json(&format!("/api/v1/status/cardinality?date={date}"))?["data"]["metrics"][0].take();
+        api.get_json(&format!("/api/v1/status/cardinality?date={date}"))?["data"]["metrics"][0]
+            .take();
     assert_eq!(
-        json!([top_metric["selector"], top_metric["series"], top_metric["previous"], top_metric["reads"]]),
+        json!([
+            top_metric["selector"],
+            top_metric["series"],
+            top_metric["previous"],
+            top_metric["reads"]
+        ]),
         json!(["grown_total", 200, 10, 0])
     );
 
-    let data = api
-        .get_json(&format!("/api/v1/status/cardinality?date={date}&selector=grown_total&label=request_id"))?
-        ["data"]
+    let data = api.get_json(&format!(
+        "/api/v1/status/cardinality?date={date}&selector=grown_total&label=request_id"
+    ))?["data"]
         .take();
     assert_eq!(
         json!([data["labels"][0]["name"], data["jobs"][0]["labelValues"]]),
@@ -109,11 +123,17 @@ fn growing_metric_is_ranked_first_and_its_suggested_rules_are_valid() -> Result<
     for (i, saved) in [190, 190, 200].into_iter().enumerate() {
         assert_eq!(data["suggestions"][i]["seriesSaved"], saved);
         let yaml = data["suggestions"][i]["yaml"].as_str().unwrap();
-        assert!(!yaml.contains("keep_input_for"), "no metadata states the type");
+        assert!(
+            !yaml.contains("keep_input_for"),
+            "no metadata states the type"
+        );
         let config = if i == 0 {
             yaml.to_owned()
         } else {
-            format!("scrape_configs:\n- job_name: a\n  {}", yaml.replace('\n', "\n  "))
+            format!(
+                "scrape_configs:\n- job_name: a\n  {}",
+                yaml.replace('\n', "\n  ")
+            )
         };
         crate::support::reload_config(&node, dir.path(), &config)?;
     }
@@ -129,10 +149,14 @@ fn growing_metric_is_ranked_first_and_its_suggested_rules_are_valid() -> Result<
         "--label=request_id",
     ];
     let text = String::from_utf8(Command::new(binary_path()).args(args).output()?.stdout)?;
-    assert!(text.contains("\nisobar:\n  stream_aggregation:\n"), "{text}");
+    assert!(
+        text.contains("\nisobar:\n  stream_aggregation:\n"),
+        "{text}"
+    );
 
     assert!(
-        text.starts_with(&format!("200 series on {date}, +190 since")) && text.contains("saves 190 series"),
+        text.starts_with(&format!("200 series on {date}, +190 since"))
+            && text.contains("saves 190 series"),
         "{text}"
     );
     assert!(

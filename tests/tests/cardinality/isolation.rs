@@ -6,12 +6,15 @@ use serde_json::{Value, json};
 use tests::receivers::Receivers;
 
 use crate::support::{
-    ApiClient, find_node_with_metric, generate_series, now_ms, retry_until_ok, start_cluster, start_node,
+    ApiClient, find_node_with_metric, generate_series, now_ms, retry_until_ok, start_cluster,
+    start_node,
 };
 
 fn alerts_json(labels: &[Value]) -> String {
     Value::from_iter(
-        labels.iter().map(|labels| json!({"labels": labels, "endsAt": format_rfc3339(now_ms() + 3_600_000)})),
+        labels.iter().map(
+            |labels| json!({"labels": labels, "endsAt": format_rfc3339(now_ms() + 3_600_000)}),
+        ),
     )
     .to_string()
 }
@@ -26,11 +29,19 @@ fn silence_json(id: &str, alert_name: &str) -> String {
 /// Returns the alerts that are visible to a client, as sorted `tenant name state` lines.
 fn list_alerts_visible_to_client(api: &ApiClient) -> Result<Vec<String>> {
     let line = |a: &Value| {
-        format!("{} {} {}", a["labels"]["tenant"], a["labels"]["alertname"], a["status"]["state"])
-            .replace('"', "")
+        format!(
+            "{} {} {}",
+            a["labels"]["tenant"], a["labels"]["alertname"], a["status"]["state"]
+        )
+        .replace('"', "")
     };
-    let mut lines: Vec<String> =
-        api.get_json("/api/v2/alerts")?.as_array().context("a list")?.iter().map(line).collect();
+    let mut lines: Vec<String> = api
+        .get_json("/api/v2/alerts")?
+        .as_array()
+        .context("a list")?
+        .iter()
+        .map(line)
+        .collect();
     lines.sort();
     Ok(lines)
 }
@@ -44,23 +55,30 @@ fn alertmanager_config(integrations: &str) -> String {
 
 fn tenant_config_json(integrations: &str) -> String {
     let templates = json!({"t.tmpl": "{{ define \"own\" }}from the template{{ end }}"});
-    json!({"alertmanager_config": alertmanager_config(integrations), "template_files": templates}).to_string()
+    json!({"alertmanager_config": alertmanager_config(integrations), "template_files": templates})
+        .to_string()
 }
 
 #[test]
 fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let receivers = Receivers::start()?;
-    let webhook_config =
-        |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
+    let webhook_config = |path: &str| {
+        format!(
+            "webhook_configs: [{{url: 'http://{}/{path}'}}]",
+            receivers.address
+        )
+    };
     let file = dir.path().join("alertmanager.yml");
     std::fs::write(&file, alertmanager_config(&webhook_config("operator")))?;
     let limits = "limits: {max_alerts: 2, max_silences: 1}, overrides: {a: {allowed_receiver_networks: [127.0.0.0/8]}}";
-    let mut cluster =
-        start_cluster(&format!("isobar: {{alertmanager_file: {file:?}, tenancy: {{{limits}}}}}"))?;
+    let mut cluster = start_cluster(&format!(
+        "isobar: {{alertmanager_file: {file:?}, tenancy: {{{limits}}}}}"
+    ))?;
     let holder = find_node_with_metric(&cluster, "isobar_alerting_here 1")?;
-    let [operator, a, b, default] = ["", "a", "b", "anonymous"]
-        .map(|tenant| ApiClient::for_tenant(cluster.running_node((holder + 1) % 3).unwrap(), tenant));
+    let [operator, a, b, default] = ["", "a", "b", "anonymous"].map(|tenant| {
+        ApiClient::for_tenant(cluster.running_node((holder + 1) % 3).unwrap(), tenant)
+    });
 
     let tenant_config = tenant_config_json(&format!(
         "slack_configs: [{{api_url: 'http://{}/a', title: '{{{{ template \"own\" . }}}}'}}], {}",
@@ -71,14 +89,19 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
     for i in 0..3 {
         let api = ApiClient::for_tenant(cluster.running_node(i)?, "a");
         retry_until_ok(|| {
-            api.get_json("/api/v2/receivers")?.get(0).map(drop).context("the tenant's receiver")
+            api.get_json("/api/v2/receivers")?
+                .get(0)
+                .map(drop)
+                .context("the tenant's receiver")
         })?;
         assert_eq!(
-            api.with_header("Accept", "application/yaml").expect_status(200, "GET", "/api/v1/alerts", "")?,
+            api.with_header("Accept", "application/yaml")
+                .expect_status(200, "GET", "/api/v1/alerts", "")?,
             tenant_config
         );
     }
-    b.with_header("Accept", "application/yaml").expect_status(404, "GET", "/api/v1/alerts", "")?;
+    b.with_header("Accept", "application/yaml")
+        .expect_status(404, "GET", "/api/v1/alerts", "")?;
     assert_eq!(b.get_json("/api/v2/receivers")?, json!([]));
 
     let post_alert = |api: &ApiClient, labels: Value| {
@@ -93,9 +116,16 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
             .context("the tenant's notification")
     })?;
     retry_until_ok(|| {
-        b.get_json("/api/v1/notification_log")?["data"].get(0).map(drop).context("an entry of the tenant")
+        b.get_json("/api/v1/notification_log")?["data"]
+            .get(0)
+            .map(drop)
+            .context("an entry of the tenant")
     })?;
-    assert!(!b.get_json("/api/v1/notification_log")?.to_string().contains("slack"));
+    assert!(
+        !b.get_json("/api/v1/notification_log")?
+            .to_string()
+            .contains("slack")
+    );
 
     let id = retry_until_ok(|| {
         Ok(serde_json::from_str::<Value>(&default.expect_status(
@@ -125,11 +155,20 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
         ["a Slow suppressed", "b Slow active", "null Down active"]
     );
     assert_eq!(
-        (list_alerts_visible_to_client(&b)?, list_alerts_visible_to_client(&default)?),
-        (vec!["b Slow active".into()], vec!["null Down active".into()])
+        (
+            list_alerts_visible_to_client(&b)?,
+            list_alerts_visible_to_client(&default)?
+        ),
+        (
+            vec!["b Slow active".into()],
+            vec!["null Down active".into()]
+        )
     );
 
-    let storm = alerts_json(&[json!({"alertname": "Second"}), json!({"alertname": "Third"})]);
+    let storm = alerts_json(&[
+        json!({"alertname": "Second"}),
+        json!({"alertname": "Third"}),
+    ]);
     assert!(
         a.expect_status(503, "POST", "/api/v2/alerts", &storm)?
             .contains("1 new alerts were dropped: the tenant has reached max_alerts")
@@ -141,13 +180,18 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
             .context("a notification from the new lease holder")
     })?;
     assert_eq!(
-        receivers.find_notification_body("/operator", |body| body.to_string().contains(r#""tenant":"a""#)),
+        receivers.find_notification_body("/operator", |body| body
+            .to_string()
+            .contains(r#""tenant":"a""#)),
         None
     );
 
     a.expect_status(200, "DELETE", "/api/v1/alerts", "")?;
     retry_until_ok(|| {
-        receivers.find_notification_body("/operator", has_second).map(drop).context("the operator's route")
+        receivers
+            .find_notification_body("/operator", has_second)
+            .map(drop)
+            .context("the operator's route")
     })
 }
 
@@ -155,11 +199,21 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
 fn operator_alerts_and_notification_failures_do_not_cross_tenants() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let receivers = Receivers::start()?;
-    let webhook_config =
-        |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
+    let webhook_config = |path: &str| {
+        format!(
+            "webhook_configs: [{{url: 'http://{}/{path}'}}]",
+            receivers.address
+        )
+    };
     let group = json!({"name": "g", "interval": "1s", "rules": [{"alert": "Rule", "expr": "m"}]});
-    std::fs::write(dir.path().join("alertmanager.yml"), alertmanager_config(&webhook_config("operator")))?;
-    std::fs::write(dir.path().join("rules.yml"), json!({"groups": [group]}).to_string())?;
+    std::fs::write(
+        dir.path().join("alertmanager.yml"),
+        alertmanager_config(&webhook_config("operator")),
+    )?;
+    std::fs::write(
+        dir.path().join("rules.yml"),
+        json!({"groups": [group]}).to_string(),
+    )?;
     // Relabelling the `tenant` label must not move an alert to another tenant, even in the
     // operator's configuration.
     let config = "rule_files: [rules.yml]
@@ -170,10 +224,17 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
 
     receivers.set_status("/a", 400);
     retry_until_ok(|| {
-        a.expect_status(201, "POST", "/api/v1/alerts", &tenant_config_json(&webhook_config("a")))
+        a.expect_status(
+            201,
+            "POST",
+            "/api/v1/alerts",
+            &tenant_config_json(&webhook_config("a")),
+        )
     })?;
     for name in ["Rule", "Posted"] {
-        retry_until_ok(|| a.expect_status(200, "POST", "/api/v2/silences", &silence_json("", name)))?;
+        retry_until_ok(|| {
+            a.expect_status(200, "POST", "/api/v2/silences", &silence_json("", name))
+        })?;
     }
 
     operator.expect_status(
@@ -188,22 +249,33 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
     }
     let has_all = |body: &Value| body["alerts"].as_array().is_some_and(|all| all.len() == 3);
     retry_until_ok(|| {
-        receivers.find_notification_body("/operator", has_all).context("three alerts, two with equal labels")
+        receivers
+            .find_notification_body("/operator", has_all)
+            .context("three alerts, two with equal labels")
     })?;
     assert_eq!(
-        (list_alerts_visible_to_client(&a)?, list_alerts_visible_to_client(&b)?),
+        (
+            list_alerts_visible_to_client(&a)?,
+            list_alerts_visible_to_client(&b)?
+        ),
         (vec![], vec!["a Rule active".to_owned()])
     );
     assert!(receivers.notifications_at("/a").is_empty());
 
-    a.expect_status(200, "POST", "/api/v2/alerts", &alerts_json(&[json!({"alertname": "Own"})]))?;
-    assert!(node.wait_for_log("failed to deliver a notification")?.contains("tenant=a"));
-    let (_, metrics) = node.http_get("/metrics")?;
+    a.expect_status(
+        200,
+        "POST",
+        "/api/v2/alerts",
+        &alerts_json(&[json!({"alertname": "Own"})]),
+    )?;
     assert!(
-        metrics.contains(
-            r#"isobar_alerting_tenant_notifications_failed_total{tenant="a",integration="webhook"}"#
-        )
+        node.wait_for_log("failed to deliver a notification")?
+            .contains("tenant=a")
     );
+    let (_, metrics) = node.http_get("/metrics")?;
+    assert!(metrics.contains(
+        r#"isobar_alerting_tenant_notifications_failed_total{tenant="a",integration="webhook"}"#
+    ));
     assert!(!metrics.contains("alertmanager_notifications_failed_total{"));
     Ok(())
 }
@@ -231,12 +303,27 @@ fn receivers_of_a_tenant_do_not_reach_loopback() -> Result<()> {
         )?
         .contains("url_file is not allowed")
     );
-    api.expect_status(201, "POST", "/api/v1/alerts", &tenant_config_json(&integrations))?;
-    api.expect_status(200, "POST", "/api/v2/alerts", &alerts_json(&[json!({"alertname": "A"})]))?;
+    api.expect_status(
+        201,
+        "POST",
+        "/api/v1/alerts",
+        &tenant_config_json(&integrations),
+    )?;
+    api.expect_status(
+        200,
+        "POST",
+        "/api/v2/alerts",
+        &alerts_json(&[json!({"alertname": "A"})]),
+    )?;
 
     retry_until_ok(|| {
-        let log = api.get_json("/api/v1/notification_log?search=allowed_receiver_networks")?.to_string();
-        ensure!(log.contains("email[0]") && (0..5).all(|i| log.contains(&format!("webhook[{i}]"))), "{log}");
+        let log = api
+            .get_json("/api/v1/notification_log?search=allowed_receiver_networks")?
+            .to_string();
+        ensure!(
+            log.contains("email[0]") && (0..5).all(|i| log.contains(&format!("webhook[{i}]"))),
+            "{log}"
+        );
         Ok(())
     })?;
 
@@ -248,27 +335,37 @@ fn receivers_of_a_tenant_do_not_reach_loopback() -> Result<()> {
 #[test]
 fn stored_rules_are_limited_and_slow_ones_do_not_block_other_tenants() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let config = "isobar: {tenancy: {enabled: true, limits: {max_rule_groups: 2, max_rules_per_group: 50}}}";
+    let config =
+        "isobar: {tenancy: {enabled: true, limits: {max_rule_groups: 2, max_rules_per_group: 50}}}";
     let node = start_node(dir.path(), config, &["--rules.max-concurrent-evals=1"])?;
     let a = ApiClient::for_tenant(&node, "a");
     let b = ApiClient::for_tenant(&node, "b");
-    let store_group = |api: &ApiClient, status, name: &str, interval: &str, count: usize, expr: &str| {
-        let rules =
-            Value::from_iter((0..count).map(|i| json!({"record": format!("{name}{i}"), "expr": expr})));
-        api.expect_status(
-            status,
-            "POST",
-            "/config/v1/rules/n",
-            &json!({"name": name, "interval": interval, "rules": rules}).to_string(),
-        )
-    };
+    let store_group =
+        |api: &ApiClient, status, name: &str, interval: &str, count: usize, expr: &str| {
+            let rules = Value::from_iter(
+                (0..count).map(|i| json!({"record": format!("{name}{i}"), "expr": expr})),
+            );
+            api.expect_status(
+                status,
+                "POST",
+                "/config/v1/rules/n",
+                &json!({"name": name, "interval": interval, "rules": rules}).to_string(),
+            )
+        };
 
-    assert!(store_group(&a, 400, "g", "1ms", 1, "1")?.contains("1ms is below min_rule_interval of 1s"));
-    assert!(store_group(&a, 400, "g", "1s", 51, "1")?.contains("51 rules exceed max_rules_per_group of 50"));
+    assert!(
+        store_group(&a, 400, "g", "1ms", 1, "1")?.contains("1ms is below min_rule_interval of 1s")
+    );
+    assert!(
+        store_group(&a, 400, "g", "1s", 51, "1")?
+            .contains("51 rules exceed max_rules_per_group of 50")
+    );
     let slow = "sum_over_time(quantile_over_time(0.5, vector(time() % 7)[1d:1s])[1d:1s])";
     store_group(&a, 202, "first", "1h", 1, "1")?;
     store_group(&a, 202, "slow", "1s", 50, slow)?;
-    assert!(store_group(&a, 400, "third", "1s", 1, "1")?.contains("max_rule_groups of 2 is reached"));
+    assert!(
+        store_group(&a, 400, "third", "1s", 1, "1")?.contains("max_rule_groups of 2 is reached")
+    );
 
     let running_query_id = || {
         a.get_json("/api/v1/status/active_queries")?["data"]
@@ -280,7 +377,9 @@ fn stored_rules_are_limited_and_slow_ones_do_not_block_other_tenants() -> Result
     store_group(&a, 202, "slow", "1s", 49, slow)?;
     store_group(&b, 202, "beat", "1s", 1, "1")?;
     retry_until_ok(|| {
-        (b.query_value("count_over_time(beat0[1h])")? >= 3.0).then_some(()).context("three evaluations")
+        (b.query_value("count_over_time(beat0[1h])")? >= 3.0)
+            .then_some(())
+            .context("three evaluations")
     })?;
     assert_eq!(
         running_query_id()?,
@@ -302,13 +401,20 @@ fn each_role_permits_only_the_matching_requests() -> Result<()> {
       user_tenants: {sender: [a]}";
     std::fs::write(dir.path().join("web.yml"), web)?;
     let file = format!("--web.config.file={}", dir.path().join("web.yml").display());
-    let node = start_node(dir.path(), "", &["--tenancy.enabled", "--web.enable-admin-api", &file])?;
+    let node = start_node(
+        dir.path(),
+        "",
+        &["--tenancy.enabled", "--web.enable-admin-api", &file],
+    )?;
     let [reader, sender, owner, unknown] = ["Bearer r", "Bearer w", "Bearer a", "Bearer x"]
         .map(|token| ApiClient::for_tenant(&node, "a").with_header("Authorization", token));
 
     unknown.expect_status(401, "GET", "/-/ready", "")?;
     ApiClient::for_tenant(&node, "a").expect_status(401, "GET", "/-/ready", "")?;
-    assert_eq!(sender.write_with_retry(&generate_series("m", 0..1, 1, now_ms()))?, "");
+    assert_eq!(
+        sender.write_with_retry(&generate_series("m", 0..1, 1, now_ms()))?,
+        ""
+    );
     assert_eq!(
         ApiClient::for_tenant(&node, "b")
             .with_header("Authorization", "Bearer w")
@@ -316,20 +422,39 @@ fn each_role_permits_only_the_matching_requests() -> Result<()> {
             .0,
         403
     );
-    assert_eq!((reader.query_value("m")?, reader.write_without_retry(&[])?.0), (1.0, 403));
-    reader.with_header("Accept", "application/yaml").expect_status(403, "GET", "/api/v1/alerts", "")?;
+    assert_eq!(
+        (reader.query_value("m")?, reader.write_without_retry(&[])?.0),
+        (1.0, 403)
+    );
+    reader
+        .with_header("Accept", "application/yaml")
+        .expect_status(403, "GET", "/api/v1/alerts", "")?;
     reader.expect_status(403, "POST", "/api/v2/silences", &silence_json("", "A"))?;
-    retry_until_ok(|| owner.expect_status(200, "POST", "/api/v2/silences", &silence_json("", "A")))?;
+    retry_until_ok(|| {
+        owner.expect_status(200, "POST", "/api/v2/silences", &silence_json("", "A"))
+    })?;
 
-    let write_paths = ["/write", "/push", "/receive", "/v1/metrics", "/import/samples", "/v2/alerts"];
+    let write_paths = [
+        "/write",
+        "/push",
+        "/receive",
+        "/v1/metrics",
+        "/import/samples",
+        "/v2/alerts",
+    ];
     for endpoint in api::all_http_endpoints()
         .iter()
         .filter(|endpoint| !["/-/ready", "/-/healthy"].contains(&&*endpoint.path))
     {
         let path = endpoint.path.replace(['{', '}', '*'], "");
         for method in endpoint.methods {
-            let is_write = *method == "POST" && write_paths.iter().any(|suffix| path.ends_with(suffix));
-            assert_eq!(sender.send_request(method, &path, &[])?.0 != 403, is_write, "{method} {path}");
+            let is_write =
+                *method == "POST" && write_paths.iter().any(|suffix| path.ends_with(suffix));
+            assert_eq!(
+                sender.send_request(method, &path, &[])?.0 != 403,
+                is_write,
+                "{method} {path}"
+            );
             if is_write || matches!(*method, "DELETE" | "PUT") || path.contains("/admin/") {
                 reader.expect_status(403, method, &path, "")?;
             }

@@ -6,8 +6,8 @@ use anyhow::{Result, ensure};
 use tests::remote_write::Series;
 
 use crate::support::{
-    ApiClient, find_node_with_metric, generate_series, now_ms, reload_config, retry_until_ok, start_cluster,
-    start_node,
+    ApiClient, find_node_with_metric, generate_series, now_ms, reload_config, retry_until_ok,
+    start_cluster, start_node,
 };
 
 fn config_yaml_with_tenant_limits(text: &str) -> String {
@@ -17,14 +17,12 @@ fn config_yaml_with_tenant_limits(text: &str) -> String {
 #[test]
 fn series_limit_holds_during_a_flood_when_the_node_tracking_usage_is_killed() -> Result<()> {
     const LIMIT: u32 = 40_000;
-    let mut cluster = start_cluster(&config_yaml_with_tenant_limits(&format!("max_series: {LIMIT}")))?;
+    let mut cluster = start_cluster(&config_yaml_with_tenant_limits(&format!(
+        "max_series: {LIMIT}"
+    )))?;
     assert_eq!(
-        ApiClient::for_tenant(cluster.running_node(0)?, "calm").write_with_retry(&generate_series(
-            "steady",
-            0..50,
-            50,
-            now_ms()
-        ))?,
+        ApiClient::for_tenant(cluster.running_node(0)?, "calm")
+            .write_with_retry(&generate_series("steady", 0..50, 50, now_ms()))?,
         ""
     );
     let victim = find_node_with_metric(&cluster, "isobar_tenant_limit_usage{")?;
@@ -44,8 +42,10 @@ fn series_limit_holds_during_a_flood_when_the_node_tracking_usage_is_killed() ->
         let flood = || -> Result<String> {
             let ids = std::iter::repeat_with(|| next_id.fetch_add(1000, Ordering::Relaxed))
                 .take_while(|id| *id < 5 * LIMIT);
-            ids.map(|id| noisy.write_with_retry(&generate_series("flood", id..id + 1000, 50, now_ms())))
-                .collect()
+            ids.map(|id| {
+                noisy.write_with_retry(&generate_series("flood", id..id + 1000, 50, now_ms()))
+            })
+            .collect()
         };
         let senders = [scope.spawn(flood), scope.spawn(flood), scope.spawn(flood)];
 
@@ -53,14 +53,22 @@ fn series_limit_holds_during_a_flood_when_the_node_tracking_usage_is_killed() ->
             std::thread::yield_now();
         }
         cluster.kill_node(victim)?;
-        assert!(next_id.load(Ordering::Relaxed) < 5 * LIMIT, "the node was killed during the flood");
+        assert!(
+            next_id.load(Ordering::Relaxed) < 5 * LIMIT,
+            "the node was killed during the flood"
+        );
         while senders.iter().any(|sender| !sender.is_finished()) {
             rounds += 1;
-            assert_eq!(calm.write_with_retry(&generate_series("steady", 0..50 + rounds, 50, now_ms()))?, "");
+            assert_eq!(
+                calm.write_with_retry(&generate_series("steady", 0..50 + rounds, 50, now_ms()))?,
+                ""
+            );
         }
 
-        let rejections: String =
-            senders.into_iter().map(|sender| sender.join().unwrap()).collect::<Result<_>>()?;
+        let rejections: String = senders
+            .into_iter()
+            .map(|sender| sender.join().unwrap())
+            .collect::<Result<_>>()?;
         assert!(
             rejections.contains(
                 r#"tenant noisy has reached max_series of 40000: label "request_id" of metric "flood""#
@@ -70,11 +78,21 @@ fn series_limit_holds_during_a_flood_when_the_node_tracking_usage_is_killed() ->
         Ok(())
     })?;
 
-    let fraction_of_limit = noisy.query_value("count(last_over_time(flood[1h]))")? / f64::from(LIMIT);
-    assert!((0.9..1.01).contains(&fraction_of_limit), "{fraction_of_limit} of the limit");
-    assert_eq!(noisy.write_with_retry(&generate_series("flood", 0..1000, 50, now_ms()))?, "");
+    let fraction_of_limit =
+        noisy.query_value("count(last_over_time(flood[1h]))")? / f64::from(LIMIT);
+    assert!(
+        (0.9..1.01).contains(&fraction_of_limit),
+        "{fraction_of_limit} of the limit"
+    );
+    assert_eq!(
+        noisy.write_with_retry(&generate_series("flood", 0..1000, 50, now_ms()))?,
+        ""
+    );
     retry_until_ok(|| {
-        ensure!(calm.query_value("beat")? == f64::from(50 + rounds), "the rule has not seen all series");
+        ensure!(
+            calm.query_value("beat")? == f64::from(50 + rounds),
+            "the rule has not seen all series"
+        );
         Ok(())
     })
 }
@@ -82,7 +100,11 @@ fn series_limit_holds_during_a_flood_when_the_node_tracking_usage_is_killed() ->
 #[test]
 fn one_target_can_fill_the_series_limit_and_existing_series_keep_ingesting() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let node = start_node(dir.path(), &config_yaml_with_tenant_limits("max_series: 100"), &[])?;
+    let node = start_node(
+        dir.path(),
+        &config_yaml_with_tenant_limits("max_series: 100"),
+        &[],
+    )?;
     let api = ApiClient::for_tenant(&node, "");
     let start = now_ms() - 10_000;
     assert!(
@@ -92,13 +114,20 @@ fn one_target_can_fill_the_series_limit_and_existing_series_keep_ingesting() -> 
     let usage = r#"isobar_tenant_limit_usage{tenant="anonymous",limit="max_series",scope=""} 100"#;
     assert!(node.http_get("/metrics")?.1.contains(usage));
 
-    reload_config(&node, dir.path(), &config_yaml_with_tenant_limits("max_series: 10"))?;
+    reload_config(
+        &node,
+        dir.path(),
+        &config_yaml_with_tenant_limits("max_series: 10"),
+    )?;
     assert!(
         api.write_with_retry(&generate_series("m", 0..101, 1, start + 1))?
             .contains("(1 series_limit), 100 were")
     );
     for reserved in ["up", "scrape_duration_seconds", "ALERTS_FOR_STATE"] {
-        assert_eq!(api.write_with_retry(&generate_series(reserved, 0..20, 20, start))?, "");
+        assert_eq!(
+            api.write_with_retry(&generate_series(reserved, 0..20, 20, start))?,
+            ""
+        );
     }
     assert!(
         api.write_with_retry(&generate_series("scrape_pages_total", 0..20, 20, start))?
@@ -117,7 +146,8 @@ fn one_target_can_fill_the_series_limit_and_existing_series_keep_ingesting() -> 
 }
 
 #[test]
-fn rejected_writes_name_the_tenant_limit_and_the_daily_series_limit_survives_a_restart() -> Result<()> {
+fn rejected_writes_name_the_tenant_limit_and_the_daily_series_limit_survives_a_restart()
+-> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = "isobar: {tenancy: {enabled: true, overrides: {
         metric: {max_series_per_metric: 10},
@@ -151,8 +181,14 @@ fn rejected_writes_name_the_tenant_limit_and_the_daily_series_limit_survives_a_r
     let samples = generate_series("m", 0..1000, 1, now_ms());
     assert_eq!(rate.write_without_retry(&samples)?.0, 204);
     let (status, text) = rate.write_without_retry(&samples)?;
-    assert!(status == 503 && text.contains("max_samples_per_second of 1"), "{status} {text}");
-    assert_eq!(ApiClient::for_tenant(&node, "unlimited").write_with_retry(&samples)?, "");
+    assert!(
+        status == 503 && text.contains("max_samples_per_second of 1"),
+        "{status} {text}"
+    );
+    assert_eq!(
+        ApiClient::for_tenant(&node, "unlimited").write_with_retry(&samples)?,
+        ""
+    );
 
     node.kill()?;
     let restarted = start_node(dir.path(), config, &[])?;
@@ -164,7 +200,8 @@ fn rejected_writes_name_the_tenant_limit_and_the_daily_series_limit_survives_a_r
             now_ms(),
         ))?;
         assert!(
-            text.contains("(20 series_limit), 10 were") || tenant == "daily" && now_ms() / 86_400_000 > day,
+            text.contains("(20 series_limit), 10 were")
+                || tenant == "daily" && now_ms() / 86_400_000 > day,
             "{tenant}: {text}"
         );
     }
@@ -176,7 +213,12 @@ fn a_node_above_its_memory_limit_accepts_only_existing_series() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = start_node(dir.path(), "", &[])?;
     assert_eq!(
-        ApiClient::for_tenant(&node, "").write_with_retry(&generate_series("m", 0..10, 5, now_ms()))?,
+        ApiClient::for_tenant(&node, "").write_with_retry(&generate_series(
+            "m",
+            0..10,
+            5,
+            now_ms()
+        ))?,
         ""
     );
     node.stop()?;
@@ -197,13 +239,23 @@ fn a_node_above_its_memory_limit_accepts_only_existing_series() -> Result<()> {
         Ok(())
     })?;
 
-    let text =
-        ApiClient::for_tenant(&restarted, "").write_with_retry(&generate_series("m", 0..30, 5, now_ms()))?;
+    let text = ApiClient::for_tenant(&restarted, "").write_with_retry(&generate_series(
+        "m",
+        0..30,
+        5,
+        now_ms(),
+    ))?;
     assert!(
-        text.contains("(20 series_limit), 10 were") && text.contains("--ingest.memory-limit of 1MiB"),
+        text.contains("(20 series_limit), 10 were")
+            && text.contains("--ingest.memory-limit of 1MiB"),
         "{text}"
     );
-    assert!(restarted.http_get("/metrics")?.1.contains("isobar_ingest_memory_limit_exceeded 1"));
+    assert!(
+        restarted
+            .http_get("/metrics")?
+            .1
+            .contains("isobar_ingest_memory_limit_exceeded 1")
+    );
 
     let text = ApiClient::for_tenant(&restarted, "").write_with_retry(&generate_series(
         "up",

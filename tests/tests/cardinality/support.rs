@@ -34,17 +34,25 @@ pub(crate) fn retry_until_ok<T>(mut attempt: impl FnMut() -> Result<T>) -> Resul
 pub(crate) fn start_node(dir: &Path, config: &str, flags: &[&str]) -> Result<Node> {
     std::fs::write(dir.join("prometheus.yml"), config)?;
     let file = format!("--config.file={}", dir.join("prometheus.yml").display());
-    Node::start(&dir.join("data"), &[&[&file, "--web.enable-lifecycle"], flags].concat())
+    Node::start(
+        &dir.join("data"),
+        &[&[&file, "--web.enable-lifecycle"], flags].concat(),
+    )
 }
 
 pub(crate) fn reload_config(node: &Node, dir: &Path, config: &str) -> Result<()> {
     std::fs::write(dir.join("prometheus.yml"), config)?;
-    ApiClient::for_tenant(node, "").expect_status(200, "POST", "/-/reload", "").map(drop)
+    ApiClient::for_tenant(node, "")
+        .expect_status(200, "POST", "/-/reload", "")
+        .map(drop)
 }
 
 /// Starts three nodes with multi-tenancy and `config`.
 pub(crate) fn start_cluster(config: &str) -> Result<Cluster> {
-    let cluster = Cluster::start(Options { flags: vec!["--tenancy.enabled".into()], ..Options::new(1) })?;
+    let cluster = Cluster::start(Options {
+        flags: vec!["--tenancy.enabled".into()],
+        ..Options::new(1)
+    })?;
     (0..3).try_for_each(|i| cluster.write_and_reload_config(i, config))?;
     Ok(cluster)
 }
@@ -58,12 +66,21 @@ pub(crate) fn find_node_with_metric(cluster: &Cluster, text: &str) -> Result<usi
             .is_ok_and(|(_, metrics)| metrics.contains(text))
     };
     retry_until_ok(|| {
-        cluster.running_node_indexes().into_iter().find(has_text).ok_or_else(|| anyhow!("no node has {text}"))
+        cluster
+            .running_node_indexes()
+            .into_iter()
+            .find(has_text)
+            .ok_or_else(|| anyhow!("no node has {text}"))
     })
 }
 
 /// Returns one series per `request_id` in `ids`, spread over `instances` targets.
-pub(crate) fn generate_series(name: &str, ids: Range<u32>, instances: u32, time: i64) -> Vec<Series> {
+pub(crate) fn generate_series(
+    name: &str,
+    ids: Range<u32>,
+    instances: u32,
+    time: i64,
+) -> Vec<Series> {
     let new_series = |id: u32| {
         let instance = (id % instances).to_string();
         let id = id.to_string();
@@ -94,20 +111,28 @@ impl ApiClient {
     }
 
     pub(crate) fn with_node(self, node: &Node) -> Self {
-        Self { address: node.address.clone(), ..self }
+        Self {
+            address: node.address.clone(),
+            ..self
+        }
     }
 
     pub(crate) fn with_header(&self, name: &'static str, value: &'static str) -> Self {
-        Self { address: self.address.clone(), headers: [&self.headers[..], &[(name, value)]].concat() }
+        Self {
+            address: self.address.clone(),
+            headers: [&self.headers[..], &[(name, value)]].concat(),
+        }
     }
 
-    pub(crate) fn send_request(&self, method: &str, path: &str, body: &[u8]) -> Result<(u16, String)> {
-        let (status, body) = Client::new(&self.address).with_read_timeout(TIMEOUT).fetch_status_and_body(
-            method,
-            path,
-            &self.headers,
-            body,
-        )?;
+    pub(crate) fn send_request(
+        &self,
+        method: &str,
+        path: &str,
+        body: &[u8],
+    ) -> Result<(u16, String)> {
+        let (status, body) = Client::new(&self.address)
+            .with_read_timeout(TIMEOUT)
+            .fetch_status_and_body(method, path, &self.headers, body)?;
         Ok((status, String::from_utf8_lossy(&body).into_owned()))
     }
 
@@ -124,7 +149,9 @@ impl ApiClient {
     }
 
     pub(crate) fn get_json(&self, path: &str) -> Result<Value> {
-        Ok(serde_json::from_str(&self.expect_status(200, "GET", path, "")?)?)
+        Ok(serde_json::from_str(
+            &self.expect_status(200, "GET", path, "")?,
+        )?)
     }
 
     pub(crate) fn instant_query(&self, query: &str) -> Result<Value> {
@@ -133,7 +160,10 @@ impl ApiClient {
 
     /// Returns the value of the query's first series, or 0 if the result is empty.
     pub(crate) fn query_value(&self, query: &str) -> Result<f64> {
-        Ok(self.instant_query(query)?[0]["value"][1].as_str().unwrap_or("0").parse()?)
+        Ok(self.instant_query(query)?[0]["value"][1]
+            .as_str()
+            .unwrap_or("0")
+            .parse()?)
     }
 
     pub(crate) fn write_without_retry(&self, series: &[Series]) -> Result<(u16, String)> {

@@ -24,12 +24,21 @@ fn build_isobar_tsdb_command() -> Command {
 /// standard error.
 pub(crate) fn run_tsdb_command(args: &[&str]) -> Result<String> {
     let output = build_isobar_tsdb_command().args(args).output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(String::from_utf8(output.stdout)?)
 }
 
 pub(crate) fn ensure_error_message_contains(result: Result<impl Sized>, text: &str) -> Result<()> {
-    let error = format!("{:#}", result.err().with_context(|| format!("no error, expected {text:?}"))?);
+    let error = format!(
+        "{:#}",
+        result
+            .err()
+            .with_context(|| format!("no error, expected {text:?}"))?
+    );
     ensure!(error.contains(text), "{error}");
     Ok(())
 }
@@ -39,7 +48,16 @@ pub(crate) fn format_server_url_flag(node: &Node) -> String {
 }
 
 pub(crate) fn run_tsdb_restore_command(data: &Path, source: &[&str]) -> Result<String> {
-    run_tsdb_command(&[&["restore", &format!("--storage.tsdb.path={}", data.display())], source].concat())
+    run_tsdb_command(
+        &[
+            &[
+                "restore",
+                &format!("--storage.tsdb.path={}", data.display()),
+            ],
+            source,
+        ]
+        .concat(),
+    )
 }
 
 #[test]
@@ -52,9 +70,11 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let s3 = S3Server::spawn_with_relay(&weed.unwrap_or_default(), &dir.path().join("s3"))?;
-    let mut node =
-        history.start_node_with_day_files(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
-    node.poll_until_some(CLUSTER_TIMEOUT, "the S3 server is ready", |_| s3.create_bucket().map(Some))?;
+    let mut node = history
+        .start_node_with_day_files(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    node.poll_until_some(CLUSTER_TIMEOUT, "the S3 server is ready", |_| {
+        s3.create_bucket().map(Some)
+    })?;
 
     let config = dir.path().join("bucket.yml");
     let server = format_server_url_flag(&node);
@@ -89,7 +109,10 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
         ensure!(before != after);
 
         s3.requests_left.store(requests, Ordering::SeqCst);
-        let mut child = build_isobar_tsdb_command().args(backup).stdout(Stdio::null()).spawn()?;
+        let mut child = build_isobar_tsdb_command()
+            .args(backup)
+            .stdout(Stdio::null())
+            .spawn()?;
         let is_held = || s3.requests_left.load(Ordering::SeqCst) < 0;
         let stopped = node.poll_until_some(CLUSTER_TIMEOUT, "the backup stops", |_| {
             Ok((is_held() || child.try_wait()?.is_some()).then_some(()))
@@ -108,7 +131,8 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
         )?;
         let next = run_tsdb_command(&backup)?;
         ensure!(
-            next.contains("6 day files unchanged") || !is_new && next.contains("5 day files unchanged"),
+            next.contains("6 day files unchanged")
+                || !is_new && next.contains("5 day files unchanged"),
             "{next}"
         );
         outcomes.push((is_new, is_complete));
@@ -136,12 +160,20 @@ fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()
             format!("isobar: {{alertmanager_file: am.yml, {backup}}}"),
         )
     };
-    std::fs::write(dir.path().join("am.yml"), "{route: {receiver: none}, receivers: [{name: none}]}")?;
+    std::fs::write(
+        dir.path().join("am.yml"),
+        "{route: {receiver: none}, receivers: [{name: none}]}",
+    )?;
     configure("")?;
 
     let config = format!("--config.file={}/config.yml", dir.path().display());
-    let flags =
-        [&config, "--cluster.shards=3", "--cluster.replication-factor=1", "--web.enable-lifecycle", ADMIN];
+    let flags = [
+        &config,
+        "--cluster.shards=3",
+        "--cluster.replication-factor=1",
+        "--web.enable-lifecycle",
+        ADMIN,
+    ];
     let (mut nodes, _) = three_nodes::start_cluster(dir.path(), &flags)?;
     history.write_samples(&nodes[0])?;
     let before = history.run_range_queries(&nodes[0])?;
@@ -157,8 +189,12 @@ fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()
         "{name: stored, rules: [{record: answer, expr: vector(42)}]}",
     )?;
 
-    configure(&format!("backup: {{destination: '{location}', interval: 1s, keep: 1}}"))?;
-    nodes.iter().try_for_each(|node| post_json(node, "/-/reload", "").map(drop))?;
+    configure(&format!(
+        "backup: {{destination: '{location}', interval: 1s, keep: 1}}"
+    ))?;
+    nodes
+        .iter()
+        .try_for_each(|node| post_json(node, "/-/reload", "").map(drop))?;
     let list = || run_tsdb_command(&["restore", "--list", &location]);
     let first = nodes[0].poll_until_some(CLUSTER_TIMEOUT, "a backup is complete", |_| {
         Ok(list()?.lines().next().map(str::to_owned))
@@ -181,7 +217,11 @@ fn scheduled_backup_includes_all_shards_silences_and_stored_rules() -> Result<()
     history.verify_query_results_unchanged(&node, &before)?;
     ensure!(node.http_get("/config/v1/rules")?.1.contains("answer"));
     node.poll_until_some(CLUSTER_TIMEOUT, "the silence is back", |node| {
-        Ok(node.http_get("/api/v2/silences")?.1.contains("planned work").then_some(()))
+        Ok(node
+            .http_get("/api/v2/silences")?
+            .1
+            .contains("planned work")
+            .then_some(()))
     })?;
     ensure_error_message_contains(
         run_tsdb_command(&["backup", &format_server_url_flag(&node), &location]),
@@ -199,7 +239,10 @@ fn restore_rejects_corrupt_objects_and_non_empty_directories_and_can_be_retried(
     let location = format!("file://{}/backups", dir.path().display());
     run_tsdb_command(&["backup", &format_server_url_flag(&node), &location])?;
 
-    ensure_error_message_contains(run_tsdb_restore_command(&data, &[&location]), "it is not empty")?;
+    ensure_error_message_contains(
+        run_tsdb_restore_command(&data, &[&location]),
+        "it is not empty",
+    )?;
     ensure_error_message_contains(
         run_tsdb_restore_command(&restored, &["--backup=none", &location]),
         "no complete backup called none",
@@ -220,7 +263,10 @@ fn restore_rejects_corrupt_objects_and_non_empty_directories_and_can_be_retried(
         std::fs::write(object.path(), bytes)?;
     }
 
-    ensure_error_message_contains(Node::start(&restored, &[NO_CONFIG]), "a restore into it is incomplete")?;
+    ensure_error_message_contains(
+        Node::start(&restored, &[NO_CONFIG]),
+        "a restore into it is incomplete",
+    )?;
     ensure!(
         run_tsdb_restore_command(&restored, &[&location])?.contains("3 day files unchanged"),
         "the day files of the first shard are not transferred again"
@@ -257,7 +303,8 @@ fn days_with_different_sample_counts(history: &History, nodes: [&Node; 2]) -> Re
     let mut dates = Vec::new();
     for day in 1..=3 {
         let end = format_rfc3339(history.start + day * 86_400_000 - 1);
-        let path = format!("/api/v1/query?query=sum(count_over_time(temperature%5B1d%5D))&time={end}");
+        let path =
+            format!("/api/v1/query?query=sum(count_over_time(temperature%5B1d%5D))&time={end}");
         if nodes[0].get_api_data(&path)? != nodes[1].get_api_data(&path)? {
             dates.push(end[..10].to_owned());
         }
@@ -269,24 +316,43 @@ fn days_with_different_sample_counts(history: &History, nodes: [&Node; 2]) -> Re
 fn corrupt_day_file_can_be_skipped_on_restore_and_is_repaired_by_backup_verify() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
-    let node =
-        history.start_node_with_day_files(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let node = history
+        .start_node_with_day_files(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     let backups = dir.path().join("backups");
     let location = format!("file://{}", backups.display());
-    run_tsdb_command(&["backup", &format_server_url_flag(&node), "--header=X-Test=1", &location])?;
-    let first = format!("--backup={}", run_tsdb_command(&["restore", "--list", &location])?.trim());
+    run_tsdb_command(&[
+        "backup",
+        &format_server_url_flag(&node),
+        "--header=X-Test=1",
+        &location,
+    ])?;
+    let first = format!(
+        "--backup={}",
+        run_tsdb_command(&["restore", "--list", &location])?.trim()
+    );
     flip_bit_in_middle_of_file(&list_backup_files_of_one_shard_by_size(&backups, "days")?[0])?;
 
     let partial = dir.path().join("partial");
-    ensure_error_message_contains(run_tsdb_restore_command(&partial, &[&location]), "--skip-corrupt")?;
+    ensure_error_message_contains(
+        run_tsdb_restore_command(&partial, &[&location]),
+        "--skip-corrupt",
+    )?;
     let output = run_tsdb_restore_command(&partial, &["--skip-corrupt", &location])?;
-    let lost = days_with_different_sample_counts(&history, [&node, &Node::start(&partial, &[NO_CONFIG])?])?;
+    let lost = days_with_different_sample_counts(
+        &history,
+        [&node, &Node::start(&partial, &[NO_CONFIG])?],
+    )?;
     ensure!(
         lost.len() == 1 && output.contains(&format!("shard 1: the day file of {}", lost[0])),
         "{lost:?} {output}"
     );
 
-    let output = run_tsdb_command(&["backup", &format_server_url_flag(&node), "--verify", &location])?;
+    let output = run_tsdb_command(&[
+        "backup",
+        &format_server_url_flag(&node),
+        "--verify",
+        &location,
+    ])?;
     ensure!(
         output.contains("1 corrupt objects replaced") && output.contains("all backups are intact"),
         "{output}"
@@ -300,10 +366,14 @@ fn corrupt_day_file_can_be_skipped_on_restore_and_is_repaired_by_backup_verify()
 }
 
 #[test]
-fn a_corrupt_backup_object_of_shard_records_loses_at_most_one_day_or_fails_the_restore() -> Result<()> {
+fn a_corrupt_backup_object_of_shard_records_loses_at_most_one_day_or_fails_the_restore()
+-> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
-    let node = Node::start(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT])?;
+    let node = Node::start(
+        &dir.path().join("data"),
+        &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT],
+    )?;
     history.write_samples(&node)?;
     let backups = dir.path().join("backups");
     let location = format!("file://{}", backups.display());
@@ -320,7 +390,10 @@ fn a_corrupt_backup_object_of_shard_records_loses_at_most_one_day_or_fails_the_r
                     &history,
                     [&node, &Node::start(restored.path(), &[NO_CONFIG])?],
                 )?;
-                ensure!(lost.len() <= 1 && output.contains("not in a day file yet"), "{lost:?} {output}");
+                ensure!(
+                    lost.len() <= 1 && output.contains("not in a day file yet"),
+                    "{lost:?} {output}"
+                );
                 lost_days += lost.len();
             }
             failed => {
@@ -330,13 +403,17 @@ fn a_corrupt_backup_object_of_shard_records_loses_at_most_one_day_or_fails_the_r
         }
         flip_bit_in_middle_of_file(&object)?;
     }
-    ensure!(lost_days == 3 && failures == 1, "{lost_days} days, {failures} failures");
+    ensure!(
+        lost_days == 3 && failures == 1,
+        "{lost_days} days, {failures} failures"
+    );
     Ok(())
 }
 
 #[test]
 fn new_backup_destination_is_used_immediately_unless_inside_the_data_directory() -> Result<()> {
-    const LAST_SUCCESS_METRIC: &str = "isobar_backup_last_success_timestamp_seconds{trigger=\"schedule\"}";
+    const LAST_SUCCESS_METRIC: &str =
+        "isobar_backup_last_success_timestamp_seconds{trigger=\"schedule\"}";
     let dir = tempfile::tempdir()?;
     let config = dir.path().join("config.yml");
     std::fs::write(&config, "{}")?;
@@ -345,18 +422,25 @@ fn new_backup_destination_is_used_immediately_unless_inside_the_data_directory()
 
     for (name, is_valid) in [("first", true), ("second", true), ("data/backups", false)] {
         let location = format!("file://{}/{name}", dir.path().display());
-        std::fs::write(&config, format!("isobar: {{backup: {{destination: '{location}'}}}}"))?;
+        std::fs::write(
+            &config,
+            format!("isobar: {{backup: {{destination: '{location}'}}}}"),
+        )?;
         post_json(&node, "/-/reload", "")?;
-        node.poll_until_some(CLUSTER_TIMEOUT, "the metrics describe the destination", |node| {
-            let is_reported = if is_valid {
-                scrape_node_metric_value(node, LAST_SUCCESS_METRIC)? > 0.0
-                    && !run_tsdb_command(&["restore", "--list", &location])?.is_empty()
-            } else {
-                scrape_node_metric_value(node, LAST_SUCCESS_METRIC)? == 0.0
-                    && scrape_node_metric_value(node, "isobar_backup_failures_total")? > 0.0
-            };
-            Ok(is_reported.then_some(()))
-        })?;
+        node.poll_until_some(
+            CLUSTER_TIMEOUT,
+            "the metrics describe the destination",
+            |node| {
+                let is_reported = if is_valid {
+                    scrape_node_metric_value(node, LAST_SUCCESS_METRIC)? > 0.0
+                        && !run_tsdb_command(&["restore", "--list", &location])?.is_empty()
+                } else {
+                    scrape_node_metric_value(node, LAST_SUCCESS_METRIC)? == 0.0
+                        && scrape_node_metric_value(node, "isobar_backup_failures_total")? > 0.0
+                };
+                Ok(is_reported.then_some(()))
+            },
+        )?;
     }
     Ok(())
 }
@@ -364,7 +448,8 @@ fn new_backup_destination_is_used_immediately_unless_inside_the_data_directory()
 #[test]
 fn tsdb_snapshot_api_fails_if_a_day_file_is_missing() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let node = History::new(3).start_node_with_day_files(dir.path(), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let node =
+        History::new(3).start_node_with_day_files(dir.path(), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     post_json(&node, "/api/v1/admin/tsdb/snapshot", "")?;
 
     let name = day_file_names(dir.path()).remove(0);
@@ -378,7 +463,14 @@ fn a_clock_jump_does_not_delete_a_backup_that_is_being_restored() -> Result<()> 
     let node = Node::start(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     let backups = dir.path().join("repository/backups");
     let location = format!("file://{}/repository", dir.path().display());
-    let back_up = || run_tsdb_command(&["backup", &format_server_url_flag(&node), "--keep=1", &location]);
+    let back_up = || {
+        run_tsdb_command(&[
+            "backup",
+            &format_server_url_flag(&node),
+            "--keep=1",
+            &location,
+        ])
+    };
     let list = || run_tsdb_command(&["restore", "--list", &location]);
     back_up()?;
     let name = list()?.trim().to_owned();
@@ -394,7 +486,10 @@ fn a_clock_jump_does_not_delete_a_backup_that_is_being_restored() -> Result<()> 
     age_by(&marker, 86_400)?;
     for _ in 0..2 {
         back_up()?;
-        ensure!(list()?.contains(&name), "the backup was pruned before its restore could renew the marker");
+        ensure!(
+            list()?.contains(&name),
+            "the backup was pruned before its restore could renew the marker"
+        );
     }
 
     // Simulate ten minutes without a renewal of the restore marker, after which the restore counts

@@ -11,7 +11,8 @@ use tests::sink::Sink;
 use tests::three_nodes;
 
 use crate::backup::{
-    ensure_error_message_contains, format_server_url_flag, run_tsdb_command, run_tsdb_restore_command,
+    ensure_error_message_contains, format_server_url_flag, run_tsdb_command,
+    run_tsdb_restore_command,
 };
 use crate::support::*;
 
@@ -28,9 +29,15 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
     run_tsdb_command(&["backup", &format_server_url_flag(&original[0]), &location])?;
     drop(original);
 
-    let backup = format!("--backup={}", run_tsdb_command(&["restore", "--list", &location])?.trim());
+    let backup = format!(
+        "--backup={}",
+        run_tsdb_command(&["restore", "--list", &location])?.trim()
+    );
     let restore_into = |name: &str, part: &[&str]| {
-        run_tsdb_restore_command(&dir.path().join(name), &[part, &[&backup, &location]].concat())
+        run_tsdb_restore_command(
+            &dir.path().join(name),
+            &[part, &[&backup, &location]].concat(),
+        )
     };
     ensure_error_message_contains(restore_into("a", &["--part=4/3"]), "expected K/N")?;
     restore_into("a", &["--part=1/3"])?;
@@ -42,7 +49,8 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
     // Two of the three restored nodes are a quorum, but they must wait for the third before they
     // bootstrap: it may be the only node that knows that their shards were already restored
     // earlier.
-    let (first, address) = three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
+    let (first, address) =
+        three_nodes::spawn_node_of_three_node_cluster(dir.path(), "a", None, &flags)?;
     let (mut second, _) =
         three_nodes::spawn_node_of_three_node_cluster(dir.path(), "b", Some(&address), &flags)?;
     second.wait_for_http()?;
@@ -61,10 +69,16 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
     ];
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     ensure!(cluster::fetch_status(&nodes[0])?["settings"]["replication-factor"] == "3");
-    nodes[1].poll_until_some(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
+    nodes[1].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "every shard has three replicas",
+        poll_healthy,
+    )?;
     nodes.remove(0).stop()?;
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the history is complete", |node| {
-        history.verify_query_results_unchanged(node, &expected).map(Some)
+        history
+            .verify_query_results_unchanged(node, &expected)
+            .map(Some)
     })
 }
 
@@ -72,17 +86,31 @@ fn nodes_that_each_restore_some_shards_form_one_cluster_and_replicate_again() ->
 fn two_clusters_restored_from_one_backup_cannot_share_a_backup_destination() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let location = format!("file://{}/backups", dir.path().display());
-    let original = Node::start(&dir.path().join("original"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    let original = Node::start(
+        &dir.path().join("original"),
+        &[NO_CONFIG, ADMIN, TWO_SHARDS],
+    )?;
     run_tsdb_command(&["backup", &format_server_url_flag(&original), &location])?;
-    let backup = format!("--backup={}", run_tsdb_command(&["restore", "--list", &location])?.trim());
+    let backup = format!(
+        "--backup={}",
+        run_tsdb_command(&["restore", "--list", &location])?.trim()
+    );
 
     let restore_and_back_up = |cluster_name: &str| -> Result<String> {
         let root = dir.path().join(cluster_name);
-        for (name, part) in [("a", "--part=1/3"), ("b", "--part=2/3"), ("c", "--part=3/3")] {
+        for (name, part) in [
+            ("a", "--part=1/3"),
+            ("b", "--part=2/3"),
+            ("c", "--part=3/3"),
+        ] {
             run_tsdb_restore_command(&root.join(name), &[part, &backup, &location])?;
         }
         let (mut nodes, _) = three_nodes::start_cluster(&root, &[ADMIN, TWO_SHARDS])?;
-        nodes[0].poll_until_some(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
+        nodes[0].poll_until_some(
+            CLUSTER_TIMEOUT,
+            "every shard has three replicas",
+            poll_healthy,
+        )?;
         run_tsdb_command(&[
             "backup",
             &format_server_url_flag(&nodes[0]),
@@ -99,18 +127,26 @@ fn size_limit_is_suspended_after_a_restore_until_the_data_fits() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
     let location = format!("file://{}/backups", dir.path().display());
-    let original =
-        history.start_node_with_day_files(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
-    cluster::run_cluster_command(&original, &["settings", "retention-size=1GB", "retention-delay=0s"])?;
+    let original = history
+        .start_node_with_day_files(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
+    cluster::run_cluster_command(
+        &original,
+        &["settings", "retention-size=1GB", "retention-delay=0s"],
+    )?;
     run_tsdb_command(&["backup", &format_server_url_flag(&original), &location])?;
 
     run_tsdb_restore_command(&dir.path().join("copy"), &[&location])?;
-    let mut restored =
-        Node::start(&dir.path().join("copy"), &[NO_CONFIG, ADMIN, "--storage.tsdb.retention.size=10KB"])?;
+    let mut restored = Node::start(
+        &dir.path().join("copy"),
+        &[NO_CONFIG, ADMIN, "--storage.tsdb.retention.size=10KB"],
+    )?;
     wait_for_ui_banner(&mut restored, "is suspended after a restore")?;
     cluster::run_cluster_command(&restored, &["settings", "retention-size=1GB"])?;
     restored.poll_until_some(CLUSTER_TIMEOUT, "the limit applies again", |node| {
-        Ok((scrape_node_metric_value(node, "isobar_retention_size_limit_bytes")? > 1e9).then_some(()))
+        Ok(
+            (scrape_node_metric_value(node, "isobar_retention_size_limit_bytes")? > 1e9)
+                .then_some(()),
+        )
     })?;
     history.verify_query_results_unchanged(&restored, &history.run_range_queries(&original)?)
 }
@@ -119,7 +155,8 @@ const RULES: &str = "groups: [{name: g, interval: 1s, rules: [\
     {alert: Outage, expr: 'last_over_time(errors[20s]) > 0'}, {alert: NoSamples, expr: 'absent_over_time(errors[20s])'}]}]";
 
 #[test]
-fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_drill_sends_none() -> Result<()> {
+fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_drill_sends_none()
+-> Result<()> {
     let dir = tempfile::tempdir()?;
     let receivers = Receivers::start()?;
     let sink = Sink::start()?;
@@ -143,13 +180,21 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
         );
         std::fs::write(dir.path().join(format!("{name}-routes.yml")), routes)?;
         std::fs::write(dir.path().join(format!("{name}.yml")), config)?;
-        Node::start(&dir.path().join(name), &[&format!("--config.file={root}/{name}.yml"), ADMIN, TWO_SHARDS])
+        Node::start(
+            &dir.path().join(name),
+            &[
+                &format!("--config.file={root}/{name}.yml"),
+                ADMIN,
+                TWO_SHARDS,
+            ],
+        )
     };
 
     let write_errors = |node: &Node, errors| {
         remote_write_series_to_node(
             node,
-            &[Series::from_labels(&[("__name__", "errors")]).with_float(SystemClock::new().now_ms(), errors)],
+            &[Series::from_labels(&[("__name__", "errors")])
+                .with_float(SystemClock::new().now_ms(), errors)],
         )
     };
     let outage_notification = |path: &str, status: &str| {
@@ -159,15 +204,24 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
     };
     let is_quiet = |path: &str| {
         receivers.notifications_at(path).is_empty()
-            && receivers.notifications_at(&format!("{path}/api/v2/alerts")).is_empty()
+            && receivers
+                .notifications_at(&format!("{path}/api/v2/alerts"))
+                .is_empty()
     };
 
     let mut original = start_node("original")?;
-    original.poll_until_some(CLUSTER_TIMEOUT, "the outage has paged, and that is recorded", |node| {
-        write_errors(node, 1.0)?;
-        let is_recorded = node.http_get("/api/v1/notification_log")?.1.contains("Outage");
-        Ok(outage_notification("/original", "firing").filter(|_| is_recorded))
-    })?;
+    original.poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the outage has paged, and that is recorded",
+        |node| {
+            write_errors(node, 1.0)?;
+            let is_recorded = node
+                .http_get("/api/v1/notification_log")?
+                .1
+                .contains("Outage");
+            Ok(outage_notification("/original", "firing").filter(|_| is_recorded))
+        },
+    )?;
     run_tsdb_command(&["backup", &format_server_url_flag(&original), &location])?;
     drop(original);
 
@@ -182,8 +236,10 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
     })?;
     ensure!(is_quiet("/copy"));
     ensure!(
-        scrape_node_metric_value(&restored, "isobar_restore_notifications_held{tenant=\"anonymous\"}")?
-            == 1.0
+        scrape_node_metric_value(
+            &restored,
+            "isobar_restore_notifications_held{tenant=\"anonymous\"}"
+        )? == 1.0
     );
     ensure!(scrape_node_metric_value(&restored, "isobar_restore_withheld_alerts_total")? >= 1.0);
 
@@ -193,15 +249,30 @@ fn restored_cluster_delays_notifications_until_samples_arrive_and_a_restore_dril
         |node| {
             write_errors(node, 0.0)?;
             write_errors(&drill, 0.0)?;
-            Ok(outage_notification("/copy", "resolved")
-                .filter(|_| !sink.accepted_samples("errors", &[("from", "copy")]).is_empty()))
+            Ok(outage_notification("/copy", "resolved").filter(|_| {
+                !sink
+                    .accepted_samples("errors", &[("from", "copy")])
+                    .is_empty()
+            }))
         },
     )?;
     restored.wait_for_log("notifications are no longer held")?;
-    ensure!(receivers.find_notification_body("/copy", |body| body["status"] == "firing").is_none());
+    ensure!(
+        receivers
+            .find_notification_body("/copy", |body| body["status"] == "firing")
+            .is_none()
+    );
 
-    ensure!(is_quiet("/drill") && sink.accepted_samples("errors", &[("from", "drill")]).is_empty());
-    ensure!(dir.path().join("copy-backups").try_exists()? && !dir.path().join("drill-backups").try_exists()?);
+    ensure!(
+        is_quiet("/drill")
+            && sink
+                .accepted_samples("errors", &[("from", "drill")])
+                .is_empty()
+    );
+    ensure!(
+        dir.path().join("copy-backups").try_exists()?
+            && !dir.path().join("drill-backups").try_exists()?
+    );
     ensure_error_message_contains(
         cluster::run_cluster_command(&drill, &["settings", "restore-mode=off"]),
         "a drill stays a drill",

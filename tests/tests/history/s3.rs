@@ -1,4 +1,5 @@
-//! SeaweedFS as an S3 server on loopback, and a relay in front of it that stops at a chosen request.
+//! SeaweedFS as an S3 server on loopback, and a relay in front of it that stops at a chosen
+//! request.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -28,7 +29,10 @@ impl S3Server {
     pub(crate) fn spawn_with_relay(weed: &str, dir: &Path) -> Result<Self> {
         std::fs::create_dir(dir)?;
         let user = json!({"name": "test", "credentials": [{"accessKey": "key", "secretKey": "secret"}], "actions": ["Admin"]});
-        std::fs::write(dir.join("users.json"), json!({"identities": [user]}).to_string())?;
+        std::fs::write(
+            dir.join("users.json"),
+            json!({"identities": [user]}).to_string(),
+        )?;
 
         let mut command = Command::new(weed);
         command.current_dir(dir).args([
@@ -50,11 +54,19 @@ impl S3Server {
         let mut listen = |component: &str| -> Result<String> {
             let addresses = [free_loopback_address()?, free_loopback_address()?];
             for (flag, address) in ["port", "port.grpc"].iter().zip(&addresses) {
-                command.arg(format!("-{component}.{flag}={}", address.rsplit_once(':').context("a port")?.1));
+                command.arg(format!(
+                    "-{component}.{flag}={}",
+                    address.rsplit_once(':').context("a port")?.1
+                ));
             }
             Ok(addresses[0].clone())
         };
-        let (_, _, filer, address) = (listen("master")?, listen("volume")?, listen("filer")?, listen("s3")?);
+        let (_, _, filer, address) = (
+            listen("master")?,
+            listen("volume")?,
+            listen("filer")?,
+            listen("s3")?,
+        );
 
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let requests_left = Arc::new(AtomicI64::new(i64::MAX));
@@ -65,13 +77,23 @@ impl S3Server {
             for client in listener.incoming().flatten() {
                 let upstream = upstream.clone();
                 let left = Arc::clone(&left);
-                std::thread::spawn(move || relay_connection(&client, &TcpStream::connect(upstream)?, &left));
+                std::thread::spawn(move || {
+                    relay_connection(&client, &TcpStream::connect(upstream)?, &left)
+                });
             }
         });
 
-        let process =
-            command.stdout(Stdio::null()).stderr(std::fs::File::create(dir.join("log"))?).spawn()?;
-        Ok(Self { process, filer, address, relay, requests_left })
+        let process = command
+            .stdout(Stdio::null())
+            .stderr(std::fs::File::create(dir.join("log"))?)
+            .spawn()?;
+        Ok(Self {
+            process,
+            filer,
+            address,
+            relay,
+            requests_left,
+        })
     }
 
     /// Creates the bucket `backups`; fails until the server can store objects.
@@ -84,7 +106,10 @@ impl S3Server {
         )?;
         ensure!(status < 300, "{status} {}", String::from_utf8_lossy(&body));
         ensure!(
-            Client::new(&self.address).fetch_status_and_body("GET", "/backups", &[], &[])?.0 == 403,
+            Client::new(&self.address)
+                .fetch_status_and_body("GET", "/backups", &[], &[])?
+                .0
+                == 403,
             "the server checks signatures"
         );
         Ok(())
@@ -109,14 +134,17 @@ fn relay_connection(
     mut server: &TcpStream,
     requests_left: &AtomicI64,
 ) -> std::io::Result<()> {
-    client.set_nodelay(true).and_then(|()| server.set_nodelay(true))?;
+    client
+        .set_nodelay(true)
+        .and_then(|()| server.set_nodelay(true))?;
     std::thread::scope(|scope| {
         scope.spawn(move || std::io::copy(&mut server, &mut client));
         let mut buffer = vec![0; 1 << 16];
         let mut is_held = false;
         while let Ok(len @ 1..) = client.read(&mut buffer) {
-            let is_request =
-                ["GET /", "PUT /", "DELETE /"].iter().any(|line| buffer.starts_with(line.as_bytes()));
+            let is_request = ["GET /", "PUT /", "DELETE /"]
+                .iter()
+                .any(|line| buffer.starts_with(line.as_bytes()));
             is_held |= is_request && requests_left.fetch_sub(1, Ordering::SeqCst) <= 0;
             if !is_held && server.write_all(&buffer[..len]).is_err() {
                 break;

@@ -41,7 +41,10 @@ pub(crate) struct History {
 
 impl History {
     pub(crate) fn new(days: i64) -> Self {
-        Self { start: (SystemClock::new().now_ms() / DAY_MS - 1 - days) * DAY_MS, days }
+        Self {
+            start: (SystemClock::new().now_ms() / DAY_MS - 1 - days) * DAY_MS,
+            days,
+        }
     }
 
     /// Writes one sample per minute for six targets, with resets, gaps, staleness markers,
@@ -69,11 +72,16 @@ impl History {
                 };
                 let since_reset = (row % (1000 + target * target * 1500)) as f64;
                 if target != 2 || row % 2000 != 960 {
-                    counter = counter.with_float(time, since_reset * 1.3 + (row * row % 7) as f64 / 10.0);
+                    counter =
+                        counter.with_float(time, since_reset * 1.3 + (row * row % 7) as f64 / 10.0);
                 }
                 gauge = gauge.with_float(
                     time,
-                    if row % 3000 == 2999 { model::stale_nan() } else { (row as f64 / 99.0).sin() },
+                    if row % 3000 == 2999 {
+                        model::stale_nan()
+                    } else {
+                        (row as f64 / 99.0).sin()
+                    },
                 );
                 if row % 100 == 50 {
                     let histogram = model::Histogram {
@@ -113,15 +121,21 @@ impl History {
         let selector = percent_encode("{instance='host-1'}");
         post_json(
             node,
-            &format!("/api/v1/admin/tsdb/delete_series?match[]={selector}&start={start}&end={}", start + 599),
+            &format!(
+                "/api/v1/admin/tsdb/delete_series?match[]={selector}&start={start}&end={}",
+                start + 599
+            ),
             "",
         )
         .map(drop)
     }
 
     pub(crate) fn run_range_queries(&self, node: &Node) -> Result<Vec<Value>> {
-        let range =
-            format!("start={}&end={}", self.start / 1000 + 17, (self.start + self.days * DAY_MS) / 1000);
+        let range = format!(
+            "start={}&end={}",
+            self.start / 1000 + 17,
+            (self.start + self.days * DAY_MS) / 1000
+        );
         let result = |(query, step): &(&str, i64)| {
             let result = node.get_api_data(&format!(
                 "/api/v1/query_range?query={}&step={step}&{range}",
@@ -134,8 +148,16 @@ impl History {
         QUERIES.iter().map(result).collect()
     }
 
-    pub(crate) fn verify_query_results_unchanged(&self, node: &Node, expected: &[Value]) -> Result<()> {
-        for ((found, expected), (query, _)) in self.run_range_queries(node)?.iter().zip(expected).zip(QUERIES)
+    pub(crate) fn verify_query_results_unchanged(
+        &self,
+        node: &Node,
+        expected: &[Value],
+    ) -> Result<()> {
+        for ((found, expected), (query, _)) in self
+            .run_range_queries(node)?
+            .iter()
+            .zip(expected)
+            .zip(QUERIES)
         {
             ensure!(found == expected, "{query}: {expected} became {found}");
         }
@@ -144,9 +166,18 @@ impl History {
 }
 
 pub(crate) fn remote_write_series_to_node(node: &Node, series: &[Series]) -> Result<()> {
-    let response =
-        send_write_request(&mut node.client(), Version::V2, None, &encode_remote_write_v2(series))?;
-    ensure!(response.status == 204, "{} {}", response.status, response.text);
+    let response = send_write_request(
+        &mut node.client(),
+        Version::V2,
+        None,
+        &encode_remote_write_v2(series),
+    )?;
+    ensure!(
+        response.status == 204,
+        "{} {}",
+        response.status,
+        response.text
+    );
     Ok(())
 }
 
@@ -173,8 +204,13 @@ pub(crate) fn scrape_node_metric_value(node: &Node, series: &str) -> Result<f64>
 
 /// Returns the sorted names of the day files in the data directory.
 pub(crate) fn day_file_names(data: &Path) -> Vec<String> {
-    let entries = std::fs::read_dir(data.join("db/days")).into_iter().flatten().flatten();
-    let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let entries = std::fs::read_dir(data.join("db/days"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut names: Vec<_> = entries
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .collect();
     names.retain(|name| name.ends_with(".day"));
     names.sort();
     names
@@ -188,16 +224,22 @@ pub(crate) fn data_dir_has_format_version_3(data: &Path) -> Result<bool> {
 pub(crate) fn wait_for_day_file_count(node: &mut Node, data: &Path, files: usize) -> Result<()> {
     node.poll_until_some(CLUSTER_TIMEOUT, "the days are sealed", |node| {
         let names = day_file_names(data);
-        let sizes =
-            names.iter().map(|name| Ok(std::fs::metadata(data.join("db/days").join(name))?.len() as f64));
+        let sizes = names
+            .iter()
+            .map(|name| Ok(std::fs::metadata(data.join("db/days").join(name))?.len() as f64));
         ensure!(names.len() == files, "{names:?}");
-        Ok((sizes.sum::<Result<f64>>()? == scrape_node_metric_value(node, "isobar_storage_day_file_bytes")?)
-            .then_some(()))
+        Ok((sizes.sum::<Result<f64>>()?
+            == scrape_node_metric_value(node, "isobar_storage_day_file_bytes")?)
+        .then_some(()))
     })
 }
 
 pub(crate) fn wait_for_ui_banner(node: &mut Node, text: &str) -> Result<()> {
     node.poll_until_some(CLUSTER_TIMEOUT, text, |node| {
-        Ok(node.http_get("/api/v1/notifications")?.1.contains(text).then_some(()))
+        Ok(node
+            .http_get("/api/v1/notifications")?
+            .1
+            .contains(text)
+            .then_some(()))
     })
 }

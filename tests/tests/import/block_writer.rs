@@ -33,11 +33,13 @@ fn encode_series_chunks(entry: &mut Vec<u8>, segment: &mut Vec<u8>, parts: &[Vec
     let mut chunks = Vec::new();
     for samples in parts {
         let (timestamps, values) = samples.iter().copied().unzip();
-        chunks.extend(formats::remote_read::encode_samples_as_chunks(&SeriesData {
-            timestamps,
-            values,
-            ..SeriesData::default()
-        }));
+        chunks.extend(formats::remote_read::encode_samples_as_chunks(
+            &SeriesData {
+                timestamps,
+                values,
+                ..SeriesData::default()
+            },
+        ));
     }
 
     put_uvarint(entry, chunks.len() as u64);
@@ -70,7 +72,9 @@ pub(crate) fn write_thanos_tsdb_block(
     let mut symbol_count = 0_u32;
     let mut entries = Vec::new();
     for (text, chunks) in series {
-        let labels = promql::parse_metric(text, &promql::ParseOptions::default()).ok().context("a series")?;
+        let labels = promql::parse_metric(text, &promql::ParseOptions::default())
+            .ok()
+            .context("a series")?;
         let mut entry = vec![labels.len() as u8];
         for symbol in labels.iter().flat_map(|(name, value)| [name, value]) {
             put_uvarint(&mut symbols, symbol.len() as u64);
@@ -84,7 +88,10 @@ pub(crate) fn write_thanos_tsdb_block(
 
     let mut index = vec![0xba, 0xaa, 0xd7, 0, 2];
     index.extend((symbols.len() as u32 + 4).to_be_bytes());
-    append_bytes_and_crc32c(&mut index, &[&symbol_count.to_be_bytes()[..], &symbols].concat());
+    append_bytes_and_crc32c(
+        &mut index,
+        &[&symbol_count.to_be_bytes()[..], &symbols].concat(),
+    );
     let sections = [5, index.len() as u64, 0, 0, 0, 0];
     for entry in entries {
         index.resize(index.len().next_multiple_of(16), 0);
@@ -95,7 +102,10 @@ pub(crate) fn write_thanos_tsdb_block(
 
     std::fs::create_dir_all(bucket)?;
     let id = format!("{:026}", std::fs::read_dir(bucket)?.count());
-    let timestamps = series.iter().flat_map(|(_, chunks)| chunks.concat()).map(|(timestamp, _)| timestamp);
+    let timestamps = series
+        .iter()
+        .flat_map(|(_, chunks)| chunks.concat())
+        .map(|(timestamp, _)| timestamp);
     let end = timestamps.clone().max().context("a sample")? + 1;
     let meta = json!({"version": 1, "ulid": id, "minTime": timestamps.min(), "maxTime": end, "thanos": {"labels": external}});
 

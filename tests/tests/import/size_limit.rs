@@ -5,21 +5,38 @@ use serde_json::json;
 use tests::cluster::{self, CLUSTER_TIMEOUT};
 
 use crate::block_writer::write_thanos_tsdb_block;
-use crate::support::{HOUR, count_samples, read_all_samples, recent_midnight_ms, run_import, start_node};
+use crate::support::{
+    HOUR, count_samples, read_all_samples, recent_midnight_ms, run_import, start_node,
+};
 
 const SAMPLES: i64 = 50_000;
 
 #[test]
 fn import_stops_near_the_size_limit_and_resumes_after_it_is_raised() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let flags = ["--web.enable-admin-api", "--storage.tsdb.retention.size=100KB"];
+    let flags = [
+        "--web.enable-admin-api",
+        "--storage.tsdb.retention.size=100KB",
+    ];
     let node = start_node(&dir.path().join("node"), "", &flags)?;
 
     let start = recent_midnight_ms();
-    let samples = (0..SAMPLES).map(|step| (start + step * 100, (step as f64).sin())).collect();
-    write_thanos_tsdb_block(&dir.path().join("bucket"), &json!({}), &[("noise", vec![samples])])?;
+    let samples = (0..SAMPLES)
+        .map(|step| (start + step * 100, (step as f64).sin()))
+        .collect();
+    write_thanos_tsdb_block(
+        &dir.path().join("bucket"),
+        &json!({}),
+        &[("noise", vec![samples])],
+    )?;
 
-    run_import(dir.path(), &node.address, &["bucket"], 1, &["90% of retention-size"])?;
+    run_import(
+        dir.path(),
+        &node.address,
+        &["bucket"],
+        1,
+        &["90% of retention-size"],
+    )?;
     let metrics = node.http_get("/metrics")?.1;
     ensure!(metrics.contains("isobar_retention_size_rejected_imports_total 1"));
     ensure!(metrics.contains("isobar_retention_size_deletions_total 0"));
@@ -41,13 +58,23 @@ fn retention_size_limit_is_suspended_if_imported_day_files_exceed_it() -> Result
 
     // Each day file repeats the incompressible labels of a series for a single sample.
     let start = recent_midnight_ms() - DAYS * 24 * HOUR;
-    let samples: Vec<_> = (0..DAYS).map(|day| (start + day * 24 * HOUR, 1.0)).collect();
+    let samples: Vec<_> = (0..DAYS)
+        .map(|day| (start + day * 24 * HOUR, 1.0))
+        .collect();
     let digits = |seed: u64| format!("{:x}", (seed as f64).sin().to_bits());
     let name = |series: u64| {
-        format!("cost{{id='{}'}}", (1..=10).map(|part| digits(series * 10 + part)).collect::<String>())
+        format!(
+            "cost{{id='{}'}}",
+            (1..=10)
+                .map(|part| digits(series * 10 + part))
+                .collect::<String>()
+        )
     };
     let names: Vec<String> = (0..SERIES).map(name).collect();
-    let series: Vec<_> = names.iter().map(|name| (name.as_str(), vec![samples.clone()])).collect();
+    let series: Vec<_> = names
+        .iter()
+        .map(|name| (name.as_str(), vec![samples.clone()]))
+        .collect();
     write_thanos_tsdb_block(&dir.path().join("bucket"), &json!({}), &series)?;
     run_import(dir.path(), &node.address, &["bucket"], 0, &["Verified"])?;
 
@@ -57,8 +84,15 @@ fn retention_size_limit_is_suspended_if_imported_day_files_exceed_it() -> Result
     let mut node = start_node(&dir.path().join("node"), "", &flags)?;
     node.wait_for_log("after an import; suspending the limit")?;
     node.poll_until_some(CLUSTER_TIMEOUT, "the suspension is reported", |node| {
-        Ok(node.http_get("/metrics")?.1.contains("isobar_retention_size_suspended 1").then_some(()))
+        Ok(node
+            .http_get("/metrics")?
+            .1
+            .contains("isobar_retention_size_suspended 1")
+            .then_some(()))
     })?;
-    ensure!(node.query_value("sum(count_over_time(cost[30d]))", None)? == Some(SERIES as f64 * DAYS as f64));
+    ensure!(
+        node.query_value("sum(count_over_time(cost[30d]))", None)?
+            == Some(SERIES as f64 * DAYS as f64)
+    );
     Ok(())
 }

@@ -26,12 +26,20 @@ pub(crate) fn recent_midnight_ms() -> i64 {
 /// Returns the path of `prometheus` or `promtool`, or `None` if the test must be skipped.
 pub(crate) fn prometheus3_binary_or_skip(name: &str) -> Option<String> {
     let found = prometheus3_binary(name);
-    tests::has_test_prerequisites("peers", found.clone().err()).then(|| found.ok()).flatten()
+    tests::has_test_prerequisites("peers", found.clone().err())
+        .then(|| found.ok())
+        .flatten()
 }
 
 /// Polls until `is_reached` returns true. The iteration limit only detects a hang.
-#[allow(clippy::disallowed_methods, reason = "other processes give no event to wait for")]
-pub(crate) fn wait_until(description: &str, mut is_reached: impl FnMut() -> Result<bool>) -> Result<()> {
+#[allow(
+    clippy::disallowed_methods,
+    reason = "other processes give no event to wait for"
+)]
+pub(crate) fn wait_until(
+    description: &str,
+    mut is_reached: impl FnMut() -> Result<bool>,
+) -> Result<()> {
     for _ in 0..6_000 {
         if is_reached().with_context(|| format!("waiting until {description}"))? {
             return Ok(());
@@ -50,7 +58,10 @@ pub(crate) fn start_node(dir: &Path, config: &str, flags: &[&str]) -> Result<Nod
 /// Builds the import command, with `dir` as its working directory.
 pub(crate) fn import_command(dir: &Path, server: &str, args: &[&str]) -> Command {
     let mut command = Command::new(binary_path());
-    command.current_dir(dir).args(["tsdb", "import", "--server", server]).args(args);
+    command
+        .current_dir(dir)
+        .args(["tsdb", "import", "--server", server])
+        .args(args);
     command
 }
 
@@ -65,9 +76,16 @@ pub(crate) fn run_import(
 ) -> Result<String> {
     let output = import_command(dir, server, args).output()?;
     let combined_output = String::from_utf8([output.stderr, output.stdout].concat())?;
-    ensure!(output.status.code() == Some(exit_code), "{args:?}: {}\n{combined_output}", output.status);
+    ensure!(
+        output.status.code() == Some(exit_code),
+        "{args:?}: {}\n{combined_output}",
+        output.status
+    );
     for text in expected_texts {
-        ensure!(combined_output.contains(text), "{args:?}: no {text:?} in:\n{combined_output}");
+        ensure!(
+            combined_output.contains(text),
+            "{args:?}: no {text:?} in:\n{combined_output}"
+        );
     }
     Ok(combined_output)
 }
@@ -87,7 +105,10 @@ impl Prometheus {
         std::fs::write(dir.join("prometheus.yml"), config)?;
 
         let mut command = Command::new(binary);
-        command.current_dir(dir).arg(format!("--web.listen-address={address}")).args(flags);
+        command
+            .current_dir(dir)
+            .arg(format!("--web.listen-address={address}"))
+            .args(flags);
         // The long block duration prevents compaction while a test inspects the files.
         command.args([
             "--web.enable-remote-write-receiver",
@@ -95,12 +116,24 @@ impl Prometheus {
             "--storage.tsdb.min-block-duration=2d",
         ]);
 
-        let mut process = ChildGuard(command.stderr(std::fs::File::create(dir.join("log"))?).spawn()?);
+        let mut process = ChildGuard(
+            command
+                .stderr(std::fs::File::create(dir.join("log"))?)
+                .spawn()?,
+        );
         wait_until("Prometheus is ready", || {
-            ensure!(process.0.try_wait()?.is_none(), "{}", std::fs::read_to_string(dir.join("log"))?);
+            ensure!(
+                process.0.try_wait()?.is_none(),
+                "{}",
+                std::fs::read_to_string(dir.join("log"))?
+            );
             Ok(Client::new(&address).get("/-/ready").is_ok())
         })?;
-        Ok(Self { _process: process, address, data })
+        Ok(Self {
+            _process: process,
+            address,
+            data,
+        })
     }
 
     pub(crate) fn post_admin_request(&self, path: &str) -> Result<Value> {
@@ -110,27 +143,42 @@ impl Prometheus {
             &[],
             &[],
         )?;
-        ensure!(status < 300, "{path}: {status} {}", String::from_utf8_lossy(&body));
-        Ok(if body.is_empty() { Value::Null } else { serde_json::from_slice(&body)? })
+        ensure!(
+            status < 300,
+            "{path}: {status} {}",
+            String::from_utf8_lossy(&body)
+        );
+        Ok(if body.is_empty() {
+            Value::Null
+        } else {
+            serde_json::from_slice(&body)?
+        })
     }
 
     pub(crate) fn take_tsdb_snapshot(&self) -> Result<PathBuf> {
-        Ok(self
-            .data
-            .join("snapshots")
-            .join(self.post_admin_request("snapshot")?["data"]["name"].as_str().context("a name")?))
+        Ok(self.data.join("snapshots").join(
+            self.post_admin_request("snapshot")?["data"]["name"]
+                .as_str()
+                .context("a name")?,
+        ))
     }
 }
 
 pub(crate) fn remote_write(address: &str, tenant: Option<&str>, series: &[Series]) -> Result<()> {
-    let response =
-        send_write_request(&mut Client::new(address), Version::V2, tenant, &encode_remote_write_v2(series))?;
+    let response = send_write_request(
+        &mut Client::new(address),
+        Version::V2,
+        tenant,
+        &encode_remote_write_v2(series),
+    )?;
     ensure!(response.status == 204, "{response:?}");
     Ok(())
 }
 
 pub(crate) fn list_subdirectories(dir: &Path) -> Result<Vec<PathBuf>> {
-    let mut paths = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    let mut paths = std::fs::read_dir(dir)?
+        .map(|entry| Ok(entry?.path()))
+        .collect::<Result<Vec<_>>>()?;
     paths.retain(|path| path.is_dir());
     paths.sort();
     Ok(paths)
@@ -147,10 +195,15 @@ pub(crate) fn create_block_with_promtool(
     thanos: Value,
 ) -> Result<PathBuf> {
     let scratch = tempfile::tempdir()?;
-    let lines = series
-        .iter()
-        .flat_map(|name| timestamps.iter().map(move |at| format!("{name} {value} {}\n", at / 1000)));
-    std::fs::write(scratch.path().join("input"), lines.collect::<String>() + "# EOF\n")?;
+    let lines = series.iter().flat_map(|name| {
+        timestamps
+            .iter()
+            .map(move |at| format!("{name} {value} {}\n", at / 1000))
+    });
+    std::fs::write(
+        scratch.path().join("input"),
+        lines.collect::<String>() + "# EOF\n",
+    )?;
 
     let mut command = Command::new(promtool);
     command.args([
@@ -161,9 +214,17 @@ pub(crate) fn create_block_with_promtool(
         "input",
         "out",
     ]);
-    ensure!(command.current_dir(scratch.path()).stdout(Stdio::null()).status()?.success());
+    ensure!(
+        command
+            .current_dir(scratch.path())
+            .stdout(Stdio::null())
+            .status()?
+            .success()
+    );
 
-    let [created] = &list_subdirectories(&scratch.path().join("out"))?[..] else { bail!("not one block") };
+    let [created] = &list_subdirectories(&scratch.path().join("out"))?[..] else {
+        bail!("not one block")
+    };
     let block = dir.join(created.file_name().context("a name")?);
     std::fs::create_dir_all(dir)?;
     std::fs::rename(created, &block)?;
@@ -193,7 +254,10 @@ pub(crate) fn fetch_remote_read_response(address: &str, tenant: Option<&str>) ->
         TimeRange::from_inclusive_bounds(0, 1 << 50),
         &match_all,
     )?;
-    let headers: Vec<_> = tenant.map(|tenant| ("X-Scope-OrgID", tenant)).into_iter().collect();
+    let headers: Vec<_> = tenant
+        .map(|tenant| ("X-Scope-OrgID", tenant))
+        .into_iter()
+        .collect();
     let (status, body) =
         Client::new(address).fetch_status_and_body("POST", "/api/v1/read", &headers, &request)?;
     ensure!(status == 200, "{status} {}", String::from_utf8_lossy(&body));
@@ -201,24 +265,29 @@ pub(crate) fn fetch_remote_read_response(address: &str, tenant: Option<&str>) ->
 }
 
 pub(crate) fn read_all_samples(address: &str, tenant: Option<&str>) -> Result<SamplesBySeries> {
-    let batch =
-        formats::remote_read::decode_remote_read_response(&fetch_remote_read_response(address, tenant)?, 0)?
-            .batch;
+    let batch = formats::remote_read::decode_remote_read_response(
+        &fetch_remote_read_response(address, tenant)?,
+        0,
+    )?
+    .batch;
     let mut contents = SamplesBySeries::new();
     for series in &batch.series {
         let floats = &batch.samples[series.samples.start as usize..series.samples.end as usize];
-        let histograms = &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
-        let floats =
-            floats.iter().map(|sample| (sample.timestamp, SampleBits::Float(sample.value.to_bits())));
+        let histograms =
+            &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
+        let floats = floats
+            .iter()
+            .map(|sample| (sample.timestamp, SampleBits::Float(sample.value.to_bits())));
         let samples: BTreeMap<_, _> = floats
-            .chain(
-                histograms
-                    .iter()
-                    .map(|(timestamp, histogram)| (*timestamp, encode_histogram_for_comparison(histogram))),
-            )
+            .chain(histograms.iter().map(|(timestamp, histogram)| {
+                (*timestamp, encode_histogram_for_comparison(histogram))
+            }))
             .collect();
         if !samples.is_empty() {
-            contents.insert(batch.series_labels(series, &mut LabelsBuilder::new())?, samples);
+            contents.insert(
+                batch.series_labels(series, &mut LabelsBuilder::new())?,
+                samples,
+            );
         }
     }
     Ok(contents)
@@ -230,11 +299,17 @@ fn encode_histogram_for_comparison(histogram: &Histogram) -> SampleBits {
     if histogram.is_stale() {
         return SampleBits::Float(STALE_NAN_BITS);
     }
-    let reset_hint =
-        if histogram.reset_hint == ResetHint::Gauge { ResetHint::Gauge } else { ResetHint::Unknown };
+    let reset_hint = if histogram.reset_hint == ResetHint::Gauge {
+        ResetHint::Gauge
+    } else {
+        ResetHint::Unknown
+    };
     SampleBits::Histogram(formats::remote_write::encode::encode_histogram(
         0,
-        &Histogram { reset_hint, ..histogram.clone() },
+        &Histogram {
+            reset_hint,
+            ..histogram.clone()
+        },
     ))
 }
 
@@ -243,8 +318,16 @@ pub(crate) fn count_samples(contents: &SamplesBySeries) -> usize {
 }
 
 /// Fails with the first difference between `expected` and `found`.
-pub(crate) fn ensure_same_samples(expected: &SamplesBySeries, found: &SamplesBySeries) -> Result<()> {
-    ensure!(expected.keys().eq(found.keys()), "series {:?} instead of {:?}", found.keys(), expected.keys());
+pub(crate) fn ensure_same_samples(
+    expected: &SamplesBySeries,
+    found: &SamplesBySeries,
+) -> Result<()> {
+    ensure!(
+        expected.keys().eq(found.keys()),
+        "series {:?} instead of {:?}",
+        found.keys(),
+        expected.keys()
+    );
     for ((labels, expected), found) in expected.iter().zip(found.values()) {
         let differs = |timestamp: &&i64| expected.get(timestamp) != found.get(timestamp);
         if let Some(timestamp) = expected.keys().chain(found.keys()).find(differs) {

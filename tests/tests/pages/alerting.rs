@@ -44,17 +44,26 @@ fn start_mock_receivers() -> Result<(ChildGuard, [String; 2], Receiver<String>)>
         .stdout(Stdio::piped())
         .spawn()
         .with_context(|| format!("starting {}", executable.display()))?;
-    let mut lines = BufReader::new(child.stdout.take().context("standard output is piped")?).lines();
+    let mut lines =
+        BufReader::new(child.stdout.take().context("standard output is piped")?).lines();
     let child = ChildGuard(child);
 
     let mut next_address = || -> Result<String> {
         let line = lines.next().context("an address")??;
-        Ok(line.split_once(' ').context("a name and an address")?.1.to_owned())
+        Ok(line
+            .split_once(' ')
+            .context("a name and an address")?
+            .1
+            .to_owned())
     };
     let addresses = [next_address()?, next_address()?];
 
     let (sender, output_lines) = channel();
-    std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
+    std::thread::spawn(move || {
+        lines
+            .map_while(Result::ok)
+            .try_for_each(|line| sender.send(line))
+    });
     Ok((child, addresses, output_lines))
 }
 
@@ -86,18 +95,26 @@ receivers:
 /// Returns the silences in `state`, as listed by the Alertmanager API.
 fn silences_in_state(node: &Node, state: &str) -> Result<Vec<Value>> {
     let silences: Vec<Value> = serde_json::from_str(&node.http_get("/api/v2/silences")?.1)?;
-    Ok(silences.into_iter().filter(|silence| silence["status"]["state"] == state).collect())
+    Ok(silences
+        .into_iter()
+        .filter(|silence| silence["status"]["state"] == state)
+        .collect())
 }
 
 /// Creates a silence for `n=<value>` through the API, as another user would, and triggers the
 /// refresh that a page does when it becomes visible again.
-fn create_silence_via_api(browser: &mut Browser, value: &str, time_intervals: &Value) -> Result<Value> {
+fn create_silence_via_api(
+    browser: &mut Browser,
+    value: &str,
+    time_intervals: &Value,
+) -> Result<Value> {
     let matchers = json!([{"name": "n", "value": value, "isRegex": false, "isEqual": true}]);
     let silence = json!({"matchers": matchers, "startsAt": "2026-01-01T00:00:00Z", "endsAt": "2100-01-01T00:00:00Z",
         "createdBy": "b", "comment": "", "timeIntervals": time_intervals});
     let fetch_options = json!({"method": "POST", "headers": {"content-type": "application/json"}, "body": silence.to_string()});
-    let response = browser
-        .eval_js(&format!("fetch('api/v2/silences', {fetch_options}).then((answer) => answer.json())"))?;
+    let response = browser.eval_js(&format!(
+        "fetch('api/v2/silences', {fetch_options}).then((answer) => answer.json())"
+    ))?;
     browser.eval_js("document.dispatchEvent(new Event('visibilitychange'))")?;
     Ok(response)
 }
@@ -120,13 +137,20 @@ fn check_silencing_from_alerts_page(browser: &mut Browser, node: &Node) -> Resul
 
     browser.click_element(&js_for_element_with_text("button", "Silence all 2"), 0)?;
     browser.wait_for_text("Mutes 2 alerts that fire now:")?;
-    browser.click_element(&js_for_element_with_text("dialog button", "Silence 2 alerts"), 0)?;
+    browser.click_element(
+        &js_for_element_with_text("dialog button", "Silence 2 alerts"),
+        0,
+    )?;
     browser.wait_for_text("Silenced until")?;
     browser.wait_for_text("0 firing")?;
     browser.wait_for_text("2 muted")?;
     let created = silences_in_state(node, "active")?;
-    let matcher = json!([{"name": "alertname", "value": "Down", "isRegex": false, "isEqual": true}]);
-    ensure!(created.len() == 1 && created[0]["matchers"] == matcher, "{created:?}");
+    let matcher =
+        json!([{"name": "alertname", "value": "Down", "isRegex": false, "isEqual": true}]);
+    ensure!(
+        created.len() == 1 && created[0]["matchers"] == matcher,
+        "{created:?}"
+    );
 
     browser.click_element(&js_for_element_with_text("button", "Undo"), 0)?;
     browser.wait_for_text("2 firing")?;
@@ -162,17 +186,35 @@ fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.press_key("Enter", 0)?;
     browser.wait_for_text("Mutes 2 alerts that fire now:")?;
 
-    browser.click_element(&js_for_first_matching_element("input[aria-label=Comment]"), 0)?;
+    browser.click_element(
+        &js_for_first_matching_element("input[aria-label=Comment]"),
+        0,
+    )?;
     browser.type_text("moving")?;
-    browser.click_element(&js_for_element_with_text("dialog button", "Silence 2 alerts"), 0)?;
-    for text in ["n=~\"a|b\"", "severity!=\"info\"", "moving", "2 alerts", "1h 59m left"] {
+    browser.click_element(
+        &js_for_element_with_text("dialog button", "Silence 2 alerts"),
+        0,
+    )?;
+    for text in [
+        "n=~\"a|b\"",
+        "severity!=\"info\"",
+        "moving",
+        "2 alerts",
+        "1h 59m left",
+    ] {
         browser.wait_for_text(text)?;
     }
 
-    let id = silences_in_state(node, "active")?.first().context("a silence")?["id"].clone();
+    let id = silences_in_state(node, "active")?
+        .first()
+        .context("a silence")?["id"]
+        .clone();
     browser.click_element(&js_for_element_with_text("button", "Edit"), 0)?;
     browser.click_element(&js_for_element_with_text("dialog button", "8h"), 0)?;
-    browser.click_element(&js_for_element_with_text("dialog button", "Update silence"), 0)?;
+    browser.click_element(
+        &js_for_element_with_text("dialog button", "Update silence"),
+        0,
+    )?;
     browser.wait_for_text("7h 59m left")?;
     let changed = silences_in_state(node, "active")?;
     ensure!(changed.len() == 1 && changed[0]["id"] == id, "{changed:?}");
@@ -191,9 +233,15 @@ fn check_silences_page(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.wait_for_text("No firing alert matches")?;
     browser.click_element(&js_for_element_with_text("dialog button", "Silence"), 0)?;
     browser.wait_for_text("Silenced until")?;
-    let recreated: Vec<Value> =
-        [silences_in_state(node, "active")?, silences_in_state(node, "pending")?].concat();
-    ensure!(recreated.len() == 1 && recreated[0]["timeIntervals"] == time_intervals, "{recreated:?}");
+    let recreated: Vec<Value> = [
+        silences_in_state(node, "active")?,
+        silences_in_state(node, "pending")?,
+    ]
+    .concat();
+    ensure!(
+        recreated.len() == 1 && recreated[0]["timeIntervals"] == time_intervals,
+        "{recreated:?}"
+    );
     browser.ensure_no_errors()
 }
 
@@ -203,8 +251,10 @@ fn check_notification_links(browser: &mut Browser, node: &Node) -> Result<()> {
     browser.open_url(&format!("http://{}/#/alerts?receiver=gone", node.address))?;
     browser.wait_for_text("Only alerts of receiver gone.")?;
     browser.wait_for_text("failed to notify gone")?;
-    browser
-        .open_url(&format!("http://{}/#/silences/new?filter=%7Balertname%3D%22Down%22%7D", node.address))?;
+    browser.open_url(&format!(
+        "http://{}/#/silences/new?filter=%7Balertname%3D%22Down%22%7D",
+        node.address
+    ))?;
     browser.wait_for_text("Mutes 2 alerts that fire now:")?;
     browser.ensure_no_errors()
 }
@@ -233,14 +283,32 @@ fn alerting_pages_work() -> Result<()> {
     }
 
     let mut browser = Browser::start()?;
-    let rules = ["1 failing", "2 series: 1 … 3", "2 alerts: 1 … 3", "many-to-many", "for 1h", "pending"];
+    let rules = [
+        "1 failing",
+        "2 series: 1 … 3",
+        "2 alerts: 1 … 3",
+        "many-to-many",
+        "for 1h",
+        "pending",
+    ];
     open_and_check_page(&mut browser, &node, "rules", &rules)?;
-    open_and_check_page(&mut browser, &node, "rules?problems=1&search=broken", &["demo:broken"])?;
+    open_and_check_page(
+        &mut browser,
+        &node,
+        "rules?problems=1&search=broken",
+        &["demo:broken"],
+    )?;
     open_and_check_page(
         &mut browser,
         &node,
         "notifications",
-        &["first notification", "2 firing", "slack[0]", "failed", "127.0.0.1:1"],
+        &[
+            "first notification",
+            "2 firing",
+            "slack[0]",
+            "failed",
+            "127.0.0.1:1",
+        ],
     )?;
 
     check_silencing_from_alerts_page(&mut browser, &node).context("alerts")?;
@@ -252,9 +320,19 @@ fn alerting_pages_work() -> Result<()> {
 #[test]
 fn demo_files_are_valid() -> Result<()> {
     let root = script_path("..");
-    for args in [["check", "config", "demo/isobar.yml"], ["check", "rules", "demo/rules.yml"]] {
-        let output = Command::new(binary_path()).args(args).current_dir(&root).output()?;
-        ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    for args in [
+        ["check", "config", "demo/isobar.yml"],
+        ["check", "rules", "demo/rules.yml"],
+    ] {
+        let output = Command::new(binary_path())
+            .args(args)
+            .current_dir(&root)
+            .output()?;
+        ensure!(
+            output.status.success(),
+            "{args:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
     Ok(())
 }

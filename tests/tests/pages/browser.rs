@@ -42,7 +42,11 @@ impl Drop for Browser {
 
 /// Returns the reason that Chromium is unavailable, or `None` if it runs.
 pub(crate) fn chromium_unavailable_reason() -> Option<String> {
-    Command::new("chromium").arg("--version").output().err().map(|e| format!("chromium does not run: {e}"))
+    Command::new("chromium")
+        .arg("--version")
+        .output()
+        .err()
+        .map(|e| format!("chromium does not run: {e}"))
 }
 
 impl Browser {
@@ -52,7 +56,11 @@ impl Browser {
         // The DevTools protocol uses file descriptors 3 and 4, so the shell redirects them to the
         // stdin and stdout pipes that Rust can create.
         let mut child = Command::new("sh")
-            .args(["-c", "exec chromium \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1", "chromium"])
+            .args([
+                "-c",
+                "exec chromium \"$@\" 3<&0 4>&1 </dev/null >/dev/null 2>&1",
+                "chromium",
+            ])
             .args([
                 "--headless",
                 "--no-sandbox",
@@ -60,7 +68,11 @@ impl Browser {
                 "--disable-dev-shm-usage",
                 "--no-first-run",
             ])
-            .args(["--disable-background-networking", "--disable-component-update", "--disable-sync"])
+            .args([
+                "--disable-background-networking",
+                "--disable-component-update",
+                "--disable-sync",
+            ])
             .args(["--disable-quic", "--remote-debugging-pipe"])
             .arg(format!("--user-data-dir={}", profile.path().display()))
             .stdin(Stdio::piped())
@@ -72,9 +84,14 @@ impl Browser {
         let (sender, messages) = channel();
         std::thread::spawn(move || {
             let mut message = Vec::new();
-            while output.read_until(0, &mut message).is_ok_and(|read| read > 0) {
+            while output
+                .read_until(0, &mut message)
+                .is_ok_and(|read| read > 0)
+            {
                 message.pop();
-                let Ok(value) = serde_json::from_slice(&message) else { break };
+                let Ok(value) = serde_json::from_slice(&message) else {
+                    break;
+                };
                 if sender.send(value).is_err() {
                     break;
                 }
@@ -93,7 +110,8 @@ impl Browser {
             _profile: profile,
         };
 
-        let target = browser.call_devtools_method("Target.createTarget", json!({"url": "about:blank"}))?;
+        let target =
+            browser.call_devtools_method("Target.createTarget", json!({"url": "about:blank"}))?;
         let target = json!({"targetId": target["targetId"], "flatten": true});
         let session = browser.call_devtools_method("Target.attachToTarget", target)?;
         browser.session = session["sessionId"].as_str().map(str::to_owned);
@@ -106,15 +124,23 @@ impl Browser {
 
     /// Receives the next DevTools protocol message, and records page errors and failed requests.
     fn receive_message(&mut self) -> Result<Value> {
-        let message = self.messages.recv_timeout(RESPONSE_TIMEOUT).context("the browser does not respond")?;
+        let message = self
+            .messages
+            .recv_timeout(RESPONSE_TIMEOUT)
+            .context("the browser does not respond")?;
         let params = &message["params"];
         match message["method"].as_str() {
-            Some("Runtime.exceptionThrown") => self.page_errors.push(params["exceptionDetails"].to_string()),
+            Some("Runtime.exceptionThrown") => self
+                .page_errors
+                .push(params["exceptionDetails"].to_string()),
             Some("Runtime.consoleAPICalled") => self.page_errors.push(params["args"].to_string()),
             // HTTP error responses also produce browser log entries. They do not count as page
             // errors, because the web UI displays them.
             Some("Log.entryAdded") if params["entry"]["source"] == "network" => {
-                self.failed_requests.push(format!("{} {}", params["entry"]["text"], params["entry"]["url"]));
+                self.failed_requests.push(format!(
+                    "{} {}",
+                    params["entry"]["text"], params["entry"]["url"]
+                ));
             }
             Some("Log.entryAdded") => self.page_errors.push(params["entry"].to_string()),
             _ => {}
@@ -142,16 +168,21 @@ impl Browser {
 
     /// Sets the size of the viewport in pixels.
     pub(crate) fn set_viewport(&mut self, width: u64, height: u64) -> Result<()> {
-        let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
-        self.call_devtools_method("Emulation.setDeviceMetricsOverride", size).map(drop)
+        let size =
+            json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+        self.call_devtools_method("Emulation.setDeviceMetricsOverride", size)
+            .map(drop)
     }
 
     /// Makes requests for URLs that match `pattern` fail, as they do when the network changes.
     /// `None` unblocks all URLs.
     pub(crate) fn block_urls(&mut self, pattern: Option<&str>) -> Result<()> {
         self.call_devtools_method("Network.enable", json!({}))?;
-        self.call_devtools_method("Network.setBlockedURLs", json!({"urls": Vec::from_iter(pattern)}))
-            .map(drop)
+        self.call_devtools_method(
+            "Network.setBlockedURLs",
+            json!({"urls": Vec::from_iter(pattern)}),
+        )
+        .map(drop)
     }
 
     /// Opens a URL and waits for the page's load event.
@@ -166,7 +197,10 @@ impl Browser {
         let params = json!({"expression": expression, "awaitPromise": true, "returnByValue": true});
         let mut response = self.call_devtools_method("Runtime.evaluate", params)?;
         if !response["exceptionDetails"].is_null() {
-            bail!("{expression}: {}", response["exceptionDetails"]["exception"]["description"]);
+            bail!(
+                "{expression}: {}",
+                response["exceptionDetails"]["exception"]["description"]
+            );
         }
         Ok(response["result"]["value"].take())
     }
@@ -183,9 +217,15 @@ impl Browser {
         loop {
             let found = self.eval_js(&script);
             // A navigation or reload aborts the evaluation, so retry in that case.
-            if !found.as_ref().is_err_and(|error| format!("{error:#}").contains("navigated or closed")) {
+            if !found
+                .as_ref()
+                .is_err_and(|error| format!("{error:#}").contains("navigated or closed"))
+            {
                 return found.with_context(|| {
-                    format!("waiting for {expression}; not fetched: {:?}", self.failed_requests)
+                    format!(
+                        "waiting for {expression}; not fetched: {:?}",
+                        self.failed_requests
+                    )
                 });
             }
         }
@@ -193,7 +233,11 @@ impl Browser {
 
     /// Waits until the page shows `text`.
     pub(crate) fn wait_for_text(&mut self, text: &str) -> Result<()> {
-        self.wait_for_js(&format!("document.body.innerText.includes({})", json!(text))).map(drop)
+        self.wait_for_js(&format!(
+            "document.body.innerText.includes({})",
+            json!(text)
+        ))
+        .map(drop)
     }
 
     /// Types `text` into the focused element.
@@ -203,7 +247,10 @@ impl Browser {
                 "Input.dispatchKeyEvent",
                 json!({"type": "keyDown", "text": letter, "key": letter}),
             )?;
-            self.call_devtools_method("Input.dispatchKeyEvent", json!({"type": "keyUp", "key": letter}))?;
+            self.call_devtools_method(
+                "Input.dispatchKeyEvent",
+                json!({"type": "keyUp", "key": letter}),
+            )?;
         }
         Ok(())
     }
@@ -229,18 +276,24 @@ impl Browser {
         self.call_devtools_method("Input.dispatchKeyEvent", event)?;
 
         let up = json!({"type": "keyUp", "key": key, "windowsVirtualKeyCode": code, "modifiers": modifiers});
-        self.call_devtools_method("Input.dispatchKeyEvent", up).map(drop)
+        self.call_devtools_method("Input.dispatchKeyEvent", up)
+            .map(drop)
     }
 
     fn send_mouse_event(&mut self, kind: &str, position: (f64, f64), modifiers: u64) -> Result<()> {
         let button = if kind == "mouseMoved" { "none" } else { "left" };
         let event = json!({"type": kind, "x": position.0, "y": position.1, "button": button, "clickCount": 1, "modifiers": modifiers});
-        self.call_devtools_method("Input.dispatchMouseEvent", event).map(drop)
+        self.call_devtools_method("Input.dispatchMouseEvent", event)
+            .map(drop)
     }
 
     /// Returns the window coordinates of a point in an element. `element` is a JavaScript
     /// expression, and `fraction` is relative to the element's width and height.
-    fn coordinates_in_element(&mut self, element: &str, fraction: (f64, f64)) -> Result<(f64, f64)> {
+    fn coordinates_in_element(
+        &mut self,
+        element: &str,
+        fraction: (f64, f64),
+    ) -> Result<(f64, f64)> {
         self.wait_for_js(element)?;
         // Content that is still loading can move the element, so wait until its position is stable.
         let script = format!(
@@ -250,7 +303,10 @@ impl Browser {
         );
         let rect = self.eval_js(&script)?;
         let rect_value = |index: usize| rect[index].as_f64().context("a coordinate");
-        Ok((rect_value(0)? + rect_value(2)? * fraction.0, rect_value(1)? + rect_value(3)? * fraction.1))
+        Ok((
+            rect_value(0)? + rect_value(2)? * fraction.0,
+            rect_value(1)? + rect_value(3)? * fraction.1,
+        ))
     }
 
     /// Moves the mouse over an element.
@@ -272,8 +328,15 @@ impl Browser {
     pub(crate) fn drag_across(&mut self, element: &str, from: f64, to: f64) -> Result<()> {
         let from = self.coordinates_in_element(element, (from, 0.5))?;
         let to = self.coordinates_in_element(element, (to, 0.5))?;
-        let steps = [("mouseMoved", from), ("mousePressed", from), ("mouseMoved", to), ("mouseReleased", to)];
-        steps.iter().try_for_each(|(kind, at)| self.send_mouse_event(kind, *at, 0))
+        let steps = [
+            ("mouseMoved", from),
+            ("mousePressed", from),
+            ("mouseMoved", to),
+            ("mouseReleased", to),
+        ];
+        steps
+            .iter()
+            .try_for_each(|(kind, at)| self.send_mouse_event(kind, *at, 0))
     }
 
     /// Fails if a page reported an error since the last call, such as a script exception or a
@@ -282,7 +345,10 @@ impl Browser {
         // A round trip to the browser ensures that all its earlier messages have been received.
         self.eval_js("1")?;
         let errors = std::mem::take(&mut self.page_errors);
-        ensure!(errors.is_empty(), "the browser reported errors: {errors:#?}");
+        ensure!(
+            errors.is_empty(),
+            "the browser reported errors: {errors:#?}"
+        );
         Ok(())
     }
 }

@@ -12,8 +12,8 @@ use tests::remote_write::{Series, Version, encode_remote_write_v2, send_write_re
 
 use super::browser::{self, Browser};
 use super::{
-    HOSTILE, HOSTILE_ESCAPED, js_for_element_with_text, js_for_first_matching_element, open_and_check_page,
-    write_config_file_and_build_flag,
+    HOSTILE, HOSTILE_ESCAPED, js_for_element_with_text, js_for_first_matching_element,
+    open_and_check_page, write_config_file_and_build_flag,
 };
 
 const CONFIG: &str = "global: {scrape_interval: 15s, evaluation_interval: 2s}
@@ -37,20 +37,55 @@ fn build_dashboard_test_series(end: i64) -> Vec<Series> {
         (0..=120).step_by(if job == "otel" { 4 } else { 1 }).fold(
             Series::from_labels(&labels),
             |series, step| {
-                series.with_float(end - (120 - step) * 15_000, start + per_second * 15.0 * step as f64)
+                series.with_float(
+                    end - (120 - step) * 15_000,
+                    start + per_second * 15.0 * step as f64,
+                )
             },
         )
     };
-    let bucket = |le, rate| series("http_request_duration_seconds_bucket", "api", ("le", le), 0.0, rate);
+    let bucket = |le, rate| {
+        series(
+            "http_request_duration_seconds_bucket",
+            "api",
+            ("le", le),
+            0.0,
+            rate,
+        )
+    };
 
     let mut all_series = vec![
         series("demo_disk_bytes", "api", ("instance", "a.1"), 1_024.0, 0.0),
         series("demo_disk_bytes", "api", ("instance", "b(2)"), 2_048.0, 0.0),
         series("demo_hostile", "other", ("le", HOSTILE), 4.5, 0.0),
-        series("http_request_duration_seconds_count", "api", ("path", "/"), 0.0, 10.0),
-        series("http_request_duration_seconds_sum", "api", ("path", "/"), 0.0, 1.0),
-        series("http_server_requests_seconds_sum", "micrometer", ("status", "200"), 0.0, 2.5),
-        series("process_cpu_seconds_total", "api", ("instance", "a.1"), 0.0, 0.25),
+        series(
+            "http_request_duration_seconds_count",
+            "api",
+            ("path", "/"),
+            0.0,
+            10.0,
+        ),
+        series(
+            "http_request_duration_seconds_sum",
+            "api",
+            ("path", "/"),
+            0.0,
+            1.0,
+        ),
+        series(
+            "http_server_requests_seconds_sum",
+            "micrometer",
+            ("status", "200"),
+            0.0,
+            2.5,
+        ),
+        series(
+            "process_cpu_seconds_total",
+            "api",
+            ("instance", "a.1"),
+            0.0,
+            0.25,
+        ),
         bucket("0.1", 8.0),
         bucket("0.5", 10.0).with_exemplar(end - 60_000, 0.3, &[("trace_id", "a/b")]),
         bucket("+Inf", 10.0),
@@ -58,14 +93,39 @@ fn build_dashboard_test_series(end: i64) -> Vec<Series> {
 
     for (job, name, label, good, bad) in [
         ("api", "http_requests_total", "code", "200", "500"),
-        ("otel", "http.server.request.duration_count", "http.response.status_code", "404", "503"),
-        ("rpc", "rpc_server_duration_milliseconds_count", "rpc_grpc_status_code", "0", "14"),
-        ("micrometer", "http_server_requests_seconds_count", "status", "200", "500"),
+        (
+            "otel",
+            "http.server.request.duration_count",
+            "http.response.status_code",
+            "404",
+            "503",
+        ),
+        (
+            "rpc",
+            "rpc_server_duration_milliseconds_count",
+            "rpc_grpc_status_code",
+            "0",
+            "14",
+        ),
+        (
+            "micrometer",
+            "http_server_requests_seconds_count",
+            "status",
+            "200",
+            "500",
+        ),
         ("mapped", "jobs_done_total", "result", "ok", "failed"),
-        ("words", "words_http_requests_total", "status", "ok", "failed"),
+        (
+            "words",
+            "words_http_requests_total",
+            "status",
+            "ok",
+            "failed",
+        ),
     ] {
         all_series.extend(
-            [(good, 9.0), (bad, 1.0)].map(|(value, rate)| series(name, job, (label, value), 0.0, rate)),
+            [(good, 9.0), (bad, 1.0)]
+                .map(|(value, rate)| series(name, job, (label, value), 0.0, rate)),
         );
     }
     all_series
@@ -86,7 +146,10 @@ fn expect_panel_text(browser: &mut Browser, title: &str, text: &str) -> Result<(
 }
 
 fn expect_tooltip_text(browser: &mut Browser, title: &str, text: &str) -> Result<()> {
-    browser.hover_over_element(&format!("{}.querySelector('.chart')", panel_element(title)), (0.6, 0.5))?;
+    browser.hover_over_element(
+        &format!("{}.querySelector('.chart')", panel_element(title)),
+        (0.6, 0.5),
+    )?;
     expect_panel_text(browser, title, text)
 }
 
@@ -95,9 +158,18 @@ fn check_dashboard_panels(browser: &mut Browser, node: &Node, range: &str) -> Re
         browser,
         node,
         "dashboards",
-        &["All kinds", "built-in", "broken.json: expected value at line 1"],
+        &[
+            "All kinds",
+            "built-in",
+            "broken.json: expected value at line 1",
+        ],
     )?;
-    open_and_check_page(browser, node, &format!("dashboards?uid=test&{range}"), &["Bold"])?;
+    open_and_check_page(
+        browser,
+        node,
+        &format!("dashboards?uid=test&{range}"),
+        &["Bold"],
+    )?;
     for (title, text) in [
         ("Lines", "Mean a.1 1 KiB b(2) 2.05 kB"),
         ("Old graph", "Max: 20 req/s"),
@@ -106,7 +178,10 @@ fn check_dashboard_panels(browser: &mut Browser, node: &Node, range: &str) -> Re
         ("Absent", "N/A"),
         ("Gauge", "92.5%"),
         ("Buckets", r#"{le="0.1"} 8 {le="0.5"} 2 {le="+Inf"} 0"#),
-        ("Table", "instance Used Share b(2) 2 KiB 25% a.1 1 KiB 12.5%"),
+        (
+            "Table",
+            "instance Used Share b(2) 2 KiB 25% a.1 1 KiB 12.5%",
+        ),
         ("Text <img src=x>", HOSTILE_ESCAPED),
         ("Quoted", "9"),
         ("Pie", "Not supported: the panel type “piechart”"),
@@ -128,7 +203,9 @@ fn check_dashboard_panels(browser: &mut Browser, node: &Node, range: &str) -> Re
     }
     ensure!(
         browser
-            .eval_js(&js_for_first_matching_element("main :is(img, script, [href^=javascript])"))?
+            .eval_js(&js_for_first_matching_element(
+                "main :is(img, script, [href^=javascript])"
+            ))?
             .is_null()
     );
     expect_tooltip_text(browser, "Heat", "10 in total")?;
@@ -150,10 +227,16 @@ fn check_dashboard_state_in_url(browser: &mut Browser, range: &str) -> Result<()
 
     browser.wait_for_js("!document.querySelector('[aria-busy]')")?;
     browser.drag_across(&js_for_first_matching_element(".chart"), 0.4, 0.7)?;
-    let url = browser.wait_for_js(&format!("!location.search.includes('{range}') && location.href"))?;
+    let url = browser.wait_for_js(&format!(
+        "!location.search.includes('{range}') && location.href"
+    ))?;
 
     browser.set_viewport(400, 800)?;
-    browser.open_url(&url.as_str().context("an address")?.replace("%24__all", "a.1"))?;
+    browser.open_url(
+        &url.as_str()
+            .context("an address")?
+            .replace("%24__all", "a.1"),
+    )?;
     expect_panel_text(browser, "Old graph", "Max: 30 req/s")?;
     ensure!(
         browser.eval_js(&format!(
@@ -178,7 +261,13 @@ fn check_queries_export_as_dashboard(
     )?;
     browser.eval_js("URL.createObjectURL = (blob) => (window.exported = blob, ''); HTMLAnchorElement.prototype.click = () => {}")?;
     browser.click_element(&js_for_element_with_text("button", "Export"), 0)?;
-    std::fs::write(dir.join("new.json"), browser.eval_js("exported.text()")?.as_str().context("a file")?)?;
+    std::fs::write(
+        dir.join("new.json"),
+        browser
+            .eval_js("exported.text()")?
+            .as_str()
+            .context("a file")?,
+    )?;
     open_and_check_page(
         browser,
         node,
@@ -188,7 +277,11 @@ fn check_queries_export_as_dashboard(
     expect_tooltip_text(browser, "sum(demo", "3072")
 }
 
-fn check_service_and_metric_dashboards(browser: &mut Browser, node: &Node, range: &str) -> Result<()> {
+fn check_service_and_metric_dashboards(
+    browser: &mut Browser,
+    node: &Node,
+    range: &str,
+) -> Result<()> {
     for job in ["otel", "rpc", "mapped", "micrometer", "api"] {
         open_and_check_page(
             browser,
@@ -205,8 +298,15 @@ fn check_service_and_metric_dashboards(browser: &mut Browser, node: &Node, range
 
     expect_tooltip_text(browser, "Latency", "p95 400 ms")?;
     expect_tooltip_text(browser, "Saturation: CPU cores", "0.25")?;
-    browser.wait_for_js(&js_for_first_matching_element(".exemplar[href='https://traces.example/a%2Fb']"))?;
-    open_and_check_page(browser, node, "services?var-job=words", &["No known status label"])?;
+    browser.wait_for_js(&js_for_first_matching_element(
+        ".exemplar[href='https://traces.example/a%2Fb']",
+    ))?;
+    open_and_check_page(
+        browser,
+        node,
+        "services?var-job=words",
+        &["No known status label"],
+    )?;
 
     open_and_check_page(
         browser,
@@ -227,8 +327,10 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
     let dir = tempfile::tempdir()?;
     std::fs::write(dir.path().join("test.json"), include_str!("dashboard.json"))?;
     std::fs::write(dir.path().join("broken.json"), "<html>")?;
-    let mut node =
-        Node::start(&dir.path().join("data"), &[&write_config_file_and_build_flag(dir.path(), CONFIG)?])?;
+    let mut node = Node::start(
+        &dir.path().join("data"),
+        &[&write_config_file_and_build_flag(dir.path(), CONFIG)?],
+    )?;
     let end = SystemClock::new().now_ms();
     ensure!(
         send_write_request(
@@ -251,7 +353,12 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
 
     browser.set_viewport(1280, 3000)?;
     for uid in ["isobar-overview", "isobar-queries", "isobar-writes"] {
-        open_and_check_page(&mut browser, &node, &format!("dashboards?uid={uid}"), &["Refresh"])?;
+        open_and_check_page(
+            &mut browser,
+            &node,
+            &format!("dashboards?uid={uid}"),
+            &["Refresh"],
+        )?;
         browser.wait_for_js("document.querySelector('[data-state]') && !document.querySelector('.dashboard-panel:not([data-state=drawn], [data-state=empty]), .remarks div')")?;
     }
 
@@ -266,7 +373,13 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
         &mut browser,
         &node,
         "slos",
-        &["api / errors", "within budget", "90.0%", "50.0%", "of 30 days"],
+        &[
+            "api / errors",
+            "within budget",
+            "90.0%",
+            "50.0%",
+            "of 30 days",
+        ],
     )?;
     browser.wait_for_text("total_query: no series matches gone_total")?;
     open_and_check_page(
@@ -279,7 +392,13 @@ fn dashboards_services_and_slos_show_the_stored_values() -> Result<()> {
         &mut browser,
         &node,
         &format!("slos?slo=sloth_id%3Dapi-errors&refresh=off&{range}"),
-        &["SLO api-errors", "within budget", "Objective", "80%", "Requests succeed."],
+        &[
+            "SLO api-errors",
+            "within budget",
+            "Objective",
+            "80%",
+            "Requests succeed.",
+        ],
     )?;
     expect_tooltip_text(&mut browser, "Error budget remaining", "50%")
 }

@@ -11,8 +11,8 @@ use tests::three_nodes;
 
 use super::browser::{self, Browser, CTRL};
 use super::{
-    build_web_ui_test_series, js_for_element_with_text, js_for_first_matching_element, open_and_check_page,
-    write_config_file_and_build_flag,
+    build_web_ui_test_series, js_for_element_with_text, js_for_first_matching_element,
+    open_and_check_page, write_config_file_and_build_flag,
 };
 
 const RULES: &str = "groups: [{name: a, interval: 1s, rules: [
@@ -24,8 +24,10 @@ route: {receiver: team, routes: [{matchers: [severity=critical], receiver: pager
 #[test]
 fn query_stats_and_usage_span_all_nodes_but_hide_other_tenants() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (nodes, _) =
-        three_nodes::start_cluster(dir.path(), &["--tenancy.enabled", "--cluster.replication-factor=1"])?;
+    let (nodes, _) = three_nodes::start_cluster(
+        dir.path(),
+        &["--tenancy.enabled", "--cluster.replication-factor=1"],
+    )?;
     let now = SystemClock::new().now_ms();
     ensure!(
         send_write_request(
@@ -45,7 +47,11 @@ fn query_stats_and_usage_span_all_nodes_but_hide_other_tenants() -> Result<()> {
     let analysis = nodes[1].get_api_data(&path)?["analysis"].take();
     let series_counts = |list: &str| {
         Vec::from_iter(
-            analysis[list].as_array().into_iter().flatten().filter_map(|row| row["cost"]["series"].as_u64()),
+            analysis[list]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter_map(|row| row["cost"]["series"].as_u64()),
         )
     };
     ensure!(
@@ -55,11 +61,18 @@ fn query_stats_and_usage_span_all_nodes_but_hide_other_tenants() -> Result<()> {
         "{analysis}"
     );
 
-    nodes.iter().try_for_each(|node| node.instant_query("vector(1)", None).map(drop))?;
+    nodes
+        .iter()
+        .try_for_each(|node| node.instant_query("vector(1)", None).map(drop))?;
     ensure!(
         nodes[2]
             .client()
-            .fetch_status_and_body("GET", "/api/v1/query?query=secret", &[("X-Scope-OrgID", "shop")], b"")?
+            .fetch_status_and_body(
+                "GET",
+                "/api/v1/query?query=secret",
+                &[("X-Scope-OrgID", "shop")],
+                b""
+            )?
             .0
             == 200
     );
@@ -71,7 +84,10 @@ fn query_stats_and_usage_span_all_nodes_but_hide_other_tenants() -> Result<()> {
         "{top}"
     );
     ensure!(
-        nodes[0].get_api_data("/api/v1/status/top_queries?all_tenants=true")?.to_string().contains("secret")
+        nodes[0]
+            .get_api_data("/api/v1/status/top_queries?all_tenants=true")?
+            .to_string()
+            .contains("secret")
     );
 
     for node in &nodes {
@@ -79,7 +95,9 @@ fn query_stats_and_usage_span_all_nodes_but_hide_other_tenants() -> Result<()> {
     }
     let usage = nodes[0].get_api_data("/api/v1/status/usage")?;
     ensure!(
-        ["a", "b", "c"].iter().all(|name| usage[name]["disk"]["usedBytes"].as_u64() > Some(0)),
+        ["a", "b", "c"]
+            .iter()
+            .all(|name| usage[name]["disk"]["usedBytes"].as_u64() > Some(0)),
         "{usage}"
     );
     Ok(())
@@ -93,7 +111,10 @@ fn check_alerts_page_filters(browser: &mut Browser, node: &Node) -> Result<()> {
     ] {
         browser.open_url(&format!("http://{}/{path}", node.address))?;
         browser.wait_for_text("impact: No payments")?;
-        ensure!(browser.eval_js("document.body.innerText.includes('Minor')")? == false, "{path}");
+        ensure!(
+            browser.eval_js("document.body.innerText.includes('Minor')")? == false,
+            "{path}"
+        );
     }
     browser.wait_for_js(&js_for_element_with_text("a", "Graph"))?;
     browser
@@ -118,13 +139,21 @@ fn check_query_autocomplete_and_explain_tab(browser: &mut Browser, node: &Node) 
         "graph?g0.expr=sum(ALERTS)&g0.tab=explain",
         &["Peak memory", "The query on each shard alone"],
     )?;
-    open_and_check_page(browser, node, "top-queries", &["Most frequent", "count(ALERTS)", "127.0.0.1"])
+    open_and_check_page(
+        browser,
+        node,
+        "top-queries",
+        &["Most frequent", "count(ALERTS)", "127.0.0.1"],
+    )
 }
 
 /// Checks that the help link of each page points to a section of the manual.
 fn check_help_links_point_to_manual(browser: &mut Browser, node: &Node) -> Result<()> {
     let (_, script) = node.http_get("/ui/app.js")?;
-    let links: Vec<&str> = script.split('"').filter(|text| text.contains(".md")).collect();
+    let links: Vec<&str> = script
+        .split('"')
+        .filter(|text| text.contains(".md"))
+        .collect();
     ensure!(links.len() > 20);
 
     for link in links {
@@ -141,7 +170,11 @@ fn check_help_links_point_to_manual(browser: &mut Browser, node: &Node) -> Resul
     }
 
     open_and_check_page(browser, node, "manual", &["Isobar documentation"])?;
-    browser.wait_for_js(&js_for_first_matching_element("td a[href='manual?page=operate/slos.md']")).map(drop)
+    browser
+        .wait_for_js(&js_for_first_matching_element(
+            "td a[href='manual?page=operate/slos.md']",
+        ))
+        .map(drop)
 }
 
 #[test]
@@ -161,18 +194,30 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
         dir.path(),
         &format!("{common}alerting: {{alertmanagers: [{{{unreachable_target}}}]}}"),
     )?;
-    let mut node = Node::start(&dir.path().join("data"), &[&flag, "--rules.alert.resend-delay=1s"])?;
+    let mut node = Node::start(
+        &dir.path().join("data"),
+        &[&flag, "--rules.alert.resend-delay=1s"],
+    )?;
 
     let wait_for_body = |node: &mut Node, path: &str, text: &str| {
         node.poll_until_some(Duration::from_secs(60), text, |node| {
             Ok(node.http_get(path)?.1.contains(text).then_some(()))
         })
     };
-    wait_for_body(&mut node, "/api/v1/query?query=count(ALERTS)*count(up)", "\"2\"")?;
+    wait_for_body(
+        &mut node,
+        "/api/v1/query?query=count(ALERTS)*count(up)",
+        "\"2\"",
+    )?;
     wait_for_body(&mut node, "/api/v1/alertmanagers", "127.0.0.1:1")?;
 
     let mut browser = Browser::start()?;
-    open_and_check_page(&mut browser, &node, "alerts", &["sent to an external Alertmanager", "Minor"])?;
+    open_and_check_page(
+        &mut browser,
+        &node,
+        "alerts",
+        &["sent to an external Alertmanager", "Minor"],
+    )?;
     ensure!(browser.eval_js("document.body.innerText.includes('No notifications')")? == false);
     open_and_check_page(&mut browser, &node, "silences?new=1", &["have no effect"])?;
     browser.wait_for_js(&format!(
@@ -184,14 +229,25 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
         &mut browser,
         &node,
         "targets",
-        &["1 job, 1 target", "\": failed to connect: Connection refused (nothing listens on that port)"],
+        &[
+            "1 job, 1 target",
+            "\": failed to connect: Connection refused (nothing listens on that port)",
+        ],
     )?;
-    open_and_check_page(&mut browser, &node, "tsdb-status", &["Samples per second", " free of "])?;
+    open_and_check_page(
+        &mut browser,
+        &node,
+        "tsdb-status",
+        &["Samples per second", " free of "],
+    )?;
     check_query_autocomplete_and_explain_tab(&mut browser, &node)?;
     check_help_links_point_to_manual(&mut browser, &node)?;
     check_alerts_page_filters(&mut browser, &node)?;
 
-    write_config_file_and_build_flag(dir.path(), &format!("{common}isobar: {{alertmanager_file: am.yml}}"))?;
+    write_config_file_and_build_flag(
+        dir.path(),
+        &format!("{common}isobar: {{alertmanager_file: am.yml}}"),
+    )?;
     node.send_signal("HUP")?;
     wait_for_body(&mut node, "/api/v2/alerts/groups", "pager")?;
     open_and_check_page(
@@ -204,5 +260,10 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
 
     write_config_file_and_build_flag(dir.path(), "rule_file: []")?;
     node.send_signal("HUP")?;
-    open_and_check_page(&mut browser, &node, "flags", &["prometheus.yml:1:1", "did you mean rule_files"])
+    open_and_check_page(
+        &mut browser,
+        &node,
+        "flags",
+        &["prometheus.yml:1:1", "did you mean rule_files"],
+    )
 }

@@ -15,10 +15,12 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
     }
 
     let dir = tempfile::tempdir()?;
-    let rules =
-        "groups: [{name: g, interval: 1s, rules: [{alert: Down, expr: 'sum by (__region__) (vector(1))'}]}]";
+    let rules = "groups: [{name: g, interval: 1s, rules: [{alert: Down, expr: 'sum by (__region__) (vector(1))'}]}]";
     std::fs::write(dir.path().join("rules.yml"), rules)?;
-    std::fs::write(dir.path().join("am.yml"), "route: {receiver: team}\nreceivers: [{name: team}]")?;
+    std::fs::write(
+        dir.path().join("am.yml"),
+        "route: {receiver: team}\nreceivers: [{name: team}]",
+    )?;
     let flag = write_config_file_and_build_flag(
         dir.path(),
         "rule_files: [rules.yml]\nisobar: {alertmanager_file: am.yml}",
@@ -30,7 +32,10 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
         .map(|(name, node)| format!("{{name: {name}, endpoints: ['http://{}']}}", node.address));
     let flag = write_config_file_and_build_flag(
         dir.path(),
-        &format!("isobar: {{federation: {{regions: [{}]}}}}", regions.join(", ")),
+        &format!(
+            "isobar: {{federation: {{regions: [{}]}}}}",
+            regions.join(", ")
+        ),
     )?;
     let mut frontend = Node::start(&dir.path().join("unused"), &[&flag, "--role=query"])?;
     frontend.poll_until_some(Duration::from_secs(60), "both alerts fire", |node| {
@@ -38,26 +43,50 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
     })?;
 
     let browser = &mut Browser::start()?;
-    open_and_check_page(browser, &frontend, "rules", &["2 groups", "reads only its own cluster"])?;
+    open_and_check_page(
+        browser,
+        &frontend,
+        "rules",
+        &["2 groups", "reads only its own cluster"],
+    )?;
     open_and_check_page(browser, &frontend, "targets", &["All regions"])?;
     open_and_check_page(browser, &frontend, "alerts", &["2 firing"])?;
     open_and_check_page(browser, &frontend, "alerts?region=us", &["1 firing"])?;
 
     browser.click_element(&js_for_element_with_text("main button", "Silence"), 0)?;
     browser.wait_for_text("Silence 1 alert")?;
-    browser.click_element(&js_for_element_with_text("dialog button", "Silence 1 alert"), 0)?;
+    browser.click_element(
+        &js_for_element_with_text("dialog button", "Silence 1 alert"),
+        0,
+    )?;
     browser.wait_for_text("1 muted")?;
     ensure!(eu.http_get("/api/v2/silences")?.1 == "[]");
-    open_and_check_page(browser, &frontend, "silences", &["Active (1)", "__region__"])?;
+    open_and_check_page(
+        browser,
+        &frontend,
+        "silences",
+        &["Active (1)", "__region__"],
+    )?;
 
     eu.kill()?;
     open_and_check_page(
         browser,
         &frontend,
         "alerts",
-        &["Region eu is not available", "in the regions that responded"],
+        &[
+            "Region eu is not available",
+            "in the regions that responded",
+        ],
     )?;
-    open_and_check_page(browser, &frontend, "silences?new=1&filter=alertname%3DDown", &["Silence 1 alert"])?;
-    browser.click_element(&js_for_element_with_text("dialog button", "Silence 1 alert"), 0)?;
+    open_and_check_page(
+        browser,
+        &frontend,
+        "silences?new=1&filter=alertname%3DDown",
+        &["Silence 1 alert"],
+    )?;
+    browser.click_element(
+        &js_for_element_with_text("dialog button", "Silence 1 alert"),
+        0,
+    )?;
     browser.wait_for_text("No effect in region eu")
 }

@@ -43,7 +43,11 @@ fn dashboard_transformation_test_cases() -> Vec<(Value, &'static str, Value, Val
                 "zone": {"operation": "groupby"},
                 "cpu": {"operation": "aggregate", "aggregations": ["sum", "mean"]},
             }}),
-            json!([["zone", "x", "y"], ["cpu (sum)", 6, 2], ["cpu (mean)", 3, 2]]),
+            json!([
+                ["zone", "x", "y"],
+                ["cpu (sum)", 6, 2],
+                ["cpu (mean)", 3, 2]
+            ]),
         ),
         (
             json!([series]),
@@ -85,10 +89,24 @@ fn dashboard_transformation_test_cases() -> Vec<(Value, &'static str, Value, Val
             json!([disks, series]),
             "reduce",
             json!({"reducers": ["min", "lastNotNull"]}),
-            json!([["Field", "disk", "eu-web-1"], ["Min", 20, 7], ["Last *", 40, 7]]),
+            json!([
+                ["Field", "disk", "eu-web-1"],
+                ["Min", 20, 7],
+                ["Last *", 40, 7]
+            ]),
         ),
-        (json!([disks]), "limit", json!({"limitField": 1}), json!([["host", "b"], ["disk", 20]])),
-        (json!([disks]), "limit", json!({"limitField": "-1"}), json!([["host", "d"], ["disk", 40]])),
+        (
+            json!([disks]),
+            "limit",
+            json!({"limitField": 1}),
+            json!([["host", "b"], ["disk", 20]]),
+        ),
+        (
+            json!([disks]),
+            "limit",
+            json!({"limitField": "-1"}),
+            json!([["host", "d"], ["disk", 40]]),
+        ),
     ]
 }
 
@@ -101,7 +119,12 @@ fn dashboard_transformations_return_the_expected_fields() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let node = Node::start(&directory.path().join("data"), &["--config.file=/dev/null"])?;
     let mut browser = Browser::start()?;
-    super::open_and_check_page(&mut browser, &node, "dashboards?uid=isobar-overview", &["Refresh"])?;
+    super::open_and_check_page(
+        &mut browser,
+        &node,
+        "dashboards?uid=isobar-overview",
+        &["Refresh"],
+    )?;
     let module = browser.wait_for_js(
         "performance.getEntriesByType('resource').find(({ name }) => name.includes('/transform.js'))?.name",
     )?;

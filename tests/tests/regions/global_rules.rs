@@ -36,9 +36,13 @@ struct TestFederation {
 
 impl TestFederation {
     fn new() -> Result<(Self, [Node; 3], Node)> {
-        let federation =
-            Self { dir: tempfile::tempdir()?, proxy: Proxy::new(1)?, receivers: Receivers::start()? };
-        let write_file = |name: &str, text: &str| std::fs::write(federation.dir.path().join(name), text);
+        let federation = Self {
+            dir: tempfile::tempdir()?,
+            proxy: Proxy::new(1)?,
+            receivers: Receivers::start()?,
+        };
+        let write_file =
+            |name: &str, text: &str| std::fs::write(federation.dir.path().join(name), text);
         let regions = |from: usize| -> Result<Vec<String>> {
             (0..3)
                 .map(|to| {
@@ -51,9 +55,13 @@ impl TestFederation {
                 .collect()
         };
 
-        [("strict.yml", STRICT_RULES), ("partial.yml", PARTIAL_RESPONSE_RULES), ("ap.yml", "")]
-            .iter()
-            .try_for_each(|(name, text)| write_file(name, text))?;
+        [
+            ("strict.yml", STRICT_RULES),
+            ("partial.yml", PARTIAL_RESPONSE_RULES),
+            ("ap.yml", ""),
+        ]
+        .iter()
+        .try_for_each(|(name, text)| write_file(name, text))?;
         for (index, name) in [(1, "eu"), (2, "us")] {
             let receiver = &federation.receivers.address;
             let regions = regions(index)?.join(", ");
@@ -71,7 +79,11 @@ isobar:
         }
 
         let frontend = start_standalone_frontend(federation.dir.path(), &regions(0)?, &[])?;
-        let nodes = [federation.start_region(0)?, federation.start_region(1)?, federation.start_region(2)?];
+        let nodes = [
+            federation.start_region(0)?,
+            federation.start_region(1)?,
+            federation.start_region(2)?,
+        ];
         Ok((federation, nodes, frontend))
     }
 
@@ -79,10 +91,15 @@ isobar:
         let name = REGIONS[index].0;
         let node = Node::start(
             &self.dir.path().join(name),
-            &[&format!("--config.file={name}.yml"), &format!("--region={name}")],
+            &[
+                &format!("--config.file={name}.yml"),
+                &format!("--region={name}"),
+            ],
         )?;
-        (0..3)
-            .try_for_each(|from| self.proxy.set_upstream(3 * from + index, &node.address, &node.address))?;
+        (0..3).try_for_each(|from| {
+            self.proxy
+                .set_upstream(3 * from + index, &node.address, &node.address)
+        })?;
         Ok(node)
     }
 
@@ -94,7 +111,8 @@ isobar:
                 .notifications_at(path)
                 .iter()
                 .filter(|notification| {
-                    notification.body["groupLabels"]["job"] == job && notification.body["status"] == status
+                    notification.body["groupLabels"]["job"] == job
+                        && notification.body["status"] == status
                 })
                 .count()
         })
@@ -106,32 +124,53 @@ isobar:
         (job, status): (&str, &str),
         counts: [usize; 2],
     ) -> Result<()> {
-        wait_until(node, &format!("{job} is notified as {status} {counts:?} times"), |_| {
-            Ok(self.notification_counts(job, status) == counts)
-        })
+        wait_until(
+            node,
+            &format!("{job} is notified as {status} {counts:?} times"),
+            |_| Ok(self.notification_counts(job, status) == counts),
+        )
     }
 
     fn run_isobar_command(&self, args: &[&str]) -> Result<String> {
-        let output = Command::new(binary_path()).args(args).current_dir(self.dir.path()).output()?;
+        let output = Command::new(binary_path())
+            .args(args)
+            .current_dir(self.dir.path())
+            .output()?;
         ensure!(output.status.success(), "{output:?}");
         Ok(String::from_utf8(output.stdout)?)
     }
 }
 
-fn wait_until(node: &mut Node, description: &str, predicate: impl Fn(&Node) -> Result<bool>) -> Result<()> {
-    node.poll_until_some(TIMEOUT, description, |node| Ok(predicate(node)?.then_some(())))
+fn wait_until(
+    node: &mut Node,
+    description: &str,
+    predicate: impl Fn(&Node) -> Result<bool>,
+) -> Result<()> {
+    node.poll_until_some(TIMEOUT, description, |node| {
+        Ok(predicate(node)?.then_some(()))
+    })
 }
 
-fn write_sample_of_errors_metric(nodes: &[&Node], job: &str, value: f64, ago_ms: i64) -> Result<()> {
+fn write_sample_of_errors_metric(
+    nodes: &[&Node],
+    job: &str,
+    value: f64,
+    ago_ms: i64,
+) -> Result<()> {
     let sample = [(SystemClock::new().now_ms() - ago_ms, value)];
     let body = WriteRequest::default()
         .with_series(&[("__name__", "errors"), ("job", job)], &sample, None)
         .compressed_body();
-    nodes.iter().try_for_each(|node| send_remote_write_to_node(node, &body))
+    nodes
+        .iter()
+        .try_for_each(|node| send_remote_write_to_node(node, &body))
 }
 
 fn fetch_strict_alert_rule(node: &Node) -> Result<Value> {
-    Ok(node.get_api_data("/api/v1/rules?own=true&rule_name[]=Strict")?["groups"][0]["rules"][0].take())
+    Ok(
+        node.get_api_data("/api/v1/rules?own=true&rule_name[]=Strict")?["groups"][0]["rules"][0]
+            .take(),
+    )
 }
 
 #[test]
@@ -174,19 +213,44 @@ fn series_recorded_by_two_regions_are_counted_once() -> Result<()> {
         ("none{__region__=~'.*'}", false),
     ] {
         ensure!(
-            frontend.http_get(&instant_query_path(query))?.1.contains("series of global rules") == has_info,
+            frontend
+                .http_get(&instant_query_path(query))?
+                .1
+                .contains("series of global rules")
+                == has_info,
             "{query}"
         );
     }
 
-    let stats =
-        frontend.get_api_data(&instant_query_path("global:errors / sum(errors)"))?["stats"]["isobar"].take();
-    ensure!(stats["movedSeries"] == 2, "both record it, and the sum is still pushed down: {stats}");
-    ensure!(frontend.http_get("/federate?match[]=global:errors")?.1.matches("\nglobal:errors").count() == 1);
-    ensure!(frontend.get_api_data("/api/v1/alerts")?.to_string().matches("Strict").count() == 1);
+    let stats = frontend.get_api_data(&instant_query_path("global:errors / sum(errors)"))?["stats"]
+        ["isobar"]
+        .take();
+    ensure!(
+        stats["movedSeries"] == 2,
+        "both record it, and the sum is still pushed down: {stats}"
+    );
+    ensure!(
+        frontend
+            .http_get("/federate?match[]=global:errors")?
+            .1
+            .matches("\nglobal:errors")
+            .count()
+            == 1
+    );
+    ensure!(
+        frontend
+            .get_api_data("/api/v1/alerts")?
+            .to_string()
+            .matches("Strict")
+            .count()
+            == 1
+    );
 
     for node in [&ap, &eu, &us] {
-        ensure!(node.http_get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
+        ensure!(
+            node.http_get("/api/v2/silences")?.0 == 200,
+            "this waits for a lease holder"
+        );
     }
     let (_, report) = request_json(
         &eu,
@@ -215,8 +279,10 @@ fn series_recorded_by_two_regions_are_counted_once() -> Result<()> {
         ])?;
     }
     ensure!(
-        frontend.query_value("sum(sum_over_time(global:errors[2m]))", Some(start_seconds as f64 + 120.0))?
-            == Some(12.0)
+        frontend.query_value(
+            "sum(sum_over_time(global:errors[2m]))",
+            Some(start_seconds as f64 + 120.0)
+        )? == Some(12.0)
     );
 
     let unit_test = "global_rule_files: [strict.yml]
@@ -227,10 +293,16 @@ tests:
     std::fs::write(federation.dir.path().join("test.yml"), unit_test)?;
     federation.run_isobar_command(&["test", "rules", "test.yml"])?;
 
-    std::fs::write(federation.dir.path().join("local.yml"), "rule_files: [strict.yml]")?;
+    std::fs::write(
+        federation.dir.path().join("local.yml"),
+        "rule_files: [strict.yml]",
+    )?;
     for (file, warns) in [("local.yml", true), ("eu.yml", false)] {
         ensure!(
-            federation.run_isobar_command(&["check", "config", file])?.contains("names __region__") == warns,
+            federation
+                .run_isobar_command(&["check", "config", file])?
+                .contains("names __region__")
+                == warns,
             "{file}"
         );
     }
@@ -252,7 +324,14 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
     wait_until(&mut us, "us is the standby", roles_are_settled)?;
 
     ensure!(
-        request_json(&eu, "", "POST", "/api/v2/silences", &build_silence_json(&[("job", "muted")]))?.0 == 200
+        request_json(
+            &eu,
+            "",
+            "POST",
+            "/api/v2/silences",
+            &build_silence_json(&[("job", "muted")])
+        )?
+        .0 == 200
     );
     // A silence for the maintenance of one region mutes no global alert.
     ensure!(
@@ -283,9 +362,13 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
     write_sample_of_errors_metric(&[&ap, &eu, &us], "b", 2.0, 0)?;
     federation.wait_for_notifications(&mut us, ("b", "firing"), [1, 1])?;
     wait_until(&mut us, "the strict rule names the region", |node| {
-        Ok(fetch_strict_alert_rule(node)?["lastError"].to_string().contains("region eu"))
+        Ok(fetch_strict_alert_rule(node)?["lastError"]
+            .to_string()
+            .contains("region eu"))
     })?;
-    ensure!(scrape_node_metric_value(&us, "isobar_rule_missing_regions_total{region=\"eu\"}")? > 0.0);
+    ensure!(
+        scrape_node_metric_value(&us, "isobar_rule_missing_regions_total{region=\"eu\"}")? > 0.0
+    );
     federation.proxy.heal_links();
     wait_until(&mut us, "us is the standby again", is_standby)?;
 
@@ -294,11 +377,19 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
         write_sample_of_errors_metric(&[&ap, &us], job, value, 0)?;
     }
     federation.wait_for_notifications(&mut us, ("c", "firing"), [0, 1])?;
-    ensure!(federation.notification_counts("b", "resolved") == [0, 0], "the alert depends on eu");
+    ensure!(
+        federation.notification_counts("b", "resolved") == [0, 0],
+        "the alert depends on eu"
+    );
     ensure!(fetch_strict_alert_rule(&us)?["state"] == "firing");
 
-    let (_, report) =
-        request_json(&frontend, "", "POST", "/api/v2/silences", &build_silence_json(&[("job", "c")]))?;
+    let (_, report) = request_json(
+        &frontend,
+        "",
+        "POST",
+        "/api/v2/silences",
+        &build_silence_json(&[("job", "c")]),
+    )?;
     ensure!(
         report["regions"] == json!(["ap", "us"]) && report["missingRegions"] == json!(["eu"]),
         "{report}"
@@ -306,18 +397,30 @@ fn timed_f19_no_notification_is_lost_with_a_partitioned_or_lost_region() -> Resu
 
     let mut eu = federation.start_region(1)?;
     wait_until(&mut eu, "the silence reaches eu", |node| {
-        Ok(node.http_get("/api/v2/alerts?filter=job%3Dc")?.1.contains("suppressed"))
+        Ok(node
+            .http_get("/api/v2/alerts?filter=job%3Dc")?
+            .1
+            .contains("suppressed"))
     })?;
-    wait_until(&mut us, "b is resolved once all regions have new samples", |us| {
-        for (job, value) in [("a", 2.0), ("muted", 2.0), ("c", 2.0), ("b", 0.0)] {
-            write_sample_of_errors_metric(&[&ap, &eu, us], job, value, 0)?;
-        }
-        Ok(federation.notification_counts("b", "resolved") != [0, 0])
-    })?;
+    wait_until(
+        &mut us,
+        "b is resolved once all regions have new samples",
+        |us| {
+            for (job, value) in [("a", 2.0), ("muted", 2.0), ("c", 2.0), ("b", 0.0)] {
+                write_sample_of_errors_metric(&[&ap, &eu, us], job, value, 0)?;
+            }
+            Ok(federation.notification_counts("b", "resolved") != [0, 0])
+        },
+    )?;
 
-    let sent =
-        [("a", "firing"), ("c", "firing"), ("muted", "firing"), ("strict", "firing"), ("strict", "resolved")]
-            .map(|(job, status)| federation.notification_counts(job, status));
+    let sent = [
+        ("a", "firing"),
+        ("c", "firing"),
+        ("muted", "firing"),
+        ("strict", "firing"),
+        ("strict", "resolved"),
+    ]
+    .map(|(job, status)| federation.notification_counts(job, status));
     ensure!(sent == [[1, 0], [0, 1], [0, 0], [1, 0], [0, 0]], "{sent:?}");
     Ok(())
 }
@@ -337,7 +440,9 @@ fn an_alert_that_depends_on_a_lost_region_resolves_when_that_region_is_removed()
             r#"isobar_rule_unconfirmed_alerts{rule_group="partial.yml;partial"}"#,
         )? == 1.0)
     })?;
-    let rule = eu.get_api_data("/api/v1/rules?own=true&rule_name[]=Errors")?["groups"][0]["rules"][0].take();
+    let rule = eu.get_api_data("/api/v1/rules?own=true&rule_name[]=Errors")?["groups"][0]["rules"]
+        [0]
+    .take();
     ensure!(
         rule["state"] == "firing" && rule["lastError"].to_string().contains("without [ap, us]"),
         "{rule}"
@@ -346,7 +451,11 @@ fn an_alert_that_depends_on_a_lost_region_resolves_when_that_region_is_removed()
 
     let file = federation.dir.path().join("eu.yml");
     let mut config = std::fs::read_to_string(&file)?;
-    let entry = |name: &str| config.find(&format!("{{name: {name},")).context("a listed region");
+    let entry = |name: &str| {
+        config
+            .find(&format!("{{name: {name},"))
+            .context("a listed region")
+    };
     let removed_entry = entry("ap")?..entry("eu")?;
     config.replace_range(removed_entry, "");
     std::fs::write(&file, config)?;

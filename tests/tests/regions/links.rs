@@ -26,7 +26,10 @@ fn put_node_behind_proxy(proxy: &Proxy, link: usize, node: &Node) -> Result<Stri
 #[test]
 fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let flags = ["--config.file=/dev/null", "--storage.tsdb.retention.time=100y"];
+    let flags = [
+        "--config.file=/dev/null",
+        "--storage.tsdb.retention.time=100y",
+    ];
     let start = |name: &str| Node::start(&dir.path().join(name), &flags);
     let reference = start("whole")?;
     let proxy = Proxy::new(1)?;
@@ -41,8 +44,9 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
     let mut regions = Vec::new();
     for (index, (name, _)) in REGIONS.into_iter().enumerate() {
         let node = start(name)?;
-        let mut region_series =
-            memory_source_to_remote_write_series(&random_series(&mut Random::new(index as u64 + 1)))?;
+        let mut region_series = memory_source_to_remote_write_series(&random_series(
+            &mut Random::new(index as u64 + 1),
+        ))?;
         region_series.retain(|series| series.histograms.is_empty());
         send_remote_write_to_node(
             &node,
@@ -57,8 +61,16 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
             &reference,
             &tests::wire::compress_snappy(&encode_remote_write_v1(&region_series)),
         )?;
-        regions.push(region_config_entry(name, &put_node_behind_proxy(&proxy, index, &node)?, ""));
-        proxy.set_link_faults_in_both_directions(LinkEnd::Client, LinkEnd::Node(index), &links[index]);
+        regions.push(region_config_entry(
+            name,
+            &put_node_behind_proxy(&proxy, index, &node)?,
+            "",
+        ));
+        proxy.set_link_faults_in_both_directions(
+            LinkEnd::Client,
+            LinkEnd::Node(index),
+            &links[index],
+        );
         nodes.push(node);
     }
 
@@ -69,24 +81,38 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
         let mut queries = QueryGenerator::new(seed, false);
         let mut non_empty = 0;
         for text in std::iter::repeat_with(|| queries.next_query()).take(12) {
-            let path =
-                format!("/api/v1/query_range?start=300&end=1200&step=61&query={}", percent_encode(&text));
+            let path = format!(
+                "/api/v1/query_range?start=300&end=1200&step=61&query={}",
+                percent_encode(&text)
+            );
             let query_at = |address| -> Result<String> {
-                let (_, body) =
-                    benches::http::Client::new(address).fetch_status_and_body("GET", &path, &[], &[])?;
+                let (_, body) = benches::http::Client::new(address).fetch_status_and_body(
+                    "GET",
+                    &path,
+                    &[],
+                    &[],
+                )?;
                 Ok(String::from_utf8(body)?.replace("__region__", "__region"))
             };
             let found = query_at(frontend_address)?;
             let expected = query_at(reference_address)?;
-            ensure!(found == expected, "seed {seed}: {text}\n{found}\n!=\n{expected}");
+            ensure!(
+                found == expected,
+                "seed {seed}: {text}\n{found}\n!=\n{expected}"
+            );
             non_empty += usize::from(found.contains("values"));
         }
         Ok(non_empty)
     };
 
     let non_empty: Result<usize> = std::thread::scope(|scope| {
-        let threads: Vec<_> = (1..=16).map(|seed| scope.spawn(move || compare_queries(seed))).collect();
-        threads.into_iter().map(|thread| thread.join().expect("a client panicked")).sum()
+        let threads: Vec<_> = (1..=16)
+            .map(|seed| scope.spawn(move || compare_queries(seed)))
+            .collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("a client panicked"))
+            .sum()
     });
     ensure!(non_empty? > 60, "most queries return no series");
     ensure!(
@@ -99,7 +125,8 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
 }
 
 #[test]
-fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after_one_timeout() -> Result<()> {
+fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after_one_timeout()
+-> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = start_single_node(dir.path(), "store")?;
     let proxy = Proxy::new(2)?;
@@ -107,7 +134,12 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after
     for store in [&node, &other] {
         send_remote_write_to_node(
             store,
-            &build_remote_write_body_for_region(REGIONS[0], false, SystemClock::new().now_ms(), 1.0),
+            &build_remote_write_body_for_region(
+                REGIONS[0],
+                false,
+                SystemClock::new().now_ms(),
+                1.0,
+            ),
         )?;
     }
 
@@ -119,7 +151,10 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after
     let mut frontend = start_frontend(
         dir.path(),
         "frontend",
-        &[two_endpoints, region_config_entry("us", &us_address, "timeout: 3s")],
+        &[
+            two_endpoints,
+            region_config_entry("us", &us_address, "timeout: 3s"),
+        ],
     )?;
     let counter_value = |node: &Node, name: &str| -> Result<u64> {
         let (_, exposition) = node.http_get("/metrics")?;
@@ -147,11 +182,13 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after
     );
     // A PromQL join needs two round trips to the regions, but must wait only once for the
     // unreachable region to time out.
-    let join = instant_query_path("count(mem * on () group_left () count(mem))") + "&partial_response=true";
+    let join = instant_query_path("count(mem * on () group_left () count(mem))")
+        + "&partial_response=true";
     let response = frontend.client().send_request("GET", &join, &[], &[])?;
     let result: Value = serde_json::from_slice(&response.body)?;
     ensure!(
-        result["data"]["result"][0]["value"][1] == "20" && result["missingRegions"] == json!(["us"]),
+        result["data"]["result"][0]["value"][1] == "20"
+            && result["missingRegions"] == json!(["us"]),
         "{result}"
     );
     ensure!(response.header("x-isobar-missing-regions") == Some("us"));
@@ -167,19 +204,33 @@ fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_fails_fast_after
         "{response}"
     );
     for path in ["labels", "search/label_names", "alerts"] {
-        let (status, response) = frontend.http_get(&format!("/api/v1/{path}?partial_response=true"))?;
-        ensure!(status == 200 && response.contains("region us is not available"), "{path}: {response}");
+        let (status, response) =
+            frontend.http_get(&format!("/api/v1/{path}?partial_response=true"))?;
+        ensure!(
+            status == 200 && response.contains("region us is not available"),
+            "{path}: {response}"
+        );
     }
-    ensure!(sent_bytes()? == before, "a request was sent to a region known to be unreachable");
+    ensure!(
+        sent_bytes()? == before,
+        "a request was sent to a region known to be unreachable"
+    );
 
     let command = ["federation", "status", "--server", &frontend.address];
     let output = String::from_utf8(
-        std::process::Command::new(tests::node::binary_path()).args(command).output()?.stdout,
+        std::process::Command::new(tests::node::binary_path())
+            .args(command)
+            .output()?
+            .stdout,
     )?;
     ensure!(
-        ["eu      available", "us      UNAVAILABLE", "FAILED: no response"]
-            .iter()
-            .all(|part| output.contains(part)),
+        [
+            "eu      available",
+            "us      UNAVAILABLE",
+            "FAILED: no response"
+        ]
+        .iter()
+        .all(|part| output.contains(part)),
         "{output}"
     );
 

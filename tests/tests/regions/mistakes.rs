@@ -18,7 +18,9 @@ use super::{
 fn write_sample_at(node: &Node, name: &str, value: f64, time: i64) -> Result<()> {
     send_remote_write_to_node(
         node,
-        &WriteRequest::default().with_series(&[("__name__", name)], &[(time, value)], None).compressed_body(),
+        &WriteRequest::default()
+            .with_series(&[("__name__", name)], &[(time, value)], None)
+            .compressed_body(),
     )
 }
 
@@ -26,18 +28,34 @@ fn write_recent_sample(node: &Node, name: &str, value: f64) -> Result<()> {
     write_sample_at(node, name, value, SystemClock::new().now_ms() - 1_000)
 }
 
-fn request_as_tenant(node: &Node, method: &str, path: &str, tenant: Option<&str>) -> Result<(u16, String)> {
-    let headers: Vec<_> = tenant.map(|tenant| ("X-Scope-OrgID", tenant)).into_iter().collect();
-    let (status, body) = node.client().fetch_status_and_body(method, path, &headers, &[])?;
+fn request_as_tenant(
+    node: &Node,
+    method: &str,
+    path: &str,
+    tenant: Option<&str>,
+) -> Result<(u16, String)> {
+    let headers: Vec<_> = tenant
+        .map(|tenant| ("X-Scope-OrgID", tenant))
+        .into_iter()
+        .collect();
+    let (status, body) = node
+        .client()
+        .fetch_status_and_body(method, path, &headers, &[])?;
     Ok((status, String::from_utf8(body)?))
 }
 
 /// Starts a node whose configuration `make_config` derives from the node's own address.
-fn start_node_configured_with_own_address(dir: &Path, make_config: impl Fn(&str) -> String) -> Result<Node> {
+fn start_node_configured_with_own_address(
+    dir: &Path,
+    make_config: impl Fn(&str) -> String,
+) -> Result<Node> {
     let file = dir.join("itself.yml");
     std::fs::write(&file, "")?;
-    let flags =
-        [&format!("--config.file={}", file.display()), "--web.enable-admin-api", "--web.enable-lifecycle"];
+    let flags = [
+        &format!("--config.file={}", file.display()),
+        "--web.enable-admin-api",
+        "--web.enable-lifecycle",
+    ];
     let node = Node::start(&dir.join("itself"), &flags)?;
     std::fs::write(&file, make_config(&node.address))?;
     ensure!(request_as_tenant(&node, "POST", "/-/reload", None)?.0 == 200);
@@ -55,9 +73,11 @@ fn deletions_rules_and_backfills_stay_in_the_local_region() -> Result<()> {
     )?;
     // Without `--region`, the node determines its own region from the configured endpoints.
     let mut eu = start_node_configured_with_own_address(dir.path(), |own_address| {
-        let regions =
-            [region_config_entry("eu", own_address, ""), region_config_entry("us", &us.address, "")]
-                .join(", ");
+        let regions = [
+            region_config_entry("eu", own_address, ""),
+            region_config_entry("us", &us.address, ""),
+        ]
+        .join(", ");
         format!("rule_files: [rules.yml]\nisobar: {{federation: {{regions: [{regions}]}}}}")
     })?;
 
@@ -71,30 +91,45 @@ fn deletions_rules_and_backfills_stay_in_the_local_region() -> Result<()> {
         request_as_tenant(
             &eu,
             "POST",
-            &format!("/api/v1/admin/tsdb/delete_series?match[]={}", percent_encode(selector)),
+            &format!(
+                "/api/v1/admin/tsdb/delete_series?match[]={}",
+                percent_encode(selector)
+            ),
             None,
         )
     };
     let (status, body) = delete("orders{__region__!='eu'}")?;
-    ensure!(status == 400 && body.contains("does not select this cluster"), "{status} {body}");
+    ensure!(
+        status == 400 && body.contains("does not select this cluster"),
+        "{status} {body}"
+    );
     ensure!(delete("junk{__region__=~'eu|us'}")?.0 == 204);
     ensure!(
-        (eu.query_value("sum(orders)", None)?, eu.query_value("sum(junk)", None)?)
-            == (Some(101.0), Some(100.0))
+        (
+            eu.query_value("sum(orders)", None)?,
+            eu.query_value("sum(junk)", None)?
+        ) == (Some(101.0), Some(100.0))
     );
 
     let backfill = |expr: &str| {
-        let rules =
-            percent_encode(&format!("groups: [{{name: g, rules: [{{record: past, expr: \"{expr}\"}}]}}]"));
+        let rules = percent_encode(&format!(
+            "groups: [{{name: g, rules: [{{record: past, expr: \"{expr}\"}}]}}]"
+        ));
         let range = format!("start={}&end={}", now / 1_000 - 100, now / 1_000);
-        request_as_tenant(&eu, "POST", &format!("/api/v1/rules_backfill?{range}&rules={rules}"), None)
+        request_as_tenant(
+            &eu,
+            "POST",
+            &format!("/api/v1/rules_backfill?{range}&rules={rules}"),
+            None,
+        )
     };
     ensure!(backfill("sum(orders{__region__='us'})")?.0 == 400);
     ensure!(backfill("sum(orders)")?.0 == 200 && eu.query_value("past", None)? == Some(1.0));
 
     eu.poll_until_some(TIMEOUT, "one rule records, the other fails", |eu| {
         let rule = eu.get_api_data("/api/v1/rules?own=true")?["groups"][0]["rules"][1].take();
-        let fails = rule["health"] == "err" && rule["lastError"].to_string().contains("which is region");
+        let fails =
+            rule["health"] == "err" && rule["lastError"].to_string().contains("which is region");
         Ok((fails && eu.query_value("here", None)? == Some(1.0)).then_some(()))
     })
 }
@@ -109,7 +144,10 @@ fn a_tenancy_mismatch_between_frontend_and_region_neither_leaks_nor_hides_data()
             &file,
             format!("isobar: {{tenancy: {{enabled: true, default: house}}, {federation}}}"),
         )?;
-        Node::start(&dir.join(name), &[&format!("--config.file={}", file.display())])
+        Node::start(
+            &dir.join(name),
+            &[&format!("--config.file={}", file.display())],
+        )
     };
 
     let plain = start_single_node(dir, "plain")?;
@@ -121,14 +159,21 @@ fn a_tenancy_mismatch_between_frontend_and_region_neither_leaks_nor_hides_data()
         region_config_entry("plain", &plain.address, ""),
         region_config_entry("shared", &shared.address, ""),
     ];
-    ensure!(start_frontend(dir, "without", &regions)?.query_value("sum(orders)", None)? == Some(101.0));
-    let multi_tenant_frontend =
-        start_with_tenancy("with", &format!("federation: {{regions: [{}]}}", regions.join(", ")))?;
+    ensure!(
+        start_frontend(dir, "without", &regions)?.query_value("sum(orders)", None)? == Some(101.0)
+    );
+    let multi_tenant_frontend = start_with_tenancy(
+        "with",
+        &format!("federation: {{regions: [{}]}}", regions.join(", ")),
+    )?;
     ensure!(multi_tenant_frontend.query_value("sum(orders)", None)? == Some(101.0));
     for tenant in ["team-a", "anonymous"] {
-        for path in
-            [&instant_query_path("orders"), "/api/v1/labels", "/federate?match[]=orders", "/api/v1/rules"]
-        {
+        for path in [
+            &instant_query_path("orders"),
+            "/api/v1/labels",
+            "/federate?match[]=orders",
+            "/api/v1/rules",
+        ] {
             let (_, body) = request_as_tenant(&multi_tenant_frontend, "GET", path, Some(tenant))?;
             ensure!(body.contains("has no tenants"), "{tenant} {path}: {body}");
         }
@@ -144,10 +189,16 @@ fn a_region_with_two_clusters_and_a_cluster_in_two_regions_are_errors() -> Resul
     let duplicate_frontend = start_frontend(
         dir.path(),
         "twice",
-        &[region_config_entry("a", &us.address, ""), region_config_entry("b", &us.address, "")],
+        &[
+            region_config_entry("a", &us.address, ""),
+            region_config_entry("b", &us.address, ""),
+        ],
     )?;
     let (status, body) = duplicate_frontend.http_get(&instant_query_path("orders"))?;
-    ensure!(status == 503 && body.contains("the same cluster as region"), "{status} {body}");
+    ensure!(
+        status == 503 && body.contains("the same cluster as region"),
+        "{status} {body}"
+    );
 
     let two_cluster_region = format!(
         "{{name: eu, hedge_after: 10s, endpoints: ['http://{}', 'http://{}']}}",
@@ -160,9 +211,13 @@ fn a_region_with_two_clusters_and_a_cluster_in_two_regions_are_errors() -> Resul
 
     let expect_failure = || {
         let (status, body) = mixed_frontend.http_get(&instant_query_path("orders"))?;
-        ensure!(status == 503 && body.contains("belong to different clusters"), "{status} {body}");
         ensure!(
-            mixed_frontend.get_api_data("/api/v1/federation/status")?["regions"][0]["available"] == false
+            status == 503 && body.contains("belong to different clusters"),
+            "{status} {body}"
+        );
+        ensure!(
+            mixed_frontend.get_api_data("/api/v1/federation/status")?["regions"][0]["available"]
+                == false
         );
         Ok(())
     };
@@ -183,13 +238,21 @@ fn an_isobar_frontend_configured_as_a_prometheus_region_is_an_error() -> Result<
     let other = start_frontend(
         dir.path(),
         "other",
-        &[region_config_entry("old", &self_referencing.address, "kind: prometheus")],
+        &[region_config_entry(
+            "old",
+            &self_referencing.address,
+            "kind: prometheus",
+        )],
     )?;
-    for (node, expected_text) in
-        [(&self_referencing, "the frontend's own cluster"), (&other, "is an Isobar frontend")]
-    {
+    for (node, expected_text) in [
+        (&self_referencing, "the frontend's own cluster"),
+        (&other, "is an Isobar frontend"),
+    ] {
         let (status, body) = node.http_get(&instant_query_path("orders"))?;
-        ensure!(status == 503 && body.contains(expected_text), "{status} {body}");
+        ensure!(
+            status == 503 && body.contains(expected_text),
+            "{status} {body}"
+        );
         let alerts: Value = serde_json::from_str(&node.http_get("/api/v1/alerts")?.1)?;
         ensure!(alerts["missingRegions"] == json!(["old"]), "{alerts}");
     }

@@ -14,8 +14,8 @@ use tests::sink::start_mock_server;
 
 use super::{
     REGIONS, build_remote_write_body_for_region, ensure_frontend_results_match_reference,
-    region_config_entry, scrape_node_metric_value, send_remote_write_to_address, send_remote_write_to_node,
-    start_single_node, start_standalone_frontend,
+    region_config_entry, scrape_node_metric_value, send_remote_write_to_address,
+    send_remote_write_to_node, start_single_node, start_standalone_frontend,
 };
 
 const PUSHDOWN_QUERIES: [&str; 9] = [
@@ -51,7 +51,10 @@ fn is_approximately_equal(a: &Value, b: &Value) -> bool {
 #[test]
 fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
     let binary = prometheus3_binary("prometheus");
-    let (true, Ok(binary)) = (has_test_prerequisites("peers", binary.as_ref().err().cloned()), binary) else {
+    let (true, Ok(binary)) = (
+        has_test_prerequisites("peers", binary.as_ref().err().cloned()),
+        binary,
+    ) else {
         return Ok(());
     };
 
@@ -60,20 +63,33 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
     let mut servers = Vec::new();
     for region in &REGIONS[..2] {
         let prometheus_dir = dir.path().join(region.0);
-        let (process, address) = start_prometheus(&binary, &prometheus_dir, "--web.enable-lifecycle")?;
+        let (process, address) =
+            start_prometheus(&binary, &prometheus_dir, "--web.enable-lifecycle")?;
         std::fs::write(
             prometheus_dir.join("prometheus.yml"),
             "global: {external_labels: {region: external}}",
         )?;
-        ensure!(Client::new(&address).fetch_status_and_body("POST", "/-/reload", &[], &[])?.0 == 200);
+        ensure!(
+            Client::new(&address)
+                .fetch_status_and_body("POST", "/-/reload", &[], &[])?
+                .0
+                == 200
+        );
         // Half of the series have their own `region` label, which is also an external label of the
         // server.
-        [false, true].into_iter().try_for_each(|with_region_label| {
-            send_remote_write_to_address(
-                &address,
-                &build_remote_write_body_for_region(*region, with_region_label, now * 1_000, 0.1),
-            )
-        })?;
+        [false, true]
+            .into_iter()
+            .try_for_each(|with_region_label| {
+                send_remote_write_to_address(
+                    &address,
+                    &build_remote_write_body_for_region(
+                        *region,
+                        with_region_label,
+                        now * 1_000,
+                        0.1,
+                    ),
+                )
+            })?;
         servers.push((region.0, address, process));
     }
 
@@ -81,7 +97,9 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
         start_standalone_frontend(
             dir.path(),
             &Vec::from_iter(
-                servers.iter().map(|(name, address, _)| region_config_entry(name, address, keys)),
+                servers
+                    .iter()
+                    .map(|(name, address, _)| region_config_entry(name, address, keys)),
             ),
             &[],
         )
@@ -92,7 +110,11 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
     for query in PUSHDOWN_QUERIES {
         for times in [
             format!("query?time={now}"),
-            format!("query_range?start={}&end={}&step=12.5&lookback_delta=30s", now - 320, now + 80),
+            format!(
+                "query_range?start={}&end={}&step=12.5&lookback_delta=30s",
+                now - 320,
+                now + 80
+            ),
         ] {
             let path = format!("/api/v1/{times}&stats=true&query={}", percent_encode(query));
             let found = pushdown_frontend.get_api_data(&path)?;
@@ -103,7 +125,10 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
                 "{query}:\n{found}\n{expected}"
             );
             let samples = |data: &Value| data["stats"]["samples"]["totalQueryableSamples"].as_u64();
-            ensure!(samples(&found) < samples(&expected), "{query} is not pushed down: {found}");
+            ensure!(
+                samples(&found) < samples(&expected),
+                "{query} is not pushed down: {found}"
+            );
         }
     }
     ensure!(
@@ -131,7 +156,11 @@ fn start_unsupported_version_relay(upstream: String) -> Result<String> {
         for byte in std::io::BufReader::new(client).bytes() {
             // The body of a query fragment begins with its encoding version, followed by the
             // language version that is replaced here.
-            sent.push(if sent.ends_with(b"\r\n\r\n\x02") { 99 } else { byte? });
+            sent.push(if sent.ends_with(b"\r\n\r\n\x02") {
+                99
+            } else {
+                byte?
+            });
             server.write_all(&sent[sent.len() - 1..])?;
         }
         Ok(())
@@ -154,12 +183,22 @@ fn a_region_with_another_language_version_returns_raw_series() -> Result<()> {
     let eu = start_single_node(dir.path(), "eu")?;
     let us = start_single_node(dir.path(), "us")?;
     for (node, region) in [(&eu, REGIONS[1]), (&us, REGIONS[2])] {
-        send_remote_write_to_node(node, &build_remote_write_body_for_region(region, false, now, 0.1))?;
-        send_remote_write_to_node(&reference, &build_remote_write_body_for_region(region, true, now, 0.1))?;
+        send_remote_write_to_node(
+            node,
+            &build_remote_write_body_for_region(region, false, now, 0.1),
+        )?;
+        send_remote_write_to_node(
+            &reference,
+            &build_remote_write_body_for_region(region, true, now, 0.1),
+        )?;
     }
 
     let regions = [
-        region_config_entry("eu", &start_unsupported_version_relay(eu.address.clone())?, ""),
+        region_config_entry(
+            "eu",
+            &start_unsupported_version_relay(eu.address.clone())?,
+            "",
+        ),
         region_config_entry("us", &us.address, ""),
     ];
     let frontend = start_standalone_frontend(dir.path(), &regions, &[])?;
@@ -180,7 +219,8 @@ fn aggregations_are_pushed_down_to_thanos_only_if_configured() -> Result<()> {
     let now = SystemClock::new().now_ms() / 1_000;
     let thanos = start_mock_server(move |head, body| {
         let form = String::from_utf8_lossy(body);
-        let replica = |name| json!({"metric": {"__name__": "x", "replica": name}, "values": [[now, "1"]]});
+        let replica =
+            |name| json!({"metric": {"__name__": "x", "replica": name}, "values": [[now, "1"]]});
         let data = if head.contains("/status/flags") {
             json!({"query.replica-label": "replica"})
         } else if form.contains("dedup=false") {
@@ -188,17 +228,27 @@ fn aggregations_are_pushed_down_to_thanos_only_if_configured() -> Result<()> {
         } else {
             // The mock Thanos returns this result for all other queries, including the one with
             // which the frontend probes its PromQL version. That probe accepts it.
-            let time = form.split('&').find_map(|field| field.strip_prefix("time=")?.parse::<f64>().ok());
+            let time = form
+                .split('&')
+                .find_map(|field| field.strip_prefix("time=")?.parse::<f64>().ok());
             json!({"result": [{"metric": {}, "value": [time, "2"]}]})
         };
         (200, json!({"data": data}).to_string())
     })?;
 
-    for (keys, expected) in [("kind: thanos", "1"), ("kind: thanos, pushdown: always", "2")] {
-        let frontend =
-            start_standalone_frontend(dir.path(), &[region_config_entry("eu", &thanos, keys)], &[])?;
-        let data =
-            frontend.get_api_data(&format!("/api/v1/query?time={now}&query={}", percent_encode("sum(x)")))?;
+    for (keys, expected) in [
+        ("kind: thanos", "1"),
+        ("kind: thanos, pushdown: always", "2"),
+    ] {
+        let frontend = start_standalone_frontend(
+            dir.path(),
+            &[region_config_entry("eu", &thanos, keys)],
+            &[],
+        )?;
+        let data = frontend.get_api_data(&format!(
+            "/api/v1/query?time={now}&query={}",
+            percent_encode("sum(x)")
+        ))?;
         ensure!(data["result"][0]["value"][1] == expected, "{keys}: {data}");
     }
     Ok(())

@@ -15,7 +15,8 @@ use super::{
 fn a_standalone_frontend_stores_nothing_and_reloads_its_regions() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let region = start_single_node(dir.path(), "eu")?;
-    let samples = build_remote_write_body_for_region(REGIONS[1], false, SystemClock::new().now_ms(), 1.0);
+    let samples =
+        build_remote_write_body_for_region(REGIONS[1], false, SystemClock::new().now_ms(), 1.0);
     send_remote_write_to_node(&region, &samples)?;
     let frontend = start_standalone_frontend(
         dir.path(),
@@ -24,15 +25,22 @@ fn a_standalone_frontend_stores_nothing_and_reloads_its_regions() -> Result<()> 
     )?;
     ensure!(frontend.http_get("/api/v1/query?query=mem")?.0 == 503);
 
-    for (regions, status) in [(vec![region_config_entry("eu", &region.address, "")], 200), (Vec::new(), 500)]
-    {
+    for (regions, status) in [
+        (vec![region_config_entry("eu", &region.address, "")], 200),
+        (Vec::new(), 500),
+    ] {
         write_frontend_config(dir.path(), &regions)?;
         ensure!(request_json(&frontend, "", "POST", "/-/reload", &Value::Null)?.0 == status);
         ensure!(frontend.query_value("count(mem)", None)? == Some(20.0));
     }
 
-    let error = send_remote_write_to_node(&frontend, &samples).unwrap_err().to_string();
-    ensure!(error.starts_with("503") && error.contains("standalone frontend"), "{error}");
+    let error = send_remote_write_to_node(&frontend, &samples)
+        .unwrap_err()
+        .to_string();
+    ensure!(
+        error.starts_with("503") && error.contains("standalone frontend"),
+        "{error}"
+    );
     ensure!(frontend.stop()?.0.success() && !dir.path().join("unused").try_exists()?);
     Ok(())
 }
@@ -41,29 +49,48 @@ fn a_standalone_frontend_stores_nothing_and_reloads_its_regions() -> Result<()> 
 fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let start = |name: &str| -> Result<Node> {
-        let mut node =
-            Node::start(&dir.path().join(name), &["--config.file=/dev/null", "--tenancy.enabled"])?;
+        let mut node = Node::start(
+            &dir.path().join(name),
+            &["--config.file=/dev/null", "--tenancy.enabled"],
+        )?;
         let alerts = json!([{"labels": {"alertname": "Down"}}]);
         node.poll_until_some(TIMEOUT, "the node accepts alerts", |node| {
-            Ok((request_json(node, "a", "POST", "/api/v2/alerts", &alerts)?.0 == 200).then_some(()))
+            Ok(
+                (request_json(node, "a", "POST", "/api/v2/alerts", &alerts)?.0 == 200)
+                    .then_some(()),
+            )
         })?;
         Ok(node)
     };
 
     let eu = start("eu")?;
     let us = start("us")?;
-    let regions = [region_config_entry("eu", &eu.address, ""), region_config_entry("us", &us.address, "")];
+    let regions = [
+        region_config_entry("eu", &eu.address, ""),
+        region_config_entry("us", &us.address, ""),
+    ];
     let plain = start_standalone_frontend(dir.path(), &regions, &[])?;
     let inner = start_standalone_frontend(dir.path(), &regions, &["--tenancy.enabled"])?;
     let outer = start_standalone_frontend(
         dir.path(),
-        &[region_config_entry("west", &inner.address, "kind: federation")],
+        &[region_config_entry(
+            "west",
+            &inner.address,
+            "kind: federation",
+        )],
         &["--tenancy.enabled"],
     )?;
 
     let list = |node: &Node, tenant: &str, path: &str| -> Result<Vec<Value>> {
         Ok(serde_json::from_value(
-            request_json(node, tenant, "GET", &format!("/api/v2/{path}"), &Value::Null)?.1,
+            request_json(
+                node,
+                tenant,
+                "GET",
+                &format!("/api/v2/{path}"),
+                &Value::Null,
+            )?
+            .1,
         )?)
     };
     for (node, tenant, count) in [
@@ -74,7 +101,10 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
         (&outer, "", 2),
         (&outer, "b", 0),
     ] {
-        ensure!(list(node, tenant, "alerts")?.len() == count, "tenant {tenant:?}");
+        ensure!(
+            list(node, tenant, "alerts")?.len() == count,
+            "tenant {tenant:?}"
+        );
     }
 
     for node in [&inner, &outer] {
@@ -86,21 +116,40 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
                 .collect())
         };
 
-        ensure!(post(&build_silence_json(&[("alertname", "Down"), ("__region__", "nowhere")]))?.0 == 404);
-        post(&build_silence_json(&[("alertname", "Down"), ("__region__", "eu")]))?;
+        ensure!(
+            post(&build_silence_json(&[
+                ("alertname", "Down"),
+                ("__region__", "nowhere")
+            ]))?
+            .0 == 404
+        );
+        post(&build_silence_json(&[
+            ("alertname", "Down"),
+            ("__region__", "eu"),
+        ]))?;
         ensure!(unsilenced_regions()? == json!(["us"]));
 
         let mut silence = list(node, "a", "silences?expired=false")?.remove(0);
         silence["comment"] = "edited".into();
-        ensure!(post(&silence)?.1["silenceID"] == silence["id"] && unsilenced_regions()? == json!(["us"]));
-        silence["matchers"].as_array_mut().context("matchers")?.pop();
+        ensure!(
+            post(&silence)?.1["silenceID"] == silence["id"]
+                && unsilenced_regions()? == json!(["us"])
+        );
+        silence["matchers"]
+            .as_array_mut()
+            .context("matchers")?
+            .pop();
         let (_, widened) = post(&silence)?;
         ensure!(
-            unsilenced_regions()? == json!([]) && list(node, "a", "silences?expired=false")?.len() == 1,
+            unsilenced_regions()? == json!([])
+                && list(node, "a", "silences?expired=false")?.len() == 1,
             "{widened}"
         );
 
-        let path = format!("/api/v2/silence/{}", widened["silenceID"].as_str().context("an ID")?);
+        let path = format!(
+            "/api/v2/silence/{}",
+            widened["silenceID"].as_str().context("an ID")?
+        );
         ensure!(request_json(node, "b", "DELETE", &path, &Value::Null)?.0 == 404);
         ensure!(
             request_json(node, "a", "DELETE", &path, &Value::Null)?.0 == 200
@@ -109,7 +158,15 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
     }
 
     eu.kill()?;
-    let post = |pairs| request_json(&outer, "a", "POST", "/api/v2/silences", &build_silence_json(pairs));
+    let post = |pairs| {
+        request_json(
+            &outer,
+            "a",
+            "POST",
+            "/api/v2/silences",
+            &build_silence_json(pairs),
+        )
+    };
     ensure!(post(&[("alertname", "Down")])?.1["missingRegions"] == json!(["eu"]));
     ensure!(post(&[("__region__", "eu")])?.0 == 503);
     Ok(())
@@ -121,13 +178,19 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
     let eu = start_single_node(dir.path(), "eu")?;
     let mut us = start_single_node(dir.path(), "us")?;
     for node in [&eu, &us] {
-        ensure!(node.http_get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
+        ensure!(
+            node.http_get("/api/v2/silences")?.0 == 200,
+            "this waits for a lease holder"
+        );
     }
 
     let frontend = |us_address: &str| {
         start_standalone_frontend(
             dir.path(),
-            &[region_config_entry("eu", &eu.address, ""), region_config_entry("us", us_address, "")],
+            &[
+                region_config_entry("eu", &eu.address, ""),
+                region_config_entry("us", us_address, ""),
+            ],
             &[],
         )
     };
@@ -135,9 +198,17 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
         Ok::<_, anyhow::Error>(request_json(node, "", "GET", path, &Value::Null)?.1)
     };
     let create = |node: &Node| -> Result<String> {
-        let (_, report) =
-            request_json(node, "", "POST", "/api/v2/silences", &build_silence_json(&[("job", "db")]))?;
-        Ok(format!("/api/v2/silence/{}", report["silenceID"].as_str().context("an ID")?))
+        let (_, report) = request_json(
+            node,
+            "",
+            "POST",
+            "/api/v2/silences",
+            &build_silence_json(&[("job", "db")]),
+        )?;
+        Ok(format!(
+            "/api/v2/silence/{}",
+            report["silenceID"].as_str().context("an ID")?
+        ))
     };
 
     let connected_frontend = frontend(&us.address)?;
@@ -149,9 +220,27 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
     let created_path = create(&partitioned_frontend)?;
     let mut silence = get(&partitioned_frontend, &extended_path)?;
     silence["endsAt"] = "2101-01-01T00:00:00.000Z".into();
-    let (_, report) = request_json(&partitioned_frontend, "", "POST", "/api/v2/silences", &silence)?;
-    ensure!(report["silenceID"] == silence["id"] && report["missingRegions"] == json!(["us"]), "{report}");
-    ensure!(request_json(&partitioned_frontend, "", "DELETE", &expired_path, &Value::Null)?.0 == 200);
+    let (_, report) = request_json(
+        &partitioned_frontend,
+        "",
+        "POST",
+        "/api/v2/silences",
+        &silence,
+    )?;
+    ensure!(
+        report["silenceID"] == silence["id"] && report["missingRegions"] == json!(["us"]),
+        "{report}"
+    );
+    ensure!(
+        request_json(
+            &partitioned_frontend,
+            "",
+            "DELETE",
+            &expired_path,
+            &Value::Null
+        )?
+        .0 == 200
+    );
     partitioned_frontend.kill()?;
 
     // The administrators of region `eu` could have written these silences, so the frontend uses its
@@ -166,7 +255,10 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
     let mut untrusting_frontend = with_credentials(&us, "")?;
     untrusting_frontend.wait_for_log("it lacks 2 silences")?;
     ensure!(get(&us, &expired_path)?["status"]["state"] == "expired");
-    ensure!(us.http_get(&created_path)?.0 == 404 && get(&us, &extended_path)?["endsAt"] != silence["endsAt"]);
+    ensure!(
+        us.http_get(&created_path)?.0 == 404
+            && get(&us, &extended_path)?["endsAt"] != silence["endsAt"]
+    );
     untrusting_frontend.kill()?;
 
     let trusting_frontend = with_credentials(&us, "trust_silences: true")?;
@@ -189,45 +281,81 @@ fn a_silence_is_listed_with_its_scope_and_keeps_it_when_edited_or_recreated() ->
     let dir = tempfile::tempdir()?;
     let za = start_single_node(dir.path(), "za")?;
     let address = tests::node::free_loopback_address()?;
-    let regions =
-        [region_config_entry("eu", &address, ""), region_config_entry("za", &za.address, "")].join(", ");
+    let regions = [
+        region_config_entry("eu", &address, ""),
+        region_config_entry("za", &za.address, ""),
+    ]
+    .join(", ");
     std::fs::write(
         dir.path().join("global.yml"),
         "groups: [{name: g, rules: [{alert: E, expr: absent_metric}]}]",
     )?;
-    let config = format!("isobar: {{federation: {{regions: [{regions}], rule_files: [global.yml]}}}}");
+    let config =
+        format!("isobar: {{federation: {{regions: [{regions}], rule_files: [global.yml]}}}}");
     std::fs::write(dir.path().join("eu.yml"), config)?;
 
-    let mut eu = Node::start(&dir.path().join("eu"), &["--config.file=eu.yml", "--region=eu"])?;
-    let regions = [region_config_entry("eu", &eu.address, ""), region_config_entry("za", &za.address, "")];
+    let mut eu = Node::start(
+        &dir.path().join("eu"),
+        &["--config.file=eu.yml", "--region=eu"],
+    )?;
+    let regions = [
+        region_config_entry("eu", &eu.address, ""),
+        region_config_entry("za", &za.address, ""),
+    ];
     let frontend = start_standalone_frontend(dir.path(), &regions, &[])?;
 
-    ensure!(za.http_get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
+    ensure!(
+        za.http_get("/api/v2/silences")?.0 == 200,
+        "this waits for a lease holder"
+    );
     eu.poll_until_some(TIMEOUT, "eu lists its global alerts", |eu| {
-        Ok(eu.http_get("/api/v1/region/silences")?.1.contains(r#"["E"]"#).then_some(()))
+        Ok(eu
+            .http_get("/api/v1/region/silences")?
+            .1
+            .contains(r#"["E"]"#)
+            .then_some(()))
     })?;
     let create = |node: &Node, silence: &Value| -> Result<Value> {
         let (_, report) = request_json(node, "", "POST", "/api/v2/silences", silence)?;
-        let id = report["silenceID"].as_str().with_context(|| report.to_string())?;
-        Ok(request_json(&frontend, "", "GET", &format!("/api/v2/silence/{id}"), &Value::Null)?.1)
+        let id = report["silenceID"]
+            .as_str()
+            .with_context(|| report.to_string())?;
+        Ok(request_json(
+            &frontend,
+            "",
+            "GET",
+            &format!("/api/v2/silence/{id}"),
+            &Value::Null,
+        )?
+        .1)
     };
 
     for (node, matcher, added_matchers) in [
         (&eu, ("alertname", "E"), &["__local_region__=eu"][..]),
         (&eu, ("job", "db"), &["__region__=eu|"]),
         (&eu, ("alertname", "Local"), &["__region__=eu"]),
-        (&za, ("alertname", "E"), &["__scope__=global", "__region__=za"]),
+        (
+            &za,
+            ("alertname", "E"),
+            &["__scope__=global", "__region__=za"],
+        ),
         (&frontend, ("alertname", "E"), &[]),
     ] {
         let mut silence = create(node, &build_silence_json(&[matcher]))?;
-        let format_matcher = |entry: &Value| format!("{}={}", entry["name"], entry["value"]).replace('"', "");
-        let shown: Vec<_> =
-            silence["matchers"].as_array().context("matchers")?[1..].iter().map(format_matcher).collect();
+        let format_matcher =
+            |entry: &Value| format!("{}={}", entry["name"], entry["value"]).replace('"', "");
+        let shown: Vec<_> = silence["matchers"].as_array().context("matchers")?[1..]
+            .iter()
+            .map(format_matcher)
+            .collect();
         ensure!(shown == added_matchers, "{silence}");
 
         silence["comment"] = "edited".into();
         let edited = create(&frontend, &silence)?;
-        ensure!(edited["id"] == silence["id"] && edited["matchers"] == silence["matchers"], "{edited}");
+        ensure!(
+            edited["id"] == silence["id"] && edited["matchers"] == silence["matchers"],
+            "{edited}"
+        );
 
         silence["id"] = "".into();
         let recreated = create(&frontend, &silence)?;

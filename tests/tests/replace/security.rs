@@ -1,5 +1,5 @@
-//! Peer authentication: secret rotation, expiring certificates, and the secret generated when passwords are
-//! configured.
+//! Peer authentication: secret rotation, expiring certificates, and the secret generated when
+//! passwords are configured.
 
 use std::path::Path;
 
@@ -7,14 +7,16 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
 use tests::cluster::{
-    CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders, spawn_cluster_node,
+    CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders,
+    spawn_cluster_node,
 };
 use tests::node::Node;
 use tests::oracle::Writer;
 use tests::remote_write::{self, Series, Version, encode_remote_write_v1};
 
 use super::{
-    NodeSite, allocate_node_dirs_and_addresses, wait_for_not_ready_reason, write_until_requests_acknowledged,
+    NodeSite, allocate_node_dirs_and_addresses, wait_for_not_ready_reason,
+    write_until_requests_acknowledged,
 };
 
 #[test]
@@ -28,7 +30,10 @@ fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
     let mut nodes = Vec::new();
     for site in &sites {
         std::fs::write(secret_file(site), old_secret)?;
-        nodes.push(site.spawn_node(&[&format!("--cluster.secret-file={}", secret_file(site).display())])?);
+        nodes.push(site.spawn_node(&[&format!(
+            "--cluster.secret-file={}",
+            secret_file(site).display()
+        )])?);
     }
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     let mut writer = Writer::new(1, 60);
@@ -50,8 +55,10 @@ fn the_cluster_secret_is_rotated_without_downtime() -> Result<()> {
     // A node that has only the old secret can no longer connect.
     nodes.remove(2).kill()?;
     std::fs::write(secret_file(&sites[2]), old_secret)?;
-    let mut c =
-        sites[2].spawn_node(&[&format!("--cluster.secret-file={}", secret_file(&sites[2]).display())])?;
+    let mut c = sites[2].spawn_node(&[&format!(
+        "--cluster.secret-file={}",
+        secret_file(&sites[2]).display()
+    )])?;
     wait_for_not_ready_reason(&mut c, "waiting for a response from a, b")?;
     std::fs::write(secret_file(&sites[2]), new_secret)?;
     c.wait_until_ready()
@@ -82,7 +89,11 @@ impl CertificateAuthority {
         let cert = params.signed_by(&key, &self.0)?.pem();
 
         let mut flags = Vec::new();
-        for (kind, text) in [("key", key.serialize_pem()), ("cert", cert), ("ca", self.1.clone())] {
+        for (kind, text) in [
+            ("key", key.serialize_pem()),
+            ("cert", cert),
+            ("ca", self.1.clone()),
+        ] {
             let file = dir.join(format!("{name}-{kind}.pem"));
             let temp_file = dir.join("new");
             // Replace the file atomically, as certificate renewal tools do.
@@ -107,14 +118,20 @@ fn an_expiring_certificate_is_reported_until_it_is_renewed() -> Result<()> {
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
 
     let warning = "the peer certificate of this node expires on";
-    if !nodes[1].read_log().iter().any(|line| line.contains(warning)) {
+    if !nodes[1]
+        .read_log()
+        .iter()
+        .any(|line| line.contains(warning))
+    {
         nodes[1].wait_for_log(warning)?;
     }
 
     let metric = "isobar_peer_certificate_not_after_timestamp_seconds ";
     let (_, metrics) = nodes[1].http_get("/metrics")?;
-    let not_after =
-        metrics.lines().find_map(|line| line.strip_prefix(metric)).context("the expiry metric")?;
+    let not_after = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix(metric))
+        .context("the expiry metric")?;
     let seconds_left = not_after.parse::<f64>()? - SystemClock::new().now_ms() as f64 / 1e3;
     ensure!(
         (12.0..13.0).contains(&(seconds_left / DAY as f64)),
@@ -123,20 +140,27 @@ fn an_expiring_certificate_is_reported_until_it_is_renewed() -> Result<()> {
 
     // The cluster status on another node also reports the expiring certificate.
     let status_warning = "the peer certificate of node b expires on";
-    let status_contains =
-        |node: &Node, text: &str| Ok(run_cluster_command(node, &["status"])?.contains(text).then_some(()));
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the status names the expiring certificate", |node| {
-        status_contains(node, status_warning)
-    })?;
+    let status_contains = |node: &Node, text: &str| {
+        Ok(run_cluster_command(node, &["status"])?
+            .contains(text)
+            .then_some(()))
+    };
+    nodes[0].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the status names the expiring certificate",
+        |node| status_contains(node, status_warning),
+    )?;
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the status shows the days left", |node| {
         status_contains(node, "in 12 days: replace the certificate files")
     })?;
 
     authority.write_node_certificate(dir.path(), "b", 1000)?;
     nodes[1].wait_for_log("reloaded the peer certificate files")?;
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the status shows the renewed certificate", |node| {
-        status_contains(node, "it is the first to expire")
-    })?;
+    nodes[0].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the status shows the renewed certificate",
+        |node| status_contains(node, "it is the first to expire"),
+    )?;
     ensure!(
         !run_cluster_command(&nodes[0], &["status"])?.contains("replace the certificate files"),
         "the status no longer asks for a replacement"
@@ -157,9 +181,14 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
     }
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
 
-    let b_id = fetch_status(&nodes[1])?["node"].as_str().context("a node id")?.to_owned();
+    let b_id = fetch_status(&nodes[1])?["node"]
+        .as_str()
+        .context("a node id")?
+        .to_owned();
     let b_leads_a_shard = |node: &Node| {
-        Ok(shard_leaders(node)?.is_some_and(|leader_ids| leader_ids.contains(&b_id)).then_some(()))
+        Ok(shard_leaders(node)?
+            .is_some_and(|leader_ids| leader_ids.contains(&b_id))
+            .then_some(()))
     };
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "b leads a shard", b_leads_a_shard)?;
 
@@ -179,9 +208,16 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
         None,
         &body,
     )?;
-    ensure!(matches!(response.status, 204 | 503), "{} {}", response.status, response.text);
+    ensure!(
+        matches!(response.status, 204 | 503),
+        "{} {}",
+        response.status,
+        response.text
+    );
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "other nodes lead all shards", |node| {
-        Ok(shard_leaders(node)?.is_some_and(|leader_ids| !leader_ids.contains(&b_id)).then_some(()))
+        Ok(shard_leaders(node)?
+            .is_some_and(|leader_ids| !leader_ids.contains(&b_id))
+            .then_some(()))
     })?;
 
     let mut writer = Writer::new(1, 60);
@@ -189,9 +225,15 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
         write_until_requests_acknowledged(&mut writer, &node.address, 5)?;
         writer.check_stored_samples(node)?;
     }
-    nodes[0].poll_until_some(CLUSTER_TIMEOUT, "the status reports the broken connections", |node| {
-        Ok(run_cluster_command(node, &["status"])?.contains(" cannot reach each other").then_some(()))
-    })?;
+    nodes[0].poll_until_some(
+        CLUSTER_TIMEOUT,
+        "the status reports the broken connections",
+        |node| {
+            Ok(run_cluster_command(node, &["status"])?
+                .contains(" cannot reach each other")
+                .then_some(()))
+        },
+    )?;
 
     authority.write_node_certificate(dir.path(), "b", 1000)?;
     nodes[0].poll_until_some(CLUSTER_TIMEOUT, "b leads a shard again", b_leads_a_shard)?;
@@ -204,25 +246,45 @@ fn shards_stay_available_when_a_peer_certificate_expires() -> Result<()> {
 fn joining_requires_the_cluster_secret_when_basic_auth_is_enabled() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let web = dir.path().join("web.yml");
-    std::fs::write(&web, format!("basic_auth_users: {{alice: {}}}\n", bcrypt::hash("first", 4)?))?;
+    std::fs::write(
+        &web,
+        format!(
+            "basic_auth_users: {{alice: {}}}\n",
+            bcrypt::hash("first", 4)?
+        ),
+    )?;
     let config = "--config.file=/dev/null".to_owned();
-    let flags_with_password =
-        [config.clone(), "--node.name=a".to_owned(), format!("--web.config.file={}", web.display())];
+    let flags_with_password = [
+        config.clone(),
+        "--node.name=a".to_owned(),
+        format!("--web.config.file={}", web.display()),
+    ];
     let (mut a, peers) = spawn_cluster_node(&dir.path().join("a"), &flags_with_password)?;
     a.wait_until_ready()?;
 
-    let flags_without_secret = [config, "--node.name=b".to_owned(), format!("--cluster.join={peers}")];
+    let flags_without_secret = [
+        config,
+        "--node.name=b".to_owned(),
+        format!("--cluster.join={peers}"),
+    ];
     let (mut b, _) = spawn_cluster_node(&dir.path().join("b"), &flags_without_secret)?;
     b.wait_for_http()?;
     wait_for_not_ready_reason(&mut b, "does not know the cluster's secret")?;
     b.kill()?;
 
-    let secret = format!("--cluster.secret-file={}", dir.path().join("a/cluster.secret").display());
-    let (mut b, _) =
-        spawn_cluster_node(&dir.path().join("b"), &[&flags_without_secret[..], &[secret]].concat())?;
+    let secret = format!(
+        "--cluster.secret-file={}",
+        dir.path().join("a/cluster.secret").display()
+    );
+    let (mut b, _) = spawn_cluster_node(
+        &dir.path().join("b"),
+        &[&flags_without_secret[..], &[secret]].concat(),
+    )?;
     b.wait_until_ready()?;
     ensure!(
-        fetch_status(&b)?["members"].as_array().is_some_and(|members| members.len() == 2),
+        fetch_status(&b)?["members"]
+            .as_array()
+            .is_some_and(|members| members.len() == 2),
         "node b has joined"
     );
     Ok(())

@@ -21,7 +21,9 @@ impl Smarthost {
     /// Parses `host:port`, accepting the same input as Go's `net.SplitHostPort`.
     fn parse(text: &str) -> Result<Self, &'static str> {
         let (host, port) = text.rsplit_once(':').ok_or("missing port in address")?;
-        let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        let bracketed = host
+            .strip_prefix('[')
+            .and_then(|host| host.strip_suffix(']'));
         let host = bracketed.unwrap_or(host);
         if bracketed.is_none() && host.contains(':') {
             return Err("too many colons in address");
@@ -32,18 +34,24 @@ impl Smarthost {
         if port.is_empty() {
             return Err("port cannot be empty");
         }
-        Ok(Self { host: host.to_owned(), port: port.to_owned() })
+        Ok(Self {
+            host: host.to_owned(),
+            port: port.to_owned(),
+        })
     }
 
     fn read_from_yaml(fields: &mut MappingReader<'_>, key: &str) -> Option<Self> {
         let text = fields.read_non_empty_string(key)?;
-        let parsed =
-            Self::parse(&text).map_err(|error| fields.report_error(key, format!("address {text}: {error}")));
+        let parsed = Self::parse(&text)
+            .map_err(|error| fields.report_error(key, format!("address {text}: {error}")));
         parsed.ok().inspect(|smarthost| {
             if Self::resolve_well_known_port(&smarthost.port).is_none() {
                 fields.report_warning(
                     key,
-                    format!("{key}: emails fail unless /etc/services has the port {:?}", smarthost.port),
+                    format!(
+                        "{key}: emails fail unless /etc/services has the port {:?}",
+                        smarthost.port
+                    ),
                 );
             }
         })
@@ -51,7 +59,11 @@ impl Smarthost {
 
     /// Returns the mail relay's host, or `localhost` if the address has none.
     pub fn host(&self) -> &str {
-        if self.host.is_empty() { "localhost" } else { &self.host }
+        if self.host.is_empty() {
+            "localhost"
+        } else {
+            &self.host
+        }
     }
 
     /// Resolves a port without `/etc/services`, which container images often lack.
@@ -68,7 +80,11 @@ impl Smarthost {
 impl fmt::Display for Smarthost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { host, port } = self;
-        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+        if host.contains(':') {
+            write!(f, "[{host}]:{port}")
+        } else {
+            write!(f, "{host}:{port}")
+        }
     }
 }
 
@@ -90,15 +106,19 @@ impl SmtpDefaults {
     pub(super) fn read_from_yaml(fields: &mut MappingReader<'_>) -> Self {
         Self {
             from: fields.read_template("smtp_from").unwrap_or_default(),
-            hello: fields.read_non_empty_string("smtp_hello").unwrap_or_else(|| "localhost".into()),
+            hello: fields
+                .read_non_empty_string("smtp_hello")
+                .unwrap_or_else(|| "localhost".into()),
             smarthost: Smarthost::read_from_yaml(fields, "smtp_smarthost"),
             username: fields.read_string("smtp_auth_username").unwrap_or_default(),
-            password: fields.read_inline_or_file_secret("smtp_auth_password", "smtp_auth_password_file"),
+            password: fields
+                .read_inline_or_file_secret("smtp_auth_password", "smtp_auth_password_file"),
             secret: fields.read_inline_or_file_secret("smtp_auth_secret", "smtp_auth_secret_file"),
             identity: fields.read_string("smtp_auth_identity").unwrap_or_default(),
             require_tls: fields.read_bool_or_default("smtp_require_tls", true),
             implicit_tls: fields.read_bool("smtp_force_implicit_tls"),
-            tls: read_tls_config(fields, "smtp_tls_config").unwrap_or_else(|| Ok(TlsConfig::default())),
+            tls: read_tls_config(fields, "smtp_tls_config")
+                .unwrap_or_else(|| Ok(TlsConfig::default())),
         }
     }
 }
@@ -109,7 +129,12 @@ pub(super) fn read_email_config(
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
     let smtp = &global.smtp;
-    let keys = [("to", ""), ("from", ""), ("html", r#"{{ template "email.default.html" . }}"#), ("text", "")];
+    let keys = [
+        ("to", ""),
+        ("from", ""),
+        ("html", r#"{{ template "email.default.html" . }}"#),
+        ("text", ""),
+    ];
     let mut texts = TemplateFields::read_with_defaults(fields, &keys);
     if texts.get("to").is_empty() {
         fields.report_error("to", "missing to address in email config");
@@ -127,7 +152,10 @@ pub(super) fn read_email_config(
         if headers.insert(name.clone(), value).is_some() {
             fields.report_error(
                 "headers",
-                format!("duplicate header {} in email config", golang::quote_go_string(&name)),
+                format!(
+                    "duplicate header {} in email config",
+                    golang::quote_go_string(&name)
+                ),
             );
         }
     }
@@ -142,11 +170,17 @@ pub(super) fn read_email_config(
         texts,
         headers,
         threading,
-        hello: fields.read_non_empty_string("hello").unwrap_or_else(|| smtp.hello.clone()),
-        username: fields.read_non_empty_string("auth_username").unwrap_or_else(|| smtp.username.clone()),
+        hello: fields
+            .read_non_empty_string("hello")
+            .unwrap_or_else(|| smtp.hello.clone()),
+        username: fields
+            .read_non_empty_string("auth_username")
+            .unwrap_or_else(|| smtp.username.clone()),
         password: read_inline_or_file_secret(fields, "auth_password").or(smtp.password.clone()),
         secret: read_inline_or_file_secret(fields, "auth_secret").or(smtp.secret.clone()),
-        identity: fields.read_non_empty_string("auth_identity").unwrap_or_else(|| smtp.identity.clone()),
+        identity: fields
+            .read_non_empty_string("auth_identity")
+            .unwrap_or_else(|| smtp.identity.clone()),
         require_tls: fields.read_bool("require_tls").unwrap_or(smtp.require_tls),
         implicit_tls: fields.read_bool("force_implicit_tls").or(smtp.implicit_tls),
         tls: read_tls_config(fields, "tls_config").unwrap_or_else(|| smtp.tls.clone()),
@@ -174,7 +208,10 @@ fn read_tls_config(fields: &mut MappingReader<'_>, key: &str) -> Option<Result<T
         let inline = tls.read_non_empty_string(key);
         let file = tls.read_path(&format!("{key}_file"));
         if inline.is_some() && file.is_some() {
-            tls.report_error(key, format!("at most one of {key}, {key}_file & {key}_ref must be configured"));
+            tls.report_error(
+                key,
+                format!("at most one of {key}, {key}_file & {key}_ref must be configured"),
+            );
         }
         let reference = format!("{key}_ref");
         if tls.read_non_empty_string(&reference).is_some() {
@@ -187,7 +224,11 @@ fn read_tls_config(fields: &mut MappingReader<'_>, key: &str) -> Option<Result<T
     });
 
     if unsupported.is_none() && cert.is_some() != key.is_some() {
-        let (missing, configured) = if cert.is_some() { ("key", "certificate") } else { ("cert", "key") };
+        let (missing, configured) = if cert.is_some() {
+            ("key", "certificate")
+        } else {
+            ("cert", "key")
+        };
         let message = format!(
             "exactly one of {missing} or {missing}_file must be configured when a client {configured} is configured"
         );
@@ -228,7 +269,10 @@ fn canonical_header_name(name: &str) -> String {
     let word = |word: &str| {
         let mut chars = word.chars();
         let first = chars.next().map(|c| c.to_ascii_uppercase());
-        first.into_iter().chain(chars.map(|c| c.to_ascii_lowercase())).collect::<String>()
+        first
+            .into_iter()
+            .chain(chars.map(|c| c.to_ascii_lowercase()))
+            .collect::<String>()
     };
     name.split('-').map(word).collect::<Vec<_>>().join("-")
 }
@@ -244,13 +288,20 @@ fn read_email_threading(
     let enabled = inner.read_bool("enabled").unwrap_or(false);
     let thread_by_date = inner.read_string("thread_by_date").unwrap_or_default();
     if enabled {
-        for header in ["References", "In-Reply-To"].iter().filter(|header| headers.contains_key(**header)) {
-            let message =
-                format!("conflicting configuration: threading.enabled conflicts with custom {header} header");
+        for header in ["References", "In-Reply-To"]
+            .iter()
+            .filter(|header| headers.contains_key(**header))
+        {
+            let message = format!(
+                "conflicting configuration: threading.enabled conflicts with custom {header} header"
+            );
             inner.report_error("enabled", message);
         }
         if !matches!(thread_by_date.as_str(), "none" | "daily") {
-            inner.report_error("thread_by_date", "threading.thread_by_date must be either 'none' or 'daily'");
+            inner.report_error(
+                "thread_by_date",
+                "threading.thread_by_date must be either 'none' or 'daily'",
+            );
         }
     }
 

@@ -1,5 +1,5 @@
-//! The configuration as the API shows it, with secrets masked. amtool loads this text, so each value keeps its type, and
-//! nothing that affects routing is masked.
+//! The configuration as the API shows it, with secrets masked. amtool loads this text, so each
+//! value keeps its type, and nothing that affects routing is masked.
 
 use golang::yaml::{Kind, Node};
 
@@ -12,7 +12,12 @@ pub(crate) const MASK: &str = "<secret>";
 const MASKED_URL: &str = "http://secret.invalid/";
 /// The configuration sections whose keys are label names. They hold no secrets, so nothing in them
 /// is masked.
-const ROUTING_SECTIONS: [&str; 4] = ["route", "inhibit_rules", "time_intervals", "mute_time_intervals"];
+const ROUTING_SECTIONS: [&str; 4] = [
+    "route",
+    "inhibit_rules",
+    "time_intervals",
+    "mute_time_intervals",
+];
 
 /// Returns whether all values below `key` are secret. A webhook's URL is secret, because it allows
 /// anyone to post.
@@ -22,11 +27,15 @@ fn is_secret_key(key: &str, parents: &[&str]) -> bool {
         "url" => inside(&["webhook_configs", "incidentio_configs", "webhook_outputs"]),
         "api_url" => inside(&["slack_configs"]),
         "values" | "secrets" => inside(&["http_headers", "tracing"]),
-        "slack_api_url" | "webhook_url" | "mattermost_webhook_url" | "proxy_url" | "token_url" => true,
-        "endpoint_params" | "proxy_connect_header" | "key" | "token_id" | "rocketchat_token_id" => true,
-        _ => {
-            ["password", "secret", "token", "_key", "credentials"].iter().any(|suffix| key.ends_with(suffix))
+        "slack_api_url" | "webhook_url" | "mattermost_webhook_url" | "proxy_url" | "token_url" => {
+            true
         }
+        "endpoint_params" | "proxy_connect_header" | "key" | "token_id" | "rocketchat_token_id" => {
+            true
+        }
+        _ => ["password", "secret", "token", "_key", "credentials"]
+            .iter()
+            .any(|suffix| key.ends_with(suffix)),
     }
 }
 
@@ -52,14 +61,18 @@ impl<'n> MaskedYamlWriter<'n> {
             Kind::Map(pairs) if !pairs.is_empty() => {
                 for (key, value) in pairs {
                     let name = key.scalar_text().unwrap_or_default();
-                    let is_secret =
-                        is_secret || !self.is_in_routing_section() && is_secret_key(name, &self.path);
+                    let is_secret = is_secret
+                        || !self.is_in_routing_section() && is_secret_key(name, &self.path);
                     self.start_indented_yaml_line(indent);
                     self.out.push_str(&format_yaml_key(key));
                     self.out.push(':');
                     self.path.push(name);
                     let is_list = matches!(value.kind, Kind::List(_));
-                    self.write_yaml_node(value, if is_list { indent } else { indent + 2 }, is_secret);
+                    self.write_yaml_node(
+                        value,
+                        if is_list { indent } else { indent + 2 },
+                        is_secret,
+                    );
                     self.path.pop();
                 }
             }
@@ -70,7 +83,9 @@ impl<'n> MaskedYamlWriter<'n> {
                     match item.kind {
                         // Write a null route as an empty mapping, because amtool crashes on a null
                         // route.
-                        Kind::Null if self.path.last() == Some(&"routes") => self.out.push_str("{}\n"),
+                        Kind::Null if self.path.last() == Some(&"routes") => {
+                            self.out.push_str("{}\n")
+                        }
                         _ => self.write_yaml_node(item, indent + 2, is_secret),
                     }
                 }
@@ -88,11 +103,18 @@ impl<'n> MaskedYamlWriter<'n> {
         // with it.
         let is_masked = is_secret && !matches!(node.scalar_text(), None | Some("" | SLACK_APP_URL));
         match &node.kind {
-            _ if is_masked => if self.path.last() == Some(&"url") { MASKED_URL } else { MASK }.into(),
+            _ if is_masked => if self.path.last() == Some(&"url") {
+                MASKED_URL
+            } else {
+                MASK
+            }
+            .into(),
             Kind::Bool(_, text) | Kind::Number(text) => text.clone(),
             // Write a numeric `chat_id` without quotes: Isobar accepts a quoted one, but amtool
             // does not.
-            Kind::Text(text) if self.path.last() == Some(&"chat_id") && text.parse::<i64>().is_ok() => {
+            Kind::Text(text)
+                if self.path.last() == Some(&"chat_id") && text.parse::<i64>().is_ok() =>
+            {
                 text.clone()
             }
             // Strings are quoted as in Go: its escapes are valid in YAML, and cover the characters
@@ -106,7 +128,9 @@ impl<'n> MaskedYamlWriter<'n> {
     }
 
     fn is_in_routing_section(&self) -> bool {
-        self.path.first().is_some_and(|section| ROUTING_SECTIONS.contains(section))
+        self.path
+            .first()
+            .is_some_and(|section| ROUTING_SECTIONS.contains(section))
     }
 
     /// Starts an indented line, except for the first entry of a list item, which stays on the line
@@ -124,7 +148,13 @@ impl<'n> MaskedYamlWriter<'n> {
 fn format_yaml_key(key: &Node) -> String {
     let name = key.scalar_text().unwrap_or_default();
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-')
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-')
         && !name.eq_ignore_ascii_case("null");
-    if is_plain { name.to_owned() } else { golang::quote_go_string(name) }
+    if is_plain {
+        name.to_owned()
+    } else {
+        golang::quote_go_string(name)
+    }
 }

@@ -19,9 +19,9 @@ use model::Matcher;
 pub(crate) use email::Smarthost;
 pub(crate) use mask::MASK;
 pub(crate) use receiver::{
-    Discord, Email, EmailThreading, IncidentIo, Jira, LegacyTeams, Mattermost, MattermostAttachment,
-    Opsgenie, PagerDuty, Pushover, RocketChat, Slack, Sns, Teams, Telegram, TemplateFields, VictorOps, Webex,
-    Webhook, Wechat,
+    Discord, Email, EmailThreading, IncidentIo, Jira, LegacyTeams, Mattermost,
+    MattermostAttachment, Opsgenie, PagerDuty, Pushover, RocketChat, Slack, Sns, Teams, Telegram,
+    TemplateFields, VictorOps, Webex, Webhook, Wechat,
 };
 pub use receiver::{HttpConfigYaml, Integration, Receiver, Service};
 pub use receiver_extensions::Extras;
@@ -118,9 +118,11 @@ impl Config {
         inactive_settings.retain(|setting| seen.insert(setting.clone()));
         let errors = reader.into_errors();
         match config {
-            Some(config) if errors.is_empty() => {
-                Ok(Self { inactive_settings, masked_yaml: mask::to_masked_yaml(root), ..config })
-            }
+            Some(config) if errors.is_empty() => Ok(Self {
+                inactive_settings,
+                masked_yaml: mask::to_masked_yaml(root),
+                ..config
+            }),
             _ => Err(ConfigError(errors)),
         }
     }
@@ -133,7 +135,9 @@ impl Config {
     /// Reads a file in UTF-8 or UTF-16, as go-yaml does.
     pub fn read_config_text(path: &Path) -> Result<String, String> {
         let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-        model::text::decode_utf8_or_utf16_text(&bytes).map(String::from).map_err(|error| error.to_string())
+        model::text::decode_utf8_or_utf16_text(&bytes)
+            .map(String::from)
+            .map_err(|error| error.to_string())
     }
 
     /// Loads the file at `path`, if any, and merges the YAML `fragments` into it. Each fragment may
@@ -150,7 +154,12 @@ impl Config {
             // its path.
             Some(path) => {
                 let with_path = |errors: Vec<String>| {
-                    ConfigError(errors.iter().map(|e| format!("{}: {e}", path.display())).collect())
+                    ConfigError(
+                        errors
+                            .iter()
+                            .map(|e| format!("{}: {e}", path.display()))
+                            .collect(),
+                    )
                 };
                 let text = read(path).map_err(|error| with_path(vec![error]))?;
                 let file_config = Self::parse(&text, dir).map_err(|error| with_path(error.0))?;
@@ -166,7 +175,9 @@ impl Config {
         let mut root = parse_yaml(&text)?;
         let mut routes = Vec::new();
         for part in fragments {
-            let Kind::Map(part) = parse_yaml(part)?.kind else { continue };
+            let Kind::Map(part) = parse_yaml(part)?.kind else {
+                continue;
+            };
             for (key, value) in part {
                 if key.scalar_text() == Some("route") {
                     routes.push(value);
@@ -192,37 +203,58 @@ fn parse_yaml(text: &str) -> Result<Node, ConfigError> {
 
 /// Returns the value of `key` in a mapping.
 fn mapping_value_mut<'n>(node: &'n mut Node, key: &str) -> Option<&'n mut Node> {
-    let Kind::Map(pairs) = &mut node.kind else { return None };
-    pairs.iter_mut().find(|(name, _)| name.scalar_text() == Some(key)).map(|(_, value)| value)
+    let Kind::Map(pairs) = &mut node.kind else {
+        return None;
+    };
+    pairs
+        .iter_mut()
+        .find(|(name, _)| name.scalar_text() == Some(key))
+        .map(|(_, value)| value)
 }
 
 /// Returns the list at `key` in a mapping, creating it if necessary.
 fn get_or_insert_list<'n>(node: &'n mut Node, key: &str) -> &'n mut Vec<Node> {
-    let new_node = |kind| Node { kind, line: 0, column: 0 };
+    let new_node = |kind| Node {
+        kind,
+        line: 0,
+        column: 0,
+    };
     if !matches!(node.kind, Kind::Map(_)) {
         node.kind = Kind::Map(Vec::new());
     }
 
-    let Kind::Map(pairs) = &mut node.kind else { unreachable!("the node was just made a mapping") };
-    let index = pairs.iter().position(|(name, _)| name.scalar_text() == Some(key)).unwrap_or_else(|| {
-        pairs.push((new_node(Kind::Text(key.to_owned())), new_node(Kind::Null)));
-        pairs.len() - 1
-    });
+    let Kind::Map(pairs) = &mut node.kind else {
+        unreachable!("the node was just made a mapping")
+    };
+    let index = pairs
+        .iter()
+        .position(|(name, _)| name.scalar_text() == Some(key))
+        .unwrap_or_else(|| {
+            pairs.push((new_node(Kind::Text(key.to_owned())), new_node(Kind::Null)));
+            pairs.len() - 1
+        });
 
     let value = &mut pairs[index].1;
     if !matches!(value.kind, Kind::List(_)) {
         value.kind = Kind::List(Vec::new());
     }
-    let Kind::List(items) = &mut value.kind else { unreachable!("the value was just made a list") };
+    let Kind::List(items) = &mut value.kind else {
+        unreachable!("the value was just made a list")
+    };
     items
 }
 
 fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
     let mut top = reader.mapping_reader(root, "config.plain");
     // The `global` section has defaults even if it is absent.
-    let null_node = Node { kind: Kind::Null, line: root.line, column: root.column };
+    let null_node = Node {
+        kind: Kind::Null,
+        line: root.line,
+        column: root.column,
+    };
     let global = top.take_non_null_value("global").unwrap_or(&null_node);
-    let global = services::GlobalDefaults::read_from_yaml(reader.mapping_reader(global, "config.plain"));
+    let global =
+        services::GlobalDefaults::read_from_yaml(reader.mapping_reader(global, "config.plain"));
 
     let mut receivers = BTreeMap::new();
     let mut receiver_names = Vec::new();
@@ -231,7 +263,10 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
         if receivers.contains_key(&receiver.name) {
             top.report_error_at(
                 item,
-                format!("notification config name {} is not unique", golang::quote_go_string(&receiver.name)),
+                format!(
+                    "notification config name {} is not unique",
+                    golang::quote_go_string(&receiver.name)
+                ),
             );
         }
         receiver_names.push(receiver.name.clone());
@@ -248,8 +283,10 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
     };
 
     let rules = top.read_list("inhibit_rules").unwrap_or_default();
-    let inhibit_rules =
-        rules.iter().map(|rule| read_inhibit_rule(top.nested_reader(rule, "common.plain"))).collect();
+    let inhibit_rules = rules
+        .iter()
+        .map(|rule| read_inhibit_rule(top.nested_reader(rule, "common.plain")))
+        .collect();
     let templates = top.read_string_list("templates").unwrap_or_default();
     let templates = templates
         .iter()
@@ -283,21 +320,28 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
 /// Returns the items of the list of named entries (receivers, time intervals) at `key`. Skips null
 /// items, since nothing can refer to them.
 fn read_non_null_list_items<'n>(top: &mut MappingReader<'n>, key: &str) -> Vec<&'n Node> {
-    top.read_list(key).unwrap_or_default().iter().filter(|item| item.kind != Kind::Null).collect()
+    top.read_list(key)
+        .unwrap_or_default()
+        .iter()
+        .filter(|item| item.kind != Kind::Null)
+        .collect()
 }
 
 fn read_time_intervals(top: &mut MappingReader<'_>) -> BTreeMap<String, Vec<Interval>> {
     let mut intervals = BTreeMap::new();
-    for (key, description) in
-        [("mute_time_intervals", "mute time interval"), ("time_intervals", "time interval")]
-    {
+    for (key, description) in [
+        ("mute_time_intervals", "mute time interval"),
+        ("time_intervals", "time interval"),
+    ] {
         for item in read_non_null_list_items(top, key) {
             let mut named = top.nested_reader(item, "config.plain");
             let name = named.read_string("name").unwrap_or_default();
             let times = named.read_list("time_intervals").unwrap_or_default();
             let times = times
                 .iter()
-                .map(|node| Interval::from_yaml(named.nested_reader(node, "timeinterval.TimeInterval")))
+                .map(|node| {
+                    Interval::from_yaml(named.nested_reader(node, "timeinterval.TimeInterval"))
+                })
                 .collect();
 
             if name.is_empty() {
@@ -307,7 +351,10 @@ fn read_time_intervals(top: &mut MappingReader<'_>) -> BTreeMap<String, Vec<Inte
             if intervals.insert(name.clone(), times).is_some() {
                 top.report_error_at(
                     item,
-                    format!("{description} {} is not unique", golang::quote_go_string(&name)),
+                    format!(
+                        "{description} {} is not unique",
+                        golang::quote_go_string(&name)
+                    ),
                 );
             }
         }
@@ -324,7 +371,10 @@ fn read_alertmanager_config_matchers(
     list_key: &str,
 ) -> Vec<Matcher> {
     let mut matchers = Vec::new();
-    for (key, op) in [(equal_key, model::MatchOp::Equal), (regex_key, model::MatchOp::Regex)] {
+    for (key, op) in [
+        (equal_key, model::MatchOp::Equal),
+        (regex_key, model::MatchOp::Regex),
+    ] {
         if let (model::MatchOp::Regex, Some(Kind::Map(pairs))) =
             (op, fields.take_non_null_value(key).map(|node| &node.kind))
         {
@@ -338,12 +388,17 @@ fn read_alertmanager_config_matchers(
             let is_valid_name = model::relabel::NameScheme::Legacy.is_valid_label_name(&name);
             // Alertmanager stores `match_re` regexes anchored, and the anchors are part of the
             // group key.
-            let value = if op == model::MatchOp::Regex { format!("^(?:{value})$") } else { value };
+            let value = if op == model::MatchOp::Regex {
+                format!("^(?:{value})$")
+            } else {
+                value
+            };
             match Matcher::new(&name, op, value) {
                 Ok(matcher) if is_valid_name => matchers.push(matcher),
-                Ok(_) => {
-                    fields.report_error(key, format!("invalid label name {}", golang::quote_go_string(&name)))
-                }
+                Ok(_) => fields.report_error(
+                    key,
+                    format!("invalid label name {}", golang::quote_go_string(&name)),
+                ),
                 Err(error) => fields.report_error(key, error),
             }
         }
@@ -390,13 +445,25 @@ fn read_root_route(
     receivers: &BTreeMap<String, Receiver>,
     intervals: &BTreeMap<String, Vec<Interval>>,
 ) -> Route {
-    let route =
-        read_alert_route_config(reader.mapping_reader(node, "config.plain"), None, receivers, intervals);
+    let route = read_alert_route_config(
+        reader.mapping_reader(node, "config.plain"),
+        None,
+        receivers,
+        intervals,
+    );
 
     let fields = reader.mapping_reader(node, "config.plain");
     for (is_invalid, key, message) in [
-        (route.receiver.is_empty(), "receiver", "root route must specify a default receiver"),
-        (!route.matchers.is_empty(), "matchers", "root route must not have any matchers"),
+        (
+            route.receiver.is_empty(),
+            "receiver",
+            "root route must specify a default receiver",
+        ),
+        (
+            !route.matchers.is_empty(),
+            "matchers",
+            "root route must not have any matchers",
+        ),
         (
             !route.mute_time_intervals.is_empty(),
             "mute_time_intervals",
@@ -407,7 +474,11 @@ fn read_root_route(
             "active_time_intervals",
             "root route must not have any active time intervals",
         ),
-        (route.continue_matching, "continue", "cannot have continue in root route"),
+        (
+            route.continue_matching,
+            "continue",
+            "cannot have continue in root route",
+        ),
     ] {
         if is_invalid {
             fields.report_error(key, message);
@@ -431,7 +502,10 @@ fn read_alert_route_config(
         if !receivers.contains_key(&name) {
             fields.report_error(
                 "receiver",
-                format!("undefined receiver {} used in route", golang::quote_go_string(&name)),
+                format!(
+                    "undefined receiver {} used in route",
+                    golang::quote_go_string(&name)
+                ),
             );
         }
         route.receiver = name;
@@ -444,10 +518,16 @@ fn read_alert_route_config(
         ("active_time_intervals", &mut route.active_time_intervals),
     ] {
         *interval_names = fields.read_string_list(key).unwrap_or_default();
-        for name in interval_names.iter().filter(|name| !intervals.contains_key(*name)) {
+        for name in interval_names
+            .iter()
+            .filter(|name| !intervals.contains_key(*name))
+        {
             fields.report_error(
                 key,
-                format!("undefined time interval {} used in route", golang::quote_go_string(name)),
+                format!(
+                    "undefined time interval {} used in route",
+                    golang::quote_go_string(name)
+                ),
             );
         }
     }
@@ -462,7 +542,10 @@ fn read_alert_route_config(
     route.continue_matching = fields.read_bool("continue").unwrap_or(false);
     let nested = fields.read_list("routes").unwrap_or_default();
     if route.depth > MAX_ROUTE_DEPTH && !nested.is_empty() {
-        fields.report_error("routes", format!("routes nest deeper than {MAX_ROUTE_DEPTH}"));
+        fields.report_error(
+            "routes",
+            format!("routes nest deeper than {MAX_ROUTE_DEPTH}"),
+        );
     } else {
         let read_child = |(index, node)| {
             read_alert_route_config(
@@ -481,7 +564,9 @@ fn read_alert_route_config(
 }
 
 fn read_route_group_by_labels(fields: &mut MappingReader<'_>, route: &mut Route) {
-    let Some(names) = fields.read_string_list("group_by") else { return };
+    let Some(names) = fields.read_string_list("group_by") else {
+        return;
+    };
     let has_wildcard = names.iter().any(|name| name == "...");
     if has_wildcard && names.iter().any(|name| name != "...") {
         fields.report_error(
@@ -496,7 +581,10 @@ fn read_route_group_by_labels(fields: &mut MappingReader<'_>, route: &mut Route)
         if !has_wildcard && names[..index].contains(name) {
             fields.report_error(
                 "group_by",
-                format!("duplicated label {} in group_by", golang::quote_go_string(name)),
+                format!(
+                    "duplicated label {} in group_by",
+                    golang::quote_go_string(name)
+                ),
             );
         }
     }

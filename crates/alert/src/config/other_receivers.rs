@@ -1,5 +1,5 @@
-//! Parses the less common integrations: Pushover, VictorOps, Webex, WeChat, legacy Teams connectors, incident.io,
-//! Rocket.Chat, Mattermost, Jira and SNS.
+//! Parses the less common integrations: Pushover, VictorOps, Webex, WeChat, legacy Teams
+//! connectors, incident.io, Rocket.Chat, Mattermost, Jira and SNS.
 
 use golang::yaml::Kind;
 use http_client::Source;
@@ -36,18 +36,23 @@ impl ReceiverGlobals {
                 "victorops_api_url",
                 "https://alert.victorops.com/integrations/generic/20131114/alert/",
             ),
-            webex_url: fields.read_url_or_default("webex_api_url", "https://webexapis.com/v1/messages"),
-            wechat_url: fields.read_url_or_default("wechat_api_url", "https://qyapi.weixin.qq.com/cgi-bin/"),
+            webex_url: fields
+                .read_url_or_default("webex_api_url", "https://webexapis.com/v1/messages"),
+            wechat_url: fields
+                .read_url_or_default("wechat_api_url", "https://qyapi.weixin.qq.com/cgi-bin/"),
             rocketchat_url: fields
                 .read_url("rocketchat_api_url")
                 .unwrap_or_else(|| "https://open.rocket.chat/".into()),
             jira_url: fields.read_url("jira_api_url"),
-            victorops_key: fields.read_inline_or_file_secret("victorops_api_key", "victorops_api_key_file"),
-            wechat_secret: fields.read_inline_or_file_secret("wechat_api_secret", "wechat_api_secret_file"),
+            victorops_key: fields
+                .read_inline_or_file_secret("victorops_api_key", "victorops_api_key_file"),
+            wechat_secret: fields
+                .read_inline_or_file_secret("wechat_api_secret", "wechat_api_secret_file"),
             wechat_corp: fields.read_non_empty_string("wechat_api_corp_id"),
             rocketchat_token: read_rocketchat_token(fields, "rocketchat_token"),
             rocketchat_user: read_rocketchat_token(fields, "rocketchat_token_id"),
-            mattermost_url: fields.read_secret_url("mattermost_webhook_url", "mattermost_webhook_url_file"),
+            mattermost_url: fields
+                .read_secret_url("mattermost_webhook_url", "mattermost_webhook_url_file"),
         }
     }
 }
@@ -88,7 +93,10 @@ pub(super) fn read_pushover_config(
     let html = fields.read_bool("html").unwrap_or(false);
     let monospace = fields.read_bool("monospace").unwrap_or(false);
     if html && monospace {
-        fields.report_error("monospace", "at most one of monospace & html must be configured");
+        fields.report_error(
+            "monospace",
+            "at most one of monospace & html must be configured",
+        );
     }
 
     let texts = TemplateFields::read_with_defaults(
@@ -100,7 +108,10 @@ pub(super) fn read_pushover_config(
             ("url_title", ""),
             ("device", ""),
             ("sound", ""),
-            ("priority", r#"{{ if eq .Status "firing" }}2{{ else }}0{{ end }}"#),
+            (
+                "priority",
+                r#"{{ if eq .Status "firing" }}2{{ else }}0{{ end }}"#,
+            ),
         ],
     );
 
@@ -135,16 +146,30 @@ pub(super) fn read_victorops_config(
     let key = fields
         .read_inline_or_file_secret("api_key", "api_key_file")
         .or(global.other_receivers.victorops_key.clone());
-    let key = report_error_if_config_value_missing(fields, "api_key", key, "no global VictorOps API Key set");
+    let key = report_error_if_config_value_missing(
+        fields,
+        "api_key",
+        key,
+        "no global VictorOps API Key set",
+    );
 
     let texts = TemplateFields::read_with_defaults(
         fields,
         &[
             ("routing_key", ""),
             ("message_type", "CRITICAL"),
-            ("state_message", r#"{{ template "victorops.default.state_message" . }}"#),
-            ("entity_display_name", r#"{{ template "victorops.default.entity_display_name" . }}"#),
-            ("monitoring_tool", r#"{{ template "victorops.default.monitoring_tool" . }}"#),
+            (
+                "state_message",
+                r#"{{ template "victorops.default.state_message" . }}"#,
+            ),
+            (
+                "entity_display_name",
+                r#"{{ template "victorops.default.entity_display_name" . }}"#,
+            ),
+            (
+                "monitoring_tool",
+                r#"{{ template "victorops.default.monitoring_tool" . }}"#,
+            ),
         ],
     );
     if texts.get("routing_key").is_empty() {
@@ -152,7 +177,10 @@ pub(super) fn read_victorops_config(
     }
 
     let custom = fields.read_template_map("custom_fields");
-    for name in VICTOROPS_RESERVED.iter().filter(|name| custom.contains_key(**name)) {
+    for name in VICTOROPS_RESERVED
+        .iter()
+        .filter(|name| custom.contains_key(**name))
+    {
         let message = format!(
             "victorOps config contains custom field {name} which cannot be used as it conflicts with the fixed/static fields"
         );
@@ -165,7 +193,12 @@ pub(super) fn read_victorops_config(
         global.other_receivers.victorops_url.as_ref(),
         "VictorOps",
     );
-    Some(Service::VictorOps(Box::new(VictorOps { url, texts, custom_fields: custom, key: key? })))
+    Some(Service::VictorOps(Box::new(VictorOps {
+        url,
+        texts,
+        custom_fields: custom,
+        key: key?,
+    })))
 }
 
 pub(super) fn read_webex_config(
@@ -175,13 +208,19 @@ pub(super) fn read_webex_config(
 ) -> Option<Service> {
     let texts = TemplateFields::read_with_defaults(
         fields,
-        &[("message", r#"{{ template "webex.default.message" . }}"#), ("room_id", "")],
+        &[
+            ("message", r#"{{ template "webex.default.message" . }}"#),
+            ("room_id", ""),
+        ],
     );
     if texts.get("room_id").is_empty() {
         fields.report_error("room_id", "missing room_id on webex_config");
     }
     if !fields.has_authorization() {
-        fields.report_error("http_config", "missing webex_configs.http_config.authorization");
+        fields.report_error(
+            "http_config",
+            "missing webex_configs.http_config.authorization",
+        );
     }
     let url = read_receiver_or_global_api_url(
         fields,
@@ -202,8 +241,15 @@ pub(super) fn read_wechat_config(
         .or(global.other_receivers.wechat_secret.clone());
     let missing = "no global Wechat Api Secret set either inline or in a file";
     let secret = report_error_if_config_value_missing(fields, "api_secret", secret, missing);
-    let corp = fields.read_non_empty_string("corp_id").or(global.other_receivers.wechat_corp.clone());
-    let corp = report_error_if_config_value_missing(fields, "corp_id", corp, "no global Wechat CorpID set");
+    let corp = fields
+        .read_non_empty_string("corp_id")
+        .or(global.other_receivers.wechat_corp.clone());
+    let corp = report_error_if_config_value_missing(
+        fields,
+        "corp_id",
+        corp,
+        "no global Wechat CorpID set",
+    );
 
     let texts = TemplateFields::read_with_defaults(
         fields,
@@ -216,10 +262,13 @@ pub(super) fn read_wechat_config(
         ],
     );
 
-    let kind = fields.read_non_empty_string("message_type").unwrap_or_else(|| "text".into());
+    let kind = fields
+        .read_non_empty_string("message_type")
+        .unwrap_or_else(|| "text".into());
     if !matches!(kind.as_str(), "text" | "markdown") {
         let quoted = golang::quote_go_string(&kind);
-        let message = format!("weChat message type {quoted} does not match valid options ^(text|markdown)$");
+        let message =
+            format!("weChat message type {quoted} does not match valid options ^(text|markdown)$");
         fields.report_error("message_type", message);
     }
 
@@ -230,7 +279,13 @@ pub(super) fn read_wechat_config(
         "Wechat",
     );
     let is_markdown = kind == "markdown";
-    Some(Service::Wechat(Box::new(Wechat { url, texts, is_markdown, secret: secret?, corp_id: corp? })))
+    Some(Service::Wechat(Box::new(Wechat {
+        url,
+        texts,
+        is_markdown,
+        secret: secret?,
+        corp_id: corp?,
+    })))
 }
 
 pub(super) fn read_legacy_teams_config(
@@ -244,7 +299,10 @@ pub(super) fn read_legacy_teams_config(
         ("text", r#"{{ template "msteams.default.text" . }}"#),
     ];
     let texts = TemplateFields::read_with_defaults(fields, &keys);
-    Some(Service::OldTeams(LegacyTeams { texts, url: read_webhook_url(fields)? }))
+    Some(Service::OldTeams(LegacyTeams {
+        texts,
+        url: read_webhook_url(fields)?,
+    }))
 }
 
 pub(super) fn read_incidentio_config(
@@ -255,8 +313,12 @@ pub(super) fn read_incidentio_config(
     options.timeout = fields.read_timeout("timeout");
     let max_alerts = usize::try_from(fields.read_int("max_alerts")).unwrap_or(0);
     let url = fields.read_secret_url("url", "url_file");
-    let url =
-        report_error_if_config_value_missing(fields, "url", url, "one of url or url_file must be configured");
+    let url = report_error_if_config_value_missing(
+        fields,
+        "url",
+        url,
+        "one of url or url_file must be configured",
+    );
 
     let token = fields.read_inline_or_file_secret("alert_source_token", "alert_source_token_file");
     match (fields.has_authorization(), &token) {
@@ -275,21 +337,38 @@ pub(super) fn read_incidentio_config(
     }
 
     let metadata = fields.read_template_map("metadata");
-    Some(Service::IncidentIo(IncidentIo { token, metadata, max_alerts, url: url? }))
+    Some(Service::IncidentIo(IncidentIo {
+        token,
+        metadata,
+        max_alerts,
+        url: url?,
+    }))
 }
 
 /// Reads a field of a Rocket.Chat or Mattermost message attachment. `default_short` applies if the
 /// field has no `short` key.
-fn read_chat_attachment_field_config(inner: &mut MappingReader<'_>, default_short: bool) -> SlackField {
+fn read_chat_attachment_field_config(
+    inner: &mut MappingReader<'_>,
+    default_short: bool,
+) -> SlackField {
     let texts = TemplateFields::read_with_defaults(inner, &[("title", ""), ("value", "")]);
-    SlackField { texts, short: inner.read_bool("short").unwrap_or(default_short) }
+    SlackField {
+        texts,
+        short: inner.read_bool("short").unwrap_or(default_short),
+    }
 }
 
 fn read_mattermost_fields(fields: &mut MappingReader<'_>) -> Vec<SlackField> {
     read_yaml_list_of_mappings(fields, "fields", |inner| {
         let field = read_chat_attachment_field_config(inner, false);
-        for key in ["title", "value"].iter().filter(|key| field.texts.get(key).is_empty()) {
-            inner.report_error(key, format!("missing {key} in Mattermost field configuration"));
+        for key in ["title", "value"]
+            .iter()
+            .filter(|key| field.texts.get(key).is_empty())
+        {
+            inner.report_error(
+                key,
+                format!("missing {key} in Mattermost field configuration"),
+            );
         }
         field
     })
@@ -298,7 +377,11 @@ fn read_mattermost_fields(fields: &mut MappingReader<'_>) -> Vec<SlackField> {
 /// Reads a Rocket.Chat token. Unlike other secrets, an empty one counts as set.
 fn read_rocketchat_token(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
     let source = fields.read_inline_or_file_secret(key, &format!("{key}_file"));
-    source.or_else(|| fields.take_non_null_value(key).map(|_| Source::Inline(http_client::Secret::default())))
+    source.or_else(|| {
+        fields
+            .take_non_null_value(key)
+            .map(|_| Source::Inline(http_client::Secret::default()))
+    })
 }
 
 pub(super) fn read_rocketchat_config(
@@ -324,12 +407,21 @@ pub(super) fn read_rocketchat_config(
         fields,
         &[
             ("channel", ""),
-            ("color", r#"{{ if eq .Status "firing" }}red{{ else }}green{{ end }}"#),
+            (
+                "color",
+                r#"{{ if eq .Status "firing" }}red{{ else }}green{{ end }}"#,
+            ),
             ("title", r#"{{ template "rocketchat.default.title" . }}"#),
-            ("title_link", r#"{{ template "rocketchat.default.titlelink" . }}"#),
+            (
+                "title_link",
+                r#"{{ template "rocketchat.default.titlelink" . }}"#,
+            ),
             ("text", r#"{{ template "rocketchat.default.text" . }}"#),
             ("emoji", r#"{{ template "rocketchat.default.emoji" . }}"#),
-            ("icon_url", r#"{{ template "rocketchat.default.iconurl" . }}"#),
+            (
+                "icon_url",
+                r#"{{ template "rocketchat.default.iconurl" . }}"#,
+            ),
             ("image_url", ""),
             ("thumb_url", ""),
             ("message_text", ""),
@@ -353,11 +445,16 @@ pub(super) fn read_rocketchat_config(
             inner.take_non_null_value(key);
             inner.take_non_null_value(&key.replace('_', ""));
         }
-        RocketAction(TemplateFields::read_with_defaults(inner, &[("text", ""), ("url", ""), ("msg", "")]))
+        RocketAction(TemplateFields::read_with_defaults(
+            inner,
+            &[("text", ""), ("url", ""), ("msg", "")],
+        ))
     });
 
     Some(Service::RocketChat(Box::new(RocketChat {
-        url: fields.read_url("api_url").unwrap_or_else(|| global.other_receivers.rocketchat_url.clone()),
+        url: fields
+            .read_url("api_url")
+            .unwrap_or_else(|| global.other_receivers.rocketchat_url.clone()),
         texts,
         fields: read_yaml_list_of_mappings(fields, "fields", |inner| {
             read_chat_attachment_field_config(inner, short)
@@ -399,7 +496,10 @@ pub(super) fn read_mattermost_config(
         fields,
         &[
             ("channel", ""),
-            ("username", r#"{{ template "mattermost.default.username" . }}"#),
+            (
+                "username",
+                r#"{{ template "mattermost.default.username" . }}"#,
+            ),
             ("icon_url", ""),
             ("icon_emoji", ""),
             ("type", ""),
@@ -421,23 +521,28 @@ pub(super) fn read_mattermost_config(
         texts: TemplateFields::read_with_defaults(fields, &default_texts),
         fields: read_mattermost_fields(fields),
     };
-    let attachments = read_yaml_list_of_mappings(fields, "attachments", |inner| MattermostAttachment {
-        texts: TemplateFields::read_with_defaults(inner, &MATTERMOST_ATTACHMENT),
-        fields: read_mattermost_fields(inner),
-    });
+    let attachments =
+        read_yaml_list_of_mappings(fields, "attachments", |inner| MattermostAttachment {
+            texts: TemplateFields::read_with_defaults(inner, &MATTERMOST_ATTACHMENT),
+            fields: read_mattermost_fields(inner),
+        });
 
-    let card = fields.read_section("props", "config.plain").map(|mut props| {
-        let card = props.read_template("card").unwrap_or_default();
-        props.report_unknown_keys();
-        card
-    });
-    let priority = fields.read_section("priority", "config.plain").map(|mut priority| {
-        let text = priority.read_template("priority").unwrap_or_default();
-        let ack = priority.read_bool("requested_ack");
-        let persistent = priority.read_bool("persistent_notifications");
-        priority.report_unknown_keys();
-        (text, ack == Some(true), persistent == Some(true))
-    });
+    let card = fields
+        .read_section("props", "config.plain")
+        .map(|mut props| {
+            let card = props.read_template("card").unwrap_or_default();
+            props.report_unknown_keys();
+            card
+        });
+    let priority = fields
+        .read_section("priority", "config.plain")
+        .map(|mut priority| {
+            let text = priority.read_template("priority").unwrap_or_default();
+            let ack = priority.read_bool("requested_ack");
+            let persistent = priority.read_bool("persistent_notifications");
+            priority.report_unknown_keys();
+            (text, ack == Some(true), persistent == Some(true))
+        });
 
     Some(Service::Mattermost(Box::new(Mattermost {
         texts,
@@ -456,15 +561,22 @@ fn read_jira_summary_or_description(
     key: &'static str,
     default: &str,
 ) -> JiraText {
-    let is_section = fields.take_non_null_value(key).is_some_and(|node| matches!(node.kind, Kind::Map(_)));
+    let is_section = fields
+        .take_non_null_value(key)
+        .is_some_and(|node| matches!(node.kind, Kind::Map(_)));
     if !is_section {
         return JiraText {
-            template: fields.read_template(key).unwrap_or_else(|| default.to_owned()),
+            template: fields
+                .read_template(key)
+                .unwrap_or_else(|| default.to_owned()),
             enable_update: true,
         };
     }
 
-    let mut text = JiraText { template: default.to_owned(), enable_update: true };
+    let mut text = JiraText {
+        template: default.to_owned(),
+        enable_update: true,
+    };
     if let Some(mut inner) = fields.read_section(key, "config.plain") {
         text.template = inner.read_template("template").unwrap_or(text.template);
         text.enable_update = inner.read_bool("enable_update").unwrap_or(true);
@@ -478,8 +590,15 @@ pub(super) fn read_jira_config(
     global: &GlobalDefaults,
     _: &mut IntegrationOptions,
 ) -> Option<Service> {
-    let url = fields.read_url("api_url").or(global.other_receivers.jira_url.clone());
-    let url = report_error_if_config_value_missing(fields, "api_url", url, "no global Jira Cloud URL set");
+    let url = fields
+        .read_url("api_url")
+        .or(global.other_receivers.jira_url.clone());
+    let url = report_error_if_config_value_missing(
+        fields,
+        "api_url",
+        url,
+        "no global Jira Cloud URL set",
+    );
 
     let texts = TemplateFields::read_with_defaults(
         fields,
@@ -492,19 +611,34 @@ pub(super) fn read_jira_config(
             ("wont_fix_resolution", ""),
         ],
     );
-    for key in ["project", "issue_type"].iter().filter(|key| texts.get(key).is_empty()) {
+    for key in ["project", "issue_type"]
+        .iter()
+        .filter(|key| texts.get(key).is_empty())
+    {
         fields.report_error(key, format!("missing {key} in jira_config"));
     }
 
-    let kind = fields.read_string("api_type").unwrap_or_else(|| "auto".into());
+    let kind = fields
+        .read_string("api_type")
+        .unwrap_or_else(|| "auto".into());
     if !matches!(kind.as_str(), "auto" | "cloud" | "datacenter") {
-        fields.report_error("api_type", "unknown api_type on jira_config, must be auto, cloud or datacenter");
+        fields.report_error(
+            "api_type",
+            "unknown api_type on jira_config, must be auto, cloud or datacenter",
+        );
     }
     let labels = fields.read_string_list("labels").unwrap_or_default();
-    labels.iter().for_each(|label| fields.warn_if_template_invalid("labels", "labels", label));
+    labels
+        .iter()
+        .for_each(|label| fields.warn_if_template_invalid("labels", "labels", label));
 
     let url = url?;
-    let host = url.split("://").nth(1).and_then(|rest| rest.split('/').next()).unwrap_or_default().to_owned();
+    let host = url
+        .split("://")
+        .nth(1)
+        .and_then(|rest| rest.split('/').next())
+        .unwrap_or_default()
+        .to_owned();
     Some(Service::Jira(Box::new(Jira {
         is_cloud: kind == "cloud" || kind == "auto" && host.ends_with("atlassian.net"),
         url,
@@ -545,7 +679,13 @@ pub(super) fn read_sns_config(
     let targets = ["topic_arn", "phone_number", "target_arn"];
     // An SNS receiver must set one of its three destination keys. Setting two is an error, but
     // setting all three is accepted, because Alertmanager accepts it too.
-    if matches!(targets.iter().filter(|key| !texts.get(key).is_empty()).count(), 0 | 2) {
+    if matches!(
+        targets
+            .iter()
+            .filter(|key| !texts.get(key).is_empty())
+            .count(),
+        0 | 2
+    ) {
         let message = "must provide either a Target ARN, Topic ARN, or Phone Number for SNS config";
         fields.report_error("topic_arn", message);
     }
@@ -555,13 +695,26 @@ pub(super) fn read_sns_config(
     let sigv4 = fields.take_non_null_value("sigv4");
     options.http.enable_sigv4(sigv4);
     if sigv4.is_some_and(|sigv4| sigv4.get("service_name").is_some()) {
-        fields.reader.record_setting_without_effect("sns_configs: sigv4.service_name");
+        fields
+            .reader
+            .record_setting_without_effect("sns_configs: sigv4.service_name");
     }
     // These HTTP authentication settings have no effect, because the SigV4 signature occupies the
     // Authorization header.
-    for key in ["basic_auth", "authorization", "oauth2", "bearer_token", "bearer_token_file"] {
-        if fields.take_non_null_value("http_config").is_some_and(|http| http.get(key).is_some()) {
-            fields.reader.record_setting_without_effect(format!("sns_configs: http_config.{key}"));
+    for key in [
+        "basic_auth",
+        "authorization",
+        "oauth2",
+        "bearer_token",
+        "bearer_token_file",
+    ] {
+        if fields
+            .take_non_null_value("http_config")
+            .is_some_and(|http| http.get(key).is_some())
+        {
+            fields
+                .reader
+                .record_setting_without_effect(format!("sns_configs: http_config.{key}"));
         }
     }
 

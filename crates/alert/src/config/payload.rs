@@ -1,4 +1,5 @@
-//! Free-form values with templates: a webhook's `payload`, PagerDuty's `details` and Jira's `fields`.
+//! Free-form values with templates: a webhook's `payload`, PagerDuty's `details` and Jira's
+//! `fields`.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +55,10 @@ impl Payload {
         let pairs = fields.read_key_value_pairs(key).iter();
         pairs
             .map(|(name, value)| {
-                (name.scalar_text().unwrap_or_default().to_owned(), Self::read_from_yaml(fields, key, value))
+                (
+                    name.scalar_text().unwrap_or_default().to_owned(),
+                    Self::read_from_yaml(fields, key, value),
+                )
             })
             .collect()
     }

@@ -10,7 +10,8 @@ use super::email::Smarthost;
 pub(super) use super::payload::Payload;
 use crate::yaml_reader::MappingReader;
 
-/// The effective `http_config`, and the `sigv4` block of SNS, as YAML on one line, which the transport parses.
+/// The effective `http_config`, and the `sigv4` block of SNS, as YAML on one line, which the
+/// transport parses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HttpConfigYaml(Option<SecretYaml>, Option<SecretYaml>);
 
@@ -36,25 +37,46 @@ impl HttpConfigYaml {
     }
 
     pub(super) fn or_global_http_config(self, global: &Self) -> Self {
-        if self.0.is_some() { self } else { global.clone() }
+        if self.0.is_some() {
+            self
+        } else {
+            global.clone()
+        }
     }
 
     /// Returns the top-level keys and values of the `http_config`. Its text was generated from a
     /// YAML tree, so it always parses.
     fn parse_top_level_yaml_pairs(&self) -> Option<Vec<(Node, Node)>> {
-        match golang::yaml::parse_yaml_document(self.http_config_yaml()).ok()?.kind {
+        match golang::yaml::parse_yaml_document(self.http_config_yaml())
+            .ok()?
+            .kind
+        {
             Kind::Map(pairs) => Some(pairs),
             _ => None,
         }
     }
 
     fn set_top_level_yaml_pairs(&mut self, pairs: Vec<(Node, Node)>) {
-        self.0 = Some(SecretYaml(Node { kind: Kind::Map(pairs), line: 0, column: 0 }.to_flow_yaml()));
+        self.0 = Some(SecretYaml(
+            Node {
+                kind: Kind::Map(pairs),
+                line: 0,
+                column: 0,
+            }
+            .to_flow_yaml(),
+        ));
     }
 
     pub(super) fn remove_http_config_keys(&mut self, keys: &[&str]) {
-        let Some(mut pairs) = self.parse_top_level_yaml_pairs() else { return };
-        if pairs.extract_if(.., |(key, _)| keys.contains(&key.scalar_text().unwrap_or_default())).count() > 0
+        let Some(mut pairs) = self.parse_top_level_yaml_pairs() else {
+            return;
+        };
+        if pairs
+            .extract_if(.., |(key, _)| {
+                keys.contains(&key.scalar_text().unwrap_or_default())
+            })
+            .count()
+            > 0
         {
             self.set_top_level_yaml_pairs(pairs);
         }
@@ -62,20 +84,25 @@ impl HttpConfigYaml {
 
     /// Takes `proxy_url` from `global`, unless this configuration selects a proxy itself.
     pub(super) fn inherit_proxy(&mut self, global: &Self) {
-        let is_set =
-            |(key, value): &(Node, Node), name| key.scalar_text() == Some(name) && value.kind != Kind::Null;
-        let Some(proxy) =
-            global.parse_top_level_yaml_pairs().into_iter().flatten().find(|pair| is_set(pair, "proxy_url"))
+        let is_set = |(key, value): &(Node, Node), name| {
+            key.scalar_text() == Some(name) && value.kind != Kind::Null
+        };
+        let Some(proxy) = global
+            .parse_top_level_yaml_pairs()
+            .into_iter()
+            .flatten()
+            .find(|pair| is_set(pair, "proxy_url"))
         else {
             return;
         };
 
-        let Some(mut pairs) = self.parse_top_level_yaml_pairs() else { return };
+        let Some(mut pairs) = self.parse_top_level_yaml_pairs() else {
+            return;
+        };
         let is_on = |value: &Node| matches!(value.kind, Kind::Bool(true, _));
-        if !pairs
-            .iter()
-            .any(|pair| is_set(pair, "proxy_url") || is_set(pair, "proxy_from_environment") && is_on(&pair.1))
-        {
+        if !pairs.iter().any(|pair| {
+            is_set(pair, "proxy_url") || is_set(pair, "proxy_from_environment") && is_on(&pair.1)
+        }) {
             pairs.retain(|(key, _)| key.scalar_text() != Some("proxy_url"));
             pairs.push(proxy);
             self.set_top_level_yaml_pairs(pairs);
@@ -85,7 +112,9 @@ impl HttpConfigYaml {
     /// Enables request signing with the `sigv4` settings, or with the default AWS credentials if
     /// there are none.
     pub(super) fn enable_sigv4(&mut self, sigv4: Option<&Node>) {
-        self.1 = Some(SecretYaml(sigv4.map_or_else(|| "{}".into(), Node::to_flow_yaml)));
+        self.1 = Some(SecretYaml(
+            sigv4.map_or_else(|| "{}".into(), Node::to_flow_yaml),
+        ));
     }
 
     /// Returns the `sigv4` block as YAML, or `None` if requests are not signed.
@@ -102,9 +131,10 @@ impl HttpConfigYaml {
 /// Returns `node` with its file paths resolved against the configuration directory `dir`.
 fn resolve_relative_file_paths(node: &Node, dir: &Path) -> Node {
     let resolve = |value: &Node| match &value.kind {
-        Kind::Text(path) if !path.is_empty() => {
-            Node { kind: Kind::Text(dir.join(path).to_string_lossy().into_owned()), ..value.clone() }
-        }
+        Kind::Text(path) if !path.is_empty() => Node {
+            kind: Kind::Text(dir.join(path).to_string_lossy().into_owned()),
+            ..value.clone()
+        },
         _ => value.clone(),
     };
 
@@ -112,9 +142,10 @@ fn resolve_relative_file_paths(node: &Node, dir: &Path) -> Node {
         Kind::Map(pairs) => {
             let pair = |(name, value): &(Node, Node)| {
                 let value = match (name.scalar_text().unwrap_or_default(), &value.kind) {
-                    ("files", Kind::List(paths)) => {
-                        Node { kind: Kind::List(paths.iter().map(resolve).collect()), ..value.clone() }
-                    }
+                    ("files", Kind::List(paths)) => Node {
+                        kind: Kind::List(paths.iter().map(resolve).collect()),
+                        ..value.clone()
+                    },
                     (key, Kind::Text(_)) if key.ends_with("_file") => resolve(value),
                     _ => resolve_relative_file_paths(value, dir),
                 };
@@ -124,7 +155,10 @@ fn resolve_relative_file_paths(node: &Node, dir: &Path) -> Node {
         }
         other => other.clone(),
     };
-    Node { kind, ..node.clone() }
+    Node {
+        kind,
+        ..node.clone()
+    }
 }
 
 /// The templates of a notification's texts, by configuration key.
@@ -132,9 +166,17 @@ fn resolve_relative_file_paths(node: &Node, dir: &Path) -> Node {
 pub struct TemplateFields(pub(super) BTreeMap<&'static str, String>);
 
 impl TemplateFields {
-    pub(super) fn read_with_defaults(fields: &mut MappingReader<'_>, keys: &[(&'static str, &str)]) -> Self {
+    pub(super) fn read_with_defaults(
+        fields: &mut MappingReader<'_>,
+        keys: &[(&'static str, &str)],
+    ) -> Self {
         let text = |(key, default): &(&'static str, &str)| {
-            (*key, fields.read_template(key).unwrap_or_else(|| (*default).to_owned()))
+            (
+                *key,
+                fields
+                    .read_template(key)
+                    .unwrap_or_else(|| (*default).to_owned()),
+            )
         };
         Self(keys.iter().map(text).collect())
     }

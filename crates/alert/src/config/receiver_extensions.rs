@@ -38,21 +38,32 @@ impl Config {
     /// Adds Isobar's additional receiver settings to the configuration. Fails if they name an
     /// undefined receiver, or make a receiver its own fallback.
     pub fn with_receiver_extensions(self, extras: Extras) -> Result<Self, String> {
-        let referenced =
-            extras.fallback.iter().flat_map(|(name, others)| std::iter::once(name).chain(others));
+        let referenced = extras
+            .fallback
+            .iter()
+            .flat_map(|(name, others)| std::iter::once(name).chain(others));
         let unknown: BTreeSet<&String> = referenced
             .chain(&extras.no_duplicate)
             .filter(|name| !self.receivers.contains_key(*name))
             .collect();
         if let Some(name) = unknown.first() {
-            let others =
-                if unknown.len() > 1 { format!(" (and {} more)", unknown.len() - 1) } else { String::new() };
+            let others = if unknown.len() > 1 {
+                format!(" (and {} more)", unknown.len() - 1)
+            } else {
+                String::new()
+            };
             return Err(format!(
                 "isobar.alerting: undefined receiver {name:?}{others} in the Alertmanager configuration file"
             ));
         }
-        if let Some((name, _)) = extras.fallback.iter().find(|(name, others)| others.contains(name)) {
-            return Err(format!("isobar.alerting.fallback: {name:?} cannot be its own fallback"));
+        if let Some((name, _)) = extras
+            .fallback
+            .iter()
+            .find(|(name, others)| others.contains(name))
+        {
+            return Err(format!(
+                "isobar.alerting.fallback: {name:?} cannot be its own fallback"
+            ));
         }
         Ok(Self { extras, ..self })
     }

@@ -70,14 +70,27 @@ fn alertmanager_example_config_loads() {
     let routes = config.route.routes_by_id();
     // The route IDs have the format of upstream's `Route.ID`.
     let pager = routes[r#"{}/{service=~"foo1|foo2|baz"}/0/{severity="critical"}/0"#];
-    assert_eq!(pager.key, r#"{}/{service=~"foo1|foo2|baz"}/{severity="critical"}"#);
+    assert_eq!(
+        pager.key,
+        r#"{}/{service=~"foo1|foo2|baz"}/{severity="critical"}"#
+    );
     assert_eq!(pager.timers.repeat, 3 * 3_600_000);
-    assert_eq!(routes[r#"{}/{owner="team-X",service=~"^(?:a.*)$"}/1"#].group_by, None);
+    assert_eq!(
+        routes[r#"{}/{owner="team-X",service=~"^(?:a.*)$"}/1"#].group_by,
+        None
+    );
     assert_eq!(routes.len(), 4);
 
     let pager = &config.receivers["team-X-pager"];
-    let names: Vec<&str> = pager.integrations.iter().map(|integration| integration.name.as_str()).collect();
-    assert_eq!(names, ["webhook[0]", "slack[0]", "pagerduty[0]", "victorops[0]"]);
+    let names: Vec<&str> = pager
+        .integrations
+        .iter()
+        .map(|integration| integration.name.as_str())
+        .collect();
+    assert_eq!(
+        names,
+        ["webhook[0]", "slack[0]", "pagerduty[0]", "victorops[0]"]
+    );
     assert_eq!(pager.integrations[0].timeout, Some(1500));
     assert_eq!(
         pager.integrations[0].http.http_config_yaml(),
@@ -97,7 +110,12 @@ fn secrets_are_masked_in_yaml_and_debug_output() {
         config.masked_yaml.contains("slack_api_url: <secret>")
             && config.masked_yaml.contains("severity=\\\"critical\\\"")
     );
-    assert_eq!(Config::parse(&config.masked_yaml, Path::new("/etc/am")).unwrap().route, config.route);
+    assert_eq!(
+        Config::parse(&config.masked_yaml, Path::new("/etc/am"))
+            .unwrap()
+            .route,
+        config.route
+    );
 }
 
 #[test]
@@ -124,14 +142,24 @@ tracing: {headers: {C: {secrets: [canary]}}}
 
     let config = Config::parse(text, Path::new("")).unwrap();
     let masked = &config.masked_yaml;
-    for part in
-        ["chat_id: -100\n", "max_alerts: 2\n", "message: null\n", "values:\n        - <secret>\n", "- {}\n"]
-    {
-        assert!(masked.contains(part) && !masked.contains("canary"), "{part}\n{masked}");
+    for part in [
+        "chat_id: -100\n",
+        "max_alerts: 2\n",
+        "message: null\n",
+        "values:\n        - <secret>\n",
+        "- {}\n",
+    ] {
+        assert!(
+            masked.contains(part) && !masked.contains("canary"),
+            "{part}\n{masked}"
+        );
     }
 
     let reparsed = Config::parse(masked, Path::new("")).unwrap();
-    assert_eq!((reparsed.route, &reparsed.masked_yaml), (config.route, masked));
+    assert_eq!(
+        (reparsed.route, &reparsed.masked_yaml),
+        (config.route, masked)
+    );
     assert!(Config::parse(&Config::without_receivers().masked_yaml, Path::new("")).is_ok());
 }
 
@@ -141,14 +169,22 @@ fn build_alertmanager_config_yaml(global: &str, receiver: &str) -> String {
 }
 
 fn parse_receiver_integration(global: &str, receiver: &str) -> Integration {
-    let config = Config::parse(&build_alertmanager_config_yaml(global, receiver), Path::new("/etc/am"));
-    config.unwrap_or_else(|error| panic!("{receiver}: {error}")).receivers["a"].integrations[0].clone()
+    let config = Config::parse(
+        &build_alertmanager_config_yaml(global, receiver),
+        Path::new("/etc/am"),
+    );
+    config
+        .unwrap_or_else(|error| panic!("{receiver}: {error}"))
+        .receivers["a"]
+        .integrations[0]
+        .clone()
 }
 
 fn parse_email_config(global: &str, keys: &str) -> Email {
     let global = format!("smtp_from: g@x, smtp_smarthost: 'g:25', {global}");
     let Service::Email(email) =
-        parse_receiver_integration(&global, &format!("email_configs: [{{to: a@x, {keys}}}]")).service
+        parse_receiver_integration(&global, &format!("email_configs: [{{to: a@x, {keys}}}]"))
+            .service
     else {
         panic!("{keys}")
     };
@@ -158,22 +194,37 @@ fn parse_email_config(global: &str, keys: &str) -> Email {
 #[test]
 fn yaml_null_replaces_a_config_default_with_the_zero_value() {
     assert!(
-        !parse_receiver_integration("", "webhook_configs: [{url: 'http://x', send_resolved: null}]")
-            .send_resolved
+        !parse_receiver_integration(
+            "",
+            "webhook_configs: [{url: 'http://x', send_resolved: null}]"
+        )
+        .send_resolved
     );
     assert_eq!(parse_email_config("", "html: null").texts.get("html"), "");
     assert!(!parse_email_config("smtp_require_tls: ~", "").require_tls);
-    let telegram =
-        parse_receiver_integration("", "telegram_configs: [{bot_token: x, chat_id: 0x10, parse_mode: null}]");
-    assert!(matches!(telegram.service, Service::Telegram(telegram) if telegram.parse_mode.is_empty()));
-    let pushover = parse_receiver_integration("", "pushover_configs: [{user_key: u, token: t, retry: null}]");
-    assert!(matches!(pushover.service, Service::Pushover(it) if (it.retry, it.expire) == (0, 3600)));
+    let telegram = parse_receiver_integration(
+        "",
+        "telegram_configs: [{bot_token: x, chat_id: 0x10, parse_mode: null}]",
+    );
+    assert!(
+        matches!(telegram.service, Service::Telegram(telegram) if telegram.parse_mode.is_empty())
+    );
+    let pushover = parse_receiver_integration(
+        "",
+        "pushover_configs: [{user_key: u, token: t, retry: null}]",
+    );
+    assert!(
+        matches!(pushover.service, Service::Pushover(it) if (it.retry, it.expire) == (0, 3600))
+    );
     let jira = "jira_configs: [{api_url: 'http://j', project: p, issue_type: t, summary: null}]";
     assert!(
         matches!(parse_receiver_integration("", jira).service, Service::Jira(jira) if jira.summary.template.is_empty())
     );
-    let config =
-        Config::parse(&build_alertmanager_config_yaml("resolve_timeout: null", ""), Path::new("")).unwrap();
+    let config = Config::parse(
+        &build_alertmanager_config_yaml("resolve_timeout: null", ""),
+        Path::new(""),
+    )
+    .unwrap();
     assert_eq!((config.resolve_timeout, config.warnings.len()), (0, 1));
 }
 
@@ -181,13 +232,18 @@ fn yaml_null_replaces_a_config_default_with_the_zero_value() {
 fn null_alertmanager_setting_inherits_like_an_absent_one() {
     let global = "smtp_hello: h, smtp_tls_config: {ca_file: ca.pem}, smtp_force_implicit_tls: true";
     let keys = "from: null, hello: null, smarthost: null, require_tls: null, tls_config: null, force_implicit_tls: ~";
-    assert_eq!(parse_email_config(global, keys), parse_email_config(global, ""));
+    assert_eq!(
+        parse_email_config(global, keys),
+        parse_email_config(global, "")
+    );
     assert_eq!(
         parse_email_config(global, "").tls.unwrap().ca,
         Some(http_client::Pem::File("/etc/am/ca.pem".into()))
     );
     let text = "route: {receiver: a, group_wait: 1s, group_by: [x], routes: [{receiver: ~, group_wait: ~, group_by: ~}]}";
-    let root = Config::parse(&format!("{text}\nreceivers: [{{name: a}}]"), Path::new("")).unwrap().route;
+    let root = Config::parse(&format!("{text}\nreceivers: [{{name: a}}]"), Path::new(""))
+        .unwrap()
+        .route;
     let child = &root.routes[0];
     assert_eq!(
         (&child.receiver, child.timers, &child.group_by),
@@ -209,15 +265,21 @@ fn unusual_receiver_configs_that_alertmanager_accepts_are_accepted() {
         parse_receiver_integration("", receiver);
     }
 
-    for (smarthost, host, port) in
-        [("relay:smtp", "relay", "smtp"), ("[::1]:25", "::1", "25"), (":25", "localhost", "25")]
-    {
+    for (smarthost, host, port) in [
+        ("relay:smtp", "relay", "smtp"),
+        ("[::1]:25", "::1", "25"),
+        (":25", "localhost", "25"),
+    ] {
         let parsed = parse_email_config("", &format!("smarthost: '{smarthost}'")).smarthost;
         assert_eq!((parsed.host(), parsed.port.as_str()), (host, port));
     }
 
-    let password = parse_email_config("", "from: '', auth_password: a, auth_password_file: b").password;
-    assert_eq!(password, Some(http_client::Source::File("/etc/am/b".into())));
+    let password =
+        parse_email_config("", "from: '', auth_password: a, auth_password_file: b").password;
+    assert_eq!(
+        password,
+        Some(http_client::Source::File("/etc/am/b".into()))
+    );
     assert_eq!(
         parse_email_config("", "tls_config: {ca_ref: a}").tls,
         Err("ca_ref: secret managers are not supported".into())
@@ -227,26 +289,40 @@ fn unusual_receiver_configs_that_alertmanager_accepts_are_accepted() {
         "route: {receiver: b, matchers: [], match: {}, mute_time_intervals: [], group_by: ['...', '...']}
 receivers: [{name: b}, null, {name: a}]\ntime_intervals: [null, {name: t, time_intervals: [{times: [null], months: [null]}]}]\ntemplates: ['']";
     let config = Config::parse(text, Path::new("/etc/am")).unwrap();
-    assert!(config.receiver_names == ["b", "a"] && config.templates.is_empty(), "{config:?}");
+    assert!(
+        config.receiver_names == ["b", "a"] && config.templates.is_empty(),
+        "{config:?}"
+    );
 }
 
 #[test]
 fn invalid_template_in_a_receiver_config_is_only_a_warning() {
     let receiver = "slack_configs: [{api_url: 'http://x', title: '{{ nope }}'}]";
-    let warnings =
-        Config::parse(&build_alertmanager_config_yaml("", receiver), Path::new("")).unwrap().warnings;
-    assert_eq!(warnings, ["4:48: title will fail to render: template: :1: function \"nope\" not defined"]);
+    let warnings = Config::parse(&build_alertmanager_config_yaml("", receiver), Path::new(""))
+        .unwrap()
+        .warnings;
+    assert_eq!(
+        warnings,
+        ["4:48: title will fail to render: template: :1: function \"nope\" not defined"]
+    );
 }
 
 #[test]
 fn teams_and_incidentio_receivers_inherit_the_global_proxy_but_not_the_bearer_token() {
     let global = "http_config: {proxy_url: 'http://p', bearer_token: t}";
-    let teams =
-        parse_receiver_integration(global, "msteamsv2_configs: [{webhook_url: 'http://x', http_config: {}}]");
-    let incidentio =
-        parse_receiver_integration(global, "incidentio_configs: [{url: 'http://x', alert_source_token: s}]");
+    let teams = parse_receiver_integration(
+        global,
+        "msteamsv2_configs: [{webhook_url: 'http://x', http_config: {}}]",
+    );
+    let incidentio = parse_receiver_integration(
+        global,
+        "incidentio_configs: [{url: 'http://x', alert_source_token: s}]",
+    );
     assert_eq!(
-        [teams.http.http_config_yaml(), incidentio.http.http_config_yaml()],
+        [
+            teams.http.http_config_yaml(),
+            incidentio.http.http_config_yaml()
+        ],
         [r#"{"proxy_url": "http://p"}"#; 2]
     );
 }
@@ -258,8 +334,10 @@ fn custom_webhook_payloads_omit_non_string_keys() {
         "webhook_configs: [{url: 'http://x', payload: {a: 1, b: 2}}]",
     ))
     .unwrap();
-    let webhook =
-        &mut get_or_insert_list(&mut get_or_insert_list(&mut root, "receivers")[0], "webhook_configs")[0];
+    let webhook = &mut get_or_insert_list(
+        &mut get_or_insert_list(&mut root, "receivers")[0],
+        "webhook_configs",
+    )[0];
     let Kind::Map(pairs) = &mut mapping_value_mut(webhook, "payload").unwrap().kind else {
         panic!("a mapping")
     };
@@ -268,8 +346,14 @@ fn custom_webhook_payloads_omit_non_string_keys() {
     let Service::Webhook(webhook) = &config.receivers["a"].integrations[0].service else {
         panic!("a webhook")
     };
-    assert_eq!(golang::encode_go_value_as_json(&webhook.payload.as_ref().unwrap().0).unwrap(), r#"{"a":1}"#);
-    assert_eq!(config.warnings, ["4:55: payload: the key !!bool `n` is omitted unless it is quoted"]);
+    assert_eq!(
+        golang::encode_go_value_as_json(&webhook.payload.as_ref().unwrap().0).unwrap(),
+        r#"{"a":1}"#
+    );
+    assert_eq!(
+        config.warnings,
+        ["4:55: payload: the key !!bool `n` is omitted unless it is quoted"]
+    );
 }
 
 #[test]
@@ -277,10 +361,18 @@ fn alerts_are_routed_to_their_receivers() {
     let config = Config::parse(EXAMPLE, Path::new("")).unwrap();
     let receivers = |pairs: &[(&str, &str)]| -> Vec<String> {
         let labels = model::Labels::from_pairs(pairs.iter().copied()).unwrap();
-        config.route.matching_routes(&labels).iter().map(|route| route.receiver.clone()).collect()
+        config
+            .route
+            .matching_routes(&labels)
+            .iter()
+            .map(|route| route.receiver.clone())
+            .collect()
     };
     assert_eq!(receivers(&[]), ["team-X-mails"]);
-    assert_eq!(receivers(&[("service", "foo1"), ("severity", "critical")]), ["team-X-pager"]);
+    assert_eq!(
+        receivers(&[("service", "foo1"), ("severity", "critical")]),
+        ["team-X-pager"]
+    );
     assert_eq!(receivers(&[("service", "foo1")]), ["team-X-mails"]);
 }
 
@@ -289,14 +381,26 @@ fn alertmanager_config_errors_match_amtool_and_include_line_and_column() {
     let with_receiver = |receiver: &str| build_alertmanager_config_yaml("", receiver);
     for (text, expected) in [
         ("", "1:1: no route provided in config"),
-        ("route: {receiver: a}", "1:19: undefined receiver \"a\" used in route"),
-        ("rout: {}", "yaml: unmarshal errors:\n  line 1: field rout not found in type config.plain"),
+        (
+            "route: {receiver: a}",
+            "1:19: undefined receiver \"a\" used in route",
+        ),
+        (
+            "rout: {}",
+            "yaml: unmarshal errors:\n  line 1: field rout not found in type config.plain",
+        ),
         (
             &with_receiver("slack_configs: [{channel: x}]"),
             "4:19: no Slack API URL nor App token set either inline or in a file",
         ),
-        (&with_receiver("email_configs: [{to: x}]"), "4:19: no global SMTP from set"),
-        (&with_receiver("webhook_configs: [{url: 'ftp://x'}]"), "4:27: unsupported scheme \"ftp\" for URL"),
+        (
+            &with_receiver("email_configs: [{to: x}]"),
+            "4:19: no global SMTP from set",
+        ),
+        (
+            &with_receiver("webhook_configs: [{url: 'ftp://x'}]"),
+            "4:27: unsupported scheme \"ftp\" for URL",
+        ),
         (
             &with_receiver("webhook_configs: [{url: 'http://x', url_file: y}]"),
             "4:49: at most one of url & url_file must be configured",
@@ -305,10 +409,19 @@ fn alertmanager_config_errors_match_amtool_and_include_line_and_column() {
             &with_receiver("telegram_configs: [{bot_token: x, chat_id: 1, parse_mode: RTF}]"),
             "4:61: unknown parse_mode on telegram_config, must be Markdown, MarkdownV2, HTML or empty string",
         ),
-        (&with_receiver("webhook_configs: [{url: 'http://x/{{ end }}'}]"), "4:27: invalid template syntax"),
-        (&with_receiver("webhook_configs: [null]"), "4:21: missing webhook config"),
         (
-            &build_alertmanager_config_yaml("pagerduty_url: null", "pagerduty_configs: [{routing_key: k}]"),
+            &with_receiver("webhook_configs: [{url: 'http://x/{{ end }}'}]"),
+            "4:27: invalid template syntax",
+        ),
+        (
+            &with_receiver("webhook_configs: [null]"),
+            "4:21: missing webhook config",
+        ),
+        (
+            &build_alertmanager_config_yaml(
+                "pagerduty_url: null",
+                "pagerduty_configs: [{routing_key: k}]",
+            ),
             "4:23: no global PagerDuty URL set",
         ),
         (
@@ -323,7 +436,10 @@ fn alertmanager_config_errors_match_amtool_and_include_line_and_column() {
             &with_receiver("email_configs: [{tls_config: {insecure: true}}]"),
             "yaml: unmarshal errors:\n  line 4: field insecure not found in type config.plain",
         ),
-        ("route: {receiver: ''}", "1:19: root route must specify a default receiver"),
+        (
+            "route: {receiver: ''}",
+            "1:19: root route must specify a default receiver",
+        ),
         (
             "route: {receiver: a, group_wait: 1.5s}\nreceivers: [{name: a}]",
             "1:34: unknown unit \".\" in duration \"1.5s\"",
@@ -371,19 +487,46 @@ fn alertmanager_config_fragments_are_merged_with_the_main_file() {
         )
     };
     let receivers = |config: &Config| -> Vec<String> {
-        config.route.routes.iter().map(|route| route.receiver.clone()).collect()
+        config
+            .route
+            .routes
+            .iter()
+            .map(|route| route.receiver.clone())
+            .collect()
     };
 
-    let config =
-        Config::load_with_fragments(Some(&file), &[fragment("b"), fragment("c")], Config::read_config_text)
-            .unwrap();
-    assert_eq!(receivers(&config), ["b", "c", "a"], "added routes come first");
-    assert_eq!((config.receivers.len(), config.inhibit_rules.len(), config.resolve_timeout), (3, 2, 60_000));
+    let config = Config::load_with_fragments(
+        Some(&file),
+        &[fragment("b"), fragment("c")],
+        Config::read_config_text,
+    )
+    .unwrap();
+    assert_eq!(
+        receivers(&config),
+        ["b", "c", "a"],
+        "added routes come first"
+    );
+    assert_eq!(
+        (
+            config.receivers.len(),
+            config.inhibit_rules.len(),
+            config.resolve_timeout
+        ),
+        (3, 2, 60_000)
+    );
 
     let fragment_only =
         Config::load_with_fragments(None, &[fragment("b")], Config::read_config_text).unwrap();
-    assert_eq!((receivers(&fragment_only), fragment_only.receivers.len()), (vec!["b".to_owned()], 2));
-    assert!(Config::load_with_fragments(None, &[], Config::read_config_text).unwrap().receivers.is_empty());
+    assert_eq!(
+        (receivers(&fragment_only), fragment_only.receivers.len()),
+        (vec!["b".to_owned()], 2)
+    );
+    assert!(
+        Config::load_with_fragments(None, &[], Config::read_config_text)
+            .unwrap()
+            .receivers
+            .is_empty()
+    );
 
     let error = Config::load_with_fragments(
         Some(&file),
@@ -391,5 +534,8 @@ fn alertmanager_config_fragments_are_merged_with_the_main_file() {
         Config::read_config_text,
     )
     .unwrap_err();
-    assert!(error.to_string().contains("undefined receiver \"b\""), "{error}");
+    assert!(
+        error.to_string().contains("undefined receiver \"b\""),
+        "{error}"
+    );
 }

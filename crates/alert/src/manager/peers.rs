@@ -58,17 +58,26 @@ impl Alerting {
             return Ok(PeerResponse::default());
         }
 
-        let Standby { is_catching_up, complete_here, .. } =
-            self.with_global_alerts_locked(|global| global.standby.clone());
+        let Standby {
+            is_catching_up,
+            complete_here,
+            ..
+        } = self.with_global_alerts_locked(|global| global.standby.clone());
         self.shared
             .with_locked_alerting_state(move |_, core, now| {
                 let state = core.state.global_alerting_state_to_share(
                     &names,
-                    |silence| silence.tenant.as_ref().map_or(is_operator, |tenant| tenant == owner.as_str()),
+                    |silence| {
+                        silence
+                            .tenant
+                            .as_ref()
+                            .map_or(is_operator, |tenant| tenant == owner.as_str())
+                    },
                     now,
                 );
                 let version = crate::encoding::sha256_hex(
-                    serde_json::to_vec(&state).map_err(|error| Failure::internal(error.to_string()))?,
+                    serde_json::to_vec(&state)
+                        .map_err(|error| Failure::internal(error.to_string()))?,
                 );
 
                 Ok(PeerResponse {
@@ -84,11 +93,17 @@ impl Alerting {
     /// Returns the time since which this node has held the lease and seen a quorum without
     /// interruption, in ms.
     pub fn lease_and_quorum_held_since_ms(&self) -> i64 {
-        self.shared.quorum.lock().quorum_uninterrupted_since(self.shared.clock.now_ms())
+        self.shared
+            .quorum
+            .lock()
+            .quorum_uninterrupted_since(self.shared.clock.now_ms())
     }
 
     /// Removes the recorded states of global alerts of all regions other than `regions`.
-    pub async fn retain_alert_states_of_regions(&self, regions: BTreeSet<String>) -> Result<(), Failure> {
+    pub async fn retain_alert_states_of_regions(
+        &self,
+        regions: BTreeSet<String>,
+    ) -> Result<(), Failure> {
         self.update_and_persist_alerting_state(move |_, core, _| {
             core.state.retain_peer_alert_states(&regions)
         })
@@ -97,7 +112,11 @@ impl Alerting {
 
     /// Merges another region's notification log, silences and global alert states into this
     /// region's alerting state.
-    pub async fn merge_peer_state(&self, region: String, state: Arc<SharedState>) -> Result<(), Failure> {
+    pub async fn merge_peer_state(
+        &self,
+        region: String,
+        state: Arc<SharedState>,
+    ) -> Result<(), Failure> {
         match self
             .update_and_persist_alerting_state(move |_, core, now| {
                 core.state.merge_peer_state(&region, &state, now)

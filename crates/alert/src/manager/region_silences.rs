@@ -35,11 +35,18 @@ impl Alerting {
                 core.state.silences_created_by_frontends(tenant.as_ref())
             })
             .await;
-        let state = RegionSilences { silences, global_alerts };
+        let state = RegionSilences {
+            silences,
+            global_alerts,
+        };
 
-        let encoded = serde_json::to_vec(&state).map_err(|error| Failure::internal(error.to_string()))?;
+        let encoded =
+            serde_json::to_vec(&state).map_err(|error| Failure::internal(error.to_string()))?;
         let version = crate::encoding::sha256_hex(encoded);
-        Ok(RegionSilencesResponse { state: (version != known_version).then_some(state), version })
+        Ok(RegionSilencesResponse {
+            state: (version != known_version).then_some(state),
+            version,
+        })
     }
 
     /// Stores each of `silences` that is newer than this region's version. Tries all of them, then
@@ -49,11 +56,19 @@ impl Alerting {
         let outcomes: Vec<Result<(), String>> = self
             .update_and_persist_alerting_state(move |_, core, now| {
                 let repair = |silence| {
-                    core.state.store_silence_if_newer(silence, tenant.as_ref(), &core.loaded.config, now)
+                    core.state.store_silence_if_newer(
+                        silence,
+                        tenant.as_ref(),
+                        &core.loaded.config,
+                        now,
+                    )
                 };
                 silences.into_iter().map(repair).collect()
             })
             .await?;
-        outcomes.into_iter().collect::<Result<(), String>>().map_err(Failure::invalid)
+        outcomes
+            .into_iter()
+            .collect::<Result<(), String>>()
+            .map_err(Failure::invalid)
     }
 }

@@ -26,7 +26,14 @@ pub(super) fn build_discord_request(
     let embed = json_object_without_empty_values([
         ("title", render_field("title", 256)?.into()),
         ("description", render_field("message", 4096)?.into()),
-        ("color", Value::Int(if context.data.notification_status() == "firing" { RED } else { GREEN })),
+        (
+            "color",
+            Value::Int(if context.data.notification_status() == "firing" {
+                RED
+            } else {
+                GREEN
+            }),
+        ),
     ]);
     let body = json_object_without_empty_values([
         ("content", render_field("content", 2000)?.into()),
@@ -35,7 +42,10 @@ pub(super) fn build_discord_request(
         ("avatar_url", discord.avatar_url.as_str().into()),
     ]);
 
-    let url = discord.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
+    let url = discord
+        .url
+        .load()
+        .map_err(|error| format!("read webhook_url_file: {error}"))?;
     context.json_post_request(url, &body)
 }
 

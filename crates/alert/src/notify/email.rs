@@ -49,14 +49,23 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
     let from = render_addresses("from")?;
     let to = render_addresses("to")?;
     let [from] = from.as_slice() else {
-        return Err(format!("must be exactly one 'from' address (got: {})", from.len()));
+        return Err(format!(
+            "must be exactly one 'from' address (got: {})",
+            from.len()
+        ));
     };
     // Remove duplicate recipients: a list that is built from the alerts' labels repeats an address
     // for each alert.
     let mut seen = BTreeSet::new();
-    let to: Vec<Mailbox> = to.into_iter().filter(|to| seen.insert(to.email.clone())).collect();
+    let to: Vec<Mailbox> = to
+        .into_iter()
+        .filter(|to| seen.insert(to.email.clone()))
+        .collect();
 
-    let envelope = Envelope::new(Some(from.email.clone()), to.iter().map(|to| to.email.clone()).collect());
+    let envelope = Envelope::new(
+        Some(from.email.clone()),
+        to.iter().map(|to| to.email.clone()).collect(),
+    );
     let mut builder = Message::builder()
         .envelope(envelope.map_err(|_| "parse 'to' addresses: no address")?)
         // Use a placeholder sender, because lettre's builder requires a `From` that its stricter
@@ -65,33 +74,47 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
         .header(header::To::from(Mailboxes::from_iter(to)))
         .date(UNIX_EPOCH + Duration::from_millis(context.data.now.unsigned_abs()))
         // The message ID is the same for each attempt, so that servers can detect duplicates.
-        .message_id(Some(format!("<{}@{}>", context.idempotency_key, from.email.domain())));
+        .message_id(Some(format!(
+            "<{}@{}>",
+            context.idempotency_key,
+            from.email.domain()
+        )));
 
     if email.threading != EmailThreading::Off {
         let day = golang::Time::from_ms(context.data.now).format("2006-01-02");
-        let day = if email.threading == EmailThreading::Daily { day } else { String::new() };
+        let day = if email.threading == EmailThreading::Daily {
+            day
+        } else {
+            String::new()
+        };
         let thread_root = format!("<alert-{}-{day}@isobar>", &context.group_key_hash[..16]);
-        builder = builder.references(thread_root.clone()).in_reply_to(thread_root);
+        builder = builder
+            .references(thread_root.clone())
+            .in_reply_to(thread_root);
     }
 
     let mut errors = Vec::new();
     let mut ok_or_record_error = |part_name: &str, text: Result<String, String>| {
-        text.map_err(|error| errors.push(format!("execute {part_name} template: {error}"))).ok()
+        text.map_err(|error| errors.push(format!("execute {part_name} template: {error}")))
+            .ok()
     };
 
     let mut headers = email.headers.clone();
-    headers.entry("Subject".into()).or_insert_with(|| r#"{{ template "email.default.subject" . }}"#.into());
+    headers
+        .entry("Subject".into())
+        .or_insert_with(|| r#"{{ template "email.default.subject" . }}"#.into());
     let mut from_header = None;
     for (name, template) in headers {
         let quoted = golang::quote_go_string(&name);
-        let Some(value) =
-            ok_or_record_error(&format!("{quoted} header"), context.renderer.render_text(&template))
-        else {
+        let Some(value) = ok_or_record_error(
+            &format!("{quoted} header"),
+            context.renderer.render_text(&template),
+        ) else {
             continue;
         };
         let is_from = name == "From";
-        let name =
-            HeaderName::new_from_ascii(name).map_err(|_| format!("{quoted} is not a valid header name"))?;
+        let name = HeaderName::new_from_ascii(name)
+            .map_err(|_| format!("{quoted} is not a valid header name"))?;
         let header = HeaderValue::new(name, value.split_whitespace().collect::<Vec<_>>().join(" "));
         if is_from {
             from_header = Some(header);
@@ -100,27 +123,49 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
         }
     }
 
-    let mut parts = MultiPart::alternative().boundary(&context.idempotency_key[..32]).build();
-    let mut non_empty_part = |key: &str, text| ok_or_record_error(key, text).filter(|text| !text.is_empty());
-    if let Some(text) = non_empty_part("text", context.renderer.render_text(email.texts.get("text"))) {
+    let mut parts = MultiPart::alternative()
+        .boundary(&context.idempotency_key[..32])
+        .build();
+    let mut non_empty_part =
+        |key: &str, text| ok_or_record_error(key, text).filter(|text| !text.is_empty());
+    if let Some(text) = non_empty_part(
+        "text",
+        context.renderer.render_text(email.texts.get("text")),
+    ) {
         parts = parts.singlepart(SinglePart::plain(text));
     }
     // The HTML part comes last, because in `multipart/alternative` the last part is the preferred
     // one.
-    if let Some(html) = non_empty_part("html", context.renderer.render_html(email.texts.get("html"))) {
+    if let Some(html) = non_empty_part(
+        "html",
+        context.renderer.render_html(email.texts.get("html")),
+    ) {
         parts = parts.singlepart(SinglePart::html(html));
     }
 
-    let mut message = builder.multipart(parts).map_err(|error| error.to_string())?;
+    let mut message = builder
+        .multipart(parts)
+        .map_err(|error| error.to_string())?;
     match from_header {
         Some(header) => message.headers_mut().insert_raw(header),
-        None => message.headers_mut().set(header::From::from(Mailboxes::from(from.clone()))),
+        None => message
+            .headers_mut()
+            .set(header::From::from(Mailboxes::from(from.clone()))),
     }
     Ok(Mail { message, errors })
 }
 
-fn email_address_to_mailbox(EmailAddress { name, local, domain }: EmailAddress) -> Mailbox {
-    // The address was validated by `parse_email_address_list`, which accepts addresses that lettre's parser
-    // rejects.
-    Mailbox::new(Some(name).filter(|name| !name.is_empty()), Address::new_dangerous(local, domain))
+fn email_address_to_mailbox(
+    EmailAddress {
+        name,
+        local,
+        domain,
+    }: EmailAddress,
+) -> Mailbox {
+    // The address was validated by `parse_email_address_list`, which accepts addresses that
+    // lettre's parser rejects.
+    Mailbox::new(
+        Some(name).filter(|name| !name.is_empty()),
+        Address::new_dangerous(local, domain),
+    )
 }

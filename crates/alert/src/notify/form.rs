@@ -8,7 +8,11 @@ pub(super) fn encode_form_body<N: AsRef<str>, V: AsRef<str>>(pairs: &[(N, V)]) -
     let non_empty = pairs.iter().filter(|(_, value)| !value.as_ref().is_empty());
     non_empty
         .map(|(name, value)| {
-            format!("{}={}", golang::query_escape(name.as_ref()), golang::query_escape(value.as_ref()))
+            format!(
+                "{}={}",
+                golang::query_escape(name.as_ref()),
+                golang::query_escape(value.as_ref())
+            )
         })
         .collect::<Vec<_>>()
         .join("&")

@@ -17,7 +17,10 @@ pub(super) fn build_incidentio_request(
     context: &MessageContext<'_>,
 ) -> Result<Request, String> {
     let data = context.data;
-    let url = incidentio.url.load().map_err(|error| format!("read url_file: {error}"))?;
+    let url = incidentio
+        .url
+        .load()
+        .map_err(|error| format!("read url_file: {error}"))?;
 
     let mut metadata = BTreeMap::new();
     for (name, template) in &incidentio.metadata {
@@ -33,19 +36,30 @@ pub(super) fn build_incidentio_request(
         let mut fields = vec![
             ("", "version", "1".into()),
             ("", "groupKey", context.group_key.into()),
-            ("", "truncatedAlerts", Value::Int((data.alerts.len() - alerts.len()) as i64)),
+            (
+                "",
+                "truncatedAlerts",
+                Value::Int((data.alerts.len() - alerts.len()) as i64),
+            ),
         ];
         if !metadata.is_empty() {
             fields.push(("", "metadata", Value::new_untyped_map(metadata.clone())));
         }
         context.json_post_request(
             url.as_str(),
-            &TemplateData { alerts, ..data.clone() }.to_template_value(fields),
+            &TemplateData {
+                alerts,
+                ..data.clone()
+            }
+            .to_template_value(fields),
         )
     };
 
-    let mut request =
-        build_event(if incidentio.max_alerts == 0 { usize::MAX } else { incidentio.max_alerts })?;
+    let mut request = build_event(if incidentio.max_alerts == 0 {
+        usize::MAX
+    } else {
+        incidentio.max_alerts
+    })?;
     if request.body.len() > MAX_EVENT_BYTES {
         // If the event is too large, send only the first alert: incident.io turns the whole group
         // into one alert anyway.
@@ -53,8 +67,12 @@ pub(super) fn build_incidentio_request(
     }
 
     if let Some(token) = &incidentio.token {
-        let token = token.load().map_err(|error| format!("alert_source_token_file: {error}"))?;
-        request.headers.push(("authorization", Secret::new(format!("Bearer {token}"))));
+        let token = token
+            .load()
+            .map_err(|error| format!("alert_source_token_file: {error}"))?;
+        request
+            .headers
+            .push(("authorization", Secret::new(format!("Bearer {token}"))));
     }
     Ok(request)
 }

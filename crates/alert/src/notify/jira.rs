@@ -1,12 +1,13 @@
-//! Jira: one issue per group, identified by a label. It is created when alerts fire, updated with new texts, and moved
-//! through the configured transitions when all alerts resolve or fire again.
+//! Jira: one issue per group, identified by a label. It is created when alerts fire, updated with
+//! new texts, and moved through the configured transitions when all alerts resolve or fire again.
 
 use std::collections::BTreeMap;
 
 use golang::Value;
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, json_object_without_empty_values, truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, json_object_without_empty_values,
+    truncate_chars,
 };
 use crate::config::Jira;
 
@@ -41,7 +42,10 @@ pub(super) fn build_jira_request_sequence(
     context: &MessageContext<'_>,
 ) -> Result<JiraExchange, String> {
     let render = |key: &str, text: &str| {
-        context.renderer.render_text(text).map_err(|error| format!("{key} template: {error}"))
+        context
+            .renderer
+            .render_text(text)
+            .map_err(|error| format!("{key} template: {error}"))
     };
     let render_field = |key: &str| render(key, jira.texts.get(key));
     let api_url = jira.url.trim_end_matches('/').to_owned();
@@ -60,7 +64,9 @@ pub(super) fn build_jira_request_sequence(
     }
     if is_firing && !reopen.is_empty() && jira.reopen_minutes > 0 {
         let minutes = jira.reopen_minutes;
-        jql.push_str(&format!("(resolutiondate is EMPTY OR resolutiondate >= -{minutes}m) and "));
+        jql.push_str(&format!(
+            "(resolutiondate is EMPTY OR resolutiondate >= -{minutes}m) and "
+        ));
     } else {
         jql.push_str("statusCategory != Done and ");
     }
@@ -76,7 +82,10 @@ pub(super) fn build_jira_request_sequence(
         ("fields", Value::new_untyped_list(vec!["status".into()])),
     ]);
     let search_url = match jira.is_cloud {
-        true => format!("{}/search/jql", api_url.replace("/rest/api/2", "/rest/api/3")),
+        true => format!(
+            "{}/search/jql",
+            api_url.replace("/rest/api/2", "/rest/api/3")
+        ),
         false => format!("{api_url}/search"),
     };
 
@@ -97,7 +106,11 @@ pub(super) fn build_jira_request_sequence(
     }
     labels.sort();
     let name_object = |name: String| {
-        if name.is_empty() { Value::Nil } else { json_object_without_empty_values([("name", name.into())]) }
+        if name.is_empty() {
+            Value::Nil
+        } else {
+            json_object_without_empty_values([("name", name.into())])
+        }
     };
 
     let description = truncate_chars(&render("description", &jira.description.template)?, 32_767);
@@ -119,18 +132,30 @@ pub(super) fn build_jira_request_sequence(
         ("description", description, jira.description.enable_update),
     ];
     let standard_fields = [
-        ("project", json_object_without_empty_values([("key", project.into())])),
+        (
+            "project",
+            json_object_without_empty_values([("key", project.into())]),
+        ),
         ("issuetype", name_object(render_field("issue_type")?)),
         ("priority", name_object(render_field("priority")?)),
-        ("labels", Value::new_untyped_list(labels.into_iter().map(Value::from).collect())),
+        (
+            "labels",
+            Value::new_untyped_list(labels.into_iter().map(Value::from).collect()),
+        ),
     ];
 
     let issue = |is_update: bool| {
-        let text_fields = text_fields.iter().filter(|(.., update)| !is_update || *update);
-        let issue_fields =
-            standard_fields.iter().cloned().chain(text_fields.map(|(name, value, _)| (*name, value.clone())));
-        let mut issue_fields =
-            json_object_without_empty_values(issue_fields).as_map_entries().cloned().unwrap_or_default();
+        let text_fields = text_fields
+            .iter()
+            .filter(|(.., update)| !is_update || *update);
+        let issue_fields = standard_fields
+            .iter()
+            .cloned()
+            .chain(text_fields.map(|(name, value, _)| (*name, value.clone())));
+        let mut issue_fields = json_object_without_empty_values(issue_fields)
+            .as_map_entries()
+            .cloned()
+            .unwrap_or_default();
         issue_fields.extend(fields.clone());
         json_object_without_empty_values([("fields", Value::new_untyped_map(issue_fields))])
     };
@@ -140,7 +165,10 @@ pub(super) fn build_jira_request_sequence(
         is_firing,
         search: context.json_post_request(search_url, &search)?,
         create: context.json_post_request(format!("{api_url}/issue"), &issue(false))?,
-        update: Request { method: "PUT", ..context.json_post_request(api_url.as_str(), &issue(true))? },
+        update: Request {
+            method: "PUT",
+            ..context.json_post_request(api_url.as_str(), &issue(true))?
+        },
         transitions: (reopen, render_field("resolve_transition")?),
         api_url,
     })
@@ -159,7 +187,12 @@ impl JiraExchange {
             golang::encode_go_value_as_json(body).map_err(RetryDecision::Failed)?
         };
         let url = http_client::Secret::new(format!("{}/{path}", self.api_url));
-        Ok(Request { method, url, body, ..self.create.clone() })
+        Ok(Request {
+            method,
+            url,
+            body,
+            ..self.create.clone()
+        })
     }
 
     pub(super) fn next_jira_request(
@@ -168,13 +201,23 @@ impl JiraExchange {
     ) -> Result<Option<Request>, RetryDecision> {
         let json = response.map(ServiceResponse::body_json).unwrap_or_default();
         let field = |value: &Value, path: &[&str]| -> Option<Value> {
-            path.iter().try_fold(value.clone(), |value, name| value.as_map_entries()?.get(*name).cloned())
+            path.iter().try_fold(value.clone(), |value, name| {
+                value.as_map_entries()?.get(*name).cloned()
+            })
         };
         let text = |value: &Value, path: &[&str]| -> String {
-            field(value, path).as_ref().and_then(Value::as_text).unwrap_or_default().to_owned()
+            field(value, path)
+                .as_ref()
+                .and_then(Value::as_text)
+                .unwrap_or_default()
+                .to_owned()
         };
         let find_item = |name: &str, predicate: &dyn Fn(&Value) -> bool| -> Option<Value> {
-            field(&json, &[name])?.as_list_items()?.iter().find(|item| predicate(item)).cloned()
+            field(&json, &[name])?
+                .as_list_items()?
+                .iter()
+                .find(|item| predicate(item))
+                .cloned()
         };
 
         match std::mem::replace(&mut self.step, Step::Finished) {
@@ -183,9 +226,10 @@ impl JiraExchange {
                 Ok(Some(self.search.clone()))
             }
             // Treating an unparsable response as "no issue found" would create a duplicate issue.
-            Step::SearchSent if json.as_map_entries().is_none() => {
-                Err(RetryDecision::Retry(None, "the response to the search for the issue is not JSON".into()))
-            }
+            Step::SearchSent if json.as_map_entries().is_none() => Err(RetryDecision::Retry(
+                None,
+                "the response to the search for the issue is not JSON".into(),
+            )),
             Step::SearchSent => {
                 let Some(issue) = find_item("issues", &|_| true) else {
                     // No issue is created for a group that has already resolved.
@@ -201,13 +245,22 @@ impl JiraExchange {
                 };
 
                 let url = http_client::Secret::new(format!("{}/issue/{key}", self.api_url));
-                self.step =
-                    if transition.is_empty() { Step::Finished } else { Step::UpdateSent(key, transition) };
-                Ok(Some(Request { url, ..self.update.clone() }))
+                self.step = if transition.is_empty() {
+                    Step::Finished
+                } else {
+                    Step::UpdateSent(key, transition)
+                };
+                Ok(Some(Request {
+                    url,
+                    ..self.update.clone()
+                }))
             }
             Step::UpdateSent(key, transition) => {
-                let request =
-                    self.build_jira_api_request(&format!("issue/{key}/transitions"), "GET", &Value::Nil)?;
+                let request = self.build_jira_api_request(
+                    &format!("issue/{key}/transitions"),
+                    "GET",
+                    &Value::Nil,
+                )?;
                 self.step = Step::TransitionsRequested(key, transition);
                 Ok(Some(request))
             }
@@ -222,7 +275,8 @@ impl JiraExchange {
                     "transition",
                     json_object_without_empty_values([("id", text(&found, &["id"]).into())]),
                 )]);
-                self.build_jira_api_request(&format!("issue/{key}/transitions"), "POST", &body).map(Some)
+                self.build_jira_api_request(&format!("issue/{key}/transitions"), "POST", &body)
+                    .map(Some)
             }
             Step::Finished => Ok(None),
         }

@@ -30,21 +30,42 @@ fn render_mattermost_attachment(
 ) -> Result<Value, String> {
     let mut pairs = Vec::new();
     for key in ATTACHMENT_KEYS {
-        let text =
-            context.renderer.render_text(config.texts.get(key)).map_err(|error| format!("{key}: {error}"))?;
+        let text = context
+            .renderer
+            .render_text(config.texts.get(key))
+            .map_err(|error| format!("{key}: {error}"))?;
         pairs.push((key, truncate_chars(&text, MAX_TEXT_CHARS).into()));
     }
 
     let mut fields = Vec::new();
     for field in &config.fields {
         fields.push(json_object_without_empty_values([
-            ("title", context.renderer.render_text(field.texts.get("title"))?.into()),
-            ("value", context.renderer.render_text(field.texts.get("value"))?.into()),
+            (
+                "title",
+                context
+                    .renderer
+                    .render_text(field.texts.get("title"))?
+                    .into(),
+            ),
+            (
+                "value",
+                context
+                    .renderer
+                    .render_text(field.texts.get("value"))?
+                    .into(),
+            ),
             ("short", Value::Bool(field.short)),
         ]));
     }
 
-    pairs.push(("fields", if fields.is_empty() { Value::Nil } else { Value::new_untyped_list(fields) }));
+    pairs.push((
+        "fields",
+        if fields.is_empty() {
+            Value::Nil
+        } else {
+            Value::new_untyped_list(fields)
+        },
+    ));
     Ok(json_object_without_empty_values(pairs))
 }
 
@@ -61,26 +82,44 @@ pub(super) fn build_mattermost_request(
     };
 
     let (attachments, message) = match mattermost.attachments.as_slice() {
-        [] => (vec![render_mattermost_attachment(&mattermost.default_attachment, context)?], String::new()),
+        [] => (
+            vec![render_mattermost_attachment(
+                &mattermost.default_attachment,
+                context,
+            )?],
+            String::new(),
+        ),
         // With explicit attachments, `text` is the message shown above them.
         configured => {
             let attachments = configured
                 .iter()
                 .map(|config| render_mattermost_attachment(config, context))
                 .collect::<Result<_, _>>()?;
-            (attachments, context.renderer.render_text(mattermost.default_attachment.texts.get("text"))?)
+            (
+                attachments,
+                context
+                    .renderer
+                    .render_text(mattermost.default_attachment.texts.get("text"))?,
+            )
         }
     };
 
     let mut priority = Value::Nil;
     if let Some((template, ack, persistent)) = &mattermost.priority {
         let level = context.renderer.render_text(template)?.to_lowercase();
-        let level = if matches!(level.as_str(), "urgent" | "important") { level } else { "standard".into() };
+        let level = if matches!(level.as_str(), "urgent" | "important") {
+            level
+        } else {
+            "standard".into()
+        };
         // Turn off acknowledgements and persistent notifications at the priorities for which
         // Mattermost would reject them.
         priority = json_object_without_empty_values([
             ("requested_ack", Value::Bool(*ack && level != "standard")),
-            ("persistent_notifications", Value::Bool(*persistent && level == "urgent")),
+            (
+                "persistent_notifications",
+                Value::Bool(*persistent && level == "urgent"),
+            ),
             ("priority", level.into()),
         ]);
     }
@@ -105,6 +144,9 @@ pub(super) fn build_mattermost_request(
         ("priority", priority),
     ]);
 
-    let url = mattermost.url.load().map_err(|error| format!("webhook_url_file: {error}"))?;
+    let url = mattermost
+        .url
+        .load()
+        .map_err(|error| format!("webhook_url_file: {error}"))?;
     context.json_post_request(url, &body)
 }

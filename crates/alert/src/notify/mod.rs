@@ -1,4 +1,5 @@
-//! Builds each service's request from a notification and decides the next step from its response. No I/O.
+//! Builds each service's request from a notification and decides the next step from its response.
+//! No I/O.
 
 mod discord;
 mod email;
@@ -142,7 +143,10 @@ impl MessageContext<'_> {
     }
 
     fn json_post_request(&self, url: impl Into<String>, body: &Value) -> Result<Request, String> {
-        Ok(Request { body: golang::encode_go_value_as_json(body)?, ..self.empty_post_request(url) })
+        Ok(Request {
+            body: golang::encode_go_value_as_json(body)?,
+            ..self.empty_post_request(url)
+        })
     }
 }
 
@@ -156,7 +160,11 @@ pub fn build_notification_message(
 ) -> Result<Message, String> {
     let group_key_hash = sha256_hex(group_key);
     let alert_states = data.alerts.iter().map(|alert| {
-        let sign = if alert.is_resolved(data.now) { '-' } else { '+' };
+        let sign = if alert.is_resolved(data.now) {
+            '-'
+        } else {
+            '+'
+        };
         format!("{sign}{:x}", alert.fingerprint())
     });
     let alert_states: String = alert_states.collect();
@@ -167,10 +175,15 @@ pub fn build_notification_message(
 
     // A webhook's `max_alerts` applies to its templates too.
     let limit = match &integration.service {
-        Service::Webhook(webhook) if webhook.max_alerts > 0 => webhook.max_alerts.min(data.alerts.len()),
+        Service::Webhook(webhook) if webhook.max_alerts > 0 => {
+            webhook.max_alerts.min(data.alerts.len())
+        }
         _ => data.alerts.len(),
     };
-    let limited_data = TemplateData { alerts: &data.alerts[..limit], ..data.clone() };
+    let limited_data = TemplateData {
+        alerts: &data.alerts[..limit],
+        ..data.clone()
+    };
     let renderer = templates.new_renderer(limited_data.to_template_value(Vec::new()), data.now);
     let context = MessageContext {
         data,
@@ -180,13 +193,14 @@ pub fn build_notification_message(
         idempotency_key: &idempotency_key,
     };
 
-    let single = |request: Result<Request, String>| request.map(|request| Message::Http(vec![request]));
+    let single =
+        |request: Result<Request, String>| request.map(|request| Message::Http(vec![request]));
     match &integration.service {
         Service::Webhook(webhook) => single(webhook::build_webhook_request(webhook, &context)),
         Service::Slack(slack) => single(slack::build_slack_message_request(slack, &context)),
-        Service::PagerDuty(pagerduty) => {
-            single(pagerduty::build_pagerduty_event_request(pagerduty, &context))
-        }
+        Service::PagerDuty(pagerduty) => single(pagerduty::build_pagerduty_event_request(
+            pagerduty, &context,
+        )),
         Service::Teams(teams) => single(teams::build_teams_request(teams, &context)),
         Service::Telegram(telegram) => single(telegram::build_telegram_request(telegram, &context)),
         Service::Discord(discord) => single(discord::build_discord_request(discord, &context)),
@@ -197,12 +211,20 @@ pub fn build_notification_message(
             email::build_email(email, &context).map(|mail| Message::Mail(Box::new(mail)))
         }
         Service::Pushover(pushover) => single(pushover::build_request(pushover, &context)),
-        Service::VictorOps(victorops) => single(victorops::build_victorops_request(victorops, &context)),
+        Service::VictorOps(victorops) => {
+            single(victorops::build_victorops_request(victorops, &context))
+        }
         Service::Webex(webex) => single(webex::build_webex_request(webex, &context)),
         Service::OldTeams(teams) => single(teams::build_legacy_teams_request(teams, &context)),
-        Service::IncidentIo(incidentio) => single(incidentio::build_incidentio_request(incidentio, &context)),
-        Service::RocketChat(rocketchat) => single(rocketchat::build_rocketchat_request(rocketchat, &context)),
-        Service::Mattermost(mattermost) => single(mattermost::build_mattermost_request(mattermost, &context)),
+        Service::IncidentIo(incidentio) => {
+            single(incidentio::build_incidentio_request(incidentio, &context))
+        }
+        Service::RocketChat(rocketchat) => {
+            single(rocketchat::build_rocketchat_request(rocketchat, &context))
+        }
+        Service::Mattermost(mattermost) => {
+            single(mattermost::build_mattermost_request(mattermost, &context))
+        }
         Service::Wechat(wechat) => wechat::build_wechat_requests(wechat, &context)
             .map(|exchange| Message::Wechat(Box::new(exchange))),
         Service::Jira(jira) => jira::build_jira_request_sequence(jira, &context)
@@ -213,7 +235,10 @@ pub fn build_notification_message(
 
 /// Decides from a service's response whether the delivery succeeded, should be retried or failed
 /// permanently.
-pub fn classify_notification_response(service: &Service, response: &ServiceResponse) -> RetryDecision {
+pub fn classify_notification_response(
+    service: &Service,
+    response: &ServiceResponse,
+) -> RetryDecision {
     match service {
         Service::Slack(_) => slack::classify_slack_response_for_retry(response),
         Service::PagerDuty(pagerduty) => {
@@ -221,7 +246,9 @@ pub fn classify_notification_response(service: &Service, response: &ServiceRespo
         }
         Service::Telegram(_) => telegram::classify_telegram_response(response),
         Service::Discord(_) => discord::classify_discord_response(response),
-        Service::IncidentIo(_) => classify_delivery_by_http_status(response, &response.error_details()),
+        Service::IncidentIo(_) => {
+            classify_delivery_by_http_status(response, &response.error_details())
+        }
         Service::Pushover(_) => pushover::classify_response(response),
         Service::RocketChat(_) => rocketchat::classify_rocketchat_response(response),
         Service::Wechat(_) => wechat::classify_wechat_response(response),
@@ -232,7 +259,10 @@ pub fn classify_notification_response(service: &Service, response: &ServiceRespo
 
 /// Returns the ID of the message that the service accepted, or an empty string if the integration
 /// does not update messages.
-pub(crate) fn accepted_notification_message_id(service: &Service, response: &ServiceResponse) -> String {
+pub(crate) fn accepted_notification_message_id(
+    service: &Service,
+    response: &ServiceResponse,
+) -> String {
     match service {
         Service::Slack(slack) if slack.update_message => {
             slack::slack_message_id_from_response(response).unwrap_or_default()
@@ -260,7 +290,9 @@ impl ServiceResponse {
 
     /// Parses the response body as JSON. Returns `Value::Nil` if it is invalid.
     fn body_json(&self) -> Value {
-        serde_json::from_str(&String::from_utf8_lossy(&self.body)).map(json_to_value).unwrap_or_default()
+        serde_json::from_str(&String::from_utf8_lossy(&self.body))
+            .map(json_to_value)
+            .unwrap_or_default()
     }
 
     /// Joins the fields `message`, `error` and `errors` of a JSON body into one error text.
@@ -268,10 +300,16 @@ impl ServiceResponse {
         let json = self.body_json();
         let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
         let text = |name: &str| field(name).and_then(Value::as_text).map(str::to_owned);
-        let errors = field("errors").and_then(Value::as_list_items).unwrap_or_default();
+        let errors = field("errors")
+            .and_then(Value::as_list_items)
+            .unwrap_or_default();
         let errors: Vec<&str> = errors.iter().filter_map(Value::as_text).collect();
         let parts = [text("message"), text("error"), Some(errors.join(", "))];
-        let parts: Vec<String> = parts.into_iter().flatten().filter(|part| !part.is_empty()).collect();
+        let parts: Vec<String> = parts
+            .into_iter()
+            .flatten()
+            .filter(|part| !part.is_empty())
+            .collect();
         parts.join(": ")
     }
 }
@@ -281,14 +319,18 @@ fn json_to_value(json: serde_json::Value) -> Value {
     match json {
         Json::Null => Value::Nil,
         Json::Bool(value) => Value::Bool(value),
-        Json::Number(n) => {
-            n.as_i64().map_or_else(|| Value::Float(n.as_f64().unwrap_or_default()), Value::Int)
-        }
+        Json::Number(n) => n
+            .as_i64()
+            .map_or_else(|| Value::Float(n.as_f64().unwrap_or_default()), Value::Int),
         Json::String(text) => text.into(),
-        Json::Array(items) => Value::new_untyped_list(items.into_iter().map(json_to_value).collect()),
-        Json::Object(map) => {
-            Value::new_untyped_map(map.into_iter().map(|(key, value)| (key, json_to_value(value))).collect())
+        Json::Array(items) => {
+            Value::new_untyped_list(items.into_iter().map(json_to_value).collect())
         }
+        Json::Object(map) => Value::new_untyped_map(
+            map.into_iter()
+                .map(|(key, value)| (key, json_to_value(value)))
+                .collect(),
+        ),
     }
 }
 
@@ -301,7 +343,12 @@ fn classify_delivery_by_http_status(response: &ServiceResponse, details: &str) -
         200..300 => RetryDecision::Done,
         429 | 500..600 => {
             // `Retry-After` is read as seconds. The date form is ignored.
-            let seconds = response.retry_after.trim().parse::<i64>().ok().filter(|seconds| *seconds >= 0);
+            let seconds = response
+                .retry_after
+                .trim()
+                .parse::<i64>()
+                .ok()
+                .filter(|seconds| *seconds >= 0);
             RetryDecision::Retry(seconds.map(|seconds| seconds.saturating_mul(1000)), error)
         }
         _ => RetryDecision::Failed(error),
@@ -317,8 +364,15 @@ pub(crate) fn truncate_chars(text: &str, limit: usize) -> String {
 }
 
 /// Builds a JSON object from `pairs`, omitting empty strings and nil values.
-fn json_object_without_empty_values<'a>(pairs: impl IntoIterator<Item = (&'a str, Value)>) -> Value {
-    let non_empty =
-        pairs.into_iter().filter(|(_, value)| value.as_text() != Some("") && !matches!(value, Value::Nil));
-    Value::new_untyped_map(non_empty.map(|(name, value)| (name.to_owned(), value)).collect())
+fn json_object_without_empty_values<'a>(
+    pairs: impl IntoIterator<Item = (&'a str, Value)>,
+) -> Value {
+    let non_empty = pairs
+        .into_iter()
+        .filter(|(_, value)| value.as_text() != Some("") && !matches!(value, Value::Nil));
+    Value::new_untyped_map(
+        non_empty
+            .map(|(name, value)| (name.to_owned(), value))
+            .collect(),
+    )
 }

@@ -16,12 +16,20 @@ pub(super) fn build_opsgenie_requests(
     opsgenie: &Opsgenie,
     context: &MessageContext<'_>,
 ) -> Result<Vec<Request>, String> {
-    let render =
-        |text: &str| context.renderer.render_text(text).map_err(|error| format!("templating error: {error}"));
-    let render_field =
-        |key: &str, limit: usize| render(opsgenie.texts.get(key)).map(|text| truncate_chars(&text, limit));
+    let render = |text: &str| {
+        context
+            .renderer
+            .render_text(text)
+            .map_err(|error| format!("templating error: {error}"))
+    };
+    let render_field = |key: &str, limit: usize| {
+        render(opsgenie.texts.get(key)).map(|text| truncate_chars(&text, limit))
+    };
     let alias_url = |part: &str| {
-        format!("{}v2/alerts/{}/{part}?identifierType=alias", opsgenie.url, context.group_key_hash)
+        format!(
+            "{}v2/alerts/{}/{part}?identifierType=alias",
+            opsgenie.url, context.group_key_hash
+        )
     };
     let source = render_field("source", 100)?;
 
@@ -45,14 +53,23 @@ pub(super) fn build_opsgenie_requests(
             ("alias", context.group_key_hash.into()),
             ("message", message.as_str().into()),
             ("description", description.as_str().into()),
-            ("details", render_opsgenie_alert_details(opsgenie, context, &render)?),
+            (
+                "details",
+                render_opsgenie_alert_details(opsgenie, context, &render)?,
+            ),
             ("source", source.into()),
             ("responders", render_responders(opsgenie, &render)?),
-            ("tags", split_comma_separated(&render(opsgenie.texts.get("tags"))?, 20, 50)),
+            (
+                "tags",
+                split_comma_separated(&render(opsgenie.texts.get("tags"))?, 20, 50),
+            ),
             ("note", render_field("note", 25_000)?.into()),
             ("priority", priority.into()),
             ("entity", render_field("entity", 512)?.into()),
-            ("actions", split_comma_separated(&render(opsgenie.texts.get("actions"))?, 10, 50)),
+            (
+                "actions",
+                split_comma_separated(&render(opsgenie.texts.get("actions"))?, 10, 50),
+            ),
         ]);
         requests.push(context.json_post_request(format!("{}v2/alerts", opsgenie.url), &body)?);
 
@@ -62,14 +79,25 @@ pub(super) fn build_opsgenie_requests(
                     alias_url(part),
                     &json_object_without_empty_values([(part, value.into())]),
                 )?;
-                requests.push(Request { method: "PUT", ..request });
+                requests.push(Request {
+                    method: "PUT",
+                    ..request
+                });
             }
         }
     }
 
-    let api_key = render(&opsgenie.key.load().map_err(|error| format!("read key_file error: {error}"))?)?;
+    let api_key = render(
+        &opsgenie
+            .key
+            .load()
+            .map_err(|error| format!("read key_file error: {error}"))?,
+    )?;
     for request in &mut requests {
-        request.headers.push(("authorization", Secret::new(format!("GenieKey {}", api_key.trim()))));
+        request.headers.push((
+            "authorization",
+            Secret::new(format!("GenieKey {}", api_key.trim())),
+        ));
     }
     Ok(requests)
 }
@@ -95,16 +123,29 @@ fn render_opsgenie_alert_details(
         details.insert(name.clone(), render(value)?);
     }
 
-    let size: usize = details.iter().map(|(name, value)| name.chars().count() + value.chars().count()).sum();
+    let size: usize = details
+        .iter()
+        .map(|(name, value)| name.chars().count() + value.chars().count())
+        .sum();
     if size > MAX_DETAILS_CHARS {
         let max_chars = (MAX_DETAILS_CHARS / details.len()).max(2) / 2;
         details = details
             .into_iter()
-            .map(|(name, value)| (truncate_chars(&name, max_chars), truncate_chars(&value, max_chars)))
+            .map(|(name, value)| {
+                (
+                    truncate_chars(&name, max_chars),
+                    truncate_chars(&value, max_chars),
+                )
+            })
             .collect();
     }
 
-    Ok(Value::new_untyped_map(details.into_iter().map(|(name, value)| (name, value.into())).collect()))
+    Ok(Value::new_untyped_map(
+        details
+            .into_iter()
+            .map(|(name, value)| (name, value.into()))
+            .collect(),
+    ))
 }
 
 fn render_responders(
@@ -139,13 +180,27 @@ fn render_responders(
             responders.push(json_object_without_empty_values(pairs));
         }
     }
-    Ok(if responders.is_empty() { Value::Nil } else { Value::new_untyped_list(responders) })
+    Ok(if responders.is_empty() {
+        Value::Nil
+    } else {
+        Value::new_untyped_list(responders)
+    })
 }
 
 /// Splits comma-separated `text` into a list of at most `max_items` items of at most `max_chars`
 /// characters each.
 fn split_comma_separated(text: &str, max_items: usize, max_chars: usize) -> Value {
-    let words = text.trim().split(',').filter(|word| !word.is_empty()).take(max_items);
-    let words: Vec<Value> = words.map(|word| truncate_chars(word, max_chars).into()).collect();
-    if words.is_empty() { Value::Nil } else { Value::new_untyped_list(words) }
+    let words = text
+        .trim()
+        .split(',')
+        .filter(|word| !word.is_empty())
+        .take(max_items);
+    let words: Vec<Value> = words
+        .map(|word| truncate_chars(word, max_chars).into())
+        .collect();
+    if words.is_empty() {
+        Value::Nil
+    } else {
+        Value::new_untyped_list(words)
+    }
 }

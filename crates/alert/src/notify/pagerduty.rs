@@ -40,27 +40,50 @@ pub(super) fn build_pagerduty_event_request(
         details.insert(name.clone(), value);
     }
 
-    let file_setting = if pagerduty.is_v1 { "service_key_file" } else { "routing_key_file" };
-    let key = context
-        .renderer
-        .render_text(&pagerduty.key.load().map_err(|error| format!("{file_setting}: {error}"))?)?;
+    let file_setting = if pagerduty.is_v1 {
+        "service_key_file"
+    } else {
+        "routing_key_file"
+    };
+    let key = context.renderer.render_text(
+        &pagerduty
+            .key
+            .load()
+            .map_err(|error| format!("{file_setting}: {error}"))?,
+    )?;
     if key.is_empty() {
         return Err(format!(
             "{} cannot be empty",
-            if pagerduty.is_v1 { "service key" } else { "routing key" }
+            if pagerduty.is_v1 {
+                "service key"
+            } else {
+                "routing key"
+            }
         ));
     }
 
-    let action = if context.data.notification_status() == "resolved" { "resolve" } else { "trigger" };
+    let action = if context.data.notification_status() == "resolved" {
+        "resolve"
+    } else {
+        "trigger"
+    };
     let summary = match truncate_chars(&render_field("description")?, MAX_SUMMARY_CHARS) {
         // PagerDuty rejects an event without a summary.
-        summary if summary.trim().is_empty() => context.group_key.chars().take(MAX_SUMMARY_CHARS).collect(),
+        summary if summary.trim().is_empty() => {
+            context.group_key.chars().take(MAX_SUMMARY_CHARS).collect()
+        }
         summary => summary,
     };
 
     let build_event = |details: Value| -> Result<Value, String> {
         if pagerduty.is_v1 {
-            let client = |key: &str| if action == "trigger" { render_field(key) } else { Ok(String::new()) };
+            let client = |key: &str| {
+                if action == "trigger" {
+                    render_field(key)
+                } else {
+                    Ok(String::new())
+                }
+            };
             return Ok(json_object_without_empty_values([
                 ("service_key", key.as_str().into()),
                 ("event_type", action.into()),
@@ -81,7 +104,10 @@ pub(super) fn build_pagerduty_event_request(
         let source = render_field("source")?;
         let payload = json_object_without_empty_values([
             ("summary", summary.as_str().into()),
-            ("source", if source.is_empty() { "isobar" } else { &source }.into()),
+            (
+                "source",
+                if source.is_empty() { "isobar" } else { &source }.into(),
+            ),
             ("severity", severity.into()),
             ("class", render_field("class")?.into()),
             ("component", render_field("component")?.into()),
@@ -98,25 +124,43 @@ pub(super) fn build_pagerduty_event_request(
             ("payload", payload),
             (
                 "images",
-                render_pagerduty_images_or_links(context, &pagerduty.images, "src", &["src", "alt", "href"])?,
+                render_pagerduty_images_or_links(
+                    context,
+                    &pagerduty.images,
+                    "src",
+                    &["src", "alt", "href"],
+                )?,
             ),
             (
                 "links",
-                render_pagerduty_images_or_links(context, &pagerduty.links, "href", &["href", "text"])?,
+                render_pagerduty_images_or_links(
+                    context,
+                    &pagerduty.links,
+                    "href",
+                    &["href", "text"],
+                )?,
             ),
         ]))
     };
 
-    let url = if pagerduty.is_v1 { V1_URL } else { &pagerduty.url };
+    let url = if pagerduty.is_v1 {
+        V1_URL
+    } else {
+        &pagerduty.url
+    };
     let request = context.json_post_request(url, &build_event(Value::new_untyped_map(details))?)?;
     if request.body.len() <= MAX_EVENT_BYTES {
         return Ok(request);
     }
 
     let size = request.body.len();
-    let note =
-        format!("omitted: the event is {size} bytes with details, the PagerDuty limit is {MAX_EVENT_BYTES}");
-    context.json_post_request(url, &build_event(json_object_without_empty_values([("error", note.into())]))?)
+    let note = format!(
+        "omitted: the event is {size} bytes with details, the PagerDuty limit is {MAX_EVENT_BYTES}"
+    );
+    context.json_post_request(
+        url,
+        &build_event(json_object_without_empty_values([("error", note.into())]))?,
+    )
 }
 
 /// Renders a list of images or links, omitting those whose `required_key` is empty.
@@ -130,13 +174,23 @@ fn render_pagerduty_images_or_links(
     for templates in configs {
         let mut pairs = Vec::new();
         for key in keys {
-            pairs.push((*key, Value::from(context.renderer.render_text(templates.get(key))?)));
+            pairs.push((
+                *key,
+                Value::from(context.renderer.render_text(templates.get(key))?),
+            ));
         }
-        if pairs.iter().any(|(key, value)| *key == required_key && value.as_text() != Some("")) {
+        if pairs
+            .iter()
+            .any(|(key, value)| *key == required_key && value.as_text() != Some(""))
+        {
             items.push(json_object_without_empty_values(pairs));
         }
     }
-    Ok(if items.is_empty() { Value::Nil } else { Value::new_untyped_list(items) })
+    Ok(if items.is_empty() {
+        Value::Nil
+    } else {
+        Value::new_untyped_list(items)
+    })
 }
 
 /// Classifies a PagerDuty response. The body of a 400 explains why the event is invalid, and API v1
@@ -149,11 +203,15 @@ pub(super) fn classify_pagerduty_response_for_retry(
     if response.status == 400 {
         let json = response.body_json();
         let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
-        let errors = field("errors").and_then(Value::as_list_items).unwrap_or_default();
+        let errors = field("errors")
+            .and_then(Value::as_list_items)
+            .unwrap_or_default();
         let errors: Vec<&str> = errors.iter().filter_map(Value::as_text).collect();
         details = format!(
             "{}: {}",
-            field("message").and_then(Value::as_text).unwrap_or_default(),
+            field("message")
+                .and_then(Value::as_text)
+                .unwrap_or_default(),
             errors.join(",")
         );
     }

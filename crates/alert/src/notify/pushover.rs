@@ -2,8 +2,8 @@
 
 use super::telegram::html_to_plain_text;
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, form,
-    truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status,
+    form, truncate_chars,
 };
 use crate::config::Pushover;
 
@@ -11,7 +11,10 @@ const API_URL: &str = "https://api.pushover.net/1/messages.json";
 /// The maximum length of a Pushover message in characters.
 const MAX_MESSAGE_CHARS: usize = 1024;
 
-pub(super) fn build_request(pushover: &Pushover, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_request(
+    pushover: &Pushover,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
     let render_field = |key: &str, limit: usize| {
         let text = context
             .renderer
@@ -26,18 +29,29 @@ pub(super) fn build_request(pushover: &Pushover, context: &MessageContext<'_>) -
     } else {
         context.renderer.render_text(message)
     };
-    let mut message = message.map_err(|error| format!("message: {error}"))?.trim().to_owned();
+    let mut message = message
+        .map_err(|error| format!("message: {error}"))?
+        .trim()
+        .to_owned();
     // Truncated HTML would be shown literally, so a message that is too long is sent as plain text.
     let is_too_long = message.chars().count() > MAX_MESSAGE_CHARS;
     if is_too_long {
         message = truncate_chars(
-            &if pushover.html { html_to_plain_text(&message) } else { message },
+            &if pushover.html {
+                html_to_plain_text(&message)
+            } else {
+                message
+            },
             MAX_MESSAGE_CHARS,
         );
     }
 
     let load_secret = |source: &http_client::Source, file_setting: &str| {
-        context.renderer.render_text(&source.load().map_err(|error| format!("read {file_setting}: {error}"))?)
+        context.renderer.render_text(
+            &source
+                .load()
+                .map_err(|error| format!("read {file_setting}: {error}"))?,
+        )
     };
     let priority = render_field("priority", 10)?;
     let mut pairs = vec![
@@ -45,7 +59,14 @@ pub(super) fn build_request(pushover: &Pushover, context: &MessageContext<'_>) -
         ("user", load_secret(&pushover.user, "user_key_file")?),
         ("title", render_field("title", 250)?),
         // Pushover rejects an empty message.
-        ("message", if message.is_empty() { "(no details)".into() } else { message }),
+        (
+            "message",
+            if message.is_empty() {
+                "(no details)".into()
+            } else {
+                message
+            },
+        ),
         ("url", render_field("url", 512)?),
         ("url_title", render_field("url_title", 100)?),
         ("device", render_field("device", 1000)?),
@@ -56,10 +77,27 @@ pub(super) fn build_request(pushover: &Pushover, context: &MessageContext<'_>) -
         ("priority", priority),
     ];
 
-    for (name, is_enabled) in [("html", pushover.html && !is_too_long), ("monospace", pushover.monospace)] {
-        pairs.push((name, if is_enabled { "1".into() } else { String::new() }));
+    for (name, is_enabled) in [
+        ("html", pushover.html && !is_too_long),
+        ("monospace", pushover.monospace),
+    ] {
+        pairs.push((
+            name,
+            if is_enabled {
+                "1".into()
+            } else {
+                String::new()
+            },
+        ));
     }
-    pairs.push(("ttl", if pushover.ttl > 0 { pushover.ttl.to_string() } else { String::new() }));
+    pairs.push((
+        "ttl",
+        if pushover.ttl > 0 {
+            pushover.ttl.to_string()
+        } else {
+            String::new()
+        },
+    ));
 
     Ok(Request {
         content_type: form::CONTENT_TYPE,
@@ -74,7 +112,11 @@ pub(super) fn build_request(pushover: &Pushover, context: &MessageContext<'_>) -
 pub(super) fn classify_response(response: &ServiceResponse) -> RetryDecision {
     match classify_delivery_by_http_status(response, &response.error_details()) {
         RetryDecision::Retry(retry_after_ms, error) => RetryDecision::Retry(
-            retry_after_ms.or(Some(if response.status == 429 { 60_000 } else { 5_000 })),
+            retry_after_ms.or(Some(if response.status == 429 {
+                60_000
+            } else {
+                5_000
+            })),
             error,
         ),
         decision => decision,

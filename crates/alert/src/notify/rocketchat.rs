@@ -15,7 +15,9 @@ pub(super) fn build_rocketchat_request(
 ) -> Result<Request, String> {
     let render = |text: &str| context.renderer.render_text(text);
     let render_field = |key: &str| {
-        render(rocketchat.texts.get(key)).map(Value::from).map_err(|error| format!("{key}: {error}"))
+        render(rocketchat.texts.get(key))
+            .map(Value::from)
+            .map_err(|error| format!("{key}: {error}"))
     };
 
     let mut fields = Vec::new();
@@ -37,8 +39,13 @@ pub(super) fn build_rocketchat_request(
         actions.push(json_object_without_empty_values(pairs));
     }
 
-    let list_or_nil =
-        |items: Vec<Value>| if items.is_empty() { Value::Nil } else { Value::new_untyped_list(items) };
+    let list_or_nil = |items: Vec<Value>| {
+        if items.is_empty() {
+            Value::Nil
+        } else {
+            Value::new_untyped_list(items)
+        }
+    };
     let title = render(rocketchat.texts.get("title")).map_err(|error| format!("title: {error}"))?;
     let attachment = json_object_without_empty_values([
         ("title", truncate_chars(&title, 1024).into()),
@@ -59,10 +66,18 @@ pub(super) fn build_rocketchat_request(
         ("attachments", Value::new_untyped_list(vec![attachment])),
     ]);
 
-    let url = format!("{}/api/v1/chat.postMessage", rocketchat.url.trim_end_matches('/'));
+    let url = format!(
+        "{}/api/v1/chat.postMessage",
+        rocketchat.url.trim_end_matches('/')
+    );
     let mut request = context.json_post_request(url, &body)?;
-    for (name, source) in [("x-auth-token", &rocketchat.token), ("x-user-id", &rocketchat.user)] {
-        let value = source.load().map_err(|error| format!("could not read {error}"))?;
+    for (name, source) in [
+        ("x-auth-token", &rocketchat.token),
+        ("x-user-id", &rocketchat.user),
+    ] {
+        let value = source
+            .load()
+            .map_err(|error| format!("could not read {error}"))?;
         request.headers.push((name, Secret::new(value)));
     }
     Ok(request)
@@ -73,7 +88,10 @@ pub(super) fn build_rocketchat_request(
 pub(super) fn classify_rocketchat_response(response: &ServiceResponse) -> RetryDecision {
     let json = response.body_json();
     let field = |name: &str| json.as_map_entries().and_then(|entries| entries.get(name));
-    match (classify_delivery_by_http_status(response, &response.body_text()), field("success")) {
+    match (
+        classify_delivery_by_http_status(response, &response.body_text()),
+        field("success"),
+    ) {
         (RetryDecision::Done, Some(Value::Bool(true))) => RetryDecision::Done,
         (RetryDecision::Done, Some(Value::Bool(false))) => {
             let error = field("error").and_then(Value::as_text).unwrap_or_default();

@@ -1,7 +1,9 @@
-//! Slack: a message with one attachment, sent to an incoming webhook or as an app, which can update it later.
+//! Slack: a message with one attachment, sent to an incoming webhook or as an app, which can update
+//! it later.
 //!
-//! Slack treats `<…>` as markup. Templates may use it freely, and the values of alerts may contain links. A value cannot
-//! mention a whole channel (`<!channel>`), and its other angle brackets are shown literally.
+//! Slack treats `<…>` as markup. Templates may use it freely, and the values of alerts may contain
+//! links. A value cannot mention a whole channel (`<!channel>`), and its other angle brackets are
+//! shown literally.
 
 use golang::{Mode, Value};
 use http_client::Secret;
@@ -20,10 +22,19 @@ const MAX_TEXT_CHARS: usize = 40_000;
 
 /// The Slack markup that alert values may contain: links to URLs, email addresses, phone numbers,
 /// users, channels and user groups, and dates.
-const LINK_PREFIXES: [&str; 8] =
-    ["<http://", "<https://", "<mailto:", "<tel:", "<@", "<#", "<!subteam^", "<!date^"];
+const LINK_PREFIXES: [&str; 8] = [
+    "<http://",
+    "<https://",
+    "<mailto:",
+    "<tel:",
+    "<@",
+    "<#",
+    "<!subteam^",
+    "<!date^",
+];
 
-/// The keys whose text Slack shows as markup. URLs, names and the values of buttons are not escaped.
+/// The keys whose text Slack shows as markup. URLs, names and the values of buttons are not
+/// escaped.
 const MARKUP_KEYS: [&str; 5] = ["title", "pretext", "text", "fallback", "footer"];
 
 /// Escapes each `<` that does not start a link.
@@ -40,7 +51,10 @@ fn escape_angle_brackets(value: &str) -> String {
 
         // A `<…>` counts as a link only if it contains no other `<`, so that a link cannot hide a
         // mention.
-        let end = rest[1..].find(['<', '>']).map(|len| len + 1).filter(|end| rest[*end..].starts_with('>'));
+        let end = rest[1..]
+            .find(['<', '>'])
+            .map(|len| len + 1)
+            .filter(|end| rest[*end..].starts_with('>'));
         let link_end = end.filter(|_| LINK_PREFIXES.iter().any(|link| rest.starts_with(link)));
         match link_end {
             Some(end) => {
@@ -58,8 +72,8 @@ fn escape_angle_brackets(value: &str) -> String {
     out
 }
 
-/// Renders the fields of a message. As in Alertmanager, a failing template keeps its output so far, all later fields are
-/// empty, and the message is still sent.
+/// Renders the fields of a message. As in Alertmanager, a failing template keeps its output so far,
+/// all later fields are empty, and the message is still sent.
 struct FieldRenderer<'a> {
     context: &'a MessageContext<'a>,
     markup_mode: Mode,
@@ -71,10 +85,14 @@ impl FieldRenderer<'_> {
         if self.has_failed {
             return String::new();
         }
-        let (text, error) = self
-            .context
-            .renderer
-            .render_until_error(templates.get(key), if is_markup { self.markup_mode } else { Mode::Text });
+        let (text, error) = self.context.renderer.render_until_error(
+            templates.get(key),
+            if is_markup {
+                self.markup_mode
+            } else {
+                Mode::Text
+            },
+        );
         if let Some(error) = error {
             let receiver = self.context.data.receiver;
             tracing::error!(%receiver, field = key, %error, "failed to render a Slack field; later fields are left out");
@@ -84,12 +102,19 @@ impl FieldRenderer<'_> {
     }
 
     /// Renders the fields `keys` in order, and returns each key with its truncated text.
-    fn render_fields<'k>(&mut self, templates: &TemplateFields, keys: &[&'k str]) -> Vec<(&'k str, Value)> {
+    fn render_fields<'k>(
+        &mut self,
+        templates: &TemplateFields,
+        keys: &[&'k str],
+    ) -> Vec<(&'k str, Value)> {
         let pair = |key: &&'k str| {
             (
                 *key,
-                truncate_chars(&self.render_field(templates, key, MARKUP_KEYS.contains(key)), MAX_TEXT_CHARS)
-                    .into(),
+                truncate_chars(
+                    &self.render_field(templates, key, MARKUP_KEYS.contains(key)),
+                    MAX_TEXT_CHARS,
+                )
+                .into(),
             )
         };
         keys.iter().map(pair).collect()
@@ -108,7 +133,8 @@ fn select_slack_escaping_mode(data: &TemplateData<'_>) -> Mode {
             .flat_map(<[&str; 2]>::from)
             .chain([alert.generator_url.as_str()])
     });
-    if data.route_labels.values().any(|value| value.contains('<')) && !values.any(|value| value.contains('<'))
+    if data.route_labels.values().any(|value| value.contains('<'))
+        && !values.any(|value| value.contains('<'))
     {
         Mode::Text
     } else {
@@ -119,7 +145,11 @@ fn select_slack_escaping_mode(data: &TemplateData<'_>) -> Mode {
 fn render_slack_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> Value {
     let mut pairs = vec![(
         "title",
-        truncate_chars(&renderer.render_field(&slack.texts, "title", true), MAX_TITLE_CHARS).into(),
+        truncate_chars(
+            &renderer.render_field(&slack.texts, "title", true),
+            MAX_TITLE_CHARS,
+        )
+        .into(),
     )];
     let keys = [
         "title_link",
@@ -136,15 +166,21 @@ fn render_slack_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> V
 
     let mut fields = Vec::new();
     for field in &slack.fields {
-        let [title, value] =
-            ["title", "value"].map(|key| (key, renderer.render_field(&field.texts, key, true).into()));
-        fields.push(json_object_without_empty_values([title, value, ("short", Value::Bool(field.short))]));
+        let [title, value] = ["title", "value"]
+            .map(|key| (key, renderer.render_field(&field.texts, key, true).into()));
+        fields.push(json_object_without_empty_values([
+            title,
+            value,
+            ("short", Value::Bool(field.short)),
+        ]));
     }
 
     let mut actions = Vec::new();
     for action in &slack.actions {
-        let mut pairs =
-            renderer.render_fields(&action.texts, &["type", "text", "url", "style", "name", "value"]);
+        let mut pairs = renderer.render_fields(
+            &action.texts,
+            &["type", "text", "url", "style", "name", "value"],
+        );
         if let Some(confirm) = &action.confirm {
             pairs.push((
                 "confirm",
@@ -161,7 +197,11 @@ fn render_slack_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> V
         configured => configured.iter().map(String::as_str).collect(),
     };
     let markup_fields = markup_fields.into_iter().map(Value::from).collect();
-    for (key, items) in [("fields", fields), ("actions", actions), ("mrkdwn_in", markup_fields)] {
+    for (key, items) in [
+        ("fields", fields),
+        ("actions", actions),
+        ("mrkdwn_in", markup_fields),
+    ] {
         pairs.push((key, Value::new_untyped_list(items)));
     }
 
@@ -169,42 +209,70 @@ fn render_slack_attachment(slack: &Slack, renderer: &mut FieldRenderer<'_>) -> V
     pairs.retain(|(key, value)| {
         value.is_truthy() || ["text", "fallback", "callback_id", "footer"].contains(key)
     });
-    Value::new_untyped_map(pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
+    Value::new_untyped_map(
+        pairs
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value))
+            .collect(),
+    )
 }
 
 pub(super) fn build_slack_message_request(
     slack: &Slack,
     context: &MessageContext<'_>,
 ) -> Result<Request, String> {
-    let mut renderer =
-        FieldRenderer { context, markup_mode: select_slack_escaping_mode(context.data), has_failed: false };
-    let mut pairs =
-        vec![("attachments", Value::new_untyped_list(vec![render_slack_attachment(slack, &mut renderer)]))];
-    pairs.extend(renderer.render_fields(&slack.texts, &["channel", "username", "icon_emoji", "icon_url"]));
+    let mut renderer = FieldRenderer {
+        context,
+        markup_mode: select_slack_escaping_mode(context.data),
+        has_failed: false,
+    };
+    let mut pairs = vec![(
+        "attachments",
+        Value::new_untyped_list(vec![render_slack_attachment(slack, &mut renderer)]),
+    )];
+    pairs.extend(renderer.render_fields(
+        &slack.texts,
+        &["channel", "username", "icon_emoji", "icon_url"],
+    ));
     pairs.push((
         "text",
-        truncate_chars(&renderer.render_field(&slack.texts, "message_text", true), MAX_TEXT_CHARS).into(),
+        truncate_chars(
+            &renderer.render_field(&slack.texts, "message_text", true),
+            MAX_TEXT_CHARS,
+        )
+        .into(),
     ));
     if slack.link_names {
         pairs.push(("link_names", Value::Bool(true)));
     }
 
     // The ID of the Slack message to update consists of its channel and timestamp.
-    let previous_message = context.data.previous_message_id.split_once(' ').filter(|_| slack.update_message);
+    let previous_message = context
+        .data
+        .previous_message_id
+        .split_once(' ')
+        .filter(|_| slack.update_message);
     if let Some((channel, timestamp)) = previous_message {
         pairs.extend([("channel", channel.into()), ("ts", timestamp.into())]);
     }
     let body = json_object_without_empty_values(pairs);
 
-    let mut url = slack.url.load().map_err(|error| format!("api_url_file: {error}"))?;
+    let mut url = slack
+        .url
+        .load()
+        .map_err(|error| format!("api_url_file: {error}"))?;
     if previous_message.is_some() {
         url = url.replace("/chat.postMessage", "/chat.update");
     }
 
     let mut request = context.json_post_request(url, &body)?;
     if let Some(token) = &slack.token {
-        let token = token.load().map_err(|error| format!("app_token_file: {error}"))?;
-        request.headers.push(("authorization", Secret::new(format!("Bearer {token}"))));
+        let token = token
+            .load()
+            .map_err(|error| format!("app_token_file: {error}"))?;
+        request
+            .headers
+            .push(("authorization", Secret::new(format!("Bearer {token}"))));
     }
     Ok(request)
 }
@@ -240,7 +308,12 @@ pub(super) fn classify_slack_response_for_retry(response: &ServiceResponse) -> R
 /// Returns the ID of an accepted Slack message: its channel and timestamp.
 pub(super) fn slack_message_id_from_response(response: &ServiceResponse) -> Option<String> {
     let json = response.body_json();
-    let text = |name: &str| json.as_map_entries()?.get(name).and_then(Value::as_text).map(str::to_owned);
+    let text = |name: &str| {
+        json.as_map_entries()?
+            .get(name)
+            .and_then(Value::as_text)
+            .map(str::to_owned)
+    };
     Some(format!("{} {}", text("channel")?, text("ts")?))
 }
 
@@ -256,7 +329,10 @@ mod tests {
         for (value, expected) in [
             ("a < b > c", "a &lt; b > c"),
             ("<!channel> <!here|x>", "&lt;!channel> &lt;!here|x>"),
-            ("<https://x/|run book> <@U1> <!subteam^S1>", "<https://x/|run book> <@U1> <!subteam^S1>"),
+            (
+                "<https://x/|run book> <@U1> <!subteam^S1>",
+                "<https://x/|run book> <@U1> <!subteam^S1>",
+            ),
             ("<http://never ends", "&lt;http://never ends"),
             ("vec<u8>", "vec&lt;u8>"),
             ("<http://x <!here>", "&lt;http://x &lt;!here>"),
@@ -278,12 +354,30 @@ mod tests {
     #[test]
     fn template_literals_are_not_escaped() {
         for (template, expected) in [
-            (r#"{{ $who := "" }}{{ if .Status }}{{ $who = "<!here>" }}{{ end }}{{ $who }}"#, "<!here>"),
-            (r#"{{ printf "<!here> %s" .CommonAnnotations.summary }}"#, "<!here> &lt;!channel>"),
-            (r#"{{ index (dict "critical" "<!here>") .CommonLabels.severity }}"#, "<!here>"),
-            (r#"{{ stringSlice "<a>" .CommonLabels.instance | join "<b>" }}"#, "<a><b>&lt;!channel>"),
-            (r#"{{ reReplaceAll "<!(.*)>" "<slack://$1>" .CommonLabels.instance }}"#, "<slack://channel>"),
-            (r#"{{ urlUnescape "%3C!here> %EF%B7%90!here>" }}"#, "&lt;!here> \u{fffd}!here>"),
+            (
+                r#"{{ $who := "" }}{{ if .Status }}{{ $who = "<!here>" }}{{ end }}{{ $who }}"#,
+                "<!here>",
+            ),
+            (
+                r#"{{ printf "<!here> %s" .CommonAnnotations.summary }}"#,
+                "<!here> &lt;!channel>",
+            ),
+            (
+                r#"{{ index (dict "critical" "<!here>") .CommonLabels.severity }}"#,
+                "<!here>",
+            ),
+            (
+                r#"{{ stringSlice "<a>" .CommonLabels.instance | join "<b>" }}"#,
+                "<a><b>&lt;!channel>",
+            ),
+            (
+                r#"{{ reReplaceAll "<!(.*)>" "<slack://$1>" .CommonLabels.instance }}"#,
+                "<slack://channel>",
+            ),
+            (
+                r#"{{ urlUnescape "%3C!here> %EF%B7%90!here>" }}"#,
+                "&lt;!here> \u{fffd}!here>",
+            ),
         ] {
             assert_eq!(
                 render_slack_message_json(json!({"text": template}))["attachments"][0]["text"],
@@ -291,9 +385,13 @@ mod tests {
                 "{template}"
             );
         }
-        let linked =
-            render_slack_message_json(json!({"title_link": "http://x/{{ .CommonLabels.instance }}"}));
-        assert_eq!(linked["attachments"][0]["title_link"], "http://x/<!channel>");
+        let linked = render_slack_message_json(
+            json!({"title_link": "http://x/{{ .CommonLabels.instance }}"}),
+        );
+        assert_eq!(
+            linked["attachments"][0]["title_link"],
+            "http://x/<!channel>"
+        );
     }
 
     #[test]

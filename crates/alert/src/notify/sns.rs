@@ -2,8 +2,8 @@
 //! endpoint if it has no URL.
 
 use super::{
-    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status, form,
-    truncate_chars,
+    MessageContext, Request, RetryDecision, ServiceResponse, classify_delivery_by_http_status,
+    form, truncate_chars,
 };
 use crate::config::Sns;
 
@@ -11,7 +11,10 @@ use crate::config::Sns;
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
 const MAX_SMS_BYTES: usize = 1600;
 
-pub(super) fn build_sns_request(sns: &Sns, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_sns_request(
+    sns: &Sns,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
     let render_field = |key: &str| {
         context
             .renderer
@@ -23,7 +26,11 @@ pub(super) fn build_sns_request(sns: &Sns, context: &MessageContext<'_>) -> Resu
     let full_message = render_field("message")?;
     // The byte limits are Alertmanager's, but Alertmanager may cut within a character, while Isobar
     // cuts at a character boundary.
-    let limit = if phone.is_empty() { MAX_MESSAGE_BYTES } else { MAX_SMS_BYTES };
+    let limit = if phone.is_empty() {
+        MAX_MESSAGE_BYTES
+    } else {
+        MAX_SMS_BYTES
+    };
     let message = full_message[..full_message.floor_char_boundary(limit)].to_owned();
 
     let mut pairs: Vec<(String, String)> = [
@@ -35,7 +42,13 @@ pub(super) fn build_sns_request(sns: &Sns, context: &MessageContext<'_>) -> Resu
         // The subject must be one line of at most 100 characters.
         (
             "Subject",
-            truncate_chars(&render_field("subject")?.split_whitespace().collect::<Vec<_>>().join(" "), 100),
+            truncate_chars(
+                &render_field("subject")?
+                    .split_whitespace()
+                    .collect::<Vec<_>>()
+                    .join(" "),
+                100,
+            ),
         ),
         ("Message", message.clone()),
     ]
@@ -43,12 +56,18 @@ pub(super) fn build_sns_request(sns: &Sns, context: &MessageContext<'_>) -> Resu
     .into();
     if topic.ends_with(".fifo") {
         pairs.push(("MessageGroupId".into(), context.group_key_hash.to_owned()));
-        pairs.push(("MessageDeduplicationId".into(), context.idempotency_key.to_owned()));
+        pairs.push((
+            "MessageDeduplicationId".into(),
+            context.idempotency_key.to_owned(),
+        ));
     }
 
     let mut attributes = Vec::new();
     for (name, value) in &sns.attributes {
-        attributes.push((context.renderer.render_text(name)?, context.renderer.render_text(value)?));
+        attributes.push((
+            context.renderer.render_text(name)?,
+            context.renderer.render_text(value)?,
+        ));
     }
     if message != full_message {
         attributes.push(("truncated".into(), "true".into()));
@@ -70,6 +89,8 @@ pub(super) fn build_sns_request(sns: &Sns, context: &MessageContext<'_>) -> Resu
 /// Classifies an SNS response. Errors are XML, with their text in the `Message` element.
 pub(super) fn classify_sns_response(response: &ServiceResponse) -> RetryDecision {
     let text = String::from_utf8_lossy(&response.body).into_owned();
-    let message = text.split_once("<Message>").and_then(|(_, rest)| rest.split_once("</Message>"));
+    let message = text
+        .split_once("<Message>")
+        .and_then(|(_, rest)| rest.split_once("</Message>"));
     classify_delivery_by_http_status(response, message.map_or("", |(message, _)| message))
 }

@@ -9,14 +9,27 @@ use crate::config::{LegacyTeams, Teams};
 /// The maximum size of a request body in bytes: the limit of Teams, minus a margin for overhead.
 const MAX_MESSAGE_BYTES: usize = 27_000;
 
-pub(super) fn build_teams_request(teams: &Teams, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_teams_request(
+    teams: &Teams,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
     let render_field = |key: &str| {
-        context.renderer.render_text(teams.texts.get(key)).map_err(|error| format!("{key}: {error}"))
+        context
+            .renderer
+            .render_text(teams.texts.get(key))
+            .map_err(|error| format!("{key}: {error}"))
     };
     let title = truncate_chars(&render_field("title")?, 1000);
     let mut text = render_field("text")?;
-    let color = if context.data.notification_status() == "firing" { "Attention" } else { "Good" };
-    let url = teams.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
+    let color = if context.data.notification_status() == "firing" {
+        "Attention"
+    } else {
+        "Good"
+    };
+    let url = teams
+        .url
+        .load()
+        .map_err(|error| format!("read webhook_url_file: {error}"))?;
 
     loop {
         let heading = json_object_without_empty_values([
@@ -35,14 +48,23 @@ pub(super) fn build_teams_request(teams: &Teams, context: &MessageContext<'_>) -
         ]);
 
         let card = json_object_without_empty_values([
-            ("$schema", "http://adaptivecards.io/schemas/adaptive-card.json".into()),
+            (
+                "$schema",
+                "http://adaptivecards.io/schemas/adaptive-card.json".into(),
+            ),
             ("type", "AdaptiveCard".into()),
             ("version", "1.2".into()),
             ("body", Value::new_untyped_list(vec![heading, text_block])),
-            ("msteams", json_object_without_empty_values([("width", "full".into())])),
+            (
+                "msteams",
+                json_object_without_empty_values([("width", "full".into())]),
+            ),
         ]);
         let attachment = json_object_without_empty_values([
-            ("contentType", "application/vnd.microsoft.card.adaptive".into()),
+            (
+                "contentType",
+                "application/vnd.microsoft.card.adaptive".into(),
+            ),
             ("content", card),
         ]);
         let body = json_object_without_empty_values([
@@ -57,8 +79,15 @@ pub(super) fn build_teams_request(teams: &Teams, context: &MessageContext<'_>) -
         }
         // JSON escaping makes a character up to six bytes long, so the text may have to be
         // truncated several times. Every iteration shortens it, so the loop ends.
-        let kept_chars = text.chars().count().saturating_sub(excess_bytes.div_ceil(6).max(1) + 1);
-        text = if kept_chars < 2 { String::new() } else { truncate_chars(&text, kept_chars) };
+        let kept_chars = text
+            .chars()
+            .count()
+            .saturating_sub(excess_bytes.div_ceil(6).max(1) + 1);
+        text = if kept_chars < 2 {
+            String::new()
+        } else {
+            truncate_chars(&text, kept_chars)
+        };
     }
 }
 
@@ -69,12 +98,21 @@ pub(super) fn build_legacy_teams_request(
     context: &MessageContext<'_>,
 ) -> Result<Request, String> {
     let render_field = |key: &str, limit: usize| {
-        let text =
-            context.renderer.render_text(teams.texts.get(key)).map_err(|error| format!("{key}: {error}"))?;
+        let text = context
+            .renderer
+            .render_text(teams.texts.get(key))
+            .map_err(|error| format!("{key}: {error}"))?;
         Ok::<String, String>(truncate_chars(&text, limit))
     };
-    let color = if context.data.notification_status() == "firing" { "8C1A1A" } else { "2DC72D" };
-    let url = teams.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
+    let color = if context.data.notification_status() == "firing" {
+        "8C1A1A"
+    } else {
+        "2DC72D"
+    };
+    let url = teams
+        .url
+        .load()
+        .map_err(|error| format!("read webhook_url_file: {error}"))?;
 
     let mut max_text_chars = MAX_MESSAGE_BYTES;
     loop {

@@ -34,11 +34,17 @@ pub(crate) fn alert_with_summary(summary: &str, ends_at: i64) -> Alert {
 }
 
 /// Parses a receiver's configuration. Returns its service and the message built for `alerts`.
-pub(super) fn build_receiver_message(receiver: &str, alerts: &[Alert]) -> (Service, Result<Message, String>) {
+pub(super) fn build_receiver_message(
+    receiver: &str,
+    alerts: &[Alert],
+) -> (Service, Result<Message, String>) {
     let text = format!("route: {{receiver: a}}\nreceivers:\n- name: a\n  {receiver}\n");
     let config = Config::parse(&text, Path::new("")).unwrap_or_else(|error| panic!("{error}"));
     let integration = &config.receivers["a"].integrations[0];
-    (integration.service.clone(), build_notification_for_integration(integration, alerts))
+    (
+        integration.service.clone(),
+        build_notification_for_integration(integration, alerts),
+    )
 }
 
 /// Builds the message that `integration` sends for `alerts`.
@@ -75,9 +81,14 @@ fn build_message_with_previous_id(
     )
 }
 
-fn build_notification_http_requests(receiver: &str, alerts: &[Alert]) -> (Service, Vec<(Request, Json)>) {
+fn build_notification_http_requests(
+    receiver: &str,
+    alerts: &[Alert],
+) -> (Service, Vec<(Request, Json)>) {
     let (service, message) = build_receiver_message(receiver, alerts);
-    let Ok(Message::Http(requests)) = message else { panic!("{message:?}") };
+    let Ok(Message::Http(requests)) = message else {
+        panic!("{message:?}")
+    };
     let with_json = |request: Request| {
         let json = serde_json::from_str(&request.body).unwrap();
         (request, json)
@@ -96,7 +107,11 @@ pub(super) fn build_single_notification_request(
 }
 
 pub(super) fn mock_notification_service_response(status: u16, body: &str) -> ServiceResponse {
-    let content_type = if body.starts_with('{') { "application/json; charset=utf-8" } else { "text/plain" };
+    let content_type = if body.starts_with('{') {
+        "application/json; charset=utf-8"
+    } else {
+        "text/plain"
+    };
     ServiceResponse {
         status,
         content_type: content_type.into(),
@@ -111,12 +126,17 @@ pub(super) fn char_count(json: &Json) -> usize {
 
 /// Returns alerts whose text exceeds the size limits of the services.
 pub(super) fn oversized_alerts() -> Vec<Alert> {
-    (0..50).map(|i| alert_with_summary(&format!("{i} {}", "ü<&".repeat(1000)), i64::MAX)).collect()
+    (0..50)
+        .map(|i| alert_with_summary(&format!("{i} {}", "ü<&".repeat(1000)), i64::MAX))
+        .collect()
 }
 
 #[test]
 fn webhook_payload_matches_alertmanager() {
-    let alerts = [alert_with_summary("a", i64::MAX), alert_with_summary("b", NOW - 1000)];
+    let alerts = [
+        alert_with_summary("a", i64::MAX),
+        alert_with_summary("b", NOW - 1000),
+    ];
     let (service, request, json) = build_single_notification_request(
         "webhook_configs: [{url: 'http://w/{{ .Status }}', max_alerts: 1}]",
         &alerts,
@@ -149,8 +169,10 @@ fn webhook_payload_matches_alertmanager() {
         classify_notification_response(&service, &mock_notification_service_response(404, "")),
         RetryDecision::Failed(_)
     ));
-    let rate_limited =
-        ServiceResponse { retry_after: "7".into(), ..mock_notification_service_response(429, "") };
+    let rate_limited = ServiceResponse {
+        retry_after: "7".into(),
+        ..mock_notification_service_response(429, "")
+    };
     assert!(matches!(
         classify_notification_response(&service, &rate_limited),
         RetryDecision::Retry(Some(7000), _)
@@ -166,12 +188,20 @@ fn webhook_payload_matches_alertmanager() {
 #[test]
 fn slack_message_respects_limits_and_responses_are_classified() {
     let receiver = "slack_configs: [{api_url: 'http://s/', channel: '#ops', text: '{{ range .Alerts }}{{ .Annotations.summary }}{{ end }}', actions: [{type: button, text: go, url: 'http://x'}]}]";
-    let (service, request, json) =
-        build_single_notification_request(receiver, &[alert_with_summary("<!channel> a<b", i64::MAX)]);
+    let (service, request, json) = build_single_notification_request(
+        receiver,
+        &[alert_with_summary("<!channel> a<b", i64::MAX)],
+    );
     let attachment = &json["attachments"][0];
-    assert_eq!(attachment["title"], "[FIRING:1] HighLoad (<!channel> a<b critical)".replace('<', "&lt;"));
+    assert_eq!(
+        attachment["title"],
+        "[FIRING:1] HighLoad (<!channel> a<b critical)".replace('<', "&lt;")
+    );
     assert_eq!(attachment["text"], "&lt;!channel> a&lt;b");
-    assert_eq!((&json["channel"], &attachment["color"]), (&json!("#ops"), &json!("danger")));
+    assert_eq!(
+        (&json["channel"], &attachment["color"]),
+        (&json!("#ops"), &json!("danger"))
+    );
     assert!(request.headers.is_empty());
 
     let (.., json) = build_single_notification_request(receiver, &oversized_alerts());
@@ -181,10 +211,19 @@ fn slack_message_respects_limits_and_responses_are_classified() {
     );
 
     for (response, expected) in [
-        (mock_notification_service_response(200, "ok"), RetryDecision::Done),
-        (mock_notification_service_response(200, r#"{"ok": true, "ts": "1"}"#), RetryDecision::Done),
         (
-            mock_notification_service_response(200, r#"{"ok": false, "error": "channel_not_found"}"#),
+            mock_notification_service_response(200, "ok"),
+            RetryDecision::Done,
+        ),
+        (
+            mock_notification_service_response(200, r#"{"ok": true, "ts": "1"}"#),
+            RetryDecision::Done,
+        ),
+        (
+            mock_notification_service_response(
+                200,
+                r#"{"ok": false, "error": "channel_not_found"}"#,
+            ),
             RetryDecision::Failed("error response from Slack: channel_not_found".into()),
         ),
         (
@@ -196,15 +235,24 @@ fn slack_message_respects_limits_and_responses_are_classified() {
             RetryDecision::Failed("unexpected status code 404: no_service".into()),
         ),
     ] {
-        assert_eq!(classify_notification_response(&service, &response), expected);
+        assert_eq!(
+            classify_notification_response(&service, &response),
+            expected
+        );
     }
 
     let (_, request, _) = build_single_notification_request(
         "slack_configs: [{app_token: xoxb-1}]",
         &[alert_with_summary("a", i64::MAX)],
     );
-    assert_eq!(request.url.expose(), "https://slack.com/api/chat.postMessage");
-    assert_eq!(request.headers, [("authorization", Secret::new("Bearer xoxb-1"))]);
+    assert_eq!(
+        request.url.expose(),
+        "https://slack.com/api/chat.postMessage"
+    );
+    assert_eq!(
+        request.headers,
+        [("authorization", Secret::new("Bearer xoxb-1"))]
+    );
 }
 
 #[test]
@@ -227,11 +275,19 @@ fn slack_updates_the_previous_message() {
         &[alert_with_summary("a", NOW - 1)],
         &message_id,
     );
-    let Ok(Message::Http(requests)) = update else { panic!("{update:?}") };
+    let Ok(Message::Http(requests)) = update else {
+        panic!("{update:?}")
+    };
 
     let json: Json = serde_json::from_str(&requests[0].body).unwrap();
-    assert_eq!(requests[0].url.expose(), "https://slack.com/api/chat.update");
-    assert_eq!((&json["channel"], &json["ts"]), (&json!("C1"), &json!("17.5")));
+    assert_eq!(
+        requests[0].url.expose(),
+        "https://slack.com/api/chat.update"
+    );
+    assert_eq!(
+        (&json["channel"], &json["ts"]),
+        (&json!("C1"), &json!("17.5"))
+    );
 }
 
 /// Mocks PagerDuty's Events API v2: validates an event and returns the response.
@@ -247,14 +303,21 @@ fn mock_pagerduty(request: &Request, event: &Json) -> ServiceResponse {
             ["trigger", "resolve"].contains(&event["event_action"].as_str().unwrap_or("")),
             "'event_action' is invalid",
         ),
-        ((1..=255).contains(&char_count(&event["dedup_key"])), "'dedup_key' is invalid"),
+        (
+            (1..=255).contains(&char_count(&event["dedup_key"])),
+            "'dedup_key' is invalid",
+        ),
         (
             (1..=1024).contains(&char_count(&payload["summary"])),
             "'payload.summary' is missing, blank or too long",
         ),
-        (char_count(&payload["source"]) > 0, "'payload.source' is missing or blank"),
         (
-            ["critical", "error", "warning", "info"].contains(&payload["severity"].as_str().unwrap_or("")),
+            char_count(&payload["source"]) > 0,
+            "'payload.source' is missing or blank",
+        ),
+        (
+            ["critical", "error", "warning", "info"]
+                .contains(&payload["severity"].as_str().unwrap_or("")),
             "'payload.severity' is invalid",
         ),
         (request.body.len() <= 512_000, "event too large"),
@@ -287,8 +350,14 @@ fn pagerduty_events_pass_api_validation() {
         RetryDecision::Done
     );
     assert_eq!(trigger_event["payload"]["custom_details"]["num_firing"], 1);
-    assert_eq!(trigger_event["payload"]["custom_details"]["firing"][0]["labels"]["instance"], "a");
-    assert_eq!(trigger_event["links"], json!([{"href": "http://x", "text": "y"}]));
+    assert_eq!(
+        trigger_event["payload"]["custom_details"]["firing"][0]["labels"]["instance"],
+        "a"
+    );
+    assert_eq!(
+        trigger_event["links"],
+        json!([{"href": "http://x", "text": "y"}])
+    );
 
     let (_, request, resolved) =
         build_single_notification_request(receiver, &[alert_with_summary("a", NOW - 1)]);
@@ -339,8 +408,16 @@ fn template_errors_fail_the_same_notifications_as_in_alertmanager() {
     let firing = [alert_with_summary("a", i64::MAX)];
     let resolved = [alert_with_summary("a", NOW - 1)];
     let pagerduty = "pagerduty_configs: [{service_key: k, client: '{{ nope }}'}]";
-    assert!(build_receiver_message(pagerduty, &firing).1.unwrap_err().contains("\"nope\" not defined"));
-    assert_eq!(build_single_notification_request(pagerduty, &resolved).2["event_type"], "resolve");
+    assert!(
+        build_receiver_message(pagerduty, &firing)
+            .1
+            .unwrap_err()
+            .contains("\"nope\" not defined")
+    );
+    assert_eq!(
+        build_single_notification_request(pagerduty, &resolved).2["event_type"],
+        "resolve"
+    );
 
     let (.., webex) = build_single_notification_request(
         "webex_configs: [{room_id: '{{ nope }}', http_config: {bearer_token: t}}]",
@@ -377,12 +454,20 @@ fn incidentio_metadata_and_rocketchat_message_text_are_rendered() {
 #[test]
 fn teams_cards_respect_the_size_limit() {
     for alerts in [vec![alert_with_summary("a", i64::MAX)], oversized_alerts()] {
-        let (_, request, json) =
-            build_single_notification_request("msteamsv2_configs: [{webhook_url: 'http://t/'}]", &alerts);
+        let (_, request, json) = build_single_notification_request(
+            "msteamsv2_configs: [{webhook_url: 'http://t/'}]",
+            &alerts,
+        );
         assert!(request.body.len() <= 28_000, "{}", request.body.len());
         let card = &json["attachments"][0]["content"];
-        assert_eq!(json["attachments"][0]["contentType"], "application/vnd.microsoft.card.adaptive");
-        assert_eq!((&card["type"], &card["body"][0]["color"]), (&json!("AdaptiveCard"), &json!("Attention")));
+        assert_eq!(
+            json["attachments"][0]["contentType"],
+            "application/vnd.microsoft.card.adaptive"
+        );
+        assert_eq!(
+            (&card["type"], &card["body"][0]["color"]),
+            (&json!("AdaptiveCard"), &json!("Attention"))
+        );
         assert!(char_count(&card["body"][1]["text"]) > 0);
     }
 }
@@ -392,8 +477,14 @@ fn telegram_messages_are_truncated_and_escaped() {
     let receiver = "telegram_configs: [{bot_token: '1:a', chat_id: -100, message_thread_id: 3}]";
     let (service, request, json) =
         build_single_notification_request(receiver, &[alert_with_summary("a<b>&", i64::MAX)]);
-    assert_eq!(request.url.expose(), "https://api.telegram.org/bot1:a/sendMessage");
-    assert_eq!((&json["chat_id"], &json["parse_mode"]), (&json!(-100), &json!("HTML")));
+    assert_eq!(
+        request.url.expose(),
+        "https://api.telegram.org/bot1:a/sendMessage"
+    );
+    assert_eq!(
+        (&json["chat_id"], &json["parse_mode"]),
+        (&json!(-100), &json!("HTML"))
+    );
     assert!(json["text"].as_str().unwrap().contains("a&lt;b&gt;&amp;"));
 
     let (.., json) = build_single_notification_request(receiver, &oversized_alerts());
@@ -446,24 +537,39 @@ fn opsgenie_alerts_respect_length_limits() {
     for alerts in [vec![alert_with_summary("a", i64::MAX)], oversized_alerts()] {
         let (_, requests) = build_notification_http_requests(receiver, &alerts);
         let json = &requests[0].1;
-        for (key, limit) in
-            [("message", 130), ("alias", 512), ("description", 15_000), ("source", 100), ("note", 25_000)]
-        {
+        for (key, limit) in [
+            ("message", 130),
+            ("alias", 512),
+            ("description", 15_000),
+            ("source", 100),
+            ("note", 25_000),
+        ] {
             assert!(char_count(&json[key]) <= limit, "{key}");
         }
 
-        let details: usize =
-            json["details"].as_object().unwrap().iter().map(|(k, v)| k.chars().count() + char_count(v)).sum();
+        let details: usize = json["details"]
+            .as_object()
+            .unwrap()
+            .iter()
+            .map(|(k, v)| k.chars().count() + char_count(v))
+            .sum();
         assert!(details <= 8000 && json.get("priority").is_none());
         assert_eq!(json["tags"], json!(["a", "b", "c"]));
-        assert_eq!(json["responders"], json!([{"name": "x", "type": "team"}, {"name": "y", "type": "team"}]));
+        assert_eq!(
+            json["responders"],
+            json!([{"name": "x", "type": "team"}, {"name": "y", "type": "team"}])
+        );
 
         let methods: Vec<&str> = requests.iter().map(|(request, _)| request.method).collect();
         assert_eq!(methods, ["POST", "PUT", "PUT"]);
-        assert_eq!(requests[2].0.headers, [("authorization", Secret::new("GenieKey k"))]);
+        assert_eq!(
+            requests[2].0.headers,
+            [("authorization", Secret::new("GenieKey k"))]
+        );
     }
 
-    let (_, requests) = build_notification_http_requests(receiver, &[alert_with_summary("a", NOW - 1)]);
+    let (_, requests) =
+        build_notification_http_requests(receiver, &[alert_with_summary("a", NOW - 1)]);
     let url = requests[0].0.url.expose();
     assert!(
         url.starts_with("https://api.opsgenie.com/v2/alerts/")
@@ -476,7 +582,9 @@ fn opsgenie_alerts_respect_length_limits() {
 fn emails_have_all_headers_and_parts() {
     let receiver = "email_configs: [{to: 'a@x.org, Ops <b@x.org>', from: c@x.org, smarthost: 'm:25', text: '{{ .Status }}', headers: {x-team: 'ö', subject: \"a\\nb {{ .Status }}\"}, threading: {enabled: true, thread_by_date: daily}}]";
     let (_, message) = build_receiver_message(receiver, &[alert_with_summary("ü<b>", i64::MAX)]);
-    let Ok(Message::Mail(mail)) = message else { panic!("{message:?}") };
+    let Ok(Message::Mail(mail)) = message else {
+        panic!("{message:?}")
+    };
     let text = String::from_utf8(mail.to_wire_format()).unwrap();
 
     for part in [

@@ -6,9 +6,15 @@ use crate::config::Webex;
 /// The maximum size of a Webex message in bytes.
 const MAX_MESSAGE_BYTES: usize = 7439;
 
-pub(super) fn build_webex_request(webex: &Webex, context: &MessageContext<'_>) -> Result<Request, String> {
+pub(super) fn build_webex_request(
+    webex: &Webex,
+    context: &MessageContext<'_>,
+) -> Result<Request, String> {
     let render_field = |key: &str| {
-        context.renderer.render_text(webex.texts.get(key)).map_err(|error| format!("{key}: {error}"))
+        context
+            .renderer
+            .render_text(webex.texts.get(key))
+            .map_err(|error| format!("{key}: {error}"))
     };
     let mut message = render_field("message")?;
     if message.len() > MAX_MESSAGE_BYTES {

@@ -12,21 +12,36 @@ pub(super) fn build_webhook_request(
     context: &MessageContext<'_>,
 ) -> Result<Request, String> {
     let data = context.data;
-    let max_alerts = if webhook.max_alerts == 0 { usize::MAX } else { webhook.max_alerts };
+    let max_alerts = if webhook.max_alerts == 0 {
+        usize::MAX
+    } else {
+        webhook.max_alerts
+    };
     let alerts = &data.alerts[..data.alerts.len().min(max_alerts)];
     let body = match &webhook.payload {
         Some(payload) => context
             .renderer
             .render_nested_templates(&payload.0)
             .map_err(|error| format!("failed to render custom payload: {error}"))?,
-        None => TemplateData { alerts, ..data.clone() }.to_template_value(vec![
+        None => TemplateData {
+            alerts,
+            ..data.clone()
+        }
+        .to_template_value(vec![
             ("", "version", "4".into()),
             ("", "groupKey", context.group_key.into()),
-            ("", "truncatedAlerts", Value::Int((data.alerts.len() - alerts.len()) as i64)),
+            (
+                "",
+                "truncatedAlerts",
+                Value::Int((data.alerts.len() - alerts.len()) as i64),
+            ),
         ]),
     };
 
-    let url = webhook.url.load().map_err(|error| format!("read url_file: {error}"))?;
+    let url = webhook
+        .url
+        .load()
+        .map_err(|error| format!("read url_file: {error}"))?;
     let url = context
         .renderer
         .render_text(&url)

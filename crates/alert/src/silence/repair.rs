@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Silence, SilenceState};
 
-/// The silences that frontends have created in a region, without the matchers that confine them to tenants.
+/// The silences that frontends have created in a region, without the matchers that confine them to
+/// tenants.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RegionSilences {
     /// The region's silences, including expired ones.
@@ -29,8 +30,8 @@ impl Silence {
     /// `region` may have written the silence.
     pub fn is_safe_to_propagate_from(&self, region: &str, now: i64) -> bool {
         let scope = self.scope();
-        let is_limited_to_region =
-            scope.regions == [region] && scope.source_regions.is_some_and(|names| names == [region]);
+        let is_limited_to_region = scope.regions == [region]
+            && scope.source_regions.is_some_and(|names| names == [region]);
         is_limited_to_region || self.state_ignoring_schedule(now) == SilenceState::Expired
     }
 }
@@ -41,8 +42,8 @@ impl LatestSilences {
     pub fn add_region_silences(&mut self, region: &str, silences: &[Silence], has_tenants: bool) {
         for silence in silences {
             let scope = silence.scope();
-            let is_in_scope =
-                silence.is_copy_from_peer_region() || scope.regions.iter().any(|name| name == region);
+            let is_in_scope = silence.is_copy_from_peer_region()
+                || scope.regions.iter().any(|name| name == region);
             // Tenants can write any annotation, so the tenant annotation must be verified.
             // Otherwise a tenant could mute the alerts of other tenants.
             let has_valid_tenant = match has_tenants {
@@ -54,10 +55,20 @@ impl LatestSilences {
             }
 
             let key = (scope.tenant, silence.id.clone());
-            if self.0.get(&key).is_none_or(|(_, latest)| latest.updated_at < silence.updated_at) {
+            if self
+                .0
+                .get(&key)
+                .is_none_or(|(_, latest)| latest.updated_at < silence.updated_at)
+            {
                 self.0.insert(
                     key,
-                    (region.to_owned(), Silence { tenant: None, ..silence.undo_copy_for_peer_region() }),
+                    (
+                        region.to_owned(),
+                        Silence {
+                            tenant: None,
+                            ..silence.undo_copy_for_peer_region()
+                        },
+                    ),
                 );
             }
         }
@@ -72,8 +83,11 @@ impl LatestSilences {
         default_tenant: &str,
         now: i64,
     ) -> BTreeMap<Option<String>, Vec<Silence>> {
-        let by_id: BTreeMap<&String, &Silence> =
-            stored.silences.iter().map(|silence| (&silence.id, silence)).collect();
+        let by_id: BTreeMap<&String, &Silence> = stored
+            .silences
+            .iter()
+            .map(|silence| (&silence.id, silence))
+            .collect();
         let mut missed = BTreeMap::<_, Vec<_>>::new();
 
         for ((tenant, id), (origin, latest)) in &self.0 {
@@ -86,8 +100,11 @@ impl LatestSilences {
                 None if latest.state_ignoring_schedule(now) == SilenceState::Expired => false,
                 None if latest.may_be_deleted_in_other_regions(now) => false,
                 None => {
-                    let has_global_alerts = tenant.as_ref().is_none_or(|tenant| tenant == default_tenant);
-                    is_in_scope || has_global_alerts && latest.may_mute_global_alerts(&stored.global_alerts)
+                    let has_global_alerts = tenant
+                        .as_ref()
+                        .is_none_or(|tenant| tenant == default_tenant);
+                    is_in_scope
+                        || has_global_alerts && latest.may_mute_global_alerts(&stored.global_alerts)
                 }
             };
 

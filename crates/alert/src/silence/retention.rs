@@ -17,7 +17,9 @@ impl Silence {
     /// Returns the latest time at which a version of this silence may be active in any region, in
     /// ms.
     pub(crate) fn latest_end_in_any_region(&self) -> i64 {
-        self.scope().latest_end.map_or(self.ends_at, |end| end.max(self.ends_at))
+        self.scope()
+            .latest_end
+            .map_or(self.ends_at, |end| end.max(self.ends_at))
     }
 
     /// Raises this silence's latest known end time to `end`, the end of another version of it.

@@ -50,21 +50,35 @@ fn global_scope_matcher() -> Matcher {
 /// there are too many for a regular expression.
 pub fn matcher_for_values(name: &str, values: &[String]) -> Option<Matcher> {
     let escape_value = |value: &String| -> String {
-        let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
+        let escape = |c: char| {
+            r"\.+*?()|[]{}^$"
+                .contains(c)
+                .then_some('\\')
+                .into_iter()
+                .chain([c])
+        };
         value.chars().flat_map(escape).collect()
     };
     match values {
         [] => Some(Matcher::equal(name, "")),
         [only] => Some(Matcher::equal(name, only.as_str())),
-        _ => {
-            Matcher::new(name, MatchOp::Regex, values.iter().map(escape_value).collect::<Vec<_>>().join("|"))
-                .ok()
-        }
+        _ => Matcher::new(
+            name,
+            MatchOp::Regex,
+            values
+                .iter()
+                .map(escape_value)
+                .collect::<Vec<_>>()
+                .join("|"),
+        )
+        .ok(),
     }
 }
 
 fn excludes_global_alerts(matcher: &Matcher) -> bool {
-    matcher.name() == SCOPE_LABEL && matcher.match_op() == MatchOp::NotEqual && matcher.value() == GLOBAL
+    matcher.name() == SCOPE_LABEL
+        && matcher.match_op() == MatchOp::NotEqual
+        && matcher.value() == GLOBAL
 }
 
 impl Silence {
@@ -72,11 +86,15 @@ impl Silence {
     pub fn scope(&self) -> SilenceScope {
         let text = self.annotations.get(SCOPE_ANNOTATION);
         // Clients of an earlier version could write any annotation, so invalid JSON is ignored.
-        text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+        text.and_then(|text| serde_json::from_str(text).ok())
+            .unwrap_or_default()
     }
 
     pub(super) fn set_scope_annotation(&mut self, scope: &SilenceScope) {
-        self.annotations.insert(SCOPE_ANNOTATION.to_owned(), serde_json::json!(scope).to_string());
+        self.annotations.insert(
+            SCOPE_ANNOTATION.to_owned(),
+            serde_json::json!(scope).to_string(),
+        );
     }
 
     /// Removes the annotations `isobar_scope` and `copied_from_region`. Clients must not set them,
@@ -94,7 +112,8 @@ impl Silence {
         source_regions: Option<Vec<String>>,
         tenant: Option<String>,
     ) {
-        let source_regions = source_regions.filter(|_| self.allows_label_value(SCOPE_LABEL, GLOBAL));
+        let source_regions =
+            source_regions.filter(|_| self.allows_label_value(SCOPE_LABEL, GLOBAL));
         let is_restricted = source_regions.is_some();
         let scope = SilenceScope {
             source_regions,
@@ -106,7 +125,8 @@ impl Silence {
 
         self.set_scope_annotation(&scope);
         if is_restricted {
-            self.matchers.extend(Matcher::new(SCOPE_LABEL, MatchOp::NotEqual, GLOBAL));
+            self.matchers
+                .extend(Matcher::new(SCOPE_LABEL, MatchOp::NotEqual, GLOBAL));
         }
     }
 
@@ -134,11 +154,15 @@ impl Silence {
     pub(crate) fn to_silence_for_peer_regions(self: &Arc<Self>) -> Arc<Self> {
         let scope = self.scope();
         let is_direct = scope.regions.is_empty() && !self.is_copy_from_peer_region();
-        let Some(regions) = scope.source_regions.filter(|_| is_direct) else { return Arc::clone(self) };
+        let Some(regions) = scope.source_regions.filter(|_| is_direct) else {
+            return Arc::clone(self);
+        };
 
         let mut shared = Self::clone(self);
         // The new matcher is prepended, because the tenant matcher must stay last.
-        shared.matchers.splice(..0, matcher_for_values(SOURCE_REGION_LABEL, &regions));
+        shared
+            .matchers
+            .splice(..0, matcher_for_values(SOURCE_REGION_LABEL, &regions));
         Arc::new(shared)
     }
 
@@ -154,7 +178,9 @@ impl Silence {
         if !copy.matchers.contains(&global_scope_matcher()) {
             copy.matchers.insert(0, global_scope_matcher());
         }
-        copy.annotations.entry(COPIED_FROM.to_owned()).or_insert_with(|| region.to_owned());
+        copy.annotations
+            .entry(COPIED_FROM.to_owned())
+            .or_insert_with(|| region.to_owned());
         copy
     }
 
@@ -163,7 +189,9 @@ impl Silence {
     pub(crate) fn undo_copy_for_peer_region(&self) -> Self {
         let mut original = self.clone();
         if original.annotations.remove(COPIED_FROM).is_some() && !self.scope().only_global {
-            original.matchers.retain(|matcher| *matcher != global_scope_matcher());
+            original
+                .matchers
+                .retain(|matcher| *matcher != global_scope_matcher());
         }
         original
     }
@@ -176,18 +204,23 @@ impl Silence {
             return self.matchers.clone();
         }
         let mut matchers = self.undo_copy_for_peer_region().matchers;
-        matchers.retain(|matcher| scope.source_regions.is_none() || !excludes_global_alerts(matcher));
+        matchers
+            .retain(|matcher| scope.source_regions.is_none() || !excludes_global_alerts(matcher));
         matchers
     }
 
     fn allows_label_value(&self, name: &str, value: &str) -> bool {
-        self.matchers.iter().all(|matcher| matcher.name() != name || matches_label_value(matcher, value))
+        self.matchers
+            .iter()
+            .all(|matcher| matcher.name() != name || matches_label_value(matcher, value))
     }
 
     /// Whether the silence may mute a global alert with one of these names.
     pub fn may_mute_global_alerts<'n>(&self, names: impl IntoIterator<Item = &'n String>) -> bool {
         self.is_applicable_to_global_alerts()
-            && names.into_iter().any(|name| self.allows_label_value("alertname", name))
+            && names
+                .into_iter()
+                .any(|name| self.allows_label_value("alertname", name))
     }
 
     /// Whether the silence's author has not excluded global alerts.
@@ -198,15 +231,19 @@ impl Silence {
     /// Whether `matchers`, which must be this silence's, match an alert with `labels` within the
     /// silence's scope.
     pub(super) fn matches_within_scope(&self, matchers: &[Matcher], labels: &Labels) -> bool {
-        let Some(regions) =
-            has_global_rule_scope_label(labels).then(|| self.scope().source_regions).flatten()
+        let Some(regions) = has_global_rule_scope_label(labels)
+            .then(|| self.scope().source_regions)
+            .flatten()
         else {
             return all_matchers_match(matchers, labels);
         };
         let label = |name: &str| labels.get(name).unwrap_or_default();
-        regions.iter().any(|region| region == label(SOURCE_REGION_LABEL))
+        regions
+            .iter()
+            .any(|region| region == label(SOURCE_REGION_LABEL))
             && matchers.iter().all(|matcher| {
-                excludes_global_alerts(matcher) || matches_label_value(matcher, label(matcher.name()))
+                excludes_global_alerts(matcher)
+                    || matches_label_value(matcher, label(matcher.name()))
             })
     }
 
@@ -225,6 +262,10 @@ impl Silence {
     /// Returns the `updated_at` for the next version of the silence. For a scoped silence it always
     /// increases, because regions keep the latest version and their clocks may differ.
     pub(crate) fn next_update_timestamp(&self, now: i64) -> i64 {
-        if self.annotations.contains_key(SCOPE_ANNOTATION) { now.max(self.updated_at + 1) } else { now }
+        if self.annotations.contains_key(SCOPE_ANNOTATION) {
+            now.max(self.updated_at + 1)
+        } else {
+            now
+        }
     }
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use http_client::TlsClient;
 use tokio::io::{
-    AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _,
-    BufReader,
+    AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite,
+    AsyncWriteExt as _, BufReader,
 };
 
 /// The maximum size of an SMTP reply, in bytes.
@@ -119,7 +119,10 @@ impl Session {
     pub(super) async fn start_tls(self, tls: &TlsClient) -> Result<Self, SmtpError> {
         let stream = tls.connect(self.stream.into_inner()).await;
         let stream = stream.map_err(|error| SmtpError::Io(format!("TLS handshake: {error}")))?;
-        Ok(Self { is_encrypted: true, ..Self::new(stream) })
+        Ok(Self {
+            is_encrypted: true,
+            ..Self::new(stream)
+        })
     }
 
     pub(super) fn advertised_extension_parameters(&self, name: &str) -> Option<&str> {
@@ -133,9 +136,12 @@ impl Session {
 
     pub(super) async fn send_command(&mut self, line: &str) -> Result<Reply, SmtpError> {
         if line.contains(['\r', '\n']) {
-            return Err(SmtpError::Permanent("smtp: A line must not contain CR or LF".into()));
+            return Err(SmtpError::Permanent(
+                "smtp: A line must not contain CR or LF".into(),
+            ));
         }
-        self.send_bytes_and_read_smtp_reply(format!("{line}\r\n").as_bytes()).await
+        self.send_bytes_and_read_smtp_reply(format!("{line}\r\n").as_bytes())
+            .await
     }
 
     async fn send_bytes_and_read_smtp_reply(&mut self, bytes: &[u8]) -> Result<Reply, SmtpError> {
@@ -146,7 +152,9 @@ impl Session {
 
     /// Waits for the server's greeting, then sends `EHLO` or `HELO` with the client's `name`.
     pub(super) async fn exchange_greetings(&mut self, name: &str) -> Result<(), SmtpError> {
-        Reply::read(&mut self.stream).await?.expect_reply_class(2, "greeting")?;
+        Reply::read(&mut self.stream)
+            .await?
+            .expect_reply_class(2, "greeting")?;
         self.send_hello(name).await
     }
 
@@ -168,9 +176,15 @@ impl Session {
             }
         };
 
-        for line in reply.lines.iter().skip(1).map(|line| line.to_ascii_uppercase()) {
+        for line in reply
+            .lines
+            .iter()
+            .skip(1)
+            .map(|line| line.to_ascii_uppercase())
+        {
             let (name, parameters) = line.split_once(' ').unwrap_or((&line, ""));
-            self.extensions.insert(name.to_owned(), parameters.to_owned());
+            self.extensions
+                .insert(name.to_owned(), parameters.to_owned());
         }
         Ok(())
     }
@@ -192,14 +206,18 @@ impl Session {
             }
         }
 
-        self.send_command(&mail_command).await?.expect_reply_class(2, "send MAIL command")?;
+        self.send_command(&mail_command)
+            .await?
+            .expect_reply_class(2, "send MAIL command")?;
         for to in to {
             self.send_command(&format!("RCPT TO:<{to}>"))
                 .await?
                 .expect_reply_class(2, "send RCPT command")?;
         }
 
-        self.send_command("DATA").await?.expect_reply_class(3, "send DATA command")?;
+        self.send_command("DATA")
+            .await?
+            .expect_reply_class(3, "send DATA command")?;
         self.has_sent_message = true;
         self.send_bytes_and_read_smtp_reply(&encode_smtp_data(message))
             .await?
@@ -215,7 +233,11 @@ fn encode_smtp_data(message: &[u8]) -> Vec<u8> {
     for line in message.split_inclusive(|byte| *byte == b'\n') {
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         // Some servers treat a bare CR as a line ending, so it is converted to CRLF.
-        for line in line.strip_suffix(b"\r").unwrap_or(line).split(|byte| *byte == b'\r') {
+        for line in line
+            .strip_suffix(b"\r")
+            .unwrap_or(line)
+            .split(|byte| *byte == b'\r')
+        {
             out.extend(line.first().filter(|byte| **byte == b'.'));
             out.extend_from_slice(line);
             out.extend_from_slice(b"\r\n");
@@ -231,11 +253,18 @@ fn encode_smtp_data(message: &[u8]) -> Vec<u8> {
 pub fn fuzz_smtp_codec(bytes: &[u8]) {
     use futures::FutureExt as _;
     if let Some(Ok(reply)) = Reply::read(bytes).now_or_never() {
-        assert!((100..1000).contains(&reply.code) && !reply.lines.is_empty(), "{reply:?}");
+        assert!(
+            (100..1000).contains(&reply.code) && !reply.lines.is_empty(),
+            "{reply:?}"
+        );
     }
     let data = encode_smtp_data(bytes);
     let lines = data.split(|byte| matches!(byte, b'\r' | b'\n'));
-    assert_eq!(lines.filter(|line| *line == b".").count(), 1, "only the terminator ends the message");
+    assert_eq!(
+        lines.filter(|line| *line == b".").count(),
+        1,
+        "only the terminator ends the message"
+    );
 }
 
 #[cfg(test)]
@@ -254,21 +283,33 @@ mod tests {
             ),
         ] {
             let reply = Reply::read(text.as_bytes()).await.unwrap();
-            assert_eq!((reply.code, reply.lines), (code, lines.iter().map(|&line| line.into()).collect()));
+            assert_eq!(
+                (reply.code, reply.lines),
+                (code, lines.iter().map(|&line| line.into()).collect())
+            );
         }
 
         for (text, error) in [
             ("250-a\r\n", "the server closed the connection"),
             ("SSH-2.0\r\n", "not an SMTP reply: SSH-2.0"),
             ("250é\r\n", "not an SMTP reply: 250é"),
-            (&"250-a\r\n".repeat(50_000), "the reply exceeds 262144 bytes"),
+            (
+                &"250-a\r\n".repeat(50_000),
+                "the reply exceeds 262144 bytes",
+            ),
         ] {
-            assert_eq!(Reply::read(text.as_bytes()).await, Err(SmtpError::Io(error.into())));
+            assert_eq!(
+                Reply::read(text.as_bytes()).await,
+                Err(SmtpError::Io(error.into()))
+            );
         }
     }
 
     #[test]
     fn dot_stuffing_prevents_early_end_of_message() {
-        assert_eq!(encode_smtp_data(b".\r\na\n.b\r.\r\n\r\nc"), b"..\r\na\r\n..b\r\n..\r\n\r\nc\r\n.\r\n");
+        assert_eq!(
+            encode_smtp_data(b".\r\na\n.b\r.\r\n\r\nc"),
+            b"..\r\na\r\n..b\r\n..\r\n\r\nc\r\n.\r\n"
+        );
     }
 }

@@ -43,14 +43,22 @@ impl State {
         // `group_wait` and `group_interval` allow.
         let routes = config.all_routes();
         let longest_wait = |id: &GroupId| {
-            routes.get(id.0.as_str()).map_or(0, |route| route.timers.wait.max(route.timers.interval))
+            routes
+                .get(id.0.as_str())
+                .map_or(0, |route| route.timers.wait.max(route.timers.interval))
         };
-        self.timers
-            .update_matching_entries(|id, next| is_ahead(*next - longest_wait(id)), |next| *next = now);
+        self.timers.update_matching_entries(
+            |id, next| is_ahead(*next - longest_wait(id)),
+            |next| *next = now,
+        );
 
         for group in self.groups.values_mut() {
             for (fingerprint, alert) in &mut group.alerts {
-                if let Some(corrected) = self.alerts.get(fingerprint).filter(|_| is_ahead(alert.updated_at)) {
+                if let Some(corrected) = self
+                    .alerts
+                    .get(fingerprint)
+                    .filter(|_| is_ahead(alert.updated_at))
+                {
                     alert.clone_from(corrected);
                 }
             }

@@ -50,11 +50,18 @@ pub struct Delivery {
 impl State {
     /// Adds an entry to the delivery history, evicting an old entry if it is full.
     pub fn record_delivery(&mut self, mut delivery: Delivery) {
-        delivery.error.truncate(delivery.error.floor_char_boundary(MAX_ERROR_BYTES));
-        let number = self.journal.last_key_value().map_or(0, |(last, _)| last + 1);
+        delivery
+            .error
+            .truncate(delivery.error.floor_char_boundary(MAX_ERROR_BYTES));
+        let number = self
+            .journal
+            .last_key_value()
+            .map_or(0, |(last, _)| last + 1);
         if self.journal.len() >= MAX_DELIVERIES {
-            let mut same_tenants =
-                self.journal.iter().filter(|(_, other)| other.tenants.keys().eq(delivery.tenants.keys()));
+            let mut same_tenants = self
+                .journal
+                .iter()
+                .filter(|(_, other)| other.tenants.keys().eq(delivery.tenants.keys()));
             let oldest = same_tenants
                 .next()
                 .filter(|_| same_tenants.nth(TENANT_SHARE).is_some())
@@ -67,6 +74,7 @@ impl State {
     }
 
     pub(super) fn remove_old_deliveries(&mut self, now: i64) {
-        self.journal.retain(|_, delivery| delivery.at + RETENTION_MS > now);
+        self.journal
+            .retain(|_, delivery| delivery.at + RETENTION_MS > now);
     }
 }

@@ -1,4 +1,5 @@
-//! Expiry of alerts that are not resent. A rule's alert does not expire while rules cannot be evaluated.
+//! Expiry of alerts that are not resent. A rule's alert does not expire while rules cannot be
+//! evaluated.
 
 use super::State;
 use crate::alert::{Alert, Expiry};
@@ -39,14 +40,24 @@ impl QuorumSpan {
     /// Returns the time since which the quorum has been uninterrupted, or `now` if there is no
     /// quorum.
     pub fn quorum_uninterrupted_since(self, now: i64) -> i64 {
-        if self.has_recent_quorum(now) { self.since } else { now }
+        if self.has_recent_quorum(now) {
+            self.since
+        } else {
+            now
+        }
     }
 
     /// Whether the quorum has lasted long enough that the rule of `alert` should have resent it by
     /// now.
     fn has_quorum_lasted_past_alert_resend_deadline(self, alert: &Alert) -> bool {
-        let recovery_deadline = self.since.saturating_add(alert.validity_ms().max(MIN_RECOVERY_MS));
-        let deadline = if alert.updated_at < self.since { recovery_deadline } else { alert.ends_at };
+        let recovery_deadline = self
+            .since
+            .saturating_add(alert.validity_ms().max(MIN_RECOVERY_MS));
+        let deadline = if alert.updated_at < self.since {
+            recovery_deadline
+        } else {
+            alert.ends_at
+        };
         deadline <= self.until - QUORUM_LOSS_DETECTION_MS
     }
 }
@@ -78,15 +89,24 @@ impl State {
 
     /// Extends the alerts that were firing when the previous lease holder was `last_seen`, to give
     /// external senders time to resend them.
-    pub(super) fn extend_alerts_after_takeover(&mut self, config: &Config, last_seen: i64, now: i64) {
+    pub(super) fn extend_alerts_after_takeover(
+        &mut self,
+        config: &Config,
+        last_seen: i64,
+        now: i64,
+    ) {
         for (fingerprint, mut alert) in (*self.alerts).clone() {
             let validity = alert.validity_ms();
-            let extended_end = alert.ends_at.max(now + validity.min(config.resolve_timeout));
+            let extended_end = alert
+                .ends_at
+                .max(now + validity.min(config.resolve_timeout));
             match alert.expiry {
                 Expiry::Held | Expiry::Ended => continue,
                 Expiry::Unknown if alert.ends_at <= last_seen => continue,
                 Expiry::Unknown | Expiry::Open(_) => alert.ends_at = extended_end,
-                Expiry::Renewed => (alert.updated_at, alert.ends_at) = (now, now.saturating_add(validity)),
+                Expiry::Renewed => {
+                    (alert.updated_at, alert.ends_at) = (now, now.saturating_add(validity))
+                }
             }
             self.alerts.insert_untracked(fingerprint, alert);
         }
@@ -95,6 +115,7 @@ impl State {
     /// Marks each firing alert for persistence with its current `ends_at`, because Isobar versions
     /// without [`Expiry`] rely on the persisted end time.
     pub(crate) fn mark_firing_alerts_for_persistence(&mut self, now: i64) {
-        self.alerts.update_matching_entries(|_, alert| alert.ends_at > now, |_| {});
+        self.alerts
+            .update_matching_entries(|_, alert| alert.ends_at > now, |_| {});
     }
 }

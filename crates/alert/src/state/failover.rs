@@ -15,15 +15,25 @@ impl State {
         self.rewind_future_timestamps(config, now);
 
         let updates = self.alerts.values().map(|alert| alert.updated_at);
-        let entries = self.log.values().chain(self.intents.values().map(|intent| &intent.entry));
-        let last_seen = updates.chain(entries.map(|entry| entry.at)).max().unwrap_or(now);
+        let entries = self
+            .log
+            .values()
+            .chain(self.intents.values().map(|intent| &intent.entry));
+        let last_seen = updates
+            .chain(entries.map(|entry| entry.at))
+            .max()
+            .unwrap_or(now);
         self.extend_alerts_after_takeover(config, last_seen, now);
 
         let mut unfinished_groups = BTreeSet::new();
         for (key, mut intent) in (*self.intents).clone() {
             unfinished_groups.insert(key.group.clone());
             if intent.deadline != 0
-                && config.config_for_route(&key.group).extras.no_duplicate.contains(&key.receiver)
+                && config
+                    .config_for_route(&key.group)
+                    .extras
+                    .no_duplicate
+                    .contains(&key.receiver)
             {
                 self.intents.remove(&key);
                 self.log.insert(key, intent.entry);
@@ -35,8 +45,11 @@ impl State {
 
         self.rebuild_alert_groups(config, now);
         let routes = config.all_routes();
-        let key_of =
-            |id: &super::GroupId| routes.get(id.0.as_str()).map(|route| alert_group_key(route, &id.1));
+        let key_of = |id: &super::GroupId| {
+            routes
+                .get(id.0.as_str())
+                .map(|route| alert_group_key(route, &id.1))
+        };
         let due: Vec<_> = self
             .groups
             .keys()

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::inhibit::InhibitSources;
 use super::notification_log::reason_to_send_notification;
 use super::{
-    GroupId, InFlightFlush, LogEntry, LogKey, NotificationIntent, NotifyReason, State, alert_group_key,
+    GroupId, InFlightFlush, LogEntry, LogKey, NotificationIntent, NotifyReason, State,
+    alert_group_key,
 };
 use crate::alert::Alert;
 use crate::config::{Config, Integration};
@@ -71,15 +72,20 @@ impl State {
         self.flush_groups_except_held_alerts(config, now, &|_| false)
     }
 
-    /// Like [`State::flush_due_alert_groups`], but holds back the alerts for which `is_held` returns
-    /// true. Unlike silenced alerts, they are notified later, even if they have resolved by then.
+    /// Like [`State::flush_due_alert_groups`], but holds back the alerts for which `is_held`
+    /// returns true. Unlike silenced alerts, they are notified later, even if they have resolved by
+    /// then.
     pub(crate) fn flush_groups_except_held_alerts(
         &mut self,
         config: &Config,
         now: i64,
         is_held: &dyn Fn(&Alert) -> bool,
     ) -> Vec<Notification> {
-        let due = self.timers.iter().filter(|(_, next)| **next <= now).map(|(id, _)| id.clone());
+        let due = self
+            .timers
+            .iter()
+            .filter(|(_, next)| **next <= now)
+            .map(|(id, _)| id.clone());
         let mut due: Vec<GroupId> = due.collect();
         let disputed = self.alerts_firing_only_in_other_regions(&due, now);
         let held = self.postpone_groups_with_held_alerts(&mut due, &disputed, now, is_held);
@@ -130,10 +136,18 @@ impl State {
         let mut fingerprints = BTreeSet::new();
         let mut postponed = Vec::new();
         due.retain(|id| {
-            let alerts = self.groups.get(id).into_iter().flat_map(|group| &group.alerts);
-            let (held, others): (Vec<_>, Vec<_>) =
-                alerts.partition(|(fingerprint, alert)| is_held(alert) || is_doubtful(fingerprint, alert));
-            let mut held: BTreeSet<u64> = held.into_iter().map(|(fingerprint, _)| *fingerprint).collect();
+            let alerts = self
+                .groups
+                .get(id)
+                .into_iter()
+                .flat_map(|group| &group.alerts);
+            let (held, others): (Vec<_>, Vec<_>) = alerts.partition(|(fingerprint, alert)| {
+                is_held(alert) || is_doubtful(fingerprint, alert)
+            });
+            let mut held: BTreeSet<u64> = held
+                .into_iter()
+                .map(|(fingerprint, _)| *fingerprint)
+                .collect();
             held.extend(disputed.get(id).into_iter().flatten());
 
             let has_ended = |(fingerprint, alert): &(&u64, &Alert)| {
@@ -146,7 +160,8 @@ impl State {
         });
 
         for id in postponed {
-            self.timers.insert_untracked(id, now + HOLD_CHECK_INTERVAL_MS);
+            self.timers
+                .insert_untracked(id, now + HOLD_CHECK_INTERVAL_MS);
         }
         fingerprints
     }
@@ -159,9 +174,15 @@ impl State {
         let is_muted = |alert: &Alert| {
             let owner = config.tenants.owning_tenant_if_multi_tenant(alert);
             sources.inhibiting_fingerprints(alert).next().is_some()
-                || silences.muting_silences(&alert.labels, owner, now).next().is_some()
+                || silences
+                    .muting_silences(&alert.labels, owner, now)
+                    .next()
+                    .is_some()
         };
-        let alerts = due.iter().filter_map(|id| self.groups.get(id)).flat_map(|group| &group.alerts);
+        let alerts = due
+            .iter()
+            .filter_map(|id| self.groups.get(id))
+            .flat_map(|group| &group.alerts);
         alerts
             .filter(|(fingerprint, alert)| {
                 is_muted(alert) || self.is_resolved_in_peer_region(**fingerprint, now)
@@ -179,7 +200,8 @@ impl State {
         held: &BTreeSet<u64>,
         now: i64,
     ) -> Vec<Notification> {
-        let uses_standby = model::scope::has_global_rule_scope_label(&id.1) && self.groups.contains_key(id);
+        let uses_standby =
+            model::scope::has_global_rule_scope_label(&id.1) && self.groups.contains_key(id);
         let deferred = uses_standby
             .then(|| self.alerts_to_flush_after_standby_delay(config, route, id, muted, now))
             .flatten();
@@ -191,8 +213,11 @@ impl State {
             self.timers.remove(id);
             return Vec::new();
         };
-        let (due_at, members) = deferred.as_ref().map_or((now, &group.alerts), |(at, alerts)| (*at, alerts));
-        self.timers.insert(id.clone(), due_at + route.timers.interval);
+        let (due_at, members) = deferred
+            .as_ref()
+            .map_or((now, &group.alerts), |(at, alerts)| (*at, alerts));
+        self.timers
+            .insert(id.clone(), due_at + route.timers.interval);
         group.muted_by = muting_time_intervals(config, route, now);
         let is_muted = !group.muted_by.is_empty();
 
@@ -203,21 +228,37 @@ impl State {
             started_at: now,
             pending: 0,
             has_failed: false,
-            resolved: resolved.map(|(fingerprint, alert)| (*fingerprint, alert.updated_at)).collect(),
+            resolved: resolved
+                .map(|(fingerprint, alert)| (*fingerprint, alert.updated_at))
+                .collect(),
         };
 
-        let unmuted = members.iter().filter(|(fingerprint, _)| !is_muted && !muted.contains(fingerprint));
+        let unmuted = members
+            .iter()
+            .filter(|(fingerprint, _)| !is_muted && !muted.contains(fingerprint));
         let mut alerts: Vec<Alert> = unmuted.map(|(_, alert)| alert.clone()).collect();
         alerts.sort_by(|a, b| crate::order::compare_alerts(&a.labels, &b.labels));
-        let due = DueGroup { id, route, key: alert_group_key(route, &id.1), alerts, now };
+        let due = DueGroup {
+            id,
+            route,
+            key: alert_group_key(route, &id.1),
+            alerts,
+            now,
+        };
 
         let mut notifications = Vec::new();
-        if let Some(receiver) = config.receivers.get(&route.receiver).filter(|_| !due.alerts.is_empty()) {
+        if let Some(receiver) = config
+            .receivers
+            .get(&route.receiver)
+            .filter(|_| !due.alerts.is_empty())
+        {
             for integration in &receiver.integrations {
-                let retry_window = config
-                    .extras
-                    .delivery_timeout(&receiver.name, route.timers.interval.max(MIN_RETRY_WINDOW_MS));
-                match self.plan_notification(&due, &receiver.name, integration, now + retry_window) {
+                let retry_window = config.extras.delivery_timeout(
+                    &receiver.name,
+                    route.timers.interval.max(MIN_RETRY_WINDOW_MS),
+                );
+                match self.plan_notification(&due, &receiver.name, integration, now + retry_window)
+                {
                     Decision::Notify(notification) => notifications.push(*notification),
                     Decision::UpToDate => {}
                     // While the previous notification is in flight, the group's changes wait for
@@ -244,14 +285,20 @@ impl State {
         integration: &Integration,
         deadline: i64,
     ) -> Decision {
-        let DueGroup { route, alerts, now, .. } = due;
+        let DueGroup {
+            route, alerts, now, ..
+        } = due;
         let now = *now;
         let key = LogKey {
             group: due.key.clone(),
             receiver: receiver.to_owned(),
             integration: integration.name.clone(),
         };
-        if self.intents.get(&key).is_some_and(|intent| intent.deadline > now) {
+        if self
+            .intents
+            .get(&key)
+            .is_some_and(|intent| intent.deadline > now)
+        {
             return Decision::InFlight;
         }
 
@@ -263,8 +310,12 @@ impl State {
         let (resolved, firing): (Vec<&Alert>, Vec<&Alert>) =
             alerts.iter().partition(|alert| alert.is_resolved(now));
         let repeat = self.effective_repeat_interval(due, integration, &firing);
-        let fingerprints =
-            |alerts: &[&Alert]| alerts.iter().map(|alert| alert.fingerprint()).collect::<BTreeSet<u64>>();
+        let fingerprints = |alerts: &[&Alert]| {
+            alerts
+                .iter()
+                .map(|alert| alert.fingerprint())
+                .collect::<BTreeSet<u64>>()
+        };
         let firing = fingerprints(&firing);
         let resolved = fingerprints(&resolved);
         let Some(reason) = reason_to_send_notification(
@@ -280,16 +331,29 @@ impl State {
 
         // The timestamp `since` is part of the notification's idempotency key, so derive it only
         // from data that is the same on every node.
-        let earliest_start = || alerts.iter().map(|alert| alert.starts_at).min().unwrap_or(now);
+        let earliest_start = || {
+            alerts
+                .iter()
+                .map(|alert| alert.starts_at)
+                .min()
+                .unwrap_or(now)
+        };
         let since = last_entry.map_or_else(earliest_start, |last_entry| last_entry.at);
-        let message_id =
-            last_entry.filter(|_| reason != NotifyReason::First).map(|last_entry| last_entry.message.clone());
+        let message_id = last_entry
+            .filter(|_| reason != NotifyReason::First)
+            .map(|last_entry| last_entry.message.clone());
         let message_id = message_id.unwrap_or_default();
 
         // The notification log entry must outlive the group's next flush, which would otherwise not
         // report resolved alerts.
         let expires_at = now + 2 * route.timers.repeat.max(route.timers.interval);
-        let entry = LogEntry { firing, resolved, at: now, expires_at, message: message_id.clone() };
+        let entry = LogEntry {
+            firing,
+            resolved,
+            at: now,
+            expires_at,
+            message: message_id.clone(),
+        };
         if !integration.send_resolved && entry.firing.is_empty() {
             // All alerts are resolved and `send_resolved` is off, so send nothing, but record the
             // resolution in the notification log.
@@ -297,9 +361,11 @@ impl State {
             return Decision::UpToDate;
         }
 
-        self.intents.insert(key.clone(), NotificationIntent { entry, deadline });
-        let included =
-            alerts.into_iter().filter(|alert| integration.send_resolved || !alert.is_resolved(now));
+        self.intents
+            .insert(key.clone(), NotificationIntent { entry, deadline });
+        let included = alerts
+            .into_iter()
+            .filter(|alert| integration.send_resolved || !alert.is_resolved(now));
         Decision::Notify(Box::new(Notification {
             key,
             group: due.id.clone(),
@@ -321,8 +387,10 @@ impl State {
         integration: &Integration,
         firing: &[&Alert],
     ) -> i64 {
-        let mut confirmed =
-            firing.iter().filter(|alert| self.is_alert_confirmed_by_rule_evaluation(alert)).peekable();
+        let mut confirmed = firing
+            .iter()
+            .filter(|alert| self.is_alert_confirmed_by_rule_evaluation(alert))
+            .peekable();
         // A repeat notification implies that the incident is ongoing, so it needs at least one
         // alert that an evaluation has confirmed.
         if confirmed.peek().is_none() {
@@ -331,13 +399,22 @@ impl State {
 
         let repeat = due.route.timers.repeat;
         let is_at_risk = integration.send_resolved
-            && confirmed.any(|alert| self.may_unreachable_region_resolve_alert_group(due.id, alert));
-        if is_at_risk { repeat.min(PARTITION_REPEAT_INTERVAL_MS) } else { repeat }
+            && confirmed
+                .any(|alert| self.may_unreachable_region_resolve_alert_group(due.id, alert));
+        if is_at_risk {
+            repeat.min(PARTITION_REPEAT_INTERVAL_MS)
+        } else {
+            repeat
+        }
     }
 
     /// Records the ID that the service assigned to a message. An empty ID also clears the ID of the
     /// previous message. Call this before [`State::finish_notification`].
-    pub fn record_notification_message_id(&mut self, notification: &Notification, message_id: &str) {
+    pub fn record_notification_message_id(
+        &mut self,
+        notification: &Notification,
+        message_id: &str,
+    ) {
         if let Some(intent) = self.intents.get_mut(&notification.key) {
             message_id.clone_into(&mut intent.entry.message);
         }
@@ -368,8 +445,13 @@ impl State {
             self.log.insert(notification.key.clone(), intent.entry);
         }
 
-        let in_flight = self.groups.get_mut(&notification.group).and_then(|group| group.in_flight.as_mut());
-        if let Some(in_flight) = in_flight.filter(|in_flight| in_flight.started_at == notification.now) {
+        let in_flight = self
+            .groups
+            .get_mut(&notification.group)
+            .and_then(|group| group.in_flight.as_mut());
+        if let Some(in_flight) =
+            in_flight.filter(|in_flight| in_flight.started_at == notification.now)
+        {
             in_flight.pending = in_flight.pending.saturating_sub(1);
             in_flight.has_failed |= !delivered;
         }
@@ -379,11 +461,19 @@ impl State {
     /// Completes a flush once all its notifications have an outcome. If none failed, removes the
     /// resolved alerts that were not updated since.
     fn complete_flush_if_done(&mut self, id: &GroupId) {
-        let Some(group) = self.groups.get_mut(id) else { return };
-        let Some(in_flight) = group.in_flight.take_if(|in_flight| in_flight.pending == 0) else { return };
+        let Some(group) = self.groups.get_mut(id) else {
+            return;
+        };
+        let Some(in_flight) = group.in_flight.take_if(|in_flight| in_flight.pending == 0) else {
+            return;
+        };
         if !in_flight.has_failed {
             for (fingerprint, updated_at) in in_flight.resolved {
-                if group.alerts.get(&fingerprint).is_some_and(|alert| alert.updated_at == updated_at) {
+                if group
+                    .alerts
+                    .get(&fingerprint)
+                    .is_some_and(|alert| alert.updated_at == updated_at)
+                {
                     group.alerts.remove(&fingerprint);
                 }
             }
@@ -398,15 +488,24 @@ impl State {
 /// Returns the names of the time intervals that mute `route` at `now`.
 fn muting_time_intervals(config: &Config, route: &Route, now: i64) -> Vec<String> {
     let contains_now = |name: &&String| {
-        config
-            .intervals
-            .get(*name)
-            .is_some_and(|intervals| intervals.iter().any(|interval| interval.contains_timestamp(now)))
+        config.intervals.get(*name).is_some_and(|intervals| {
+            intervals
+                .iter()
+                .any(|interval| interval.contains_timestamp(now))
+        })
     };
     if !route.active_time_intervals.is_empty()
-        && !route.active_time_intervals.iter().any(|name| contains_now(&name))
+        && !route
+            .active_time_intervals
+            .iter()
+            .any(|name| contains_now(&name))
     {
         return route.active_time_intervals.clone();
     }
-    route.mute_time_intervals.iter().filter(contains_now).cloned().collect()
+    route
+        .mute_time_intervals
+        .iter()
+        .filter(contains_now)
+        .cloned()
+        .collect()
 }

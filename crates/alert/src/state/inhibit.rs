@@ -37,11 +37,15 @@ impl<'a> InhibitSources<'a> {
                     .map(|rule| (rule, SourcesByEqualLabels::new()))
                     .collect()
             };
-            for (rule, sources) in by_tenant.entry(config.tenants.owning_tenant(alert)).or_insert_with(rules)
+            for (rule, sources) in by_tenant
+                .entry(config.tenants.owning_tenant(alert))
+                .or_insert_with(rules)
             {
                 if all_matchers_match(&rule.source, labels) {
                     let is_target = usize::from(all_matchers_match(&rule.target, labels));
-                    sources.entry(inhibit_rule_equal_labels(rule, labels)).or_default()[is_target]
+                    sources
+                        .entry(inhibit_rule_equal_labels(rule, labels))
+                        .or_default()[is_target]
                         .push(*fingerprint);
                 }
             }
@@ -53,18 +57,28 @@ impl<'a> InhibitSources<'a> {
     /// applies.
     pub(crate) fn inhibiting_fingerprints(&self, alert: &Alert) -> impl Iterator<Item = u64> {
         let labels = &alert.labels;
-        let rules = self.by_tenant.get(self.config.tenants.owning_tenant(alert)).into_iter().flatten();
-        rules.filter(|(rule, _)| all_matchers_match(&rule.target, labels)).flat_map(|(rule, sources)| {
-            // Two alerts that each match both the source and the target matchers of an inhibit rule
-            // do not inhibit each other.
-            let list_count = if all_matchers_match(&rule.source, labels) { 1 } else { 2 };
-            sources
-                .get(&inhibit_rule_equal_labels(rule, labels))
-                .into_iter()
-                .flatten()
-                .take(list_count)
-                .flatten()
-                .copied()
-        })
+        let rules = self
+            .by_tenant
+            .get(self.config.tenants.owning_tenant(alert))
+            .into_iter()
+            .flatten();
+        rules
+            .filter(|(rule, _)| all_matchers_match(&rule.target, labels))
+            .flat_map(|(rule, sources)| {
+                // Two alerts that each match both the source and the target matchers of an inhibit rule
+                // do not inhibit each other.
+                let list_count = if all_matchers_match(&rule.source, labels) {
+                    1
+                } else {
+                    2
+                };
+                sources
+                    .get(&inhibit_rule_equal_labels(rule, labels))
+                    .into_iter()
+                    .flatten()
+                    .take(list_count)
+                    .flatten()
+                    .copied()
+            })
     }
 }

@@ -36,7 +36,11 @@ struct TableUsage {
 }
 
 fn alert_tenant(alert: &Alert) -> &str {
-    alert.owner.as_deref().or_else(|| alert.labels.get("tenant")).unwrap_or_default()
+    alert
+        .owner
+        .as_deref()
+        .or_else(|| alert.labels.get("tenant"))
+        .unwrap_or_default()
 }
 
 impl State {
@@ -56,8 +60,13 @@ impl State {
 
             let fingerprint = self.add_owner_label_on_collision(config, &mut alert, now);
             let starts_firing = !alert.is_resolved(now)
-                && self.alerts.get(&fingerprint).is_none_or(|existing| existing.is_resolved(now));
-            if starts_firing && !self.is_within_tenant_alert_limit(config, &alert, &mut firing_counts, now) {
+                && self
+                    .alerts
+                    .get(&fingerprint)
+                    .is_none_or(|existing| existing.is_resolved(now));
+            if starts_firing
+                && !self.is_within_tenant_alert_limit(config, &alert, &mut firing_counts, now)
+            {
                 overflow.over_limit.push(alert.labels);
                 continue;
             }
@@ -65,8 +74,8 @@ impl State {
             let mut is_recorded = false;
             if let Some(existing) = self.alerts.get(&fingerprint) {
                 alert = existing.clone().merge_update(alert);
-                is_recorded =
-                    update_alert_expiry(existing, &mut alert, config, now) && existing.owner == alert.owner;
+                is_recorded = update_alert_expiry(existing, &mut alert, config, now)
+                    && existing.owner == alert.owner;
                 // An update can move the alert to another tenant, if an earlier Isobar version
                 // assigned the stored alert to a tenant by its `tenant` label.
                 if config.tenants.owning_tenant(existing) != config.tenants.owning_tenant(&alert) {
@@ -106,8 +115,9 @@ impl State {
             return true;
         }
 
-        let is_firing_for_tenant =
-            |other: &&Alert| !other.is_resolved(now) && config.tenants.owning_tenant(other) == tenant;
+        let is_firing_for_tenant = |other: &&Alert| {
+            !other.is_resolved(now) && config.tenants.owning_tenant(other) == tenant
+        };
         let count = firing_counts
             .entry(tenant.to_owned())
             .or_insert_with(|| self.alerts.values().filter(is_firing_for_tenant).count());
@@ -122,14 +132,20 @@ impl State {
         for (fingerprint, alert) in &*self.alerts {
             match alert.is_resolved(now) {
                 // Alerts whose resolution has yet to be notified are evicted last.
-                true => resolved.push((notified.contains(fingerprint), alert.ends_at, *fingerprint)),
+                true => {
+                    resolved.push((notified.contains(fingerprint), alert.ends_at, *fingerprint))
+                }
                 false => *by_tenant.entry(alert_tenant(alert)).or_default() += 1,
             }
         }
 
         resolved.sort_unstable();
         TableUsage {
-            resolved: resolved.into_iter().rev().map(|(.., fingerprint)| fingerprint).collect(),
+            resolved: resolved
+                .into_iter()
+                .rev()
+                .map(|(.., fingerprint)| fingerprint)
+                .collect(),
             firing_by_tenant: by_tenant
                 .into_iter()
                 .map(|(tenant, count)| (tenant.to_owned(), count))
@@ -147,16 +163,24 @@ impl State {
         overflow: &mut Overflow,
         now: i64,
     ) -> bool {
-        let count = usage.firing_by_tenant.entry(alert_tenant(alert).to_owned()).or_default();
+        let count = usage
+            .firing_by_tenant
+            .entry(alert_tenant(alert).to_owned())
+            .or_default();
         *count += 1;
 
         // Check again that an alert is resolved before evicting it: it may have started firing
         // since `usage` listed it as resolved.
-        let is_resolved =
-            |fingerprint: &u64| self.alerts.get(fingerprint).is_some_and(|a| a.is_resolved(now));
+        let is_resolved = |fingerprint: &u64| {
+            self.alerts
+                .get(fingerprint)
+                .is_some_and(|a| a.is_resolved(now))
+        };
         let candidate = std::iter::from_fn(|| usage.resolved.pop()).find(is_resolved);
-        let Some(evicted) = candidate.and_then(|fingerprint| self.alerts.remove(&fingerprint)) else {
-            return *count <= SMALL_TENANT_MAX_ALERTS && self.alerts.len() < MAX_ALERTS + RESERVE_CAPACITY;
+        let Some(evicted) = candidate.and_then(|fingerprint| self.alerts.remove(&fingerprint))
+        else {
+            return *count <= SMALL_TENANT_MAX_ALERTS
+                && self.alerts.len() < MAX_ALERTS + RESERVE_CAPACITY;
         };
 
         self.remove_alert_from_groups(config, &evicted);
@@ -173,9 +197,18 @@ fn regions_that_supplied_alert_data(alert: &Alert) -> Option<&BTreeSet<String>> 
 /// be persisted, because the stored record of `existing` still suffices for a node that takes over
 /// alerting.
 fn update_alert_expiry(existing: &Alert, new: &mut Alert, config: &Config, now: i64) -> bool {
-    let is_same = (&existing.annotations, existing.starts_at, existing.timeout, &existing.generator_url)
-        == (&new.annotations, new.starts_at, new.timeout, &new.generator_url)
-        && regions_that_supplied_alert_data(new) == regions_that_supplied_alert_data(existing)
+    let is_same = (
+        &existing.annotations,
+        existing.starts_at,
+        existing.timeout,
+        &existing.generator_url,
+    ) == (
+        &new.annotations,
+        new.starts_at,
+        new.timeout,
+        &new.generator_url,
+    ) && regions_that_supplied_alert_data(new)
+        == regions_that_supplied_alert_data(existing)
         && new.ends_at >= existing.ends_at
         && new.validity_ms() / 2 <= existing.validity_ms();
 
@@ -191,9 +224,13 @@ fn update_alert_expiry(existing: &Alert, new: &mut Alert, config: &Config, now: 
             // because a node that takes over alerting waits that long before resolving it anyway.
             // An alert with a longer validity is persisted once more, marked `Renewed`, before its
             // stored end time passes.
-            let suffices =
-                new.validity_ms() <= config.resolve_timeout || recorded - now > new.validity_ms() / 2;
-            new.expiry = if suffices { existing.expiry } else { Expiry::Renewed };
+            let suffices = new.validity_ms() <= config.resolve_timeout
+                || recorded - now > new.validity_ms() / 2;
+            new.expiry = if suffices {
+                existing.expiry
+            } else {
+                Expiry::Renewed
+            };
             suffices
         }
         _ => false,

@@ -1,11 +1,12 @@
-//! The alerting state and its transitions: alerts, groups with their timers, silences and the notification log.
+//! The alerting state and its transitions: alerts, groups with their timers, silences and the
+//! notification log.
 //!
 //! Every transition depends only on the state, the configuration and the time passed in. Changes
-//! are emitted as records ([`State::take_changed_records`]), from which the next lease holder continues
-//! ([`State::from_records`], [`State::resume_alerting_after_lease_takeover`]). A notification is persisted before
-//! it is sent ([`State::flush_due_alert_groups`]) and again with its outcome
-//! ([`State::finish_notification`]), so the next lease holder can determine which notifications may
-//! have been sent.
+//! are emitted as records ([`State::take_changed_records`]), from which the next lease holder
+//! continues ([`State::from_records`], [`State::resume_alerting_after_lease_takeover`]). A
+//! notification is persisted before it is sent ([`State::flush_due_alert_groups`]) and again with
+//! its outcome ([`State::finish_notification`]), so the next lease holder can determine which
+//! notifications may have been sent.
 
 mod clock_rewind;
 mod delivery_history;
@@ -137,9 +138,14 @@ impl Suppression {
         now: i64,
     ) -> Self {
         let owner = sources.config.tenants.owning_tenant_if_multi_tenant(alert);
-        let ids: BTreeSet<&String> =
-            silences.muting_silences(&alert.labels, owner, now).map(|silence| &silence.id).collect();
-        let inhibitors: BTreeSet<u64> = sources.inhibiting_fingerprints(alert).take(MAX_INHIBITORS).collect();
+        let ids: BTreeSet<&String> = silences
+            .muting_silences(&alert.labels, owner, now)
+            .map(|silence| &silence.id)
+            .collect();
+        let inhibitors: BTreeSet<u64> = sources
+            .inhibiting_fingerprints(alert)
+            .take(MAX_INHIBITORS)
+            .collect();
         Self {
             silenced_by: ids.into_iter().cloned().collect(),
             inhibited_by: inhibitors.into_iter().collect(),
@@ -151,24 +157,38 @@ impl State {
     /// Adds an alert to the group of each matching route, and starts the timer of a new group.
     fn add_alert_to_groups(&mut self, config: &Config, fingerprint: u64, alert: &Alert, now: i64) {
         for route in config.routes_for_alert(alert) {
-            let id = (route.id.clone(), route.group_labels_for_alert(&alert.labels));
+            let id = (
+                route.id.clone(),
+                route.group_labels_for_alert(&alert.labels),
+            );
             if !self.timers.contains_key(&id) {
                 // A new group is flushed at once if its first alert is already older than
                 // `group_wait`.
                 let is_past_group_wait = alert.starts_at + route.timers.wait < now;
-                self.timers
-                    .insert(id.clone(), if is_past_group_wait { now } else { now + route.timers.wait });
+                self.timers.insert(
+                    id.clone(),
+                    if is_past_group_wait {
+                        now
+                    } else {
+                        now + route.timers.wait
+                    },
+                );
             }
-            self.groups.entry(id).or_default().alerts.insert(fingerprint, alert.clone());
+            self.groups
+                .entry(id)
+                .or_default()
+                .alerts
+                .insert(fingerprint, alert.clone());
         }
     }
 
     /// Removes an alert from the group of each matching route.
     fn remove_alert_from_groups(&mut self, config: &Config, alert: &Alert) {
         for route in config.routes_for_alert(alert) {
-            if let Some(group) =
-                self.groups.get_mut(&(route.id.clone(), route.group_labels_for_alert(&alert.labels)))
-            {
+            if let Some(group) = self.groups.get_mut(&(
+                route.id.clone(),
+                route.group_labels_for_alert(&alert.labels),
+            )) {
                 group.alerts.remove(&alert.fingerprint());
             }
         }
@@ -183,11 +203,21 @@ impl State {
 
     /// Rebuilds the alert groups when only the tenants' configurations have changed since
     /// `previous`. Groups whose configuration is unchanged keep their flush timers.
-    pub(crate) fn reroute_after_tenant_change(&mut self, previous: &Config, config: &Config, now: i64) {
-        let tenant_config_ptr =
-            |config: &Config, route: &str| config.tenants.tenant_config_for_route(route).map(Arc::as_ptr);
-        self.timers
-            .retain(|(route, _), _| tenant_config_ptr(previous, route) == tenant_config_ptr(config, route));
+    pub(crate) fn reroute_after_tenant_change(
+        &mut self,
+        previous: &Config,
+        config: &Config,
+        now: i64,
+    ) {
+        let tenant_config_ptr = |config: &Config, route: &str| {
+            config
+                .tenants
+                .tenant_config_for_route(route)
+                .map(Arc::as_ptr)
+        };
+        self.timers.retain(|(route, _), _| {
+            tenant_config_ptr(previous, route) == tenant_config_ptr(config, route)
+        });
         self.rebuild_alert_groups(config, now);
     }
 
@@ -202,20 +232,30 @@ impl State {
     ) -> Result<(), String> {
         let limit = match &silence.tenant {
             None if config.tenants.is_enabled => return Ok(()),
-            tenant => config.tenants.max_silences(tenant.as_deref().unwrap_or(model::TenantId::ANONYMOUS)),
+            tenant => config
+                .tenants
+                .max_silences(tenant.as_deref().unwrap_or(model::TenantId::ANONYMOUS)),
         };
 
         let others = || {
-            self.silences.values().filter(|other| other.tenant == silence.tenant && other.id != silence.id)
+            self.silences
+                .values()
+                .filter(|other| other.tenant == silence.tenant && other.id != silence.id)
         };
         if self.silences.len() < limit || others().count() < limit {
             return Ok(());
         }
 
-        let is_expired = |other: &&Arc<Silence>| other.state_ignoring_schedule(now) == SilenceState::Expired;
-        let is_update = self.silences.get(&silence.id).is_some_and(|existing| !is_expired(&existing));
+        let is_expired =
+            |other: &&Arc<Silence>| other.state_ignoring_schedule(now) == SilenceState::Expired;
+        let is_update = self
+            .silences
+            .get(&silence.id)
+            .is_some_and(|existing| !is_expired(&existing));
         if !is_update && others().filter(|other| !is_expired(other)).count() >= limit {
-            return Err(format!("exceeded maximum number of silences: max_silences is {limit}"));
+            return Err(format!(
+                "exceeded maximum number of silences: max_silences is {limit}"
+            ));
         }
 
         if let Some(id) = others()
@@ -242,14 +282,20 @@ impl State {
 
     /// Returns the fingerprints of the alerts that were, or may have been, last notified as firing.
     fn fingerprints_notified_as_firing(&self) -> BTreeSet<u64> {
-        let entries = self.log.values().chain(self.intents.values().map(|intent| &intent.entry));
+        let entries = self
+            .log
+            .values()
+            .chain(self.intents.values().map(|intent| &intent.entry));
         entries.flat_map(|entry| &entry.firing).copied().collect()
     }
 
     /// Replaces all silences, without recording the change for persistence.
     pub(crate) fn replace_silences(&mut self, silences: Vec<Arc<Silence>>) {
         self.silences = TrackedMap::from_persisted(
-            silences.into_iter().map(|silence| (silence.id.clone(), silence)).collect(),
+            silences
+                .into_iter()
+                .map(|silence| (silence.id.clone(), silence))
+                .collect(),
         );
         self.index.invalidate();
     }
@@ -284,7 +330,9 @@ impl State {
             silence.tenant.clone_from(&existing.tenant);
         }
 
-        if let Some(existing) = existing.filter(|existing| existing.can_update_in_place(&silence, now)) {
+        if let Some(existing) =
+            existing.filter(|existing| existing.can_update_in_place(&silence, now))
+        {
             silence.copy_scope_annotations_from(existing);
             silence.updated_at = existing.next_update_timestamp(now);
         } else {
@@ -309,7 +357,9 @@ impl State {
 
     /// Expires a silence, unless it has already ended. Returns `false` if no silence has this ID.
     pub fn expire_silence(&mut self, id: &str, now: i64) -> bool {
-        let Some(silence) = self.silences.get_mut(&id.to_owned()).map(Arc::make_mut) else { return false };
+        let Some(silence) = self.silences.get_mut(&id.to_owned()).map(Arc::make_mut) else {
+            return false;
+        };
         self.index.invalidate();
         match silence.state_ignoring_schedule(now) {
             SilenceState::Expired => return true,
@@ -323,16 +373,29 @@ impl State {
     }
 
     /// Returns the silences and inhibitions that mute `alert` at `now`.
-    pub fn suppression_for_alert(&mut self, config: &Config, alert: &Alert, now: i64) -> Suppression {
+    pub fn suppression_for_alert(
+        &mut self,
+        config: &Config,
+        alert: &Alert,
+        now: i64,
+    ) -> Suppression {
         let silences = self.silence_index(now);
-        Suppression::for_alert(alert, &silences, &InhibitSources::new(config, &self.alerts, now), now)
+        Suppression::for_alert(
+            alert,
+            &silences,
+            &InhibitSources::new(config, &self.alerts, now),
+            now,
+        )
     }
 
     /// Removes the alerts, silences, notification log entries, unfinished notifications (intents)
     /// and delivery history that are past their retention.
     pub fn remove_expired_alerting_records(&mut self, now: i64) {
-        let grouped: BTreeSet<u64> =
-            self.groups.values().flat_map(|group| group.alerts.keys().copied()).collect();
+        let grouped: BTreeSet<u64> = self
+            .groups
+            .values()
+            .flat_map(|group| group.alerts.keys().copied())
+            .collect();
         self.alerts.retain(|fingerprint, alert| {
             alert.ends_at + ALERT_RETENTION_MS > now || grouped.contains(fingerprint)
         });
@@ -348,10 +411,12 @@ impl State {
         let is_firing_globally = |key: &LogKey, entry: &LogEntry| {
             peers::is_global_alert_group(key) && !entry.firing.is_disjoint(&grouped)
         };
-        self.log.retain(|key, entry| entry.expires_at > now || is_firing_globally(key, entry));
+        self.log
+            .retain(|key, entry| entry.expires_at > now || is_firing_globally(key, entry));
         // A notification that failed stays recorded in `intents`, so that a retry uses the same
         // key. The record expires once the alert group is no longer notified.
-        self.intents.retain(|_, intent| intent.entry.expires_at > now);
+        self.intents
+            .retain(|_, intent| intent.entry.expires_at > now);
         self.remove_old_deliveries(now);
     }
 
@@ -365,8 +430,20 @@ impl State {
 pub(crate) fn alert_group_key(route: &Route, labels: &Labels) -> String {
     let format_label = |(name, value): (&str, &str)| {
         let is_legacy_name = model::relabel::NameScheme::Legacy.is_valid_label_name(name);
-        let name = if is_legacy_name { name.to_owned() } else { golang::quote_go_string(name) };
+        let name = if is_legacy_name {
+            name.to_owned()
+        } else {
+            golang::quote_go_string(name)
+        };
         format!("{name}={}", golang::quote_go_string(value))
     };
-    format!("{}:{{{}}}", route.key, labels.iter().map(format_label).collect::<Vec<_>>().join(", "))
+    format!(
+        "{}:{{{}}}",
+        route.key,
+        labels
+            .iter()
+            .map(format_label)
+            .collect::<Vec<_>>()
+            .join(", ")
+    )
 }

@@ -1,5 +1,5 @@
-//! The notification log: the last notification sent to each receiver for each group, used to detect changes
-//! and schedule repeats.
+//! The notification log: the last notification sent to each receiver for each group, used to detect
+//! changes and schedule repeats.
 
 use std::collections::BTreeSet;
 
@@ -86,9 +86,15 @@ pub(super) fn reason_to_send_notification(
     repeat: i64,
     now: i64,
 ) -> Option<NotifyReason> {
-    let Some(entry) = entry else { return (!firing.is_empty()).then_some(NotifyReason::First) };
+    let Some(entry) = entry else {
+        return (!firing.is_empty()).then_some(NotifyReason::First);
+    };
     if !firing.is_subset(&entry.firing) {
-        return Some(if entry.firing.is_empty() { NotifyReason::First } else { NotifyReason::NewAlerts });
+        return Some(if entry.firing.is_empty() {
+            NotifyReason::First
+        } else {
+            NotifyReason::NewAlerts
+        });
     }
     if firing.is_empty() {
         // Alerts that fired and resolved between two flushes were never notified as firing, so they

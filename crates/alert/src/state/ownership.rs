@@ -15,7 +15,12 @@ const OWNER_LABEL: &str = "isobar_owner";
 impl State {
     /// Adds the owner label to an incoming alert if another tenant's alert has the same labels.
     /// Returns the resulting fingerprint.
-    pub(super) fn add_owner_label_on_collision(&self, config: &Config, alert: &mut Alert, now: i64) -> u64 {
+    pub(super) fn add_owner_label_on_collision(
+        &self,
+        config: &Config,
+        alert: &mut Alert,
+        now: i64,
+    ) -> u64 {
         let Some(owner) = alert.owner.as_deref().filter(|_| config.tenants.is_enabled) else {
             return alert.fingerprint();
         };
@@ -28,8 +33,9 @@ impl State {
         let existing = self.alerts.get(&plain_fingerprint);
         // A stored alert without an owning tenant was recorded by an earlier Isobar version, and is
         // assumed to be the same alert as the incoming one.
-        let is_foreign =
-            existing.and_then(|existing| existing.owner.as_deref()).is_some_and(|other| other != owner);
+        let is_foreign = existing
+            .and_then(|existing| existing.owner.as_deref())
+            .is_some_and(|other| other != owner);
         if !is_foreign && existing.is_some_and(|existing| !existing.is_resolved(now)) {
             return plain_fingerprint;
         }
@@ -39,7 +45,10 @@ impl State {
         // An alert keeps the owner label while it fires, even after the other tenant's alert is
         // gone.
         if !is_foreign
-            && self.alerts.get(&labeled_fingerprint).is_none_or(|existing| existing.is_resolved(now))
+            && self
+                .alerts
+                .get(&labeled_fingerprint)
+                .is_none_or(|existing| existing.is_resolved(now))
         {
             return plain_fingerprint;
         }

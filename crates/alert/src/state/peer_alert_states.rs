@@ -54,13 +54,17 @@ impl Alert {
     /// Returns the details of the rule evaluation that resolved the alert, or `None` if the alert
     /// still fires or merely expired.
     fn evaluation_that_resolved_alert(&self, now: i64) -> Option<&Evidence> {
-        self.evidence.as_deref().filter(|evidence| self.is_resolved(now) && evidence.at >= self.ends_at)
+        self.evidence
+            .as_deref()
+            .filter(|evidence| self.is_resolved(now) && evidence.at >= self.ends_at)
     }
 }
 
 impl Finding {
     fn overrides_firing_alert(&self, alert: &Alert, now: i64) -> bool {
-        let (Self::Resolved { at, missing }, Some(evidence)) = (self, &alert.evidence) else { return false };
+        let (Self::Resolved { at, missing }, Some(evidence)) = (self, &alert.evidence) else {
+            return false;
+        };
         !alert.is_resolved(now) && *at > evidence.at && missing.is_disjoint(&evidence.regions)
     }
 
@@ -80,8 +84,18 @@ impl Finding {
     fn eq_ignoring_overruled_flag(&self, other: &Self) -> bool {
         match (self, other) {
             (
-                Self::Firing { since, regions, groups, .. },
-                Self::Firing { since: a, regions: b, groups: c, .. },
+                Self::Firing {
+                    since,
+                    regions,
+                    groups,
+                    ..
+                },
+                Self::Firing {
+                    since: a,
+                    regions: b,
+                    groups: c,
+                    ..
+                },
             ) => (since, regions, groups) == (a, b, c),
             _ => self == other,
         }
@@ -92,11 +106,16 @@ impl State {
     /// Returns the states of this region's global alerts, for other regions to merge.
     pub(super) fn multi_region_alert_states_in_this_region(&self, now: i64) -> Findings {
         let mut groups: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-        for (id, group) in
-            self.groups.iter().filter(|(id, _)| model::scope::has_global_rule_scope_label(&id.1))
+        for (id, group) in self
+            .groups
+            .iter()
+            .filter(|(id, _)| model::scope::has_global_rule_scope_label(&id.1))
         {
             let hash = hash_alert_group_id(id);
-            group.alerts.keys().for_each(|fingerprint| groups.entry(*fingerprint).or_default().push(hash));
+            group
+                .alerts
+                .keys()
+                .for_each(|fingerprint| groups.entry(*fingerprint).or_default().push(hash));
         }
 
         let findings = self.alerts.iter().filter_map(|(fingerprint, alert)| {
@@ -130,15 +149,22 @@ impl State {
         // lists it, as long as it mutes the same alert firing here. That region deletes its
         // resolved alert, while this region's rule may keep resending the alert for days.
         let alerts = &self.alerts;
-        self.findings.retain(|(fingerprint, finding_region), existing| {
-            finding_region != region
-                || findings.contains_key(fingerprint)
-                || alerts.get(fingerprint).is_some_and(|alert| existing.overrides_firing_alert(alert, now))
-        });
+        self.findings
+            .retain(|(fingerprint, finding_region), existing| {
+                finding_region != region
+                    || findings.contains_key(fingerprint)
+                    || alerts
+                        .get(fingerprint)
+                        .is_some_and(|alert| existing.overrides_firing_alert(alert, now))
+            });
 
         for (fingerprint, finding) in findings {
             let key = (*fingerprint, region.to_owned());
-            if self.findings.get(&key).is_none_or(|existing| !existing.eq_ignoring_overruled_flag(finding)) {
+            if self
+                .findings
+                .get(&key)
+                .is_none_or(|existing| !existing.eq_ignoring_overruled_flag(finding))
+            {
                 self.findings.insert(key, finding.clone());
             }
         }
@@ -148,7 +174,8 @@ impl State {
     /// Forgets the alert states reported by all regions other than `regions`: by removed regions,
     /// and by those that no longer evaluate global (multi-region) rules.
     pub fn retain_peer_alert_states(&mut self, regions: &BTreeSet<String>) {
-        self.findings.retain(|(_, region), _| regions.contains(region));
+        self.findings
+            .retain(|(_, region), _| regions.contains(region));
     }
 
     /// Marks another region's report of a firing alert as outdated if this region has since
@@ -157,10 +184,15 @@ impl State {
         let alerts = &self.alerts;
         self.findings.update_matching_entries(
             |(fingerprint, _), finding| {
-                matches!(finding, Finding::Firing { is_overruled: false, .. })
-                    && alerts
-                        .get(fingerprint)
-                        .is_some_and(|alert| finding.is_overridden_by_resolved_alert(alert, now))
+                matches!(
+                    finding,
+                    Finding::Firing {
+                        is_overruled: false,
+                        ..
+                    }
+                ) && alerts
+                    .get(fingerprint)
+                    .is_some_and(|alert| finding.is_overridden_by_resolved_alert(alert, now))
             },
             |finding| {
                 if let Finding::Firing { is_overruled, .. } = finding {
@@ -202,12 +234,25 @@ impl State {
 
         self.flag_outdated_peer_alerts(now);
         for ((fingerprint, _), finding) in self.findings.iter() {
-            let Finding::Firing { groups, is_overruled: false, .. } = finding else { continue };
-            if self.alerts.get(fingerprint).is_none_or(|alert| alert.is_resolved(now))
+            let Finding::Firing {
+                groups,
+                is_overruled: false,
+                ..
+            } = finding
+            else {
+                continue;
+            };
+            if self
+                .alerts
+                .get(fingerprint)
+                .is_none_or(|alert| alert.is_resolved(now))
                 || self.is_resolved_in_peer_region(*fingerprint, now)
             {
                 for id in groups.iter().filter_map(|hash| global.get(hash)) {
-                    disputed.entry((*id).clone()).or_default().insert(*fingerprint);
+                    disputed
+                        .entry((*id).clone())
+                        .or_default()
+                        .insert(*fingerprint);
                 }
             }
         }
@@ -231,18 +276,28 @@ impl State {
         alert: &Alert,
         now: i64,
     ) -> bool {
-        let is_partial = alert.evidence.as_ref().is_some_and(|evidence| !evidence.missing.is_empty());
+        let is_partial = alert
+            .evidence
+            .as_ref()
+            .is_some_and(|evidence| !evidence.missing.is_empty());
         let name = alert.labels.get("alertname").unwrap_or_default();
         let refutes = |(region, complete): (&String, &BTreeSet<String>)| {
             complete.contains(name)
-                && !matches!(self.findings.get(&(fingerprint, region.clone())), Some(Finding::Firing { .. }))
+                && !matches!(
+                    self.findings.get(&(fingerprint, region.clone())),
+                    Some(Finding::Firing { .. })
+                )
         };
         is_partial && !alert.is_resolved(now) && self.complete_elsewhere.iter().any(refutes)
     }
 
     /// Whether an unreachable region may send a resolved notification for the alert group `group`,
     /// because that region has not reported `alert` as firing.
-    pub(super) fn may_unreachable_region_resolve_alert_group(&self, group: &GroupId, alert: &Alert) -> bool {
+    pub(super) fn may_unreachable_region_resolve_alert_group(
+        &self,
+        group: &GroupId,
+        alert: &Alert,
+    ) -> bool {
         // An alert group with a `source_region` label cannot be wrongly resolved elsewhere: only a
         // region that can read the named region's data resolves it, and such a region sees this
         // alert too.
@@ -259,7 +314,11 @@ impl State {
 
     /// Whether a global alert is past its end time, and its rule has not been evaluated since this
     /// region's last outage.
-    pub(super) fn is_alert_awaiting_rule_evaluation_after_outage(&self, alert: &Alert, now: i64) -> bool {
+    pub(super) fn is_alert_awaiting_rule_evaluation_after_outage(
+        &self,
+        alert: &Alert,
+        now: i64,
+    ) -> bool {
         alert.evidence.is_some()
             && !alert.is_resolved(now)
             && alert.ends_at <= now
@@ -275,7 +334,10 @@ impl State {
         last_entry: Option<&LogEntry>,
         now: i64,
     ) -> bool {
-        let is_old = alert.evidence.as_ref().is_some_and(|evidence| now - evidence.at > ALERT_RETENTION_MS);
+        let is_old = alert
+            .evidence
+            .as_ref()
+            .is_some_and(|evidence| now - evidence.at > ALERT_RETENTION_MS);
         is_old
             && !alert.is_resolved(now)
             && !self.is_alert_confirmed_by_rule_evaluation(alert)

@@ -25,7 +25,11 @@ impl State {
     ) -> Vec<Arc<Silence>> {
         let may_match =
             |silence: &&Arc<Silence>| is_visible(silence) && silence.may_mute_global_alerts(names);
-        self.silences.values().filter(may_match).map(Silence::to_silence_for_peer_regions).collect()
+        self.silences
+            .values()
+            .filter(may_match)
+            .map(Silence::to_silence_for_peer_regions)
+            .collect()
     }
 
     /// Merges the silences that are newer in `region`. Returns the number that were rejected
@@ -74,8 +78,11 @@ impl State {
         let is_visible = |silence: &&Arc<Silence>| {
             tenant.is_none_or(|tenant| silence.tenant.as_deref() == Some(tenant.as_str()))
         };
-        let created =
-            self.silences.values().filter(is_visible).filter(|silence| !silence.scope().regions.is_empty());
+        let created = self
+            .silences
+            .values()
+            .filter(is_visible)
+            .filter(|silence| !silence.scope().regions.is_empty());
         created
             .map(|silence| Silence {
                 matchers: silence.matchers_without_tenant_label().to_vec(),
@@ -94,7 +101,9 @@ impl State {
     ) -> Result<(), String> {
         silence.tenant = None;
         silence.validate()?;
-        tenant.iter().try_for_each(|tenant| silence.confine_to_tenant(tenant))?;
+        tenant
+            .iter()
+            .try_for_each(|tenant| silence.confine_to_tenant(tenant))?;
 
         let rank = |version: &Silence| (version.updated_at, !version.is_copy_from_peer_region());
         match self.silences.get(&silence.id) {
@@ -103,7 +112,9 @@ impl State {
             }
             Some(existing) if rank(existing) >= rank(&silence) => return Ok(()),
             None if self.silences.len() >= MAX_SILENCES => {
-                return Err(format!("exceeded maximum number of silences: limit {MAX_SILENCES}"));
+                return Err(format!(
+                    "exceeded maximum number of silences: limit {MAX_SILENCES}"
+                ));
             }
             _ if silence.state_ignoring_schedule(now) == SilenceState::Expired => {}
             _ => self.enforce_tenant_silence_limit(&silence, config, now)?,
@@ -124,8 +135,13 @@ impl State {
             silence.is_within_retention(now) || silence.latest_end_in_any_region() > now
         });
 
-        let unlisted = self.silences.values().filter(|silence| !silence.is_within_retention(now));
-        let mut unlisted: Vec<_> = unlisted.map(|silence| (silence.ends_at, silence.id.clone())).collect();
+        let unlisted = self
+            .silences
+            .values()
+            .filter(|silence| !silence.is_within_retention(now));
+        let mut unlisted: Vec<_> = unlisted
+            .map(|silence| (silence.ends_at, silence.id.clone()))
+            .collect();
         unlisted.sort_unstable();
         for (_, id) in unlisted.iter().rev().skip(MAX_UNLISTED) {
             self.silences.remove(id);

@@ -55,9 +55,14 @@ impl State {
         is_visible: impl Fn(&Silence) -> bool,
         now: i64,
     ) -> SharedState {
-        let log = self.log.iter().filter(|(key, _)| is_global_alert_group(key));
+        let log = self
+            .log
+            .iter()
+            .filter(|(key, _)| is_global_alert_group(key));
         SharedState {
-            log: log.map(|(key, entry)| (key.clone(), entry.clone())).collect(),
+            log: log
+                .map(|(key, entry)| (key.clone(), entry.clone()))
+                .collect(),
             silences: self.silences_to_share_with_peers(names, is_visible),
             findings: self.multi_region_alert_states_in_this_region(now),
         }
@@ -79,7 +84,12 @@ impl State {
     }
 
     /// Whether another region's log `entry` should replace this region's entry for `key`.
-    fn should_adopt_peer_notification_log_entry(&self, key: &LogKey, entry: &LogEntry, now: i64) -> bool {
+    fn should_adopt_peer_notification_log_entry(
+        &self,
+        key: &LogKey,
+        entry: &LogEntry,
+        now: i64,
+    ) -> bool {
         let firing_alert = |fingerprint: &u64| {
             self.alerts.get(fingerprint).filter(|alert| {
                 !alert.is_resolved(now) && !self.is_resolved_in_peer_region(*fingerprint, now)
@@ -96,10 +106,13 @@ impl State {
             .any(|alert| alert.last_confirmation_time() < entry.at);
         // The other region's entry must cover all alerts that fire here. Otherwise regions with
         // different alerts in one group would overwrite each other's entries forever.
-        let is_covered =
-            |id: &u64| entry.firing.contains(id) || entry.resolved.contains(id) || firing_alert(id).is_none();
+        let is_covered = |id: &u64| {
+            entry.firing.contains(id) || entry.resolved.contains(id) || firing_alert(id).is_none()
+        };
 
-        let Some(local_entry) = self.log.get(key) else { return !is_behind };
+        let Some(local_entry) = self.log.get(key) else {
+            return !is_behind;
+        };
         // During a network partition, the other region notified the alert group as resolved because
         // it lacked an alert that still fires here. That alert must be notified again.
         let is_closed_wrongly = entry.firing.is_empty()
@@ -123,15 +136,24 @@ impl State {
         now: i64,
     ) -> Option<DueAlerts> {
         let group = self.groups.get_mut(id)?;
-        let (due_at, due_alerts) = group.deferred.take().unwrap_or_else(|| (now, group.alerts.clone()));
+        let (due_at, due_alerts) = group
+            .deferred
+            .take()
+            .unwrap_or_else(|| (now, group.alerts.clone()));
         let group = self.groups.get(id)?;
 
         let is_logged = |alerts: &BTreeMap<u64, Alert>, since: i64| {
-            let unmuted = alerts.keys().filter(|fingerprint| !muted.contains(fingerprint));
+            let unmuted = alerts
+                .keys()
+                .filter(|fingerprint| !muted.contains(fingerprint));
             let (resolved, firing): (BTreeSet<u64>, BTreeSet<u64>) =
                 unmuted.partition(|fingerprint| alerts[fingerprint].is_resolved(now));
-            config.receivers.get(&route.receiver).into_iter().flat_map(|receiver| &receiver.integrations).all(
-                |integration| {
+            config
+                .receivers
+                .get(&route.receiver)
+                .into_iter()
+                .flat_map(|receiver| &receiver.integrations)
+                .all(|integration| {
                     let key = LogKey {
                         group: alert_group_key(route, &id.1),
                         receiver: route.receiver.clone(),
@@ -148,18 +170,23 @@ impl State {
                             now,
                         )
                         .is_none()
-                },
-            )
+                })
         };
 
         // The other region may have sent two notifications since the alert group became due, and
         // the notification log keeps only the latest. So compare the log with the group's current
         // alerts first.
-        let latest_start = due_alerts.values().map(|alert| alert.starts_at).max().unwrap_or(now);
+        let latest_start = due_alerts
+            .values()
+            .map(|alert| alert.starts_at)
+            .max()
+            .unwrap_or(now);
         if is_logged(&group.alerts, latest_start) {
             return Some((due_at, group.alerts.clone()));
         }
-        if due_alerts.keys().all(|fingerprint| muted.contains(fingerprint))
+        if due_alerts
+            .keys()
+            .all(|fingerprint| muted.contains(fingerprint))
             || is_logged(&due_alerts, i64::MIN)
         {
             return Some((due_at.min(now), due_alerts));
@@ -178,7 +205,8 @@ impl State {
         }
 
         self.groups.get_mut(id)?.deferred = Some((due_at, due_alerts));
-        self.timers.insert_untracked(id.clone(), now + RECHECK_INTERVAL_MS);
+        self.timers
+            .insert_untracked(id.clone(), now + RECHECK_INTERVAL_MS);
         None
     }
 }

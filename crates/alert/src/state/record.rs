@@ -44,12 +44,19 @@ struct TimerRecord {
 }
 
 fn hash_notification_log_key(key: &LogKey) -> String {
-    sha256_hex(format!("{}\0{}\0{}", key.group, key.receiver, key.integration))
+    sha256_hex(format!(
+        "{}\0{}\0{}",
+        key.group, key.receiver, key.integration
+    ))
 }
 
-/// The stored key of a group's timer. It must not change, or the timers of earlier versions are never deleted.
+/// The stored key of a group's timer. It must not change, or the timers of earlier versions are
+/// never deleted.
 fn alert_group_timer_storage_key(route: &str, labels: &model::Labels) -> String {
-    let pairs: Vec<String> = labels.iter().map(|(name, value)| format!("{name:?}: {value:?}")).collect();
+    let pairs: Vec<String> = labels
+        .iter()
+        .map(|(name, value)| format!("{name:?}: {value:?}"))
+        .collect();
     sha256_hex(format!("{route}\0{{{}}}", pairs.join(", ")))
 }
 
@@ -68,14 +75,26 @@ impl State {
     pub fn take_changed_records(&mut self) -> Vec<RecordChange> {
         let mut changes = Vec::new();
         for (fingerprint, alert) in self.alerts.take_changes() {
-            push_json_encoded_state_change(&mut changes, format!("{ALERT_PREFIX}{fingerprint:016x}"), alert);
+            push_json_encoded_state_change(
+                &mut changes,
+                format!("{ALERT_PREFIX}{fingerprint:016x}"),
+                alert,
+            );
         }
         for (number, delivery) in self.journal.take_changes() {
-            push_json_encoded_state_change(&mut changes, format!("{DELIVERY_PREFIX}{number:016x}"), delivery);
+            push_json_encoded_state_change(
+                &mut changes,
+                format!("{DELIVERY_PREFIX}{number:016x}"),
+                delivery,
+            );
         }
         for (key, value) in self.findings.take_changes() {
             let id = format!("{FINDING_PREFIX}{:016x}/{}", key.0, key.1);
-            push_json_encoded_state_change(&mut changes, id, value.map(|value| KeyedRecord { key, value }));
+            push_json_encoded_state_change(
+                &mut changes,
+                id,
+                value.map(|value| KeyedRecord { key, value }),
+            );
         }
 
         for (key, value) in self.log.take_changes() {
@@ -103,7 +122,11 @@ impl State {
             push_json_encoded_state_change(
                 &mut changes,
                 format!("{TIMER_PREFIX}{id}"),
-                next.map(|next| TimerRecord { route, labels, next: *next }),
+                next.map(|next| TimerRecord {
+                    route,
+                    labels,
+                    next: *next,
+                }),
             );
         }
 
@@ -112,7 +135,9 @@ impl State {
 
     /// Decodes the state from persisted records. Skips unreadable records and returns an error for
     /// each.
-    pub fn from_records(records: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> (Self, Vec<String>) {
+    pub fn from_records(
+        records: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>,
+    ) -> (Self, Vec<String>) {
         let mut alerts = BTreeMap::new();
         let mut silences = BTreeMap::new();
         let mut journal = BTreeMap::new();
@@ -129,21 +154,23 @@ impl State {
                 ALERT_PREFIX => decode_json_record(&value, |alert: crate::Alert| {
                     alerts.insert(alert.fingerprint(), alert);
                 }),
-                DELIVERY_PREFIX => {
-                    u64::from_str_radix(id, 16).map_err(|error| error.to_string()).and_then(|number| {
+                DELIVERY_PREFIX => u64::from_str_radix(id, 16)
+                    .map_err(|error| error.to_string())
+                    .and_then(|number| {
                         decode_json_record(&value, |delivery| {
                             journal.insert(number, delivery);
                         })
-                    })
-                }
+                    }),
                 FINDING_PREFIX => {
                     decode_json_record(&value, |record: KeyedRecord<(u64, String), Finding>| {
                         findings.insert(record.key, record.value);
                     })
                 }
-                LOG_PREFIX => decode_json_record(&value, |record: KeyedRecord<LogKey, LogEntry>| {
-                    log.insert(record.key, record.value);
-                }),
+                LOG_PREFIX => {
+                    decode_json_record(&value, |record: KeyedRecord<LogKey, LogEntry>| {
+                        log.insert(record.key, record.value);
+                    })
+                }
                 INTENT_PREFIX => {
                     decode_json_record(&value, |record: KeyedRecord<LogKey, NotificationIntent>| {
                         intents.insert(record.key, record.value);
@@ -182,8 +209,13 @@ impl State {
     }
 }
 
-fn decode_json_record<T: DeserializeOwned>(bytes: &[u8], on_decoded: impl FnOnce(T)) -> Result<(), String> {
-    serde_json::from_slice(bytes).map(on_decoded).map_err(|error| error.to_string())
+fn decode_json_record<T: DeserializeOwned>(
+    bytes: &[u8],
+    on_decoded: impl FnOnce(T),
+) -> Result<(), String> {
+    serde_json::from_slice(bytes)
+        .map(on_decoded)
+        .map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -192,7 +224,9 @@ mod tests {
 
     #[test]
     fn persisted_group_timer_key_is_stable() {
-        let labels = model::Labels::empty().with_label("a", "\"é\n").with_label("b", "c");
+        let labels = model::Labels::empty()
+            .with_label("a", "\"é\n")
+            .with_label("b", "c");
         assert_eq!(
             alert_group_timer_storage_key("{}/0", &labels),
             "177a13cd0a109e8b365991566445ef0d1959e175f6721d0826e1614edd921253"

@@ -56,21 +56,32 @@ fn silence_index_keys_for_matcher(matcher: &Matcher) -> Vec<IndexKey<'_>> {
 impl SilenceIndex {
     fn new(silences: &[&Arc<Silence>], now: i64) -> Self {
         let mut key_counts: HashMap<(&str, IndexKey<'_>), usize> = HashMap::new();
-        for matcher in silences.iter().flat_map(|silence| silence.matchers_without_tenant_label()) {
+        for matcher in silences
+            .iter()
+            .flat_map(|silence| silence.matchers_without_tenant_label())
+        {
             silence_index_keys_for_matcher(matcher)
                 .into_iter()
                 .for_each(|key| *key_counts.entry((matcher.name(), key)).or_default() += 1);
         }
 
-        let mut index = Self { built_at: now, ..Self::default() };
+        let mut index = Self {
+            built_at: now,
+            ..Self::default()
+        };
         for silence in silences {
             let choices = silence
                 .matchers_without_tenant_label()
                 .iter()
                 .map(|matcher| (matcher.name(), silence_index_keys_for_matcher(matcher)));
-            let best = choices.filter(|(_, keys)| !keys.is_empty()).min_by_key(|(name, keys)| {
-                (keys[0] == IndexKey::Prefix(""), keys.iter().map(|key| key_counts[&(*name, *key)]).max())
-            });
+            let best = choices
+                .filter(|(_, keys)| !keys.is_empty())
+                .min_by_key(|(name, keys)| {
+                    (
+                        keys[0] == IndexKey::Prefix(""),
+                        keys.iter().map(|key| key_counts[&(*name, *key)]).max(),
+                    )
+                });
             let Some((name, keys)) = best else {
                 index.unindexed.push(Arc::clone(silence));
                 continue;
@@ -92,12 +103,18 @@ impl SilenceIndex {
     }
 
     /// Returns the silences that may match `labels`.
-    fn candidate_silences<'a>(&'a self, labels: &'a Labels) -> impl Iterator<Item = &'a Arc<Silence>> {
-        let indexed_labels =
-            labels.iter().filter_map(|(name, value)| Some((self.by_label.get(name)?, value)));
+    fn candidate_silences<'a>(
+        &'a self,
+        labels: &'a Labels,
+    ) -> impl Iterator<Item = &'a Arc<Silence>> {
+        let indexed_labels = labels
+            .iter()
+            .filter_map(|(name, value)| Some((self.by_label.get(name)?, value)));
         let lists = indexed_labels.flat_map(|(by_value, value)| {
-            let prefixes =
-                by_value.prefix_lengths.range(..=value.len()).filter_map(|length| value.get(..*length));
+            let prefixes = by_value
+                .prefix_lengths
+                .range(..=value.len())
+                .filter_map(|length| value.get(..*length));
             by_value
                 .exact
                 .get(value)
@@ -114,7 +131,8 @@ impl SilenceIndex {
         owner: Option<&'a str>,
         now: i64,
     ) -> impl Iterator<Item = &'a Arc<Silence>> {
-        self.candidate_silences(labels).filter(move |silence| silence.mutes_alert(labels, owner, now))
+        self.candidate_silences(labels)
+            .filter(move |silence| silence.mutes_alert(labels, owner, now))
     }
 }
 
@@ -157,7 +175,11 @@ mod tests {
 
     fn build_silence_index(matchers: impl Iterator<Item = String>) -> (Silences, SilenceIndex) {
         let silence = |id: String| {
-            Arc::new(Silence { matchers: parse_matchers(&id).unwrap(), id, ..maintenance_silence() })
+            Arc::new(Silence {
+                matchers: parse_matchers(&id).unwrap(),
+                id,
+                ..maintenance_silence()
+            })
         };
         let silences: Silences = matchers.map(silence).collect();
         let index = SilenceIndex::new(&silences.iter().collect::<Vec<_>>(), START);
@@ -166,23 +188,32 @@ mod tests {
 
     #[test]
     fn silence_index_finds_the_same_silences_as_a_full_scan() {
-        let values =
-            ["", "x", "xy", "X", "é", "x|xy", "x|", "x.*", "xy.+", ".*y", ".+", ".*", "(?i)x.*", "[xé]y?"];
+        let values = [
+            "", "x", "xy", "X", "é", "x|xy", "x|", "x.*", "xy.+", ".*y", ".+", ".*", "(?i)x.*",
+            "[xé]y?",
+        ];
         let matchers = |name: &'static str| {
             let ops = ["=", "!=", "=~", "!~"].into_iter();
             ops.flat_map(move |op| values.map(|value| format!("{name}{op}\"{value}\"")))
         };
-        let (silences, index) =
-            build_silence_index(matchers("a").flat_map(|a| matchers("b").map(move |b| format!("{a},{b}"))));
+        let (silences, index) = build_silence_index(
+            matchers("a").flat_map(|a| matchers("b").map(move |b| format!("{a},{b}"))),
+        );
 
         let values = ["", "x", "xy", "xyz", "Xy", "é", "éy"];
         for (a, b) in values.iter().flat_map(|a| values.map(|b| (*a, b))) {
             let labels = Labels::from_pairs([("a", a), ("b", b)]).unwrap();
-            let expected: BTreeSet<_> =
-                silences.iter().filter(|s| s.mutes_alert(&labels, None, START)).map(|s| &s.id).collect();
+            let expected: BTreeSet<_> = silences
+                .iter()
+                .filter(|s| s.mutes_alert(&labels, None, START))
+                .map(|s| &s.id)
+                .collect();
             assert!(!expected.is_empty());
             assert_eq!(
-                index.muting_silences(&labels, None, START).map(|s| &s.id).collect::<BTreeSet<_>>(),
+                index
+                    .muting_silences(&labels, None, START)
+                    .map(|s| &s.id)
+                    .collect::<BTreeSet<_>>(),
                 expected,
                 "{labels:?}"
             );
@@ -197,8 +228,13 @@ mod tests {
             _ => format!("alertname=Down,instance=~\"h{i}:.*\""),
         }));
         for (instance, count) in [("h3", 1), ("g4", 1), ("h5:9100", 1), ("other", 0)] {
-            let labels = Labels::from_pairs([("alertname", "Down"), ("instance", instance)]).unwrap();
-            assert_eq!(index.candidate_silences(&labels).count(), count, "{instance}");
+            let labels =
+                Labels::from_pairs([("alertname", "Down"), ("instance", instance)]).unwrap();
+            assert_eq!(
+                index.candidate_silences(&labels).count(),
+                count,
+                "{instance}"
+            );
         }
     }
 }

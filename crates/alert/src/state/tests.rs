@@ -53,7 +53,11 @@ time_intervals:
 
 fn new_notification_test_harness() -> Harness {
     let config = Config::parse(CONFIG, Path::new("")).unwrap();
-    Harness { config, state: State::default(), in_flight: Vec::new() }
+    Harness {
+        config,
+        state: State::default(),
+        in_flight: Vec::new(),
+    }
 }
 
 fn alert_with_labels(text: &str, start_minute: i64, end_minute: i64) -> Alert {
@@ -74,14 +78,21 @@ fn alert_with_labels(text: &str, start_minute: i64, end_minute: i64) -> Alert {
 
 impl Harness {
     fn fire_alerts(&mut self, minute: i64, label_sets: &[&str]) {
-        let alerts = label_sets.iter().map(|text| alert_with_labels(text, minute, minute + 1000)).collect();
-        self.state.insert_alerts(&self.config, alerts, START + minute * MINUTE);
+        let alerts = label_sets
+            .iter()
+            .map(|text| alert_with_labels(text, minute, minute + 1000))
+            .collect();
+        self.state
+            .insert_alerts(&self.config, alerts, START + minute * MINUTE);
     }
 
     fn resolve_alert(&mut self, minute: i64, text: &str, start_minute: i64) {
-        let alert =
-            Alert { updated_at: START + minute * MINUTE, ..alert_with_labels(text, start_minute, minute) };
-        self.state.insert_alerts(&self.config, vec![alert], START + minute * MINUTE);
+        let alert = Alert {
+            updated_at: START + minute * MINUTE,
+            ..alert_with_labels(text, start_minute, minute)
+        };
+        self.state
+            .insert_alerts(&self.config, vec![alert], START + minute * MINUTE);
     }
 
     /// Flushes at `minute`, and describes each notification by its receiver, its numbers of firing
@@ -90,8 +101,17 @@ impl Harness {
         let now = START + minute * MINUTE;
         let sent = self.state.flush_due_alert_groups(&self.config, now);
         let descriptions = sent.iter().map(|n| {
-            let resolved = n.alerts.iter().filter(|alert| alert.is_resolved(now)).count();
-            format!("{} {}+{resolved} {}", n.key.receiver, n.alerts.len() - resolved, n.reason.as_str())
+            let resolved = n
+                .alerts
+                .iter()
+                .filter(|alert| alert.is_resolved(now))
+                .count();
+            format!(
+                "{} {}+{resolved} {}",
+                n.key.receiver,
+                n.alerts.len() - resolved,
+                n.reason.as_str()
+            )
         });
         let descriptions = descriptions.collect();
         self.in_flight.extend(sent);
@@ -111,20 +131,41 @@ fn many_alerts_are_grouped_into_one_notification() {
     let texts: Vec<String> = (0..1000).map(|i| format!("alertname=A i={i}")).collect();
     harness.fire_alerts(0, &texts.iter().map(String::as_str).collect::<Vec<_>>());
 
-    assert_eq!(harness.flush_at_minute(0), Vec::<String>::new(), "group_wait has not elapsed");
-    assert_eq!(harness.flush_at_minute(1), ["slack 1000+0 first notification"]);
+    assert_eq!(
+        harness.flush_at_minute(0),
+        Vec::<String>::new(),
+        "group_wait has not elapsed"
+    );
+    assert_eq!(
+        harness.flush_at_minute(1),
+        ["slack 1000+0 first notification"]
+    );
     assert_eq!(harness.state.intents.len(), 1);
     harness.finish_all_notifications(true);
     assert!(harness.state.intents.is_empty());
-    assert_eq!(harness.flush_at_minute(6), Vec::<String>::new(), "the group has not changed");
+    assert_eq!(
+        harness.flush_at_minute(6),
+        Vec::<String>::new(),
+        "the group has not changed"
+    );
 
     harness.fire_alerts(7, &["alertname=A i=new"]);
-    assert_eq!(harness.flush_at_minute(10), Vec::<String>::new(), "group_interval has not elapsed");
-    assert_eq!(harness.flush_at_minute(11), ["slack 1001+0 new alerts added"]);
+    assert_eq!(
+        harness.flush_at_minute(10),
+        Vec::<String>::new(),
+        "group_interval has not elapsed"
+    );
+    assert_eq!(
+        harness.flush_at_minute(11),
+        ["slack 1001+0 new alerts added"]
+    );
     harness.finish_all_notifications(true);
 
     assert_eq!(harness.flush_at_minute(66), Vec::<String>::new());
-    assert_eq!(harness.flush_at_minute(72), ["slack 1001+0 repeat interval elapsed"]);
+    assert_eq!(
+        harness.flush_at_minute(72),
+        ["slack 1001+0 repeat interval elapsed"]
+    );
 }
 
 #[test]
@@ -135,8 +176,15 @@ fn resolved_alerts_are_notified_with_send_resolved() {
     harness.finish_all_notifications(true);
 
     harness.resolve_alert(3, "alertname=A severity=critical", 0);
-    assert_eq!(harness.flush_at_minute(6), ["pager 0+1 all alerts resolved"]);
-    assert_eq!(harness.state.groups.len(), 1, "the group is kept until the delivery");
+    assert_eq!(
+        harness.flush_at_minute(6),
+        ["pager 0+1 all alerts resolved"]
+    );
+    assert_eq!(
+        harness.state.groups.len(),
+        1,
+        "the group is kept until the delivery"
+    );
     harness.finish_all_notifications(true);
     assert!(harness.state.groups.is_empty());
 
@@ -150,7 +198,10 @@ fn resolved_alerts_are_notified_with_send_resolved() {
     assert!(harness.state.groups.is_empty());
 
     harness.fire_alerts(20, &["alertname=B"]);
-    assert_eq!(harness.flush_at_minute(21), ["slack 1+0 first notification"]);
+    assert_eq!(
+        harness.flush_at_minute(21),
+        ["slack 1+0 first notification"]
+    );
 }
 
 #[test]
@@ -165,7 +216,11 @@ fn a_failed_notification_is_retried_at_the_next_flush() {
     harness.resolve_alert(7, "alertname=A severity=critical", 0);
     assert_eq!(harness.flush_at_minute(11).len(), 1);
     harness.finish_all_notifications(false);
-    assert_eq!(harness.flush_at_minute(16), ["pager 0+1 all alerts resolved"], "the resolved alert is kept");
+    assert_eq!(
+        harness.flush_at_minute(16),
+        ["pager 0+1 all alerts resolved"],
+        "the resolved alert is kept"
+    );
 }
 
 #[test]
@@ -176,7 +231,9 @@ fn a_notification_in_flight_is_not_duplicated() {
 
     // Rebuilds the groups while the notification is still recorded as in flight, as happens after a
     // takeover or a reload.
-    harness.state.reroute_alerts(&harness.config, START + 2 * MINUTE);
+    harness
+        .state
+        .reroute_alerts(&harness.config, START + 2 * MINUTE);
     assert_eq!(harness.flush_at_minute(2), Vec::<String>::new());
     harness.finish_all_notifications(true);
     assert_eq!(harness.flush_at_minute(7), Vec::<String>::new());
@@ -210,10 +267,20 @@ fn persist_and_restore_alerting_state(
 fn the_whole_alerting_state_is_persisted() {
     let mut harness = new_notification_test_harness();
     let mut records = BTreeMap::new();
-    harness.fire_alerts(0, &["alertname=A i=1", "alertname=A i=2", "alertname=B severity=critical ü=\"\n"]);
+    harness.fire_alerts(
+        0,
+        &[
+            "alertname=A i=1",
+            "alertname=A i=2",
+            "alertname=B severity=critical ü=\"\n",
+        ],
+    );
     assert_eq!(harness.flush_at_minute(1).len(), 2);
     let restored = persist_and_restore_alerting_state(&mut harness, &mut records);
-    assert_eq!((&*restored.intents, &*restored.timers), (&*harness.state.intents, &*harness.state.timers));
+    assert_eq!(
+        (&*restored.intents, &*restored.timers),
+        (&*harness.state.intents, &*harness.state.timers)
+    );
 
     harness.finish_all_notifications(true);
     harness.state.record_delivery(Delivery {
@@ -232,7 +299,14 @@ fn the_whole_alerting_state_is_persisted() {
     let matchers = parse_matchers("a=\"1\",b!=\"\\\"\",c=~\"x|y\",d!~\"z\"").unwrap();
     harness
         .state
-        .create_or_update_silence(Silence { matchers, ..maintenance_silence() }, "id", START)
+        .create_or_update_silence(
+            Silence {
+                matchers,
+                ..maintenance_silence()
+            },
+            "id",
+            START,
+        )
         .unwrap();
     let mut successor = persist_and_restore_alerting_state(&mut harness, &mut records);
     assert_eq!(successor.journal.values().next().unwrap().error.len(), 1000);
@@ -241,43 +315,76 @@ fn the_whole_alerting_state_is_persisted() {
     // The restored alerting state differs from the original only in the alert groups, which are
     // derived from the alerts and routes.
     successor.resume_alerting_after_lease_takeover(&harness.config, START + 2 * MINUTE);
-    assert_eq!(successor.groups.keys().collect::<Vec<_>>(), harness.state.groups.keys().collect::<Vec<_>>());
+    assert_eq!(
+        successor.groups.keys().collect::<Vec<_>>(),
+        harness.state.groups.keys().collect::<Vec<_>>()
+    );
     successor.groups.clone_from(&harness.state.groups);
     successor.take_changed_records();
     assert_eq!(successor, harness.state);
 
     // The removal of an expired silence is persisted too.
-    harness.state.remove_expired_alerting_records(START + 9000 * MINUTE);
+    harness
+        .state
+        .remove_expired_alerting_records(START + 9000 * MINUTE);
     harness.resolve_alert(3, "alertname=A i=1", 0);
-    assert_eq!(persist_and_restore_alerting_state(&mut harness, &mut records).silences.len(), 0);
+    assert_eq!(
+        persist_and_restore_alerting_state(&mut harness, &mut records)
+            .silences
+            .len(),
+        0
+    );
 }
 
 #[test]
 fn a_takeover_neither_repeats_nor_loses_notifications() {
     let mut harness = new_notification_test_harness();
     let mut records = BTreeMap::new();
-    harness
-        .fire_alerts(0, &["alertname=A severity=critical", "alertname=B severity=critical", "alertname=C"]);
+    harness.fire_alerts(
+        0,
+        &[
+            "alertname=A severity=critical",
+            "alertname=B severity=critical",
+            "alertname=C",
+        ],
+    );
     harness.flush_at_minute(1);
 
     // Only one of the notifications is recorded as delivered before the takeover.
-    let pager = harness.in_flight.iter().position(|sent| sent.key.receiver == "pager").unwrap();
+    let pager = harness
+        .in_flight
+        .iter()
+        .position(|sent| sent.key.receiver == "pager")
+        .unwrap();
     let sent = harness.in_flight.remove(pager);
     harness.state.finish_notification(&sent, true);
     let since = harness.in_flight[0].since;
 
-    let extras = Extras { no_duplicate: BTreeSet::from(["slack".to_owned()]), ..Extras::default() };
-    harness.config = harness.config.clone().with_receiver_extensions(extras).unwrap();
+    let extras = Extras {
+        no_duplicate: BTreeSet::from(["slack".to_owned()]),
+        ..Extras::default()
+    };
+    harness.config = harness
+        .config
+        .clone()
+        .with_receiver_extensions(extras)
+        .unwrap();
     harness.state = persist_and_restore_alerting_state(&mut harness, &mut records);
     harness.in_flight.clear();
-    harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 2 * MINUTE);
+    harness
+        .state
+        .resume_alerting_after_lease_takeover(&harness.config, START + 2 * MINUTE);
 
     // The unfinished notification is resent at once, with the same idempotency key.
     assert_eq!(harness.flush_at_minute(2), ["pager 1+0 first notification"]);
     assert_eq!(harness.in_flight[0].since, since);
     harness.finish_all_notifications(true);
     assert_eq!(harness.flush_at_minute(7), Vec::<String>::new());
-    assert_eq!(harness.state.log.len(), 3, "a no_duplicate receiver counts as notified");
+    assert_eq!(
+        harness.state.log.len(),
+        3,
+        "a no_duplicate receiver counts as notified"
+    );
 }
 
 #[test]
@@ -290,25 +397,42 @@ fn alerts_survive_a_period_without_a_lease_holder() {
             updated_at: START + 10 * MINUTE,
             ..alert_with_labels("alertname=A severity=critical", 0, 14)
         },
-        Alert { updated_at: START + 9 * MINUTE, ..alert_with_labels("alertname=B severity=critical", 0, 9) },
+        Alert {
+            updated_at: START + 9 * MINUTE,
+            ..alert_with_labels("alertname=B severity=critical", 0, 9)
+        },
     ];
-    harness.state.insert_alerts(&harness.config, alerts, START + 10 * MINUTE);
+    harness
+        .state
+        .insert_alerts(&harness.config, alerts, START + 10 * MINUTE);
 
     harness.state = persist_and_restore_alerting_state(&mut harness, &mut records);
-    harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 60 * MINUTE);
+    harness
+        .state
+        .resume_alerting_after_lease_takeover(&harness.config, START + 60 * MINUTE);
     assert_eq!(
         harness.flush_at_minute(61),
         ["pager 1+0 first notification"],
         "only A: B resolved before it was notified"
     );
     harness.finish_all_notifications(true);
-    assert_eq!(harness.flush_at_minute(66), ["pager 0+1 all alerts resolved"], "A is no longer resent");
+    assert_eq!(
+        harness.flush_at_minute(66),
+        ["pager 0+1 all alerts resolved"],
+        "A is no longer resent"
+    );
 }
 
 #[test]
 fn alert_resolved_before_first_flush_is_sent_only_with_firing_alerts() {
     let mut harness = new_notification_test_harness();
-    harness.fire_alerts(0, &["alertname=A severity=critical i=1", "alertname=A severity=critical i=2"]);
+    harness.fire_alerts(
+        0,
+        &[
+            "alertname=A severity=critical i=1",
+            "alertname=A severity=critical i=2",
+        ],
+    );
     harness.resolve_alert(1, "alertname=A severity=critical i=1", 0);
     assert_eq!(
         harness.flush_at_minute(1),
@@ -326,7 +450,9 @@ fn alert_resolved_before_first_flush_is_sent_only_with_firing_alerts() {
 fn alerts_that_started_long_ago_are_notified_without_group_wait() {
     let mut harness = new_notification_test_harness();
     let old = alert_with_labels("alertname=A", -10, 1000);
-    harness.state.insert_alerts(&harness.config, vec![old], START);
+    harness
+        .state
+        .insert_alerts(&harness.config, vec![old], START);
     assert_eq!(harness.flush_at_minute(0), ["slack 1+0 first notification"]);
 }
 
@@ -349,7 +475,10 @@ pub(crate) fn maintenance_silence() -> Silence {
 fn silences_mute_alerts_until_they_are_replaced() {
     let mut harness = new_notification_test_harness();
     let silence = maintenance_silence();
-    let id = harness.state.create_or_update_silence(silence.clone(), "id-1", START).unwrap();
+    let id = harness
+        .state
+        .create_or_update_silence(silence.clone(), "id-1", START)
+        .unwrap();
     harness.fire_alerts(0, &["alertname=A i=1", "alertname=A i=3"]);
 
     let suppressed = harness.state.suppression_for_alert(
@@ -362,16 +491,48 @@ fn silences_mute_alerts_until_they_are_replaced() {
     harness.finish_all_notifications(true);
 
     // Extending a silence keeps its ID. Changing its matchers expires it and creates a new one.
-    let longer = Silence { id: id.clone(), ends_at: START + 60 * MINUTE, ..silence.clone() };
-    assert_eq!(harness.state.create_or_update_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
-    let other = Silence { id, matchers: parse_matchers("a=b").unwrap(), ..silence.clone() };
-    assert_eq!(harness.state.create_or_update_silence(other, "id-2", START + MINUTE).unwrap(), "id-2");
-    assert_eq!(harness.state.silences["id-1"].state_at(START + MINUTE), SilenceState::Expired);
+    let longer = Silence {
+        id: id.clone(),
+        ends_at: START + 60 * MINUTE,
+        ..silence.clone()
+    };
+    assert_eq!(
+        harness
+            .state
+            .create_or_update_silence(longer, "id-2", START + MINUTE)
+            .unwrap(),
+        "id-1"
+    );
+    let other = Silence {
+        id,
+        matchers: parse_matchers("a=b").unwrap(),
+        ..silence.clone()
+    };
+    assert_eq!(
+        harness
+            .state
+            .create_or_update_silence(other, "id-2", START + MINUTE)
+            .unwrap(),
+        "id-2"
+    );
+    assert_eq!(
+        harness.state.silences["id-1"].state_at(START + MINUTE),
+        SilenceState::Expired
+    );
     assert_eq!(harness.flush_at_minute(6), ["slack 2+0 new alerts added"]);
 
-    let empty = Silence { matchers: parse_matchers("a=~\".*\"").unwrap(), ..silence };
-    let error = harness.state.create_or_update_silence(empty, "id-3", START).unwrap_err();
-    assert_eq!(error, "invalid silence: matcher set 0: at least one matcher must not match the empty string");
+    let empty = Silence {
+        matchers: parse_matchers("a=~\".*\"").unwrap(),
+        ..silence
+    };
+    let error = harness
+        .state
+        .create_or_update_silence(empty, "id-3", START)
+        .unwrap_err();
+    assert_eq!(
+        error,
+        "invalid silence: matcher set 0: at least one matcher must not match the empty string"
+    );
 }
 
 #[test]
@@ -380,24 +541,54 @@ fn scheduled_silences_mute_only_within_their_intervals() {
     // `START` is 17:55 UTC, so the schedule begins five minutes into the test.
     let evening = r#"[{"times": [{"start_time": "18:00", "end_time": "19:00"}]}]"#;
     let schedule = Some(crate::Schedule::parse(evening).unwrap());
-    let silence = Silence { ends_at: START + 9000 * MINUTE, schedule, ..maintenance_silence() };
-    let id = harness.state.create_or_update_silence(silence.clone(), "id-1", START).unwrap();
+    let silence = Silence {
+        ends_at: START + 9000 * MINUTE,
+        schedule,
+        ..maintenance_silence()
+    };
+    let id = harness
+        .state
+        .create_or_update_silence(silence.clone(), "id-1", START)
+        .unwrap();
     harness.fire_alerts(0, &["alertname=A"]);
 
     let day = 24 * 60;
-    for (minute, muted) in [(0, false), (5, true), (64, true), (65, false), (day + 5, true), (day, false)] {
+    for (minute, muted) in [
+        (0, false),
+        (5, true),
+        (64, true),
+        (65, false),
+        (day + 5, true),
+        (day, false),
+    ] {
         let alert = alert_with_labels("alertname=A", 0, 1);
-        let silenced_by =
-            harness.state.suppression_for_alert(&harness.config, &alert, START + minute * MINUTE).silenced_by;
+        let silenced_by = harness
+            .state
+            .suppression_for_alert(&harness.config, &alert, START + minute * MINUTE)
+            .silenced_by;
         assert_eq!(!silenced_by.is_empty(), muted, "{minute}");
     }
 
     // An update without a schedule keeps the existing one.
-    let longer = Silence { id: id.clone(), schedule: None, ends_at: START + 9999 * MINUTE, ..silence };
-    assert_eq!(harness.state.create_or_update_silence(longer, "id-2", START + MINUTE).unwrap(), "id-1");
+    let longer = Silence {
+        id: id.clone(),
+        schedule: None,
+        ends_at: START + 9999 * MINUTE,
+        ..silence
+    };
+    assert_eq!(
+        harness
+            .state
+            .create_or_update_silence(longer, "id-2", START + MINUTE)
+            .unwrap(),
+        "id-1"
+    );
     assert!(harness.state.silences[&id].schedule.is_some());
     assert!(harness.state.expire_silence(&id, START + 2 * MINUTE));
-    assert_eq!(harness.state.silences[&id].state_at(START + 3 * MINUTE), SilenceState::Expired);
+    assert_eq!(
+        harness.state.silences[&id].state_at(START + 3 * MINUTE),
+        SilenceState::Expired
+    );
 }
 
 #[test]
@@ -405,15 +596,26 @@ fn a_source_alert_inhibits_its_targets() {
     let mut harness = new_notification_test_harness();
     harness.fire_alerts(
         0,
-        &["alertname=Outage zone=a", "alertname=Slow zone=a", "alertname=Slow zone=b", "alertname=Bare"],
+        &[
+            "alertname=Outage zone=a",
+            "alertname=Slow zone=a",
+            "alertname=Slow zone=b",
+            "alertname=Bare",
+        ],
     );
-    assert_eq!(harness.flush_at_minute(1), ["slack 1+0 first notification"; 3]);
+    assert_eq!(
+        harness.flush_at_minute(1),
+        ["slack 1+0 first notification"; 3]
+    );
     harness.finish_all_notifications(true);
 
     // For an inhibit rule's `equal`, a label that both alerts lack counts as equal.
     harness.fire_alerts(2, &["alertname=Outage", "alertname=Bare i=1"]);
     let bare = alert_with_labels("alertname=Bare i=1", 0, 1);
-    let suppressed = harness.state.suppression_for_alert(&harness.config, &bare, START + 2 * MINUTE);
+    let suppressed =
+        harness
+            .state
+            .suppression_for_alert(&harness.config, &bare, START + 2 * MINUTE);
     assert_eq!(suppressed.inhibited_by.len(), 1);
 }
 
@@ -422,18 +624,38 @@ fn time_intervals_mute_routes() {
     let mut harness = new_notification_test_harness();
     harness.fire_alerts(0, &["alertname=A team=night"]);
     assert_eq!(harness.flush_at_minute(1), Vec::<String>::new());
-    assert_eq!(harness.state.groups.values().next().unwrap().muted_by, ["day"]);
+    assert_eq!(
+        harness.state.groups.values().next().unwrap().muted_by,
+        ["day"]
+    );
     // Three hours after 17:55, the interval `day` has ended.
-    assert_eq!(harness.flush_at_minute(181), ["slack 1+0 first notification"]);
+    assert_eq!(
+        harness.flush_at_minute(181),
+        ["slack 1+0 first notification"]
+    );
 }
 
 #[test]
 fn long_alert_annotations_are_truncated_and_old_alerting_state_expires() {
     let mut harness = new_notification_test_harness();
     let annotations = Labels::from_pairs([("a", "é".repeat(500_000))]).unwrap();
-    let long = Alert { annotations, ..alert_with_labels("alertname=A", 0, 5) };
-    harness.state.insert_alerts(&harness.config, vec![long], START);
-    let text = harness.state.alerts.values().next().unwrap().annotations.get("a").unwrap().to_owned();
+    let long = Alert {
+        annotations,
+        ..alert_with_labels("alertname=A", 0, 5)
+    };
+    harness
+        .state
+        .insert_alerts(&harness.config, vec![long], START);
+    let text = harness
+        .state
+        .alerts
+        .values()
+        .next()
+        .unwrap()
+        .annotations
+        .get("a")
+        .unwrap()
+        .to_owned();
     assert!(
         text.len() < MAX_ANNOTATION_BYTES + 100
             && text.ends_with("(cut: it has 1000000 bytes, the limit is 65536)")
@@ -446,18 +668,32 @@ fn long_alert_annotations_are_truncated_and_old_alerting_state_expires() {
         "an annotation is not truncated a second time"
     );
 
-    let annotations = Labels::from_pairs((0..1000).map(|i| (format!("a{i}"), "x".repeat(5000)))).unwrap();
-    let many = Alert { annotations, ..alert_with_labels("alertname=A", 0, 5) };
-    harness.state.insert_alerts(&harness.config, vec![many], START);
+    let annotations =
+        Labels::from_pairs((0..1000).map(|i| (format!("a{i}"), "x".repeat(5000)))).unwrap();
+    let many = Alert {
+        annotations,
+        ..alert_with_labels("alertname=A", 0, 5)
+    };
+    harness
+        .state
+        .insert_alerts(&harness.config, vec![many], START);
     let kept = &harness.state.alerts.values().next().unwrap().annotations;
-    assert!(kept.as_bytes().len() < MAX_TOTAL_ANNOTATION_BYTES + 2000 && kept.len() > 40, "{}", kept.len());
+    assert!(
+        kept.as_bytes().len() < MAX_TOTAL_ANNOTATION_BYTES + 2000 && kept.len() > 40,
+        "{}",
+        kept.len()
+    );
 
     harness.flush_at_minute(1);
     harness.finish_all_notifications(true);
     harness.flush_at_minute(6);
-    harness.state.remove_expired_alerting_records(START + 40 * MINUTE);
+    harness
+        .state
+        .remove_expired_alerting_records(START + 40 * MINUTE);
     assert!(harness.state.alerts.is_empty());
-    harness.state.remove_expired_alerting_records(START + 200 * MINUTE);
+    harness
+        .state
+        .remove_expired_alerting_records(START + 200 * MINUTE);
     assert!(harness.state.log.is_empty());
 }
 
@@ -469,34 +705,78 @@ fn clock_rewind_does_not_delay_notifications() {
     // after the jump.
     harness.fire_alerts(0, &["alertname=A"]);
     harness.fire_alerts(ahead, &["alertname=A", "alertname=B"]);
-    assert_eq!(harness.flush_at_minute(ahead), ["slack 1+0 first notification"]);
+    assert_eq!(
+        harness.flush_at_minute(ahead),
+        ["slack 1+0 first notification"]
+    );
     harness.finish_all_notifications(true);
-    assert_eq!(harness.flush_at_minute(ahead + 1), ["slack 1+0 first notification"]);
+    assert_eq!(
+        harness.flush_at_minute(ahead + 1),
+        ["slack 1+0 first notification"]
+    );
 
     // The clock is corrected with one notification in flight, with and without a restart.
-    let mut restarted = Harness { state: harness.state.clone(), ..new_notification_test_harness() };
-    restarted.state.resume_alerting_after_lease_takeover(&restarted.config, START + 3 * MINUTE);
-    harness.state.rewind_future_timestamps(&harness.config, START + 3 * MINUTE);
+    let mut restarted = Harness {
+        state: harness.state.clone(),
+        ..new_notification_test_harness()
+    };
+    restarted
+        .state
+        .resume_alerting_after_lease_takeover(&restarted.config, START + 3 * MINUTE);
+    harness
+        .state
+        .rewind_future_timestamps(&harness.config, START + 3 * MINUTE);
     for harness in [&mut harness, &mut restarted] {
         harness.finish_all_notifications(true);
         harness.resolve_alert(4, "alertname=A", 0);
         harness.fire_alerts(4, &["alertname=B", "alertname=C"]);
         let sent = [harness.flush_at_minute(4), harness.flush_at_minute(9)].concat();
-        assert!(sent.contains(&"slack 1+0 first notification".to_owned()), "C is notified: {sent:?}");
-        let alert =
-            |name: &str| harness.state.alerts.values().find(|a| a.labels.get("alertname") == Some(name));
-        assert!(alert("A").is_none_or(|alert| alert.is_resolved(START + 5 * MINUTE)), "A has ended");
+        assert!(
+            sent.contains(&"slack 1+0 first notification".to_owned()),
+            "C is notified: {sent:?}"
+        );
+        let alert = |name: &str| {
+            harness
+                .state
+                .alerts
+                .values()
+                .find(|a| a.labels.get("alertname") == Some(name))
+        };
+        assert!(
+            alert("A").is_none_or(|alert| alert.is_resolved(START + 5 * MINUTE)),
+            "A has ended"
+        );
         assert!(alert("B").is_some_and(|alert| alert.starts_at <= START + 4 * MINUTE));
-        assert!(harness.state.timers.values().all(|next| *next < START + 60 * MINUTE));
-        assert!(harness.state.log.values().all(|entry| entry.at < START + 60 * MINUTE));
+        assert!(
+            harness
+                .state
+                .timers
+                .values()
+                .all(|next| *next < START + 60 * MINUTE)
+        );
+        assert!(
+            harness
+                .state
+                .log
+                .values()
+                .all(|entry| entry.at < START + 60 * MINUTE)
+        );
     }
 }
 
 /// Returns an alert that started at `START` and is resent at `minute`, valid for `validity`
 /// minutes.
 fn build_alert_resent_at_minute(name: &str, expiry: Expiry, minute: i64, validity: i64) -> Alert {
-    let alert = alert_with_labels(&format!("alertname={name} severity=critical"), 0, minute + validity);
-    Alert { updated_at: START + minute * MINUTE, expiry, ..alert }
+    let alert = alert_with_labels(
+        &format!("alertname={name} severity=critical"),
+        0,
+        minute + validity,
+    );
+    Alert {
+        updated_at: START + minute * MINUTE,
+        expiry,
+        ..alert
+    }
 }
 
 impl Harness {
@@ -505,14 +785,21 @@ impl Harness {
     fn expire_and_list_firing_alerts(&mut self, minute: i64, quorum_since: Option<i64>) -> String {
         let now = START + minute * MINUTE;
         let mut quorum = QuorumSpan::default();
-        for timestamp in
-            quorum_since.into_iter().flat_map(|since| (START + since * MINUTE..=now).step_by(1000))
+        for timestamp in quorum_since
+            .into_iter()
+            .flat_map(|since| (START + since * MINUTE..=now).step_by(1000))
         {
             quorum.record_quorum_at(timestamp);
         }
         self.state.expire_alerts(&self.config, quorum, now);
-        let firing = self.state.alerts.values().filter(|alert| !alert.is_resolved(now));
-        let names: BTreeSet<&str> = firing.filter_map(|alert| alert.labels.get("alertname")).collect();
+        let firing = self
+            .state
+            .alerts
+            .values()
+            .filter(|alert| !alert.is_resolved(now));
+        let names: BTreeSet<&str> = firing
+            .filter_map(|alert| alert.labels.get("alertname"))
+            .collect();
         Vec::from_iter(names).join(" ")
     }
 }
@@ -530,17 +817,25 @@ fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
     harness.finish_all_notifications(true);
 
     assert_eq!(harness.expire_and_list_firing_alerts(6, None), "Rule");
-    assert_eq!(harness.flush_at_minute(6), ["pager 0+1 all alerts resolved"]);
+    assert_eq!(
+        harness.flush_at_minute(6),
+        ["pager 0+1 all alerts resolved"]
+    );
     harness.finish_all_notifications(true);
 
     // The quorum returns, and another node takes the alerting lease: the alerting rule gets four
     // more minutes to resend its alert before the alert expires.
     harness.state = persist_and_restore_alerting_state(&mut harness, &mut records);
-    harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 50 * MINUTE);
+    harness
+        .state
+        .resume_alerting_after_lease_takeover(&harness.config, START + 50 * MINUTE);
     assert_eq!(harness.expire_and_list_firing_alerts(54, Some(50)), "Rule");
     assert_eq!(harness.flush_at_minute(54), Vec::<String>::new());
     assert_eq!(harness.expire_and_list_firing_alerts(59, Some(50)), "");
-    assert_eq!(harness.flush_at_minute(59), ["pager 0+1 all alerts resolved"]);
+    assert_eq!(
+        harness.flush_at_minute(59),
+        ["pager 0+1 all alerts resolved"]
+    );
 }
 
 #[test]
@@ -566,10 +861,13 @@ fn alert_resends_are_not_persisted_but_alerts_survive_a_lease_takeover() {
             build_alert_resent_at_minute("Posted", Expiry::Unknown, minute, 4),
             build_alert_resent_at_minute("Slow", Expiry::Unknown, minute, 60),
         ];
-        alerts
-            .extend((minute < 10).then(|| build_alert_resent_at_minute("Gone", Expiry::Unknown, minute, 4)));
+        alerts.extend(
+            (minute < 10).then(|| build_alert_resent_at_minute("Gone", Expiry::Unknown, minute, 4)),
+        );
 
-        harness.state.insert_alerts(&harness.config, alerts, START + minute * MINUTE);
+        harness
+            .state
+            .insert_alerts(&harness.config, alerts, START + minute * MINUTE);
         harness.expire_and_list_firing_alerts(minute, None);
         writes.extend(
             harness
@@ -592,13 +890,29 @@ fn alert_resends_are_not_persisted_but_alerts_survive_a_lease_takeover() {
         annotations: Labels::empty().with_label("a", "b"),
         ..build_alert_resent_at_minute("Rule", Expiry::Held, 99, 4)
     };
-    harness.state.insert_alerts(&harness.config, vec![changed], START + 99 * MINUTE);
+    harness
+        .state
+        .insert_alerts(&harness.config, vec![changed], START + 99 * MINUTE);
     harness.state = persist_and_restore_alerting_state(&mut harness, &mut records);
-    assert!(harness.state.alerts.values().any(|alert| !alert.annotations.is_empty()));
+    assert!(
+        harness
+            .state
+            .alerts
+            .values()
+            .any(|alert| !alert.annotations.is_empty())
+    );
 
-    harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 100 * MINUTE);
-    assert_eq!(harness.expire_and_list_firing_alerts(103, Some(100)), "Posted Rule Slow");
-    assert_eq!(harness.expire_and_list_firing_alerts(159, Some(100)), "Slow");
+    harness
+        .state
+        .resume_alerting_after_lease_takeover(&harness.config, START + 100 * MINUTE);
+    assert_eq!(
+        harness.expire_and_list_firing_alerts(103, Some(100)),
+        "Posted Rule Slow"
+    );
+    assert_eq!(
+        harness.expire_and_list_firing_alerts(159, Some(100)),
+        "Slow"
+    );
     assert_eq!(harness.expire_and_list_firing_alerts(160, Some(100)), "");
 }
 
@@ -613,9 +927,20 @@ fn persisted_alerts_without_an_expiry_field_expire_by_ends_at() {
         (format!("alert/{name}").into_bytes(), text.into_bytes())
     };
     let (state, errors) = State::from_records([record("Firing", 10, 14), record("Expired", 0, 4)]);
-    let mut harness = Harness { state, ..new_notification_test_harness() };
-    harness.state.resume_alerting_after_lease_takeover(&harness.config, START + 20 * MINUTE);
-    assert_eq!((harness.expire_and_list_firing_alerts(21, None).as_str(), errors), ("Firing", Vec::new()));
+    let mut harness = Harness {
+        state,
+        ..new_notification_test_harness()
+    };
+    harness
+        .state
+        .resume_alerting_after_lease_takeover(&harness.config, START + 20 * MINUTE);
+    assert_eq!(
+        (
+            harness.expire_and_list_firing_alerts(21, None).as_str(),
+            errors
+        ),
+        ("Firing", Vec::new())
+    );
 }
 
 #[test]
@@ -631,9 +956,17 @@ fn full_alert_table_evicts_resolved_alerts_and_reserves_room_for_small_tenants()
         let alerts = range
             .map(|i| alert_with_labels(&format!("alertname=Storm tenant={tenant} i={i}"), 4, 99))
             .collect();
-        let overflow = harness.state.insert_alerts(&harness.config, alerts, START + 4 * MINUTE);
-        let names = overflow.evicted.iter().map(|labels| labels.get("alertname").unwrap().to_owned());
-        (names.collect::<Vec<_>>().join(" "), overflow.table_full.len())
+        let overflow = harness
+            .state
+            .insert_alerts(&harness.config, alerts, START + 4 * MINUTE);
+        let names = overflow
+            .evicted
+            .iter()
+            .map(|labels| labels.get("alertname").unwrap().to_owned());
+        (
+            names.collect::<Vec<_>>().join(" "),
+            overflow.table_full.len(),
+        )
     };
 
     let capacity = intake::MAX_ALERTS;
@@ -642,10 +975,21 @@ fn full_alert_table_evicts_resolved_alerts_and_reserves_room_for_small_tenants()
         ("Unknown".into(), 0),
         "the alert that needs no resolved notification is evicted first"
     );
-    assert_eq!(insert_storm("a", capacity - 2..capacity + 3), ("Known".into(), 3));
-    assert_eq!(insert_storm("b", 0..intake::SMALL_TENANT_MAX_ALERTS + 2), (String::new(), 2));
     assert_eq!(
-        harness.state.groups.values().map(|group| group.alerts.len()).sum::<usize>(),
+        insert_storm("a", capacity - 2..capacity + 3),
+        ("Known".into(), 3)
+    );
+    assert_eq!(
+        insert_storm("b", 0..intake::SMALL_TENANT_MAX_ALERTS + 2),
+        (String::new(), 2)
+    );
+    assert_eq!(
+        harness
+            .state
+            .groups
+            .values()
+            .map(|group| group.alerts.len())
+            .sum::<usize>(),
         capacity + intake::SMALL_TENANT_MAX_ALERTS
     );
 }

@@ -12,7 +12,10 @@ pub struct TrackedMap<K, V> {
 
 impl<K, V> Default for TrackedMap<K, V> {
     fn default() -> Self {
-        Self { map: BTreeMap::new(), changed: BTreeSet::new() }
+        Self {
+            map: BTreeMap::new(),
+            changed: BTreeSet::new(),
+        }
     }
 }
 
@@ -27,7 +30,10 @@ impl<K, V> Deref for TrackedMap<K, V> {
 impl<K: Ord + Clone, V> TrackedMap<K, V> {
     /// Wraps entries that are already persisted, so none is marked as changed.
     pub(super) fn from_persisted(map: BTreeMap<K, V>) -> Self {
-        Self { map, changed: BTreeSet::new() }
+        Self {
+            map,
+            changed: BTreeSet::new(),
+        }
     }
 
     pub(super) fn insert(&mut self, key: K, value: V) {
@@ -52,7 +58,11 @@ impl<K: Ord + Clone, V> TrackedMap<K, V> {
         predicate: impl Fn(&K, &V) -> bool,
         mut update: impl FnMut(&mut V),
     ) {
-        for (key, value) in self.map.iter_mut().filter(|(key, value)| predicate(key, value)) {
+        for (key, value) in self
+            .map
+            .iter_mut()
+            .filter(|(key, value)| predicate(key, value))
+        {
             update(value);
             self.changed.insert(key.clone());
         }
@@ -79,6 +89,9 @@ impl<K: Ord + Clone, V> TrackedMap<K, V> {
     /// `None` if it was removed.
     pub(super) fn take_changes(&mut self) -> Vec<(K, Option<&V>)> {
         let changed = std::mem::take(&mut self.changed);
-        changed.into_iter().map(|key| (key.clone(), self.map.get(&key))).collect()
+        changed
+            .into_iter()
+            .map(|key| (key.clone(), self.map.get(&key)))
+            .collect()
     }
 }

@@ -5,8 +5,9 @@ use model::number;
 use query::{NetworkStats, QueryStats, Sample, Series, StepSamples, Value};
 
 use super::{
-    ELEMENT_BYTES, push_json_array, push_json_string, push_matrix_series_json, push_missing_regions,
-    push_sample_value, push_timestamp, push_unsigned, push_vector_sample_json, push_warnings_and_infos,
+    ELEMENT_BYTES, push_json_array, push_json_string, push_matrix_series_json,
+    push_missing_regions, push_sample_value, push_timestamp, push_unsigned,
+    push_vector_sample_json, push_warnings_and_infos,
 };
 
 /// Encodes a response body in chunks.
@@ -52,9 +53,9 @@ impl ResultEncoder {
             RemainingResult::Text(text)
         };
         let remaining = match value {
-            Value::Scalar(point) => {
-                scalar("scalar", point.timestamp, &|out| push_sample_value(out, point.value))
-            }
+            Value::Scalar(point) => scalar("scalar", point.timestamp, &|out| {
+                push_sample_value(out, point.value)
+            }),
             Value::String(text, timestamp) => {
                 scalar("string", timestamp, &|out| push_json_string(out, &text))
             }
@@ -69,7 +70,11 @@ impl ResultEncoder {
         tail.push('}');
         push_warnings_and_infos(&mut tail, warnings, infos);
         tail.push('}');
-        Self { remaining, has_started: false, tail }
+        Self {
+            remaining,
+            has_started: false,
+            tail,
+        }
     }
 
     /// Adds the regions that are missing from the result to the response.
@@ -161,7 +166,12 @@ impl<I: ExactSizeIterator, F: Fn(&mut String, &I::Item)> ListEncoder<I, F> {
         push_missing_regions(&mut tail, regions);
         push_warnings_and_infos(&mut tail, warnings, &[]);
         tail.push('}');
-        Self { remaining: items.into_iter(), push_item, has_started: false, tail }
+        Self {
+            remaining: items.into_iter(),
+            push_item,
+            has_started: false,
+            tail,
+        }
     }
 }
 
@@ -213,9 +223,15 @@ fn push_query_stats_json(out: &mut String, stats: &QueryStats) {
 
     out.push_str(r#"},"samples":{"#);
     let sum_steps = |count: fn(&StepSamples) -> u64| {
-        if stats.steps.is_empty() { stats.samples } else { stats.steps.iter().map(count).sum() }
+        if stats.steps.is_empty() {
+            stats.samples
+        } else {
+            stats.steps.iter().map(count).sum()
+        }
     };
-    push_step_sample_counts_json(out, "totalQueryableSamplesPerStep", &stats.steps, |step| step.total);
+    push_step_sample_counts_json(out, "totalQueryableSamplesPerStep", &stats.steps, |step| {
+        step.total
+    });
     out.push_str(r#""totalQueryableSamples":"#);
     push_unsigned(out, sum_steps(|step| step.total));
     out.push(',');
@@ -305,11 +321,14 @@ mod tests {
     fn json_list_response_is_the_same_for_every_chunk_size() {
         let encode_list = |items: &[&'static str], target| {
             let push_item = |out: &mut String, text: &&str| push_json_string(out, text);
-            let mut list = ListEncoder::new(items.to_vec(), push_item, &["cut".into()], &["eu".into()]);
+            let mut list =
+                ListEncoder::new(items.to_vec(), push_item, &["cut".into()], &["eu".into()]);
             capture_written_string(|out| while !list.encode_next_chunk(out, target) {})
         };
         let envelope = |data| {
-            format!(r#"{{"status":"success","data":{data},"missingRegions":["eu"],"warnings":["cut"]}}"#)
+            format!(
+                r#"{{"status":"success","data":{data},"missingRegions":["eu"],"warnings":["cut"]}}"#
+            )
         };
         for target in [1, 1000] {
             assert_eq!(encode_list(&[], target), envelope("[]"));
@@ -337,7 +356,16 @@ mod tests {
         let labels = |job: &str| Labels::from_pairs([("__name__", "up"), ("job", job)]).unwrap();
         let series = |job: &str| Series {
             labels: labels(job),
-            floats: vec![Point { timestamp: 1_000, value: 1.0 }, Point { timestamp: 2_500, value: f64::NAN }],
+            floats: vec![
+                Point {
+                    timestamp: 1_000,
+                    value: 1.0,
+                },
+                Point {
+                    timestamp: 2_500,
+                    value: f64::NAN,
+                },
+            ],
             histograms: Vec::new(),
         };
         let matrix = || Value::Matrix(vec![series("a"), series("b")]);
@@ -348,16 +376,33 @@ mod tests {
             r#"]},"warnings":["w"]}"#
         );
 
-        assert_eq!(encode_query_result_in_json_chunks(matrix(), 1 << 20), (expected.to_owned(), 1));
-        assert_eq!(encode_query_result_in_json_chunks(matrix(), 1), (expected.to_owned(), 3));
+        assert_eq!(
+            encode_query_result_in_json_chunks(matrix(), 1 << 20),
+            (expected.to_owned(), 1)
+        );
+        assert_eq!(
+            encode_query_result_in_json_chunks(matrix(), 1),
+            (expected.to_owned(), 3)
+        );
 
-        let sample = Sample { labels: labels("a"), timestamp: 5, value: SampleValue::Float(2.0) };
+        let sample = Sample {
+            labels: labels("a"),
+            timestamp: 5,
+            value: SampleValue::Float(2.0),
+        };
         assert_eq!(
             encode_query_result_in_json_chunks(Value::Vector(vec![sample]), 1 << 20).0,
             r#"{"status":"success","data":{"resultType":"vector","result":[{"metric":{"__name__":"up","job":"a"},"value":[0.005,"2"]}]},"warnings":["w"]}"#
         );
         assert_eq!(
-            encode_query_result_in_json_chunks(Value::Scalar(Point { timestamp: 0, value: 2.0 }), 1).0,
+            encode_query_result_in_json_chunks(
+                Value::Scalar(Point {
+                    timestamp: 0,
+                    value: 2.0
+                }),
+                1
+            )
+            .0,
             r#"{"status":"success","data":{"resultType":"scalar","result":[0,"2"]},"warnings":["w"]}"#
         );
         assert_eq!(

@@ -14,29 +14,44 @@ use crate::params::{Params, parse_go_bool};
 use crate::state::{ApiState, SharedState};
 
 pub(super) fn require_admin_api(state: &ApiState) -> Result<(), ApiError> {
-    if state.settings.admin_enabled { Ok(()) } else { Err(ApiError::feature_disabled("admin APIs disabled")) }
+    if state.settings.admin_enabled {
+        Ok(())
+    } else {
+        Err(ApiError::feature_disabled("admin APIs disabled"))
+    }
 }
 
 /// Deletes samples of the request's tenant in this cluster, never in other regions. Responds with
 /// 204 once every shard has committed the deletion.
-pub(crate) async fn delete_series(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn delete_series(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     require_admin_api(&state)?;
     if params.get_all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
     let range = params.parse_time_range()?;
     if range.until < range.after.saturating_add(1) && range.after != i64::MIN {
-        return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
+        return Err(ApiError::bad_data(
+            "end timestamp must not be before start timestamp",
+        ));
     }
 
     let mut selectors = parse_selectors(&state, &params)?;
     let tenant = params.tenant();
     let regions = state.federation.regions();
-    if selectors.iter().flatten().any(|matcher| matcher.name() == REGION_LABEL) {
+    if selectors
+        .iter()
+        .flatten()
+        .any(|matcher| matcher.name() == REGION_LABEL)
+    {
         if state.federation.local_region() == LocalRegion::Unknown {
             // Probe the configured regions to find out which of them is this cluster.
             futures::future::join_all(
-                regions.iter().map(|region| region.link.probe_region_endpoints(&tenant)),
+                regions
+                    .iter()
+                    .map(|region| region.link.probe_region_endpoints(&tenant)),
             )
             .await;
         }
@@ -55,9 +70,14 @@ pub(crate) async fn delete_series(State(state): SharedState, params: Params) -> 
     }
 
     tracing::info!(%tenant, selectors = params.match_param_values()?.join(" "), start = range.after.saturating_add(1), end = range.until, "deleting series in this cluster");
-    state.storage.delete_series(&tenant, &selectors, range).await?;
-    let warning = (!regions.is_empty())
-        .then_some([(query::headers::WARNING, "series of other regions were not deleted")]);
+    state
+        .storage
+        .delete_series(&tenant, &selectors, range)
+        .await?;
+    let warning = (!regions.is_empty()).then_some([(
+        query::headers::WARNING,
+        "series of other regions were not deleted",
+    )]);
     Ok((StatusCode::NO_CONTENT, warning, ()).into_response())
 }
 
@@ -70,12 +90,17 @@ pub(crate) async fn clean_tombstones(State(state): SharedState) -> Result<Respon
 
 /// Creates a snapshot of all data of the cluster and returns the name of its directory. `skip_head`
 /// is accepted but has no effect: the newest samples are part of the database like all others.
-pub(crate) async fn create_snapshot(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn create_snapshot(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     require_admin_api(&state)?;
     let text = params.get("skip_head");
     if !text.is_empty() && parse_go_bool(text).is_none() {
         let shown = truncate_for_message(text);
-        let reason = format!("unable to parse boolean: strconv.ParseBool: parsing {shown:?}: invalid syntax");
+        let reason = format!(
+            "unable to parse boolean: strconv.ParseBool: parsing {shown:?}: invalid syntax"
+        );
         return Err(ApiError::invalid_parameter("skip_head", reason));
     }
 

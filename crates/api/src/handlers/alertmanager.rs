@@ -1,5 +1,6 @@
-//! Alertmanager's API v2: alerts, their groups, silences, receivers. Requests from amtool, Grafana's
-//! Alertmanager data source, Prometheus and vmalert work unchanged, with upstream's error messages.
+//! Alertmanager's API v2: alerts, their groups, silences, receivers. Requests from amtool,
+//! Grafana's Alertmanager data source, Prometheus and vmalert work unchanged, with upstream's error
+//! messages.
 
 pub(crate) mod forward;
 pub(crate) mod go_json;
@@ -20,7 +21,9 @@ use model::text::truncate_for_message;
 use model::{Labels, Matcher, TenantId, time};
 use serde::de::DeserializeOwned;
 
-use crate::encode::{push_json_array, push_json_string, push_json_strings, push_labels, push_string_pairs};
+use crate::encode::{
+    push_json_array, push_json_string, push_json_strings, push_labels, push_string_pairs,
+};
 use crate::error::ApiError;
 use crate::error::alertmanager::RequestRejection;
 use crate::http::body::{json_response, read_body_limited};
@@ -33,8 +36,17 @@ const ZERO_TIME: i64 = -62_135_596_800_000;
 
 /// Returns the handle to the alerts and silences of the request's tenant, or `None` if alerting is
 /// disabled in this process.
-pub(super) fn tenant_alertmanager_if_enabled(state: &ApiState, params: &Params) -> Option<Alerting> {
-    Some(state.rules.as_ref()?.alerting.for_tenant(params.alerting_tenant.clone()))
+pub(super) fn tenant_alertmanager_if_enabled(
+    state: &ApiState,
+    params: &Params,
+) -> Option<Alerting> {
+    Some(
+        state
+            .rules
+            .as_ref()?
+            .alerting
+            .for_tenant(params.alerting_tenant.clone()),
+    )
 }
 
 /// Returns the handle to the alerts and silences of the request's tenant, for a request that
@@ -64,7 +76,9 @@ pub(super) fn require_alertmanager_for_tenant(
 /// false.
 pub(crate) fn parse_bool_param_defaulting_to_true(params: &Params, name: &str) -> bool {
     let text = params.get(name).to_lowercase();
-    let true_values = ["", "true", "1", "yes", "ok", "y", "on", "selected", "checked", "t", "enabled"];
+    let true_values = [
+        "", "true", "1", "yes", "ok", "y", "on", "selected", "checked", "t", "enabled",
+    ];
     true_values.contains(&text.as_str())
 }
 
@@ -76,7 +90,9 @@ fn parse_matchers_param(params: &Params, name: &str) -> Result<Vec<Matcher>, Str
 /// Returns whether all `matchers` match the values returned by `label`. A missing label counts as
 /// empty.
 fn all_matchers_match<'l>(matchers: &[Matcher], label: impl Fn(&str) -> Option<&'l str>) -> bool {
-    matchers.iter().all(|matcher| matches_label_value(matcher, label(matcher.name()).unwrap_or_default()))
+    matchers
+        .iter()
+        .all(|matcher| matches_label_value(matcher, label(matcher.name()).unwrap_or_default()))
 }
 
 /// The labels of each Alertmanager receiver, by receiver name.
@@ -101,15 +117,19 @@ impl AlertFilter {
             })?),
         };
         let to_rejection = |error| {
-            RequestRejection::bad_request(format!("failed to parse receiver_matchers param: {error}"))
+            RequestRejection::bad_request(format!(
+                "failed to parse receiver_matchers param: {error}"
+            ))
         };
         Ok(Self {
             active: parse_bool_param_defaulting_to_true(params, "active"),
             silenced: parse_bool_param_defaulting_to_true(params, "silenced"),
             inhibited: parse_bool_param_defaulting_to_true(params, "inhibited"),
-            filter: parse_matchers_param(params, "filter").map_err(RequestRejection::bad_request)?,
+            filter: parse_matchers_param(params, "filter")
+                .map_err(RequestRejection::bad_request)?,
             receiver,
-            receiver_labels: parse_matchers_param(params, "receiver_matchers").map_err(to_rejection)?,
+            receiver_labels: parse_matchers_param(params, "receiver_matchers")
+                .map_err(to_rejection)?,
         })
     }
 
@@ -122,7 +142,9 @@ impl AlertFilter {
                 receivers.get(name)?.get(label).map(String::as_str)
             })
         };
-        self.receiver.as_ref().is_none_or(|regex| names.clone().any(|name| regex.is_match(name)))
+        self.receiver
+            .as_ref()
+            .is_none_or(|regex| names.clone().any(|name| regex.is_match(name)))
             && (self.receiver_labels.is_empty() || names.any(has_labels))
     }
 
@@ -141,7 +163,11 @@ impl AlertFilter {
 
 /// Appends a string map as a JSON object. Unlike a label set, it keeps its empty values.
 fn push_json_string_map(out: &mut String, map: &BTreeMap<String, String>) {
-    push_string_pairs(out, map.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    push_string_pairs(
+        out,
+        map.iter()
+            .map(|(name, value)| (name.as_str(), value.as_str())),
+    );
 }
 
 fn push_receiver_json(out: &mut String, name: &str) {
@@ -164,7 +190,11 @@ pub(crate) fn format_date_time(ms: i64) -> String {
 }
 
 fn push_alert_json(out: &mut String, status: &AlertStatus, muted_by: &[String]) {
-    let AlertStatus { alert, suppressed, receivers } = status;
+    let AlertStatus {
+        alert,
+        suppressed,
+        receivers,
+    } = status;
     out.push_str(r#"{"annotations":"#);
     push_labels(out, &alert.annotations);
     push_json_string_field(out, "endsAt", &format_date_time(alert.ends_at));
@@ -174,14 +204,25 @@ fn push_alert_json(out: &mut String, status: &AlertStatus, muted_by: &[String]) 
     push_json_string_field(out, "startsAt", &format_date_time(alert.starts_at));
 
     out.push_str(r#","status":{"inhibitedBy":"#);
-    push_json_strings(out, suppressed.inhibited_by.iter().map(|by| format!("{by:016x}")));
+    push_json_strings(
+        out,
+        suppressed
+            .inhibited_by
+            .iter()
+            .map(|by| format!("{by:016x}")),
+    );
     out.push_str(r#","mutedBy":"#);
     push_json_strings(out, muted_by);
     out.push_str(r#","silencedBy":"#);
     push_json_strings(out, &suppressed.silenced_by);
-    let is_active =
-        suppressed.silenced_by.is_empty() && suppressed.inhibited_by.is_empty() && muted_by.is_empty();
-    push_json_string_field(out, "state", if is_active { "active" } else { "suppressed" });
+    let is_active = suppressed.silenced_by.is_empty()
+        && suppressed.inhibited_by.is_empty()
+        && muted_by.is_empty();
+    push_json_string_field(
+        out,
+        "state",
+        if is_active { "active" } else { "suppressed" },
+    );
     out.push('}');
 
     push_json_string_field(out, "updatedAt", &format_date_time(alert.updated_at));
@@ -207,10 +248,13 @@ pub(crate) async fn list_alerts(
         let receivers = Receivers::from_iter(alerting.list_receivers());
         let mut alerts = snapshot.list_alerts(|labels| filter.matches_labels(labels));
         alerts.retain(|status| {
-            filter.matches_alert_state(status) && filter.matches_receivers(&status.receivers, &receivers)
+            filter.matches_alert_state(status)
+                && filter.matches_receivers(&status.receivers, &receivers)
         });
         let mut out = String::new();
-        push_json_array(&mut out, &alerts, |out, status| push_alert_json(out, status, &[]));
+        push_json_array(&mut out, &alerts, |out, status| {
+            push_alert_json(out, status, &[])
+        });
         out
     });
     Ok(json_response(text.await?))
@@ -218,7 +262,9 @@ pub(crate) async fn list_alerts(
 
 fn push_alert_group_json(out: &mut String, group: &GroupStatus) {
     out.push_str(r#"{"alerts":"#);
-    push_json_array(out, &group.alerts, |out, status| push_alert_json(out, status, &group.muted_by));
+    push_json_array(out, &group.alerts, |out, status| {
+        push_alert_json(out, status, &group.muted_by)
+    });
     out.push_str(r#","labels":"#);
     push_labels(out, &group.labels);
     out.push_str(r#","receiver":"#);
@@ -246,7 +292,9 @@ pub(crate) async fn list_alert_groups(
             |name| filter.matches_receivers(&[name], &receivers),
         );
         groups.retain_mut(|group| {
-            group.alerts.retain(|status| filter.matches_alert_state(status));
+            group
+                .alerts
+                .retain(|status| filter.matches_alert_state(status));
             !group.alerts.is_empty() && (muted || group.muted_by.is_empty())
         });
         let mut out = String::new();
@@ -260,15 +308,17 @@ pub(crate) async fn list_receivers(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, RequestRejection> {
-    let to_rejection =
-        |error| RequestRejection::bad_request(format!("failed to parse receiver_matchers param: {error}"));
+    let to_rejection = |error| {
+        RequestRejection::bad_request(format!("failed to parse receiver_matchers param: {error}"))
+    };
     let matchers = parse_matchers_param(&params, "receiver_matchers").map_err(to_rejection)?;
     let mut receivers = tenant_alertmanager_if_enabled(&state, &params)
         .as_ref()
         .map(Alerting::list_receivers)
         .unwrap_or_default();
-    receivers
-        .retain(|(_, labels)| all_matchers_match(&matchers, |name| labels.get(name).map(String::as_str)));
+    receivers.retain(|(_, labels)| {
+        all_matchers_match(&matchers, |name| labels.get(name).map(String::as_str))
+    });
 
     let mut out = String::new();
     push_json_array(&mut out, &receivers, |out, (name, labels)| {
@@ -287,10 +337,15 @@ pub(crate) async fn get_alertmanager_status(State(state): SharedState, params: P
         .as_ref()
         .map(Alerting::masked_config_yaml)
         .unwrap_or_default();
-    let mut out = String::from(r#"{"cluster":{"status":"disabled","peers":[]},"config":{"original":"#);
+    let mut out =
+        String::from(r#"{"cluster":{"status":"disabled","peers":[]},"config":{"original":"#);
     push_json_string(&mut out, &config);
     out.push('}');
-    push_json_string_field(&mut out, "uptime", &format_date_time((state.runtime_info)().start_ms));
+    push_json_string_field(
+        &mut out,
+        "uptime",
+        &format_date_time((state.runtime_info)().start_ms),
+    );
 
     let build = &state.build;
     out.push_str(r#","versionInfo":{"version":"#);
@@ -309,33 +364,52 @@ pub(crate) async fn get_alertmanager_status(State(state): SharedState, params: P
 }
 
 /// Reads a request body. Fails if its content type is set and is not JSON.
-pub(super) async fn read_json_body(state: &ApiState, request: Request) -> Result<Bytes, RequestRejection> {
-    let media =
-        request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or("");
+pub(super) async fn read_json_body(
+    state: &ApiState,
+    request: Request,
+) -> Result<Bytes, RequestRejection> {
+    let media = request
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or("");
     let kind = media.split(';').next().unwrap_or("").trim();
     // The content type check also blocks cross-site HTML forms, which cannot send JSON.
     if !kind.is_empty() && !kind.eq_ignore_ascii_case("application/json") {
-        let message = format!("unsupported media type {media:?}, only [application/json] are allowed");
+        let message =
+            format!("unsupported media type {media:?}, only [application/json] are allowed");
         return Err(RequestRejection::Schema(415, message));
     }
     let settings = &state.settings;
-    Ok(read_body_limited(request.into_body(), settings.max_alertmanager_body_bytes, settings.body_timeout)
-        .await?)
+    Ok(read_body_limited(
+        request.into_body(),
+        settings.max_alertmanager_body_bytes,
+        settings.body_timeout,
+    )
+    .await?)
 }
 
-fn parse_json_body<T: DeserializeOwned>(body: &[u8], body_name: &str) -> Result<T, RequestRejection> {
+fn parse_json_body<T: DeserializeOwned>(
+    body: &[u8],
+    body_name: &str,
+) -> Result<T, RequestRejection> {
     if body.trim_ascii().is_empty() {
         return Err(RequestRejection::missing_field(body_name));
     }
     let to_rejection = |error| {
-        RequestRejection::Schema(400, format!("parsing {body_name} body from \"\" failed, because {error}"))
+        RequestRejection::Schema(
+            400,
+            format!("parsing {body_name} body from \"\" failed, because {error}"),
+        )
     };
     go_json::decode_lenient_json(body).map_err(to_rejection)
 }
 
 /// Parses a posted time into ms. Returns 0 for an absent or empty value and for Go's zero time.
 fn parse_posted_time(text: Option<&str>, body_name: &str) -> Result<i64, RequestRejection> {
-    let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(0) };
+    let Some(text) = text.filter(|text| !text.is_empty()) else {
+        return Ok(0);
+    };
     let Some(ms) = alert::parse_date_time(text) else {
         let shown = truncate_for_message(text);
         let reason = format!("parsing time {shown:?}: not in RFC 3339 format");

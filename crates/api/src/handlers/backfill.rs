@@ -1,4 +1,5 @@
-//! Backfills recording rules: evaluates them at their past evaluation times and stores results where no samples exist yet.
+//! Backfills recording rules: evaluates them at their past evaluation times and stores results
+//! where no samples exist yet.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -39,16 +40,23 @@ impl BackfillReport {
 
 /// Backfills the recording rules in the parameter `rules` or `global_rules`, the text of a rule
 /// file, from `start` to `end`. `interval` applies to groups that set none.
-pub(crate) async fn backfill_rules(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn backfill_rules(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let start = params.parse_required_time("start")?;
     let end = params.parse_required_time("end")?;
     if end < start {
-        return Err(ApiError::invalid_parameter("end", "end timestamp must not be before start time"));
+        return Err(ApiError::invalid_parameter(
+            "end",
+            "end timestamp must not be before start time",
+        ));
     }
     let interval = match params.get("interval") {
         "" => DEFAULT_INTERVAL_MS,
         text => {
-            parse_duration_ns(text).map_err(|error| ApiError::invalid_parameter("interval", error))?
+            parse_duration_ns(text)
+                .map_err(|error| ApiError::invalid_parameter("interval", error))?
                 / 1_000_000
         }
     };
@@ -69,16 +77,30 @@ pub(crate) async fn backfill_rules(State(state): SharedState, params: Params) ->
     };
     let file = ruler::parse_rule_file(params.get(name), false, options)
         .map_err(|errors| ApiError::invalid_parameter(name, errors.join("; ")))?;
-    let defaults = Defaults { interval, query_offset: 0 };
-    let groups =
-        Group::from_rule_file(params.get("file"), &file, defaults, options).map_err(ApiError::bad_data)?;
-    let groups: Vec<Group> = groups.into_iter().map(|group| group.with_region_scope(scope)).collect();
+    let defaults = Defaults {
+        interval,
+        query_offset: 0,
+    };
+    let groups = Group::from_rule_file(params.get("file"), &file, defaults, options)
+        .map_err(ApiError::bad_data)?;
+    let groups: Vec<Group> = groups
+        .into_iter()
+        .map(|group| group.with_region_scope(scope))
+        .collect();
     ruler::check_global_rule_names(&groups).map_err(ApiError::bad_data)?;
 
     let mut report = BackfillReport::default();
     for group in &groups {
         for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
-            backfill_rule(&state, &params.tenant(), group, rule, (start, end), &mut report).await?;
+            backfill_rule(
+                &state,
+                &params.tenant(),
+                group,
+                rule,
+                (start, end),
+                &mut report,
+            )
+            .await?;
             report.rules += 1;
         }
     }
@@ -111,26 +133,55 @@ async fn backfill_rule(
         return Ok(());
     }
 
-    let local = state.local_frontend.frontend_for_local_rules(std::sync::Arc::clone(&state.federation));
-    let frontend = if group.scope == RuleScope::Local { &local } else { &state.frontend };
+    let local = state
+        .local_frontend
+        .frontend_for_local_rules(std::sync::Arc::clone(&state.federation));
+    let frontend = if group.scope == RuleScope::Local {
+        &local
+    } else {
+        &state.frontend
+    };
     let outcome = frontend
-        .range_query(&rule.expr, first, end, group.interval, &Options::for_tenant(tenant.clone()))
+        .range_query(
+            &rule.expr,
+            first,
+            end,
+            group.interval,
+            &Options::for_tenant(tenant.clone()),
+        )
         .await?;
     let Value::Matrix(matrix) = outcome.value else {
-        return Err(ApiError::bad_data(format!("rule {:?} produces no series", rule.name)));
+        return Err(ApiError::bad_data(format!(
+            "rule {:?} produces no series",
+            rule.name
+        )));
     };
 
-    let new_batch = || WriteBatch { backfill: true, ..WriteBatch::new(tenant.clone()) };
+    let new_batch = || WriteBatch {
+        backfill: true,
+        ..WriteBatch::new(tenant.clone())
+    };
     let mut batch = new_batch();
     for series in matrix {
-        let labels = rule.recording_rule_output_labels(&series.labels).map_err(ApiError::bad_data)?;
+        let labels = rule
+            .recording_rule_output_labels(&series.labels)
+            .map_err(ApiError::bad_data)?;
         let floats = series.floats.iter();
-        let floats = floats.map(|point| Sample { timestamp: point.timestamp, value: point.value });
-        let histograms = series.histograms.iter().map(|point| (point.timestamp, point.histogram.clone()));
+        let floats = floats.map(|point| Sample {
+            timestamp: point.timestamp,
+            value: point.value,
+        });
+        let histograms = series
+            .histograms
+            .iter()
+            .map(|point| (point.timestamp, point.histogram.clone()));
         batch.push(&labels, floats, histograms);
         if batch.samples.len() + batch.histograms.len() >= BATCH_SAMPLES {
             report.add_written_and_rejected_counts(
-                &state.sink.write(std::mem::replace(&mut batch, new_batch())).await?,
+                &state
+                    .sink
+                    .write(std::mem::replace(&mut batch, new_batch()))
+                    .await?,
             );
         }
     }

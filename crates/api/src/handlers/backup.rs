@@ -1,4 +1,5 @@
-//! The endpoints that `isobar tsdb backup` uses, behind `--web.enable-admin-api`. They export the data of all tenants.
+//! The endpoints that `isobar tsdb backup` uses, behind `--web.enable-admin-api`. They export the
+//! data of all tenants.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -55,13 +56,19 @@ pub(crate) fn add_backup_routes(table: RouteTable) -> RouteTable {
 
 fn authorize_and_get_backup_exporter(state: &ApiState) -> Result<&dyn BackupSource, ApiError> {
     super::admin::require_admin_api(state)?;
-    state.storage.backup_source().ok_or_else(|| ApiError::bad_data("this node belongs to no cluster"))
+    state
+        .storage
+        .backup_source()
+        .ok_or_else(|| ApiError::bad_data("this node belongs to no cluster"))
 }
 
 async fn serve_raft_groups_to_back_up(State(state): SharedState) -> Result<Response, ApiError> {
-    let plan = authorize_and_get_backup_exporter(&state)?.fetch_cluster_identity_and_raft_groups().await?;
+    let plan = authorize_and_get_backup_exporter(&state)?
+        .fetch_cluster_identity_and_raft_groups()
+        .await?;
     Ok(success_response(|out| {
-        *out += &serde_json::json!({"clusterId": plan.cluster_id, "groups": plan.groups}).to_string()
+        *out +=
+            &serde_json::json!({"clusterId": plan.cluster_id, "groups": plan.groups}).to_string()
     }))
 }
 
@@ -81,11 +88,20 @@ async fn export_raft_group(
         .map_err(|_| ApiError::invalid_parameter("group", "must be a number"))?;
     let body = read_body_limited(body, MAX_KNOWN_HASHES_BYTES, READ_TIMEOUT).await?;
     let (known_hashes, []) = body.as_chunks() else {
-        return Err(ApiError::bad_data("the body must consist of 16-byte hashes"));
+        return Err(ApiError::bad_data(
+            "the body must consist of 16-byte hashes",
+        ));
     };
 
     let pieces = source
-        .export_raft_group_snapshot(group, known_hashes.iter().copied().map(u128::from_le_bytes).collect())
+        .export_raft_group_snapshot(
+            group,
+            known_hashes
+                .iter()
+                .copied()
+                .map(u128::from_le_bytes)
+                .collect(),
+        )
         .await?;
     tracing::info!(group, "exporting a group for a backup");
 
@@ -96,15 +112,22 @@ async fn export_raft_group(
             Err(failure) => (1, failure.message.into_bytes(), None),
         };
         Some((
-            Ok::<_, Infallible>([&[kind][..], &(content.len() as u32).to_le_bytes(), &content].concat()),
+            Ok::<_, Infallible>(
+                [&[kind][..], &(content.len() as u32).to_le_bytes(), &content].concat(),
+            ),
             rest,
         ))
     });
-    Ok(([(http::header::CONTENT_TYPE, "application/octet-stream")], Body::from_stream(frames))
+    Ok((
+        [(http::header::CONTENT_TYPE, "application/octet-stream")],
+        Body::from_stream(frames),
+    )
         .into_response())
 }
 
 async fn record_backup_completion(State(state): SharedState) -> Result<Response, ApiError> {
-    authorize_and_get_backup_exporter(&state)?.record_manual_backup().await?;
+    authorize_and_get_backup_exporter(&state)?
+        .record_manual_backup()
+        .await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -29,8 +29,12 @@ const SELECTOR: Parameter = optional_query_param("selector", "up");
 const METHOD: Parameter = optional_query_param("count_method", "active");
 const LIMIT: Parameter = optional_query_param("limit", "20");
 const LABEL_NAMES_PARAMS: &[Parameter] = &[SELECTOR, METHOD, LIMIT];
-const LABEL_VALUES_PARAMS: &[Parameter] =
-    &[required_query_param("label_names[]", "job"), SELECTOR, METHOD, LIMIT];
+const LABEL_VALUES_PARAMS: &[Parameter] = &[
+    required_query_param("label_names[]", "job"),
+    SELECTOR,
+    METHOD,
+    LIMIT,
+];
 const ACTIVE_SERIES_PARAMS: &[Parameter] = &[required_query_param("selector", "up")];
 const EXPLORER_PARAMS: &[Parameter] = &[
     SELECTOR,
@@ -39,8 +43,11 @@ const EXPLORER_PARAMS: &[Parameter] = &[
     optional_query_param("sort", "growth"),
     LIMIT,
 ];
-const READ_STATS_PARAMS: &[Parameter] =
-    &[optional_query_param("le", "0"), optional_query_param("match_pattern", "node_"), LIMIT];
+const READ_STATS_PARAMS: &[Parameter] = &[
+    optional_query_param("le", "0"),
+    optional_query_param("match_pattern", "node_"),
+    LIMIT,
+];
 
 pub(crate) fn add_cardinality_routes(table: RouteTable) -> RouteTable {
     let rows = [
@@ -104,7 +111,10 @@ fn parse_selector_param(state: &ApiState, params: &Params) -> Result<Vec<Matcher
             .parse_selector(text)
             .map_err(|error| ApiError::invalid_parameter("selector", error))?,
     };
-    if matchers.iter().any(|matcher| matcher.name() == query::REGION_LABEL) {
+    if matchers
+        .iter()
+        .any(|matcher| matcher.name() == query::REGION_LABEL)
+    {
         return Err(ApiError::invalid_parameter(
             "selector",
             "cardinality statistics cover this cluster only; request them from the region",
@@ -116,9 +126,10 @@ fn parse_selector_param(state: &ApiState, params: &Params) -> Result<Vec<Matcher
 fn parse_row_limit(params: &Params) -> Result<usize, ApiError> {
     match params.parse_limit("limit")? {
         _ if params.get("limit").is_empty() => Ok(DEFAULT_AND_MAX_ROWS.0),
-        limit if limit > DEFAULT_AND_MAX_ROWS.1 => {
-            Err(ApiError::invalid_parameter("limit", format!("must not exceed {}", DEFAULT_AND_MAX_ROWS.1)))
-        }
+        limit if limit > DEFAULT_AND_MAX_ROWS.1 => Err(ApiError::invalid_parameter(
+            "limit",
+            format!("must not exceed {}", DEFAULT_AND_MAX_ROWS.1),
+        )),
         limit => Ok(limit),
     }
 }
@@ -142,7 +153,10 @@ fn series_count_request(
     })
 }
 
-async fn count_series(state: &ApiState, request: CardinalityRequest) -> Result<CardinalityReport, ApiError> {
+async fn count_series(
+    state: &ApiState,
+    request: CardinalityRequest,
+) -> Result<CardinalityReport, ApiError> {
     match &state.cardinality {
         Some(source) => Ok(source.count_series(request).await?),
         None => Ok(CardinalityReport::default()),
@@ -160,5 +174,8 @@ fn top_names_by_descending_rank<'n, R: Ord>(
         entries.truncate(limit);
     }
     entries.sort_unstable();
-    entries.into_iter().map(|(Reverse(rank), name)| (name, rank)).collect()
+    entries
+        .into_iter()
+        .map(|(Reverse(rank), name)| (name, rank))
+        .collect()
 }

@@ -3,7 +3,9 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use model::seam::{ClusterStatus, MemberStatus, MoveStatus, PlannedMove, ReplicaStatus, ShardStatus};
+use model::seam::{
+    ClusterStatus, MemberStatus, MoveStatus, PlannedMove, ReplicaStatus, ShardStatus,
+};
 use model::{Failure, NodeId, ShardId};
 
 use crate::encode::{push_json_array, push_json_string, push_json_strings, push_unsigned};
@@ -46,13 +48,17 @@ fn push_member_status_json(out: &mut String, member: &MemberStatus) {
     push_json_bool_field(out, "diskFull", member.disk_full);
 
     out.push_str(",\"drift\":");
-    push_json_array(out, &member.drift, |out, (key, node_value, cluster_value)| {
-        out.push_str("{\"setting\":");
-        push_json_string(out, key);
-        push_json_string_field(out, "node", node_value);
-        push_json_string_field(out, "cluster", cluster_value);
-        out.push('}');
-    });
+    push_json_array(
+        out,
+        &member.drift,
+        |out, (key, node_value, cluster_value)| {
+            out.push_str("{\"setting\":");
+            push_json_string(out, key);
+            push_json_string_field(out, "node", node_value);
+            push_json_string_field(out, "cluster", cluster_value);
+            out.push('}');
+        },
+    );
     out.push('}');
 }
 
@@ -118,9 +124,17 @@ fn push_cluster_status_json(out: &mut String, status: &ClusterStatus, notes: &[S
     out.push_str(",\"notes\":");
     push_json_strings(out, notes);
 
-    let without_leader = status.shards.iter().filter(|shard| shard.leader.is_none()).count();
+    let without_leader = status
+        .shards
+        .iter()
+        .filter(|shard| shard.leader.is_none())
+        .count();
     push_json_number_field(out, "shardsWithoutLeader", without_leader as u64);
-    let under_replicated = status.shards.iter().filter(|shard| shard.missing > 0).count();
+    let under_replicated = status
+        .shards
+        .iter()
+        .filter(|shard| shard.missing > 0)
+        .count();
     push_json_number_field(out, "underReplicatedShards", under_replicated as u64);
     push_json_string_field(out, "scrub", &status.scrub);
 
@@ -153,7 +167,11 @@ pub(crate) async fn get_cluster_status(State(state): SharedState) -> Response {
 }
 
 fn require_admin_api(is_enabled: bool) -> Result<(), ApiError> {
-    if is_enabled { Ok(()) } else { Err(ApiError::feature_disabled("admin APIs disabled")) }
+    if is_enabled {
+        Ok(())
+    } else {
+        Err(ApiError::feature_disabled("admin APIs disabled"))
+    }
 }
 
 /// `POST cluster/settings?KEY=VALUE&…`: changes settings that must be equal on all nodes.
@@ -172,12 +190,16 @@ pub(crate) async fn change_cluster_settings(
 
 fn parse_shard_param(params: &Params) -> Result<ShardId, Failure> {
     let shard = params.get("shard");
-    let to_failure = |_| Failure::invalid(format!("parameter shard: {shard:?} is not a shard number"));
+    let to_failure =
+        |_| Failure::invalid(format!("parameter shard: {shard:?} is not a shard number"));
     shard.parse().map(ShardId).map_err(to_failure)
 }
 
 /// `POST cluster/transfer_leader?shard=N&node=NAME`: transfers the leadership of a shard to a node.
-pub(crate) async fn transfer_leader(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn transfer_leader(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin_enabled)?;
     let shard = parse_shard_param(&params)?;
     let node = params.get("node").to_owned();
@@ -187,35 +209,58 @@ pub(crate) async fn transfer_leader(State(state): SharedState, params: Params) -
 
 /// `POST cluster/remove?node=NAME`: permanently removes a node that holds no replicas from the
 /// cluster.
-pub(crate) async fn remove_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn remove_node(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin_enabled)?;
-    state.cluster.remove_node(params.get("node").to_owned()).await?;
+    state
+        .cluster
+        .remove_node(params.get("node").to_owned())
+        .await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/replace?node=NAME`: allows a new node with the same name and an empty data
 /// directory to replace a lost node.
-pub(crate) async fn replace_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn replace_node(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin_enabled)?;
-    state.cluster.replace_node(params.get("node").to_owned()).await?;
+    state
+        .cluster
+        .replace_node(params.get("node").to_owned())
+        .await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/recover?lost=NAME,NAME&accept_data_loss=BOOL&allow_empty_shards=BOOL`: recovers
 /// the cluster from the permanent loss of nodes.
-pub(crate) async fn recover_cluster(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn recover_cluster(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin_enabled)?;
     let request = RecoverRequest {
-        lost: params.get("lost").split(',').map(|name| name.trim().to_owned()).collect(),
+        lost: params
+            .get("lost")
+            .split(',')
+            .map(|name| name.trim().to_owned())
+            .collect(),
         accept_data_loss: params.parse_bool_flag("accept_data_loss")?,
         allow_empty_shards: params.parse_bool_flag("allow_empty_shards")?,
     };
     if request.lost.iter().any(String::is_empty) {
-        return Err(Failure::invalid("parameter lost: expected node names, separated by commas").into());
+        return Err(
+            Failure::invalid("parameter lost: expected node names, separated by commas").into(),
+        );
     }
 
-    let recover =
-        state.recover.as_ref().ok_or_else(|| Failure::invalid("this process belongs to no cluster"))?;
+    let recover = state
+        .recover
+        .as_ref()
+        .ok_or_else(|| Failure::invalid("this process belongs to no cluster"))?;
     let steps = recover(request).await?;
     Ok(success_response(|out| {
         out.push_str("{\"steps\":");
@@ -226,26 +271,44 @@ pub(crate) async fn recover_cluster(State(state): SharedState, params: Params) -
 
 /// `POST cluster/move?shard=N&from=NAME&to=NAME`: starts moving a replica of a shard between two
 /// nodes.
-pub(crate) async fn move_replica(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn move_replica(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin_enabled)?;
     let from = params.get("from").to_owned();
     let to = params.get("to").to_owned();
-    state.cluster.start_replica_move(parse_shard_param(&params)?, from, to).await?;
+    state
+        .cluster
+        .start_replica_move(parse_shard_param(&params)?, from, to)
+        .await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/drain?node=NAME&fewer_zones=BOOL`: starts moving all replicas off a node.
-pub(crate) async fn drain_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn drain_node(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin_enabled)?;
     let fewer_zones = params.parse_bool_flag("fewer_zones")?;
-    state.cluster.set_drained(params.get("node").to_owned(), true, fewer_zones).await?;
+    state
+        .cluster
+        .set_drained(params.get("node").to_owned(), true, fewer_zones)
+        .await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 
 /// `POST cluster/undrain?node=NAME`: lets a drained node hold replicas again.
-pub(crate) async fn undrain_node(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn undrain_node(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin_enabled)?;
-    state.cluster.set_drained(params.get("node").to_owned(), false, false).await?;
+    state
+        .cluster
+        .set_drained(params.get("node").to_owned(), false, false)
+        .await?;
     Ok(success_response(|out| out.push_str("{}")))
 }
 
@@ -256,7 +319,10 @@ pub(crate) async fn rebalance_replicas(
     params: Params,
 ) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin_enabled)?;
-    let moves = state.cluster.rebalance_replicas(params.parse_bool_flag("dry_run")?).await?;
+    let moves = state
+        .cluster
+        .rebalance_replicas(params.parse_bool_flag("dry_run")?)
+        .await?;
     Ok(success_response(|out| {
         out.push_str("{\"moves\":");
         push_json_array(out, &moves, push_planned_replica_move_json);

@@ -29,8 +29,10 @@ async fn load_dashboard_catalog(state: &ApiState) -> Result<(Catalog, Vec<String
         Some(ui) => ui.load_dashboards().await?,
         None => Vec::new(),
     };
-    files
-        .extend(BUILT_IN.map(|text| DashboardFile { source: BUILT_IN_SOURCE.into(), text: Ok(text.into()) }));
+    files.extend(BUILT_IN.map(|text| DashboardFile {
+        source: BUILT_IN_SOURCE.into(),
+        text: Ok(text.into()),
+    }));
 
     let parse = move || {
         let mut catalog = Catalog::new();
@@ -52,7 +54,9 @@ async fn load_dashboard_catalog(state: &ApiState) -> Result<(Catalog, Vec<String
         }
         (catalog, warnings)
     };
-    tokio::task::spawn_blocking(parse).await.map_err(|error| Failure::internal(error.to_string()))
+    tokio::task::spawn_blocking(parse)
+        .await
+        .map_err(|error| Failure::internal(error.to_string()))
 }
 
 /// Returns the list of dashboards, or the one selected by `uid`.
@@ -64,7 +68,9 @@ pub(crate) async fn list_dashboards_or_get_by_uid(
     let uid = params.get("uid");
     if uid.is_empty() {
         let list: Vec<_> = catalog.values().map(|(summary, _)| summary).collect();
-        return Ok(success_with_warnings(&warnings, |out| out.push_str(&json!(list).to_string())));
+        return Ok(success_with_warnings(&warnings, |out| {
+            out.push_str(&json!(list).to_string())
+        }));
     }
     let (_, text) = catalog.get(uid).ok_or_else(|| {
         ApiError::invalid_parameter(
@@ -80,6 +86,9 @@ pub(crate) async fn get_ui_settings(State(state): SharedState) -> Response {
     // The UI needs the external labels, because its SLO page predicts the route of an alert, and
     // routes can match on them.
     let labels = (state.external_labels)();
-    settings["externalLabels"] = labels.iter().map(|(name, value)| (name, json!(value))).collect();
+    settings["externalLabels"] = labels
+        .iter()
+        .map(|(name, value)| (name, json!(value)))
+        .collect();
     success_response(|out| out.push_str(&settings.to_string()))
 }

@@ -11,21 +11,32 @@ use crate::options::parse_query_options;
 use crate::params::{Params, parse_duration_ns};
 use crate::state::SharedState;
 
-pub(crate) async fn query_explain(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn query_explain(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let now = state.clock.now_ms();
     let time_ms = params.parse_time_or_default("time", now)?;
     let start = params.parse_time_or_default("start", time_ms)?;
     let end = params.parse_time_or_default("end", time_ms)?;
     let step_ns = match params.get("step") {
         "" => 1_000_000,
-        step => parse_duration_ns(step).map_err(|error| ApiError::invalid_parameter("step", error))?,
+        step => {
+            parse_duration_ns(step).map_err(|error| ApiError::invalid_parameter("step", error))?
+        }
     };
     let options = parse_query_options(&params)?;
 
     let text = params.get("query");
-    let mut explained = state.frontend.explain_query(text, start, end, step_ns / 1_000_000, &options).await?;
+    let mut explained = state
+        .frontend
+        .explain_query(text, start, end, step_ns / 1_000_000, &options)
+        .await?;
     if params.parse_bool_flag("analyze")? {
-        let analysis = state.frontend.analyze_query(text, (start, end, step_ns / 1_000_000), &options);
+        let analysis =
+            state
+                .frontend
+                .analyze_query(text, (start, end, step_ns / 1_000_000), &options);
         explained["analysis"] = Box::pin(analysis).await?;
     }
     Ok(success_response(|out| out.push_str(&explained.to_string())))

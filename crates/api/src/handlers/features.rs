@@ -1,5 +1,5 @@
-//! This server's features, in upstream's categories and names (`/api/v1/features`): only working features are
-//! true.
+//! This server's features, in upstream's categories and names (`/api/v1/features`): only working
+//! features are true.
 
 use axum::extract::State;
 use axum::response::Response;

@@ -1,5 +1,6 @@
-//! Federation (`/federate`): the newest sample of each matching series, as a target that another Prometheus scrapes
-//! (upstream: `web/federate.go`). Errors are plain text, as scrapers expect here.
+//! Federation (`/federate`): the newest sample of each matching series, as a target that another
+//! Prometheus scrapes (upstream: `web/federate.go`). Errors are plain text, as scrapers expect
+//! here.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,20 +44,28 @@ async fn build_federate_response(
     headers: &HeaderMap,
     params: &Params,
 ) -> Result<Response, ApiError> {
-    let accept = headers.get_all(header::ACCEPT).iter().filter_map(|v| v.to_str().ok());
+    let accept = headers
+        .get_all(header::ACCEPT)
+        .iter()
+        .filter_map(|v| v.to_str().ok());
     let accept = accept.collect::<Vec<_>>().join(",");
     let mut exposition = Exposition::new(expose::negotiate_federation_format(&accept));
     let content_type = exposition.content_type();
 
     let now = state.clock.now_ms();
-    let range =
-        TimeRange::from_inclusive_bounds(now.saturating_sub(state.frontend.config().lookback_ms), now);
+    let range = TimeRange::from_inclusive_bounds(
+        now.saturating_sub(state.frontend.config().lookback_ms),
+        now,
+    );
     let mut selections = Vec::new();
     for text in params.match_param_values()? {
-        let matchers = state.frontend.parse_selector(text).map_err(|error| match error {
-            QueryError::Parse(message) => ApiError::bad_data(message),
-            other => other.into(),
-        })?;
+        let matchers = state
+            .frontend
+            .parse_selector(text)
+            .map_err(|error| match error {
+                QueryError::Parse(message) => ApiError::bad_data(message),
+                other => other.into(),
+            })?;
         selections.push(RawSelection { matchers, range });
     }
 
@@ -65,17 +74,27 @@ async fn build_federate_response(
     if !selections.is_empty() {
         series = state
             .frontend
-            .select_raw_samples("federate", selections, &options, series, record_latest_sample_for_federate)
+            .select_raw_samples(
+                "federate",
+                selections,
+                &options,
+                series,
+                record_latest_sample_for_federate,
+            )
             .await?;
     }
 
     let external = external_labels_for_federate(state);
     let text = run_on_query_thread(move || {
         for ((name, labels), (timestamp, newest)) in series {
-            let series_labels = labels.iter().filter(|(label, _)| *label != model::METRIC_NAME);
-            let added_labels = external.iter().filter(|(label, _)| labels.get(label).is_none());
-            let pairs =
-                series_labels.chain(added_labels.map(|(name, value)| (name.as_str(), value.as_str())));
+            let series_labels = labels
+                .iter()
+                .filter(|(label, _)| *label != model::METRIC_NAME);
+            let added_labels = external
+                .iter()
+                .filter(|(label, _)| labels.get(label).is_none());
+            let pairs = series_labels
+                .chain(added_labels.map(|(name, value)| (name.as_str(), value.as_str())));
             let value = match &newest {
                 LatestValue::Float(value) => Value::Float(*value),
                 LatestValue::Histogram(histogram) => Value::Histogram(histogram),
@@ -95,8 +114,10 @@ async fn build_federate_response(
 /// scraper does not add its own.
 fn external_labels_for_federate(state: &ApiState) -> BTreeMap<String, String> {
     let labels = (state.external_labels)();
-    let mut sorted: BTreeMap<String, String> =
-        labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let mut sorted: BTreeMap<String, String> = labels
+        .iter()
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect();
     sorted.entry("instance".to_owned()).or_default();
     sorted
 }
@@ -108,19 +129,28 @@ fn record_latest_sample_for_federate(
     _: usize,
     data: &SeriesData,
 ) -> Result<u64, QueryError> {
-    let Some(last) = data.timestamps.len().checked_sub(1) else { return Ok(0) };
+    let Some(last) = data.timestamps.len().checked_sub(1) else {
+        return Ok(0);
+    };
     let name = data.labels.metric_name();
     if name.is_empty() {
         return Ok(0);
     }
 
-    let newest = match data.histograms.last().filter(|(position, _)| *position as usize == last) {
+    let newest = match data
+        .histograms
+        .last()
+        .filter(|(position, _)| *position as usize == last)
+    {
         Some((_, histogram)) if histogram.is_stale() => return Ok(0),
         Some((_, histogram)) => LatestValue::Histogram(Arc::clone(histogram)),
         None if is_stale(data.values[last]) => return Ok(0),
         None => LatestValue::Float(data.values[last]),
     };
-    series.insert((name.to_owned(), data.labels.clone()), (data.timestamps[last], newest));
+    series.insert(
+        (name.to_owned(), data.labels.clone()),
+        (data.timestamps[last], newest),
+    );
     // The labels are charged twice, because two copies are in memory while the response is encoded.
     Ok((2 * (name.len() + data.labels.as_bytes().len()) + 128) as u64)
 }

@@ -36,11 +36,17 @@ struct HaPairView {
 pub fn encode_ha_pair_statuses_as_json(pairs: Vec<HaPairStatus>) -> Result<Vec<u8>, Failure> {
     let view = |status: HaPairStatus| HaPairView {
         tenant: status.tenant.to_string(),
-        pair: status.pair.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+        pair: status
+            .pair
+            .iter()
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect(),
         shard: status.shard.map(|shard| shard.0),
         active: status.active,
         replicas: status.replicas,
-        last_failover: status.last_failover.map(|failover| (failover.at_ms, failover.from, failover.to)),
+        last_failover: status
+            .last_failover
+            .map(|failover| (failover.at_ms, failover.from, failover.to)),
     };
     serde_json::to_vec(&pairs.into_iter().map(view).collect::<Vec<_>>())
         .map_err(|error| Failure::internal(error.to_string()))
@@ -57,9 +63,15 @@ struct MergedPair {
 
 impl MergedPair {
     fn merge_shard_report(&mut self, view: HaPairView) {
-        let last_seen = view.replicas.iter().map(|(_, last_seen)| *last_seen).max().unwrap_or(i64::MIN);
-        if let Some(shard) =
-            view.shard.filter(|shard| self.shards.get(shard).is_none_or(|old| old.0 < last_seen))
+        let last_seen = view
+            .replicas
+            .iter()
+            .map(|(_, last_seen)| *last_seen)
+            .max()
+            .unwrap_or(i64::MIN);
+        if let Some(shard) = view
+            .shard
+            .filter(|shard| self.shards.get(shard).is_none_or(|old| old.0 < last_seen))
         {
             self.shards.insert(shard, (last_seen, view.active));
         }
@@ -71,11 +83,19 @@ impl MergedPair {
     }
 
     fn to_json(&self, (tenant, labels, deduplicated): &(String, PairLabels, bool)) -> Value {
-        let active_shard_count =
-            |name: &str| self.shards.values().filter(|(_, active)| active.as_deref() == Some(name)).count();
-        let candidates = self.replicas.iter().filter(|(name, _)| active_shard_count(name) > 0);
-        let active =
-            candidates.max_by_key(|(name, seen)| (active_shard_count(name), **seen)).map(|(name, _)| name);
+        let active_shard_count = |name: &str| {
+            self.shards
+                .values()
+                .filter(|(_, active)| active.as_deref() == Some(name))
+                .count()
+        };
+        let candidates = self
+            .replicas
+            .iter()
+            .filter(|(name, _)| active_shard_count(name) > 0);
+        let active = candidates
+            .max_by_key(|(name, seen)| (active_shard_count(name), **seen))
+            .map(|(name, _)| name);
         let replicas = self.replicas.iter().map(|(name, seen)| {
             json!({"name": name, "lastSeen": format_rfc3339(*seen), "activeShards": active_shard_count(name)})
         });
@@ -88,10 +108,15 @@ impl MergedPair {
     }
 }
 
-pub(crate) async fn list_ha_pairs(State(state): SharedState, request: Request) -> Result<Response, ApiError> {
+pub(crate) async fn list_ha_pairs(
+    State(state): SharedState,
+    request: Request,
+) -> Result<Response, ApiError> {
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
     let is_visible = |view: &HaPairView| {
-        tenants.as_ref().is_none_or(|tenants| tenants.iter().any(|tenant| tenant.as_str() == view.tenant))
+        tenants
+            .as_ref()
+            .is_none_or(|tenants| tenants.iter().any(|tenant| tenant.as_str() == view.tenant))
     };
     let (enabled, nodes) = match &state.ha {
         Some(peers) => (
@@ -104,20 +129,29 @@ pub(crate) async fn list_ha_pairs(State(state): SharedState, request: Request) -
     let mut pairs = BTreeMap::<_, MergedPair>::new();
     let mut warnings = Vec::new();
     for (node, exported) in nodes {
-        let decode =
-            |bytes: Vec<u8>| serde_json::from_slice::<Vec<HaPairView>>(&bytes).map_err(|e| e.to_string());
-        match exported.map_err(|failure| failure.to_string()).and_then(decode) {
+        let decode = |bytes: Vec<u8>| {
+            serde_json::from_slice::<Vec<HaPairView>>(&bytes).map_err(|e| e.to_string())
+        };
+        match exported
+            .map_err(|failure| failure.to_string())
+            .and_then(decode)
+        {
             Ok(views) => {
                 for view in views.into_iter().filter(is_visible) {
                     let key = (view.tenant.clone(), view.pair.clone(), view.shard.is_some());
                     pairs.entry(key).or_default().merge_shard_report(view);
                 }
             }
-            Err(reason) => warnings.push(format!("the HA pairs of node {node} are missing: {reason}")),
+            Err(reason) => {
+                warnings.push(format!("the HA pairs of node {node} are missing: {reason}"))
+            }
         }
     }
 
-    if pairs.iter().any(|((_, _, deduplicated), pair)| !deduplicated && pair.replicas.len() > 1) {
+    if pairs
+        .iter()
+        .any(|((_, _, deduplicated), pair)| !deduplicated && pair.replicas.len() > 1)
+    {
         warnings.push("several replicas of a pair are stored side by side, so sums double: set isobar.ha.enabled on every node".into());
     }
     let pairs: Value = pairs.iter().map(|(key, pair)| pair.to_json(key)).collect();

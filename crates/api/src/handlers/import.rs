@@ -1,8 +1,9 @@
 //! The server side of `isobar tsdb import`: stores historical samples, and compares them with the
 //! samples that are already stored.
 //!
-//! Every request first reads the stored samples of its series, from this cluster alone. Only samples that are neither stored
-//! nor covered by another sender's are written, so a request can be repeated and never interleaves with live writes.
+//! Every request first reads the stored samples of its series, from this cluster alone. Only
+//! samples that are neither stored nor covered by another sender's are written, so a request can be
+//! repeated and never interleaves with live writes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -75,9 +76,13 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
     let info = (state.runtime_info)();
     let tenant = params.tenant();
     let matcher = |matcher: &Matcher| json!({"name": matcher.name(), "type": matcher.match_op().as_str(), "value": matcher.value()});
-    let tenant_rules =
-        info.series_floors.iter().filter(|(owner, ..)| owner.as_ref().is_none_or(|owner| *owner == tenant));
-    let tenant_rules: Vec<_> = tenant_rules.map(|(_, matchers, floor)| (matchers, *floor)).collect();
+    let tenant_rules = info
+        .series_floors
+        .iter()
+        .filter(|(owner, ..)| owner.as_ref().is_none_or(|owner| *owner == tenant));
+    let tenant_rules: Vec<_> = tenant_rules
+        .map(|(_, matchers, floor)| (matchers, *floor))
+        .collect();
     let finite = |floor: i64| (floor > i64::MIN).then_some(floor);
     let rules = tenant_rules.iter().map(|(matchers, floor)| {
         json!({"matchers": matchers.iter().map(matcher).collect::<Value>(), "oldestTimestamp": finite(*floor)})
@@ -85,15 +90,31 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
 
     let mut retention = info.retention.clone();
     let mut oldest = info.retention_floor;
-    if let Some((_, time_ms)) = info.tenant_retentions.iter().find(|(owner, _)| *owner == tenant) {
+    if let Some((_, time_ms)) = info
+        .tenant_retentions
+        .iter()
+        .find(|(owner, _)| *owner == tenant)
+    {
         // The first matching retention rule applies. Rules that precede the tenant's catch-all rule
         // may therefore keep some series longer, and those after it never apply.
-        let applicable =
-            tenant_rules.split_inclusive(|(matchers, _)| matchers.is_empty()).next().unwrap_or_default();
+        let applicable = tenant_rules
+            .split_inclusive(|(matchers, _)| matchers.is_empty())
+            .next()
+            .unwrap_or_default();
         retention = model::time::format_duration(*time_ms);
-        oldest = oldest.max(applicable.iter().map(|(_, floor)| *floor).min().and_then(finite));
+        oldest = oldest.max(
+            applicable
+                .iter()
+                .map(|(_, floor)| *floor)
+                .min()
+                .and_then(finite),
+        );
     }
-    let ha = state.ha.as_ref().map(|peers| peers.ha_config(&tenant)).filter(|ha| ha.enabled);
+    let ha = state
+        .ha
+        .as_ref()
+        .map(|peers| peers.ha_config(&tenant))
+        .filter(|ha| ha.enabled);
 
     json_success_response(&json!({
         "tenancy": state.settings.tenancy_enabled,
@@ -120,7 +141,10 @@ async fn import_samples(State(state): SharedState, request: Request) -> Result<R
     let mut written = 0;
     let mut rejected: BTreeMap<&str, (u64, String)> = BTreeMap::new();
     for slice in split_import_into_time_ranges(&series) {
-        let mut batch = WriteBatch { backfill: true, ..WriteBatch::new(tenant.clone()) };
+        let mut batch = WriteBatch {
+            backfill: true,
+            ..WriteBatch::new(tenant.clone())
+        };
         for imported in &series {
             import::append_samples_to_write_batch(&mut batch, &imported.data, slice);
         }
@@ -144,17 +168,27 @@ async fn import_samples(State(state): SharedState, request: Request) -> Result<R
         .flatten()
         .map(|comparison| comparison.identical + comparison.conflicting + comparison.covered)
         .sum();
-    Ok(json_success_response(&json!({"written": written, "skipped": skipped, "rejected": rejected})))
+    Ok(json_success_response(
+        &json!({"written": written, "skipped": skipped, "rejected": rejected}),
+    ))
 }
 
 /// Fails if storing `series` could make `retention-size` delete history.
 async fn check_disk_space_for_import(state: &ApiState, series: &[Series]) -> Result<(), ApiError> {
-    let Some(check) = &state.import_space else { return Ok(()) };
-    let unstored = series.iter().filter(|imported| !imported.data.timestamps.is_empty());
+    let Some(check) = &state.import_space else {
+        return Ok(());
+    };
+    let unstored = series
+        .iter()
+        .filter(|imported| !imported.data.timestamps.is_empty());
     // Estimate the disk size as half the memory size: timestamps always compress well, but values
     // may not.
-    let bytes = unstored.map(|imported| import::estimate_memory_bytes(&imported.data) as u64 / 2).sum();
-    check(bytes).await?.map_or(Ok(()), |reason| Err(ApiError::new(ErrorKind::NoSpace, reason)))
+    let bytes = unstored
+        .map(|imported| import::estimate_memory_bytes(&imported.data) as u64 / 2)
+        .sum();
+    check(bytes).await?.map_or(Ok(()), |reason| {
+        Err(ApiError::new(ErrorKind::NoSpace, reason))
+    })
 }
 
 /// Returns the count and checksum of the stored samples in the range of each series.
@@ -163,13 +197,17 @@ async fn compute_stored_sample_checksums(
     request: Request,
 ) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
-    let digest = |series: &mut Series, stored: &SeriesData| Digest::from_samples(stored, series.range);
-    let (_, digests) = visit_stored_samples_of_imported_series(&state, &tenant, series, 0, digest).await?;
+    let digest =
+        |series: &mut Series, stored: &SeriesData| Digest::from_samples(stored, series.range);
+    let (_, digests) =
+        visit_stored_samples_of_imported_series(&state, &tenant, series, 0, digest).await?;
     let digests = digests.into_iter().map(Option::unwrap_or_default);
     // The checksum is sent as a hex string, because JSON readers round numbers of more than 53
     // bits.
     Ok(json_success_response(
-        &digests.map(|digest| json!([digest.samples, format!("{:016x}", digest.checksum)])).collect(),
+        &digests
+            .map(|digest| json!([digest.samples, format!("{:016x}", digest.checksum)]))
+            .collect(),
     ))
 }
 
@@ -179,10 +217,12 @@ async fn compare_imported_with_stored_samples(
     request: Request,
 ) -> Result<Response, ApiError> {
     let (tenant, series, _memory) = read_import_batch(&state, request).await?;
-    let compare =
-        |series: &mut Series, stored: &SeriesData| import::compare_import_with_stored_samples(series, stored);
+    let compare = |series: &mut Series, stored: &SeriesData| {
+        import::compare_import_with_stored_samples(series, stored)
+    };
     let (series, results) =
-        visit_stored_samples_of_imported_series(&state, &tenant, series, LOOKBACK_MS, compare).await?;
+        visit_stored_samples_of_imported_series(&state, &tenant, series, LOOKBACK_MS, compare)
+            .await?;
     let results = series.iter().zip(results).map(|(series, result)| {
         let Comparison { identical, conflicting, covered, missing, extra, first_missing, first_other } =
             result.unwrap_or_else(|| import::compare_import_with_stored_samples(series, &SeriesData::default()));
@@ -213,9 +253,15 @@ async fn read_import_batch(
         body.and_then(|body| import::decode_import_request(&body, &limits))
             .map_err(|error| ApiError::from_decode_error(&error))
     };
-    let series = state.write_permits.decode_on_blocking_thread(decode).await?;
+    let series = state
+        .write_permits
+        .decode_on_blocking_thread(decode)
+        .await?;
     memory.grow_memory_reservation(
-        series.iter().map(|imported| import::estimate_memory_bytes(&imported.data) as u64).sum(),
+        series
+            .iter()
+            .map(|imported| import::estimate_memory_bytes(&imported.data) as u64)
+            .sum(),
     )?;
     Ok((tenant, series, memory))
 }
@@ -231,24 +277,38 @@ async fn visit_stored_samples_of_imported_series<T: Send + 'static>(
 ) -> Result<(Vec<Series>, Vec<Option<T>>), ApiError> {
     let results: Vec<Option<T>> = series.iter().map(|_| None).collect();
     let after = series.iter().map(|imported| imported.range.after).min();
-    let Some((after, until)) = after.zip(series.iter().map(|imported| imported.range.until).max()) else {
+    let Some((after, until)) = after.zip(series.iter().map(|imported| imported.range.until).max())
+    else {
         return Ok((series, results));
     };
 
-    let range = TimeRange { after, until: until.saturating_add(extra_ms) };
-    let selections = vec![RawSelection { matchers: build_matchers_covering_series(&series)?, range }];
+    let range = TimeRange {
+        after,
+        until: until.saturating_add(extra_ms),
+    };
+    let selections = vec![RawSelection {
+        matchers: build_matchers_covering_series(&series)?,
+        range,
+    }];
     let mut positions: HashMap<Labels, Vec<usize>> = HashMap::new();
     for (index, imported) in series.iter().enumerate() {
-        positions.entry(imported.data.labels.clone()).or_default().push(index);
+        positions
+            .entry(imported.data.labels.clone())
+            .or_default()
+            .push(index);
     }
 
-    let on_series = move |(series, results): &mut (Vec<Series>, Vec<Option<T>>), _, stored: &SeriesData| {
-        for index in positions.get(&stored.labels).into_iter().flatten() {
-            results[*index] = Some(visit(&mut series[*index], stored));
-        }
-        Ok(0)
+    let on_series =
+        move |(series, results): &mut (Vec<Series>, Vec<Option<T>>), _, stored: &SeriesData| {
+            for index in positions.get(&stored.labels).into_iter().flatten() {
+                results[*index] = Some(visit(&mut series[*index], stored));
+            }
+            Ok(0)
+        };
+    let options = Options {
+        is_internal: true,
+        ..Options::for_tenant(tenant.clone())
     };
-    let options = Options { is_internal: true, ..Options::for_tenant(tenant.clone()) };
     Ok(state
         .local_frontend
         .select_raw_samples("import", selections, &options, (series, results), on_series)
@@ -258,18 +318,29 @@ async fn visit_stored_samples_of_imported_series<T: Send + 'static>(
 /// Returns matchers that select all of `series` and few others, using the labels that they all
 /// have. One selector per series would cost a request to every shard.
 fn build_matchers_covering_series(series: &[Series]) -> Result<Vec<Matcher>, ApiError> {
-    let names = series.first().into_iter().flat_map(|first| &first.data.labels).map(|(name, _)| name);
+    let names = series
+        .first()
+        .into_iter()
+        .flat_map(|first| &first.data.labels)
+        .map(|(name, _)| name);
     // Skip `__region__`, which is reserved in reads and rejected in writes.
-    let common = names.filter(|name| *name != "__region__").filter_map(|name| {
-        let values: Option<BTreeSet<&str>> =
-            series.iter().map(|imported| imported.data.labels.get(name)).collect();
-        Some((name, values?))
-    });
+    let common = names
+        .filter(|name| *name != "__region__")
+        .filter_map(|name| {
+            let values: Option<BTreeSet<&str>> = series
+                .iter()
+                .map(|imported| imported.data.labels.get(name))
+                .collect();
+            Some((name, values?))
+        });
     let matcher = |(name, values): (&str, BTreeSet<&str>)| match values.first() {
         Some(only) if values.len() == 1 => Ok(Matcher::equal(name, *only)),
         _ => Matcher::new(name, MatchOp::Regex, build_regex_matching_values(&values)),
     };
-    common.map(matcher).collect::<Result<_, _>>().map_err(|error| ApiError::bad_data(error.to_string()))
+    common
+        .map(matcher)
+        .collect::<Result<_, _>>()
+        .map_err(|error| ApiError::bad_data(error.to_string()))
 }
 
 /// Returns a regular expression that matches exactly `values`.
@@ -292,19 +363,32 @@ fn build_regex_matching_values(values: &BTreeSet<&str>) -> String {
 /// Storage keeps the samples of a target in rows, so a write should have all of a target's series
 /// for a short time, not a few of them for a long time.
 fn split_import_into_time_ranges(series: &[Series]) -> Vec<TimeRange> {
-    let first = series.iter().filter_map(|imported| imported.data.timestamps.first()).min();
-    let Some((first, last)) =
-        first.zip(series.iter().filter_map(|imported| imported.data.timestamps.last()).max())
-    else {
+    let first = series
+        .iter()
+        .filter_map(|imported| imported.data.timestamps.first())
+        .min();
+    let Some((first, last)) = first.zip(
+        series
+            .iter()
+            .filter_map(|imported| imported.data.timestamps.last())
+            .max(),
+    ) else {
         return Vec::new();
     };
-    let count =
-        series.iter().map(|imported| imported.data.timestamps.len()).sum::<usize>().div_ceil(SLICE_SAMPLES)
-            as i128;
+    let count = series
+        .iter()
+        .map(|imported| imported.data.timestamps.len())
+        .sum::<usize>()
+        .div_ceil(SLICE_SAMPLES) as i128;
     // `first - 1` cannot underflow, because decoding the request has checked that every timestamp
     // is greater than the exclusive start of its series' time range.
     let after = i128::from(*first) - 1;
     let length = i128::from(*last) - i128::from(*first) + 1;
     let bound = |slice: i128| (after + length * slice / count) as i64;
-    (0..count).map(|slice| TimeRange { after: bound(slice), until: bound(slice + 1) }).collect()
+    (0..count)
+        .map(|slice| TimeRange {
+            after: bound(slice),
+            until: bound(slice + 1),
+        })
+        .collect()
 }

@@ -1,5 +1,5 @@
-//! `/api/v1/status/limits`: the limits of the request's tenant and its usage of them. It shows nothing of other tenants, so
-//! restricted users may read it.
+//! `/api/v1/status/limits`: the limits of the request's tenant and its usage of them. It shows
+//! nothing of other tenants, so restricted users may read it.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -16,25 +16,38 @@ pub(crate) async fn get_tenant_limits(State(state): SharedState, params: Params)
     let tenant = params.tenant();
     // A process that belongs to no cluster enforces no limits.
     let (limits, usage) = match &state.cardinality {
-        Some(source) => {
-            (limits_to_json(&source.tenant_limits(&tenant)), source.tenant_limit_usage(&tenant).await)
-        }
+        Some(source) => (
+            limits_to_json(&source.tenant_limits(&tenant)),
+            source.tenant_limit_usage(&tenant).await,
+        ),
         None => (json!({}), Ok(Vec::new())),
     };
-    let warnings =
-        Vec::from_iter(usage.as_ref().err().map(|error| format!("the usage is unavailable: {error}")));
-    let usage = usage.iter().flatten().map(|LimitUsage { key, scope, used, limit }| {
-        json!({"limit": key, "scope": scope, "used": used, "max": limit})
-    });
-    let data = json!({"tenant": tenant.as_str(), "limits": limits, "usage": usage.collect::<Value>()});
+    let warnings = Vec::from_iter(
+        usage
+            .as_ref()
+            .err()
+            .map(|error| format!("the usage is unavailable: {error}")),
+    );
+    let usage = usage.iter().flatten().map(
+        |LimitUsage {
+             key,
+             scope,
+             used,
+             limit,
+         }| { json!({"limit": key, "scope": scope, "used": used, "max": limit}) },
+    );
+    let data =
+        json!({"tenant": tenant.as_str(), "limits": limits, "usage": usage.collect::<Value>()});
     success_with_warnings(&warnings, |out| out.push_str(&data.to_string()))
 }
 
 /// Returns a tenant's limits as a JSON object, with the same keys as in the configuration.
 fn limits_to_json(limits: &TenantLimits) -> Value {
     let label_sets = limits.limits_per_label_set.iter().map(|(set, limit)| {
-        let set: Map<String, Value> =
-            set.iter().map(|(name, value)| (name.to_owned(), value.into())).collect();
+        let set: Map<String, Value> = set
+            .iter()
+            .map(|(name, value)| (name.to_owned(), value.into()))
+            .collect();
         json!({"label_set": set, "limits": {"max_series": limit}})
     });
     json!({

@@ -1,4 +1,5 @@
-//! Management endpoints for operators and probes: health, readiness, reload, quit, metrics and version.
+//! Management endpoints for operators and probes: health, readiness, reload, quit, metrics and
+//! version.
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
@@ -34,9 +35,11 @@ pub(crate) async fn reload_config(State(state): SharedState) -> Response {
     }
     match (state.reload)().await {
         Ok(()) => StatusCode::OK.into_response(),
-        Err(error) => {
-            (StatusCode::INTERNAL_SERVER_ERROR, format!("failed to reload config: {error}\n")).into_response()
-        }
+        Err(error) => (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            format!("failed to reload config: {error}\n"),
+        )
+            .into_response(),
     }
 }
 
@@ -49,7 +52,11 @@ pub(crate) async fn request_shutdown(State(state): SharedState) -> Response {
 }
 
 pub(crate) async fn reject_method_other_than_post_or_put() -> Response {
-    (StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST, PUT")], "Only POST or PUT requests allowed")
+    (
+        StatusCode::METHOD_NOT_ALLOWED,
+        [(header::ALLOW, "POST, PUT")],
+        "Only POST or PUT requests allowed",
+    )
         .into_response()
 }
 
@@ -57,7 +64,10 @@ pub(crate) async fn serve_own_metrics(
     State(state): SharedState,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let accept = headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or("");
+    let accept = headers
+        .get(header::ACCEPT)
+        .and_then(|v| v.to_str().ok())
+        .unwrap_or("");
     let (media, text) = encode_own_metrics(&state.registry, accept)
         .map_err(|e| ApiError::new(ErrorKind::Internal, format!("error writing metrics: {e}")))?;
     Ok(([(header::CONTENT_TYPE, media)], text).into_response())

@@ -21,7 +21,11 @@ fn push_web_ui_banner_json(out: &mut String, notification: &Notification) {
     push_json_string(out, &notification.text);
     out.push_str(r#","date":"#);
     push_json_string(out, &time::format_rfc3339(notification.since_ms));
-    out.push_str(if notification.active { r#","active":true}"# } else { r#","active":false}"# });
+    out.push_str(if notification.active {
+        r#","active":true}"#
+    } else {
+        r#","active":false}"#
+    });
 }
 
 pub(crate) async fn list_notifications(State(state): SharedState) -> Response {
@@ -46,8 +50,12 @@ pub(crate) async fn stream_notifications(State(state): SharedState) -> Response 
 
     // Start with an SSE comment, so that the response headers are sent immediately.
     let first = futures::stream::iter(
-        std::iter::once(Bytes::from_static(b": notifications\n\n"))
-            .chain(active.iter().map(encode_server_sent_event).collect::<Vec<_>>()),
+        std::iter::once(Bytes::from_static(b": notifications\n\n")).chain(
+            active
+                .iter()
+                .map(encode_server_sent_event)
+                .collect::<Vec<_>>(),
+        ),
     );
 
     let notifications = Arc::clone(&state.notifications);
@@ -72,7 +80,10 @@ pub(crate) async fn stream_notifications(State(state): SharedState) -> Response 
     );
 
     let body = Body::from_stream(first.chain(rest).map(Ok::<_, std::convert::Infallible>));
-    let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-cache")];
+    let headers = [
+        (header::CONTENT_TYPE, "text/event-stream"),
+        (header::CACHE_CONTROL, "no-cache"),
+    ];
     let mut response = (headers, body).into_response();
     response.extensions_mut().insert(Uncompressed);
     response

@@ -2,7 +2,8 @@
 //! status in the encoding of the request. Only 503 with Retry-After means that the client should
 //! retry. [`grpc`] serves the same requests over gRPC.
 //!
-//! Not here: translation (`formats::otlp`), decompression (`formats::gzip`), routing and accumulation of samples.
+//! Not here: translation (`formats::otlp`), decompression (`formats::gzip`), routing and
+//! accumulation of samples.
 
 pub(crate) mod grpc;
 
@@ -36,35 +37,54 @@ const OFFLOAD_DECODE_BYTES: usize = 256 << 10;
 
 pub(crate) async fn receive_otlp_metrics(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
-    let encoding = match header_value_as_str(&parts.headers, &header::CONTENT_TYPE).and_then(|kind| {
-        otlp_encoding_from_content_type(kind).map_err(|error| unsupported_media_error(error.to_string()))
-    }) {
-        Ok(encoding) => encoding,
-        Err(error) => {
-            record_otlp_failure(&sender, &error);
-            return error.into_text_response();
-        }
+    let sender = Sender {
+        state: &state,
+        request: &parts,
+        protocol: Protocol::Otlp,
     };
+    let encoding =
+        match header_value_as_str(&parts.headers, &header::CONTENT_TYPE).and_then(|kind| {
+            otlp_encoding_from_content_type(kind)
+                .map_err(|error| unsupported_media_error(error.to_string()))
+        }) {
+            Ok(encoding) => encoding,
+            Err(error) => {
+                record_otlp_failure(&sender, &error);
+                return error.into_text_response();
+            }
+        };
 
     let export = async {
         let is_gzip = is_gzip_encoded(&parts.headers, &header::CONTENT_ENCODING)?;
         let tenant = resolve_request_tenant(&parts, &state)?;
         let body = read_write_request(body, &state.settings).await?;
-        store_otlp_message(&sender, tenant, OtlpMessage { body, is_gzip, encoding }).await
+        store_otlp_message(
+            &sender,
+            tenant,
+            OtlpMessage {
+                body,
+                is_gzip,
+                encoding,
+            },
+        )
+        .await
     };
     let (response, body) = match export.await {
         Ok(body) => (StatusCode::OK.into_response(), body),
         Err(error) => {
             record_otlp_failure(&sender, &error);
-            let body = encode_otlp_error_response(encoding, grpc_code_for_error(&error), &error.message);
+            let body =
+                encode_otlp_error_response(encoding, grpc_code_for_error(&error), &error.message);
             (error.into_text_response(), body)
         }
     };
 
     let (mut parts, _) = response.into_parts();
     parts.headers.remove(header::CONTENT_LENGTH);
-    parts.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(encoding.media_type()));
+    parts.headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static(encoding.media_type()),
+    );
     Response::from_parts(parts, body.into())
 }
 
@@ -80,7 +100,15 @@ fn grpc_code_for_error(error: &ApiError) -> RpcCode {
 }
 
 fn record_otlp_failure(sender: &Sender<'_>, error: &ApiError) {
-    sender.state.metrics.otlp.failures.get_or_create(&ReasonLabel { reason: error.reason_label() }).inc();
+    sender
+        .state
+        .metrics
+        .otlp
+        .failures
+        .get_or_create(&ReasonLabel {
+            reason: error.reason_label(),
+        })
+        .inc();
     sender.record_failed_write_request(error);
 }
 
@@ -102,12 +130,17 @@ impl OtlpMessage {
         settings: &Settings,
     ) -> Result<Option<TranslatedRequest>, ApiError> {
         let to_api_error = |error| ApiError::from_decode_error(&error);
-        let body = match self.is_gzip.then(|| gzip::decompress_gzip_with_limit(&self.body, max_bytes)) {
+        let body = match self
+            .is_gzip
+            .then(|| gzip::decompress_gzip_with_limit(&self.body, max_bytes))
+        {
             None => self.body,
             Some(Err(DecodeError::TooLarge { .. })) => return Ok(None),
             Some(result) => result.map_err(to_api_error)?.into(),
         };
-        translate_otlp_request(&body, self.encoding, context, settings).map(Some).map_err(to_api_error)
+        translate_otlp_request(&body, self.encoding, context, settings)
+            .map(Some)
+            .map_err(to_api_error)
     }
 }
 
@@ -120,7 +153,11 @@ async fn store_otlp_message(
 ) -> Result<Vec<u8>, ApiError> {
     let state = sender.state;
     let limits = state.settings.write_limits;
-    let context = Context { tenant, now_ms: state.clock.now_ms(), limits };
+    let context = Context {
+        tenant,
+        now_ms: state.clock.now_ms(),
+        limits,
+    };
     let decode = async |max_bytes: usize| {
         let message = message.clone();
         let context = context.clone();
@@ -136,9 +173,12 @@ async fn store_otlp_message(
     // Reserve memory for the decompressed size that the gzip trailer declares. If the stream has
     // several gzip members, the trailer covers only the last, so the reservation may have to grow.
     let received = message.body.len();
-    let largest = received.saturating_mul(gzip::MAX_RATIO).min(limits.max_bytes);
-    let declared =
-        gzip::uncompressed_length_from_gzip_trailer(&message.body).filter(|_| message.is_gzip).unwrap_or(0);
+    let largest = received
+        .saturating_mul(gzip::MAX_RATIO)
+        .min(limits.max_bytes);
+    let declared = gzip::uncompressed_length_from_gzip_trailer(&message.body)
+        .filter(|_| message.is_gzip)
+        .unwrap_or(0);
     let expected = (declared as usize).max(received).min(largest);
     let mut reservation = state.write_permits.reserve_write_memory(
         expected as u64,
@@ -151,11 +191,19 @@ async fn store_otlp_message(
         reservation.grow_memory_reservation((largest - expected) as u64)?;
         translated = decode(largest).await?;
     }
-    let TranslatedRequest { batch, deltas, points, rejected, reasons, skipped, bytes } =
-        translated.ok_or_else(|| ApiError::write_too_large(limits))?;
+    let TranslatedRequest {
+        batch,
+        deltas,
+        points,
+        rejected,
+        reasons,
+        skipped,
+        bytes,
+    } = translated.ok_or_else(|| ApiError::write_too_large(limits))?;
     reservation.grow_memory_reservation(bytes as u64)?;
 
-    let write = async |batch: WriteBatch| match batch.series.is_empty() && batch.metadata.is_empty() {
+    let write = async |batch: WriteBatch| match batch.series.is_empty() && batch.metadata.is_empty()
+    {
         true => Ok(WriteReport::default()),
         false => state.sink.write(batch).await,
     };
@@ -165,12 +213,22 @@ async fn store_otlp_message(
     let report = merge_write_reports(report?, deltas_report?);
     sender.record_partially_rejected_write(
         &report,
-        skipped.iter().map(|(reason, (count, text))| (*reason, *count, &**text)),
+        skipped
+            .iter()
+            .map(|(reason, (count, text))| (*reason, *count, &**text)),
     );
     let (rejected, text) = summarize_rejections(points, rejected, reasons, &report);
-    state.metrics.otlp.samples.inc_by(report.written.samples + report.written.histograms);
+    state
+        .metrics
+        .otlp
+        .samples
+        .inc_by(report.written.samples + report.written.histograms);
     state.metrics.otlp.rejected.inc_by(rejected);
-    Ok(encode_otlp_partial_success_response(message.encoding, rejected, &text))
+    Ok(encode_otlp_partial_success_response(
+        message.encoding,
+        rejected,
+        &text,
+    ))
 }
 
 fn merge_write_reports(mut report: WriteReport, other: WriteReport) -> WriteReport {
@@ -195,26 +253,43 @@ fn summarize_rejections(
     let not_stored: u64 = report.rejected.values().sum();
     let mut parts = Vec::new();
     if rejected > 0 {
-        parts.push(format!("{rejected} of {points} data points were not stored"));
+        parts.push(format!(
+            "{rejected} of {points} data points were not stored"
+        ));
     }
     parts.extend(reasons);
     if not_stored > 0 {
-        let counts: Vec<String> =
-            report.rejected.iter().map(|(reason, count)| format!("{count} {}", reason.as_str())).collect();
-        parts.push(format!("{not_stored} samples were not stored ({})", counts.join(", ")));
+        let counts: Vec<String> = report
+            .rejected
+            .iter()
+            .map(|(reason, count)| format!("{count} {}", reason.as_str()))
+            .collect();
+        parts.push(format!(
+            "{not_stored} samples were not stored ({})",
+            counts.join(", ")
+        ));
         parts.extend(report.first_reasons.iter().cloned());
     }
 
     // Cap the rejected count at the number of data points in the request, since one data point may
     // become many samples.
-    ((rejected + not_stored).min(points.max(rejected)), parts.join("; "))
+    (
+        (rejected + not_stored).min(points.max(rejected)),
+        parts.join("; "),
+    )
 }
 
 fn is_gzip_encoded(headers: &HeaderMap, name: &header::HeaderName) -> Result<bool, ApiError> {
     if headers.get_all(name).iter().count() > 1 {
-        return Err(unsupported_media_error(format!("more than one {name} header")));
+        return Err(unsupported_media_error(format!(
+            "more than one {name} header"
+        )));
     }
-    match header_value_as_str(headers, name)?.trim().to_ascii_lowercase().as_str() {
+    match header_value_as_str(headers, name)?
+        .trim()
+        .to_ascii_lowercase()
+        .as_str()
+    {
         "" | "identity" => Ok(false),
         "gzip" => Ok(true),
         other => {
@@ -226,7 +301,10 @@ fn is_gzip_encoded(headers: &HeaderMap, name: &header::HeaderName) -> Result<boo
     }
 }
 
-fn header_value_as_str<'a>(headers: &'a HeaderMap, name: &header::HeaderName) -> Result<&'a str, ApiError> {
+fn header_value_as_str<'a>(
+    headers: &'a HeaderMap,
+    name: &header::HeaderName,
+) -> Result<&'a str, ApiError> {
     let value = headers.get(name).map_or(Ok(""), HeaderValue::to_str);
     value.map_err(|_| unsupported_media_error(format!("header {name} is not printable ASCII")))
 }

@@ -1,5 +1,5 @@
-//! Query and label endpoints: `query`, `query_range`, `series`, `labels`, label values, `metadata`, `format_query`,
-//! `parse_query`, and the table of active queries.
+//! Query and label endpoints: `query`, `query_range`, `series`, `labels`, label values, `metadata`,
+//! `format_query`, `parse_query`, and the table of active queries.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +12,21 @@ use model::{MetricMetadata, TimeRange, time};
 use query::{Annotation, AnnotationKind, MissingRegions, Options, QueryOutcome, Value};
 
 use super::region::{
-    partial_success_response, select_query_frontend_for_federated_request, with_missing_regions_header,
+    partial_success_response, select_query_frontend_for_federated_request,
+    with_missing_regions_header,
 };
 use super::top_queries::QueryTimer;
 use crate::encode::chunked::{ListEncoder, ResultEncoder};
 use crate::encode::{
-    push_json_array, push_json_string, push_labels, push_sample_value, push_timestamp, push_unsigned,
+    push_json_array, push_json_string, push_labels, push_sample_value, push_timestamp,
+    push_unsigned,
 };
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{stream_json_response, success_response};
 use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::options::{
-    parse_query_options, parse_selectors, parse_selectors_with_error_style, regions_missing_from_query_result,
+    parse_query_options, parse_selectors, parse_selectors_with_error_style,
+    regions_missing_from_query_result,
 };
 use crate::params::{Params, parse_duration_ns};
 use crate::state::{ApiState, SharedState};
@@ -43,7 +46,10 @@ pub(crate) async fn serve_instant_query(
     let options = parse_query_options(&params)?;
     let text = params.get("query");
     let timer = QueryTimer::start_timing_query(&state, &params, 0);
-    let outcome = state.frontend.instant_query(text, time_ms, &options).await?;
+    let outcome = state
+        .frontend
+        .instant_query(text, time_ms, &options)
+        .await?;
     timer.record_query_success(outcome.stats.samples);
     hold_query_memory_until_response_sent(
         build_query_response(
@@ -66,7 +72,10 @@ pub(crate) async fn serve_range_query(
     let start = params.parse_required_time("start")?;
     let end = params.parse_required_time("end")?;
     if end < start {
-        return Err(ApiError::invalid_parameter("end", "end timestamp must not be before start time"));
+        return Err(ApiError::invalid_parameter(
+            "end",
+            "end timestamp must not be before start time",
+        ));
     }
     let step_ns = parse_duration_ns(params.get("step"))
         .map_err(|reason| ApiError::invalid_parameter("step", reason))?;
@@ -86,8 +95,10 @@ pub(crate) async fn serve_range_query(
     let options = parse_query_options(&params)?;
     let text = params.get("query");
     let timer = QueryTimer::start_timing_query(&state, &params, end.saturating_sub(start));
-    let outcome =
-        state.frontend.range_query(text, start, end, (step_ns / 1_000_000).max(1), &options).await?;
+    let outcome = state
+        .frontend
+        .range_query(text, start, end, (step_ns / 1_000_000).max(1), &options)
+        .await?;
     timer.record_query_success(outcome.stats.samples);
     hold_query_memory_until_response_sent(
         build_query_response(
@@ -110,11 +121,19 @@ fn build_query_response(
     stats: &str,
     missing_regions: &MissingRegions,
 ) -> Response {
-    let QueryOutcome { mut value, annotations, stats: query_stats } = outcome;
+    let QueryOutcome {
+        mut value,
+        annotations,
+        stats: query_stats,
+    } = outcome;
     let (mut warnings, mut infos) = render_annotations(&annotations, text);
     warnings.extend(missing_regions.warning_messages());
     if is_empty_result(&value) {
-        infos.extend(state.federation.info_annotation_for_empty_query_result(text));
+        infos.extend(
+            state
+                .federation
+                .info_annotation_for_empty_query_result(text),
+        );
     }
     if limit > 0 && truncate_query_result_to_limit(&mut value, limit) {
         warnings.push(TRUNCATED.into());
@@ -158,20 +177,33 @@ fn truncate_query_result_to_limit(value: &mut Value, limit: usize) -> bool {
 fn render_annotations(annotations: &[Annotation], text: &str) -> (Vec<String>, Vec<String>) {
     let render_kind = |kind: AnnotationKind, kind_name: &str| {
         let matching: Vec<&Annotation> = annotations.iter().filter(|a| a.kind == kind).collect();
-        let mut texts: Vec<String> =
-            matching.iter().take(MAX_ANNOTATIONS).map(|a| a.format_with_position(text)).collect();
+        let mut texts: Vec<String> = matching
+            .iter()
+            .take(MAX_ANNOTATIONS)
+            .map(|a| a.format_with_position(text))
+            .collect();
         if matching.len() > MAX_ANNOTATIONS {
-            texts.push(format!("{} more {kind_name} annotations omitted", matching.len() - MAX_ANNOTATIONS));
+            texts.push(format!(
+                "{} more {kind_name} annotations omitted",
+                matching.len() - MAX_ANNOTATIONS
+            ));
         }
         texts
     };
-    (render_kind(AnnotationKind::Warning, "warning"), render_kind(AnnotationKind::Info, "info"))
+    (
+        render_kind(AnnotationKind::Warning, "warning"),
+        render_kind(AnnotationKind::Info, "info"),
+    )
 }
 
 /// Returns the limit to pass to storage: one more than `limit`, so that truncation can be detected.
 /// 0 means no limit.
 fn limit_to_detect_truncation(limit: usize) -> usize {
-    if limit == 0 { 0 } else { limit.saturating_add(1) }
+    if limit == 0 {
+        0
+    } else {
+        limit.saturating_add(1)
+    }
 }
 
 fn build_list_response<T>(
@@ -193,7 +225,10 @@ fn build_list_response<T>(
         &warnings,
         &missing.missing_region_names(),
     ));
-    hold_query_memory_until_response_sent(with_missing_regions_header(response, &missing), &options.memory)
+    hold_query_memory_until_response_sent(
+        with_missing_regions_header(response, &missing),
+        &options.memory,
+    )
 }
 
 fn build_string_list_response(
@@ -206,7 +241,10 @@ fn build_string_list_response(
     })
 }
 
-pub(crate) async fn list_series(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn list_series(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     if params.get_all("match[]").next().is_none() {
         return Err(ApiError::bad_data("no match[] parameter provided"));
     }
@@ -214,8 +252,15 @@ pub(crate) async fn list_series(State(state): SharedState, params: Params) -> Re
     let range = params.parse_time_range()?;
     let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
-    let series =
-        state.frontend.lookup_series(selectors, range, limit_to_detect_truncation(limit), &options).await?;
+    let series = state
+        .frontend
+        .lookup_series(
+            selectors,
+            range,
+            limit_to_detect_truncation(limit),
+            &options,
+        )
+        .await?;
     build_list_response(series.into_iter(), limit, &options, push_labels)
 }
 
@@ -227,8 +272,15 @@ pub(crate) async fn list_label_names(
     let range = params.parse_time_range()?;
     let selectors = parse_selectors_with_error_style(&state, &params, true)?;
     let options = parse_query_options(&params)?;
-    let names =
-        state.frontend.label_names(selectors, range, limit_to_detect_truncation(limit), &options).await?;
+    let names = state
+        .frontend
+        .label_names(
+            selectors,
+            range,
+            limit_to_detect_truncation(limit),
+            &options,
+        )
+        .await?;
     build_string_list_response(names, limit, &options)
 }
 
@@ -247,7 +299,13 @@ pub(crate) async fn list_label_values(
     let options = parse_query_options(&params)?;
     let values = state
         .frontend
-        .label_values(&name, selectors, range, limit_to_detect_truncation(limit), &options)
+        .label_values(
+            &name,
+            selectors,
+            range,
+            limit_to_detect_truncation(limit),
+            &options,
+        )
         .await?;
     build_string_list_response(values, limit, &options)
 }
@@ -256,7 +314,9 @@ pub(crate) async fn list_label_values(
 /// characters. An incorrectly escaped name is returned unchanged, as by Prometheus's
 /// `model.UnescapeName`.
 fn unescape_label_name(name: &str) -> String {
-    let Some(escaped) = name.strip_prefix("U__") else { return name.to_owned() };
+    let Some(escaped) = name.strip_prefix("U__") else {
+        return name.to_owned();
+    };
     let mut out = String::with_capacity(escaped.len());
     let mut rest = escaped;
 
@@ -269,9 +329,16 @@ fn unescape_label_name(name: &str) -> String {
             continue;
         }
 
-        let Some(end) = rest.find('_') else { return name.to_owned() };
-        let code = rest[..end].bytes().all(|b| b.is_ascii_hexdigit()).then_some(&rest[..end]);
-        let Some(character) = code.and_then(|hex| u32::from_str_radix(hex, 16).ok()).and_then(char::from_u32)
+        let Some(end) = rest.find('_') else {
+            return name.to_owned();
+        };
+        let code = rest[..end]
+            .bytes()
+            .all(|b| b.is_ascii_hexdigit())
+            .then_some(&rest[..end]);
+        let Some(character) = code
+            .and_then(|hex| u32::from_str_radix(hex, 16).ok())
+            .and_then(char::from_u32)
         else {
             return name.to_owned();
         };
@@ -282,7 +349,10 @@ fn unescape_label_name(name: &str) -> String {
     out
 }
 
-pub(crate) async fn list_metadata(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn list_metadata(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let limit = params.parse_signed_int("limit")?;
     let per_metric = params.parse_signed_int("limit_per_metric")?;
     let family = Some(params.get("metric")).filter(|name| !name.is_empty());
@@ -298,8 +368,10 @@ pub(crate) async fn list_metadata(State(state): SharedState, params: Params) -> 
     }
 
     let max_families = usize::try_from(limit).unwrap_or(usize::MAX);
-    let response =
-        partial_success_response(&regions_missing_from_query_result(&options), Vec::new(), |out| {
+    let response = partial_success_response(
+        &regions_missing_from_query_result(&options),
+        Vec::new(),
+        |out| {
             out.push('{');
             for (index, (family, entries)) in families.into_iter().take(max_families).enumerate() {
                 if index > 0 {
@@ -318,26 +390,38 @@ pub(crate) async fn list_metadata(State(state): SharedState, params: Params) -> 
                 });
             }
             out.push('}');
-        });
+        },
+    );
     hold_query_memory_until_response_sent(response, &options.memory)
 }
 
-pub(crate) async fn format_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn format_query(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let text = state.frontend.format_query(params.get("query"))?;
     Ok(success_response(|out| push_json_string(out, &text)))
 }
 
-pub(crate) async fn parse_query(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn parse_query(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let tree = state.frontend.syntax_tree(params.get("query"))?;
     Ok(success_response(|out| out.push_str(&tree.to_string())))
 }
 
 /// Returns exemplars from all regions. With the parameter `own`, which a multi-region frontend
 /// sets, returns only those of this cluster.
-pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn query_exemplars(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let TimeRange { after, until } = params.parse_time_range()?;
     if until < after.saturating_add(1) && after != i64::MIN {
-        return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
+        return Err(ApiError::bad_data(
+            "end timestamp must not be before start timestamp",
+        ));
     }
     let selectors = state
         .frontend
@@ -355,7 +439,9 @@ pub(crate) async fn query_exemplars(State(state): SharedState, params: Params) -
             memory: memory.clone(),
             ..parse_query_options(&params)?
         };
-        frontend.query_exemplars(selectors, TimeRange { after, until }, &options).await?
+        frontend
+            .query_exemplars(selectors, TimeRange { after, until }, &options)
+            .await?
     };
     hold_query_memory_until_response_sent(
         stream_json_response(ListEncoder::new(exemplars, push_exemplars, &[], &[])),
@@ -385,8 +471,12 @@ pub(crate) async fn list_active_queries(
 ) -> Result<Response, ApiError> {
     let tenancy = state.settings.tenancy_enabled;
     let tenant = params.tenant();
-    let queries: Vec<_> =
-        state.frontend.active_queries().into_iter().filter(|q| !tenancy || q.tenant == tenant).collect();
+    let queries: Vec<_> = state
+        .frontend
+        .active_queries()
+        .into_iter()
+        .filter(|q| !tenancy || q.tenant == tenant)
+        .collect();
     Ok(success_response(|out| {
         push_json_array(out, queries, |out, active| {
             out.push_str(r#"{"id":"#);
@@ -416,12 +506,19 @@ pub(crate) async fn cancel_query(
     params: Params,
 ) -> Result<Response, ApiError> {
     let shown: String = id.chars().take(32).collect();
-    let not_found = || ApiError::new(ErrorKind::NotFound, format!("no active query with ID {shown:?}"));
+    let not_found = || {
+        ApiError::new(
+            ErrorKind::NotFound,
+            format!("no active query with ID {shown:?}"),
+        )
+    };
     let id: u64 = id.parse().map_err(|_| not_found())?;
     let tenant = params.tenant();
-    let is_own_query =
-        |q: &query::ActiveQuery| q.id == id && (!state.settings.tenancy_enabled || q.tenant == tenant);
-    if !state.frontend.active_queries().iter().any(is_own_query) || !state.frontend.cancel_query(id) {
+    let is_own_query = |q: &query::ActiveQuery| {
+        q.id == id && (!state.settings.tenancy_enabled || q.tenant == tenant)
+    };
+    if !state.frontend.active_queries().iter().any(is_own_query) || !state.frontend.cancel_query(id)
+    {
         return Err(not_found());
     }
     Ok(StatusCode::NO_CONTENT.into_response())

@@ -1,5 +1,5 @@
-//! Multi-region endpoints: requests from a frontend to this region, the status of regions, and the marking of partial
-//! responses.
+//! Multi-region endpoints: requests from a frontend to this region, the status of regions, and the
+//! marking of partial responses.
 
 pub(crate) mod alerting;
 mod alerting_call;
@@ -19,7 +19,9 @@ use serde_json::{Value, json};
 pub(crate) use self::handshake::validate_frontend_request_and_add_cluster_id_header;
 use crate::encode::push_missing_regions;
 use crate::error::{ApiError, ErrorKind};
-use crate::http::body::{json_response, read_body_limited, success_response, success_with_warnings};
+use crate::http::body::{
+    json_response, read_body_limited, success_response, success_with_warnings,
+};
 use crate::http::response_memory::hold_query_memory_until_response_sent;
 use crate::params::{Params, resolve_request_tenant};
 use crate::state::{ApiState, SharedState};
@@ -46,8 +48,9 @@ pub(crate) fn select_query_frontend_for_federated_request<'s>(
         // A nested federation may not contain further federations, which rules out request cycles.
         // Nor may it contain regions that are replicas of each other, because only the frontend
         // that has the whole query can merge their results.
-        if let Some(Region { name, .. }) =
-            regions.iter().find(|region| region.is_federation || region.has_replicas)
+        if let Some(Region { name, .. }) = regions
+            .iter()
+            .find(|region| region.is_federation || region.has_replicas)
         {
             return reject(format!(
                 "a nested federation cannot contain replica regions or other federations, such as {name}"
@@ -59,8 +62,13 @@ pub(crate) fn select_query_frontend_for_federated_request<'s>(
     if !params.parse_bool_flag("own")? {
         return Ok(None);
     }
-    if state.rules.is_none() && !params.get("region").is_empty() && !state.federation.regions().is_empty() {
-        return reject("this endpoint is a standalone frontend: list it with kind federation".into());
+    if state.rules.is_none()
+        && !params.get("region").is_empty()
+        && !state.federation.regions().is_empty()
+    {
+        return reject(
+            "this endpoint is a standalone frontend: list it with kind federation".into(),
+        );
     }
     match (params.get("region"), &state.settings.region) {
         (requested, Some(actual)) if !requested.is_empty() && requested != actual => {
@@ -81,19 +89,30 @@ pub(crate) async fn serve_query_from_multi_region_frontend(
     let result = async {
         let (parts, body) = request.into_parts();
         let tenant = resolve_request_tenant(&parts, &state)?;
-        let frontend = select_query_frontend_for_federated_request(&state, &Params::from_url(&parts.uri)?)?
-            .unwrap_or(&state.local_frontend);
+        let frontend =
+            select_query_frontend_for_federated_request(&state, &Params::from_url(&parts.uri)?)?
+                .unwrap_or(&state.local_frontend);
         let body = read_body_limited(body, MAX_REQUEST_BYTES, state.settings.body_timeout).await?;
         Ok::<_, ApiError>(
-            frontend.serve_federated_query_request(tenant, &body, &warnings, memory.clone()).await?,
+            frontend
+                .serve_federated_query_request(tenant, &body, &warnings, memory.clone())
+                .await?,
         )
     };
     match result.await {
         Ok(bytes) => {
-            let warnings =
-                AppendHeaders(warnings.sorted_warnings().into_iter().map(|text| (headers::WARNING, text)));
-            let response =
-                ([(header::CONTENT_TYPE, "application/octet-stream")], warnings, bytes).into_response();
+            let warnings = AppendHeaders(
+                warnings
+                    .sorted_warnings()
+                    .into_iter()
+                    .map(|text| (headers::WARNING, text)),
+            );
+            let response = (
+                [(header::CONTENT_TYPE, "application/octet-stream")],
+                warnings,
+                bytes,
+            )
+                .into_response();
             hold_query_memory_until_response_sent(response, &memory)
                 .unwrap_or_else(ApiError::into_text_response)
         }
@@ -101,7 +120,8 @@ pub(crate) async fn serve_query_from_multi_region_frontend(
     }
 }
 
-/// Succeeds if [`serve_query_from_multi_region_frontend`] would accept a request with these parameters.
+/// Succeeds if [`serve_query_from_multi_region_frontend`] would accept a request with these
+/// parameters.
 pub(crate) async fn probe_region(State(state): SharedState, params: Params) -> Response {
     match select_query_frontend_for_federated_request(&state, &params) {
         Ok(_) => ([(header::CONTENT_TYPE, "application/octet-stream")], "").into_response(),
@@ -150,7 +170,9 @@ pub(crate) async fn get_region_status(State(state): SharedState, params: Params)
     let inspections = regions.iter().map(|region| async {
         // Inspect the store's configuration before probing its status, because the inspection can
         // reveal that its endpoints are not replicas of each other.
-        let warnings = region.find_third_party_config_differences(&tenant, lookback_ms).await;
+        let warnings = region
+            .find_third_party_config_differences(&tenant, lookback_ms)
+            .await;
         (region.link.probe_region_endpoints(&tenant).await, warnings)
     });
     let links = futures::future::join_all(inspections.collect::<Vec<_>>()).await;
@@ -160,7 +182,10 @@ pub(crate) async fn get_region_status(State(state): SharedState, params: Params)
             Ok(time) => json!({"url": url, "seconds": time.as_secs_f64()}),
             Err(error) => json!({"url": url, "error": error}),
         });
-        let digest_age = region.digests.as_ref().and_then(|digests| digests.digest_age(&tenant));
+        let digest_age = region
+            .digests
+            .as_ref()
+            .and_then(|digests| digests.digest_age(&tenant));
         json!({
             "name": region.name,
             "kind": link.kind,
@@ -181,11 +206,20 @@ pub(crate) async fn get_region_status(State(state): SharedState, params: Params)
 }
 
 /// If regions are missing, adds the header that lists them and forbids caching the response.
-pub(crate) fn with_missing_regions_header(mut response: Response, missing: &MissingRegions) -> Response {
-    let names: Vec<String> = missing.missing_region_names().iter().map(|name| query_escape(name)).collect();
+pub(crate) fn with_missing_regions_header(
+    mut response: Response,
+    missing: &MissingRegions,
+) -> Response {
+    let names: Vec<String> = missing
+        .missing_region_names()
+        .iter()
+        .map(|name| query_escape(name))
+        .collect();
     if let (false, Ok(value)) = (names.is_empty(), HeaderValue::from_str(&names.join(","))) {
         response.headers_mut().insert(MISSING_REGIONS_HEADER, value);
-        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response
+            .headers_mut()
+            .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     }
     response
 }

@@ -1,8 +1,8 @@
 //! Converts between the regions in which a silence mutes alerts and the region matchers that
 //! express this.
 //!
-//! `__region__` restricts local and global alerts, and `__local_region__` only local ones. A silence is listed with the
-//! matchers that would create it, wherever it was created.
+//! `__region__` restricts local and global alerts, and `__local_region__` only local ones. A
+//! silence is listed with the matchers that would create it, wherever it was created.
 
 use std::collections::BTreeSet;
 
@@ -31,12 +31,16 @@ pub(super) fn matchers_select_local_alerts_of_region(matchers: &[Matcher], regio
 /// several regions) that concern `region`. `region` is empty for alerts that concern no single
 /// region.
 pub(super) fn matchers_select_global_alerts_of_region(matchers: &[Matcher], region: &str) -> bool {
-    let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
+    let mut region_matchers = matchers
+        .iter()
+        .filter(|matcher| matcher.name() == REGION_LABEL);
     // A negative region matcher never selects a global alert that concerns no single region,
     // because the excluded region may be the cause of that alert.
-    let is_positive = |matcher: &Matcher| matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex);
-    region_matchers
-        .all(|matcher| matches_label_value(matcher, region) && (!region.is_empty() || is_positive(matcher)))
+    let is_positive =
+        |matcher: &Matcher| matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex);
+    region_matchers.all(|matcher| {
+        matches_label_value(matcher, region) && (!region.is_empty() || is_positive(matcher))
+    })
 }
 
 /// The subset of matching global alerts that a silence mutes.
@@ -60,8 +64,13 @@ pub(super) fn build_silence_region_matchers(
     is_everywhere: bool,
     global: MutedGlobalAlerts,
 ) -> Option<Vec<Matcher>> {
-    let local_matchers =
-        |name| if is_everywhere { Some(Vec::new()) } else { Some(vec![matcher_for_values(name, local)?]) };
+    let local_matchers = |name| {
+        if is_everywhere {
+            Some(Vec::new())
+        } else {
+            Some(vec![matcher_for_values(name, local)?])
+        }
+    };
     match global {
         MutedGlobalAlerts::NotApplicable => local_matchers(REGION_LABEL),
         MutedGlobalAlerts::All => local_matchers(LOCAL_REGION_LABEL),
@@ -70,8 +79,14 @@ pub(super) fn build_silence_region_matchers(
             Some([vec![not_global], local_matchers(REGION_LABEL)?].concat())
         }
         MutedGlobalAlerts::SourceRegions(mut regions) => {
-            let is_all_local = regions.iter().all(|name| name.is_empty() || local.contains(name));
-            let mut matchers = if is_all_local { Vec::new() } else { local_matchers(LOCAL_REGION_LABEL)? };
+            let is_all_local = regions
+                .iter()
+                .all(|name| name.is_empty() || local.contains(name));
+            let mut matchers = if is_all_local {
+                Vec::new()
+            } else {
+                local_matchers(LOCAL_REGION_LABEL)?
+            };
 
             regions.extend(local.iter().cloned());
             let mut regions = Vec::from_iter(regions);
@@ -89,15 +104,23 @@ mod tests {
     const REGIONS: [&str; 4] = ["eu", "eu.2", "eux2", ""];
 
     fn regions_from_bitmask(bits: usize) -> Vec<String> {
-        (0..4).filter(|index| (bits >> index) & 1 == 1).map(|index| REGIONS[index].to_owned()).collect()
+        (0..4)
+            .filter(|index| (bits >> index) & 1 == 1)
+            .map(|index| REGIONS[index].to_owned())
+            .collect()
     }
 
     #[test]
     fn region_matchers_select_exactly_the_alerts_that_a_silence_mutes() {
-        for (local_bits, more_bits) in (0..8).flat_map(|local| (0..=16).map(move |more| (local, more))) {
+        for (local_bits, more_bits) in
+            (0..8).flat_map(|local| (0..=16).map(move |more| (local, more)))
+        {
             let local = regions_from_bitmask(local_bits);
-            let source_regions =
-                regions_from_bitmask(if more_bits == 16 { 15 } else { local_bits | more_bits });
+            let source_regions = regions_from_bitmask(if more_bits == 16 {
+                15
+            } else {
+                local_bits | more_bits
+            });
             let global = match more_bits {
                 16 => MutedGlobalAlerts::All,
                 _ if source_regions.is_empty() => continue,
@@ -111,9 +134,12 @@ mod tests {
                     source_regions.contains(&region),
                     "{matchers:?} {region}"
                 );
-                let is_local_correct =
-                    matchers_select_local_alerts_of_region(&matchers, &region) == local.contains(&region);
-                assert!(region.is_empty() || is_local_correct, "{matchers:?} {region}");
+                let is_local_correct = matchers_select_local_alerts_of_region(&matchers, &region)
+                    == local.contains(&region);
+                assert!(
+                    region.is_empty() || is_local_correct,
+                    "{matchers:?} {region}"
+                );
             }
         }
     }
@@ -122,7 +148,8 @@ mod tests {
     fn negative_region_matcher_does_not_select_global_alerts_without_source_region() {
         let matchers = alert::parse_matchers("__region__!=za").unwrap();
         assert_eq!(
-            ["eu", "za", ""].map(|region| matchers_select_global_alerts_of_region(&matchers, region)),
+            ["eu", "za", ""]
+                .map(|region| matchers_select_global_alerts_of_region(&matchers, region)),
             [true, false, false]
         );
     }

@@ -24,20 +24,36 @@ pub(crate) async fn list_rejected_writes(
     let tenants = visible_tenants(&request.into_parts().0, &state)?;
     let nodes = match &state.rejections.peers {
         Some(peers) => peers.collect_status_lists_from_nodes().await,
-        None => vec![(String::new(), state.rejections.encode_rejected_writes_for_peer(&*state.storage))],
+        None => vec![(
+            String::new(),
+            state
+                .rejections
+                .encode_rejected_writes_for_peer(&*state.storage),
+        )],
     };
 
     let (lists, mut warnings) = decode_status_lists_from_nodes::<Vec<Entry>>(nodes, "rejections");
-    let mut rows: Vec<_> =
-        lists.iter().flat_map(|(node, entries)| entries.iter().map(move |entry| (node, entry))).collect();
+    let mut rows: Vec<_> = lists
+        .iter()
+        .flat_map(|(node, entries)| entries.iter().map(move |entry| (node, entry)))
+        .collect();
     if let Some(tenants) = tenants {
-        rows.retain(|(_, entry)| tenants.iter().any(|tenant| tenant.as_str() == entry.cause.tenant));
+        rows.retain(|(_, entry)| {
+            tenants
+                .iter()
+                .any(|tenant| tenant.as_str() == entry.cause.tenant)
+        });
     }
     rows.sort_by(|(_, a), (_, b)| {
-        b.last_ms.cmp(&a.last_ms).then_with(|| a.cause.reason.cmp(&b.cause.reason))
+        b.last_ms
+            .cmp(&a.last_ms)
+            .then_with(|| a.cause.reason.cmp(&b.cause.reason))
     });
     if rows.len() > MAX_SHOWN {
-        warnings.push(format!("only the latest {MAX_SHOWN} of {} entries are shown", rows.len()));
+        warnings.push(format!(
+            "only the latest {MAX_SHOWN} of {} entries are shown",
+            rows.len()
+        ));
     }
 
     let shown = rows.iter().take(MAX_SHOWN).map(|(node, entry)| {

@@ -1,5 +1,6 @@
-//! Remote read (`/api/v1/read`): raw samples for other Prometheus servers, as samples in one block or as a stream of
-//! chunks (upstream: `storage/remote/read_handler.go`). Errors are plain text, as readers expect here.
+//! Remote read (`/api/v1/read`): raw samples for other Prometheus servers, as samples in one block
+//! or as a stream of chunks (upstream: `storage/remote/read_handler.go`). Errors are plain text, as
+//! readers expect here.
 //!
 //! Series are encoded as they are read, and sorted by labels before they are sent. The encoded
 //! series count against the query's memory limit.
@@ -43,14 +44,19 @@ async fn build_remote_read_response(
 ) -> Result<Response, ApiError> {
     let settings = &state.settings;
     let tenant = resolve_request_tenant(parts, state)?;
-    let region_frontend =
-        super::region::select_query_frontend_for_federated_request(state, &Params::from_url(&parts.uri)?)?;
+    let region_frontend = super::region::select_query_frontend_for_federated_request(
+        state,
+        &Params::from_url(&parts.uri)?,
+    )?;
     let is_from_frontend = region_frontend.is_some();
 
     let limit = settings.max_form_bytes;
     let compressed = read_body_limited(body, limit, settings.body_timeout).await?;
     let to_api_error = |error: DecodeError| match error {
-        DecodeError::TooLarge { what: "decompressed body in bytes", .. } => ApiError::body_too_large(limit),
+        DecodeError::TooLarge {
+            what: "decompressed body in bytes",
+            ..
+        } => ApiError::body_too_large(limit),
         _ => ApiError::bad_data(error.to_string()),
     };
     let body = snappy::decompress_snappy_block(&compressed, limit).map_err(to_api_error)?;
@@ -71,13 +77,23 @@ async fn build_remote_read_response(
 
     let (frontend, external) = match region_frontend {
         Some(frontend) => (frontend, Labels::empty()),
-        None => (&state.frontend, external_labels_for_remote_read(state, &tenant, &request.queries)),
+        None => (
+            &state.frontend,
+            external_labels_for_remote_read(state, &tenant, &request.queries),
+        ),
     };
     let plan = ReadPlan::new(request.queries, external);
-    let options = Options { for_frontend: is_from_frontend, ..Options::for_tenant(tenant) };
+    let options = Options {
+        for_frontend: is_from_frontend,
+        ..Options::for_tenant(tenant)
+    };
     let response = match request.response {
-        ResponseKind::Samples => build_remote_read_samples_response(state, frontend, &options, plan).await?,
-        ResponseKind::Chunks => build_remote_read_chunks_response(state, frontend, &options, plan).await?,
+        ResponseKind::Samples => {
+            build_remote_read_samples_response(state, frontend, &options, plan).await?
+        }
+        ResponseKind::Chunks => {
+            build_remote_read_chunks_response(state, frontend, &options, plan).await?
+        }
     };
     hold_query_memory_until_response_sent(response, &options.memory)
 }
@@ -85,12 +101,24 @@ async fn build_remote_read_response(
 /// Returns the regions that any of `queries` may read.
 fn regions_selected_by_remote_read(state: &ApiState, queries: &[ReadQuery]) -> Vec<String> {
     let selects = |query: &ReadQuery, label: &str| {
-        query.matchers.iter().all(|matcher| matcher.name() != query::REGION_LABEL || matcher.matches(label))
+        query
+            .matchers
+            .iter()
+            .all(|matcher| matcher.name() != query::REGION_LABEL || matcher.matches(label))
     };
     let is_selected = |region: &query::Region| {
-        region.label.as_ref().is_none_or(|label| queries.iter().any(|query| selects(query, label)))
+        region
+            .label
+            .as_ref()
+            .is_none_or(|label| queries.iter().any(|query| selects(query, label)))
     };
-    state.federation.regions().into_iter().filter(is_selected).map(|region| region.name).collect()
+    state
+        .federation
+        .regions()
+        .into_iter()
+        .filter(is_selected)
+        .map(|region| region.name)
+        .collect()
 }
 
 /// Returns the external labels, plus the HA replica label that the remote read `queries` select. A
@@ -102,14 +130,25 @@ fn external_labels_for_remote_read(
     queries: &[ReadQuery],
 ) -> Labels {
     let external = (state.external_labels)();
-    let Some(ha) = state.ha.as_ref().map(|peers| peers.ha_config(tenant)).filter(|ha| ha.enabled) else {
+    let Some(ha) = state
+        .ha
+        .as_ref()
+        .map(|peers| peers.ha_config(tenant))
+        .filter(|ha| ha.enabled)
+    else {
         return external;
     };
     let selects_replica = |matcher: &&Matcher| {
-        matcher.match_op() == MatchOp::Equal && ha.replica_labels().any(|name| name == matcher.name())
+        matcher.match_op() == MatchOp::Equal
+            && ha.replica_labels().any(|name| name == matcher.name())
     };
-    let replicas = queries.iter().flat_map(|query| &query.matchers).filter(selects_replica);
-    replicas.fold(external, |labels, matcher| labels.with_label(matcher.name(), matcher.value()))
+    let replicas = queries
+        .iter()
+        .flat_map(|query| &query.matchers)
+        .filter(selects_replica);
+    replicas.fold(external, |labels, matcher| {
+        labels.with_label(matcher.name(), matcher.value())
+    })
 }
 
 /// The queries of a remote read, split into the matchers for storage and those applied afterwards.
@@ -147,10 +186,17 @@ impl ReadPlan {
             if stored.is_empty() {
                 stored.extend(Matcher::new(model::METRIC_NAME, MatchOp::Regex, ".*"));
             }
-            selections.push(RawSelection { matchers: stored, range });
+            selections.push(RawSelection {
+                matchers: stored,
+                range,
+            });
             post_filters.push(post_filter);
         }
-        Self { external, selections, post_filters }
+        Self {
+            external,
+            selections,
+            post_filters,
+        }
     }
 }
 
@@ -191,12 +237,18 @@ async fn build_remote_read_samples_response(
     options: &Options,
     plan: ReadPlan,
 ) -> Result<Response, ApiError> {
-    let ReadPlan { external, selections, post_filters } = plan;
+    let ReadPlan {
+        external,
+        selections,
+        post_filters,
+    } = plan;
     let limit = state.settings.max_read_samples;
     let mut count = 0u64;
     let initial: EncodedResults<Vec<u8>> = empty_remote_read_results(selections.len());
 
-    let visit = move |results: &mut EncodedResults<Vec<u8>>, index: usize, data: &model::seam::SeriesData| {
+    let visit = move |results: &mut EncodedResults<Vec<u8>>,
+                      index: usize,
+                      data: &model::seam::SeriesData| {
         let Some(labels) =
             add_external_labels_and_apply_matchers(&data.labels, &external, &post_filters[index])
         else {
@@ -204,7 +256,8 @@ async fn build_remote_read_samples_response(
         };
         count += data.timestamps.len() as u64;
         if limit > 0 && count > limit {
-            let message = format!("{SAMPLE_LIMIT_EXCEEDED} ({limit}, --storage.remote.read-sample-limit)");
+            let message =
+                format!("{SAMPLE_LIMIT_EXCEEDED} ({limit}, --storage.remote.read-sample-limit)");
             return Err(QueryError::Invalid(message));
         }
         let series = remote_read::encode_time_series(data, &external);
@@ -215,20 +268,32 @@ async fn build_remote_read_samples_response(
         Ok(retained_bytes as u64)
     };
 
-    let encoded = frontend.select_raw_samples("remote_read", selections, options, initial, visit).await?;
+    let encoded = frontend
+        .select_raw_samples("remote_read", selections, options, initial, visit)
+        .await?;
     let compressed = run_on_query_thread(move || {
-        let strip = |series: Vec<(Labels, Vec<u8>)>| series.into_iter().map(|(_, bytes)| bytes).collect();
-        let results: Vec<Vec<Vec<u8>>> =
-            sort_remote_read_series_by_labels(encoded).into_iter().map(strip).collect();
+        let strip =
+            |series: Vec<(Labels, Vec<u8>)>| series.into_iter().map(|(_, bytes)| bytes).collect();
+        let results: Vec<Vec<Vec<u8>>> = sort_remote_read_series_by_labels(encoded)
+            .into_iter()
+            .map(strip)
+            .collect();
         let response = remote_read::encode_remote_read_response(&results);
         drop(results);
         snappy::compress_snappy_block(&response)
     })
     .await?
-    .map_err(|error| ApiError::new(ErrorKind::Execution, format!("the response is too large: {error}")))?;
+    .map_err(|error| {
+        ApiError::new(
+            ErrorKind::Execution,
+            format!("the response is too large: {error}"),
+        )
+    })?;
 
-    let headers =
-        [(header::CONTENT_TYPE, remote_read::SAMPLES_CONTENT_TYPE), (header::CONTENT_ENCODING, "snappy")];
+    let headers = [
+        (header::CONTENT_TYPE, remote_read::SAMPLES_CONTENT_TYPE),
+        (header::CONTENT_ENCODING, "snappy"),
+    ];
     Ok((headers, compressed).into_response())
 }
 
@@ -238,41 +303,67 @@ async fn build_remote_read_chunks_response(
     options: &Options,
     plan: ReadPlan,
 ) -> Result<Response, ApiError> {
-    let ReadPlan { external, selections, post_filters } = plan;
+    let ReadPlan {
+        external,
+        selections,
+        post_filters,
+    } = plan;
     let initial: EncodedResults<Vec<Chunk>> = empty_remote_read_results(selections.len());
-    let visit =
-        move |results: &mut EncodedResults<Vec<Chunk>>, index: usize, data: &model::seam::SeriesData| {
-            let Some(labels) =
-                add_external_labels_and_apply_matchers(&data.labels, &external, &post_filters[index])
-            else {
-                return Ok(0);
-            };
-            let chunks = remote_read::encode_samples_as_chunks(data);
-            let bytes: usize = chunks.iter().map(|chunk| chunk.bytes.len() + size_of::<Chunk>()).sum();
-            let retained_bytes = bytes + labels.as_bytes().len();
-            results[index].push((labels, chunks));
-            Ok(retained_bytes as u64)
+    let visit = move |results: &mut EncodedResults<Vec<Chunk>>,
+                      index: usize,
+                      data: &model::seam::SeriesData| {
+        let Some(labels) =
+            add_external_labels_and_apply_matchers(&data.labels, &external, &post_filters[index])
+        else {
+            return Ok(0);
         };
-    let encoded = frontend.select_raw_samples("remote_read", selections, options, initial, visit).await?;
+        let chunks = remote_read::encode_samples_as_chunks(data);
+        let bytes: usize = chunks
+            .iter()
+            .map(|chunk| chunk.bytes.len() + size_of::<Chunk>())
+            .sum();
+        let retained_bytes = bytes + labels.as_bytes().len();
+        results[index].push((labels, chunks));
+        Ok(retained_bytes as u64)
+    };
+    let encoded = frontend
+        .select_raw_samples("remote_read", selections, options, initial, visit)
+        .await?;
 
     let frame_bytes = state.settings.max_read_frame_bytes;
     let mut series = run_on_query_thread(|| sort_remote_read_series_by_labels(encoded))
         .await?
         .into_iter()
         .enumerate()
-        .flat_map(|(index, series)| series.into_iter().map(move |(labels, chunks)| (index, labels, chunks)));
+        .flat_map(|(index, series)| {
+            series
+                .into_iter()
+                .map(move |(labels, chunks)| (index, labels, chunks))
+        });
     let body_chunks = std::iter::from_fn(move || {
         let mut body_chunk = Vec::new();
         while body_chunk.len() < BODY_CHUNK_BYTES {
-            let Some((index, labels, chunks)) = series.next() else { break };
+            let Some((index, labels, chunks)) = series.next() else {
+                break;
+            };
             let labels: Vec<(&str, &str)> = labels.iter().collect();
-            remote_read::write_chunked_frames(&mut body_chunk, &labels, &chunks, index, frame_bytes);
+            remote_read::write_chunked_frames(
+                &mut body_chunk,
+                &labels,
+                &chunks,
+                index,
+                frame_bytes,
+            );
         }
         (!body_chunk.is_empty()).then(|| Ok::<_, std::convert::Infallible>(Bytes::from(body_chunk)))
     });
 
     let body = Body::from_stream(futures::stream::iter(body_chunks));
-    let mut response = ([(header::CONTENT_TYPE, remote_read::CHUNKS_CONTENT_TYPE)], body).into_response();
+    let mut response = (
+        [(header::CONTENT_TYPE, remote_read::CHUNKS_CONTENT_TYPE)],
+        body,
+    )
+        .into_response();
     response.extensions_mut().insert(Uncompressed);
     response.extensions_mut().insert(ComputedBody);
     Ok(response)
@@ -287,12 +378,18 @@ mod tests {
         let labels = |pairs: &[(&str, &str)]| Labels::from_pairs(pairs.iter().copied()).unwrap();
         let external = labels(&[("b", "0")]);
         // Adding the external label reverses the sort order of these two stored series.
-        let stored = [labels(&[("b", "5"), ("n", "x")]), labels(&[("d", "1"), ("n", "x")])];
+        let stored = [
+            labels(&[("b", "5"), ("n", "x")]),
+            labels(&[("d", "1"), ("n", "x")]),
+        ];
         assert!(stored[0] < stored[1]);
         let series = stored
             .iter()
             .map(|stored_labels| {
-                (add_external_labels_and_apply_matchers(stored_labels, &external, &[]).unwrap(), ())
+                (
+                    add_external_labels_and_apply_matchers(stored_labels, &external, &[]).unwrap(),
+                    (),
+                )
             })
             .collect();
         let order: Vec<Labels> = sort_remote_read_series_by_labels(vec![series])
@@ -300,6 +397,12 @@ mod tests {
             .into_iter()
             .map(|(labels, ())| labels)
             .collect();
-        assert_eq!(order, [labels(&[("b", "0"), ("d", "1"), ("n", "x")]), stored[0].clone()]);
+        assert_eq!(
+            order,
+            [
+                labels(&[("b", "0"), ("d", "1"), ("n", "x")]),
+                stored[0].clone()
+            ]
+        );
     }
 }

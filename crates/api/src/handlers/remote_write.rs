@@ -1,9 +1,11 @@
 //! The remote write receiver: `/api/v1/write` and its aliases, for versions 1.0 and 2.0.
 //!
-//! A body becomes a batch for the sample sink. The response is 204 (all stored), 400 (do not retry), 413, 415, or 503 with
-//! Retry-After (retry). For 2.0, headers also report how much of each kind was stored.
+//! A body becomes a batch for the sample sink. The response is 204 (all stored), 400 (do not
+//! retry), 413, 415, or 503 with Retry-After (retry). For 2.0, headers also report how much of each
+//! kind was stored.
 //!
-//! Not here: protobuf and snappy (`formats`), limits on series and samples, routing (`model::seam::SampleSink`).
+//! Not here: protobuf and snappy (`formats`), limits on series and samples, routing
+//! (`model::seam::SampleSink`).
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -40,7 +42,11 @@ const WRITTEN_HEADERS: [&str; 3] = [
 
 pub(crate) async fn receive_remote_write(State(state): SharedState, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    let sender = Sender { state: &state, request: &parts, protocol: Protocol::RemoteWrite };
+    let sender = Sender {
+        state: &state,
+        request: &parts,
+        protocol: Protocol::RemoteWrite,
+    };
     let protocol = match validate_remote_write_headers(&parts.headers) {
         Ok(protocol) => protocol,
         Err(error) => return reject_remote_write_request(&sender, None, error),
@@ -63,7 +69,12 @@ fn reject_remote_write_request(
 ) -> Response {
     let status = error.http_status();
     let reason = error.reason_label();
-    sender.state.metrics.write_failures.get_or_create(&ReasonLabel { reason }).inc();
+    sender
+        .state
+        .metrics
+        .write_failures
+        .get_or_create(&ReasonLabel { reason })
+        .inc();
     sender.record_failed_write_request(&error);
     let mut response = error.into_text_response();
     if protocol == Some(WriteProtocol::V2) && status.is_client_error() {
@@ -73,9 +84,18 @@ fn reject_remote_write_request(
 }
 
 fn set_written_headers(response: &mut Response, written: Counts) {
-    let Counts { samples, histograms, exemplars } = written;
-    for (name, count) in WRITTEN_HEADERS.into_iter().zip([samples, histograms, exemplars]) {
-        response.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from(count));
+    let Counts {
+        samples,
+        histograms,
+        exemplars,
+    } = written;
+    for (name, count) in WRITTEN_HEADERS
+        .into_iter()
+        .zip([samples, histograms, exemplars])
+    {
+        response
+            .headers_mut()
+            .insert(HeaderName::from_static(name), HeaderValue::from(count));
     }
 }
 
@@ -96,11 +116,25 @@ async fn decode_and_store_write(
         return Err(ApiError::write_too_large(limits));
     }
 
-    let mut reservation =
-        state.write_permits.reserve_write_memory(declared, settings.max_writes_held_bytes, &state.metrics)?;
-    let decode = move || decode_write_request(protocol, &compressed, tenant, &limits, type_and_unit_labels);
-    let (DecodedRequest { mut batch, skipped, bytes }, empty) = if declared as usize > OFFLOAD_DECODE_BYTES {
-        state.write_permits.decode_on_blocking_thread(decode).await?
+    let mut reservation = state.write_permits.reserve_write_memory(
+        declared,
+        settings.max_writes_held_bytes,
+        &state.metrics,
+    )?;
+    let decode =
+        move || decode_write_request(protocol, &compressed, tenant, &limits, type_and_unit_labels);
+    let (
+        DecodedRequest {
+            mut batch,
+            skipped,
+            bytes,
+        },
+        empty,
+    ) = if declared as usize > OFFLOAD_DECODE_BYTES {
+        state
+            .write_permits
+            .decode_on_blocking_thread(decode)
+            .await?
     } else {
         decode()?
     };
@@ -108,7 +142,11 @@ async fn decode_and_store_write(
 
     batch.is_remote_write = true;
     let is_empty = batch.series.is_empty() && batch.metadata.is_empty();
-    let mut report = if is_empty { WriteReport::default() } else { state.sink.write(batch).await? };
+    let mut report = if is_empty {
+        WriteReport::default()
+    } else {
+        state.sink.write(batch).await?
+    };
 
     for (reason, count) in [
         (RejectReason::InvalidLabels, skipped.samples + empty.count),
@@ -117,7 +155,10 @@ async fn decode_and_store_write(
         if count > 0 {
             *report.rejected.entry(reason).or_default() += count;
             if let Some(example) = skipped.messages.first().or(empty.first_error.as_ref()) {
-                report.examples.entry(reason).or_insert_with(|| example.clone());
+                report
+                    .examples
+                    .entry(reason)
+                    .or_insert_with(|| example.clone());
             }
         }
     }
@@ -140,16 +181,23 @@ fn count_empty_series(batch: &WriteBatch) -> EmptySeries {
     let mut empty = EmptySeries::default();
     let mut builder = LabelsBuilder::new();
     for series in &batch.series {
-        if [&series.samples, &series.histograms, &series.exemplars].iter().any(|range| !range.is_empty()) {
+        if [&series.samples, &series.histograms, &series.exemplars]
+            .iter()
+            .any(|range| !range.is_empty())
+        {
             continue;
         }
         empty.count += 1;
         if empty.first_error.is_none() {
             let parsed = batch.series_labels(series, &mut builder);
-            let name =
-                parsed.map_or_else(|error| error.to_string(), |labels| labels.metric_name().to_owned());
+            let name = parsed.map_or_else(
+                |error| error.to_string(),
+                |labels| labels.metric_name().to_owned(),
+            );
             let shown = truncate_for_message(&name);
-            let text = format!("TimeSeries must contain at least one sample or histogram for series {shown}");
+            let text = format!(
+                "TimeSeries must contain at least one sample or histogram for series {shown}"
+            );
             empty.first_error = Some(text);
         }
     }
@@ -158,7 +206,9 @@ fn count_empty_series(batch: &WriteBatch) -> EmptySeries {
 
 /// Returns the decompressed length that a snappy block declares in its leading varint.
 fn snappy_decompressed_length(block: &[u8]) -> Option<u64> {
-    model::varint::read_varint(&block[..block.len().min(5)]).ok().map(|(length, _)| length)
+    model::varint::read_varint(&block[..block.len().min(5)])
+        .ok()
+        .map(|(length, _)| length)
 }
 
 fn decode_write_request(
@@ -169,7 +219,8 @@ fn decode_write_request(
     type_and_unit_labels: bool,
 ) -> Result<(DecodedRequest, EmptySeries), ApiError> {
     let to_api_error = |error| ApiError::from_decode_error(&error);
-    let body = snappy::decompress_snappy_block(compressed, limits.max_bytes).map_err(to_api_error)?;
+    let body =
+        snappy::decompress_snappy_block(compressed, limits.max_bytes).map_err(to_api_error)?;
     match protocol {
         WriteProtocol::V1 => {
             let decoded = remote_write::decode_remote_write_v1_with_limits(body, tenant, limits)
@@ -177,8 +228,9 @@ fn decode_write_request(
             Ok((decoded, EmptySeries::default()))
         }
         WriteProtocol::V2 => {
-            let decoded = remote_write::decode_remote_write_v2(&body, tenant, limits, type_and_unit_labels)
-                .map_err(to_api_error)?;
+            let decoded =
+                remote_write::decode_remote_write_v2(&body, tenant, limits, type_and_unit_labels)
+                    .map_err(to_api_error)?;
             let empty = count_empty_series(&decoded.batch);
             Ok((decoded, empty))
         }
@@ -197,7 +249,9 @@ fn validate_remote_write_headers(headers: &HeaderMap) -> Result<WriteProtocol, A
     let protocol = parse_write_protocol(text(header::CONTENT_TYPE)?)
         .map_err(|error| unsupported_media_error(error.to_string()))?;
     if headers.get_all(header::CONTENT_ENCODING).iter().count() > 1 {
-        return Err(unsupported_media_error("more than one Content-Encoding".into()));
+        return Err(unsupported_media_error(
+            "more than one Content-Encoding".into(),
+        ));
     }
     let encoding = text(header::CONTENT_ENCODING)?.trim();
     if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") {
@@ -220,21 +274,40 @@ fn is_rejection_reported_to_sender(protocol: WriteProtocol, reason: RejectReason
     protocol == WriteProtocol::V2 || !reason.is_exemplar_reason()
 }
 
-fn build_write_response(metrics: &ApiMetrics, protocol: WriteProtocol, report: &WriteReport) -> Response {
-    metrics.write_samples.inc_by(report.written.samples + report.written.histograms);
+fn build_write_response(
+    metrics: &ApiMetrics,
+    protocol: WriteProtocol,
+    report: &WriteReport,
+) -> Response {
+    metrics
+        .write_samples
+        .inc_by(report.written.samples + report.written.histograms);
     for (reason, count) in &report.rejected {
-        metrics.write_rejected.get_or_create(&ReasonLabel { reason: reason.as_str() }).inc_by(*count);
+        metrics
+            .write_rejected
+            .get_or_create(&ReasonLabel {
+                reason: reason.as_str(),
+            })
+            .inc_by(*count);
     }
 
-    let reported =
-        report.rejected.iter().filter(|(reason, _)| is_rejection_reported_to_sender(protocol, **reason));
+    let reported = report
+        .rejected
+        .iter()
+        .filter(|(reason, _)| is_rejection_reported_to_sender(protocol, **reason));
     let mut response = if reported.clone().next().is_none() {
         StatusCode::NO_CONTENT.into_response()
     } else {
-        let counts: Vec<String> = reported.clone().map(|(r, n)| format!("{n} {}", r.as_str())).collect();
+        let counts: Vec<String> = reported
+            .clone()
+            .map(|(r, n)| format!("{n} {}", r.as_str()))
+            .collect();
         let total: u64 = reported.map(|(_, n)| *n).sum();
         let written = report.written.samples + report.written.histograms;
-        let mut message = format!("{total} samples were not stored ({}), {written} were", counts.join(", "));
+        let mut message = format!(
+            "{total} samples were not stored ({}), {written} were",
+            counts.join(", ")
+        );
         for reason in &report.first_reasons {
             message.push_str("; ");
             message.push_str(reason);
@@ -256,8 +329,10 @@ mod tests {
     fn only_remote_write_in_snappy_is_accepted() {
         let assert_accepted = |content_type: &str, encoding: &str, is_accepted: bool| {
             let mut headers = HeaderMap::new();
-            for (name, value) in [(header::CONTENT_TYPE, content_type), (header::CONTENT_ENCODING, encoding)]
-            {
+            for (name, value) in [
+                (header::CONTENT_TYPE, content_type),
+                (header::CONTENT_ENCODING, encoding),
+            ] {
                 if !value.is_empty() {
                     headers.insert(name, HeaderValue::from_str(value).unwrap());
                 }
@@ -271,11 +346,31 @@ mod tests {
 
         assert_accepted("application/x-protobuf", "snappy", true);
         assert_accepted("", "", true);
-        assert_accepted("application/x-protobuf; proto=prometheus.WriteRequest", "snappy", true);
-        assert_accepted("application/x-protobuf; proto=io.prometheus.write.v2.Request", "snappy", true);
-        assert_accepted("application/x-protobuf;proto=io.prometheus.write.v2.Request", "snappy", true);
-        assert_accepted("application/x-protobuf;proto=io.prometheus.write.v3.Request", "snappy", false);
-        assert_accepted("application/x-protobuf; proto=something.Else", "snappy", false);
+        assert_accepted(
+            "application/x-protobuf; proto=prometheus.WriteRequest",
+            "snappy",
+            true,
+        );
+        assert_accepted(
+            "application/x-protobuf; proto=io.prometheus.write.v2.Request",
+            "snappy",
+            true,
+        );
+        assert_accepted(
+            "application/x-protobuf;proto=io.prometheus.write.v2.Request",
+            "snappy",
+            true,
+        );
+        assert_accepted(
+            "application/x-protobuf;proto=io.prometheus.write.v3.Request",
+            "snappy",
+            false,
+        );
+        assert_accepted(
+            "application/x-protobuf; proto=something.Else",
+            "snappy",
+            false,
+        );
         assert_accepted("application/json", "snappy", false);
         assert_accepted("application/x-protobuf", "gzip", false);
         assert_accepted("application/x-protobuf", "snappy, gzip", false);
@@ -284,7 +379,10 @@ mod tests {
     #[test]
     fn snappy_length_reads_the_leading_varint() {
         assert_eq!(snappy_decompressed_length(&[5, 1, 2]), Some(5));
-        assert_eq!(snappy_decompressed_length(&[0xff, 0xff, 0xff, 0xff, 0x0f]), Some(u64::from(u32::MAX)));
+        assert_eq!(
+            snappy_decompressed_length(&[0xff, 0xff, 0xff, 0xff, 0x0f]),
+            Some(u64::from(u32::MAX))
+        );
         assert_eq!(snappy_decompressed_length(&[0xff; 10]), None);
         assert_eq!(snappy_decompressed_length(&[]), None);
     }

@@ -1,5 +1,5 @@
-//! Mimir's rule group API: `/config/v1/rules`. Changes apply to all nodes, and each tenant has its own
-//! groups.
+//! Mimir's rule group API: `/config/v1/rules`. Changes apply to all nodes, and each tenant has its
+//! own groups.
 
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
@@ -24,43 +24,57 @@ const GROUP: &[Parameter] = &[path_param("namespace", "team"), path_param("group
 /// Adds the rule group API routes, both at the root and under `/prometheus`, where `mimirtool`
 /// expects them.
 pub(crate) fn add_rule_group_routes(table: RouteTable) -> RouteTable {
-    ["", "/prometheus"].into_iter().fold(table, |table, prefix| {
-        let path = |path: &str| format!("{prefix}/config/v1/rules{path}");
-        table
-            .add_route(
-                &path(""),
-                GET,
-                &[],
-                ResponseMedia::Yaml,
-                "Rule groups stored through the API, by namespace, as in Mimir",
-                get(list_rule_groups),
-            )
-            .add_route(
-                &path("/{namespace}"),
-                &["GET", "POST", "DELETE"],
-                NAMESPACE,
-                ResponseMedia::Yaml,
-                "The rule groups of a namespace; POST stores one group, DELETE removes all",
-                get(get_rule_namespace).post(set_rule_group).delete(remove_rule_namespace),
-            )
-            .add_route(
-                &path("/{namespace}/{group}"),
-                &["GET", "DELETE"],
-                GROUP,
-                ResponseMedia::Yaml,
-                "A rule group stored through the API; DELETE removes it",
-                get(get_rule_group).delete(remove_rule_group),
-            )
-    })
+    ["", "/prometheus"]
+        .into_iter()
+        .fold(table, |table, prefix| {
+            let path = |path: &str| format!("{prefix}/config/v1/rules{path}");
+            table
+                .add_route(
+                    &path(""),
+                    GET,
+                    &[],
+                    ResponseMedia::Yaml,
+                    "Rule groups stored through the API, by namespace, as in Mimir",
+                    get(list_rule_groups),
+                )
+                .add_route(
+                    &path("/{namespace}"),
+                    &["GET", "POST", "DELETE"],
+                    NAMESPACE,
+                    ResponseMedia::Yaml,
+                    "The rule groups of a namespace; POST stores one group, DELETE removes all",
+                    get(get_rule_namespace)
+                        .post(set_rule_group)
+                        .delete(remove_rule_namespace),
+                )
+                .add_route(
+                    &path("/{namespace}/{group}"),
+                    &["GET", "DELETE"],
+                    GROUP,
+                    ResponseMedia::Yaml,
+                    "A rule group stored through the API; DELETE removes it",
+                    get(get_rule_group).delete(remove_rule_group),
+                )
+        })
 }
 
 fn plain_text_http_response(status: StatusCode, text: &str) -> Response {
-    (status, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], format!("{text}\n")).into_response()
+    (
+        status,
+        [(header::CONTENT_TYPE, "text/plain; charset=utf-8")],
+        format!("{text}\n"),
+    )
+        .into_response()
 }
 
 fn http_202_success_response() -> Response {
     let body = r#"{"status":"success","data":null,"errorType":"","error":""}"#;
-    (StatusCode::ACCEPTED, [(header::CONTENT_TYPE, "application/json")], body).into_response()
+    (
+        StatusCode::ACCEPTED,
+        [(header::CONTENT_TYPE, "application/json")],
+        body,
+    )
+        .into_response()
 }
 
 fn yaml_response(text: String) -> Response {
@@ -71,10 +85,14 @@ fn yaml_response(text: String) -> Response {
 fn validate_namespace_or_group_name(kind: &str, name: &str) -> Result<(), ApiError> {
     let is_traversal = name.split('/').any(|part| part == "..") || name.starts_with('/');
     if name.is_empty() || is_traversal {
-        return Err(ApiError::bad_data(format!("invalid {kind}: path traversal not allowed")));
+        return Err(ApiError::bad_data(format!(
+            "invalid {kind}: path traversal not allowed"
+        )));
     }
     if name.len() > MAX_NAME_BYTES {
-        return Err(ApiError::bad_data(format!("invalid {kind}: longer than {MAX_NAME_BYTES} bytes")));
+        return Err(ApiError::bad_data(format!(
+            "invalid {kind}: longer than {MAX_NAME_BYTES} bytes"
+        )));
     }
     Ok(())
 }
@@ -84,8 +102,10 @@ fn rule_store_and_tenant<'s>(
     state: &'s ApiState,
     request: &http::request::Parts,
 ) -> Result<(&'s dyn RuleStore, TenantId), ApiError> {
-    let rules =
-        state.rules.as_ref().ok_or_else(|| ApiError::not_implemented("rule evaluation on this node"))?;
+    let rules = state
+        .rules
+        .as_ref()
+        .ok_or_else(|| ApiError::not_implemented("rule evaluation on this node"))?;
     Ok((&*rules.store, resolve_request_tenant(request, state)?))
 }
 
@@ -103,16 +123,24 @@ fn rule_namespaces_response(namespaces: &Namespaces) -> Response {
     for (namespace, groups) in namespaces {
         out.push_str(&ruler::yaml_text(namespace));
         out.push_str(":\n");
-        groups.iter().for_each(|group| out.push_str(&group.to_yaml(2)));
+        groups
+            .iter()
+            .for_each(|group| out.push_str(&group.to_yaml(2)));
     }
-    yaml_response(if out.is_empty() { "{}\n".to_owned() } else { out })
+    yaml_response(if out.is_empty() {
+        "{}\n".to_owned()
+    } else {
+        out
+    })
 }
 
 pub(crate) async fn list_rule_groups(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, ApiError> {
-    Ok(rule_namespaces_response(&tenant_rule_groups(&state, request)?.unwrap_or_default()))
+    Ok(rule_namespaces_response(
+        &tenant_rule_groups(&state, request)?.unwrap_or_default(),
+    ))
 }
 
 pub(crate) async fn get_rule_namespace(
@@ -152,11 +180,19 @@ pub(crate) async fn set_rule_group(
     let settings = &state.settings;
     let body = read_body_limited(body, settings.max_form_bytes, settings.body_timeout).await?;
     let Ok(text) = std::str::from_utf8(&body) else {
-        return Ok(plain_text_http_response(StatusCode::BAD_REQUEST, "unable to decode rule group"));
+        return Ok(plain_text_http_response(
+            StatusCode::BAD_REQUEST,
+            "unable to decode rule group",
+        ));
     };
     let group = match ruler::parse_rule_group(text, &state.frontend.config().parser) {
         Ok(group) => group,
-        Err(errors) => return Ok(plain_text_http_response(StatusCode::BAD_REQUEST, &errors.join(", "))),
+        Err(errors) => {
+            return Ok(plain_text_http_response(
+                StatusCode::BAD_REQUEST,
+                &errors.join(", "),
+            ));
+        }
     };
 
     validate_namespace_or_group_name("groupname", &group.name)?;
@@ -174,7 +210,11 @@ async fn remove_rule_groups(
     if store.remove_rule_groups(&tenant, namespace, group).await? {
         return Ok(http_202_success_response());
     }
-    let message = if group.is_some() { "group does not exist" } else { "group namespace does not exist" };
+    let message = if group.is_some() {
+        "group does not exist"
+    } else {
+        "group namespace does not exist"
+    };
     Ok(plain_text_http_response(StatusCode::NOT_FOUND, message))
 }
 

@@ -12,7 +12,9 @@ use model::text::truncate_for_message;
 use model::{Matcher, number, time};
 use ruler::{AlertView, GroupView, RuleView};
 
-use crate::encode::{push_json_array, push_json_string, push_labels, push_string_pairs, push_unsigned};
+use crate::encode::{
+    push_json_array, push_json_string, push_labels, push_string_pairs, push_unsigned,
+};
 use crate::error::ApiError;
 use crate::http::body::{success_response, success_with_warnings};
 use crate::options::parse_selectors;
@@ -24,14 +26,17 @@ const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// Returns the node's rules, unless tenancy is on and the request is not from the default tenant.
 pub(crate) fn default_tenant_rules<'s>(state: &'s ApiState, params: &Params) -> Option<&'s Rules> {
-    let is_owner = !state.settings.tenancy_enabled || params.tenant() == state.settings.default_tenant;
+    let is_owner =
+        !state.settings.tenancy_enabled || params.tenant() == state.settings.default_tenant;
     state.rules.as_ref().filter(|_| is_owner)
 }
 
 /// Returns the rule groups of the request's tenant from all nodes, and warnings about nodes that
 /// did not respond.
 async fn collect_rule_groups(state: &ApiState, params: &Params) -> (Vec<GroupView>, Vec<String>) {
-    let Some(rules) = &state.rules else { return Default::default() };
+    let Some(rules) = &state.rules else {
+        return Default::default();
+    };
     let (mut groups, missing) = rules.rules.cluster_group_views().await;
     let tenant = params.tenant();
     groups.retain(|group| !state.settings.tenancy_enabled || group.tenant == tenant.as_str());
@@ -53,7 +58,11 @@ fn push_json_seconds_field(out: &mut String, name: &str, seconds: f64) {
 }
 
 fn format_evaluation_time(ms: i64) -> String {
-    if ms == 0 { NEVER.to_owned() } else { time::format_rfc3339(ms) }
+    if ms == 0 {
+        NEVER.to_owned()
+    } else {
+        time::format_rfc3339(ms)
+    }
 }
 
 /// Formats `value` like Go's `'e'` format with the shortest exact digits: `4.2e+01`.
@@ -63,7 +72,9 @@ fn format_scientific(value: f64) -> String {
     }
     let text = format!("{value:e}");
     let (digits, power) = text.split_once('e').unwrap_or((&text, "0"));
-    let (sign, power) = power.strip_prefix('-').map_or(('+', power), |power| ('-', power));
+    let (sign, power) = power
+        .strip_prefix('-')
+        .map_or(('+', power), |power| ('-', power));
     format!("{digits}e{sign}{power:0>2}")
 }
 
@@ -85,7 +96,10 @@ fn push_rule_json(out: &mut String, rule: &RuleView, with_alerts: bool) {
     out.push('{');
     if let Some(alerting) = &rule.alerting {
         out.push_str(r#""state":"#);
-        push_json_string(out, alerting.state.map_or("unknown", |state| state.as_str()));
+        push_json_string(
+            out,
+            alerting.state.map_or("unknown", |state| state.as_str()),
+        );
         out.push(',');
     }
 
@@ -98,7 +112,12 @@ fn push_rule_json(out: &mut String, rule: &RuleView, with_alerts: bool) {
     }
 
     out.push_str(r#","labels":"#);
-    push_string_pairs(out, rule.labels.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    push_string_pairs(
+        out,
+        rule.labels
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_str())),
+    );
     if let Some(alerting) = &rule.alerting {
         out.push_str(r#","annotations":"#);
         push_labels(out, &alerting.annotations);
@@ -115,22 +134,44 @@ fn push_rule_json(out: &mut String, rule: &RuleView, with_alerts: bool) {
         push_json_string_field(out, "lastError", &rule.last_error);
     }
     push_json_seconds_field(out, "evaluationTime", rule.evaluation_time);
-    push_json_string_field(out, "lastEvaluation", &format_evaluation_time(rule.last_evaluation));
-    push_json_string_field(out, "type", if rule.alerting.is_some() { "alerting" } else { "recording" });
+    push_json_string_field(
+        out,
+        "lastEvaluation",
+        &format_evaluation_time(rule.last_evaluation),
+    );
+    push_json_string_field(
+        out,
+        "type",
+        if rule.alerting.is_some() {
+            "alerting"
+        } else {
+            "recording"
+        },
+    );
     out.push('}');
 }
 
-fn push_rule_group_json(out: &mut String, (group, rules): &(&GroupView, Vec<&RuleView>), with_alerts: bool) {
+fn push_rule_group_json(
+    out: &mut String,
+    (group, rules): &(&GroupView, Vec<&RuleView>),
+    with_alerts: bool,
+) {
     out.push_str(r#"{"name":"#);
     push_json_string(out, &group.name);
     push_json_string_field(out, "file", &group.file);
     out.push_str(r#","rules":"#);
-    push_json_array(out, rules, |out, rule| push_rule_json(out, rule, with_alerts));
+    push_json_array(out, rules, |out, rule| {
+        push_rule_json(out, rule, with_alerts)
+    });
     push_json_seconds_field(out, "interval", group.interval);
     out.push_str(r#","limit":"#);
     push_unsigned(out, group.limit as u64);
     push_json_seconds_field(out, "evaluationTime", group.evaluation_time);
-    push_json_string_field(out, "lastEvaluation", &format_evaluation_time(group.last_evaluation));
+    push_json_string_field(
+        out,
+        "lastEvaluation",
+        &format_evaluation_time(group.last_evaluation),
+    );
     out.push('}');
 }
 
@@ -162,8 +203,10 @@ impl<'p> RuleFilter<'p> {
         let exclude_alerts = match params.get("exclude_alerts").to_lowercase().as_str() {
             "" => false,
             text => parse_go_bool(text).ok_or_else(|| {
-                let reason =
-                    format!("strconv.ParseBool: parsing {:?}: invalid syntax", shown("exclude_alerts"));
+                let reason = format!(
+                    "strconv.ParseBool: parsing {:?}: invalid syntax",
+                    shown("exclude_alerts")
+                );
                 ApiError::invalid_parameter(
                     "exclude_alerts",
                     format!("error converting exclude_alerts: {reason}"),
@@ -188,7 +231,11 @@ impl<'p> RuleFilter<'p> {
     }
 
     fn includes_rule(&self, rule: &RuleView) -> bool {
-        let has_selected_type = if rule.alerting.is_some() { self.alerting } else { self.recording };
+        let has_selected_type = if rule.alerting.is_some() {
+            self.alerting
+        } else {
+            self.recording
+        };
         has_selected_type
             && self.param_is_absent_or_includes("rule_name[]", &rule.name)
             && self.matches_selectors(|matcher| {
@@ -199,13 +246,19 @@ impl<'p> RuleFilter<'p> {
     /// Returns whether any `match[]` selector matches a rule, or there is none. `satisfies` tests
     /// one matcher against the rule's labels.
     pub(crate) fn matches_selectors(&self, satisfies: impl Fn(&Matcher) -> bool) -> bool {
-        self.matchers.is_empty() || self.matchers.iter().any(|selector| selector.iter().all(&satisfies))
+        self.matchers.is_empty()
+            || self
+                .matchers
+                .iter()
+                .any(|selector| selector.iter().all(&satisfies))
     }
 }
 
 pub(crate) fn unknown_page_token_error(token: &str) -> ApiError {
-    let reason =
-        format!("invalid group_next_token '{}'. were rule groups changed?", truncate_for_message(token));
+    let reason = format!(
+        "invalid group_next_token '{}'. were rule groups changed?",
+        truncate_for_message(token)
+    );
     ApiError::invalid_parameter("group_next_token", reason)
 }
 
@@ -224,7 +277,10 @@ fn parse_group_limit(params: &Params) -> Result<usize, ApiError> {
             Err(_) => {
                 let shown = truncate_for_message(limit);
                 let reason = format!("strconv.ParseInt: parsing {shown:?}: invalid syntax");
-                invalid("group_limit", &format!("group_limit needs to be a valid number: {reason}"))
+                invalid(
+                    "group_limit",
+                    &format!("group_limit needs to be a valid number: {reason}"),
+                )
             }
         },
     }
@@ -250,17 +306,26 @@ pub(crate) async fn list_local_rules(
     let mut matching = rest.iter().filter_map(|group| {
         let is_selected = filter.param_is_absent_or_includes("rule_group[]", &group.name)
             && filter.param_is_absent_or_includes("file[]", &group.file);
-        let rules: Vec<&RuleView> =
-            group.rules.iter().filter(|rule| is_selected && filter.includes_rule(rule)).collect();
+        let rules: Vec<&RuleView> = group
+            .rules
+            .iter()
+            .filter(|rule| is_selected && filter.includes_rule(rule))
+            .collect();
         (!rules.is_empty()).then_some((group, rules))
     });
-    let limit = if filter.group_limit == 0 { usize::MAX } else { filter.group_limit };
+    let limit = if filter.group_limit == 0 {
+        usize::MAX
+    } else {
+        filter.group_limit
+    };
     let page: Vec<_> = matching.by_ref().take(limit).collect();
     let next_group = matching.next();
 
     Ok(success_with_warnings(&missing, |out| {
         out.push_str(r#"{"groups":"#);
-        push_json_array(out, &page, |out, group| push_rule_group_json(out, group, filter.with_alerts));
+        push_json_array(out, &page, |out, group| {
+            push_rule_group_json(out, group, filter.with_alerts)
+        });
         if let Some((group, _)) = next_group {
             push_json_string_field(out, "groupNextToken", &group.token);
         }
@@ -271,7 +336,9 @@ pub(crate) async fn list_local_rules(
 pub(crate) async fn list_local_alerts(State(state): SharedState, params: Params) -> Response {
     let (groups, missing) = collect_rule_groups(&state, &params).await;
     let rules = groups.iter().flat_map(|group| &group.rules);
-    let alerts = rules.filter_map(|rule| rule.alerting.as_ref()).flat_map(|alerting| &alerting.alerts);
+    let alerts = rules
+        .filter_map(|rule| rule.alerting.as_ref())
+        .flat_map(|alerting| &alerting.alerts);
     success_with_warnings(&missing, |out| {
         out.push_str(r#"{"alerts":"#);
         push_json_array(out, alerts, push_alert_json);
@@ -281,12 +348,13 @@ pub(crate) async fn list_local_alerts(State(state): SharedState, params: Params)
 
 /// Lists the external Alertmanagers to which this node sends alerts.
 pub(crate) async fn list_alertmanagers(State(state): SharedState, params: Params) -> Response {
-    let (active, dropped) =
-        default_tenant_rules(&state, &params).map_or_else(Default::default, |rules| (rules.alertmanagers)());
+    let (active, dropped) = default_tenant_rules(&state, &params)
+        .map_or_else(Default::default, |rules| (rules.alertmanagers)());
     success_response(|out| {
-        for (prefix, urls) in
-            [(r#"{"activeAlertmanagers":"#, active), (r#","droppedAlertmanagers":"#, dropped)]
-        {
+        for (prefix, urls) in [
+            (r#"{"activeAlertmanagers":"#, active),
+            (r#","droppedAlertmanagers":"#, dropped),
+        ] {
             out.push_str(prefix);
             push_json_array(out, urls, |out, url| {
                 out.push_str(r#"{"url":"#);
@@ -319,15 +387,26 @@ pub(crate) async fn get_notification_log(
     };
 
     let is_match = |delivery: &&Arc<Delivery>| {
-        let Delivery { key, reason, error, .. } = &***delivery;
+        let Delivery {
+            key, reason, error, ..
+        } = &***delivery;
         let reason = reason.as_str();
-        let text =
-            format!("{} {} {} {reason} {error}", key.receiver, key.integration, key.group).to_lowercase();
+        let text = format!(
+            "{} {} {} {reason} {error}",
+            key.receiver, key.integration, key.group
+        )
+        .to_lowercase();
         (!only_failed || !error.is_empty()) && words.iter().all(|word| text.contains(word))
     };
-    let matching = deliveries.iter().filter(is_match).take(if limit == 0 { usize::MAX } else { limit });
+    let matching =
+        deliveries
+            .iter()
+            .filter(is_match)
+            .take(if limit == 0 { usize::MAX } else { limit });
     Ok(success_response(|out| {
-        push_json_array(out, matching, |out, delivery| push_notification_attempt_json(out, delivery))
+        push_json_array(out, matching, |out, delivery| {
+            push_notification_attempt_json(out, delivery)
+        })
     }))
 }
 

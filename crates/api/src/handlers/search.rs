@@ -1,5 +1,5 @@
-//! Searches names and values for autocompletion (`search/…`; upstream: `web/api/v1/search.go`). The response has one JSON
-//! object per line: batches of results, then a final status.
+//! Searches names and values for autocompletion (`search/…`; upstream: `web/api/v1/search.go`). The
+//! response has one JSON object per line: batches of results, then a final status.
 //!
 //! Scores are computed in [`score`].
 
@@ -49,8 +49,9 @@ struct SearchRequest {
 fn parse_bool_param(params: &Params, name: &str, default: bool) -> Result<bool, ApiError> {
     match params.get(name) {
         "" => Ok(default),
-        other => parse_go_bool(other)
-            .ok_or_else(|| ApiError::bad_data(format!("invalid {name} {other:?}: must be boolean"))),
+        other => parse_go_bool(other).ok_or_else(|| {
+            ApiError::bad_data(format!("invalid {name} {other:?}: must be boolean"))
+        }),
     }
 }
 
@@ -59,7 +60,9 @@ fn parse_positive_integer_param(params: &Params, name: &str) -> Result<usize, Ap
         "" => Ok(DEFAULT_COUNT),
         text => text.parse().ok().filter(|n| *n > 0).ok_or_else(|| {
             let shown = truncate_for_message(text);
-            ApiError::bad_data(format!("invalid {name} {shown:?}: must be a positive integer"))
+            ApiError::bad_data(format!(
+                "invalid {name} {shown:?}: must be a positive integer"
+            ))
         }),
     }
 }
@@ -73,7 +76,9 @@ fn parse_autocomplete_search_request(
     let start = params.parse_time_or_default("start", now.saturating_sub(3_600_000))?;
     let end = params.parse_time_or_default("end", now)?;
     if end < start {
-        return Err(ApiError::bad_data("end timestamp must not be before start timestamp"));
+        return Err(ApiError::bad_data(
+            "end timestamp must not be before start timestamp",
+        ));
     }
 
     let terms: Vec<&str> = params.get_all("search[]").collect();
@@ -86,10 +91,14 @@ fn parse_autocomplete_search_request(
 
     let threshold = match params.get("fuzz_threshold") {
         "" => 0,
-        text => text.parse::<u32>().ok().filter(|n| *n <= 100).ok_or_else(|| {
-            let shown = truncate_for_message(text);
-            ApiError::bad_data(format!("invalid fuzz_threshold {shown:?}: must be 0-100"))
-        })?,
+        text => text
+            .parse::<u32>()
+            .ok()
+            .filter(|n| *n <= 100)
+            .ok_or_else(|| {
+                let shown = truncate_for_message(text);
+                ApiError::bad_data(format!("invalid fuzz_threshold {shown:?}: must be 0-100"))
+            })?,
     };
     let algorithm = match params.get("fuzz_alg") {
         "" | "subsequence" => Algorithm::Subsequence,
@@ -108,10 +117,14 @@ fn parse_autocomplete_search_request(
     let sort_by = params.get("sort_by");
     let direction = params.get("sort_dir");
     if !direction.is_empty() && sort_by.is_empty() {
-        return Err(ApiError::bad_data("sort_dir is only valid when sort_by is set"));
+        return Err(ApiError::bad_data(
+            "sort_dir is only valid when sort_by is set",
+        ));
     }
     if !direction.is_empty() && sort_by == "score" {
-        return Err(ApiError::bad_data("sort_dir is not supported for sort_by=score"));
+        return Err(ApiError::bad_data(
+            "sort_dir is not supported for sort_by=score",
+        ));
     }
     if !matches!(direction, "" | "asc" | "dsc") {
         return Err(ApiError::bad_data(format!(
@@ -119,20 +132,30 @@ fn parse_autocomplete_search_request(
         )));
     }
     if !matches!(sort_by, "" | "alpha" | "score") {
-        let message = format!("invalid sort_by {sort_by:?} for {endpoint}: must be \"alpha\" or \"score\"");
+        let message =
+            format!("invalid sort_by {sort_by:?} for {endpoint}: must be \"alpha\" or \"score\"");
         return Err(ApiError::bad_data(message));
     }
     if sort_by == "score" && terms.is_empty() {
-        return Err(ApiError::bad_data("sort_by=score requires search[] to be set"));
+        return Err(ApiError::bad_data(
+            "sort_by=score requires search[] to be set",
+        ));
     }
 
     let limit = parse_positive_integer_param(params, "limit")?;
     if limit > MAX_LIMIT {
-        return Err(ApiError::bad_data(format!("limit {limit} exceeds the maximum ({MAX_LIMIT})")));
+        return Err(ApiError::bad_data(format!(
+            "limit {limit} exceeds the maximum ({MAX_LIMIT})"
+        )));
     }
 
     Ok(SearchRequest {
-        search: Search::new(&terms, f64::from(threshold) / 100.0, algorithm, case_sensitive),
+        search: Search::new(
+            &terms,
+            f64::from(threshold) / 100.0,
+            algorithm,
+            case_sensitive,
+        ),
         by_score: sort_by == "score",
         descending: direction == "dsc",
         include_score,
@@ -150,7 +173,10 @@ fn rank_search_results(
 ) -> (Vec<(String, f64)>, bool) {
     let scored = |text: &str| {
         query::yield_if_time_slice_expired();
-        request.search.best_match_score(text).map(|score| (text.to_owned(), score))
+        request
+            .search
+            .best_match_score(text)
+            .map(|score| (text.to_owned(), score))
     };
     let mut matches: Vec<(String, f64)> = candidates.iter().filter_map(scored).collect();
 
@@ -178,7 +204,8 @@ async fn stream_search_results(
 ) -> Result<Response, ApiError> {
     let batch_size = request.batch_size;
     let include_score = request.include_score;
-    let (matches, has_more) = run_on_query_thread(move || rank_search_results(&request, &candidates)).await?;
+    let (matches, has_more) =
+        run_on_query_thread(move || rank_search_results(&request, &candidates)).await?;
 
     let encode_batch = move |results: &[(String, f64)]| {
         let mut out = String::from(r#"{"results":"#);
@@ -220,7 +247,11 @@ async fn stream_search_results(
     });
 
     let body = Body::from_stream(futures::stream::iter(chunks));
-    let response = ([(header::CONTENT_TYPE, "application/x-ndjson; charset=utf-8")], body).into_response();
+    let response = (
+        [(header::CONTENT_TYPE, "application/x-ndjson; charset=utf-8")],
+        body,
+    )
+        .into_response();
     hold_query_memory_until_response_sent(
         super::region::with_missing_regions_header(response, &missing),
         &options.memory,
@@ -235,8 +266,10 @@ pub(crate) async fn search_metric_names(
     let with_metadata = parse_bool_param(&params, "include_metadata", false)?;
     let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
-    let names =
-        state.frontend.label_values(model::METRIC_NAME, selectors, request.range, 0, &options).await?;
+    let names = state
+        .frontend
+        .label_values(model::METRIC_NAME, selectors, request.range, 0, &options)
+        .await?;
 
     let mut metadata: HashMap<String, MetricMetadata> = HashMap::new();
     if with_metadata {
@@ -246,8 +279,14 @@ pub(crate) async fn search_metric_names(
     }
 
     stream_search_results(request, names, &options, "name", move |out, name| {
-        let Some(entry) = metadata.get(name) else { return };
-        for (key, text) in [("type", entry.kind.as_str()), ("help", &entry.help), ("unit", &entry.unit)] {
+        let Some(entry) = metadata.get(name) else {
+            return;
+        };
+        for (key, text) in [
+            ("type", entry.kind.as_str()),
+            ("help", &entry.help),
+            ("unit", &entry.unit),
+        ] {
             if !text.is_empty() {
                 out.push(',');
                 push_json_string(out, key);
@@ -266,7 +305,10 @@ pub(crate) async fn search_label_names(
     let request = parse_autocomplete_search_request(&state, &params, "label_names")?;
     let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
-    let names = state.frontend.label_names(selectors, request.range, 0, &options).await?;
+    let names = state
+        .frontend
+        .label_names(selectors, request.range, 0, &options)
+        .await?;
     stream_search_results(request, names, &options, "name", |_, _| {}).await
 }
 
@@ -281,6 +323,9 @@ pub(crate) async fn search_label_values(
     }
     let selectors = parse_selectors(&state, &params)?;
     let options = parse_query_options(&params)?;
-    let values = state.frontend.label_values(label, selectors, request.range, 0, &options).await?;
+    let values = state
+        .frontend
+        .label_values(label, selectors, request.range, 0, &options)
+        .await?;
     stream_search_results(request, values, &options, "value", |_, _| {}).await
 }

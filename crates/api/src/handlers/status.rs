@@ -81,9 +81,15 @@ pub(crate) async fn get_config(State(state): SharedState) -> Response {
 }
 
 pub(crate) async fn get_flags(State(state): SharedState) -> Response {
-    let flags: Vec<(&str, Cow<'_, str>)> =
-        state.flags.iter().map(|(n, v)| (n.as_str(), mask_url_passwords(v))).collect();
-    let flags: Vec<(&str, &str)> = flags.iter().map(|(name, value)| (*name, &**value)).collect();
+    let flags: Vec<(&str, Cow<'_, str>)> = state
+        .flags
+        .iter()
+        .map(|(n, v)| (n.as_str(), mask_url_passwords(v)))
+        .collect();
+    let flags: Vec<(&str, &str)> = flags
+        .iter()
+        .map(|(name, value)| (*name, &**value))
+        .collect();
     success_response(|out| push_json_string_object(out, &flags))
 }
 
@@ -111,7 +117,10 @@ fn push_name_count_json_array(out: &mut String, name: &str, counts: &[NamedCount
     });
 }
 
-pub(crate) async fn get_tsdb_status(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn get_tsdb_status(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let limit = match params.get("limit") {
         "" => 10,
         text => text
@@ -121,10 +130,15 @@ pub(crate) async fn get_tsdb_status(State(state): SharedState, params: Params) -
             .ok_or_else(|| ApiError::bad_data("limit must be a positive number"))?,
     };
     if limit > MAX_TSDB_LIMIT {
-        return Err(ApiError::bad_data(format!("limit must not exceed {MAX_TSDB_LIMIT}")));
+        return Err(ApiError::bad_data(format!(
+            "limit must not exceed {MAX_TSDB_LIMIT}"
+        )));
     }
 
-    let status = state.storage.storage_status(&params.tenant(), limit as usize).await?;
+    let status = state
+        .storage
+        .storage_status(&params.tenant(), limit as usize)
+        .await?;
     Ok(success_with_warnings(&status.warnings, |out| {
         out.push_str(&format!(
             r#"{{"headStats":{{"numSeries":{},"numLabelPairs":{},"chunkCount":{},"minTime":{},"maxTime":{}}}"#,
@@ -144,8 +158,11 @@ pub(crate) async fn get_node_usage(State(state): SharedState) -> Response {
         Some(peers) => peers.collect_status_lists_from_nodes().await,
         None => Vec::new(),
     };
-    let (nodes, warnings) = decode_status_lists_from_nodes::<serde_json::Value>(nodes, "usage figures");
-    success_with_warnings(&warnings, |out| out.push_str(&serde_json::Value::from_iter(nodes).to_string()))
+    let (nodes, warnings) =
+        decode_status_lists_from_nodes::<serde_json::Value>(nodes, "usage figures");
+    success_with_warnings(&warnings, |out| {
+        out.push_str(&serde_json::Value::from_iter(nodes).to_string())
+    })
 }
 
 /// Returns the error of the last configuration reload. It can quote the configuration file, so the
@@ -154,7 +171,12 @@ pub(crate) async fn get_reload_error(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, ApiError> {
-    request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
+    request
+        .extensions()
+        .get::<Caller>()
+        .map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
     let error = (state.runtime_info)().reload_error;
-    Ok(success_response(|out| push_json_string_object(out, &[("error", &mask_url_passwords(&error))])))
+    Ok(success_response(|out| {
+        push_json_string_object(out, &[("error", &mask_url_passwords(&error))])
+    }))
 }

@@ -12,7 +12,9 @@ use model::relabel::RelabelConfig;
 use model::seam::{ClusterTargets, TargetStatus};
 use model::{Labels, LabelsBuilder, MetricMetadata, number, time};
 
-use crate::encode::{push_json_array, push_json_string, push_json_strings, push_labels, push_unsigned};
+use crate::encode::{
+    push_json_array, push_json_string, push_json_strings, push_labels, push_unsigned,
+};
 use crate::error::ApiError;
 use crate::http::body::{success_response, success_with_warnings};
 use crate::params::Params;
@@ -43,14 +45,30 @@ fn push_active_target(out: &mut String, target: &TargetStatus) {
     }
 
     let last = target.last_scrape_ms;
-    let last = if last == 0 { NEVER.to_owned() } else { time::format_rfc3339(last) };
+    let last = if last == 0 {
+        NEVER.to_owned()
+    } else {
+        time::format_rfc3339(last)
+    };
     push_json_string_field(out, "lastScrape", &last);
     out.push_str(r#","lastScrapeDuration":"#);
-    let duration = if target.last_scrape_duration.is_finite() { target.last_scrape_duration } else { 0.0 };
+    let duration = if target.last_scrape_duration.is_finite() {
+        target.last_scrape_duration
+    } else {
+        0.0
+    };
     number::append_float_in_api_format(out, duration);
     push_json_string_field(out, "health", target.health);
-    push_json_string_field(out, "scrapeInterval", &time::format_duration(target.interval_ms));
-    push_json_string_field(out, "scrapeTimeout", &time::format_duration(target.timeout_ms));
+    push_json_string_field(
+        out,
+        "scrapeInterval",
+        &time::format_duration(target.interval_ms),
+    );
+    push_json_string_field(
+        out,
+        "scrapeTimeout",
+        &time::format_duration(target.timeout_ms),
+    );
 
     // In a cluster of several nodes, report which node scrapes the target.
     if !target.node.is_empty() {
@@ -95,9 +113,17 @@ pub(crate) async fn list_local_targets(
 
     Ok(success_with_warnings(&targets.notes, |out| {
         out.push_str(r#"{"activeTargets":"#);
-        push_json_array(out, targets.active.iter().filter(|t| in_pool(t)), push_active_target);
+        push_json_array(
+            out,
+            targets.active.iter().filter(|t| in_pool(t)),
+            push_active_target,
+        );
         out.push_str(r#","droppedTargets":"#);
-        push_json_array(out, dropped.iter().filter(|t| in_pool(t)), push_dropped_target);
+        push_json_array(
+            out,
+            dropped.iter().filter(|t| in_pool(t)),
+            push_dropped_target,
+        );
         out.push_str(r#","droppedTargetCounts":{"#);
         for (index, (name, count)) in counts.iter().enumerate() {
             if index > 0 {
@@ -129,12 +155,17 @@ pub(crate) async fn list_local_scrape_pools(
 
 fn scrape_pool_not_found_error(pool: &str) -> ApiError {
     let shown: String = pool.chars().take(100).collect();
-    ApiError::bad_data(format!("error retrieving scrape config: scrape pool {shown:?} not found"))
+    ApiError::bad_data(format!(
+        "error retrieving scrape config: scrape pool {shown:?} not found"
+    ))
 }
 
 /// Returns the parameter `scrapePool`. Fails if it is missing or the request's tenant owns no
 /// targets.
-fn require_scrape_pool_param<'p>(state: &ApiState, params: &'p Params) -> Result<&'p str, ApiError> {
+fn require_scrape_pool_param<'p>(
+    state: &ApiState,
+    params: &'p Params,
+) -> Result<&'p str, ApiError> {
     let pool = params.get("scrapePool");
     if pool.is_empty() {
         return Err(ApiError::bad_data("no scrapePool parameter provided"));
@@ -170,7 +201,10 @@ pub(crate) async fn get_relabel_steps(
     }
     let labels: BTreeMap<String, String> = serde_json::from_str(text)
         .map_err(|error| ApiError::bad_data(format!("error parsing labels: {error}")))?;
-    let rules = state.targets.relabel_rules(pool).ok_or_else(|| scrape_pool_not_found_error(pool))?;
+    let rules = state
+        .targets
+        .relabel_rules(pool)
+        .ok_or_else(|| scrape_pool_not_found_error(pool))?;
 
     let mut builder = LabelsBuilder::new();
     for (name, value) in &labels {
@@ -181,12 +215,20 @@ pub(crate) async fn get_relabel_steps(
     let mut steps = String::new();
     push_json_array(&mut steps, &rules, |out, rule| {
         keep = keep && rule.apply_to_labels(&mut builder);
-        let labels = if keep { builder.build().unwrap_or_default() } else { Labels::empty() };
+        let labels = if keep {
+            builder.build().unwrap_or_default()
+        } else {
+            Labels::empty()
+        };
         out.push_str(r#"{"rule":"#);
         push_relabel_rule(out, rule.config());
         out.push_str(r#","output":"#);
         push_labels(out, &labels);
-        out.push_str(if keep { r#","keep":true}"# } else { r#","keep":false}"# });
+        out.push_str(if keep {
+            r#","keep":true}"#
+        } else {
+            r#","keep":false}"#
+        });
     });
 
     Ok(success_response(|out| {
@@ -231,9 +273,10 @@ pub(crate) async fn list_target_metadata(
     };
     let matchers = match params.get("match_target") {
         "" => Vec::new(),
-        text => {
-            state.frontend.parse_selector(text).map_err(|e| ApiError::invalid_parameter("match_target", e))?
-        }
+        text => state
+            .frontend
+            .parse_selector(text)
+            .map_err(|e| ApiError::invalid_parameter("match_target", e))?,
     };
     let metric = params.get("metric");
 
@@ -247,9 +290,13 @@ pub(crate) async fn list_target_metadata(
             if !matchers.iter().all(matches) {
                 continue;
             }
-            let matching = entries.iter().filter(|entry| metric.is_empty() || entry.family == metric);
+            let matching = entries
+                .iter()
+                .filter(|entry| metric.is_empty() || entry.family == metric);
             results.extend(
-                matching.take(limit.saturating_sub(results.len())).map(|e| (labels.clone(), Arc::clone(e))),
+                matching
+                    .take(limit.saturating_sub(results.len()))
+                    .map(|e| (labels.clone(), Arc::clone(e))),
             );
         }
     }

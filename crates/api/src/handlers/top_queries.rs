@@ -38,7 +38,12 @@ impl<'s> QueryTimer<'s> {
             range_seconds: range_ms / 1_000,
             client: params.client.clone(),
         };
-        Self { state, key, started: state.clock.monotonic_time(), samples: None }
+        Self {
+            state,
+            key,
+            started: state.clock.monotonic_time(),
+            samples: None,
+        }
     }
 
     pub(crate) fn record_query_success(mut self, samples: u64) {
@@ -59,7 +64,9 @@ impl Drop for QueryTimer<'_> {
             max_microseconds: elapsed_us,
             max_samples,
         };
-        self.state.recent_queries.record_query(std::mem::take(&mut self.key), cost, now);
+        self.state
+            .recent_queries
+            .record_query(std::mem::take(&mut self.key), cost, now);
     }
 }
 
@@ -79,17 +86,25 @@ pub(crate) async fn list_slowest_and_most_frequent_queries(
     let nodes = match &state.recent_queries.peers {
         Some(peers) => peers.collect_status_lists_from_nodes().await,
         None => {
-            vec![(String::new(), state.recent_queries.export_recent_queries(state.clock.monotonic_time()))]
+            vec![(
+                String::new(),
+                state
+                    .recent_queries
+                    .export_recent_queries(state.clock.monotonic_time()),
+            )]
         }
     };
-    let (lists, warnings) = decode_status_lists_from_nodes::<Vec<(QueryKey, QueryCost)>>(nodes, "queries");
+    let (lists, warnings) =
+        decode_status_lists_from_nodes::<Vec<(QueryKey, QueryCost)>>(nodes, "queries");
 
     let mut costs = Costs::new();
     for (key, cost) in lists.into_iter().flat_map(|(_, entries)| entries) {
-        if tenants
-            .as_ref()
-            .is_none_or(|tenants| tenants.iter().map(TenantId::as_str).any(|tenant| tenant == key.tenant))
-        {
+        if tenants.as_ref().is_none_or(|tenants| {
+            tenants
+                .iter()
+                .map(TenantId::as_str)
+                .any(|tenant| tenant == key.tenant)
+        }) {
             costs.entry(key).or_default().add_query_cost(cost);
         }
     }
@@ -101,5 +116,7 @@ pub(crate) async fn list_slowest_and_most_frequent_queries(
             .collect::<Vec<_>>()
     };
     let ranked = HashMap::from(RANKINGS.map(|(name, ranking)| (name, rows(ranking))));
-    Ok(success_with_warnings(&warnings, |out| out.push_str(&json!(ranked).to_string())))
+    Ok(success_with_warnings(&warnings, |out| {
+        out.push_str(&json!(ranked).to_string())
+    }))
 }

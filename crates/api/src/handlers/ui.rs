@@ -1,5 +1,5 @@
-//! Serves the web UI: one document and its assets, which the `web_ui` crate embeds. The last segment of the URL selects the view.
-//! All links are relative, so it works under any path prefix.
+//! Serves the web UI: one document and its assets, which the `web_ui` crate embeds. The last
+//! segment of the URL selects the view. All links are relative, so it works under any path prefix.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
@@ -111,20 +111,34 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
 
 /// Returns a documentation page as Markdown, or null if there is no such page.
 async fn get_documentation_page(State(state): State<Arc<ApiState>>, params: Params) -> Response {
-    let text = state.ui.as_ref().and_then(|ui| ui.documentation_page(params.get("page")));
+    let text = state
+        .ui
+        .as_ref()
+        .and_then(|ui| ui.documentation_page(params.get("page")));
     crate::http::body::success_response(|out| out.push_str(&serde_json::json!(text).to_string()))
 }
 
 /// Returns the router for the static assets of the web UI.
 pub(crate) fn asset_router(state: &ApiState) -> Router<Arc<ApiState>> {
-    let assets = state.ui.as_ref().map(|ui| ui.static_assets()).unwrap_or_default();
-    assets.iter().copied().fold(Router::new(), |router, (path, media, text)| {
-        let mut hasher = DefaultHasher::new();
-        text.hash(&mut hasher);
-        let etag = format!("W/\"{:x}\"", hasher.finish());
-        router
-            .route(path, get(async move |headers: HeaderMap| serve_static_asset(&headers, media, text, etag)))
-    })
+    let assets = state
+        .ui
+        .as_ref()
+        .map(|ui| ui.static_assets())
+        .unwrap_or_default();
+    assets
+        .iter()
+        .copied()
+        .fold(Router::new(), |router, (path, media, text)| {
+            let mut hasher = DefaultHasher::new();
+            text.hash(&mut hasher);
+            let etag = format!("W/\"{:x}\"", hasher.finish());
+            router.route(
+                path,
+                get(async move |headers: HeaderMap| {
+                    serve_static_asset(&headers, media, text, etag)
+                }),
+            )
+        })
 }
 
 /// Redirects to the page `name` of the web UI, keeping the query string.
@@ -144,7 +158,9 @@ pub(crate) async fn redirect_to_home(
 }
 
 pub(crate) async fn serve_web_ui_html(State(state): State<Arc<ApiState>>) -> Response {
-    let Some(ui) = &state.ui else { return StatusCode::NOT_FOUND.into_response() };
+    let Some(ui) = &state.ui else {
+        return StatusCode::NOT_FOUND.into_response();
+    };
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
         (header::CONTENT_SECURITY_POLICY, POLICY),
@@ -162,8 +178,10 @@ fn serve_static_asset(
     text: &'static str,
     etag: String,
 ) -> Response {
-    let is_cached =
-        request.get_all(header::IF_NONE_MATCH).iter().any(|tags| tags.as_bytes() == etag.as_bytes());
+    let is_cached = request
+        .get_all(header::IF_NONE_MATCH)
+        .iter()
+        .any(|tags| tags.as_bytes() == etag.as_bytes());
     let headers = [
         (header::CONTENT_TYPE, media.to_owned()),
         (header::CACHE_CONTROL, "no-cache".into()),

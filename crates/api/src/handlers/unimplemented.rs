@@ -1,5 +1,5 @@
-//! Endpoints of unimplemented features. Reads return an empty, well-formed 200, so that clients that call every endpoint
-//! keep working.
+//! Endpoints of unimplemented features. Reads return an empty, well-formed 200, so that clients
+//! that call every endpoint keep working.
 
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
@@ -17,7 +17,15 @@ pub(crate) async fn serve_empty_tsdb_block_list() -> Response {
 }
 
 /// The profile names of Go's `net/http/pprof`.
-const PROFILES: [&str; 7] = ["allocs", "block", "goroutine", "heap", "mutex", "profile", "threadcreate"];
+const PROFILES: [&str; 7] = [
+    "allocs",
+    "block",
+    "goroutine",
+    "heap",
+    "mutex",
+    "profile",
+    "threadcreate",
+];
 
 /// Serves a profile index and empty profiles with an explanatory comment, because
 /// `promtool debug all` collects them. Any other path, such as that of Go's traces, responds with
@@ -25,7 +33,9 @@ const PROFILES: [&str; 7] = ["allocs", "block", "goroutine", "heap", "mutex", "p
 pub(crate) async fn serve_empty_pprof_profile(request: Request) -> Response {
     const COMMENT: &str = "Isobar does not collect profiles yet: this profile has no samples.";
     let path = request.uri().path();
-    let name = path.strip_prefix("/debug/pprof").map(|name| name.trim_start_matches('/'));
+    let name = path
+        .strip_prefix("/debug/pprof")
+        .map(|name| name.trim_start_matches('/'));
     match name {
         Some("") => "Profiling is not implemented yet.\n".into_response(),
         Some(name) if PROFILES.contains(&name) => {

@@ -1,9 +1,10 @@
 //! The identity and origin of a request. The `guard` middleware records them on admission, and
 //! endpoints that write, change or show the whole node check them.
 //!
-//! Three kinds of request are rejected here: one that the user's roles do not allow, one of a tenant-bound user to an endpoint
-//! that spans tenants, and a change requested by a browser on behalf of another site, which would carry the user's password or
-//! certificate. Tools send neither `Sec-Fetch-Site` nor `Origin` and are not affected by the last.
+//! Three kinds of request are rejected here: one that the user's roles do not allow, one of a
+//! tenant-bound user to an endpoint that spans tenants, and a change requested by a browser on
+//! behalf of another site, which would carry the user's password or certificate. Tools send neither
+//! `Sec-Fetch-Site` nor `Origin` and are not affected by the last.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -116,7 +117,11 @@ impl AuditedParams {
 /// Truncates `text` to `max_chars` characters, and appends an ellipsis if it was longer.
 fn truncate_with_ellipsis(text: &str, max_chars: usize) -> String {
     let shown = first_chars(text, max_chars);
-    if shown.len() < text.len() { format!("{shown}…") } else { shown.to_owned() }
+    if shown.len() < text.len() {
+        format!("{shown}…")
+    } else {
+        shown.to_owned()
+    }
 }
 
 fn http_forbidden_error(message: String) -> ApiError {
@@ -125,7 +130,11 @@ fn http_forbidden_error(message: String) -> ApiError {
 
 impl Caller {
     pub(crate) fn require_role(&self, role: Role) -> Result<(), ApiError> {
-        if self.roles.as_ref().is_none_or(|roles| roles.contains(&role) || roles.contains(&Role::Admin)) {
+        if self
+            .roles
+            .as_ref()
+            .is_none_or(|roles| roles.contains(&role) || roles.contains(&Role::Admin))
+        {
             return Ok(());
         }
         let name = &self.name;
@@ -143,8 +152,16 @@ impl Caller {
         named: Option<TenantId>,
         default: &TenantId,
     ) -> Result<TenantId, ApiError> {
-        let Some(allowed) = &self.tenants else { return Ok(named.unwrap_or_else(|| default.clone())) };
-        let list = || allowed.iter().map(TenantId::as_str).collect::<Vec<_>>().join(", ");
+        let Some(allowed) = &self.tenants else {
+            return Ok(named.unwrap_or_else(|| default.clone()));
+        };
+        let list = || {
+            allowed
+                .iter()
+                .map(TenantId::as_str)
+                .collect::<Vec<_>>()
+                .join(", ")
+        };
         match (named, &allowed[..]) {
             (Some(named), allowed) if allowed.contains(&named) => Ok(named),
             (Some(named), _) => Err(http_forbidden_error(format!(
@@ -173,17 +190,27 @@ pub(crate) fn detect_cross_site_origin(
     cors_origin: Option<&Regex>,
 ) -> Option<String> {
     let text = |name: header::HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
-    let site = headers.get("sec-fetch-site").map(|value| value.to_str().unwrap_or("?"));
-    let origin = headers.get(header::ORIGIN).map(|value| value.to_str().unwrap_or("?"));
+    let site = headers
+        .get("sec-fetch-site")
+        .map(|value| value.to_str().unwrap_or("?"));
+    let origin = headers
+        .get(header::ORIGIN)
+        .map(|value| value.to_str().unwrap_or("?"));
 
-    let host_of =
-        |url: &str| url.split_once("://").map(|(_, rest)| rest.split('/').next().unwrap_or("").to_owned());
+    let host_of = |url: &str| {
+        url.split_once("://")
+            .map(|(_, rest)| rest.split('/').next().unwrap_or("").to_owned())
+    };
     let is_same_host = |origin: &str| {
-        let Some(host) = host_of(origin) else { return false };
+        let Some(host) = host_of(origin) else {
+            return false;
+        };
         let requested = text(header::HOST).or(authority);
         // `X-Forwarded-Host` is the host that a proxy received. It can be trusted here, because a
         // page cannot make a browser send this header to another site without a CORS preflight.
-        let forwarded = headers.get("x-forwarded-host").and_then(|value| value.to_str().ok());
+        let forwarded = headers
+            .get("x-forwarded-host")
+            .and_then(|value| value.to_str().ok());
         let external = external_url.and_then(host_of);
         [requested, forwarded, external.as_deref()]
             .into_iter()
@@ -208,7 +235,9 @@ pub(crate) fn detect_cross_site_origin(
 /// Returns the role that a request needs, or `None` for health checks.
 fn required_role(scope: AccessScope, method: &Method, path: &str) -> Option<Role> {
     match scope {
-        AccessScope::TenantRead if path.ends_with("/-/healthy") || path.ends_with("/-/ready") => None,
+        AccessScope::TenantRead if path.ends_with("/-/healthy") || path.ends_with("/-/ready") => {
+            None
+        }
         _ if path.contains("/api/v1/admin/") => Some(Role::Admin),
         _ if matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) => Some(Role::Read),
         AccessScope::TenantRead => Some(Role::Read),
@@ -218,16 +247,30 @@ fn required_role(scope: AccessScope, method: &Method, path: &str) -> Option<Role
 }
 
 /// Middleware that authorizes a request to an endpoint with the given `scope`, and logs changes.
-pub(crate) async fn authorize_request(scope: AccessScope, mut request: Request, next: Next) -> Response {
-    let Some(caller) = request.extensions().get::<Caller>().cloned() else { return next.run(request).await };
+pub(crate) async fn authorize_request(
+    scope: AccessScope,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let Some(caller) = request.extensions().get::<Caller>().cloned() else {
+        return next.run(request).await;
+    };
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
     let reject = |reason: &str, message: String| {
-        caller.access_log.log_rejected_request(&caller.name, &caller.client, &method, &path, reason);
+        caller.access_log.log_rejected_request(
+            &caller.name,
+            &caller.client,
+            &method,
+            &path,
+            reason,
+        );
         http_forbidden_error(message).into_response()
     };
 
-    if let Some(Err(error)) = required_role(scope, &method, &path).map(|role| caller.require_role(role)) {
+    if let Some(Err(error)) =
+        required_role(scope, &method, &path).map(|role| caller.require_role(role))
+    {
         return reject("the user lacks the required role", error.message);
     }
     if scope == AccessScope::Node && caller.tenants.is_some() {
@@ -236,17 +279,26 @@ pub(crate) async fn authorize_request(scope: AccessScope, mut request: Request, 
              whole node",
             caller.name
         );
-        return reject("a tenant-restricted user requested a node-wide endpoint", message);
+        return reject(
+            "a tenant-restricted user requested a node-wide endpoint",
+            message,
+        );
     }
 
     if scope == AccessScope::Node {
         request.extensions_mut().insert(NodeWide);
     }
-    if scope == AccessScope::TenantRead || matches!(method, Method::GET | Method::HEAD | Method::OPTIONS) {
+    if scope == AccessScope::TenantRead
+        || matches!(method, Method::GET | Method::HEAD | Method::OPTIONS)
+    {
         return next.run(request).await;
     }
 
-    if let Some(origin) = caller.cross_site_origin.as_ref().filter(|_| !is_proxied_silence_change(&request)) {
+    if let Some(origin) = caller
+        .cross_site_origin
+        .as_ref()
+        .filter(|_| !is_proxied_silence_change(&request))
+    {
         let message = format!(
             "rejected a cross-site request for a change from another site ({origin}); --web.cors.origin sets the allowed origins"
         );

@@ -72,12 +72,21 @@ async fn rate_limit_and_authenticate_request(
     guard: &Guard,
     request: &mut Request,
 ) -> Result<(), Response> {
-    if web.rate_limiter.as_ref().is_some_and(|rate| rate.try_take_rate_limit_token().is_none()) {
+    if web
+        .rate_limiter
+        .as_ref()
+        .is_some_and(|rate| rate.try_take_rate_limit_token().is_none())
+    {
         // Rate-limited writes get 503 instead of 429, because by default Prometheus drops the
         // samples on a 429.
         if Protocol::from_path(request.uri().path()).is_some() {
             let text = "too many requests: rate_limit of the web configuration\n";
-            return Err((StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], text).into_response());
+            return Err((
+                StatusCode::SERVICE_UNAVAILABLE,
+                [(header::RETRY_AFTER, "1")],
+                text,
+            )
+                .into_response());
         }
         return Err((StatusCode::TOO_MANY_REQUESTS, "Too Many Requests\n").into_response());
     }
@@ -90,7 +99,10 @@ async fn rate_limit_and_authenticate_request(
     let mut tenants = None;
     let mut roles = None;
     if web.settings().requires_credentials() {
-        let authorization = request.headers().get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+        let authorization = request
+            .headers()
+            .get(header::AUTHORIZATION)
+            .map(HeaderValue::as_bytes);
         match web.authenticate(authorization).await {
             Ok(user) => {
                 tenants = web.tenants.get(&user).map(Arc::clone);
@@ -101,8 +113,11 @@ async fn rate_limit_and_authenticate_request(
                 // Browsers first send a request without credentials, which is not worth logging.
                 if authorization.is_some() {
                     let user = users::basic_auth_user(authorization);
-                    let reason =
-                        if user.is_some() { "wrong user or password" } else { "wrong token or scheme" };
+                    let reason = if user.is_some() {
+                        "wrong user or password"
+                    } else {
+                        "wrong token or scheme"
+                    };
                     let method = request.method();
                     let path = request.uri().path();
                     guard.access_log.log_rejected_request(
@@ -113,8 +128,14 @@ async fn rate_limit_and_authenticate_request(
                         reason,
                     );
                 }
-                let headers =
-                    [(header::WWW_AUTHENTICATE, if web.users.is_some() { "Basic" } else { "Bearer" })];
+                let headers = [(
+                    header::WWW_AUTHENTICATE,
+                    if web.users.is_some() {
+                        "Basic"
+                    } else {
+                        "Bearer"
+                    },
+                )];
                 return Err((StatusCode::UNAUTHORIZED, headers, "Unauthorized\n").into_response());
             }
             Err(AuthRejection::Busy) => {
@@ -126,22 +147,43 @@ async fn rate_limit_and_authenticate_request(
     }
 
     let authority = request.uri().authority().map(http::uri::Authority::as_str);
-    let external_url = guard.state.flags.get("web.external-url").map(String::as_str);
+    let external_url = guard
+        .state
+        .flags
+        .get("web.external-url")
+        .map(String::as_str);
     let cors_origin = guard.state.settings.cors_origin.as_ref();
-    let cross_site_origin = detect_cross_site_origin(request.headers(), authority, external_url, cors_origin);
+    let cross_site_origin =
+        detect_cross_site_origin(request.headers(), authority, external_url, cors_origin);
 
     let access_log = Arc::clone(&guard.access_log);
-    request.extensions_mut().insert(Caller { name, tenants, roles, client, cross_site_origin, access_log });
+    request.extensions_mut().insert(Caller {
+        name,
+        tenants,
+        roles,
+        client,
+        cross_site_origin,
+        access_log,
+    });
     Ok(())
 }
 
 /// Returns the peer address of a request, followed by its `X-Forwarded-For` header, which is
 /// untrusted.
 fn format_client_address(request: &Request) -> String {
-    let address =
-        request.extensions().get::<ClientAddress>().map_or(String::new(), |peer| peer.0.to_string());
-    match request.headers().get("x-forwarded-for").map(|value| String::from_utf8_lossy(value.as_bytes())) {
-        Some(origin) => format!("{address} for {}", origin.chars().take(100).collect::<String>()),
+    let address = request
+        .extensions()
+        .get::<ClientAddress>()
+        .map_or(String::new(), |peer| peer.0.to_string());
+    match request
+        .headers()
+        .get("x-forwarded-for")
+        .map(|value| String::from_utf8_lossy(value.as_bytes()))
+    {
+        Some(origin) => format!(
+            "{address} for {}",
+            origin.chars().take(100).collect::<String>()
+        ),
         None => address,
     }
 }

@@ -28,20 +28,33 @@ impl ApiV2Request {
     }
 
     /// Applies Alertmanager's headers and error format to `response`.
-    pub(crate) fn set_alertmanager_headers_and_error_format(self, mut response: Response) -> Response {
+    pub(crate) fn set_alertmanager_headers_and_error_format(
+        self,
+        mut response: Response,
+    ) -> Response {
         let message = match (response.status(), self.unknown_path) {
             (StatusCode::NOT_FOUND, Some(path)) => Some(format!("path {path} was not found")),
             (StatusCode::METHOD_NOT_ALLOWED, _) => {
-                let allowed = response.headers().get(header::ALLOW).and_then(|value| value.to_str().ok());
-                let allowed = allowed.unwrap_or_default().replace(", HEAD", "").replace(' ', "");
-                Some(format!("method {} is not allowed, but [{allowed}] are", self.method))
+                let allowed = response
+                    .headers()
+                    .get(header::ALLOW)
+                    .and_then(|value| value.to_str().ok());
+                let allowed = allowed
+                    .unwrap_or_default()
+                    .replace(", HEAD", "")
+                    .replace(' ', "");
+                Some(format!(
+                    "method {} is not allowed, but [{allowed}] are",
+                    self.method
+                ))
             }
             _ => None,
         };
 
         if let Some(message) = message {
-            let (error, body) =
-                RequestRejection::Schema(response.status().as_u16(), message).into_response().into_parts();
+            let (error, body) = RequestRejection::Schema(response.status().as_u16(), message)
+                .into_response()
+                .into_parts();
             *response.body_mut() = body;
             response.headers_mut().remove(header::CONTENT_LENGTH);
             response.headers_mut().extend(error.headers);
@@ -60,7 +73,9 @@ impl ApiV2Request {
 
 /// Returns the part of `path` after `/api/v2/`. `path` must not include the route prefix.
 fn strip_api_v2_prefix(path: &str) -> Option<&str> {
-    path.strip_prefix("/alertmanager").unwrap_or(path).strip_prefix("/api/v2/")
+    path.strip_prefix("/alertmanager")
+        .unwrap_or(path)
+        .strip_prefix("/api/v2/")
 }
 
 /// Whether `request` changes a silence and was forwarded by a dashboard's proxy, such as karma's,
@@ -72,11 +87,13 @@ fn strip_api_v2_prefix(path: &str) -> Option<&str> {
 pub(crate) fn is_proxied_silence_change(request: &Request) -> bool {
     let headers = request.headers();
     let needs_preflight = match strip_api_v2_prefix(request.uri().path()) {
-        Some("silences") => {
-            headers.get(header::CONTENT_TYPE).is_some_and(|media| media == "application/json")
-        }
+        Some("silences") => headers
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|media| media == "application/json"),
         Some(path) => path.starts_with("silence/") && request.method() == Method::DELETE,
         None => false,
     };
-    needs_preflight && headers.contains_key("x-forwarded-for") && !headers.contains_key("sec-fetch-site")
+    needs_preflight
+        && headers.contains_key("x-forwarded-for")
+        && !headers.contains_key("sec-fetch-site")
 }

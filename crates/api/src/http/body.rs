@@ -46,8 +46,11 @@ pub(crate) async fn read_body_limited(
         let mut first: Option<Bytes> = None;
         let mut buffer: Vec<u8> = Vec::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|e| ApiError::bad_data(format!("error reading request body: {e}")))?;
-            let Ok(data) = frame.into_data() else { continue };
+            let frame = frame
+                .map_err(|e| ApiError::bad_data(format!("error reading request body: {e}")))?;
+            let Ok(data) = frame.into_data() else {
+                continue;
+            };
             let received = buffer.len() + first.as_ref().map_or(0, Bytes::len);
             if received + data.len() > limit {
                 return Err(ApiError::body_too_large(limit));
@@ -69,14 +72,18 @@ pub(crate) async fn read_body_limited(
         Ok(result) => result,
         Err(_) => Err(ApiError::new(
             ErrorKind::TooSlow,
-            format!("request body did not arrive within the limit of {} s", timeout.as_secs()),
+            format!(
+                "request body did not arrive within the limit of {} s",
+                timeout.as_secs()
+            ),
         )),
     }
 }
 
 /// Reads the body of a write request. A slow or aborted body is a retryable error.
 pub(crate) async fn read_write_request(body: Body, settings: &Settings) -> Result<Bytes, ApiError> {
-    let read = read_body_limited(body, settings.write_limits.max_bytes, settings.body_timeout).await;
+    let read =
+        read_body_limited(body, settings.write_limits.max_bytes, settings.body_timeout).await;
     read.map_err(|error| match error.kind {
         ErrorKind::TooLarge => ApiError::write_too_large(settings.write_limits),
         _ => error.into_retryable(),
@@ -84,15 +91,17 @@ pub(crate) async fn read_write_request(body: Body, settings: &Settings) -> Resul
 }
 
 /// Builds a JSON response from `encoder`. A small one has a known length; a large one is streamed.
-pub(crate) fn stream_json_response(mut encoder: impl ChunkedEncoder + Send + Unpin + 'static) -> Response {
+pub(crate) fn stream_json_response(
+    mut encoder: impl ChunkedEncoder + Send + Unpin + 'static,
+) -> Response {
     let mut first = String::with_capacity(1 << 10);
     let total_items = encoder.unencoded_element_count();
     if encoder.encode_next_chunk(&mut first, ESTIMATE_BYTES) {
         return json_response(first);
     }
 
-    let expected =
-        first.len().saturating_mul(total_items) / (total_items - encoder.unencoded_element_count()).max(1);
+    let expected = first.len().saturating_mul(total_items)
+        / (total_items - encoder.unencoded_element_count()).max(1);
     if expected <= MAX_INLINE_BYTES {
         first.reserve(expected);
         if encoder.encode_next_chunk(&mut first, MAX_INLINE_BYTES) {
@@ -100,8 +109,16 @@ pub(crate) fn stream_json_response(mut encoder: impl ChunkedEncoder + Send + Unp
         }
     }
 
-    let body = Body::new(ChunkedBody { first: Some(first), encoder: Some(encoder) });
-    ([(header::CONTENT_TYPE, "application/json")], Extension(ComputedBody), body).into_response()
+    let body = Body::new(ChunkedBody {
+        first: Some(first),
+        encoder: Some(encoder),
+    });
+    (
+        [(header::CONTENT_TYPE, "application/json")],
+        Extension(ComputedBody),
+        body,
+    )
+        .into_response()
 }
 
 /// Builds a response from complete JSON text.
@@ -116,7 +133,10 @@ pub(crate) fn success_response(data: impl FnOnce(&mut String)) -> Response {
 
 /// Builds a `{"status":"success","data":…}` response like [`success_response`], and adds
 /// `warnings`.
-pub(crate) fn success_with_warnings(warnings: &[String], data: impl FnOnce(&mut String)) -> Response {
+pub(crate) fn success_with_warnings(
+    warnings: &[String],
+    data: impl FnOnce(&mut String),
+) -> Response {
     let mut out = String::from(r#"{"status":"success","data":"#);
     data(&mut out);
     push_warnings_and_infos(&mut out, warnings, &[]);
@@ -140,7 +160,9 @@ impl<P: ChunkedEncoder + Unpin> HttpBody for ChunkedBody<P> {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(Ok(Frame::data(first.into()))));
         }
-        let Some(encoder) = &mut self.encoder else { return Poll::Ready(None) };
+        let Some(encoder) = &mut self.encoder else {
+            return Poll::Ready(None);
+        };
         let mut chunk = String::with_capacity(CHUNK_BYTES + CHUNK_BYTES / 8);
         if encoder.encode_next_chunk(&mut chunk, CHUNK_BYTES) {
             self.encoder = None;
@@ -165,13 +187,26 @@ pub(crate) fn gzip_response(response: Response) -> Response {
 
     let (mut parts, body) = response.into_parts();
     parts.headers.remove(header::CONTENT_LENGTH);
-    parts.headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    parts.headers.append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-    if size.exact().is_none_or(|bytes| bytes > GZIP_STEP_BYTES as u64) {
+    parts
+        .headers
+        .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    parts
+        .headers
+        .append(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+    if size
+        .exact()
+        .is_none_or(|bytes| bytes > GZIP_STEP_BYTES as u64)
+    {
         parts.extensions.insert(ComputedBody);
     }
     let encoder = GzEncoder::new(Vec::new(), Compression::new(3));
-    Response::from_parts(parts, Body::new(GzipBody { body, encoder: Some(encoder) }))
+    Response::from_parts(
+        parts,
+        Body::new(GzipBody {
+            body,
+            encoder: Some(encoder),
+        }),
+    )
 }
 
 struct GzipBody {
@@ -192,12 +227,16 @@ impl HttpBody for GzipBody {
                 return Poll::Ready(None);
             }
             let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-            let Some(encoder) = &mut self.encoder else { return Poll::Ready(None) };
+            let Some(encoder) = &mut self.encoder else {
+                return Poll::Ready(None);
+            };
 
             let compressed = match frame {
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 Some(Ok(frame)) => {
-                    let Ok(data) = frame.into_data() else { continue };
+                    let Ok(data) = frame.into_data() else {
+                        continue;
+                    };
                     for step in data.chunks(GZIP_STEP_BYTES) {
                         if let Err(error) = encoder.write_all(step) {
                             return Poll::Ready(Some(Err(axum::Error::new(error))));
@@ -248,7 +287,13 @@ mod tests {
     }
 
     async fn collect_response_body(response: Response) -> Vec<u8> {
-        response.into_body().collect().await.unwrap().to_bytes().to_vec()
+        response
+            .into_body()
+            .collect()
+            .await
+            .unwrap()
+            .to_bytes()
+            .to_vec()
     }
 
     #[tokio::test]
@@ -261,7 +306,9 @@ mod tests {
         let compressed = collect_response_body(compressed).await;
         assert!(compressed.len() < plain.len() / 2);
         let mut decompressed = Vec::new();
-        flate2::read::GzDecoder::new(compressed.as_slice()).read_to_end(&mut decompressed).unwrap();
+        flate2::read::GzDecoder::new(compressed.as_slice())
+            .read_to_end(&mut decompressed)
+            .unwrap();
         assert!(decompressed == plain);
 
         let small = gzip_response(stream_json_response(NumberEncoder(1)));
@@ -270,7 +317,8 @@ mod tests {
 
     #[test]
     fn large_responses_are_encoded_and_compressed_off_the_request_thread() {
-        let is_offloaded = |response: Response| response.extensions().get::<ComputedBody>().is_some();
+        let is_offloaded =
+            |response: Response| response.extensions().get::<ComputedBody>().is_some();
         let both = |count| {
             [
                 stream_json_response(NumberEncoder(count)),
@@ -278,21 +326,40 @@ mod tests {
             ]
             .map(is_offloaded)
         };
-        assert_eq!([1_000, 10_000, 50_000].map(both), [[false, false], [false, true], [true, true]]);
+        assert_eq!(
+            [1_000, 10_000, 50_000].map(both),
+            [[false, false], [false, true], [true, true]]
+        );
     }
 
     #[tokio::test]
     async fn only_the_start_of_a_large_response_is_encoded_inline() {
-        let first = stream_json_response(NumberEncoder(50_000)).into_body().frame().await.unwrap().unwrap();
-        assert_eq!(first.into_data().unwrap().len(), ESTIMATE_BYTES.next_multiple_of(10));
+        let first = stream_json_response(NumberEncoder(50_000))
+            .into_body()
+            .frame()
+            .await
+            .unwrap()
+            .unwrap();
+        assert_eq!(
+            first.into_data().unwrap().len(),
+            ESTIMATE_BYTES.next_multiple_of(10)
+        );
     }
 
     #[tokio::test]
     async fn reading_stops_at_the_size_limit_and_the_timeout() {
         let timeout = Duration::from_secs(1);
-        assert_eq!(read_body_limited(Body::from("12345"), 5, timeout).await.unwrap(), "12345");
         assert_eq!(
-            read_body_limited(Body::from("123456"), 5, timeout).await.unwrap_err().kind,
+            read_body_limited(Body::from("12345"), 5, timeout)
+                .await
+                .unwrap(),
+            "12345"
+        );
+        assert_eq!(
+            read_body_limited(Body::from("123456"), 5, timeout)
+                .await
+                .unwrap_err()
+                .kind,
             ErrorKind::TooLarge
         );
 
@@ -300,12 +367,24 @@ mod tests {
             let chunk = |_| Ok::<_, std::io::Error>(Bytes::from_static(b"abc"));
             Body::from_stream(futures::stream::iter((0..n).map(chunk)))
         };
-        assert_eq!(read_body_limited(chunks(3), 9, timeout).await.unwrap(), "abcabcabc");
-        assert_eq!(read_body_limited(chunks(4), 9, timeout).await.unwrap_err().kind, ErrorKind::TooLarge);
+        assert_eq!(
+            read_body_limited(chunks(3), 9, timeout).await.unwrap(),
+            "abcabcabc"
+        );
+        assert_eq!(
+            read_body_limited(chunks(4), 9, timeout)
+                .await
+                .unwrap_err()
+                .kind,
+            ErrorKind::TooLarge
+        );
 
         let never = Body::from_stream(futures::stream::pending::<Result<Bytes, std::io::Error>>());
         assert_eq!(
-            read_body_limited(never, 9, Duration::from_millis(5)).await.unwrap_err().kind,
+            read_body_limited(never, 9, Duration::from_millis(5))
+                .await
+                .unwrap_err()
+                .kind,
             ErrorKind::TooSlow
         );
     }

@@ -1,9 +1,9 @@
-//! Tracks open connections and selects those to close: at the limit the longest-idle one, and at any time one whose client
-//! does not read its response.
+//! Tracks open connections and selects those to close: at the limit the longest-idle one, and at
+//! any time one whose client does not read its response.
 //!
-//! Idle connections therefore never lock other clients out, and connections with requests in flight stay while they make
-//! progress. Only the time for which available response data waits to be read counts; a response that has produced no data
-//! yet may take any time.
+//! Idle connections therefore never lock other clients out, and connections with requests in flight
+//! stay while they make progress. Only the time for which available response data waits to be read
+//! counts; a response that has produced no data yet may take any time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
@@ -69,10 +69,16 @@ impl Connections {
     /// Registers a newly accepted connection.
     pub(crate) fn register_connection(self: &Arc<Self>) -> Connection {
         let id = self.sequence.fetch_add(1, Ordering::Relaxed);
-        let state =
-            Arc::new(ConnectionState { idle_since: AtomicU64::new(id), ..ConnectionState::default() });
+        let state = Arc::new(ConnectionState {
+            idle_since: AtomicU64::new(id),
+            ..ConnectionState::default()
+        });
         self.open.lock().insert(id, Arc::clone(&state));
-        Connection { connections: Arc::clone(self), id, state }
+        Connection {
+            connections: Arc::clone(self),
+            id,
+            state,
+        }
     }
 
     /// Signals the longest-idle connection to close, if any is idle.
@@ -97,7 +103,11 @@ impl Connection {
     pub(crate) fn begin_request(&self) -> InFlightRequest {
         self.state.requests.fetch_add(1, Ordering::AcqRel);
         let id = self.connections.sequence.fetch_add(1, Ordering::Relaxed);
-        InFlightRequest { connections: Arc::clone(&self.connections), state: Arc::clone(&self.state), id }
+        InFlightRequest {
+            connections: Arc::clone(&self.connections),
+            state: Arc::clone(&self.state),
+            id,
+        }
     }
 
     /// Resolves when the client has missed the deadline for reading a response chunk. Checks four
@@ -106,7 +116,13 @@ impl Connection {
         loop {
             tokio::time::sleep(limit / 4).await;
             let now = Instant::now();
-            if self.state.read_deadlines.lock().values().any(|deadline| *deadline < now) {
+            if self
+                .state
+                .read_deadlines
+                .lock()
+                .values()
+                .any(|deadline| *deadline < now)
+            {
                 return;
             }
         }
@@ -150,9 +166,10 @@ impl InFlightRequest {
 impl Drop for InFlightRequest {
     fn drop(&mut self) {
         self.clear_read_deadline();
-        self.state
-            .idle_since
-            .store(self.connections.sequence.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
+        self.state.idle_since.store(
+            self.connections.sequence.fetch_add(1, Ordering::Relaxed),
+            Ordering::Relaxed,
+        );
         self.state.requests.fetch_sub(1, Ordering::AcqRel);
     }
 }
@@ -168,7 +185,11 @@ impl TrackedBody {
     /// Wraps the response body of `request`. The client must read each chunk at `min_rate` or
     /// faster.
     pub(crate) fn new(body: Body, request: InFlightRequest, min_rate: MinTransferRate) -> Self {
-        Self { body, request, min_rate }
+        Self {
+            body,
+            request,
+            min_rate,
+        }
     }
 }
 
@@ -206,8 +227,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn connection_times_out_only_if_a_response_chunk_stays_unread() {
         const BASE_TIMEOUT: Duration = Duration::from_secs(30);
-        const MIN_RATE: MinTransferRate =
-            MinTransferRate { base_timeout: BASE_TIMEOUT, bytes_per_second: 1024 };
+        const MIN_RATE: MinTransferRate = MinTransferRate {
+            base_timeout: BASE_TIMEOUT,
+            bytes_per_second: 1024,
+        };
         let connections = Arc::new(Connections::default());
         let slow = connections.register_connection();
         let stuck = connections.register_connection();
@@ -217,18 +240,24 @@ mod tests {
         // The response on `slow` produces nothing for an hour and is then read slowly but in time,
         // so it never times out.
         assert!(
-            tokio::time::timeout(Duration::from_secs(3600), slow.wait_for_read_timeout(BASE_TIMEOUT))
-                .await
-                .is_err()
+            tokio::time::timeout(
+                Duration::from_secs(3600),
+                slow.wait_for_read_timeout(BASE_TIMEOUT)
+            )
+            .await
+            .is_err()
         );
         let stuck_request = stuck.begin_request();
         stuck_request.set_read_deadline(10 << 10, MIN_RATE);
         for _ in 0..10 {
             slow_request.set_read_deadline(10 << 10, MIN_RATE);
             assert!(
-                tokio::time::timeout(Duration::from_secs(39), slow.wait_for_read_timeout(BASE_TIMEOUT))
-                    .await
-                    .is_err()
+                tokio::time::timeout(
+                    Duration::from_secs(39),
+                    slow.wait_for_read_timeout(BASE_TIMEOUT)
+                )
+                .await
+                .is_err()
             );
             slow_request.clear_read_deadline();
         }

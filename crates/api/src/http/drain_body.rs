@@ -1,5 +1,5 @@
-//! Drains the body of an HTTP/1 request that gets its response before the body is read: one rejected by headers, by size or
-//! during startup.
+//! Drains the body of an HTTP/1 request that gets its response before the body is read: one
+//! rejected by headers, by size or during startup.
 //!
 //! By default, hyper closes such a connection without notice. The sender then loses either its next
 //! request or, through the TCP reset that unread bytes cause, the response, and endlessly retries a
@@ -37,15 +37,25 @@ pub(crate) async fn serve_and_drain_body<E, F: Future<Output = Result<Response, 
 
     let awaits_continue = request.headers().contains_key(header::EXPECT);
     let (sender, mut receiver) = oneshot::channel();
-    let mut response = handler(
-        request.map(|body| Body::new(ReclaimableBody { rest: Some((body, sender)), has_started: false })),
-    )
+    let mut response = handler(request.map(|body| {
+        Body::new(ReclaimableBody {
+            rest: Some((body, sender)),
+            has_started: false,
+        })
+    }))
     .await?;
 
-    let Ok((mut rest, has_started)) = receiver.try_recv() else { return Ok(response) };
-    let is_small = rest.size_hint().upper().is_some_and(|bytes| bytes <= KEEP_ALIVE_BYTES);
+    let Ok((mut rest, has_started)) = receiver.try_recv() else {
+        return Ok(response);
+    };
+    let is_small = rest
+        .size_hint()
+        .upper()
+        .is_some_and(|bytes| bytes <= KEEP_ALIVE_BYTES);
     if has_started || awaits_continue || !is_small {
-        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        response
+            .headers_mut()
+            .insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     // Do not drain if the client still waits for `100 Continue`: reading would send it, and so
     // request a body that the client has not started to send.
@@ -72,7 +82,9 @@ impl HttpBody for ReclaimableBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         self.has_started = true;
-        let Some((body, _)) = &mut self.rest else { return Poll::Ready(None) };
+        let Some((body, _)) = &mut self.rest else {
+            return Poll::Ready(None);
+        };
         let frame = ready!(Pin::new(&mut *body).poll_frame(cx));
         if !matches!(frame, Some(Ok(_))) || body.is_end_stream() {
             self.rest = None;
@@ -85,7 +97,9 @@ impl HttpBody for ReclaimableBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.rest.as_ref().map_or(SizeHint::with_exact(0), |(body, _)| body.size_hint())
+        self.rest
+            .as_ref()
+            .map_or(SizeHint::with_exact(0), |(body, _)| body.size_hint())
     }
 }
 

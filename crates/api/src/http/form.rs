@@ -81,8 +81,10 @@ fn percent_decode(text: &[u8]) -> Result<String, ApiError> {
                 let high = text.get(index + 1).copied().and_then(hex);
                 let low = text.get(index + 2).copied().and_then(hex);
                 let (Some(high), Some(low)) = (high, low) else {
-                    let shown = String::from_utf8_lossy(&text[index..text.len().min(index + 3)]).into_owned();
-                    let message = format!("error parsing form values: invalid URL escape {shown:?}");
+                    let shown = String::from_utf8_lossy(&text[index..text.len().min(index + 3)])
+                        .into_owned();
+                    let message =
+                        format!("error parsing form values: invalid URL escape {shown:?}");
                     return Err(ApiError::bad_data(message));
                 };
                 out.push(high << 4 | low);
@@ -103,7 +105,8 @@ fn percent_decode(text: &[u8]) -> Result<String, ApiError> {
 }
 
 fn into_utf8_string(bytes: Vec<u8>) -> Result<String, ApiError> {
-    String::from_utf8(bytes).map_err(|_| ApiError::bad_data("error parsing form values: not valid UTF-8"))
+    String::from_utf8(bytes)
+        .map_err(|_| ApiError::bad_data("error parsing form values: not valid UTF-8"))
 }
 
 #[cfg(test)]
@@ -113,7 +116,10 @@ mod tests {
     type Pairs = Vec<(String, String)>;
 
     fn to_owned_string_pairs(pairs: &[(&str, &str)]) -> Pairs {
-        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+        pairs
+            .iter()
+            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+            .collect()
     }
 
     #[test]
@@ -134,7 +140,11 @@ mod tests {
                 ("n", "")
             ])
         );
-        assert!(decode("a=%zz").unwrap_err().contains("invalid URL escape \"%zz\""));
+        assert!(
+            decode("a=%zz")
+                .unwrap_err()
+                .contains("invalid URL escape \"%zz\"")
+        );
         assert!(decode("a=%2").unwrap_err().contains("invalid URL escape"));
         assert!(decode("a=1;b=2").unwrap_err().contains("semicolon"));
         assert!(decode("a=%ff").unwrap_err().contains("UTF-8"));
@@ -143,7 +153,10 @@ mod tests {
     async fn parse_multipart_form_fields(body: &str) -> Result<Pairs, String> {
         let mut pairs = Vec::new();
         let body = Bytes::from(body.to_owned());
-        decode_multipart(body, "x".into(), &mut pairs).await.map(|()| pairs).map_err(|e| e.message)
+        decode_multipart(body, "x".into(), &mut pairs)
+            .await
+            .map(|()| pairs)
+            .map_err(|e| e.message)
     }
 
     #[tokio::test]
@@ -164,7 +177,11 @@ mod tests {
             parse_multipart_form_fields(&body).await.unwrap(),
             to_owned_string_pairs(&[("query", "up{a=\"b\"}\n+ 1"), ("match[]", "é")])
         );
-        for bad in ["", "--x\r\n", "--x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\nno end"] {
+        for bad in [
+            "",
+            "--x\r\n",
+            "--x\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\nno end",
+        ] {
             assert!(
                 parse_multipart_form_fields(bad)
                     .await
@@ -178,9 +195,19 @@ mod tests {
     #[test]
     fn form_encoding_is_detected_from_content_type() {
         let detect = |media: &str| Form::from_content_type(media).map_err(|e| e.message);
-        assert_eq!(detect("Application/X-WWW-Form-urlencoded; charset=utf-8"), Ok(Some(Form::UrlEncoded)));
-        assert_eq!(detect("multipart/form-data; boundary=\"a b\""), Ok(Some(Form::Multipart("a b".into()))));
+        assert_eq!(
+            detect("Application/X-WWW-Form-urlencoded; charset=utf-8"),
+            Ok(Some(Form::UrlEncoded))
+        );
+        assert_eq!(
+            detect("multipart/form-data; boundary=\"a b\""),
+            Ok(Some(Form::Multipart("a b".into())))
+        );
         assert_eq!(detect("application/json"), Ok(None));
-        assert!(detect("multipart/form-data").unwrap_err().contains("no multipart boundary"));
+        assert!(
+            detect("multipart/form-data")
+                .unwrap_err()
+                .contains("no multipart boundary")
+        );
     }
 }

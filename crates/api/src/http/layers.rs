@@ -1,5 +1,5 @@
-//! Middleware for every request: metrics, panic recovery, CORS, gzip, security headers, and rejection while the node is not
-//! serving.
+//! Middleware for every request: metrics, panic recovery, CORS, gzip, security headers, and
+//! rejection while the node is not serving.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -32,15 +32,24 @@ pub(crate) async fn record_request_metrics(
         Err(_) => {
             state.metrics.panics.inc();
             tracing::error!(%handler, "panic in a request handler");
-            ApiError::new(ErrorKind::Internal, "unexpected error: internal error while handling the request")
-                .into_response()
+            ApiError::new(
+                ErrorKind::Internal,
+                "unexpected error: internal error while handling the request",
+            )
+            .into_response()
         }
     };
 
     let metrics = &state.metrics;
-    let labels = RequestLabels { handler: Arc::clone(&handler), code: response.status().as_u16() };
+    let labels = RequestLabels {
+        handler: Arc::clone(&handler),
+        code: response.status().as_u16(),
+    };
     metrics.requests.get_or_create(&labels).inc();
-    metrics.duration.get_or_create(&HandlerLabel { handler }).observe(started.elapsed().as_secs_f64());
+    metrics
+        .duration
+        .get_or_create(&HandlerLabel { handler })
+        .observe(started.elapsed().as_secs_f64());
     response
 }
 
@@ -63,11 +72,17 @@ pub(crate) async fn add_cors_gzip_and_nosniff(
     response = offload_body_to_query_threads(response);
 
     let headers = response.headers_mut();
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
     if let Some(origin) = allowed {
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         for (name, value) in [
-            (header::ACCESS_CONTROL_ALLOW_HEADERS, "Accept, Authorization, Content-Type, Origin"),
+            (
+                header::ACCESS_CONTROL_ALLOW_HEADERS,
+                "Accept, Authorization, Content-Type, Origin",
+            ),
             (header::ACCESS_CONTROL_ALLOW_METHODS, "GET, POST, OPTIONS"),
             (header::ACCESS_CONTROL_EXPOSE_HEADERS, "Date"),
         ] {
@@ -90,7 +105,10 @@ fn allowed_cors_origin(headers: &HeaderMap, state: &ApiState) -> Option<HeaderVa
     if regex.matches_any_string() {
         return Some(HeaderValue::from_static("*"));
     }
-    origin.to_str().is_ok_and(|text| regex.is_match(text)).then(|| origin.clone())
+    origin
+        .to_str()
+        .is_ok_and(|text| regex.is_match(text))
+        .then(|| origin.clone())
 }
 
 /// Middleware that responds with 503 during startup and shutdown. It also handles `OPTIONS` for all
@@ -117,9 +135,17 @@ fn response_if_not_ready(state: ReadyState) -> Option<Response> {
 /// Returns the 503 response that Prometheus gives when it is not ready, with an optional `reason`.
 /// A header distinguishes startup from shutdown.
 pub(crate) fn not_ready_response(state: ReadyState, reason: Option<String>) -> Response {
-    let stopping = if state == ReadyState::Stopping { "true" } else { "false" };
-    let headers = [("x-prometheus-stopping", stopping), (header::RETRY_AFTER.as_str(), "1")];
-    let text =
-        reason.map_or("Service Unavailable".to_owned(), |reason| format!("Service Unavailable: {reason}\n"));
+    let stopping = if state == ReadyState::Stopping {
+        "true"
+    } else {
+        "false"
+    };
+    let headers = [
+        ("x-prometheus-stopping", stopping),
+        (header::RETRY_AFTER.as_str(), "1"),
+    ];
+    let text = reason.map_or("Service Unavailable".to_owned(), |reason| {
+        format!("Service Unavailable: {reason}\n")
+    });
     (StatusCode::SERVICE_UNAVAILABLE, headers, text).into_response()
 }

@@ -1,8 +1,10 @@
-//! The listener: accepts connections up to a limit, serves TLS, HTTP/1 and HTTP/2, and closes them gracefully at shutdown.
+//! The listener: accepts connections up to a limit, serves TLS, HTTP/1 and HTTP/2, and closes them
+//! gracefully at shutdown.
 //!
-//! A client that is slow to send request headers is disconnected after a timeout. One that is slow to send a body gets 408
-//! (503 for a write) from the body's reader. One that does not read its response is disconnected. Idle connections end at
-//! the header timeout, or earlier if the limit is reached and other clients want to connect (`connections`).
+//! A client that is slow to send request headers is disconnected after a timeout. One that is slow
+//! to send a body gets 408 (503 for a write) from the body's reader. One that does not read its
+//! response is disconnected. Idle connections end at the header timeout, or earlier if the limit is
+//! reached and other clients want to connect (`connections`).
 
 use std::convert::Infallible;
 use std::io;
@@ -114,9 +116,19 @@ pub fn bind_tcp_listener(address: SocketAddr) -> io::Result<TcpListener> {
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
             outcome => return outcome,
         }
-        return listen(TcpSocket::new_v4()?, (Ipv4Addr::UNSPECIFIED, address.port()).into());
+        return listen(
+            TcpSocket::new_v4()?,
+            (Ipv4Addr::UNSPECIFIED, address.port()).into(),
+        );
     }
-    listen(if address.is_ipv6() { TcpSocket::new_v6()? } else { TcpSocket::new_v4()? }, address)
+    listen(
+        if address.is_ipv6() {
+            TcpSocket::new_v6()?
+        } else {
+            TcpSocket::new_v4()?
+        },
+        address,
+    )
 }
 
 /// Serves `router` on all `listeners` until `shutdown` is cancelled. Then stops accepting, gives
@@ -139,7 +151,9 @@ pub async fn serve_listeners(
         tls,
         limits,
         metrics,
-        permits: Arc::new(Semaphore::new(limits.max_connections.clamp(1, Semaphore::MAX_PERMITS))),
+        permits: Arc::new(Semaphore::new(
+            limits.max_connections.clamp(1, Semaphore::MAX_PERMITS),
+        )),
         connections: Arc::default(),
         handshake_log_limiter: TokenBucket::new(Duration::from_secs(1), 20),
         shutdown: shutdown.clone(),
@@ -153,8 +167,14 @@ pub async fn serve_listeners(
 
     shutdown.cancel();
     tasks.close();
-    if tokio::time::timeout(limits.drain_timeout, tasks.wait()).await.is_err() {
-        tracing::warn!(connections = tasks.len(), "in-flight requests were aborted at shutdown");
+    if tokio::time::timeout(limits.drain_timeout, tasks.wait())
+        .await
+        .is_err()
+    {
+        tracing::warn!(
+            connections = tasks.len(),
+            "in-flight requests were aborted at shutdown"
+        );
     }
     result.map(|_| ())
 }
@@ -176,8 +196,12 @@ async fn accept_http_connections_until_shutdown(
                     () = shared.shutdown.cancelled() => return Ok(()),
                     permit = acquire_connection_permit(&shared) => permit,
                 };
-                let task =
-                    serve_connection_until_closed_or_evicted(Arc::clone(&shared), stream, client, permit);
+                let task = serve_connection_until_closed_or_evicted(
+                    Arc::clone(&shared),
+                    stream,
+                    client,
+                    permit,
+                );
                 shared.tasks.spawn(task);
             }
             Err(error) if is_connection_error(&error) => {}
@@ -185,7 +209,11 @@ async fn accept_http_connections_until_shutdown(
                 // Accepting most likely failed because the process is out of file descriptors,
                 // which resolves as connections close.
                 tracing::warn!(%error, "failed to accept a connection");
-                shared.metrics.connections_refused.get_or_create(&ReasonLabel { reason: "accept" }).inc();
+                shared
+                    .metrics
+                    .connections_refused
+                    .get_or_create(&ReasonLabel { reason: "accept" })
+                    .inc();
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -212,7 +240,10 @@ async fn acquire_connection_permit(shared: &Shared) -> OwnedSemaphorePermit {
 
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
-    matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
+    matches!(
+        error.kind(),
+        ConnectionAborted | ConnectionRefused | ConnectionReset
+    )
 }
 
 async fn serve_connection_until_closed_or_evicted(
@@ -240,7 +271,11 @@ async fn serve_connection_until_closed_or_evicted(
         () = connection.wait_for_eviction() => "idle",
         () = connection.wait_for_read_timeout(shared.limits.response_timeout) => "unread",
     };
-    shared.metrics.connections_refused.get_or_create(&ReasonLabel { reason }).inc();
+    shared
+        .metrics
+        .connections_refused
+        .get_or_create(&ReasonLabel { reason })
+        .inc();
 }
 
 async fn serve_http_after_optional_tls_handshake(
@@ -249,29 +284,47 @@ async fn serve_http_after_optional_tls_handshake(
     client: SocketAddr,
     connection: &Arc<Connection>,
 ) {
-    let Some(tls) = &shared.tls else { return serve_http(shared, stream, client, None, connection).await };
+    let Some(tls) = &shared.tls else {
+        return serve_http(shared, stream, client, None, connection).await;
+    };
     let timeout = shared.limits.head_timeout.min(Duration::from_secs(10));
     match tokio::time::timeout(timeout, TlsAcceptor::from(tls()).accept(stream)).await {
         Ok(Ok(stream)) => {
-            let peer_certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-            let certificate =
-                peer_certificate.map(|der| ClientCertificate(certs::certificate_display_name(der).into()));
+            let peer_certificate = stream
+                .get_ref()
+                .1
+                .peer_certificates()
+                .and_then(<[_]>::first);
+            let certificate = peer_certificate
+                .map(|der| ClientCertificate(certs::certificate_display_name(der).into()));
             serve_http(shared, stream, client, certificate, connection).await;
         }
         Ok(Err(error)) => {
             // A rustls error means a rejected certificate or version. Otherwise the client
             // disconnected, as probes do.
-            let is_rejected = error.get_ref().is_some_and(|cause| cause.is::<rustls::Error>());
+            let is_rejected = error
+                .get_ref()
+                .is_some_and(|cause| cause.is::<rustls::Error>());
             match shared.handshake_log_limiter.try_take_rate_limit_token() {
                 Some(suppressed) if is_rejected => {
                     tracing::warn!(%client, %error, left_out = suppressed, "TLS handshake failed");
                 }
                 _ => tracing::debug!(%client, %error, "TLS handshake failed"),
             }
-            shared.metrics.connections_refused.get_or_create(&ReasonLabel { reason: "tls" }).inc();
+            shared
+                .metrics
+                .connections_refused
+                .get_or_create(&ReasonLabel { reason: "tls" })
+                .inc();
         }
         Err(_) => {
-            shared.metrics.connections_refused.get_or_create(&ReasonLabel { reason: "tls_timeout" }).inc();
+            shared
+                .metrics
+                .connections_refused
+                .get_or_create(&ReasonLabel {
+                    reason: "tls_timeout",
+                })
+                .inc();
         }
     }
 }
@@ -314,7 +367,8 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let router = router.clone();
         async move {
             let response =
-                drain_body::serve_and_drain_body(request, |request| router.oneshot(request)).await?;
+                drain_body::serve_and_drain_body(request, |request| router.oneshot(request))
+                    .await?;
             Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, in_flight, min_rate)))
         }
     });

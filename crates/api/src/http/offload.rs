@@ -1,5 +1,5 @@
-//! Offloads the encoding and compression of large responses to the query threads, because the runtime's threads also serve
-//! writes.
+//! Offloads the encoding and compression of large responses to the query threads, because the
+//! runtime's threads also serve writes.
 
 use axum::body::{Body, BodyDataStream};
 use axum::response::Response;
@@ -22,7 +22,12 @@ pub(crate) struct ComputedBody;
 pub(crate) async fn run_on_query_thread<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let failed = |_| ApiError::new(ErrorKind::Internal, "internal error while encoding the response");
+    let failed = |_| {
+        ApiError::new(
+            ErrorKind::Internal,
+            "internal error while encoding the response",
+        )
+    };
     query::spawn_compute_task(work).await.map_err(failed)
 }
 
@@ -36,7 +41,8 @@ pub(crate) fn offload_body_to_query_threads(response: Response) -> Response {
         let first = stream::once(query::spawn_response_encoding_task(move || {
             collect_ready_body_chunks(body.into_data_stream())
         }));
-        let batches = first.flat_map(|first| stream::try_unfold(Some(first), await_next_body_chunks));
+        let batches =
+            first.flat_map(|first| stream::try_unfold(Some(first), await_next_body_chunks));
         Body::from_stream(batches.map_ok(stream::iter).try_flatten())
     })
 }
@@ -65,13 +71,19 @@ fn collect_ready_body_chunks(mut body: BodyDataStream) -> Batch {
 async fn await_next_body_chunks(
     pending: Option<JoinHandle<Batch>>,
 ) -> Result<Option<(Chunks, Option<JoinHandle<Batch>>)>, axum::Error> {
-    let Some(pending) = pending else { return Ok(None) };
+    let Some(pending) = pending else {
+        return Ok(None);
+    };
     let (mut chunks, rest) = pending.await.map_err(axum::Error::new)?;
-    let Some(mut body) = rest else { return Ok(Some((chunks, None))) };
+    let Some(mut body) = rest else {
+        return Ok(Some((chunks, None)));
+    };
     // If the body had no chunk ready, await it on the async runtime, so that it blocks no query
     // thread.
     if chunks.is_empty() {
-        let Some(chunk) = body.next().await else { return Ok(None) };
+        let Some(chunk) = body.next().await else {
+            return Ok(None);
+        };
         chunks.push(chunk);
     }
     Ok(Some((
@@ -100,13 +112,24 @@ mod tests {
     #[tokio::test]
     async fn response_body_chunks_are_produced_in_order_on_query_threads() {
         for count in [0, 1, CHUNKS_PER_BATCH, 3 * CHUNKS_PER_BATCH + 1] {
-            let chunk = |index| Ok(format!("{index} {};", std::thread::current().name().unwrap_or("?")));
+            let chunk = |index| {
+                Ok(format!(
+                    "{index} {};",
+                    std::thread::current().name().unwrap_or("?")
+                ))
+            };
             let text = build_body_produced_on_query_threads(stream::iter((0..count).map(chunk)))
                 .collect()
                 .await
                 .unwrap()
                 .to_bytes();
-            assert_eq!(text, (0..count).map(|index| format!("{index} query;")).collect::<Vec<_>>().concat());
+            assert_eq!(
+                text,
+                (0..count)
+                    .map(|index| format!("{index} query;"))
+                    .collect::<Vec<_>>()
+                    .concat()
+            );
         }
     }
 
@@ -119,7 +142,10 @@ mod tests {
             let _alive = &alive;
             Ok(counted.fetch_add(1, Ordering::Relaxed).to_string())
         }));
-        assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "0");
+        assert_eq!(
+            body.frame().await.unwrap().unwrap().into_data().unwrap(),
+            "0"
+        );
         drop(body);
         dropped.recv().unwrap_err();
         assert_eq!(produced.load(Ordering::Relaxed), 2 * CHUNKS_PER_BATCH);
@@ -133,7 +159,8 @@ mod tests {
             .map(|(end, ended)| (end, run_on_query_thread(move || ended.recv()).boxed()))
             .unzip();
         assert!(long.iter_mut().all(|work| work.now_or_never().is_none()));
-        let response = build_body_produced_on_query_threads(stream::iter([Ok("a".to_owned())])).collect();
+        let response =
+            build_body_produced_on_query_threads(stream::iter([Ok("a".to_owned())])).collect();
         let response = tokio::time::timeout(std::time::Duration::from_secs(60), response).await;
         assert_eq!(response.unwrap().unwrap().to_bytes(), "a");
         drop(ends);
@@ -173,7 +200,10 @@ mod tests {
                 .is_err()
         );
         assert_eq!(
-            run_on_query_thread::<()>(|| panic!("a defect")).await.unwrap_err().kind,
+            run_on_query_thread::<()>(|| panic!("a defect"))
+                .await
+                .unwrap_err()
+                .kind,
             ErrorKind::Internal
         );
     }

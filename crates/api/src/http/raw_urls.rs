@@ -1,9 +1,11 @@
-//! Accepts URLs without percent-encoding, such as `…/query?query=up{job="x"}<1`. Go's server accepts them, but the HTTP
-//! library rejects them before any handler runs. The same holds for a query in a URL of more than 64 KiB.
+//! Accepts URLs without percent-encoding, such as `…/query?query=up{job="x"}<1`. Go's server
+//! accepts them, but the HTTP library rejects them before any handler runs. The same holds for a
+//! query in a URL of more than 64 KiB.
 //!
-//! [`RawUrls`] sits between a connection and the library. For HTTP/1 it escapes those bytes in each incoming request line
-//! ([`requests`]). In HTTP/2 the URL is in compressed headers, so the library resets the stream; the outgoing reset is
-//! rewritten to "retry over HTTP/1.1" ([`resets`]), which curl does automatically.
+//! [`RawUrls`] sits between a connection and the library. For HTTP/1 it escapes those bytes in each
+//! incoming request line ([`requests`]). In HTTP/2 the URL is in compressed headers, so the library
+//! resets the stream; the outgoing reset is rewritten to "retry over HTTP/1.1" ([`resets`]), which
+//! curl does automatically.
 
 mod requests;
 mod resets;
@@ -25,7 +27,10 @@ const REST_HEADER: &str = "x-isobar-url-rest";
 /// Returns the query string of a request, including any part that was moved into [`REST_HEADER`].
 pub(crate) fn query_string(request: &http::request::Parts) -> Cow<'_, [u8]> {
     let query = request.uri.query().unwrap_or("").as_bytes();
-    match request.headers.get(REST_HEADER).and_then(|rest| rest.as_bytes().split(|byte| *byte == b' ').next())
+    match request
+        .headers
+        .get(REST_HEADER)
+        .and_then(|rest| rest.as_bytes().split(|byte| *byte == b' ').next())
     {
         Some(rest) => [query, rest].concat().into(),
         None => query.into(),
@@ -86,7 +91,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for RawUrls<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for RawUrls<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
@@ -101,13 +110,20 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for RawUrls<S> {
         }
         let written = match this.resets.find_protocol_error(slices) {
             None => ready!(Pin::new(&mut this.stream).poll_write_vectored(cx, slices))?,
-            Some(0) => ready!(Pin::new(&mut this.stream).poll_write(cx, &[resets::HTTP_1_1_REQUIRED]))?,
+            Some(0) => {
+                ready!(Pin::new(&mut this.stream).poll_write(cx, &[resets::HTTP_1_1_REQUIRED]))?
+            }
             Some(offset) => {
                 // An outgoing HTTP/2 stream reset has an error code that must be replaced. Write
                 // only the bytes before that code now, so that the next write starts with it and
                 // can substitute it.
-                let first = slices.iter().find(|slice| !slice.is_empty()).map_or(&[][..], |slice| slice);
-                ready!(Pin::new(&mut this.stream).poll_write(cx, &first[..first.len().min(offset)]))?
+                let first = slices
+                    .iter()
+                    .find(|slice| !slice.is_empty())
+                    .map_or(&[][..], |slice| slice);
+                ready!(
+                    Pin::new(&mut this.stream).poll_write(cx, &first[..first.len().min(offset)])
+                )?
             }
         };
         this.resets.advance_over_written_bytes(slices, written);

@@ -1,4 +1,5 @@
-//! Keeps a large response in the node's query memory budget until its client has read it, and aborts it if others need the memory.
+//! Keeps a large response in the node's query memory budget until its client has read it, and
+//! aborts it if others need the memory.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,18 +39,28 @@ pub(crate) fn hold_query_memory_until_response_sent(
         return Ok(response);
     };
     Ok(response.map(|body| {
-        let unsent = Arc::new(Mutex::new(Some(UnsentBody { body, frame: Bytes::new() })));
+        let unsent = Arc::new(Mutex::new(Some(UnsentBody {
+            body,
+            frame: Bytes::new(),
+        })));
         let guard = AbortOnDropHandle::new(tokio::spawn(drop_response_body_on_memory_preemption(
             result,
             Arc::clone(&unsent),
         )));
-        Body::new(HeldBody { unsent, remaining_bytes: size, _guard: guard })
+        Body::new(HeldBody {
+            unsent,
+            remaining_bytes: size,
+            _guard: guard,
+        })
     }))
 }
 
 /// Drops the unsent body when other queries need its memory. Runs as a separate task, because the
 /// body is not polled while its client does not read.
-async fn drop_response_body_on_memory_preemption(result: HeldResult, unsent: Arc<Mutex<Option<UnsentBody>>>) {
+async fn drop_response_body_on_memory_preemption(
+    result: HeldResult,
+    unsent: Arc<Mutex<Option<UnsentBody>>>,
+) {
     result.wait_for_preemption().await;
     // Drop the response body on a query thread, because that can block: the body's lock may be held
     // while a chunk is encoded, and freeing its memory takes time too.
@@ -80,7 +91,11 @@ impl UnsentBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if self.frame.is_empty() {
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                Some(Ok(frame)) if frame.data_ref().is_some_and(|data| data.len() > LARGE_FRAME_BYTES) => {
+                Some(Ok(frame))
+                    if frame
+                        .data_ref()
+                        .is_some_and(|data| data.len() > LARGE_FRAME_BYTES) =>
+                {
                     self.frame = frame.into_data().unwrap_or_default();
                 }
                 other => return Poll::Ready(other),
@@ -102,15 +117,19 @@ impl HttpBody for HeldBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let chunk = match &mut *self.unsent.lock() {
             Some(unsent) => ready!(unsent.poll_next_body_chunk(cx)),
-            None => Some(Err(axum::Error::new("the response was aborted to free query memory"))),
+            None => Some(Err(axum::Error::new(
+                "the response was aborted to free query memory",
+            ))),
         };
         if let (Some(remaining), Some(Ok(frame))) = (&mut self.remaining_bytes, &chunk) {
-            *remaining = remaining.saturating_sub(frame.data_ref().map_or(0, |data| data.len() as u64));
+            *remaining =
+                remaining.saturating_sub(frame.data_ref().map_or(0, |data| data.len() as u64));
         }
         Poll::Ready(chunk)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.remaining_bytes.map_or_else(SizeHint::default, SizeHint::with_exact)
+        self.remaining_bytes
+            .map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }

@@ -40,7 +40,8 @@ impl TokenBucket {
         let now = Instant::now();
         let elapsed = now.saturating_duration_since(state.last_refill);
         state.last_refill = now;
-        state.tokens = (state.tokens + elapsed.as_secs_f64() / state.interval.as_secs_f64()).min(state.burst);
+        state.tokens =
+            (state.tokens + elapsed.as_secs_f64() / state.interval.as_secs_f64()).min(state.burst);
 
         if state.tokens >= 1.0 {
             state.tokens -= 1.0;
@@ -64,7 +65,17 @@ mod tests {
             tokio::time::advance(Duration::from_millis(delay)).await;
             taken.push(bucket.try_take_rate_limit_token());
         }
-        let expected = [Some(0), Some(0), None, None, Some(2), None, Some(1), Some(0), None];
+        let expected = [
+            Some(0),
+            Some(0),
+            None,
+            None,
+            Some(2),
+            None,
+            Some(1),
+            Some(0),
+            None,
+        ];
         assert_eq!(taken, expected);
     }
 }

@@ -1,5 +1,5 @@
-//! Access control as configured by exporter-toolkit's web configuration file: TLS, client certificates, basic
-//! authentication, response headers and the request rate limit.
+//! Access control as configured by exporter-toolkit's web configuration file: TLS, client
+//! certificates, basic authentication, response headers and the request rate limit.
 //!
 //! [`WebSettings`] are plain values, read from the file elsewhere. [`Web`] is built from them and
 //! may be replaced at run time. Submodules: [`users`] (passwords), [`tls`] (handshakes) and
@@ -112,7 +112,9 @@ pub fn validate_response_header(name: &str, value: &str) -> Result<(), String> {
         return Err(format!("HTTP header {name:?} can not be configured"));
     };
     if !allowed.is_empty() && !allowed.contains(&value) {
-        return Err(format!("invalid value for {name}. Expected one of: {allowed:?}, but got: {value:?}"));
+        return Err(format!(
+            "invalid value for {name}. Expected one of: {allowed:?}, but got: {value:?}"
+        ));
     }
     HeaderValue::from_str(value)
         .map(|_| ())
@@ -145,20 +147,29 @@ impl Web {
     pub fn new(settings: WebSettings) -> Result<Self, String> {
         let tls = match &settings.tls {
             None => None,
-            Some(tls) => Some(Arc::new(tls::build_tls_server_config(tls, !settings.no_http2)?)),
+            Some(tls) => Some(Arc::new(tls::build_tls_server_config(
+                tls,
+                !settings.no_http2,
+            )?)),
         };
 
         let mut headers = Vec::new();
         for (name, value) in &settings.headers {
             validate_response_header(name, value)?;
             let bad = |_| format!("header {name} cannot be sent");
-            let name =
-                HeaderName::from_bytes(name.as_bytes()).map_err(|_| format!("bad header name {name:?}"))?;
+            let name = HeaderName::from_bytes(name.as_bytes())
+                .map_err(|_| format!("bad header name {name:?}"))?;
             headers.push((name, HeaderValue::from_str(value).map_err(bad)?));
         }
 
-        let users = if settings.users.is_empty() { None } else { Some(Users::new(&settings.users)?) };
-        let rate = settings.rate_limit.filter(|(interval, _)| !interval.is_zero());
+        let users = if settings.users.is_empty() {
+            None
+        } else {
+            Some(Users::new(&settings.users)?)
+        };
+        let rate = settings
+            .rate_limit
+            .filter(|(interval, _)| !interval.is_zero());
         let rate = rate.map(|(interval, burst)| TokenBucket::new(interval, burst));
 
         if let Some((user, _)) = settings
@@ -176,8 +187,11 @@ impl Web {
             .iter()
             .map(|(user, user_tenants)| (user.clone(), user_tenants.as_slice().into()));
         let tenants = tenants.collect();
-        let names_by_token =
-            settings.tokens.iter().map(|(name, hash)| (hash.clone(), name.clone())).collect();
+        let names_by_token = settings
+            .tokens
+            .iter()
+            .map(|(name, hash)| (hash.clone(), name.clone()))
+            .collect();
         Ok(Self {
             settings,
             tls,
@@ -191,11 +205,18 @@ impl Web {
     }
 
     /// Returns the user that the value of an `Authorization` header authenticates.
-    pub(crate) async fn authenticate(&self, header: Option<&[u8]>) -> Result<String, AuthRejection> {
+    pub(crate) async fn authenticate(
+        &self,
+        header: Option<&[u8]>,
+    ) -> Result<String, AuthRejection> {
         match (header.and_then(users::bearer_token_hash), &self.users) {
             // The lookup compares hashes rather than tokens, so its timing reveals nothing about a
             // valid token.
-            (Some(hash), _) => self.names_by_token.get(&hash).cloned().ok_or(AuthRejection::Unauthorized),
+            (Some(hash), _) => self
+                .names_by_token
+                .get(&hash)
+                .cloned()
+                .ok_or(AuthRejection::Unauthorized),
             (None, Some(users)) => users.verify_credentials(header).await,
             (None, None) => Err(AuthRejection::Unauthorized),
         }

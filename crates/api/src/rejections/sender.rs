@@ -23,12 +23,27 @@ const MAX_EXAMPLE_CHARS: usize = 500;
 
 /// Records a write request that was rejected by authentication or by the rate limit. Ignores other
 /// requests.
-pub(crate) fn record_auth_or_rate_limit_rejection(state: &ApiState, request: Request, status: StatusCode) {
-    let Some(protocol) = Protocol::from_path(request.uri().path()) else { return };
-    let sender = Sender { state, request: &request.into_parts().0, protocol };
+pub(crate) fn record_auth_or_rate_limit_rejection(
+    state: &ApiState,
+    request: Request,
+    status: StatusCode,
+) {
+    let Some(protocol) = Protocol::from_path(request.uri().path()) else {
+        return;
+    };
+    let sender = Sender {
+        state,
+        request: &request.into_parts().0,
+        protocol,
+    };
     if status == StatusCode::UNAUTHORIZED {
         sender.count_rejected_request();
-        sender.record_and_log_rejection("unauthorized", 0, "the user or password is missing or wrong", true);
+        sender.record_and_log_rejection(
+            "unauthorized",
+            0,
+            "the user or password is missing or wrong",
+            true,
+        );
     } else {
         sender.record_and_log_rejection(
             "unavailable",
@@ -66,8 +81,12 @@ impl Sender<'_> {
     ) {
         // Rejected exemplars do not count as a rejected request, which could fire an alert, because
         // even well-behaved senders repeat and reorder exemplars.
-        let mut lost_samples = report.rejected.keys().any(|reason| !reason.is_exemplar_reason());
-        let example = |reason: &RejectReason| report.examples.get(reason).or(report.first_reasons.first());
+        let mut lost_samples = report
+            .rejected
+            .keys()
+            .any(|reason| !reason.is_exemplar_reason());
+        let example =
+            |reason: &RejectReason| report.examples.get(reason).or(report.first_reasons.first());
         for (reason, count) in &report.rejected {
             self.record_and_log_rejection(
                 reason.as_str(),
@@ -89,20 +108,32 @@ impl Sender<'_> {
         self.state
             .metrics
             .rejected_requests
-            .get_or_create(&ProtocolLabel { protocol: self.protocol.name() })
+            .get_or_create(&ProtocolLabel {
+                protocol: self.protocol.name(),
+            })
             .inc();
     }
 
     fn record_and_log_rejection(&self, reason: &str, samples: u64, example: &str, is_final: bool) {
         let cause = self.build_write_rejection_key(reason);
         let example = first_chars(example, MAX_EXAMPLE_CHARS);
-        let Some(suppressed) =
-            self.state.rejections.record_rejection(&cause, samples, example, self.state.clock.now_ms())
-        else {
+        let Some(suppressed) = self.state.rejections.record_rejection(
+            &cause,
+            samples,
+            example,
+            self.state.clock.now_ms(),
+        ) else {
             return;
         };
 
-        let RejectionKey { tenant, address: sender, user, user_agent, protocol, .. } = &cause;
+        let RejectionKey {
+            tenant,
+            address: sender,
+            user,
+            user_agent,
+            protocol,
+            ..
+        } = &cause;
         let message = match (is_final, samples) {
             (false, _) => "a write request failed; the sender should retry",
             (true, 0) => "rejected a write request",
@@ -123,21 +154,28 @@ impl Sender<'_> {
     }
 
     fn build_write_rejection_key(&self, reason: &str) -> RejectionKey {
-        let Parts { headers, extensions, .. } = self.request;
+        let Parts {
+            headers,
+            extensions,
+            ..
+        } = self.request;
         let header = |name: &str| {
             let value = String::from_utf8_lossy(headers.get(name)?.as_bytes());
             Some(first_chars(&value, MAX_HEADER_CHARS).to_owned())
         };
         let peer = extensions
             .get::<ClientAddress>()
-            .map_or(String::new(), |address| address.0.ip().to_canonical().to_string());
+            .map_or(String::new(), |address| {
+                address.0.ip().to_canonical().to_string()
+            });
         // Only an authenticated request is attributed to a tenant. Otherwise anyone could add to a
         // tenant's list of rejections just by naming the tenant.
         let caller = extensions.get::<Caller>();
         let tenant = caller.and_then(|_| resolve_request_tenant(self.request, self.state).ok());
         RejectionKey {
             tenant: tenant.as_ref().map_or("", TenantId::as_str).to_owned(),
-            address: header("x-forwarded-for").map_or(peer.clone(), |origin| format!("{peer} for {origin}")),
+            address: header("x-forwarded-for")
+                .map_or(peer.clone(), |origin| format!("{peer} for {origin}")),
             user: caller.map_or(String::new(), |caller| caller.name.to_string()),
             user_agent: header(header::USER_AGENT.as_str()).unwrap_or_default(),
             protocol: self.protocol.name().to_owned(),

@@ -56,70 +56,73 @@ const GET_OR_POST_FILTER: MethodFilter = MethodFilter::GET.or(MethodFilter::POST
 /// Adds the Alertmanager API routes, both at the root and under `/alertmanager`, where Mimir's
 /// clients expect them.
 pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
-    ["", "/alertmanager"].into_iter().fold(table, |table, prefix| {
-        let path = |path: &str| format!("{prefix}/api/v2/{path}");
-        table
-            .with_access_scope(AccessScope::TenantAdmin)
-            .add_route(
-                &path("status"),
-                GET,
-                &[],
-                ResponseMedia::Json,
-                "The active Alertmanager configuration",
-                get(alertmanager::get_alertmanager_status),
-            )
-            .add_route(
-                &path("receivers"),
-                GET,
-                RECEIVERS_PARAMS,
-                ResponseMedia::Json,
-                "Receivers",
-                get(alertmanager::list_receivers),
-            )
-            .add_route(
-                &path("silences"),
-                GET_OR_POST,
-                SILENCES_PARAMS,
-                ResponseMedia::Json,
-                "Silences; POST creates or updates one",
-                serve_on_lease_holder(
-                    GET_OR_POST_FILTER,
-                    get(silences::list_silences).post(silences::post_silence),
-                ),
-            )
-            .add_route_with_status(
-                404,
-                &path("silence/{id}"),
-                &["GET", "DELETE"],
-                SILENCE_ID_PARAMS,
-                ResponseMedia::Json,
-                "A silence; DELETE expires it. An unknown ID is not found",
-                serve_on_lease_holder(
-                    MethodFilter::GET.or(MethodFilter::DELETE),
-                    get(silences::get_silence).delete(silences::expire_silence),
-                ),
-            )
-            .add_route(
-                &path("alerts/groups"),
-                GET,
-                GROUPS_PARAMS,
-                ResponseMedia::Json,
-                "Alerts by group and receiver",
-                serve_on_lease_holder(MethodFilter::GET, get(alertmanager::list_alert_groups)),
-            )
-            .with_access_scope(AccessScope::TenantWrite)
-            .add_route(
-                &path("alerts"),
-                GET_OR_POST,
-                ALERTS_PARAMS,
-                ResponseMedia::Json,
-                "Firing alerts; POST accepts alerts, including those of Prometheus",
-                serve_on_lease_holder(
-                    GET_OR_POST_FILTER,
-                    get(alertmanager::list_alerts).post(post_alerts::handle_post_alerts_request),
-                ),
-            )
-    })
+    ["", "/alertmanager"]
+        .into_iter()
+        .fold(table, |table, prefix| {
+            let path = |path: &str| format!("{prefix}/api/v2/{path}");
+            table
+                .with_access_scope(AccessScope::TenantAdmin)
+                .add_route(
+                    &path("status"),
+                    GET,
+                    &[],
+                    ResponseMedia::Json,
+                    "The active Alertmanager configuration",
+                    get(alertmanager::get_alertmanager_status),
+                )
+                .add_route(
+                    &path("receivers"),
+                    GET,
+                    RECEIVERS_PARAMS,
+                    ResponseMedia::Json,
+                    "Receivers",
+                    get(alertmanager::list_receivers),
+                )
+                .add_route(
+                    &path("silences"),
+                    GET_OR_POST,
+                    SILENCES_PARAMS,
+                    ResponseMedia::Json,
+                    "Silences; POST creates or updates one",
+                    serve_on_lease_holder(
+                        GET_OR_POST_FILTER,
+                        get(silences::list_silences).post(silences::post_silence),
+                    ),
+                )
+                .add_route_with_status(
+                    404,
+                    &path("silence/{id}"),
+                    &["GET", "DELETE"],
+                    SILENCE_ID_PARAMS,
+                    ResponseMedia::Json,
+                    "A silence; DELETE expires it. An unknown ID is not found",
+                    serve_on_lease_holder(
+                        MethodFilter::GET.or(MethodFilter::DELETE),
+                        get(silences::get_silence).delete(silences::expire_silence),
+                    ),
+                )
+                .add_route(
+                    &path("alerts/groups"),
+                    GET,
+                    GROUPS_PARAMS,
+                    ResponseMedia::Json,
+                    "Alerts by group and receiver",
+                    serve_on_lease_holder(MethodFilter::GET, get(alertmanager::list_alert_groups)),
+                )
+                .with_access_scope(AccessScope::TenantWrite)
+                .add_route(
+                    &path("alerts"),
+                    GET_OR_POST,
+                    ALERTS_PARAMS,
+                    ResponseMedia::Json,
+                    "Firing alerts; POST accepts alerts, including those of Prometheus",
+                    serve_on_lease_holder(
+                        GET_OR_POST_FILTER,
+                        get(alertmanager::list_alerts)
+                            .post(post_alerts::handle_post_alerts_request),
+                    ),
+                )
+        })
 }
 
 /// Adds Isobar's own alerting endpoints, which Alertmanager does not have.
@@ -174,24 +177,31 @@ fn serve_on_lease_holder(
     methods: MethodFilter,
     handler: MethodRouter<Arc<ApiState>>,
 ) -> MethodRouter<Arc<ApiState>> {
-    on(methods, move |State(state): State<Arc<ApiState>>, request: Request| {
-        let handler = handler.clone();
-        async move {
-            if request.extensions().get::<Forwarded>().is_none()
-                && all_regions::is_multi_region_request(&state, &request)
-            {
-                return all_regions::serve_multi_region_alertmanager_request(state, request).await;
-            }
+    on(
+        methods,
+        move |State(state): State<Arc<ApiState>>, request: Request| {
+            let handler = handler.clone();
+            async move {
+                if request.extensions().get::<Forwarded>().is_none()
+                    && all_regions::is_multi_region_request(&state, &request)
+                {
+                    return all_regions::serve_multi_region_alertmanager_request(state, request)
+                        .await;
+                }
 
-            if can_serve_alerting_locally(&state, request.method()) {
-                let response = handler.with_state(state).oneshot(request).await;
-                return response.unwrap_or_else(|never| match never {});
-            }
+                if can_serve_alerting_locally(&state, request.method()) {
+                    let response = handler.with_state(state).oneshot(request).await;
+                    return response.unwrap_or_else(|never| match never {});
+                }
 
-            if request.extensions().get::<Forwarded>().is_some() {
-                return (axum::Extension(Forwarded), StatusCode::SERVICE_UNAVAILABLE).into_response();
+                if request.extensions().get::<Forwarded>().is_some() {
+                    return (axum::Extension(Forwarded), StatusCode::SERVICE_UNAVAILABLE)
+                        .into_response();
+                }
+                forward_request_to_lease_holder(&state, request)
+                    .await
+                    .unwrap_or_else(IntoResponse::into_response)
             }
-            forward_request_to_lease_holder(&state, request).await.unwrap_or_else(IntoResponse::into_response)
-        }
-    })
+        },
+    )
 }

@@ -111,8 +111,10 @@ pub(super) const TARGETS_METADATA: &[Parameter] = &[
     optional_query_param("metric", "up"),
     optional_query_param("limit", "10"),
 ];
-pub(super) const RELABEL: &[Parameter] =
-    &[required_query_param("scrapePool", "x"), required_query_param("labels", "{\"a\":\"b\"}")];
+pub(super) const RELABEL: &[Parameter] = &[
+    required_query_param("scrapePool", "x"),
+    required_query_param("labels", "{\"a\":\"b\"}"),
+];
 pub(super) const POOL: &[Parameter] = &[required_query_param("scrapePool", "x")];
 pub(super) const ROUTES: &[Parameter] = &[optional_query_param("label[]", "severity=critical")];
 pub(super) const RULES: &[Parameter] = &[
@@ -149,16 +151,20 @@ pub(super) const ID: &[Parameter] = &[path_param("id", "1")];
 pub(super) const FEDERATE: &[Parameter] = &[required_query_param("match[]", "up")];
 pub(super) const PROFILE: &[Parameter] = &[path_param("path", "pprof/heap")];
 pub(super) const SETTINGS: &[Parameter] = &[optional_query_param("replication-factor", "3")];
-pub(super) const TRANSFER: &[Parameter] =
-    &[required_query_param("shard", "1"), required_query_param("node", "n1")];
+pub(super) const TRANSFER: &[Parameter] = &[
+    required_query_param("shard", "1"),
+    required_query_param("node", "n1"),
+];
 pub(super) const NODE: &[Parameter] = &[required_query_param("node", "n2")];
 pub(super) const MOVE: &[Parameter] = &[
     required_query_param("shard", "1"),
     required_query_param("from", "n1"),
     required_query_param("to", "n2"),
 ];
-pub(super) const DRAIN: &[Parameter] =
-    &[required_query_param("node", "n2"), optional_query_param("fewer_zones", "true")];
+pub(super) const DRAIN: &[Parameter] = &[
+    required_query_param("node", "n2"),
+    optional_query_param("fewer_zones", "true"),
+];
 pub(super) const RECOVER: &[Parameter] = &[
     required_query_param("lost", "n2,n3"),
     optional_query_param("accept_data_loss", "true"),

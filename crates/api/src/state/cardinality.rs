@@ -8,7 +8,10 @@ use query::MetricReads;
 /// A source of cardinality and usage statistics for this cluster. Other regions are not included.
 pub trait CardinalitySource: Send + Sync {
     /// Counts the series that `request` selects, across all shards.
-    fn count_series(&self, request: CardinalityRequest) -> BoxFuture<'_, Result<CardinalityReport, Failure>>;
+    fn count_series(
+        &self,
+        request: CardinalityRequest,
+    ) -> BoxFuture<'_, Result<CardinalityReport, Failure>>;
 
     /// Returns the limits of `tenant` on this node.
     fn tenant_limits(&self, tenant: &TenantId) -> TenantLimits;

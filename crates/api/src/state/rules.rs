@@ -70,7 +70,7 @@ pub trait AlertmanagerConfigStore: Send + Sync {
 /// A client for the node that holds the alerting lease.
 pub trait AlertingLeaseHolder: Send + Sync {
     /// Sends the lease holder a request encoded by
-    /// [`encode_forwarded_alertmanager_request`](crate::encode_forwarded_alertmanager_request), and returns the encoded
-    /// response.
+    /// [`encode_forwarded_alertmanager_request`](crate::encode_forwarded_alertmanager_request), and
+    /// returns the encoded response.
     fn send_to_lease_holder(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 }

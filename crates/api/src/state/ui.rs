@@ -59,12 +59,14 @@ impl DashboardFile {
         let summary = outer.dashboard.take().map_or(outer, |inner| *inner);
         if summary.panels.is_none() && summary.rows.is_none() {
             return Err(
-                "no panels or rows found; export the dashboard in Grafana's classic JSON model".into()
+                "no panels or rows found; export the dashboard in Grafana's classic JSON model"
+                    .into(),
             );
         }
 
         let or_file_name = |text: Option<String>| {
-            text.filter(|text| !text.is_empty()).or_else(|| self.source.rsplit('/').next().map(str::to_owned))
+            text.filter(|text| !text.is_empty())
+                .or_else(|| self.source.rsplit('/').next().map(str::to_owned))
         };
         Ok(DashboardSummary {
             uid: or_file_name(summary.uid),

@@ -22,7 +22,10 @@ pub struct WritePermits {
 impl Default for WritePermits {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        Self { bytes: Arc::default(), decoders: Arc::new(Semaphore::new(cores.max(2))) }
+        Self {
+            bytes: Arc::default(),
+            decoders: Arc::new(Semaphore::new(cores.max(2))),
+        }
     }
 }
 
@@ -43,7 +46,12 @@ impl WritePermits {
         limit: u64,
         metrics: &'a ApiMetrics,
     ) -> Result<MemoryReservation<'a>, ApiError> {
-        let mut reservation = MemoryReservation { permits: self, metrics, bytes: 0, limit };
+        let mut reservation = MemoryReservation {
+            permits: self,
+            metrics,
+            bytes: 0,
+            limit,
+        };
         reservation.grow_memory_reservation(bytes)?;
         Ok(reservation)
     }
@@ -53,15 +61,20 @@ impl WritePermits {
         &self,
         decode: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let permit =
-            Arc::clone(&self.decoders).acquire_owned().await.map_err(|_| ApiError::shutting_down())?;
+        let permit = Arc::clone(&self.decoders)
+            .acquire_owned()
+            .await
+            .map_err(|_| ApiError::shutting_down())?;
         let decoded = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             decode()
         });
-        decoded
-            .await
-            .map_err(|_| ApiError::new(ErrorKind::Internal, "internal error while decoding the request"))?
+        decoded.await.map_err(|_| {
+            ApiError::new(
+                ErrorKind::Internal,
+                "internal error while decoding the request",
+            )
+        })?
     }
 }
 
@@ -73,7 +86,10 @@ impl MemoryReservation<'_> {
         self.metrics.writes_held_bytes.inc_by(bytes as i64);
         self.bytes += bytes;
         if others > 0 && others + self.bytes > self.limit {
-            let message = format!("too many write requests in flight: limit {} bytes of memory", self.limit);
+            let message = format!(
+                "too many write requests in flight: limit {} bytes of memory",
+                self.limit
+            );
             return Err(ApiError::unavailable(message, Duration::from_secs(1)));
         }
         Ok(())

@@ -19,7 +19,10 @@ struct ListeningServer {
 }
 
 async fn start_test_http_listener(limits: ListenLimits) -> ListeningServer {
-    let settings = api::Settings { body_timeout: Duration::from_millis(200), ..api::Settings::default() };
+    let settings = api::Settings {
+        body_timeout: Duration::from_millis(200),
+        ..api::Settings::default()
+    };
     let server = build_test_server_with_settings(settings, Default::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -32,7 +35,12 @@ async fn start_test_http_listener(limits: ListenLimits) -> ListeningServer {
         server.metrics.clone(),
         stop.clone(),
     );
-    ListeningServer { address, stop, serving: tokio::spawn(served), inner: server }
+    ListeningServer {
+        address,
+        stop,
+        serving: tokio::spawn(served),
+        inner: server,
+    }
 }
 
 const HEALTH_REQUEST: &[u8] = b"GET /-/healthy HTTP/1.1\r\nhost: x\r\n\r\n";
@@ -41,8 +49,10 @@ async fn read_until_suffix_or_eof(stream: &mut TcpStream, suffix: &str) -> Strin
     let mut received = Vec::new();
     let mut buffer = [0; 4096];
     loop {
-        let read =
-            tokio::time::timeout(Duration::from_secs(20), stream.read(&mut buffer)).await.unwrap().unwrap();
+        let read = tokio::time::timeout(Duration::from_secs(20), stream.read(&mut buffer))
+            .await
+            .unwrap()
+            .unwrap();
         received.extend_from_slice(&buffer[..read]);
         let text = String::from_utf8_lossy(&received).into_owned();
         if read == 0 || text.ends_with(suffix) {
@@ -57,10 +67,18 @@ async fn one_connection_serves_many_requests_until_shutdown() {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     for _ in 0..3 {
         stream.write_all(HEALTH_REQUEST).await.unwrap();
-        assert!(read_until_suffix_or_eof(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+        assert!(
+            read_until_suffix_or_eof(&mut stream, "Healthy.\n")
+                .await
+                .starts_with("HTTP/1.1 200 OK")
+        );
     }
     server.stop.cancel();
-    assert_eq!(read_until_suffix_or_eof(&mut stream, "never").await, "", "an idle connection is closed");
+    assert_eq!(
+        read_until_suffix_or_eof(&mut stream, "never").await,
+        "",
+        "an idle connection is closed"
+    );
     server.serving.await.unwrap().unwrap();
     assert!(TcpStream::connect(server.address).await.is_err());
 }
@@ -78,9 +96,16 @@ async fn slow_headers_close_the_connection_and_slow_writes_get_503() {
     body.write_all(b"POST /api/v1/write HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\nabc")
         .await
         .unwrap();
-    assert!(read_until_suffix_or_eof(&mut body, "limit of 0 s\n").await.starts_with("HTTP/1.1 503 "));
+    assert!(
+        read_until_suffix_or_eof(&mut body, "limit of 0 s\n")
+            .await
+            .starts_with("HTTP/1.1 503 ")
+    );
     let closed = read_until_suffix_or_eof(&mut head, "never").await;
-    assert!(closed.is_empty() || closed.starts_with("HTTP/1.1 408"), "{closed}");
+    assert!(
+        closed.is_empty() || closed.starts_with("HTTP/1.1 408"),
+        "{closed}"
+    );
 }
 
 /// Sends the headers of a write request with a JSON content type, and returns the rejection, which
@@ -104,8 +129,15 @@ async fn small_body_after_early_rejection_keeps_the_connection_open() {
             .await
             .contains("connection: close")
     );
-    stream.write_all(&[b"abc", HEALTH_REQUEST].concat()).await.unwrap();
-    assert!(read_until_suffix_or_eof(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+    stream
+        .write_all(&[b"abc", HEALTH_REQUEST].concat())
+        .await
+        .unwrap();
+    assert!(
+        read_until_suffix_or_eof(&mut stream, "Healthy.\n")
+            .await
+            .starts_with("HTTP/1.1 200 OK")
+    );
 }
 
 #[tokio::test]
@@ -114,18 +146,27 @@ async fn rejecting_large_chunked_or_unsent_body_closes_connection_without_reset(
     let large = vec![b'x'; 8 << 20];
     for (headers, body) in [
         ("content-length: 8388608", large.clone()),
-        ("transfer-encoding: chunked", [&b"800000\r\n"[..], &large, b"\r\n0\r\n\r\n"].concat()),
+        (
+            "transfer-encoding: chunked",
+            [&b"800000\r\n"[..], &large, b"\r\n0\r\n\r\n"].concat(),
+        ),
         ("content-length: 3\r\nexpect: 100-continue", Vec::new()),
         // This request declares a body but never sends it.
         ("content-length: 8388608", Vec::new()),
     ] {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         assert!(
-            send_write_headers_expecting_status_415(&mut stream, headers).await.contains("connection: close"),
+            send_write_headers_expecting_status_415(&mut stream, headers)
+                .await
+                .contains("connection: close"),
             "{headers}"
         );
         stream.write_all(&body).await.unwrap();
-        assert_eq!(read_until_suffix_or_eof(&mut stream, "never").await, "", "{headers}");
+        assert_eq!(
+            read_until_suffix_or_eof(&mut stream, "never").await,
+            "",
+            "{headers}"
+        );
     }
 }
 
@@ -133,10 +174,17 @@ async fn rejecting_large_chunked_or_unsent_body_closes_connection_without_reset(
 async fn timed_a_closed_connection_stops_its_query() {
     let server = start_test_http_listener(ListenLimits::default()).await;
     // Make a shard leaderless, so that the query blocks and stays active.
-    server.inner.reader.is_down.store(true, std::sync::atomic::Ordering::Relaxed);
+    server
+        .inner
+        .reader
+        .is_down
+        .store(true, std::sync::atomic::Ordering::Relaxed);
 
     let mut stream = TcpStream::connect(server.address).await.unwrap();
-    stream.write_all(b"GET /api/v1/query?query=up HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+    stream
+        .write_all(b"GET /api/v1/query?query=up HTTP/1.1\r\nhost: x\r\n\r\n")
+        .await
+        .unwrap();
     let frontend = &server.inner.frontend;
     let wait_for_active = async |running: usize| {
         while frontend.active_queries().len() != running {
@@ -144,20 +192,33 @@ async fn timed_a_closed_connection_stops_its_query() {
         }
     };
 
-    tokio::time::timeout(Duration::from_secs(5), wait_for_active(1)).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(5), wait_for_active(1))
+        .await
+        .unwrap();
     drop(stream);
-    tokio::time::timeout(Duration::from_secs(5), wait_for_active(0)).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(5), wait_for_active(0))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn connection_limit_evicts_idle_connections_and_waits_for_busy_ones() {
-    let server =
-        start_test_http_listener(ListenLimits { max_connections: 1, ..ListenLimits::default() }).await;
+    let server = start_test_http_listener(ListenLimits {
+        max_connections: 1,
+        ..ListenLimits::default()
+    })
+    .await;
     // Make a shard leaderless, so that the query blocks and keeps its connection busy.
-    server.inner.reader.is_down.store(true, std::sync::atomic::Ordering::Relaxed);
+    server
+        .inner
+        .reader
+        .is_down
+        .store(true, std::sync::atomic::Ordering::Relaxed);
 
     let mut busy = TcpStream::connect(server.address).await.unwrap();
-    busy.write_all(b"GET /api/v1/query?query=up HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+    busy.write_all(b"GET /api/v1/query?query=up HTTP/1.1\r\nhost: x\r\n\r\n")
+        .await
+        .unwrap();
     while server.inner.frontend.active_queries().is_empty() {
         tokio::task::yield_now().await;
     }
@@ -165,13 +226,25 @@ async fn connection_limit_evicts_idle_connections_and_waits_for_busy_ones() {
     let mut second = TcpStream::connect(server.address).await.unwrap();
     second.write_all(HEALTH_REQUEST).await.unwrap();
     let mut byte = [0];
-    assert!(tokio::time::timeout(Duration::from_millis(300), second.read(&mut byte)).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_millis(300), second.read(&mut byte))
+            .await
+            .is_err()
+    );
     drop(busy);
-    assert!(read_until_suffix_or_eof(&mut second, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+    assert!(
+        read_until_suffix_or_eof(&mut second, "Healthy.\n")
+            .await
+            .starts_with("HTTP/1.1 200 OK")
+    );
 
     let mut third = TcpStream::connect(server.address).await.unwrap();
     third.write_all(HEALTH_REQUEST).await.unwrap();
-    assert!(read_until_suffix_or_eof(&mut third, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+    assert!(
+        read_until_suffix_or_eof(&mut third, "Healthy.\n")
+            .await
+            .starts_with("HTTP/1.1 200 OK")
+    );
     assert_eq!(
         read_until_suffix_or_eof(&mut second, "never").await,
         "",
@@ -199,11 +272,21 @@ async fn stalled_reader_is_disconnected_but_slow_reader_is_not() {
         ..ListenLimits::default()
     };
     let stop = CancellationToken::new();
-    let serving = tokio::spawn(serve_listeners(vec![listener], router, None, limits, metrics, stop.clone()));
+    let serving = tokio::spawn(serve_listeners(
+        vec![listener],
+        router,
+        None,
+        limits,
+        metrics,
+        stop.clone(),
+    ));
 
     let send_request = async || {
         let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
+        stream
+            .write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
+            .await
+            .unwrap();
         stream
     };
     let mut stalled = send_request().await;
@@ -220,20 +303,29 @@ async fn stalled_reader_is_disconnected_but_slow_reader_is_not() {
         slow_bytes += read;
         tokio::time::sleep(Duration::from_secs_f64(8.0 * read as f64 / 64e6)).await;
     }
-    assert!(slow_bytes >= 1_000 * (64 << 10), "the slow client received {slow_bytes} bytes");
+    assert!(
+        slow_bytes >= 1_000 * (64 << 10),
+        "the slow client received {slow_bytes} bytes"
+    );
 
     let mut stalled_bytes = 0;
     while let Ok(read @ 1..) = stalled.read(&mut buffer).await {
         stalled_bytes += read;
     }
-    assert!(stalled_bytes < 1_000 * (64 << 10), "the stalled client received the whole response");
+    assert!(
+        stalled_bytes < 1_000 * (64 << 10),
+        "the stalled client received the whole response"
+    );
 
     // Disconnecting the stalled client made room under the connection limit for another client.
     let mut third = send_request().await;
     assert!(third.read(&mut buffer).await.unwrap() > 0);
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
-    assert!(text.contains("isobar_http_connections_refused_total{reason=\"unread\"} 1"), "{text}");
+    assert!(
+        text.contains("isobar_http_connections_refused_total{reason=\"unread\"} 1"),
+        "{text}"
+    );
 
     drop(third);
     stop.cancel();
@@ -260,7 +352,11 @@ async fn garbage_and_huge_headers_affect_only_their_connection() {
 
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.write_all(HEALTH_REQUEST).await.unwrap();
-    assert!(read_until_suffix_or_eof(&mut stream, "Healthy.\n").await.starts_with("HTTP/1.1 200 OK"));
+    assert!(
+        read_until_suffix_or_eof(&mut stream, "Healthy.\n")
+            .await
+            .starts_with("HTTP/1.1 200 OK")
+    );
 }
 
 #[tokio::test]
@@ -276,7 +372,10 @@ async fn unescaped_urls_are_accepted() {
     ] {
         stream.write_all(request.as_bytes()).await.unwrap();
         let response = read_until_suffix_or_eof(&mut stream, "}").await;
-        assert!(response.starts_with("HTTP/1.1 200 OK") && response.contains("a:1"), "{request}: {response}");
+        assert!(
+            response.starts_with("HTTP/1.1 200 OK") && response.contains("a:1"),
+            "{request}: {response}"
+        );
     }
 }
 
@@ -301,8 +400,10 @@ async fn unescaped_url_over_http2_is_reset_with_http_1_1_required() {
     let mut received = Vec::new();
     let mut buffer = [0; 4096];
     while !received.windows(reset.len()).any(|bytes| bytes == reset) {
-        let read =
-            tokio::time::timeout(Duration::from_secs(20), stream.read(&mut buffer)).await.unwrap().unwrap();
+        let read = tokio::time::timeout(Duration::from_secs(20), stream.read(&mut buffer))
+            .await
+            .unwrap()
+            .unwrap();
         assert!(read > 0, "closed after {received:?}");
         received.extend_from_slice(&buffer[..read]);
     }

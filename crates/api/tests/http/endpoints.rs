@@ -1,4 +1,5 @@
-//! Tests that every endpoint of the route table responds as declared, and that nothing else is served.
+//! Tests that every endpoint of the route table responds as declared, and that nothing else is
+//! served.
 
 use std::path::Path;
 
@@ -9,7 +10,11 @@ use http::Request;
 use crate::support::{Server, TestResponse, build_test_server_with_settings};
 
 fn server_with_admin_and_lifecycle_apis() -> Server {
-    let settings = api::Settings { admin_enabled: true, lifecycle_enabled: true, ..api::Settings::default() };
+    let settings = api::Settings {
+        admin_enabled: true,
+        lifecycle_enabled: true,
+        ..api::Settings::default()
+    };
     build_test_server_with_settings(settings, Default::default())
 }
 
@@ -31,7 +36,11 @@ async fn send_request_with_example_params(
                 query.push(format!("sort_dir={}", parameter.example))
             }
             ParameterLocation::Query => {
-                let value: String = parameter.example.bytes().map(|b| format!("%{b:02x}")).collect();
+                let value: String = parameter
+                    .example
+                    .bytes()
+                    .map(|b| format!("%{b:02x}"))
+                    .collect();
                 query.push(format!("{}={value}", parameter.name));
             }
         }
@@ -39,26 +48,40 @@ async fn send_request_with_example_params(
 
     if path.ends_with("/read") {
         let empty = formats::snappy::compress_snappy_block(&[]).unwrap();
-        return server.send_request(Request::post(path).body(Body::from(empty)).unwrap()).await;
+        return server
+            .send_request(Request::post(path).body(Body::from(empty)).unwrap())
+            .await;
     }
     if path.ends_with("/region") {
         let names = r#"{"ask":"Names","tenant":"anonymous","shards":[],"epoch":0,"max_staleness_ms":null,"deadline_ms":9000,
             "selectors":[[]],"after":0,"until":9000,"limit":0}"#;
         let body = [&[0xf1], names.as_bytes()].concat();
-        return server.send_request(Request::post(path).body(Body::from(body)).unwrap()).await;
+        return server
+            .send_request(Request::post(path).body(Body::from(body)).unwrap())
+            .await;
     }
     if path.ends_with("/v1/metrics") {
         let request = Request::post(path).header("content-type", "application/x-protobuf");
-        return server.send_request(request.body(Body::empty()).unwrap()).await;
+        return server
+            .send_request(request.body(Body::empty()).unwrap())
+            .await;
     }
     let is_import = path.contains("/import/") && method == "POST";
-    if is_import || ["/write", "/push", "/receive"].iter().any(|end| path.ends_with(end)) {
+    if is_import
+        || ["/write", "/push", "/receive"]
+            .iter()
+            .any(|end| path.ends_with(end))
+    {
         let empty = formats::snappy::compress_snappy_block(&[]).unwrap();
-        return server.send_request(Request::post(path).body(Body::from(empty)).unwrap()).await;
+        return server
+            .send_request(Request::post(path).body(Body::from(empty)).unwrap())
+            .await;
     }
 
     let separator = if query.is_empty() { "" } else { "?" };
-    server.send_without_body(method, &format!("{path}{separator}{}", query.join("&"))).await
+    server
+        .send_without_body(method, &format!("{path}{separator}{}", query.join("&")))
+        .await
 }
 
 #[tokio::test]
@@ -104,7 +127,11 @@ async fn every_endpoint_responds_as_declared() {
             }
             let response = send_request_without_params(&server, endpoint, method).await;
             assert_eq!(response.status, 405, "{method} {}", endpoint.path);
-            assert!(!response.header("allow").is_empty(), "{method} {}", endpoint.path);
+            assert!(
+                !response.header("allow").is_empty(),
+                "{method} {}",
+                endpoint.path
+            );
         }
     }
 }
@@ -114,7 +141,10 @@ async fn send_request_without_params(
     endpoint: &api::Endpoint,
     method: &str,
 ) -> TestResponse {
-    let path = endpoint.path.replace("{name}", "job").replace(['{', '}', '*'], "");
+    let path = endpoint
+        .path
+        .replace("{name}", "job")
+        .replace(['{', '}', '*'], "");
     server.send_without_body(method, &path).await
 }
 
@@ -122,20 +152,35 @@ async fn send_request_without_params(
 async fn openapi_has_every_path_and_method() {
     let server = server_with_admin_and_lifecycle_apis();
     let response = server.get("/api/v1/openapi.yaml").await;
-    assert_eq!(response.header("content-type"), "application/yaml; charset=utf-8");
+    assert_eq!(
+        response.header("content-type"),
+        "application/yaml; charset=utf-8"
+    );
     let text = response.body_text();
     assert!(text.starts_with("openapi: 3.1.0\n"));
 
     for endpoint in all_http_endpoints() {
-        let path = format!("\n  {}:\n", serde_json::json!(endpoint.path.replace("{*", "{")));
-        let start = text.find(&path).unwrap_or_else(|| panic!("{} is missing", endpoint.path));
+        let path = format!(
+            "\n  {}:\n",
+            serde_json::json!(endpoint.path.replace("{*", "{"))
+        );
+        let start = text
+            .find(&path)
+            .unwrap_or_else(|| panic!("{} is missing", endpoint.path));
         let rest = &text[start + path.len()..];
         let part = &rest[..rest.find("\n  \"/").unwrap_or(rest.len())];
         for method in endpoint.methods {
-            assert!(part.contains(&format!("    {}:\n", method.to_ascii_lowercase())), "{path} {method}");
+            assert!(
+                part.contains(&format!("    {}:\n", method.to_ascii_lowercase())),
+                "{path} {method}"
+            );
         }
         for parameter in endpoint.parameters {
-            assert!(part.contains(&format!("- name: \"{}\"\n", parameter.name)), "{path} {}", parameter.name);
+            assert!(
+                part.contains(&format!("- name: \"{}\"\n", parameter.name)),
+                "{path} {}",
+                parameter.name
+            );
         }
     }
 }
@@ -145,5 +190,8 @@ fn api_reference_contains_the_route_table() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/api.md");
     let text = std::fs::read_to_string(&file).unwrap();
     let table = render_markdown_table(&all_http_endpoints());
-    assert!(text.contains(&table), "docs/reference/api.md does not have this table; put it in:\n\n{table}");
+    assert!(
+        text.contains(&table),
+        "docs/reference/api.md does not have this table; put it in:\n\n{table}"
+    );
 }

@@ -14,9 +14,15 @@ use crate::support::{build_test_server_with_defaults, build_test_server_with_set
 #[tokio::test]
 async fn health_and_readiness_endpoints_reflect_the_node_state() {
     let server = build_test_server_with_defaults();
-    for (path, text) in [("/-/healthy", "Isobar is Healthy.\n"), ("/-/ready", "Isobar is Ready.\n")] {
+    for (path, text) in [
+        ("/-/healthy", "Isobar is Healthy.\n"),
+        ("/-/ready", "Isobar is Ready.\n"),
+    ] {
         let response = server.get(path).await;
-        assert_eq!((response.status.as_u16(), response.body_text()), (200, text));
+        assert_eq!(
+            (response.status.as_u16(), response.body_text()),
+            (200, text)
+        );
         let head = server.send_without_body("HEAD", path).await;
         assert_eq!((head.status.as_u16(), head.body_text()), (200, ""));
     }
@@ -32,10 +38,18 @@ async fn health_and_readiness_endpoints_reflect_the_node_state() {
     *server.not_ready_reason.lock() = None;
     assert_eq!(server.get("/-/ready").await.status, 200);
 
-    for (state, stopping) in [(ReadyState::NotReady, "false"), (ReadyState::Stopping, "true")] {
+    for (state, stopping) in [
+        (ReadyState::NotReady, "false"),
+        (ReadyState::Stopping, "true"),
+    ] {
         server.readiness.set_lifecycle_state(state);
         assert_eq!(server.get("/-/healthy").await.status, 200);
-        for path in ["/-/ready", "/api/v1/query?query=1", "/api/v1/labels", "/federate"] {
+        for path in [
+            "/-/ready",
+            "/api/v1/query?query=1",
+            "/api/v1/labels",
+            "/federate",
+        ] {
             let response = server.get(path).await;
             assert_eq!(
                 (response.status.as_u16(), response.body_text()),
@@ -44,11 +58,20 @@ async fn health_and_readiness_endpoints_reflect_the_node_state() {
             );
             assert_eq!(response.header("x-prometheus-stopping"), stopping);
         }
-        assert_eq!(server.send_without_body("POST", "/api/v1/write").await.status, 503);
+        assert_eq!(
+            server
+                .send_without_body("POST", "/api/v1/write")
+                .await
+                .status,
+            503
+        );
         assert_eq!(server.get("/metrics").await.status, 200);
         assert_eq!(server.get("/api/v1/status/walreplay").await.status, 200);
         *server.not_ready_reason.lock() = Some("waiting for b".to_owned());
-        assert_eq!(server.get("/-/ready").await.body_text(), "Service Unavailable: waiting for b\n");
+        assert_eq!(
+            server.get("/-/ready").await.body_text(),
+            "Service Unavailable: waiting for b\n"
+        );
         *server.not_ready_reason.lock() = None;
     }
 }
@@ -72,17 +95,32 @@ async fn reload_and_quit_need_the_lifecycle_flag_and_post() {
     }
 
     let enabled = build_test_server_with_settings(
-        Settings { lifecycle_enabled: true, ..Settings::default() },
+        Settings {
+            lifecycle_enabled: true,
+            ..Settings::default()
+        },
         Default::default(),
     );
-    assert_eq!(enabled.send_without_body("POST", "/-/reload").await.status, 200);
-    enabled.reload_results.lock().push(Err("prometheus.yml:3:1: unknown field".into()));
+    assert_eq!(
+        enabled.send_without_body("POST", "/-/reload").await.status,
+        200
+    );
+    enabled
+        .reload_results
+        .lock()
+        .push(Err("prometheus.yml:3:1: unknown field".into()));
     let failed = enabled.send_without_body("PUT", "/-/reload").await;
     assert_eq!(failed.status, 500);
-    assert_eq!(failed.body_text(), "failed to reload config: prometheus.yml:3:1: unknown field\n");
+    assert_eq!(
+        failed.body_text(),
+        "failed to reload config: prometheus.yml:3:1: unknown field\n"
+    );
 
     assert!(!enabled.quit_requested.load(Ordering::Relaxed));
-    assert_eq!(enabled.send_without_body("POST", "/-/quit").await.status, 200);
+    assert_eq!(
+        enabled.send_without_body("POST", "/-/quit").await.status,
+        200
+    );
     assert!(enabled.quit_requested.load(Ordering::Relaxed));
 }
 
@@ -93,21 +131,38 @@ async fn own_metrics_are_served_in_both_exposition_formats() {
     server.get("/api/v1/label/job/values").await;
 
     let text = server.get("/metrics").await;
-    assert_eq!(text.header("content-type"), "text/plain; version=0.0.4; charset=utf-8; escaping=allow-utf-8");
+    assert_eq!(
+        text.header("content-type"),
+        "text/plain; version=0.0.4; charset=utf-8; escaping=allow-utf-8"
+    );
     assert!(
         text.body_text()
             .contains("prometheus_http_requests_total{handler=\"/api/v1/query\",code=\"200\"} 1\n")
     );
     assert!(
-        text.body_text().contains("handler=\"/api/v1/label/{name}/values\""),
+        text.body_text()
+            .contains("handler=\"/api/v1/label/{name}/values\""),
         "the handler label is the route, not the request path"
     );
-    assert!(text.body_text().contains("# TYPE prometheus_http_requests_total counter\n"));
-    assert!(text.body_text().contains("isobar_query_duration_seconds_count{kind=\"instant\"} 1\n"));
+    assert!(
+        text.body_text()
+            .contains("# TYPE prometheus_http_requests_total counter\n")
+    );
+    assert!(
+        text.body_text()
+            .contains("isobar_query_duration_seconds_count{kind=\"instant\"} 1\n")
+    );
 
-    let request = Request::get("/metrics").header("accept", "application/openmetrics-text;version=1.0.0");
-    let openmetrics = server.send_request(request.body(Body::empty()).unwrap()).await;
-    assert!(openmetrics.header("content-type").starts_with("application/openmetrics-text; version=1.0.0"));
+    let request =
+        Request::get("/metrics").header("accept", "application/openmetrics-text;version=1.0.0");
+    let openmetrics = server
+        .send_request(request.body(Body::empty()).unwrap())
+        .await;
+    assert!(
+        openmetrics
+            .header("content-type")
+            .starts_with("application/openmetrics-text; version=1.0.0")
+    );
     assert!(openmetrics.body_text().ends_with("# EOF\n"));
 }
 
@@ -115,13 +170,22 @@ async fn own_metrics_are_served_in_both_exposition_formats() {
 async fn status_endpoints_describe_the_node() {
     let server = build_test_server_with_defaults();
     let build = server.get_response_data("/api/v1/status/buildinfo").await;
-    assert_eq!((&build["version"], &build["isobarVersion"]), (&json!("3.16.0"), &json!("0.1.0")));
-    assert!(build.get("features").is_none(), "Grafana treats a server with features as Mimir");
+    assert_eq!(
+        (&build["version"], &build["isobarVersion"]),
+        (&json!("3.16.0"), &json!("0.1.0"))
+    );
+    assert!(
+        build.get("features").is_none(),
+        "Grafana treats a server with features as Mimir"
+    );
 
     let runtime = server.get_response_data("/api/v1/status/runtimeinfo").await;
     assert_eq!(runtime["startTime"], "2023-11-14T22:13:20Z");
     assert_eq!(
-        (&runtime["reloadConfigSuccess"], &runtime["storageRetention"]),
+        (
+            &runtime["reloadConfigSuccess"],
+            &runtime["storageRetention"]
+        ),
         (&json!(true), &json!("15d"))
     );
 
@@ -143,16 +207,27 @@ async fn status_endpoints_describe_the_node() {
         tsdb["headStats"],
         json!({"numSeries": 3, "numLabelPairs": 4, "chunkCount": 5, "minTime": 1, "maxTime": 1_700_000_000_000i64})
     );
-    assert_eq!(tsdb["seriesCountByMetricName"].as_array().unwrap().len(), 10);
-    assert_eq!(tsdb["seriesCountByMetricName"][0], json!({"name": "m0", "value": 20}));
     assert_eq!(
-        server.get_response_data("/api/v1/status/tsdb?limit=2").await["seriesCountByMetricName"]
+        tsdb["seriesCountByMetricName"].as_array().unwrap().len(),
+        10
+    );
+    assert_eq!(
+        tsdb["seriesCountByMetricName"][0],
+        json!({"name": "m0", "value": 20})
+    );
+    assert_eq!(
+        server
+            .get_response_data("/api/v1/status/tsdb?limit=2")
+            .await["seriesCountByMetricName"]
             .as_array()
             .unwrap()
             .len(),
         2
     );
-    assert_eq!(server.get("/version").await.body_json()["version"], "3.16.0");
+    assert_eq!(
+        server.get("/version").await.body_json()["version"],
+        "3.16.0"
+    );
 }
 
 #[tokio::test]
@@ -169,25 +244,41 @@ async fn targets_api_filters_by_state_and_scrape_pool() {
             "scrapeInterval": "15s", "scrapeTimeout": "10s",
         })
     );
-    assert_eq!(all["activeTargets"][1]["lastScrape"], "0001-01-01T00:00:00Z");
+    assert_eq!(
+        all["activeTargets"][1]["lastScrape"],
+        "0001-01-01T00:00:00Z"
+    );
     assert_eq!(
         all["droppedTargets"],
         json!([{"discoveredLabels": {"__address__": "c:1"}, "scrapePool": "x"}])
     );
     assert_eq!(all["droppedTargetCounts"], json!({"x": 1, "y": 0}));
 
-    let active = server.get_response_data("/api/v1/targets?state=active&scrapePool=y").await;
+    let active = server
+        .get_response_data("/api/v1/targets?state=active&scrapePool=y")
+        .await;
     assert_eq!(
-        (active["activeTargets"].as_array().unwrap().len(), &active["droppedTargets"]),
+        (
+            active["activeTargets"].as_array().unwrap().len(),
+            &active["droppedTargets"]
+        ),
         (1, &json!([]))
     );
-    let dropped = server.get_response_data("/api/v1/targets?state=dropped").await;
+    let dropped = server
+        .get_response_data("/api/v1/targets?state=dropped")
+        .await;
     assert_eq!(
-        (&dropped["activeTargets"], dropped["droppedTargets"].as_array().unwrap().len()),
+        (
+            &dropped["activeTargets"],
+            dropped["droppedTargets"].as_array().unwrap().len()
+        ),
         (&json!([]), 1)
     );
 
-    assert_eq!(server.get_response_data("/api/v1/scrape_pools").await, json!({"scrapePools": ["x", "y"]}));
+    assert_eq!(
+        server.get_response_data("/api/v1/scrape_pools").await,
+        json!({"scrapePools": ["x", "y"]})
+    );
     server
         .assert_get_rejected(
             "/api/v1/scrape_pools/config",
@@ -228,7 +319,11 @@ async fn web_ui_is_served_with_assets_and_a_strict_security_policy() {
     for path in ["/", "/query?g0.expr=up"] {
         let home = server.get(path).await;
         assert!(home.status.is_redirection());
-        assert!(home.header("location").starts_with("/graph"), "{}", home.header("location"));
+        assert!(
+            home.header("location").starts_with("/graph"),
+            "{}",
+            home.header("location")
+        );
     }
 
     for path in [
@@ -251,7 +346,10 @@ async fn web_ui_is_served_with_assets_and_a_strict_security_policy() {
         let page = server.get(path).await;
         assert_eq!(page.status, 200);
         let policy = page.header("content-security-policy");
-        assert!(policy.contains("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
+        assert!(
+            policy.contains("default-src 'none'") && !policy.contains("unsafe"),
+            "{policy}"
+        );
         assert_eq!(page.body_text(), "<!doctype html>");
     }
 
@@ -262,24 +360,38 @@ async fn web_ui_is_served_with_assets_and_a_strict_security_policy() {
         ("/favicon.ico", "image/svg+xml"),
     ] {
         let file = server.get(path).await;
-        assert_eq!((file.status.as_u16(), file.header("content-type")), (200, media));
+        assert_eq!(
+            (file.status.as_u16(), file.header("content-type")),
+            (200, media)
+        );
         assert_eq!(file.header("x-content-type-options"), "nosniff");
     }
 }
 
 #[tokio::test]
 async fn routes_are_served_under_the_route_prefix() {
-    let settings =
-        Settings { route_prefix: "/mon".into(), external_path: "/out/mon".into(), ..Settings::default() };
+    let settings = Settings {
+        route_prefix: "/mon".into(),
+        external_path: "/out/mon".into(),
+        ..Settings::default()
+    };
     let server = build_test_server_with_settings(settings, Default::default());
-    for path in
-        ["/mon/-/healthy", "/mon/api/v1/query?query=1", "/mon/graph", "/mon/metrics", "/mon/ui/app.js"]
-    {
+    for path in [
+        "/mon/-/healthy",
+        "/mon/api/v1/query?query=1",
+        "/mon/graph",
+        "/mon/metrics",
+        "/mon/ui/app.js",
+    ] {
         assert_eq!(server.get(path).await.status, 200, "{path}");
     }
     assert_eq!(server.get("/").await.header("location"), "/mon/");
     for path in ["/mon", "/mon/"] {
-        assert_eq!(server.get(path).await.header("location"), "/out/mon/graph", "{path}");
+        assert_eq!(
+            server.get(path).await.header("location"),
+            "/out/mon/graph",
+            "{path}"
+        );
     }
     assert_eq!(server.get("/api/v1/query?query=1").await.status, 404);
 }
@@ -287,25 +399,43 @@ async fn routes_are_served_under_the_route_prefix() {
 #[tokio::test]
 async fn cors_allows_only_matching_origins() {
     let send_request = async |server: &crate::support::Server, method: &str| {
-        let request = Request::builder().method(method).uri("/api/v1/query?query=1");
+        let request = Request::builder()
+            .method(method)
+            .uri("/api/v1/query?query=1");
         server
-            .send_request(request.header("origin", "https://good.example").body(Body::empty()).unwrap())
+            .send_request(
+                request
+                    .header("origin", "https://good.example")
+                    .body(Body::empty())
+                    .unwrap(),
+            )
             .await
     };
 
     let closed = build_test_server_with_defaults();
-    assert_eq!(send_request(&closed, "GET").await.header("access-control-allow-origin"), "");
+    assert_eq!(
+        send_request(&closed, "GET")
+            .await
+            .header("access-control-allow-origin"),
+        ""
+    );
     assert_eq!(send_request(&closed, "OPTIONS").await.status, 204);
 
-    for (pattern, allowed) in
-        [("https://good\\.example", "https://good.example"), ("https://other", ""), (".*", "*")]
-    {
-        let settings =
-            Settings { cors_origin: Some(Regex::compile_anchored(pattern).unwrap()), ..Settings::default() };
+    for (pattern, allowed) in [
+        ("https://good\\.example", "https://good.example"),
+        ("https://other", ""),
+        (".*", "*"),
+    ] {
+        let settings = Settings {
+            cors_origin: Some(Regex::compile_anchored(pattern).unwrap()),
+            ..Settings::default()
+        };
         let server = build_test_server_with_settings(settings, Default::default());
         for method in ["GET", "OPTIONS"] {
             assert_eq!(
-                send_request(&server, method).await.header("access-control-allow-origin"),
+                send_request(&server, method)
+                    .await
+                    .header("access-control-allow-origin"),
                 allowed,
                 "{pattern}"
             );
@@ -333,7 +463,9 @@ async fn unsupported_http_methods_return_405() {
 #[tokio::test]
 async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
     let without_admin = build_test_server_with_defaults();
-    without_admin.readiness.set_lifecycle_state(ReadyState::NotReady);
+    without_admin
+        .readiness
+        .set_lifecycle_state(ReadyState::NotReady);
     let response = without_admin.get("/api/v1/cluster/status").await;
     assert_eq!(response.status, 200);
 
@@ -379,19 +511,39 @@ async fn cluster_status_is_always_served_and_changes_need_the_admin_flag() {
     ];
 
     let with_admin = build_test_server_with_settings(
-        Settings { admin_enabled: true, ..Settings::default() },
+        Settings {
+            admin_enabled: true,
+            ..Settings::default()
+        },
         query::Config::default(),
     );
     for (path, status) in changes {
-        assert_eq!(with_admin.send_without_body("POST", path).await.status.as_u16(), status, "{path}");
         assert_eq!(
-            without_admin.send_without_body("POST", path).await.status.as_u16(),
+            with_admin
+                .send_without_body("POST", path)
+                .await
+                .status
+                .as_u16(),
+            status,
+            "{path}"
+        );
+        assert_eq!(
+            without_admin
+                .send_without_body("POST", path)
+                .await
+                .status
+                .as_u16(),
             500,
             "{path} without the flag"
         );
         assert_eq!(with_admin.get(path).await.status.as_u16(), 405, "{path}");
     }
-    let planned =
-        with_admin.send_without_body("POST", "/api/v1/cluster/rebalance?dry_run=true").await.body_json();
-    assert_eq!(planned["data"]["moves"], json!([{"shard": 1, "from": "n1", "to": "n2", "bytes": 7}]));
+    let planned = with_admin
+        .send_without_body("POST", "/api/v1/cluster/rebalance?dry_run=true")
+        .await
+        .body_json();
+    assert_eq!(
+        planned["data"]["moves"],
+        json!([{"shard": 1, "from": "n1", "to": "n2", "bytes": 7}])
+    );
 }

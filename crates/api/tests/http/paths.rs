@@ -14,7 +14,10 @@ async fn read_endpoints_without_data_return_well_formed_responses() {
     for (path, data) in [
         ("rules", r#"{"groups":[]}"#),
         ("alerts", r#"{"alerts":[]}"#),
-        ("alertmanagers", r#"{"activeAlertmanagers":[],"droppedAlertmanagers":[]}"#),
+        (
+            "alertmanagers",
+            r#"{"activeAlertmanagers":[],"droppedAlertmanagers":[]}"#,
+        ),
         ("notifications", "[]"),
         ("status/tsdb/blocks", r#"{"blocks":[]}"#),
         ("status/self_metrics", "[]"),
@@ -22,7 +25,11 @@ async fn read_endpoints_without_data_return_well_formed_responses() {
         ("query_exemplars?query=up", "[]"),
     ] {
         let actual = server.get_response_data(&format!("/api/v1/{path}")).await;
-        assert_eq!(actual, serde_json::from_str::<serde_json::Value>(data).unwrap(), "{path}");
+        assert_eq!(
+            actual,
+            serde_json::from_str::<serde_json::Value>(data).unwrap(),
+            "{path}"
+        );
     }
 
     let features = server.get_response_data("/api/v1/features").await;
@@ -55,7 +62,10 @@ async fn read_endpoints_without_data_return_well_formed_responses() {
         assert_eq!(server.get(path).await.status, 200, "{path}");
     }
     let nothing = server.get("/nothing").await;
-    assert_eq!((nothing.status.as_u16(), nothing.body_text()), (404, "404 page not found\n"));
+    assert_eq!(
+        (nothing.status.as_u16(), nothing.body_text()),
+        (404, "404 page not found\n")
+    );
 }
 
 #[tokio::test]
@@ -68,19 +78,34 @@ async fn unimplemented_mutating_endpoints_return_501() {
         ("DELETE", "/config/v1/rules/team/group"),
     ] {
         let response = server.send_without_body(method, path).await;
-        assert_api_error_response(&response, 501, "not_implemented", "is not implemented yet", path);
+        assert_api_error_response(
+            &response,
+            501,
+            "not_implemented",
+            "is not implemented yet",
+            path,
+        );
     }
     assert_eq!(server.get("/debug/pprof/trace?seconds=1").await.status, 501);
     let profile = server.get("/debug/pprof/profile?seconds=30").await;
     assert_eq!(profile.status, 200);
-    assert!(profile.body_text().contains("does not collect profiles yet"), "{}", profile.body_text());
+    assert!(
+        profile
+            .body_text()
+            .contains("does not collect profiles yet"),
+        "{}",
+        profile.body_text()
+    );
 }
 
 #[tokio::test]
 async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
     let without_admin = build_test_server_with_defaults();
     let with_admin = build_test_server_with_settings(
-        Settings { admin_enabled: true, ..Settings::default() },
+        Settings {
+            admin_enabled: true,
+            ..Settings::default()
+        },
         Default::default(),
     );
     for path in ["delete_series?match[]=up", "clean_tombstones", "snapshot"] {
@@ -104,11 +129,20 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
         );
     }
 
-    assert_eq!(with_admin.send_without_body("POST", "/api/v1/admin/tsdb/clean_tombstones").await.status, 204);
+    assert_eq!(
+        with_admin
+            .send_without_body("POST", "/api/v1/admin/tsdb/clean_tombstones")
+            .await
+            .status,
+        204
+    );
     let snapshot = "/api/v1/admin/tsdb/snapshot";
     let name = r#"{"status":"success","data":{"name":"20260102T030405Z-000000000000002a"}}"#;
     assert_eq!(
-        with_admin.send_without_body("PUT", &format!("{snapshot}?skip_head=true")).await.body_text(),
+        with_admin
+            .send_without_body("PUT", &format!("{snapshot}?skip_head=true"))
+            .await
+            .body_text(),
         name
     );
     let message = "invalid parameter \"skip_head\": unable to parse boolean";
@@ -123,12 +157,20 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
     let delete = "/api/v1/admin/tsdb/delete_series";
     for (query, text) in [
         ("", "no match[] parameter provided"),
-        ("?match[]=%7B%7D", "must contain at least one non-empty matcher"),
-        ("?match[]=up&start=10&end=5", "end timestamp must not be before start timestamp"),
+        (
+            "?match[]=%7B%7D",
+            "must contain at least one non-empty matcher",
+        ),
+        (
+            "?match[]=up&start=10&end=5",
+            "end timestamp must not be before start timestamp",
+        ),
         ("?match[]=up%7B", "invalid parameter \"match[]\""),
     ] {
         assert_api_error_response(
-            &with_admin.send_without_body("POST", &format!("{delete}{query}")).await,
+            &with_admin
+                .send_without_body("POST", &format!("{delete}{query}"))
+                .await,
             400,
             "bad_data",
             text,
@@ -137,10 +179,19 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
     }
     assert!(with_admin.deleted.lock().is_empty());
 
-    let done = with_admin.post_form(delete, "match[]=up&match[]=down&start=1&end=2").await;
+    let done = with_admin
+        .post_form(delete, "match[]=up&match[]=down&start=1&end=2")
+        .await;
     assert_eq!((done.status.as_u16(), done.body_text()), (204, ""));
     let deleted = with_admin.deleted.lock().clone();
-    assert_eq!(deleted, [(TenantId::anonymous(), 2, TimeRange::from_inclusive_bounds(1_000, 2_000))]);
+    assert_eq!(
+        deleted,
+        [(
+            TenantId::anonymous(),
+            2,
+            TimeRange::from_inclusive_bounds(1_000, 2_000)
+        )]
+    );
 }
 
 #[tokio::test]
@@ -148,21 +199,44 @@ async fn doubled_and_trailing_slashes_redirect_to_the_clean_path() {
     let route_prefix = "/inner".to_owned();
     let external_path = "/outer".to_owned();
     let prefixed = build_test_server_with_settings(
-        Settings { route_prefix, external_path, ..Settings::default() },
+        Settings {
+            route_prefix,
+            external_path,
+            ..Settings::default()
+        },
         Default::default(),
     );
     let plain = build_test_server_with_defaults();
     for (server, method, path, location) in [
-        (&plain, "GET", "//api/v1//query?query=a//b", "/api/v1/query?query=a//b"),
+        (
+            &plain,
+            "GET",
+            "//api/v1//query?query=a//b",
+            "/api/v1/query?query=a//b",
+        ),
         (&plain, "POST", "/api/v1/write/", "/api/v1/write"),
         (&plain, "GET", "/api/v2/alerts/", "/api/v2/alerts"),
         (&plain, "GET", "/api/v2//silences", "/api/v2/silences"),
         (&plain, "GET", "//", "/"),
-        (&plain, "GET", "//other.example/graph", "/other.example/graph"),
-        (&prefixed, "GET", "/inner//api/v1/labels/", "/outer/api/v1/labels"),
+        (
+            &plain,
+            "GET",
+            "//other.example/graph",
+            "/other.example/graph",
+        ),
+        (
+            &prefixed,
+            "GET",
+            "/inner//api/v1/labels/",
+            "/outer/api/v1/labels",
+        ),
     ] {
         let response = server.send_without_body(method, path).await;
-        assert_eq!((response.status.as_u16(), response.header("location")), (307, location), "{path}");
+        assert_eq!(
+            (response.status.as_u16(), response.header("location")),
+            (307, location),
+            "{path}"
+        );
     }
     assert_eq!(plain.get("/\\other.example/").await.status, 404);
     assert_eq!(prefixed.get("/innermost/").await.status, 404);

@@ -31,7 +31,9 @@ async fn send_request(
     body: Body,
 ) -> TestResponse {
     let request = Request::builder().method(method).uri(path);
-    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+    let request = headers.iter().fold(request, |request, (name, value)| {
+        request.header(*name, *value)
+    });
     server.send_request(request.body(body).unwrap()).await
 }
 
@@ -41,7 +43,10 @@ async fn post_and_return_status(
     headers: &[(&str, &str)],
     body: impl Into<Body>,
 ) -> u16 {
-    send_request(server, "POST", path, headers, body.into()).await.status.as_u16()
+    send_request(server, "POST", path, headers, body.into())
+        .await
+        .status
+        .as_u16()
 }
 
 /// Returns the given `fields` of each listed rejection, sorted.
@@ -51,10 +56,13 @@ async fn fetch_fields_of_rejected_writes(
     headers: &[(&str, &str)],
     fields: &[&str],
 ) -> Value {
-    let list = send_request(server, "GET", path, headers, Body::empty()).await.body_json();
+    let list = send_request(server, "GET", path, headers, Body::empty())
+        .await
+        .body_json();
     let entries = list["data"].as_array().unwrap().iter();
-    let mut rows: Vec<Value> =
-        entries.map(|entry| fields.iter().map(|name| entry[name].clone()).collect()).collect();
+    let mut rows: Vec<Value> = entries
+        .map(|entry| fields.iter().map(|name| entry[name].clone()).collect())
+        .collect();
     rows.sort_by_key(Value::to_string);
     rows.into()
 }
@@ -62,7 +70,8 @@ async fn fetch_fields_of_rejected_writes(
 async fn assert_rejection_counters(server: &Server, remote_write: u64, otlp: u64) {
     let metrics = server.get("/metrics").await;
     for (protocol, count) in [("remote_write", remote_write), ("otlp", otlp)] {
-        let line = format!("isobar_rejected_write_requests_total{{protocol=\"{protocol}\"}} {count}\n");
+        let line =
+            format!("isobar_rejected_write_requests_total{{protocol=\"{protocol}\"}} {count}\n");
         assert!(metrics.body_text().contains(&line), "{line}");
     }
 }
@@ -73,7 +82,11 @@ async fn every_kind_of_rejected_write_is_listed_and_counted() {
     assert_rejection_counters(&server, 0, 0).await;
     let report = WriteReport {
         rejected: [(RejectReason::TooOld, 2), (RejectReason::OutOfOrder, 1)].into(),
-        examples: [(RejectReason::TooOld, "old".into()), (RejectReason::OutOfOrder, "late".into())].into(),
+        examples: [
+            (RejectReason::TooOld, "old".into()),
+            (RejectReason::OutOfOrder, "late".into()),
+        ]
+        .into(),
         ..WriteReport::default()
     };
     *server.sink.result.lock() = Some(Ok(report));
@@ -96,25 +109,62 @@ async fn every_kind_of_rejected_write_is_listed_and_counted() {
             &server,
             LIST,
             &[],
-            &["reason", "tenant", "address", "userAgent", "requests", "samples", "example"]
+            &[
+                "reason",
+                "tenant",
+                "address",
+                "userAgent",
+                "requests",
+                "samples",
+                "example"
+            ]
         )
         .await,
         json!([
-            ["out_of_order", "anonymous", " for 192.0.2.1", "vmagent", 2, 2, "late"],
-            ["too_old", "anonymous", " for 192.0.2.1", "vmagent", 2, 4, "old"]
+            [
+                "out_of_order",
+                "anonymous",
+                " for 192.0.2.1",
+                "vmagent",
+                2,
+                2,
+                "late"
+            ],
+            [
+                "too_old",
+                "anonymous",
+                " for 192.0.2.1",
+                "vmagent",
+                2,
+                4,
+                "old"
+            ]
         ])
     );
 
-    assert_eq!(post_and_return_status(&server, WRITE, &[], "not snappy").await, 400);
-    assert_eq!(post_and_return_status(&server, WRITE, &[], vec![0xff, 0xff, 0xff, 0x7f]).await, 413);
-    assert_eq!(post_and_return_status(&server, WRITE, &[JSON], "").await, 415);
+    assert_eq!(
+        post_and_return_status(&server, WRITE, &[], "not snappy").await,
+        400
+    );
+    assert_eq!(
+        post_and_return_status(&server, WRITE, &[], vec![0xff, 0xff, 0xff, 0x7f]).await,
+        413
+    );
+    assert_eq!(
+        post_and_return_status(&server, WRITE, &[JSON], "").await,
+        415
+    );
     assert_eq!(post_and_return_status(&server, OTLP, &[], "").await, 415);
     let points = r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[
         {"name":"a","sum":{"aggregationTemporality":0,"dataPoints":[{"asInt":1},{"asInt":2}]}},
         {"name":"b","gauge":{"dataPoints":[{"asDouble":null}]}}]}]}]}"#;
-    assert_eq!(post_and_return_status(&server, OTLP, &[JSON], points).await, 200);
     assert_eq!(
-        fetch_fields_of_rejected_writes(&server, LIST, &[], &["protocol", "reason", "samples"]).await,
+        post_and_return_status(&server, OTLP, &[JSON], points).await,
+        200
+    );
+    assert_eq!(
+        fetch_fields_of_rejected_writes(&server, LIST, &[], &["protocol", "reason", "samples"])
+            .await,
         json!([
             ["otlp", "media_type", 0],
             ["otlp", "no_value", 1],
@@ -132,17 +182,30 @@ async fn every_kind_of_rejected_write_is_listed_and_counted() {
 #[tokio::test]
 async fn a_user_sees_the_rejections_of_their_tenants_only() {
     let server = build_test_server_with_settings(
-        Settings { tenancy_enabled: true, ..Settings::default() },
+        Settings {
+            tenancy_enabled: true,
+            ..Settings::default()
+        },
         Default::default(),
     );
-    let users = ["alice", "admin"].map(|name| (name.to_owned(), bcrypt::hash("secret", 4).unwrap())).into();
+    let users = ["alice", "admin"]
+        .map(|name| (name.to_owned(), bcrypt::hash("secret", 4).unwrap()))
+        .into();
     let user_tenants = [("alice".to_owned(), vec![TenantId::new("a").unwrap()])].into();
-    server
-        .web
-        .store(Arc::new(Web::new(WebSettings { users, user_tenants, ..WebSettings::default() }).unwrap()));
+    server.web.store(Arc::new(
+        Web::new(WebSettings {
+            users,
+            user_tenants,
+            ..WebSettings::default()
+        })
+        .unwrap(),
+    ));
 
     let basic = |user| {
-        format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(format!("{user}:secret")))
+        format!(
+            "Basic {}",
+            base64::engine::general_purpose::STANDARD.encode(format!("{user}:secret"))
+        )
     };
     let alice = basic("alice");
     let admin = basic("admin");
@@ -150,8 +213,16 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
     let admin = ("authorization", &*admin);
     let a = ("x-scope-orgid", "a");
     let b = ("x-scope-orgid", "b");
-    for (headers, status) in [(&[alice][..], 400), (&[admin, b], 400), (&[alice, b], 403), (&[a], 401)] {
-        assert_eq!(post_and_return_status(&server, WRITE, headers, "not snappy").await, status);
+    for (headers, status) in [
+        (&[alice][..], 400),
+        (&[admin, b], 400),
+        (&[alice, b], 403),
+        (&[a], 401),
+    ] {
+        assert_eq!(
+            post_and_return_status(&server, WRITE, headers, "not snappy").await,
+            status
+        );
     }
 
     let all = &format!("{LIST}?all_tenants=true");
@@ -160,7 +231,11 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
         (all, &[alice], json!([["a", "alice"]])),
         (LIST, &[admin], json!([])),
         (all, &[admin, b], json!([["b", "admin"]])),
-        (all, &[admin], json!([["", ""], ["", "alice"], ["a", "alice"], ["b", "admin"]])),
+        (
+            all,
+            &[admin],
+            json!([["", ""], ["", "alice"], ["a", "alice"], ["b", "admin"]]),
+        ),
     ] {
         assert_eq!(
             fetch_fields_of_rejected_writes(&server, path, headers, &["tenant", "user"]).await,
@@ -168,25 +243,47 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
             "{path} {headers:?}"
         );
     }
-    assert_eq!(send_request(&server, "GET", all, &[alice, b], Body::empty()).await.status, 403);
+    assert_eq!(
+        send_request(&server, "GET", all, &[alice, b], Body::empty())
+            .await
+            .status,
+        403
+    );
 }
 
 #[tokio::test]
 async fn aborted_body_and_rate_limit_are_retryable() {
     let server = build_test_server_with_defaults();
     let rate_limit = Some((Duration::from_secs(3_600), 2));
-    server.web.store(Arc::new(Web::new(WebSettings { rate_limit, ..WebSettings::default() }).unwrap()));
+    server.web.store(Arc::new(
+        Web::new(WebSettings {
+            rate_limit,
+            ..WebSettings::default()
+        })
+        .unwrap(),
+    ));
 
     for message in ["error reading request body", "rate_limit"] {
         for (path, headers) in [(WRITE, &[][..]), (OTLP, &[JSON])] {
             let broken = futures::stream::iter([Err::<Vec<u8>, _>(std::io::Error::other("reset"))]);
-            let response = send_request(&server, "POST", path, headers, Body::from_stream(broken)).await;
-            assert_eq!((response.status.as_u16(), response.header("retry-after")), (503, "1"), "{path}");
-            assert!(response.body_text().contains(message), "{}", response.body_text());
+            let response =
+                send_request(&server, "POST", path, headers, Body::from_stream(broken)).await;
+            assert_eq!(
+                (response.status.as_u16(), response.header("retry-after")),
+                (503, "1"),
+                "{path}"
+            );
+            assert!(
+                response.body_text().contains(message),
+                "{}",
+                response.body_text()
+            );
         }
     }
 
-    server.web.store(Arc::new(Web::new(WebSettings::default()).unwrap()));
+    server
+        .web
+        .store(Arc::new(Web::new(WebSettings::default()).unwrap()));
     assert_eq!(
         fetch_fields_of_rejected_writes(&server, LIST, &[], &["reason"]).await,
         Value::from(vec![json!(["unavailable"]); 4])
@@ -197,20 +294,42 @@ async fn aborted_body_and_rate_limit_are_retryable() {
 #[tokio::test]
 async fn oversized_request_error_names_the_flag() {
     let write_limits = formats::RequestLimits { max_bytes: 1_000 };
-    let server =
-        build_test_server_with_settings(Settings { write_limits, ..Settings::default() }, Default::default());
+    let server = build_test_server_with_settings(
+        Settings {
+            write_limits,
+            ..Settings::default()
+        },
+        Default::default(),
+    );
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
     std::io::Write::write_all(&mut gzip, &[b' '; 1_001]).unwrap();
 
     for (path, headers, body) in [
         (WRITE, &[][..], vec![0; 1_001]),
         (WRITE, &[], snappy_compress(&[0; 1_001])),
-        (WRITE, &[], snappy_compress(&encode_protobuf_field(1, &encode_protobuf_field(4, b"").repeat(400)))),
+        (
+            WRITE,
+            &[],
+            snappy_compress(&encode_protobuf_field(
+                1,
+                &encode_protobuf_field(4, b"").repeat(400),
+            )),
+        ),
         (OTLP, &[JSON], vec![b' '; 1_001]),
-        (OTLP, &[JSON, ("content-encoding", "gzip")], gzip.finish().unwrap()),
+        (
+            OTLP,
+            &[JSON, ("content-encoding", "gzip")],
+            gzip.finish().unwrap(),
+        ),
     ] {
         let response = send_request(&server, "POST", path, headers, body.into()).await;
         assert_eq!(response.status, 413, "{}", response.body_text());
-        assert!(response.body_text().contains("--web.max-write-request-size"), "{}", response.body_text());
+        assert!(
+            response
+                .body_text()
+                .contains("--web.max-write-request-size"),
+            "{}",
+            response.body_text()
+        );
     }
 }

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::web::{Web, WebSettings, WebSource};
 use api::{
-    ApiMetrics, ApiState, BuildInfo, DashboardFile, Notifications, Readiness, ReadyState, RuntimeInfo,
-    Settings, UiSource, WritePermits, build_router,
+    ApiMetrics, ApiState, BuildInfo, DashboardFile, Notifications, Readiness, ReadyState,
+    RuntimeInfo, Settings, UiSource, WritePermits, build_router,
 };
 use arc_swap::ArcSwap;
 use axum::Router;
@@ -18,13 +18,13 @@ use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span};
 use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::seam::fake::{ManualClock, MemorySource};
 use model::seam::{
-    BoxFuture, ClusterStatus, ClusterView, MemberStatus, MoveStatus, PlannedMove, ReadLevel, ReplicaStatus,
-    ReplicaView, SampleSink, SeriesSource, ShardReader, ShardStatus, StorageStatus, StorageView,
-    TargetStatus, TargetsView, WriteBatch, WriteReport,
+    BoxFuture, ClusterStatus, ClusterView, MemberStatus, MoveStatus, PlannedMove, ReadLevel,
+    ReplicaStatus, ReplicaView, SampleSink, SeriesSource, ShardReader, ShardStatus, StorageStatus,
+    StorageView, TargetStatus, TargetsView, WriteBatch, WriteReport,
 };
 use model::{
-    Failure, Histogram, Labels, Matcher, MetricKind, MetricMetadata, NodeId, ReplicaId, ShardId, TenantId,
-    TimeRange,
+    Failure, Histogram, Labels, Matcher, MetricKind, MetricMetadata, NodeId, ReplicaId, ShardId,
+    TenantId, TimeRange,
 };
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
@@ -44,7 +44,10 @@ pub(crate) fn single_bucket_histogram(count: u32) -> Histogram {
         schema: 1,
         count: f64::from(count),
         sum: 1.5 * f64::from(count),
-        positive_spans: vec![Span { offset: 1, length: 1 }],
+        positive_spans: vec![Span {
+            offset: 1,
+            length: 1,
+        }],
         positive_buckets: vec![f64::from(count)],
         ..Histogram::default()
     }
@@ -84,11 +87,19 @@ fn build_test_shards() -> Vec<Arc<MemorySource>> {
         custom_values: Some([1.0, 2.0].as_slice().into()),
         ..single_bucket_histogram(4)
     };
-    second.push_histogram(&labels_from_pairs(&[("__name__", "sizes")]), NOW - 15_000, Arc::new(custom));
+    second.push_histogram(
+        &labels_from_pairs(&[("__name__", "sizes")]),
+        NOW - 15_000,
+        Arc::new(custom),
+    );
     let gone = labels_from_pairs(&[("__name__", "gone"), ("job", "x")]);
     second.push(&gone, NOW - 30_000, 1.0);
     second.push(&gone, NOW - 15_000, model::stale_nan());
-    second.push(&labels_from_pairs(&[("__name__", "late"), ("region", "own")]), NOW - 60_000, 2.5);
+    second.push(
+        &labels_from_pairs(&[("__name__", "late"), ("region", "own")]),
+        NOW - 60_000,
+        2.5,
+    );
 
     first.push_metadata(MetricMetadata {
         family: "requests_total".into(),
@@ -118,7 +129,10 @@ impl ShardReader for Reader {
         let source = Arc::clone(&self.shards[shard.0 as usize]);
         Box::pin(async move {
             if down {
-                return Err(Failure::unavailable("no leader", std::time::Duration::from_secs(2)));
+                return Err(Failure::unavailable(
+                    "no leader",
+                    std::time::Duration::from_secs(2),
+                ));
             }
             Ok(source as Arc<dyn SeriesSource>)
         })
@@ -142,7 +156,10 @@ impl SampleSink for Sink {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         let mut report = WriteReport::default();
         report.written.samples = batch.samples.len() as u64;
-        assert!(!batch.samples.iter().any(|s| s.value == 666.0), "a sink that panics on this value");
+        assert!(
+            !batch.samples.iter().any(|s| s.value == 666.0),
+            "a sink that panics on this value"
+        );
         self.batches.lock().push(batch);
         let result = self.result.lock().clone().unwrap_or(Ok(report));
         Box::pin(async move {
@@ -168,7 +185,11 @@ impl TargetsView for Targets {
             health,
             interval_ms: 15_000,
             timeout_ms: 10_000,
-            last_warning: if pool == "y" { "2 series too long".into() } else { String::new() },
+            last_warning: if pool == "y" {
+                "2 series too long".into()
+            } else {
+                String::new()
+            },
             ..TargetStatus::default()
         };
         vec![target("x", "up", "", NOW), target("y", "unknown", "", 0)]
@@ -180,7 +201,10 @@ impl TargetsView for Targets {
             scrape_pool: "x".into(),
             ..TargetStatus::default()
         };
-        (vec![target], [("x".to_owned(), 1), ("y".to_owned(), 0)].into())
+        (
+            vec![target],
+            [("x".to_owned(), 1), ("y".to_owned(), 0)].into(),
+        )
     }
 
     fn scrape_pools(&self) -> Vec<String> {
@@ -198,7 +222,10 @@ impl TargetsView for Targets {
             })
         };
         let target = |job: &str| labels_from_pairs(&[("instance", "a:1"), ("job", job)]);
-        vec![(target("x"), vec![entry("one"), entry("two")]), (target("y"), vec![entry("one")])]
+        vec![
+            (target("x"), vec![entry("one"), entry("two")]),
+            (target("y"), vec![entry("one")]),
+        ]
     }
 
     fn relabel_rules(&self, pool: &str) -> Option<Vec<Rule>> {
@@ -235,7 +262,12 @@ impl model::seam::BackupSource for Storage {
     fn fetch_cluster_identity_and_raft_groups(
         &self,
     ) -> BoxFuture<'_, Result<model::seam::BackupPlan, Failure>> {
-        Box::pin(async { Ok(model::seam::BackupPlan { cluster_id: "1".into(), groups: vec![0] }) })
+        Box::pin(async {
+            Ok(model::seam::BackupPlan {
+                cluster_id: "1".into(),
+                groups: vec![0],
+            })
+        })
     }
 
     fn export_raft_group_snapshot(
@@ -282,7 +314,10 @@ impl StorageView for Storage {
         if *tenant != TenantId::anonymous() {
             return Box::pin(async { Ok(StorageStatus::default()) });
         }
-        let many = (0..20).map(|n| (format!("m{n}"), 20 - n)).take(limit).collect();
+        let many = (0..20)
+            .map(|n| (format!("m{n}"), 20 - n))
+            .take(limit)
+            .collect();
         let status = StorageStatus {
             series: 3,
             label_pairs: 4,
@@ -362,20 +397,35 @@ impl ClusterView for Cluster {
         }))
     }
 
-    fn change_cluster_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn change_cluster_settings(
+        &self,
+        changes: Vec<(String, String)>,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
         let is_valid = changes == [("replication-factor".to_owned(), "3".to_owned())];
-        let result = if is_valid { Ok(()) } else { Err(Failure::invalid("there is no such setting")) };
+        let result = if is_valid {
+            Ok(())
+        } else {
+            Err(Failure::invalid("there is no such setting"))
+        };
         Box::pin(std::future::ready(result))
     }
 
     fn transfer_leader(&self, shard: ShardId, node: String) -> BoxFuture<'_, Result<(), Failure>> {
         let is_valid = (shard, node.as_str()) == (ShardId(1), "n1");
         let lagging = || Failure::unavailable("it is behind", std::time::Duration::from_secs(1));
-        Box::pin(std::future::ready(if is_valid { Ok(()) } else { Err(lagging()) }))
+        Box::pin(std::future::ready(if is_valid {
+            Ok(())
+        } else {
+            Err(lagging())
+        }))
     }
 
     fn remove_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
-        let result = if node == "n2" { Ok(()) } else { Err(Failure::invalid("it has replicas")) };
+        let result = if node == "n2" {
+            Ok(())
+        } else {
+            Err(Failure::invalid("it has replicas"))
+        };
         Box::pin(std::future::ready(result))
     }
 
@@ -384,7 +434,11 @@ impl ClusterView for Cluster {
     }
 
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
-        let result = if node == "n2" { Ok(()) } else { Err(Failure::invalid("it still answers")) };
+        let result = if node == "n2" {
+            Ok(())
+        } else {
+            Err(Failure::invalid("it still answers"))
+        };
         Box::pin(std::future::ready(result))
     }
 
@@ -395,7 +449,11 @@ impl ClusterView for Cluster {
         to: String,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let is_valid = (shard, from.as_str(), to.as_str()) == (ShardId(1), "n1", "n2");
-        let result = if is_valid { Ok(()) } else { Err(Failure::invalid("it has no copy")) };
+        let result = if is_valid {
+            Ok(())
+        } else {
+            Err(Failure::invalid("it has no copy"))
+        };
         Box::pin(std::future::ready(result))
     }
 
@@ -406,13 +464,29 @@ impl ClusterView for Cluster {
         fewer_zones: bool,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         let is_valid = node == "n2" && (fewer_zones || !drained);
-        let result = if is_valid { Ok(()) } else { Err(Failure::invalid("too few would be left")) };
+        let result = if is_valid {
+            Ok(())
+        } else {
+            Err(Failure::invalid("too few would be left"))
+        };
         Box::pin(std::future::ready(result))
     }
 
-    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
-        let planned = PlannedMove { shard: ShardId(1), from: "n1".into(), to: "n2".into(), bytes: 7 };
-        Box::pin(std::future::ready(Ok(if dry_run { vec![planned] } else { Vec::new() })))
+    fn rebalance_replicas(
+        &self,
+        dry_run: bool,
+    ) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+        let planned = PlannedMove {
+            shard: ShardId(1),
+            from: "n1".into(),
+            to: "n2".into(),
+            bytes: 7,
+        };
+        Box::pin(std::future::ready(Ok(if dry_run {
+            vec![planned]
+        } else {
+            Vec::new()
+        })))
     }
 }
 
@@ -464,8 +538,16 @@ impl UiSource for Ui {
 
     fn static_assets(&self) -> &'static [(&'static str, &'static str, &'static str)] {
         &[
-            ("/ui/app.js", "text/javascript; charset=utf-8", "import './cluster.js';"),
-            ("/ui/cluster.js", "text/javascript; charset=utf-8", "export {};"),
+            (
+                "/ui/app.js",
+                "text/javascript; charset=utf-8",
+                "import './cluster.js';",
+            ),
+            (
+                "/ui/cluster.js",
+                "text/javascript; charset=utf-8",
+                "export {};",
+            ),
             ("/ui/app.css", "text/css; charset=utf-8", "body {}"),
             ("/favicon.ico", "image/svg+xml", "<svg/>"),
         ]
@@ -490,10 +572,17 @@ pub(crate) fn build_test_server_with_defaults() -> Server {
 
 pub(crate) fn build_test_server_with_settings(settings: Settings, config: query::Config) -> Server {
     let mut registry = Registry::default();
-    let reader = Arc::new(Reader { shards: build_test_shards(), is_down: AtomicBool::new(false) });
+    let reader = Arc::new(Reader {
+        shards: build_test_shards(),
+        is_down: AtomicBool::new(false),
+    });
     let clock = Arc::new(ManualClock::new(NOW));
-    let frontend =
-        query::Frontend::new(Arc::clone(&reader) as _, config, Arc::clone(&clock) as _, &mut registry);
+    let frontend = query::Frontend::new(
+        Arc::clone(&reader) as _,
+        config,
+        Arc::clone(&clock) as _,
+        &mut registry,
+    );
     let metrics = ApiMetrics::register(&mut registry);
 
     let sink = Arc::new(Sink::default());
@@ -504,7 +593,9 @@ pub(crate) fn build_test_server_with_settings(settings: Settings, config: query:
     let reloads: Arc<Mutex<Vec<Result<(), String>>>> = Arc::default();
     let quits = Arc::new(AtomicBool::new(false));
     let deleted = Deleted::default();
-    let web: WebSource = Arc::new(ArcSwap::from_pointee(Web::new(WebSettings::default()).unwrap()));
+    let web: WebSource = Arc::new(ArcSwap::from_pointee(
+        Web::new(WebSettings::default()).unwrap(),
+    ));
     let notifications = Arc::new(Notifications::default());
     let external: Arc<Mutex<Labels>> = Arc::default();
     let shared_external = Arc::clone(&external);
@@ -543,7 +634,9 @@ pub(crate) fn build_test_server_with_settings(settings: Settings, config: query:
         rejections: Arc::default(),
         ha: None,
         recent_queries: Arc::default(),
-        recover: Some(Arc::new(|request| Box::pin(async move { Ok(request.lost) }))),
+        recover: Some(Arc::new(|request| {
+            Box::pin(async move { Ok(request.lost) })
+        })),
         usage: None,
         ui: Some(Arc::new(Ui)),
         otlp_settings: Arc::new(Arc::default),
@@ -586,11 +679,22 @@ impl Server {
         let response = self.router.clone().oneshot(request).await.unwrap();
         let (parts, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes().to_vec();
-        TestResponse { status: parts.status, headers: parts.headers, body }
+        TestResponse {
+            status: parts.status,
+            headers: parts.headers,
+            body,
+        }
     }
 
     pub(crate) async fn send_without_body(&self, method: &str, path: &str) -> TestResponse {
-        self.send_request(Request::builder().method(method).uri(path).body(Body::empty()).unwrap()).await
+        self.send_request(
+            Request::builder()
+                .method(method)
+                .uri(path)
+                .body(Body::empty())
+                .unwrap(),
+        )
+        .await
     }
 
     pub(crate) async fn get(&self, path: &str) -> TestResponse {
@@ -598,15 +702,21 @@ impl Server {
     }
 
     pub(crate) async fn post_form(&self, path: &str, form: &str) -> TestResponse {
-        let request = Request::post(path).header("content-type", "application/x-www-form-urlencoded");
-        self.send_request(request.body(Body::from(form.to_owned())).unwrap()).await
+        let request =
+            Request::post(path).header("content-type", "application/x-www-form-urlencoded");
+        self.send_request(request.body(Body::from(form.to_owned())).unwrap())
+            .await
     }
 
     /// Sends a GET request, asserts success, and returns the `data` field.
     pub(crate) async fn get_response_data(&self, path: &str) -> serde_json::Value {
         let response = self.get(path).await;
         assert_eq!(response.status, 200, "{path}: {}", response.body_text());
-        assert_eq!(response.header("content-type"), "application/json", "{path}");
+        assert_eq!(
+            response.header("content-type"),
+            "application/json",
+            "{path}"
+        );
         let json = response.body_json();
         assert_eq!(json["status"], "success");
         json["data"].clone()
@@ -617,7 +727,11 @@ impl Server {
     pub(crate) async fn assert_get_rejected(&self, path: &str, code: u16, kind: &str, text: &str) {
         let response = self.get(path).await;
         assert_api_error_response(&response, code, kind, text, path);
-        assert_eq!(self.get("/api/v1/query?query=1").await.status, 200, "after {path}");
+        assert_eq!(
+            self.get("/api/v1/query?query=1").await.status,
+            200,
+            "after {path}"
+        );
     }
 }
 
@@ -630,7 +744,11 @@ pub(crate) fn assert_api_error_response(
 ) {
     assert_eq!(response.status, code, "{context}: {}", response.body_text());
     let json = response.body_json();
-    assert_eq!((&json["status"], &json["errorType"]), (&"error".into(), &kind.into()), "{context}: {json}");
+    assert_eq!(
+        (&json["status"], &json["errorType"]),
+        (&"error".into(), &kind.into()),
+        "{context}: {json}"
+    );
     let message = json["error"].as_str().unwrap();
     assert!(message.contains(text), "{context}: {message}");
     assert!(json.get("data").is_none());

@@ -42,7 +42,10 @@ impl Authority {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         let cert = params.signed_by(&key, &self.0).unwrap().pem();
-        CertifiedKey { cert, key: key.serialize_pem() }
+        CertifiedKey {
+            cert,
+            key: key.serialize_pem(),
+        }
     }
 }
 
@@ -59,7 +62,11 @@ impl Drop for ListeningServer {
 }
 
 fn web_config_with_tls(tls: TlsServerSettings) -> Web {
-    Web::new(WebSettings { tls: Some(tls), ..WebSettings::default() }).unwrap()
+    Web::new(WebSettings {
+        tls: Some(tls),
+        ..WebSettings::default()
+    })
+    .unwrap()
 }
 
 async fn listen_with_tls(tls: TlsServerSettings) -> ListeningServer {
@@ -80,7 +87,11 @@ async fn listen_with_tls(tls: TlsServerSettings) -> ListeningServer {
         inner.metrics.clone(),
         stop.clone(),
     ));
-    ListeningServer { address, web: source, stop }
+    ListeningServer {
+        address,
+        web: source,
+        stop,
+    }
 }
 
 /// Sends a request over TLS. Returns the status line and the negotiated ALPN protocol, or the error
@@ -93,7 +104,9 @@ async fn send_https_request(
 ) -> Result<(String, Option<Vec<u8>>), String> {
     let provider = Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(ca.1.as_bytes()).unwrap()).unwrap();
+    roots
+        .add(CertificateDer::from_pem_slice(ca.1.as_bytes()).unwrap())
+        .unwrap();
     let builder = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)
         .unwrap()
@@ -112,7 +125,10 @@ async fn send_https_request(
     let stream = TcpStream::connect(server.address).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
     let fail = |error: std::io::Error| error.to_string();
-    let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(fail)?;
+    let mut stream = TlsConnector::from(Arc::new(config))
+        .connect(name, stream)
+        .await
+        .map_err(fail)?;
 
     stream
         .write_all(b"GET /-/healthy HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
@@ -127,7 +143,11 @@ async fn send_https_request(
 const BOTH_VERSIONS: &[&SupportedProtocolVersion] = &[&version::TLS12, &version::TLS13];
 
 fn tls_settings(pair: &CertifiedKey) -> TlsServerSettings {
-    TlsServerSettings { cert: pair.cert.clone(), key: pair.key.clone(), ..TlsServerSettings::default() }
+    TlsServerSettings {
+        cert: pair.cert.clone(),
+        key: pair.key.clone(),
+        ..TlsServerSettings::default()
+    }
 }
 
 #[tokio::test]
@@ -135,26 +155,56 @@ async fn plain_http_is_not_served_and_new_certificates_apply_immediately() {
     let ca = Authority::new();
     let other = Authority::new();
     let listening = listen_with_tls(tls_settings(&ca.issue_certificate("localhost"))).await;
-    let (head, protocol) = send_https_request(&listening, &ca, None, BOTH_VERSIONS).await.unwrap();
-    assert_eq!((head.as_str(), protocol.as_deref()), ("HTTP/1.1 200 OK", Some(b"http/1.1".as_slice())));
+    let (head, protocol) = send_https_request(&listening, &ca, None, BOTH_VERSIONS)
+        .await
+        .unwrap();
+    assert_eq!(
+        (head.as_str(), protocol.as_deref()),
+        ("HTTP/1.1 200 OK", Some(b"http/1.1".as_slice()))
+    );
     let mut plain = TcpStream::connect(listening.address).await.unwrap();
-    plain.write_all(b"GET /-/healthy HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+    plain
+        .write_all(b"GET /-/healthy HTTP/1.1\r\nhost: x\r\n\r\n")
+        .await
+        .unwrap();
     let mut response = Vec::new();
     let _ = plain.read_to_end(&mut response).await;
-    assert!(!response.starts_with(b"HTTP"), "{:?}", String::from_utf8_lossy(&response));
+    assert!(
+        !response.starts_with(b"HTTP"),
+        "{:?}",
+        String::from_utf8_lossy(&response)
+    );
 
-    assert!(send_https_request(&listening, &other, None, BOTH_VERSIONS).await.is_err());
-    listening.web.store(Arc::new(web_config_with_tls(tls_settings(&other.issue_certificate("localhost")))));
-    assert!(send_https_request(&listening, &other, None, BOTH_VERSIONS).await.is_ok());
-    assert!(send_https_request(&listening, &ca, None, BOTH_VERSIONS).await.is_err());
+    assert!(
+        send_https_request(&listening, &other, None, BOTH_VERSIONS)
+            .await
+            .is_err()
+    );
+    listening
+        .web
+        .store(Arc::new(web_config_with_tls(tls_settings(
+            &other.issue_certificate("localhost"),
+        ))));
+    assert!(
+        send_https_request(&listening, &other, None, BOTH_VERSIONS)
+            .await
+            .is_ok()
+    );
+    assert!(
+        send_https_request(&listening, &ca, None, BOTH_VERSIONS)
+            .await
+            .is_err()
+    );
 }
 
 #[tokio::test]
 async fn client_certificates_are_checked_against_the_ca_and_allowed_names() {
     let ca = Authority::new();
     let other = Authority::new();
-    let base =
-        TlsServerSettings { client_ca: ca.1.clone(), ..tls_settings(&ca.issue_certificate("localhost")) };
+    let base = TlsServerSettings {
+        client_ca: ca.1.clone(),
+        ..tls_settings(&ca.issue_certificate("localhost"))
+    };
     let good = ca.issue_certificate("client.example");
     let wrong_name = ca.issue_certificate("other.example");
     let foreign = other.issue_certificate("client.example");
@@ -162,17 +212,45 @@ async fn client_certificates_are_checked_against_the_ca_and_allowed_names() {
     let names = Some(vec!["client.example".to_owned()]);
 
     for (client_auth, client_allowed_sans, expected) in [
-        (ClientAuth::RequireAndVerifyClientCert, None, [false, true, true, false]),
-        (ClientAuth::RequireAndVerifyClientCert, names.clone(), [false, true, false, false]),
-        (ClientAuth::VerifyClientCertIfGiven, None, [true, true, true, false]),
-        (ClientAuth::RequireAnyClientCert, None, [false, true, true, true]),
-        (ClientAuth::RequestClientCert, None, [true, true, true, true]),
+        (
+            ClientAuth::RequireAndVerifyClientCert,
+            None,
+            [false, true, true, false],
+        ),
+        (
+            ClientAuth::RequireAndVerifyClientCert,
+            names.clone(),
+            [false, true, false, false],
+        ),
+        (
+            ClientAuth::VerifyClientCertIfGiven,
+            None,
+            [true, true, true, false],
+        ),
+        (
+            ClientAuth::RequireAnyClientCert,
+            None,
+            [false, true, true, true],
+        ),
+        (
+            ClientAuth::RequestClientCert,
+            None,
+            [true, true, true, true],
+        ),
     ] {
-        let listening =
-            listen_with_tls(TlsServerSettings { client_auth, client_allowed_sans, ..base.clone() }).await;
+        let listening = listen_with_tls(TlsServerSettings {
+            client_auth,
+            client_allowed_sans,
+            ..base.clone()
+        })
+        .await;
         for (client, expected) in clients.iter().zip(expected) {
             let result = send_https_request(&listening, &ca, *client, BOTH_VERSIONS).await;
-            assert_eq!(result.is_ok_and(|(head, _)| head == "HTTP/1.1 200 OK"), expected, "{client_auth:?}");
+            assert_eq!(
+                result.is_ok_and(|(head, _)| head == "HTTP/1.1 200 OK"),
+                expected,
+                "{client_auth:?}"
+            );
         }
     }
 }
@@ -181,33 +259,77 @@ async fn client_certificates_are_checked_against_the_ca_and_allowed_names() {
 async fn tls_versions_and_cipher_suites_apply_and_invalid_settings_are_rejected() {
     let ca = Authority::new();
     let base = tls_settings(&ca.issue_certificate("localhost"));
-    let only13 = listen_with_tls(TlsServerSettings { min_version: TlsVersion::Tls13, ..base.clone() }).await;
-    assert!(send_https_request(&only13, &ca, None, &[&version::TLS12]).await.is_err());
-    assert!(send_https_request(&only13, &ca, None, &[&version::TLS13]).await.is_ok());
+    let only13 = listen_with_tls(TlsServerSettings {
+        min_version: TlsVersion::Tls13,
+        ..base.clone()
+    })
+    .await;
+    assert!(
+        send_https_request(&only13, &ca, None, &[&version::TLS12])
+            .await
+            .is_err()
+    );
+    assert!(
+        send_https_request(&only13, &ca, None, &[&version::TLS13])
+            .await
+            .is_ok()
+    );
 
     let suites = vec![
         "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384".to_owned(),
         "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA".to_owned(),
     ];
-    let old = TlsServerSettings { max_version: TlsVersion::Tls12, cipher_suites: suites, ..base.clone() };
+    let old = TlsServerSettings {
+        max_version: TlsVersion::Tls12,
+        cipher_suites: suites,
+        ..base.clone()
+    };
     let only12 = listen_with_tls(old.clone()).await;
-    assert!(send_https_request(&only12, &ca, None, &[&version::TLS12]).await.is_ok());
-    assert!(send_https_request(&only12, &ca, None, &[&version::TLS13]).await.is_err());
+    assert!(
+        send_https_request(&only12, &ca, None, &[&version::TLS12])
+            .await
+            .is_ok()
+    );
+    assert!(
+        send_https_request(&only12, &ca, None, &[&version::TLS13])
+            .await
+            .is_err()
+    );
 
     let config_error = |tls: TlsServerSettings| {
-        Web::new(WebSettings { tls: Some(tls), ..WebSettings::default() }).unwrap_err()
+        Web::new(WebSettings {
+            tls: Some(tls),
+            ..WebSettings::default()
+        })
+        .unwrap_err()
     };
     let cbc = vec!["TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA".to_owned()];
     assert!(
-        config_error(TlsServerSettings { cipher_suites: cbc, ..old }).contains("none of them is supported")
+        config_error(TlsServerSettings {
+            cipher_suites: cbc,
+            ..old
+        })
+        .contains("none of them is supported")
     );
-    let none =
-        TlsServerSettings { max_version: TlsVersion::Tls11, min_version: TlsVersion::Tls10, ..base.clone() };
+    let none = TlsServerSettings {
+        max_version: TlsVersion::Tls11,
+        min_version: TlsVersion::Tls10,
+        ..base.clone()
+    };
     assert!(config_error(none).contains("leave no supported TLS version"));
-    let ca_without_policy = TlsServerSettings { client_ca: ca.1.clone(), ..base.clone() };
+    let ca_without_policy = TlsServerSettings {
+        client_ca: ca.1.clone(),
+        ..base.clone()
+    };
     assert!(config_error(ca_without_policy).contains("without a Client Auth Policy"));
-    let foreign_key = TlsServerSettings { key: ca.issue_certificate("localhost").key, ..base.clone() };
+    let foreign_key = TlsServerSettings {
+        key: ca.issue_certificate("localhost").key,
+        ..base.clone()
+    };
     assert!(config_error(foreign_key).contains("certificate and key do not match"));
-    let curve = TlsServerSettings { curve_preferences: vec!["P1".to_owned()], ..base };
+    let curve = TlsServerSettings {
+        curve_preferences: vec!["P1".to_owned()],
+        ..base
+    };
     assert!(config_error(curve).contains("unknown curve: P1"));
 }

@@ -9,7 +9,8 @@ use model::seam::{RejectReason, WriteReport};
 use model::{Code, Failure};
 
 use crate::support::{
-    Server, TestResponse, build_test_server_with_defaults, build_test_server_with_settings, labels_from_pairs,
+    Server, TestResponse, build_test_server_with_defaults, build_test_server_with_settings,
+    labels_from_pairs,
 };
 
 pub(crate) fn encode_protobuf_field(number: u8, bytes: &[u8]) -> Vec<u8> {
@@ -28,8 +29,11 @@ pub(crate) fn encode_protobuf_field(number: u8, bytes: &[u8]) -> Vec<u8> {
 fn encode_write_request(pairs: &[(&str, &str)], value: f64) -> Vec<u8> {
     let mut series = Vec::new();
     for (name, text) in pairs {
-        let label =
-            [encode_protobuf_field(1, name.as_bytes()), encode_protobuf_field(2, text.as_bytes())].concat();
+        let label = [
+            encode_protobuf_field(1, name.as_bytes()),
+            encode_protobuf_field(2, text.as_bytes()),
+        ]
+        .concat();
         series.extend(encode_protobuf_field(1, &label));
     }
     let mut sample = vec![1 << 3 | 1];
@@ -53,7 +57,9 @@ async fn send_post_request(
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    server.send_request(request.body(Body::from(body)).unwrap()).await
+    server
+        .send_request(request.body(Body::from(body)).unwrap())
+        .await
 }
 
 const V1_HEADERS: &[(&str, &str)] = &[
@@ -63,12 +69,22 @@ const V1_HEADERS: &[(&str, &str)] = &[
 ];
 
 fn write_request_for_up_metric(value: f64) -> Vec<u8> {
-    snappy_compress(&encode_write_request(&[("__name__", "up"), ("job", "x")], value))
+    snappy_compress(&encode_write_request(
+        &[("__name__", "up"), ("job", "x")],
+        value,
+    ))
 }
 
 async fn assert_write_succeeds(server: &Server) {
     assert_eq!(
-        send_post_request(server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0)).await.status,
+        send_post_request(
+            server,
+            "/api/v1/write",
+            V1_HEADERS,
+            write_request_for_up_metric(1.0)
+        )
+        .await
+        .status,
         204
     );
 }
@@ -77,16 +93,30 @@ async fn assert_write_succeeds(server: &Server) {
 async fn remote_write_is_accepted_at_the_write_push_and_receive_paths() {
     let server = build_test_server_with_defaults();
     for path in ["/api/v1/write", "/api/v1/push", "/api/v1/receive"] {
-        let response = send_post_request(&server, path, V1_HEADERS, write_request_for_up_metric(2.5)).await;
-        assert_eq!((response.status.as_u16(), response.body_text()), (204, ""), "{path}");
+        let response =
+            send_post_request(&server, path, V1_HEADERS, write_request_for_up_metric(2.5)).await;
+        assert_eq!(
+            (response.status.as_u16(), response.body_text()),
+            (204, ""),
+            "{path}"
+        );
         let batches = std::mem::take(&mut *server.sink.batches.lock());
         assert_eq!(batches.len(), 1);
         assert_eq!(batches[0].tenant.as_str(), "anonymous");
         let floats = RecordingSink::float_samples(&batches[0]);
-        assert_eq!(floats, [(labels_from_pairs(&[("__name__", "up"), ("job", "x")]), 1_000, 2.5)]);
+        assert_eq!(
+            floats,
+            [(
+                labels_from_pairs(&[("__name__", "up"), ("job", "x")]),
+                1_000,
+                2.5
+            )]
+        );
     }
     assert_eq!(
-        send_post_request(&server, "/api/v1/write", &[], snappy_compress(b"")).await.status,
+        send_post_request(&server, "/api/v1/write", &[], snappy_compress(b""))
+            .await
+            .status,
         204,
         "an empty request"
     );
@@ -97,18 +127,39 @@ async fn remote_write_is_accepted_at_the_write_push_and_receive_paths() {
 async fn unsupported_media_types_return_415() {
     let server = build_test_server_with_defaults();
     for (headers, text) in [
-        (vec![("content-type", "application/json")], "application/x-protobuf"),
-        (vec![("content-type", "application/x-protobuf;proto=some.Other")], "protobuf message"),
-        (vec![("content-encoding", "gzip")], "gzip encoding (compression) is not accepted by this server"),
         (
-            vec![("content-encoding", "snappy"), ("content-encoding", "snappy")],
+            vec![("content-type", "application/json")],
+            "application/x-protobuf",
+        ),
+        (
+            vec![("content-type", "application/x-protobuf;proto=some.Other")],
+            "protobuf message",
+        ),
+        (
+            vec![("content-encoding", "gzip")],
+            "gzip encoding (compression) is not accepted by this server",
+        ),
+        (
+            vec![
+                ("content-encoding", "snappy"),
+                ("content-encoding", "snappy"),
+            ],
             "more than one Content-Encoding",
         ),
     ] {
-        let response =
-            send_post_request(&server, "/api/v1/write", &headers, write_request_for_up_metric(1.0)).await;
+        let response = send_post_request(
+            &server,
+            "/api/v1/write",
+            &headers,
+            write_request_for_up_metric(1.0),
+        )
+        .await;
         assert_eq!(response.status, 415, "{headers:?}");
-        assert!(response.body_text().contains(text), "{}", response.body_text());
+        assert!(
+            response.body_text().contains(text),
+            "{}",
+            response.body_text()
+        );
     }
 
     assert!(server.sink.batches.lock().is_empty());
@@ -128,13 +179,22 @@ async fn malformed_bodies_return_400_and_oversized_bodies_413() {
         (truncated, 400),
         (b"\xff\x06\x00\x00sNaPpY".to_vec(), 400),
         (snappy_compress(b"no protobuf at all"), 400),
-        (snappy_compress(&encode_protobuf_field(1, &[0x0a, 0x7f])), 400),
+        (
+            snappy_compress(&encode_protobuf_field(1, &[0x0a, 0x7f])),
+            400,
+        ),
         (four_gib.to_vec(), 413),
         (snappy_compress(&vec![0; 33 << 20]), 413),
         (vec![0; 33 << 20], 413),
     ] {
         let response = send_post_request(&server, "/api/v1/write", V1_HEADERS, body.clone()).await;
-        assert_eq!(response.status, code, "{:?}: {}", &body[..body.len().min(12)], response.body_text());
+        assert_eq!(
+            response.status,
+            code,
+            "{:?}: {}",
+            &body[..body.len().min(12)],
+            response.body_text()
+        );
         assert!(!response.body_text().is_empty() && response.body.len() < 500);
     }
 
@@ -148,9 +208,13 @@ async fn remote_write_outcomes_map_to_http_status_codes() {
     let assert_response_for =
         async |result: Result<WriteReport, Failure>, code: u16, text: &str, retry: &str| {
             *server.sink.result.lock() = Some(result);
-            let response =
-                send_post_request(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0))
-                    .await;
+            let response = send_post_request(
+                &server,
+                "/api/v1/write",
+                V1_HEADERS,
+                write_request_for_up_metric(1.0),
+            )
+            .await;
             assert_eq!(response.status, code);
             assert_eq!(response.body_text(), text);
             assert_eq!(response.header("retry-after"), retry);
@@ -161,7 +225,9 @@ async fn remote_write_outcomes_map_to_http_status_codes() {
     assert_response_for(Ok(report.clone()), 204, "", "").await;
     report.rejected.insert(RejectReason::DuplicateTimestamp, 2);
     report.rejected.insert(RejectReason::TooOld, 1);
-    report.first_reasons.push("up{job=\"x\"} at 1000: older than the retention".into());
+    report
+        .first_reasons
+        .push("up{job=\"x\"} at 1000: older than the retention".into());
     assert_response_for(
         Ok(report),
         400,
@@ -190,37 +256,65 @@ async fn remote_write_outcomes_map_to_http_status_codes() {
 async fn a_panic_fails_only_its_request() {
     let server = build_test_server_with_defaults();
     assert_eq!(
-        send_post_request(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(666.0))
-            .await
-            .status,
+        send_post_request(
+            &server,
+            "/api/v1/write",
+            V1_HEADERS,
+            write_request_for_up_metric(666.0)
+        )
+        .await
+        .status,
         500
     );
     assert_write_succeeds(&server).await;
-    assert!(server.get("/metrics").await.body_text().contains("isobar_http_panics_total 1\n"));
+    assert!(
+        server
+            .get("/metrics")
+            .await
+            .body_text()
+            .contains("isobar_http_panics_total 1\n")
+    );
 }
 
 #[tokio::test]
 async fn concurrent_remote_write_over_the_memory_limit_returns_503() {
-    let settings = api::Settings { max_writes_held_bytes: 50, ..api::Settings::default() };
+    let settings = api::Settings {
+        max_writes_held_bytes: 50,
+        ..api::Settings::default()
+    };
     let server = build_test_server_with_settings(settings, Default::default());
 
     // A single write request is admitted regardless of its size; a concurrent request is rejected
     // with a retryable 503.
     let held = server.sink.gate.lock().await;
-    let first = send_post_request(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0));
+    let first = send_post_request(
+        &server,
+        "/api/v1/write",
+        V1_HEADERS,
+        write_request_for_up_metric(1.0),
+    );
     let second = async {
         while server.sink.batches.lock().is_empty() {
             tokio::task::yield_now().await;
         }
-        let response =
-            send_post_request(&server, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(2.0)).await;
+        let response = send_post_request(
+            &server,
+            "/api/v1/write",
+            V1_HEADERS,
+            write_request_for_up_metric(2.0),
+        )
+        .await;
         drop(held);
         response
     };
     let (first, second) = tokio::join!(first, second);
 
     assert_eq!((first.status.as_u16(), second.status.as_u16()), (204, 503));
-    assert!(second.body_text().contains("limit 50 bytes"), "{}", second.body_text());
+    assert!(
+        second.body_text().contains("limit 50 bytes"),
+        "{}",
+        second.body_text()
+    );
     assert_eq!(second.header("retry-after"), "1");
     assert_write_succeeds(&server).await;
 }
@@ -229,28 +323,60 @@ async fn concurrent_remote_write_over_the_memory_limit_returns_503() {
 async fn tenant_header_applies_only_with_tenancy_enabled() {
     let tenant = |response: &TestResponse, server: &Server| {
         assert_eq!(response.status, 204, "{}", response.body_text());
-        server.sink.batches.lock().pop().unwrap().tenant.as_str().to_owned()
+        server
+            .sink
+            .batches
+            .lock()
+            .pop()
+            .unwrap()
+            .tenant
+            .as_str()
+            .to_owned()
     };
     let named = [V1_HEADERS, &[("x-scope-orgid", "team-a")]].concat();
     let off = build_test_server_with_defaults();
     assert_eq!(
         tenant(
-            &send_post_request(&off, "/api/v1/write", &named, write_request_for_up_metric(1.0)).await,
+            &send_post_request(
+                &off,
+                "/api/v1/write",
+                &named,
+                write_request_for_up_metric(1.0)
+            )
+            .await,
             &off
         ),
         "anonymous"
     );
     let on = build_test_server_with_settings(
-        api::Settings { tenancy_enabled: true, ..api::Settings::default() },
+        api::Settings {
+            tenancy_enabled: true,
+            ..api::Settings::default()
+        },
         Default::default(),
     );
     assert_eq!(
-        tenant(&send_post_request(&on, "/api/v1/write", &named, write_request_for_up_metric(1.0)).await, &on),
+        tenant(
+            &send_post_request(
+                &on,
+                "/api/v1/write",
+                &named,
+                write_request_for_up_metric(1.0)
+            )
+            .await,
+            &on
+        ),
         "team-a"
     );
     assert_eq!(
         tenant(
-            &send_post_request(&on, "/api/v1/write", V1_HEADERS, write_request_for_up_metric(1.0)).await,
+            &send_post_request(
+                &on,
+                "/api/v1/write",
+                V1_HEADERS,
+                write_request_for_up_metric(1.0)
+            )
+            .await,
             &on
         ),
         "anonymous"
@@ -258,7 +384,14 @@ async fn tenant_header_applies_only_with_tenancy_enabled() {
     for bad in ["..", ".", "a/b", "a b", "x%00"] {
         let headers = [V1_HEADERS, &[("x-scope-orgid", bad)]].concat();
         assert_eq!(
-            send_post_request(&on, "/api/v1/write", &headers, write_request_for_up_metric(1.0)).await.status,
+            send_post_request(
+                &on,
+                "/api/v1/write",
+                &headers,
+                write_request_for_up_metric(1.0)
+            )
+            .await
+            .status,
             400,
             "{bad}"
         );

@@ -28,21 +28,31 @@ impl S3Config {
     fn read_aws_sdk_env_variables(&mut self, env: EnvLookup<'_>) {
         let look_up = |name: &str| match name {
             "AWS_SESSION_TOKEN" => {
-                let configured = self.session_token.as_ref().map(|token| token.expose().to_owned());
-                configured.or_else(|| env(name)).or_else(|| env("AWS_TOKEN"))
+                let configured = self
+                    .session_token
+                    .as_ref()
+                    .map(|token| token.expose().to_owned());
+                configured
+                    .or_else(|| env(name))
+                    .or_else(|| env("AWS_TOKEN"))
             }
-            "AWS_ENDPOINT_URL_S3" => {
-                env(name).or_else(|| env("AWS_ENDPOINT_URL")).or_else(|| env("AWS_ENDPOINT"))
-            }
+            "AWS_ENDPOINT_URL_S3" => env(name)
+                .or_else(|| env("AWS_ENDPOINT_URL"))
+                .or_else(|| env("AWS_ENDPOINT")),
             // Hide `AWS_ENDPOINT_URL` from the credential chain: it names the bucket's server,
             // which must not receive the web identity token meant for STS.
             "AWS_ENDPOINT_URL" => None,
             "AWS_ENDPOINT_URL_STS" => self.sts_endpoint.clone().or_else(|| env(name)),
-            "AWS_EC2_METADATA_SERVICE_ENDPOINT" => env(name).or_else(|| env("AWS_METADATA_ENDPOINT")),
+            "AWS_EC2_METADATA_SERVICE_ENDPOINT" => {
+                env(name).or_else(|| env("AWS_METADATA_ENDPOINT"))
+            }
             "AWS_EC2_METADATA_V1_DISABLED" => env(name).or_else(|| {
-                parse_bool(&env("AWS_IMDSV1_FALLBACK")?).map(|may_fall_back| (!may_fall_back).to_string())
+                parse_bool(&env("AWS_IMDSV1_FALLBACK")?)
+                    .map(|may_fall_back| (!may_fall_back).to_string())
             }),
-            "AWS_USE_DUALSTACK_ENDPOINT" => parse_bool(&env(name)?).map(|is_enabled| is_enabled.to_string()),
+            "AWS_USE_DUALSTACK_ENDPOINT" => {
+                parse_bool(&env(name)?).map(|is_enabled| is_enabled.to_string())
+            }
             _ => env(name),
         };
         self.account.environment = Account::new(&look_up).environment;
@@ -58,7 +68,10 @@ impl S3Config {
             Some(payer) if payer.eq_ignore_ascii_case("requester") => true,
             _ => read_bool_variable(env, "AWS_REQUEST_PAYER")?.unwrap_or(false),
         };
-        self.checksum = match env("AWS_CHECKSUM_ALGORITHM").map(|name| name.to_ascii_lowercase()).as_deref() {
+        self.checksum = match env("AWS_CHECKSUM_ALGORITHM")
+            .map(|name| name.to_ascii_lowercase())
+            .as_deref()
+        {
             None => None,
             Some("sha256") => Some(ChecksumAlgorithm::Sha256),
             Some("crc64nvme") => Some(ChecksumAlgorithm::Crc64Nvme),
@@ -82,13 +95,15 @@ impl S3Config {
             Some("aws:kms") => Some(Encryption::Kms),
             Some("aws:kms:dsse") => Some(Encryption::DualLayerKms),
             Some("sse-c") => {
-                let key = env("AWS_SSE_CUSTOMER_KEY_BASE64")
-                    .ok_or("AWS_SERVER_SIDE_ENCRYPTION=sse-c requires AWS_SSE_CUSTOMER_KEY_BASE64")?;
+                let key = env("AWS_SSE_CUSTOMER_KEY_BASE64").ok_or(
+                    "AWS_SERVER_SIDE_ENCRYPTION=sse-c requires AWS_SSE_CUSTOMER_KEY_BASE64",
+                )?;
                 Some(Encryption::CustomerKeyBase64(Secret::new(key)))
             }
             Some(_) => {
                 return Err(
-                    "AWS_SERVER_SIDE_ENCRYPTION must be AES256, aws:kms, aws:kms:dsse or sse-c".to_owned()
+                    "AWS_SERVER_SIDE_ENCRYPTION must be AES256, aws:kms, aws:kms:dsse or sse-c"
+                        .to_owned(),
                 );
             }
         };
@@ -106,5 +121,7 @@ fn parse_bool(text: &str) -> Option<bool> {
 
 /// Reads a boolean environment variable. Returns `None` if it is not set.
 fn read_bool_variable(env: EnvLookup<'_>, name: &str) -> Result<Option<bool>, String> {
-    env(name).map(|text| parse_bool(&text).ok_or_else(|| format!("{name} must be true or false"))).transpose()
+    env(name)
+        .map(|text| parse_bool(&text).ok_or_else(|| format!("{name} must be true or false")))
+        .transpose()
 }

@@ -53,7 +53,10 @@ struct AttemptError {
 
 impl From<ApiError> for AttemptError {
     fn from(error: ApiError) -> Self {
-        Self { message: format!("failed to get credentials: {error}"), max_retries: CREDENTIAL_RETRIES }
+        Self {
+            message: format!("failed to get credentials: {error}"),
+            max_retries: CREDENTIAL_RETRIES,
+        }
     }
 }
 
@@ -69,13 +72,25 @@ pub(super) struct S3Client {
 impl S3Client {
     pub(super) fn new(config: &S3Config) -> Result<Self, String> {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-        let settings = HttpConfig { follow_redirects: false, enable_http2: false, ..config.http.clone() };
+        let settings = HttpConfig {
+            follow_redirects: false,
+            enable_http2: false,
+            ..config.http.clone()
+        };
         let http = RequestClient::new(&settings, http_client::USER_AGENT, Arc::clone(&clock));
         http.check_config().map_err(|error| error.to_string())?;
 
-        let service = if config.is_directory_bucket { S3Service::Express } else { S3Service::Standard };
-        if config.is_directory_bucket && endpoint::parse_zone_from_s3_bucket_name(&config.bucket).is_none() {
-            return Err("with AWS_S3_EXPRESS, the name of the bucket must end in --ZONE--x-s3".to_owned());
+        let service = if config.is_directory_bucket {
+            S3Service::Express
+        } else {
+            S3Service::Standard
+        };
+        if config.is_directory_bucket
+            && endpoint::parse_zone_from_s3_bucket_name(&config.bucket).is_none()
+        {
+            return Err(
+                "with AWS_S3_EXPRESS, the name of the bucket must end in --ZONE--x-s3".to_owned(),
+            );
         }
 
         Ok(Self {
@@ -90,7 +105,10 @@ impl S3Client {
 
     /// Sends a request with retries and returns the response body, or `None` if the object does not
     /// exist.
-    pub(super) async fn send_with_retries(&self, request: &S3Request) -> Result<Option<Bytes>, String> {
+    pub(super) async fn send_with_retries(
+        &self,
+        request: &S3Request,
+    ) -> Result<Option<Bytes>, String> {
         let mut backoff = FIRST_BACKOFF;
         let mut retries = 0;
         loop {
@@ -98,7 +116,10 @@ impl S3Client {
                 Ok(body) => return Ok(body),
                 Err(error) if retries >= error.max_retries => return Err(error.message),
                 Err(error) => {
-                    tracing::warn!(error = error.message, "an S3 request failed; retrying in {backoff:?}")
+                    tracing::warn!(
+                        error = error.message,
+                        "an S3 request failed; retrying in {backoff:?}"
+                    )
                 }
             }
             tokio::time::sleep(backoff).await;
@@ -124,19 +145,27 @@ impl S3Client {
         // including the session token.
         let document = parse_xml_body(&response);
         let code = json_scalar_to_string(&document["Code"]);
-        let message =
-            format!("status {} {code} {}", response.status, json_scalar_to_string(&document["Message"]));
+        let message = format!(
+            "status {} {code} {}",
+            response.status,
+            json_scalar_to_string(&document["Message"])
+        );
         let retries = match (response.status, code.as_str()) {
             (404, "" | "NoSuchKey") => return Ok(None),
             (408 | 429 | 500 | 502..=504, _)
-            | (_, "RequestTimeout" | "SlowDown" | "OperationAborted" | "BadDigest") => self.max_retries,
+            | (_, "RequestTimeout" | "SlowDown" | "OperationAborted" | "BadDigest") => {
+                self.max_retries
+            }
             (_, "ExpiredToken") => {
                 self.signer.clear_credentials().await;
                 CREDENTIAL_RETRIES
             }
             _ => 0,
         };
-        Err(AttemptError { message: first_chars(message.trim(), 500).to_owned(), max_retries: retries })
+        Err(AttemptError {
+            message: first_chars(message.trim(), 500).to_owned(),
+            max_retries: retries,
+        })
     }
 
     async fn sign_and_send(
@@ -150,20 +179,32 @@ impl S3Client {
         if !self.config.skip_signature {
             url = self
                 .signer
-                .sign_request(&request.method, &url, &mut headers, &request.body, &location.region)
+                .sign_request(
+                    &request.method,
+                    &url,
+                    &mut headers,
+                    &request.body,
+                    &location.region,
+                )
                 .await?;
         }
 
         let signed = OutboundRequest {
             method: request.method.clone(),
             url: &Secret::new(url),
-            headers: headers.iter().map(|(name, value)| (name.clone(), value.clone())).collect(),
+            headers: headers
+                .iter()
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect(),
             body: request.body.clone(),
             response_limit: MAX_RESPONSE_BYTES,
             timeout: REQUEST_TIMEOUT,
         };
         let response = self.http.send_request(signed).await;
-        response.map_err(|error| AttemptError { message: error.to_string(), max_retries: self.max_retries })
+        response.map_err(|error| AttemptError {
+            message: error.to_string(),
+            max_retries: self.max_retries,
+        })
     }
 
     async fn current_bucket_location(&self) -> Result<BucketLocation, ApiError> {
@@ -172,29 +213,47 @@ impl S3Client {
             return Ok(cached.clone());
         }
 
-        let region_in_host = self.config.endpoint.as_deref().and_then(endpoint::parse_aws_region_from_host);
+        let region_in_host = self
+            .config
+            .endpoint
+            .as_deref()
+            .and_then(endpoint::parse_aws_region_from_host);
         let region = match self.config.region.as_deref().or(region_in_host) {
             Some(region) => region.to_owned(),
-            None => {
-                self.signer.default_region().await?.unwrap_or_else(|| endpoint::DEFAULT_REGION.to_owned())
-            }
+            None => self
+                .signer
+                .default_region()
+                .await?
+                .unwrap_or_else(|| endpoint::DEFAULT_REGION.to_owned()),
         };
-        Ok(location.insert(self.bucket_location_in_region(region).await?).clone())
+        Ok(location
+            .insert(self.bucket_location_in_region(region).await?)
+            .clone())
     }
 
     async fn bucket_location_in_region(&self, region: String) -> Result<BucketLocation, ApiError> {
-        let S3Config { bucket, insecure, is_virtual_hosted, .. } = &self.config;
+        let S3Config {
+            bucket,
+            insecure,
+            is_virtual_hosted,
+            ..
+        } = &self.config;
         let scheme = if *insecure { "http" } else { "https" };
         let server = match &self.config.endpoint {
-            Some(host) => format!("{scheme}://{}", endpoint::s3_endpoint_for_region(host, &region)),
+            Some(host) => format!(
+                "{scheme}://{}",
+                endpoint::s3_endpoint_for_region(host, &region)
+            ),
             None => self.signer.default_endpoint(&region).await?,
         };
 
-        let zone =
-            endpoint::parse_zone_from_s3_bucket_name(bucket).filter(|_| self.config.is_directory_bucket);
-        let zonal_server = zone.and_then(|zone| endpoint::s3_endpoint_for_availability_zone(&server, zone));
+        let zone = endpoint::parse_zone_from_s3_bucket_name(bucket)
+            .filter(|_| self.config.is_directory_bucket);
+        let zonal_server =
+            zone.and_then(|zone| endpoint::s3_endpoint_for_availability_zone(&server, zone));
         // An endpoint from an environment variable may already include the bucket.
-        let has_bucket = self.config.endpoint.is_none() && server.contains(&format!("://{bucket}."));
+        let has_bucket =
+            self.config.endpoint.is_none() && server.contains(&format!("://{bucket}."));
 
         let url = match zonal_server {
             Some(server) => server.replacen("://", &format!("://{bucket}."), 1),
@@ -218,9 +277,15 @@ impl S3Client {
 
         let mut region = region_from_response(response);
         if region.is_none() {
-            let request = S3Request { target: "?location".to_owned(), ..S3Request::default() };
+            let request = S3Request {
+                target: "?location".to_owned(),
+                ..S3Request::default()
+            };
             let response = self.sign_and_send(&request, assumed).await?;
-            region = match parse_xml_body(&response).as_str().filter(|_| response.status == 200) {
+            region = match parse_xml_body(&response)
+                .as_str()
+                .filter(|_| response.status == 200)
+            {
                 Some("") => Some(endpoint::DEFAULT_REGION.to_owned()),
                 Some("EU") => Some("eu-west-1".to_owned()),
                 Some(region) => Some(region.to_owned()),
@@ -229,7 +294,11 @@ impl S3Client {
         }
 
         // Validate the region, because it can become part of a host name.
-        let is_valid = |region: &str| region.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+        let is_valid = |region: &str| {
+            region
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+        };
         Ok(region.filter(|region| *region != assumed.region && is_valid(region)))
     }
 }
@@ -240,8 +309,13 @@ fn parse_xml_body(response: &OutboundResponse) -> Value {
 }
 
 fn region_from_response(response: &OutboundResponse) -> Option<String> {
-    let header = response.headers.get("x-amz-bucket-region").and_then(|value| value.to_str().ok());
-    let region =
-        header.map_or_else(|| json_scalar_to_string(&parse_xml_body(response)["Region"]), str::to_owned);
+    let header = response
+        .headers
+        .get("x-amz-bucket-region")
+        .and_then(|value| value.to_str().ok());
+    let region = header.map_or_else(
+        || json_scalar_to_string(&parse_xml_body(response)["Region"]),
+        str::to_owned,
+    );
     (!region.is_empty()).then_some(region)
 }

@@ -10,10 +10,13 @@ fn strip_port(endpoint: &str) -> &str {
 
 /// Extracts the region from `HOST[:PORT]`, if that is an AWS endpoint.
 pub(super) fn parse_aws_region_from_host(endpoint: &str) -> Option<&str> {
-    let labels = strip_port(endpoint).trim_end_matches(".cn").strip_suffix(".amazonaws.com")?;
+    let labels = strip_port(endpoint)
+        .trim_end_matches(".cn")
+        .strip_suffix(".amazonaws.com")?;
     let label = labels.trim_end_matches(".vpce").rsplit('.').next()?;
     let region = label.trim_start_matches("s3-").trim_start_matches("fips-");
-    (region.matches('-').count() >= 2 && region.ends_with(|c: char| c.is_ascii_digit())).then_some(region)
+    (region.matches('-').count() >= 2 && region.ends_with(|c: char| c.is_ascii_digit()))
+        .then_some(region)
 }
 
 /// Returns the endpoint for a bucket in `region`. A public AWS endpoint serves only the buckets of
@@ -26,7 +29,10 @@ pub(super) fn s3_endpoint_for_region(endpoint: &str, region: &str) -> String {
         Some(endpoint_region) if endpoint_region != region && endpoint.starts_with("s3") => {
             // Newer regions do not support the `s3-REGION` form of the host name.
             endpoint
-                .replace(&format!("-{endpoint_region}"), &format!(".{endpoint_region}"))
+                .replace(
+                    &format!("-{endpoint_region}"),
+                    &format!(".{endpoint_region}"),
+                )
                 .replace(endpoint_region, region)
         }
         _ => endpoint.to_owned(),
@@ -35,14 +41,18 @@ pub(super) fn s3_endpoint_for_region(endpoint: &str, region: &str) -> String {
 
 /// Extracts the availability zone from the name of a directory bucket or of an access point to one.
 pub(super) fn parse_zone_from_s3_bucket_name(bucket: &str) -> Option<&str> {
-    let base = bucket.strip_suffix("--x-s3").or_else(|| bucket.strip_suffix("--xa-s3"))?;
+    let base = bucket
+        .strip_suffix("--x-s3")
+        .or_else(|| bucket.strip_suffix("--xa-s3"))?;
     base.rsplit_once("--").map(|(_, zone)| zone)
 }
 
 /// Returns the URL for directory buckets in `zone`, if `server` is the URL of a public AWS
 /// endpoint.
 pub(super) fn s3_endpoint_for_availability_zone(server: &str, zone: &str) -> Option<String> {
-    let domain = server.strip_prefix("https://s3.").filter(|domain| domain.ends_with(".amazonaws.com"))?;
+    let domain = server
+        .strip_prefix("https://s3.")
+        .filter(|domain| domain.ends_with(".amazonaws.com"))?;
     Some(format!("https://s3express-{zone}.{domain}"))
 }
 
@@ -58,7 +68,10 @@ mod tests {
             ("s3.dualstack.eu-west-1.amazonaws.com", Some("eu-west-1")),
             ("s3-fips-us-gov-west-1.amazonaws.com", Some("us-gov-west-1")),
             ("s3.cn-north-1.amazonaws.com.cn", Some("cn-north-1")),
-            ("bucket.vpce-1a2b-3c4.s3.us-east-2.vpce.amazonaws.com", Some("us-east-2")),
+            (
+                "bucket.vpce-1a2b-3c4.s3.us-east-2.vpce.amazonaws.com",
+                Some("us-east-2"),
+            ),
             ("s3-external-1.amazonaws.com", None),
             ("s3.amazonaws.com", None),
             ("minio:9000", None),
@@ -71,19 +84,33 @@ mod tests {
     fn s3_directory_buckets_use_the_endpoint_of_their_availability_zone() {
         let zone = parse_zone_from_s3_bucket_name("metrics--usw2-az1--x-s3").unwrap();
         assert_eq!(
-            s3_endpoint_for_availability_zone("https://s3.us-west-2.amazonaws.com", zone).as_deref(),
+            s3_endpoint_for_availability_zone("https://s3.us-west-2.amazonaws.com", zone)
+                .as_deref(),
             Some("https://s3express-usw2-az1.us-west-2.amazonaws.com")
         );
-        assert_eq!(s3_endpoint_for_availability_zone("https://s3.example.org", zone), None);
+        assert_eq!(
+            s3_endpoint_for_availability_zone("https://s3.example.org", zone),
+            None
+        );
         assert_eq!(parse_zone_from_s3_bucket_name("metrics"), None);
     }
 
     #[test]
     fn only_public_s3_endpoints_are_rewritten_to_the_bucket_region() {
-        for endpoint in ["s3.amazonaws.com", "s3-us-west-2.amazonaws.com", "s3.us-west-2.amazonaws.com"] {
-            assert_eq!(s3_endpoint_for_region(endpoint, "eu-north-1"), "s3.eu-north-1.amazonaws.com");
+        for endpoint in [
+            "s3.amazonaws.com",
+            "s3-us-west-2.amazonaws.com",
+            "s3.us-west-2.amazonaws.com",
+        ] {
+            assert_eq!(
+                s3_endpoint_for_region(endpoint, "eu-north-1"),
+                "s3.eu-north-1.amazonaws.com"
+            );
         }
-        for endpoint in ["s3.example.org", "bucket.vpce-1.s3.us-east-2.vpce.amazonaws.com"] {
+        for endpoint in [
+            "s3.example.org",
+            "bucket.vpce-1.s3.us-east-2.vpce.amazonaws.com",
+        ] {
             assert_eq!(s3_endpoint_for_region(endpoint, "eu-north-1"), endpoint);
         }
     }

@@ -10,8 +10,13 @@ const SSE: &str = "x-amz-server-side-encryption";
 const CUSTOMER_KEY_BYTES: usize = 32;
 /// Keys of `put_user_metadata` that are sent without the prefix `x-amz-meta-`, in addition to those
 /// that begin with `x-amz-`.
-const STANDARD_HEADERS: [&str; 5] =
-    ["cache-control", "content-disposition", "content-language", "content-type", "expires"];
+const STANDARD_HEADERS: [&str; 5] = [
+    "cache-control",
+    "content-disposition",
+    "content-language",
+    "content-type",
+    "expires",
+];
 
 pub(super) fn insert_sensitive_header(
     headers: &mut HeaderMap,
@@ -46,13 +51,16 @@ pub(super) fn build_common_s3_headers(config: &S3Config) -> Result<HeaderMap, St
 /// Reads the SSE-C key, if one is configured.
 fn read_customer_key(config: &S3Config) -> Result<Option<Vec<u8>>, String> {
     let (origin, key) = match &config.encryption {
-        Some(Encryption::CustomerKeyFile(path)) => {
-            (path.display().to_string(), std::fs::read(path).map_err(|error| error.to_string()))
-        }
+        Some(Encryption::CustomerKeyFile(path)) => (
+            path.display().to_string(),
+            std::fs::read(path).map_err(|error| error.to_string()),
+        ),
         Some(Encryption::CustomerKeyBase64(text)) => {
             // The error of the base64 decoder is discarded, because it would reveal a part of the
             // encryption key.
-            let key = BASE64_STANDARD.decode(text.expose().trim()).map_err(|_| "invalid base64".to_owned());
+            let key = BASE64_STANDARD
+                .decode(text.expose().trim())
+                .map_err(|_| "invalid base64".to_owned());
             ("AWS_SSE_CUSTOMER_KEY_BASE64".to_owned(), key)
         }
         _ => return Ok(None),
@@ -60,7 +68,9 @@ fn read_customer_key(config: &S3Config) -> Result<Option<Vec<u8>>, String> {
 
     let key = key.map_err(|error| format!("{origin}: {error}"))?;
     if key.len() != CUSTOMER_KEY_BYTES {
-        return Err(format!("{origin}: an SSE-C key must have {CUSTOMER_KEY_BYTES} bytes"));
+        return Err(format!(
+            "{origin}: an SSE-C key must have {CUSTOMER_KEY_BYTES} bytes"
+        ));
     }
     Ok(Some(key))
 }
@@ -69,8 +79,16 @@ pub(super) fn build_s3_get_object_headers(config: &S3Config) -> Result<HeaderMap
     let mut headers = HeaderMap::new();
     if let Some(key) = read_customer_key(config)? {
         insert_sensitive_header(&mut headers, &format!("{SSE}-customer-algorithm"), "AES256")?;
-        insert_sensitive_header(&mut headers, &format!("{SSE}-customer-key"), &BASE64_STANDARD.encode(&key))?;
-        insert_sensitive_header(&mut headers, &format!("{SSE}-customer-key-md5"), &md5_base64(&key))?;
+        insert_sensitive_header(
+            &mut headers,
+            &format!("{SSE}-customer-key"),
+            &BASE64_STANDARD.encode(&key),
+        )?;
+        insert_sensitive_header(
+            &mut headers,
+            &format!("{SSE}-customer-key-md5"),
+            &md5_base64(&key),
+        )?;
     }
     Ok(headers)
 }
@@ -85,7 +103,11 @@ pub(super) fn build_s3_put_object_headers(config: &S3Config) -> Result<HeaderMap
         let is_header = name.starts_with("x-amz-") || STANDARD_HEADERS.contains(&name.as_str());
         insert_sensitive_header(
             &mut headers,
-            &if is_header { name } else { format!("x-amz-meta-{name}") },
+            &if is_header {
+                name
+            } else {
+                format!("x-amz-meta-{name}")
+            },
             value,
         )?;
     }
@@ -99,17 +121,29 @@ pub(super) fn build_s3_put_object_headers(config: &S3Config) -> Result<HeaderMap
     Ok(headers)
 }
 
-fn insert_kms_headers(headers: &mut HeaderMap, algorithm: &str, config: &S3Config) -> Result<(), String> {
+fn insert_kms_headers(
+    headers: &mut HeaderMap,
+    algorithm: &str,
+    config: &S3Config,
+) -> Result<(), String> {
     insert_sensitive_header(headers, SSE, algorithm)?;
     if let Some(key_id) = &config.kms_key_id {
         insert_sensitive_header(headers, &format!("{SSE}-aws-kms-key-id"), key_id)?;
     }
     if let Some(is_enabled) = config.bucket_key_enabled {
-        insert_sensitive_header(headers, &format!("{SSE}-bucket-key-enabled"), &is_enabled.to_string())?;
+        insert_sensitive_header(
+            headers,
+            &format!("{SSE}-bucket-key-enabled"),
+            &is_enabled.to_string(),
+        )?;
     }
     if !config.kms_context.is_empty() {
         let json = serde_json::json!(config.kms_context).to_string();
-        insert_sensitive_header(headers, &format!("{SSE}-context"), &BASE64_STANDARD.encode(json))?;
+        insert_sensitive_header(
+            headers,
+            &format!("{SSE}-context"),
+            &BASE64_STANDARD.encode(json),
+        )?;
     }
     Ok(())
 }

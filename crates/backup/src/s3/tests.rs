@@ -16,14 +16,25 @@ fn s3_config_with_access_keys() -> S3Config {
     config
 }
 
-fn open_s3_store_on_mock_server(server: &Server, settings: S3Config, variables: &[(&str, &str)]) -> S3Store {
-    let config =
-        S3Config { bucket: "b".into(), endpoint: Some(server.host_and_port()), insecure: true, ..settings };
+fn open_s3_store_on_mock_server(
+    server: &Server,
+    settings: S3Config,
+    variables: &[(&str, &str)],
+) -> S3Store {
+    let config = S3Config {
+        bucket: "b".into(),
+        endpoint: Some(server.host_and_port()),
+        insecure: true,
+        ..settings
+    };
     let configured = Destination::S3(Box::new(config));
 
     let environment = |name: &str| match name {
         "AWS_EC2_METADATA_DISABLED" => Some("true".to_owned()),
-        _ => variables.iter().find(|(variable, _)| *variable == name).map(|(_, value)| (*value).to_owned()),
+        _ => variables
+            .iter()
+            .find(|(variable, _)| *variable == name)
+            .map(|(_, value)| (*value).to_owned()),
     };
     match Destination::from_url_config_and_env(None, Some(configured), &environment).unwrap() {
         Destination::S3(config) => S3Store::open(&config).unwrap(),
@@ -42,13 +53,20 @@ async fn s3_uploads_have_the_configured_headers() {
     let server = Server::start(|_| prometheus_text_format_response("")).await;
     let settings = S3Config {
         session_token: Some(Secret::new("t")),
-        put_user_metadata: [("X-Amz-Acl".into(), "private".into()), ("Team".into(), "db".into())].into(),
+        put_user_metadata: [
+            ("X-Amz-Acl".into(), "private".into()),
+            ("Team".into(), "db".into()),
+        ]
+        .into(),
         encryption: Some(Encryption::Kms),
         kms_key_id: Some("k".into()),
         kms_context: [("a".into(), "b".into())].into(),
         ..s3_config_with_access_keys()
     };
-    open_s3_store_on_mock_server(&server, settings, &[]).put("a b", "abc".into()).await.unwrap();
+    open_s3_store_on_mock_server(&server, settings, &[])
+        .put("a b", "abc".into())
+        .await
+        .unwrap();
 
     let request = server.take_requests().remove(0);
     assert_eq!(request.uri, "/b/a%20b");
@@ -69,15 +87,26 @@ async fn s3_credentials_come_from_the_aws_profile_and_the_endpoint_from_the_conf
     let server = Server::start(|_| prometheus_text_format_response("")).await;
     let other = Server::start(|_| prometheus_text_format_response("")).await;
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "[metrics]\naws_access_key_id = PROFILE\naws_secret_access_key = x\n").unwrap();
+    std::fs::write(
+        &file,
+        "[metrics]\naws_access_key_id = PROFILE\naws_secret_access_key = x\n",
+    )
+    .unwrap();
     let variables = [
         ("AWS_PROFILE", "metrics"),
         ("AWS_SHARED_CREDENTIALS_FILE", file.path().to_str().unwrap()),
         ("AWS_ENDPOINT_URL_S3", &other.url("")),
     ];
 
-    open_s3_store_on_mock_server(&server, S3Config::default(), &variables).delete("a").await.unwrap();
-    assert!(server.take_requests()[0].header("authorization").contains("Credential=PROFILE/"));
+    open_s3_store_on_mock_server(&server, S3Config::default(), &variables)
+        .delete("a")
+        .await
+        .unwrap();
+    assert!(
+        server.take_requests()[0]
+            .header("authorization")
+            .contains("Credential=PROFILE/")
+    );
 
     let failure = open_s3_store_on_mock_server(&server, S3Config::default(), &variables[..1])
         .delete("a")
@@ -91,9 +120,9 @@ async fn s3_credentials_come_from_the_aws_profile_and_the_endpoint_from_the_conf
 async fn s3_bucket_region_is_discovered_only_once() {
     for (hint, requests) in [("<Region>eu-west-2</Region>", 3), ("", 4)] {
         let server = Server::start(move |request| match request.header("authorization") {
-            _ if request.uri.contains("?location") => {
-                prometheus_text_format_response("<LocationConstraint>eu-west-2</LocationConstraint>")
-            }
+            _ if request.uri.contains("?location") => prometheus_text_format_response(
+                "<LocationConstraint>eu-west-2</LocationConstraint>",
+            ),
             signature if signature.contains("/eu-west-2/") => prometheus_text_format_response(""),
             _ => s3_error_response(400, hint),
         })
@@ -120,11 +149,31 @@ async fn truncated_s3_listing_is_continued_or_fails() {
     .await;
 
     for version in ["v1", "v2"] {
-        let settings = S3Config { list_objects_v1: version == "v1", ..s3_config_with_access_keys() };
+        let settings = S3Config {
+            list_objects_v1: version == "v1",
+            ..s3_config_with_access_keys()
+        };
         let store = open_s3_store_on_mock_server(&server, settings, &[]);
-        assert_eq!(store.list("d").await.unwrap().into_keys().collect::<Vec<_>>(), ["d/1", "d/2"]);
-        assert!(store.list("endless").await.unwrap_err().contains("truncated"));
-        assert_eq!(server.take_requests()[0].uri.contains("list-type=2"), version == "v2");
+        assert_eq!(
+            store
+                .list("d")
+                .await
+                .unwrap()
+                .into_keys()
+                .collect::<Vec<_>>(),
+            ["d/1", "d/2"]
+        );
+        assert!(
+            store
+                .list("endless")
+                .await
+                .unwrap_err()
+                .contains("truncated")
+        );
+        assert_eq!(
+            server.take_requests()[0].uri.contains("list-type=2"),
+            version == "v2"
+        );
     }
 }
 
@@ -138,8 +187,13 @@ async fn s3_request_retries_are_limited_by_max_retries() {
         })
         .await;
 
-        let settings = S3Config { max_retries: Some(max_retries), ..s3_config_with_access_keys() };
-        let result = open_s3_store_on_mock_server(&server, settings, &[]).get("a").await;
+        let settings = S3Config {
+            max_retries: Some(max_retries),
+            ..s3_config_with_access_keys()
+        };
+        let result = open_s3_store_on_mock_server(&server, settings, &[])
+            .get("a")
+            .await;
         assert_eq!(result == Ok(None), succeeds, "{result:?}");
     }
 }
@@ -149,45 +203,97 @@ async fn legacy_s3_encryption_environment_variables_are_honored() {
     const SSE: &str = "x-amz-server-side-encryption";
     const KMS_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
     const CUSTOMER_KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
-    const KMS: [(&str, &str); 2] = [("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "env")];
+    const KMS: [(&str, &str); 2] = [
+        ("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"),
+        ("AWS_SSE_KMS_KEY_ID", "env"),
+    ];
     type Pairs<'a> = &'a [(&'a str, &'a str)];
 
     let unset = S3Config::default;
     let cases: &[(S3Config, Pairs<'_>, Pairs<'_>)] = &[
         (unset(), &KMS, &[(SSE, "aws:kms"), (KMS_KEY, "env")]),
         (
-            S3Config { encryption: Some(Encryption::Kms), ..unset() },
+            S3Config {
+                encryption: Some(Encryption::Kms),
+                ..unset()
+            },
             &KMS[1..],
             &[(SSE, "aws:kms"), (KMS_KEY, "env")],
         ),
         (
-            S3Config { kms_key_id: Some("file".into()), ..unset() },
+            S3Config {
+                kms_key_id: Some("file".into()),
+                ..unset()
+            },
             &KMS,
             &[(SSE, "aws:kms"), (KMS_KEY, "file")],
         ),
-        (S3Config { encryption: Some(Encryption::S3), ..unset() }, &KMS, &[(SSE, "AES256"), (KMS_KEY, "")]),
+        (
+            S3Config {
+                encryption: Some(Encryption::S3),
+                ..unset()
+            },
+            &KMS,
+            &[(SSE, "AES256"), (KMS_KEY, "")],
+        ),
         (s3_config_with_access_keys(), &KMS, &[(SSE, "")]),
-        (unset(), &[("AWS_SERVER_SIDE_ENCRYPTION", "AES256")], &[(SSE, "AES256")]),
         (
             unset(),
-            &[("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms:dsse"), ("AWS_SSE_BUCKET_KEY_ENABLED", "no")],
-            &[(SSE, "aws:kms:dsse"), ("x-amz-server-side-encryption-bucket-key-enabled", "false")],
+            &[("AWS_SERVER_SIDE_ENCRYPTION", "AES256")],
+            &[(SSE, "AES256")],
         ),
         (
             unset(),
-            &[("AWS_SERVER_SIDE_ENCRYPTION", "sse-c"), ("AWS_SSE_CUSTOMER_KEY_BASE64", CUSTOMER_KEY)],
+            &[
+                ("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms:dsse"),
+                ("AWS_SSE_BUCKET_KEY_ENABLED", "no"),
+            ],
+            &[
+                (SSE, "aws:kms:dsse"),
+                ("x-amz-server-side-encryption-bucket-key-enabled", "false"),
+            ],
+        ),
+        (
+            unset(),
+            &[
+                ("AWS_SERVER_SIDE_ENCRYPTION", "sse-c"),
+                ("AWS_SSE_CUSTOMER_KEY_BASE64", CUSTOMER_KEY),
+            ],
             &[("x-amz-server-side-encryption-customer-key", CUSTOMER_KEY)],
         ),
-        (unset(), &[("AWS_REQUEST_PAYER", "requester")], &[("x-amz-request-payer", "requester")]),
-        (unset(), &[("AWS_TOKEN", "env")], &[("x-amz-security-token", "env")]),
         (
-            S3Config { session_token: Some(Secret::new("file")), ..unset() },
+            unset(),
+            &[("AWS_REQUEST_PAYER", "requester")],
+            &[("x-amz-request-payer", "requester")],
+        ),
+        (
+            unset(),
+            &[("AWS_TOKEN", "env")],
+            &[("x-amz-security-token", "env")],
+        ),
+        (
+            S3Config {
+                session_token: Some(Secret::new("file")),
+                ..unset()
+            },
             &[("AWS_TOKEN", "env")],
             &[("x-amz-security-token", "file")],
         ),
-        (unset(), &[("AWS_SKIP_SIGNATURE", "1")], &[("authorization", "")]),
-        (unset(), &[("AWS_UNSIGNED_PAYLOAD", "true")], &[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]),
-        (unset(), &[("AWS_DEFAULT_CONTENT_TYPE", "a/b")], &[("content-type", "a/b")]),
+        (
+            unset(),
+            &[("AWS_SKIP_SIGNATURE", "1")],
+            &[("authorization", "")],
+        ),
+        (
+            unset(),
+            &[("AWS_UNSIGNED_PAYLOAD", "true")],
+            &[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")],
+        ),
+        (
+            unset(),
+            &[("AWS_DEFAULT_CONTENT_TYPE", "a/b")],
+            &[("content-type", "a/b")],
+        ),
         (
             unset(),
             &[("AWS_CHECKSUM_ALGORITHM", "CRC64NVME")],
@@ -196,19 +302,33 @@ async fn legacy_s3_encryption_environment_variables_are_honored() {
         (
             unset(),
             &[("AWS_CHECKSUM_ALGORITHM", "sha256")],
-            &[("x-amz-checksum-sha256", "FeKw08M4keuw8e9gnsQZQgwg4yDOlMZfvIwzEkSOsiU=")],
+            &[(
+                "x-amz-checksum-sha256",
+                "FeKw08M4keuw8e9gnsQZQgwg4yDOlMZfvIwzEkSOsiU=",
+            )],
         ),
     ];
 
     let server = Server::start(|_| prometheus_text_format_response("")).await;
     for (settings, variables, expected) in cases {
-        let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")];
-        let store = open_s3_store_on_mock_server(&server, settings.clone(), &[&keys[..], variables].concat());
+        let keys = [
+            ("AWS_ACCESS_KEY_ID", "key"),
+            ("AWS_SECRET_ACCESS_KEY", "secret"),
+        ];
+        let store = open_s3_store_on_mock_server(
+            &server,
+            settings.clone(),
+            &[&keys[..], variables].concat(),
+        );
         store.put("a", "123456789".into()).await.unwrap();
 
         let request = server.take_requests().remove(0);
         for (name, value) in *expected {
-            assert_eq!(request.header(name), *value, "{name} with {settings:?} and {variables:?}");
+            assert_eq!(
+                request.header(name),
+                *value,
+                "{name} with {settings:?} and {variables:?}"
+            );
         }
     }
 }
@@ -216,6 +336,10 @@ async fn legacy_s3_encryption_environment_variables_are_honored() {
 #[test]
 fn unknown_s3_encryption_type_is_rejected() {
     let environment = |name: &str| (name == "AWS_SERVER_SIDE_ENCRYPTION").then(|| "kms".to_owned());
-    let error = Destination::from_url_config_and_env(Some("s3://b"), None, &environment).unwrap_err();
-    assert!(error.contains("AWS_SERVER_SIDE_ENCRYPTION must be"), "{error}");
+    let error =
+        Destination::from_url_config_and_env(Some("s3://b"), None, &environment).unwrap_err();
+    assert!(
+        error.contains("AWS_SERVER_SIDE_ENCRYPTION must be"),
+        "{error}"
+    );
 }

@@ -63,8 +63,12 @@ impl ShardCardinality {
         let table = shard.visit_series(selection, &mut |table, row, stored_bytes| {
             let [metric, job, focus] = *name_indexes.get_or_insert_with(|| {
                 series_by_label = vec![0; table.labels.len()];
-                [METRIC_NAME, "job", options.focus.as_deref().unwrap_or_default()]
-                    .map(|wanted| table.names.iter().position(|name| name == wanted))
+                [
+                    METRIC_NAME,
+                    "job",
+                    options.focus.as_deref().unwrap_or_default(),
+                ]
+                .map(|wanted| table.names.iter().position(|name| name == wanted))
             });
 
             let find_label = |name: Option<usize>| {
@@ -75,12 +79,19 @@ impl ShardCardinality {
             let value = |name| find_label(name).map_or("", |label| table.label_value(label));
 
             tally.series += 1;
-            row.iter().for_each(|number| series_by_label[*number as usize] += 1);
+            row.iter()
+                .for_each(|number| series_by_label[*number as usize] += 1);
             if options.focus.is_some() {
                 let focus = find_label(focus);
-                without_focus
-                    .insert(table.label_set_hash(row).wrapping_sub(focus.map_or(0, |label| label.hash)));
-                by_job.entry_ref(value(job)).or_default().extend(focus.map(|label| label.hash));
+                without_focus.insert(
+                    table
+                        .label_set_hash(row)
+                        .wrapping_sub(focus.map_or(0, |label| label.hash)),
+                );
+                by_job
+                    .entry_ref(value(job))
+                    .or_default()
+                    .extend(focus.map(|label| label.hash));
             }
             if options.with_bytes {
                 let size = sizes.entry_ref(value(metric)).or_default();
@@ -117,21 +128,41 @@ impl ShardCardinality {
         options: &CountingOptions,
     ) {
         let mut by_name = vec![Vec::new(); table.names.len()];
-        for (label, series) in table.labels.iter().zip(series_by_label).filter(|(_, series)| *series > 0) {
+        for (label, series) in table
+            .labels
+            .iter()
+            .zip(series_by_label)
+            .filter(|(_, series)| *series > 0)
+        {
             by_name[label.name].push((label, series));
         }
 
-        for (name, labels) in table.names.iter().zip(by_name).filter(|(_, labels)| !labels.is_empty()) {
-            let values = labels.iter().map(|(label, series)| (table.label_value(label).to_owned(), *series));
+        for (name, labels) in table
+            .names
+            .iter()
+            .zip(by_name)
+            .filter(|(_, labels)| !labels.is_empty())
+        {
+            let values = labels
+                .iter()
+                .map(|(label, series)| (table.label_value(label).to_owned(), *series));
             if options.focus.as_ref() == Some(name) {
-                self.examples = values.clone().map(|(value, _)| value).take(MAX_EXAMPLES).collect();
+                self.examples = values
+                    .clone()
+                    .map(|(value, _)| value)
+                    .take(MAX_EXAMPLES)
+                    .collect();
             }
             if options.count_by.contains(name) {
                 self.by_value.push((name.clone(), values.collect()));
             }
             if options.with_labels {
                 let hashes = labels.iter().map(|(label, _)| label.hash).collect();
-                self.labels.push((name.clone(), labels.iter().map(|(_, series)| series).sum(), hashes));
+                self.labels.push((
+                    name.clone(),
+                    labels.iter().map(|(_, series)| series).sum(),
+                    hashes,
+                ));
             }
         }
     }
@@ -159,7 +190,9 @@ impl CardinalitySum {
         for (name, values) in shard.by_value {
             let sum = self.by_value.entry(name).or_default();
             sum.reserve(values.len());
-            values.into_iter().for_each(|(value, series)| *sum.entry(value).or_default() += series);
+            values
+                .into_iter()
+                .for_each(|(value, series)| *sum.entry(value).or_default() += series);
         }
 
         for (name, series, values) in shard.labels {
@@ -183,16 +216,22 @@ impl CardinalitySum {
     pub(super) fn into_report(self) -> CardinalityReport {
         let mut report = self.report;
         let count_distinct = |hashes| sort_and_dedup_hashes(hashes).len() as u64;
-        report.by_value =
-            self.by_value.into_iter().map(|(name, values)| (name, Vec::from_iter(values))).collect();
+        report.by_value = self
+            .by_value
+            .into_iter()
+            .map(|(name, values)| (name, Vec::from_iter(values)))
+            .collect();
         report.labels = self
             .labels
             .into_iter()
             .map(|(name, (series, values))| (name, (series, count_distinct(values))))
             .collect();
         report.focus.series_without = count_distinct(self.without_focus);
-        report.focus.values_by_job =
-            self.focus_by_job.into_iter().map(|(job, values)| (job, count_distinct(values))).collect();
+        report.focus.values_by_job = self
+            .focus_by_job
+            .into_iter()
+            .map(|(job, values)| (job, count_distinct(values)))
+            .collect();
         report.focus.examples = self.examples.into_iter().take(MAX_EXAMPLES).collect();
         report
     }

@@ -37,14 +37,19 @@ impl Limiter {
     ) -> Result<Exclusions, Failure> {
         let pressure = self.shard_memory_pressure(shard.id());
         let is_limited = self.needs_admission_for_existing_series(batch);
-        let Some(tenant) = batch.tenant.as_ref().filter(|_| is_limited || pressure.is_some()) else {
+        let Some(tenant) = batch
+            .tenant
+            .as_ref()
+            .filter(|_| is_limited || pressure.is_some())
+        else {
             return Ok(Exclusions::default());
         };
 
         let metadata = self.find_metadata_over_limits(shard, tenant, batch, &pressure)?;
         let resolved = ResolvedBatch::new(shard, tenant, batch);
         let (new_series, mut marker_only_series) = resolved.find_new_series();
-        let mut rejections = self.reject_series_under_memory_pressure(tenant, &new_series, pressure)?;
+        let mut rejections =
+            self.reject_series_under_memory_pressure(tenant, &new_series, pressure)?;
 
         if is_limited {
             let led = self.get_or_create_shard_leader_state(shard.id());
@@ -60,7 +65,9 @@ impl Limiter {
                 .filter(|series| !rejections.positions.contains(&series.position));
             let candidates: Vec<_> = candidates.collect();
             if !candidates.is_empty() {
-                let exceeded = self.reserve_series_capacity(&led, shard, term, tenant, candidates).await?;
+                let exceeded = self
+                    .reserve_series_capacity(&led, shard, term, tenant, candidates)
+                    .await?;
                 self.reject_series_over_limits(tenant, exceeded, &mut rejections);
             }
         }
@@ -68,12 +75,18 @@ impl Limiter {
         if !marker_only_series.is_empty() {
             // A sender may list a series twice, once with its samples and once with its staleness
             // marker. Keep the marker if the series is created.
-            let created = new_series.iter().filter(|series| !rejections.positions.contains(&series.position));
+            let created = new_series
+                .iter()
+                .filter(|series| !rejections.positions.contains(&series.position));
             let created: HashSet<_> = created.map(|series| &series.labels).collect();
             marker_only_series.retain(|series| !created.contains(&series.labels));
-            self.lone_staleness_markers.inc_by(marker_only_series.len() as u64);
+            self.lone_staleness_markers
+                .inc_by(marker_only_series.len() as u64);
         }
-        let lone_markers = marker_only_series.iter().map(|series| series.position).collect();
+        let lone_markers = marker_only_series
+            .iter()
+            .map(|series| series.position)
+            .collect();
         Ok(Exclusions {
             rejected: self.track_new_series_and_explain_rejections(tenant, &new_series, rejections),
             stale_marker_only_series: lone_markers,
@@ -87,22 +100,38 @@ impl Limiter {
         new_series: &[Candidate],
         pressure: ShardMemoryPressure,
     ) -> Result<Rejections, Failure> {
-        let Some(reason) = pressure else { return Ok(Rejections::default()) };
+        let Some(reason) = pressure else {
+            return Ok(Rejections::default());
+        };
         let mut allowance = self.pressure_allowance.lock();
         let mut is_allowed = |series: &Candidate| {
-            series.reserved_series_quota_category().is_some_and(|reserve| {
-                allowance.try_admit_reserved_series(self.memory_limit, tenant, reserve, &series.labels)
-            })
+            series
+                .reserved_series_quota_category()
+                .is_some_and(|reserve| {
+                    allowance.try_admit_reserved_series(
+                        self.memory_limit,
+                        tenant,
+                        reserve,
+                        &series.labels,
+                    )
+                })
         };
-        let positions: HashSet<_> =
-            new_series.iter().filter(|series| !is_allowed(series)).map(|series| series.position).collect();
+        let positions: HashSet<_> = new_series
+            .iter()
+            .filter(|series| !is_allowed(series))
+            .map(|series| series.position)
+            .collect();
         if positions.is_empty() {
             return Ok(Rejections::default());
         }
 
         let reason = Some(reason?);
         self.record_rejections(tenant.as_str(), "memory", positions.len());
-        Ok(Rejections { positions, reason, metric: None })
+        Ok(Rejections {
+            positions,
+            reason,
+            metric: None,
+        })
     }
 
     fn reject_series_over_limits(
@@ -112,16 +141,27 @@ impl Limiter {
         rejections: &mut Rejections,
     ) {
         for same_scope in exceeded.chunk_by(|a, b| a.1 == b.1) {
-            self.record_rejections(tenant.as_str(), same_scope[0].1.config_key(), same_scope.len());
+            self.record_rejections(
+                tenant.as_str(),
+                same_scope[0].1.config_key(),
+                same_scope.len(),
+            );
         }
-        rejections.positions.extend(exceeded.iter().map(|(position, ..)| *position));
+        rejections
+            .positions
+            .extend(exceeded.iter().map(|(position, ..)| *position));
 
-        if let Some((_, scope, limit)) = exceeded.into_iter().next().filter(|_| rejections.reason.is_none()) {
+        if let Some((_, scope, limit)) = exceeded
+            .into_iter()
+            .next()
+            .filter(|_| rejections.reason.is_none())
+        {
             let key = scope.config_key();
             let name = scope.display_name();
             let separator = if name.is_empty() { "" } else { " for " };
-            rejections.reason =
-                Some(format!("tenant {tenant} has reached {key} of {limit}{separator}{name}"));
+            rejections.reason = Some(format!(
+                "tenant {tenant} has reached {key} of {limit}{separator}{name}"
+            ));
             rejections.metric = scope.metric_name().map(str::to_owned);
         }
     }
@@ -134,24 +174,33 @@ impl Limiter {
         new_series: &[Candidate],
         rejections: Rejections,
     ) -> Option<RejectedSeries> {
-        let Rejections { positions, reason, metric } = rejections;
+        let Rejections {
+            positions,
+            reason,
+            metric,
+        } = rejections;
         if new_series.is_empty() && reason.is_none() {
             return None;
         }
 
         let mut sketches = self.growth_sketches.lock();
-        let sketch =
-            sketches.entry(tenant.clone()).or_insert_with(|| GrowthSketch::new(self.clock.monotonic_time()));
-        new_series
-            .iter()
-            .for_each(|series| sketch.add_series(&series.labels, positions.contains(&series.position)));
+        let sketch = sketches
+            .entry(tenant.clone())
+            .or_insert_with(|| GrowthSketch::new(self.clock.monotonic_time()));
+        new_series.iter().for_each(|series| {
+            sketch.add_series(&series.labels, positions.contains(&series.position))
+        });
 
         let reason = reason?;
-        let cause =
-            sketch.describe_highest_cardinality_label(metric.as_deref()).map(|cause| format!(": {cause}"));
+        let cause = sketch
+            .describe_highest_cardinality_label(metric.as_deref())
+            .map(|cause| format!(": {cause}"));
         let mut positions = Vec::from_iter(positions);
         positions.sort_unstable();
-        Some(RejectedSeries { positions, reason: reason + &cause.unwrap_or_default() })
+        Some(RejectedSeries {
+            positions,
+            reason: reason + &cause.unwrap_or_default(),
+        })
     }
 
     /// Returns the positions in the batch of the metric metadata entries that exceed a limit.
@@ -172,8 +221,16 @@ impl Limiter {
             return Ok(excess);
         }
 
-        let limit = self.limits.load().for_tenant(tenant.as_str()).metadata_limit();
-        let share = if limit == 0 { u64::MAX } else { limit.div_ceil(self.shard_count()? as u64) };
+        let limit = self
+            .limits
+            .load()
+            .for_tenant(tenant.as_str())
+            .metadata_limit();
+        let share = if limit == 0 {
+            u64::MAX
+        } else {
+            limit.div_ceil(self.shard_count()? as u64)
+        };
         let (key, headroom) = match (share.saturating_sub(shard.metadata_count(tenant)), pressure) {
             (1.., Some(reason)) => reason.clone().map(|_| ("memory", 0))?,
             (headroom, _) => ("max_metadata", headroom),
@@ -185,16 +242,18 @@ impl Limiter {
         excess.retain(|position| {
             let entry = &batch.metadata[*position];
             let next = ranks.len() as u64;
-            *ranks.entry((&entry.family, entry.kind as u8, &entry.help, &entry.unit)).or_insert(next)
+            *ranks
+                .entry((&entry.family, entry.kind as u8, &entry.help, &entry.unit))
+                .or_insert(next)
                 >= headroom
         });
 
         if let Some(first) = excess.first() {
             self.record_rejections(tenant.as_str(), key, excess.len());
-            if let Some(entries) = self
-                .metadata_log
-                .record_events_and_take_count_to_log(excess.len(), tokio::time::Instant::now().into_std())
-            {
+            if let Some(entries) = self.metadata_log.record_events_and_take_count_to_log(
+                excess.len(),
+                tokio::time::Instant::now().into_std(),
+            ) {
                 let family = model::text::truncate_for_message(&batch.metadata[*first].family);
                 tracing::warn!(%tenant, limit = key, family, entries, "dropped metric metadata beyond a limit");
             }
@@ -205,10 +264,12 @@ impl Limiter {
 
 impl SeriesAdmission for Limiter {
     fn needs_admission_for_existing_series(&self, batch: &ShardBatch) -> bool {
-        batch
-            .tenant
-            .as_ref()
-            .is_some_and(|tenant| self.limits.load().for_tenant(tenant.as_str()).has_series_limits())
+        batch.tenant.as_ref().is_some_and(|tenant| {
+            self.limits
+                .load()
+                .for_tenant(tenant.as_str())
+                .has_series_limits()
+        })
     }
 
     fn find_inadmissible_series_and_metadata<'a>(

@@ -74,12 +74,19 @@ impl<'a> ResolvedBatch<'a> {
             ShardSeries::New { labels, .. } => Some(labels),
             ShardSeries::Known(_) => None,
         });
-        let mut found = shard.lookup_series_refs(tenant, &labelled.collect::<Vec<_>>()).into_iter();
+        let mut found = shard
+            .lookup_series_refs(tenant, &labelled.collect::<Vec<_>>())
+            .into_iter();
         let refs = batch.series.iter().map(|series| match series {
             ShardSeries::New { .. } => found.next().flatten(),
             ShardSeries::Known(reference) => Some(reference.0),
         });
-        Self { shard, tenant, batch, refs: refs.collect() }
+        Self {
+            shard,
+            tenant,
+            batch,
+            refs: refs.collect(),
+        }
     }
 
     /// Returns the write origin of the series at `position` in the batch. The scraper appends its
@@ -95,7 +102,10 @@ impl<'a> ResolvedBatch<'a> {
     }
 
     fn existing_series_positions_and_refs(&self) -> impl Iterator<Item = (usize, u64)> {
-        self.refs.iter().enumerate().filter_map(|(position, reference)| Some((position, (*reference)?)))
+        self.refs
+            .iter()
+            .enumerate()
+            .filter_map(|(position, reference)| Some((position, (*reference)?)))
     }
 
     /// Yields (timestamp, is staleness marker) for each sample of a series that is within the
@@ -105,11 +115,28 @@ impl<'a> ResolvedBatch<'a> {
         position: usize,
         oldest: i64,
     ) -> impl Iterator<Item = (i64, bool)> {
-        let ShardBatch { ends, samples, histograms, min_timestamp, max_timestamp, .. } = self.batch;
-        let from = position.checked_sub(1).and_then(|before| ends.get(before)).copied().unwrap_or_default();
+        let ShardBatch {
+            ends,
+            samples,
+            histograms,
+            min_timestamp,
+            max_timestamp,
+            ..
+        } = self.batch;
+        let from = position
+            .checked_sub(1)
+            .and_then(|before| ends.get(before))
+            .copied()
+            .unwrap_or_default();
         let until = ends.get(position).copied().unwrap_or(from);
-        let floats = samples.get(from.0 as usize..until.0 as usize).unwrap_or_default().iter();
-        let histograms = histograms.get(from.1 as usize..until.1 as usize).unwrap_or_default().iter();
+        let floats = samples
+            .get(from.0 as usize..until.0 as usize)
+            .unwrap_or_default()
+            .iter();
+        let histograms = histograms
+            .get(from.1 as usize..until.1 as usize)
+            .unwrap_or_default()
+            .iter();
         let times = oldest.max(*min_timestamp)..=*max_timestamp;
         floats
             .map(|sample| (sample.timestamp, is_stale(sample.value)))
@@ -127,8 +154,11 @@ impl<'a> ResolvedBatch<'a> {
         }
 
         let retention_floor = self.shard.retention_cutoff_by_series(self.tenant);
-        for (position, (series, reference)) in self.batch.series.iter().zip(&self.refs).enumerate() {
-            let (ShardSeries::New { labels, key }, None) = (series, reference) else { continue };
+        for (position, (series, reference)) in self.batch.series.iter().zip(&self.refs).enumerate()
+        {
+            let (ShardSeries::New { labels, key }, None) = (series, reference) else {
+                continue;
+            };
             let Some(only_markers) = self
                 .sample_times_in_accepted_range(position, retention_floor(labels))
                 .map(|(_, is_marker)| is_marker)
@@ -141,14 +171,28 @@ impl<'a> ResolvedBatch<'a> {
             // Store the staleness markers of an import even for new series without other samples,
             // because the import is later verified sample by sample.
             let is_lone_marker = only_markers && origin != WriteOrigin::Import;
-            let list = if is_lone_marker { &mut with_markers } else { &mut with_samples };
-            list.push(Candidate { position, labels: labels.clone(), key: *key, origin, reactivated: None });
+            let list = if is_lone_marker {
+                &mut with_markers
+            } else {
+                &mut with_samples
+            };
+            list.push(Candidate {
+                position,
+                labels: labels.clone(),
+                key: *key,
+                origin,
+                reactivated: None,
+            });
         }
         (with_samples, with_markers)
     }
 
     pub(super) fn record_empty_scrape(&self, known: &Mutex<KnownSeries>) {
-        if let Some(mark) = self.batch.scrape.filter(|_| self.refs.len() <= SCRAPE_REPORT_NAMES.len()) {
+        if let Some(mark) = self
+            .batch
+            .scrape
+            .filter(|_| self.refs.len() <= SCRAPE_REPORT_NAMES.len())
+        {
             known.lock().empty_scrapes.insert(mark.timestamp);
         }
     }
@@ -187,39 +231,54 @@ impl<'a> ResolvedBatch<'a> {
                 .unzip()
         };
 
-        let inactive = self.shard.labels_and_last_timestamp_of_inactive_series(self.tenant, &refs, since);
-        let to_candidate = |((position, reference), series): ((usize, u64), Option<(Labels, i64)>)| {
-            let (labels, last_ms) = series?;
-            let (next_ms, _) = self
-                .sample_times_in_accepted_range(position, last_ms.saturating_add(1))
-                .find(|(_, is_marker)| !is_marker)?;
+        let inactive =
+            self.shard
+                .labels_and_last_timestamp_of_inactive_series(self.tenant, &refs, since);
+        let to_candidate =
+            |((position, reference), series): ((usize, u64), Option<(Labels, i64)>)| {
+                let (labels, last_ms) = series?;
+                let (next_ms, _) = self
+                    .sample_times_in_accepted_range(position, last_ms.saturating_add(1))
+                    .find(|(_, is_marker)| !is_marker)?;
 
-            // Delayed samples (from an outage or a lagging sender) that continue the series without
-            // a gap show that it was never inactive.
-            let has_ended = || {
-                self.shard
-                    .labels_and_last_timestamp_of_inactive_series(self.tenant, &[reference], i64::MIN)
-                    .pop()
-                    .flatten()
-                    .is_some()
+                // Delayed samples (from an outage or a lagging sender) that continue the series without
+                // a gap show that it was never inactive.
+                let has_ended = || {
+                    self.shard
+                        .labels_and_last_timestamp_of_inactive_series(
+                            self.tenant,
+                            &[reference],
+                            i64::MIN,
+                        )
+                        .pop()
+                        .flatten()
+                        .is_some()
+                };
+                if next_ms.saturating_sub(last_ms) <= ACTIVE_MS && !has_ended() {
+                    return None;
+                }
+
+                let key = labels
+                    .filter_labels_by_name(|name| ![METRIC_NAME, "le", "quantile"].contains(&name))
+                    .hash128() as u64;
+                let returning = Some(ReactivatedSeries {
+                    series_ref: reference,
+                    last_ms,
+                });
+                Some(Candidate {
+                    position,
+                    labels,
+                    key,
+                    origin: self.series_write_origin_at(position),
+                    reactivated: returning,
+                })
             };
-            if next_ms.saturating_sub(last_ms) <= ACTIVE_MS && !has_ended() {
-                return None;
-            }
 
-            let key = labels
-                .filter_labels_by_name(|name| ![METRIC_NAME, "le", "quantile"].contains(&name))
-                .hash128() as u64;
-            let returning = Some(ReactivatedSeries { series_ref: reference, last_ms });
-            Some(Candidate {
-                position,
-                labels,
-                key,
-                origin: self.series_write_origin_at(position),
-                reactivated: returning,
-            })
-        };
-
-        positions.into_iter().zip(refs).zip(inactive).filter_map(to_candidate).collect()
+        positions
+            .into_iter()
+            .zip(refs)
+            .zip(inactive)
+            .filter_map(to_candidate)
+            .collect()
     }
 }

@@ -37,7 +37,10 @@ impl GrowthSketch {
     }
 
     pub(super) fn new(now: Duration) -> Self {
-        Self { started_at: now, ..Self::default() }
+        Self {
+            started_at: now,
+            ..Self::default()
+        }
     }
 
     pub(super) fn add_series(&mut self, labels: &Labels, is_rejected: bool) {
@@ -50,7 +53,9 @@ impl GrowthSketch {
             // Evict half of the tracked metrics at once, so that a newly tracked metric can
             // accumulate label values before the next eviction.
             let mut ranked: Vec<_> = self.metrics.drain().collect();
-            ranked.sort_unstable_by_key(|(_, metric)| (metric.is_rejected, metric.max_distinct_values));
+            ranked.sort_unstable_by_key(|(_, metric)| {
+                (metric.is_rejected, metric.max_distinct_values)
+            });
             self.metrics.extend(ranked.drain(MAX_NAMES / 2..));
         }
 
@@ -63,7 +68,9 @@ impl GrowthSketch {
         }
         metric.is_rejected |= is_rejected;
 
-        for (name, value) in labels.iter().filter(|(name, _)| ![METRIC_NAME, "le", "quantile"].contains(name))
+        for (name, value) in labels
+            .iter()
+            .filter(|(name, _)| ![METRIC_NAME, "le", "quantile"].contains(name))
         {
             if metric.max_distinct_values < MAX_VALUES
                 && (metric.values.len() < MAX_NAMES || metric.values.contains_key(name))
@@ -77,12 +84,24 @@ impl GrowthSketch {
 
     /// Describes the label with the most values, either in `metric` or, if that is `None`, in any
     /// metric with rejected series.
-    pub(super) fn describe_highest_cardinality_label(&self, metric: Option<&str>) -> Option<String> {
-        let metrics =
-            self.metrics.iter().filter(|(name, m)| metric.map_or(m.is_rejected, |only| only == *name));
-        let labels = metrics
-            .flat_map(|(name, m)| m.values.iter().map(move |(label, values)| (values.len(), name, label)));
-        let name_count = if metric.is_some() { 0 } else { self.rejected_names.len() };
+    pub(super) fn describe_highest_cardinality_label(
+        &self,
+        metric: Option<&str>,
+    ) -> Option<String> {
+        let metrics = self
+            .metrics
+            .iter()
+            .filter(|(name, m)| metric.map_or(m.is_rejected, |only| only == *name));
+        let labels = metrics.flat_map(|(name, m)| {
+            m.values
+                .iter()
+                .map(move |(label, values)| (values.len(), name, label))
+        });
+        let name_count = if metric.is_some() {
+            0
+        } else {
+            self.rejected_names.len()
+        };
 
         match labels.max() {
             Some((count, name, label)) if count >= name_count.max(2) => {
@@ -93,7 +112,9 @@ impl GrowthSketch {
                 ))
             }
             _ => (name_count > 1).then(|| {
-                format!("label {METRIC_NAME:?} has at least {name_count} values among recent new series")
+                format!(
+                    "label {METRIC_NAME:?} has at least {name_count} values among recent new series"
+                )
             }),
         }
     }
@@ -114,14 +135,23 @@ mod tests {
     fn high_cardinality_label_is_identified_despite_rollout_and_other_metrics() {
         let mut sketch = GrowthSketch::default();
         (0..100_000).for_each(|i| {
-            sketch.add_series(&labels_with_name_pod_and_id(&format!("m{}", i / 2000), i, 0), false)
+            sketch.add_series(
+                &labels_with_name_pod_and_id(&format!("m{}", i / 2000), i, 0),
+                false,
+            )
         });
         for i in 0..5000 {
-            sketch.add_series(&labels_with_name_pod_and_id(&format!("other{}", i % 200), 0, 0), true);
+            sketch.add_series(
+                &labels_with_name_pod_and_id(&format!("other{}", i % 200), 0, 0),
+                true,
+            );
             sketch.add_series(&labels_with_name_pod_and_id("m49", i / 2, i), true);
         }
         let text = sketch.describe_highest_cardinality_label(None).unwrap();
-        assert!(text.starts_with(r#"label "id" of metric "m49" has at least 1000 values"#), "{text}");
+        assert!(
+            text.starts_with(r#"label "id" of metric "m49" has at least 1000 values"#),
+            "{text}"
+        );
         assert!(sketch.metrics.len() <= MAX_NAMES);
     }
 
@@ -131,7 +161,10 @@ mod tests {
         sketch.add_series(&labels_with_name_pod_and_id("a", 0, 0), true);
         assert_eq!(sketch.describe_highest_cardinality_label(None), None);
         (0..500).for_each(|i| {
-            sketch.add_series(&labels_with_name_pod_and_id(&format!("request_{i}"), 0, 0), true)
+            sketch.add_series(
+                &labels_with_name_pod_and_id(&format!("request_{i}"), 0, 0),
+                true,
+            )
         });
         assert!(
             sketch

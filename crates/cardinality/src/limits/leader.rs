@@ -26,7 +26,8 @@ use crate::{RETRY_AFTER, run_on_blocking_thread, upgrade_weak_ref_unless_node_is
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// The minimum and maximum interval between recounts of a shard's active series. Within these
 /// bounds, the interval is chosen so that recounts use 1 % of a core.
-const RECOUNT_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+const RECOUNT_INTERVAL_BOUNDS: (Duration, Duration) =
+    (Duration::from_secs(5), Duration::from_secs(60));
 
 /// The state of series limit accounting for a shard that this node leads.
 #[derive(Clone, Debug, Default)]
@@ -69,7 +70,12 @@ impl ShardAccount {
         now_ms: i64,
         now: Duration,
     ) {
-        let Self { tenants, limits, term, .. } = self;
+        let Self {
+            tenants,
+            limits,
+            term,
+            ..
+        } = self;
         for tenant in shard.tenants() {
             tenants.entry(tenant).or_default();
         }
@@ -78,9 +84,9 @@ impl ShardAccount {
         // Read the shard's next series ref before recording who writes each admitted series (a rule
         // or the scraper), so that the writer of every series with a lower ref is known.
         let next_ref = shard.next_series_ref();
-        tenants
-            .iter()
-            .for_each(|(tenant, usage)| usage.record_write_origins_of_admitted_series(shard, tenant, known));
+        tenants.iter().for_each(|(tenant, usage)| {
+            usage.record_write_origins_of_admitted_series(shard, tenant, known)
+        });
         let (origins, empty_scrapes) = {
             let mut known = known.lock();
             known.empty_scrapes = known.empty_scrapes.split_off(&(now_ms - ACTIVE_MS));
@@ -89,10 +95,22 @@ impl ShardAccount {
 
         let missing = origins.clone();
         let inactive = RoaringTreemap::new();
-        let mut recount = Recount { shard, now_ms, now, next_ref, origins, empty_scrapes, missing, inactive };
+        let mut recount = Recount {
+            shard,
+            now_ms,
+            now,
+            next_ref,
+            origins,
+            empty_scrapes,
+            missing,
+            inactive,
+        };
         let mut full_reserves = HashSet::new();
-        let rules_scope =
-            Scope::Reserve(ReserveScope { reserve: Reserve::Rules, metric: String::new(), is_daily: false });
+        let rules_scope = Scope::Reserve(ReserveScope {
+            reserve: Reserve::Rules,
+            metric: String::new(),
+            is_daily: false,
+        });
         for (tenant, usage) in tenants {
             let limits = limits.for_tenant(tenant.as_str());
             usage.recount_series(&mut recount, tenant, limits);
@@ -106,7 +124,8 @@ impl ShardAccount {
         // created during the recount is still in `admitted`, from which its origin is restored.
         let mut known = known.lock();
         known.origins.remove_series_write_origins(&recount.missing);
-        (known.term, known.inactive, known.full_reserves) = (*term, recount.inactive, full_reserves);
+        (known.term, known.inactive, known.full_reserves) =
+            (*term, recount.inactive, full_reserves);
     }
 }
 
@@ -128,8 +147,15 @@ impl Limiter {
 
         if account.term < term {
             let saved_origins = self.load_series_origins(shard.id());
-            known.lock().origins.merge_series_write_origins(&saved_origins);
-            *account = ShardAccount { term, saved_origins, ..ShardAccount::default() };
+            known
+                .lock()
+                .origins
+                .merge_series_write_origins(&saved_origins);
+            *account = ShardAccount {
+                term,
+                saved_origins,
+                ..ShardAccount::default()
+            };
         }
 
         let shard = Arc::clone(shard);
@@ -149,13 +175,20 @@ impl Limiter {
     }
 
     fn load_series_origins(&self, shard: ShardId) -> SeriesOrigins {
-        let record = upgrade_weak_ref_unless_node_is_stopping(&self.replication)
-            .and_then(|node| node.coordinator().get(&SeriesOrigins::coordination_store_key(shard)));
-        let origins = record.and_then(|record| record.as_deref().map(SeriesOrigins::decode).transpose());
+        let record = upgrade_weak_ref_unless_node_is_stopping(&self.replication).and_then(|node| {
+            node.coordinator()
+                .get(&SeriesOrigins::coordination_store_key(shard))
+        });
+        let origins =
+            record.and_then(|record| record.as_deref().map(SeriesOrigins::decode).transpose());
         let log_failure = |error: &Failure| {
             tracing::warn!(%shard, %error, "failed to read the origins of series; rule output counts against the limits until it is written again");
         };
-        origins.inspect_err(log_failure).ok().flatten().unwrap_or_default()
+        origins
+            .inspect_err(log_failure)
+            .ok()
+            .flatten()
+            .unwrap_or_default()
     }
 
     /// Saves the record of which series in a shard are written by rules or by the scraper, if it
@@ -166,7 +199,9 @@ impl Limiter {
         shard: ShardId,
     ) -> Result<(), Failure> {
         let origins = {
-            let Ok(mut account) = led.account.try_lock() else { return Ok(()) };
+            let Ok(mut account) = led.account.try_lock() else {
+                return Ok(());
+            };
             let known = led.known.lock();
             let now = self.clock.monotonic_time();
             if now < account.next_save || known.origins == account.saved_origins {
@@ -176,12 +211,19 @@ impl Limiter {
             known.origins.clone()
         };
 
-        let write = (SeriesOrigins::coordination_store_key(shard), Some(origins.clone().encode()?));
+        let write = (
+            SeriesOrigins::coordination_store_key(shard),
+            Some(origins.clone().encode()?),
+        );
         let store = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.coordinator();
-        let timed_out = |_| Failure::unavailable("the coordination store does not respond", RETRY_AFTER);
-        tokio::time::timeout(REQUEST_TIMEOUT, store.compare_and_set(Vec::new(), vec![write]))
-            .await
-            .map_err(timed_out)??;
+        let timed_out =
+            |_| Failure::unavailable("the coordination store does not respond", RETRY_AFTER);
+        tokio::time::timeout(
+            REQUEST_TIMEOUT,
+            store.compare_and_set(Vec::new(), vec![write]),
+        )
+        .await
+        .map_err(timed_out)??;
         led.account.lock().await.saved_origins = origins;
         Ok(())
     }
@@ -195,18 +237,25 @@ impl Limiter {
         shard: &Arc<Shard>,
         term: u64,
     ) -> Result<(), Failure> {
-        let mut account = self.recount_series_if_due(account, known, shard, term).await?;
+        let mut account = self
+            .recount_series_if_due(account, known, shard, term)
+            .await?;
         let ledger = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.meta_leader();
         if ledger.is_some() && account.reported_to == ledger && account.outage.is_none() {
             return Ok(());
         }
 
-        let counts = account
-            .tenants
-            .iter()
-            .map(|(tenant, usage)| (tenant.to_string(), usage.counts.clone().into_iter().collect()));
+        let counts = account.tenants.iter().map(|(tenant, usage)| {
+            (
+                tenant.to_string(),
+                usage.counts.clone().into_iter().collect(),
+            )
+        });
         match self
-            .send_request_to_usage_ledger(Request::Report((shard.id().0, account.term), counts.collect()))
+            .send_request_to_usage_ledger(Request::Report(
+                (shard.id().0, account.term),
+                counts.collect(),
+            ))
             .await
         {
             Ok(_) => (account.reported_to, account.outage) = (ledger, None),
@@ -226,7 +275,9 @@ impl Limiter {
         mut series: Vec<&Candidate>,
     ) -> Result<Vec<(usize, Scope, u64)>, Failure> {
         let account = Arc::clone(&led.account).lock_owned().await;
-        let mut account = self.recount_series_if_due(account, &led.known, shard, term).await?;
+        let mut account = self
+            .recount_series_if_due(account, &led.known, shard, term)
+            .await?;
         // While this task waited for the lock, a series may have been stored, counted and removed
         // from `admitted`. Such a series must not be counted again.
         remove_already_counted_series(shard, tenant, &led.known, &mut series);
@@ -234,12 +285,17 @@ impl Limiter {
         let usage = account.tenants.entry(tenant.clone()).or_default();
         series.retain(|candidate| !usage.admitted.contains_key(&candidate.labels));
 
-        let (claims, units) = Claims::from_candidate_series(limits.for_tenant(tenant.as_str()), &series);
+        let (claims, units) =
+            Claims::from_candidate_series(limits.for_tenant(tenant.as_str()), &series);
         if claims.scopes.is_empty() {
             return Ok(Vec::new());
         }
 
-        let counts = claims.scopes.iter().map(|(scope, _)| usage.series_count_in_scope(scope)).collect();
+        let counts = claims
+            .scopes
+            .iter()
+            .map(|(scope, _)| usage.series_count_in_scope(scope))
+            .collect();
         let mut headroom = Vec::new();
         // After a failure, only the next periodic usage report retries the usage ledger. Otherwise
         // every waiting batch would time out in turn.
@@ -250,13 +306,20 @@ impl Limiter {
                 claims: claims.clone(),
                 counts,
             };
-            match self.send_request_to_usage_ledger(Request::Reserve(request)).await {
+            match self
+                .send_request_to_usage_ledger(Request::Reserve(request))
+                .await
+            {
                 Ok(response) => headroom = response,
-                Err(error) => account.record_usage_ledger_failure(error, self.clock.monotonic_time()),
+                Err(error) => {
+                    account.record_usage_ledger_failure(error, self.clock.monotonic_time())
+                }
             }
         }
 
-        let ShardAccount { tenants, outage, .. } = &mut *account;
+        let ShardAccount {
+            tenants, outage, ..
+        } = &mut *account;
         let now = self.clock.monotonic_time();
         let usage = tenants.entry(tenant.clone()).or_default();
         if let Some((since, error)) = outage {
@@ -285,8 +348,16 @@ impl Limiter {
             outage.is_none().then_some(&headroom),
         );
         let mut exceeded = Vec::new();
-        for (Candidate { position, labels, origin, reactivated: returning, .. }, unit) in
-            series.into_iter().zip(units)
+        for (
+            Candidate {
+                position,
+                labels,
+                origin,
+                reactivated: returning,
+                ..
+            },
+            unit,
+        ) in series.into_iter().zip(units)
         {
             if let Some(exceeded_scope) = decision.exceeded_scopes[unit] {
                 let (scope, limit) = claims.scopes[exceeded_scope].clone();
@@ -294,7 +365,11 @@ impl Limiter {
             } else {
                 usage.admitted.insert(
                     labels.clone(),
-                    AdmittedSeries { since: now, origin: *origin, reactivated: *returning },
+                    AdmittedSeries {
+                        since: now,
+                        origin: *origin,
+                        reactivated: *returning,
+                    },
                 );
             }
         }
@@ -311,5 +386,9 @@ fn remove_already_counted_series(
     let labels: Vec<_> = series.iter().map(|candidate| &candidate.labels).collect();
     let mut refs = shard.lookup_series_refs(tenant, &labels).into_iter();
     let known = known.lock();
-    series.retain(|_| refs.next().flatten().is_none_or(|reference| known.inactive.contains(reference)));
+    series.retain(|_| {
+        refs.next()
+            .flatten()
+            .is_none_or(|reference| known.inactive.contains(reference))
+    });
 }

@@ -62,14 +62,21 @@ pub(super) struct Ledger {
 
 impl Ledger {
     pub(super) fn new(term: u64, now: Duration) -> Self {
-        Self { term, started_at: now, ..Self::default() }
+        Self {
+            term,
+            started_at: now,
+            ..Self::default()
+        }
     }
 
     fn reject_stale_shard_leader_term(&mut self, (shard, term): ShardTerm) -> Result<(), Failure> {
         let latest_term = self.shard_terms.entry(shard).or_default();
         *latest_term = term.max(*latest_term);
         if term < *latest_term {
-            Err(Failure::unavailable(format!("shard {shard} has a new leader"), RETRY_AFTER))
+            Err(Failure::unavailable(
+                format!("shard {shard} has a new leader"),
+                RETRY_AFTER,
+            ))
         } else {
             Ok(())
         }
@@ -83,9 +90,15 @@ impl Ledger {
         counts: ShardCounts,
     ) -> Result<(), Failure> {
         self.reject_stale_shard_leader_term(from)?;
-        self.tenants.values_mut().for_each(|account| drop(account.shards.remove(&from.0)));
+        self.tenants
+            .values_mut()
+            .for_each(|account| drop(account.shards.remove(&from.0)));
         for (tenant, counts) in counts {
-            self.tenants.entry(tenant).or_default().shards.insert(from.0, counts.into_iter().collect());
+            self.tenants
+                .entry(tenant)
+                .or_default()
+                .shards
+                .insert(from.0, counts.into_iter().collect());
         }
         Ok(())
     }
@@ -98,11 +111,19 @@ impl Ledger {
         shard_count: usize,
         now: Duration,
     ) -> Result<Vec<u64>, Failure> {
-        let Reservation { from, tenant, claims, counts } = reservation;
-        let is_waiting_for_shards =
-            self.shard_terms.len() < shard_count && now.saturating_sub(self.started_at) < GATHER_TIMEOUT;
+        let Reservation {
+            from,
+            tenant,
+            claims,
+            counts,
+        } = reservation;
+        let is_waiting_for_shards = self.shard_terms.len() < shard_count
+            && now.saturating_sub(self.started_at) < GATHER_TIMEOUT;
         if is_waiting_for_shards || !self.shard_terms.contains_key(&from.0) {
-            return Err(Failure::unavailable("not all shards have reported their series yet", RETRY_AFTER));
+            return Err(Failure::unavailable(
+                "not all shards have reported their series yet",
+                RETRY_AFTER,
+            ));
         }
         self.reject_stale_shard_leader_term(*from)?;
 
@@ -111,17 +132,28 @@ impl Ledger {
         let scope_headroom = |((scope, limit), count): (&(Scope, u64), &u64)| {
             limit.saturating_sub(match scope {
                 Scope::CreatedToday => account.created.series,
-                _ => count + account.shards.values().filter_map(|other| other.get(scope)).sum::<u64>(),
+                _ => {
+                    count
+                        + account
+                            .shards
+                            .values()
+                            .filter_map(|other| other.get(scope))
+                            .sum::<u64>()
+                }
             })
         };
-        let headroom: Vec<u64> = claims.scopes.iter().zip(counts).map(scope_headroom).collect();
-
-        for (((scope, _), count), granted) in claims
+        let headroom: Vec<u64> = claims
             .scopes
             .iter()
             .zip(counts)
-            .zip(claims.admit_series_within_remaining_capacity(&headroom).granted)
-        {
+            .map(scope_headroom)
+            .collect();
+
+        for (((scope, _), count), granted) in claims.scopes.iter().zip(counts).zip(
+            claims
+                .admit_series_within_remaining_capacity(&headroom)
+                .granted,
+        ) {
             if *scope == Scope::CreatedToday {
                 account.created.series += granted;
             } else if granted > 0 {
@@ -138,11 +170,17 @@ impl TenantAccount {
     /// Returns the usage of each configured limit. For the per-metric limit and for each category
     /// of reserved series, only the count that is closest to its limit is reported.
     pub(super) fn usage_per_limit(&self, limits: &TenantLimits, now: Duration) -> Vec<LimitUsage> {
-        let mut totals: HashMap<&Scope, u64> = HashMap::from([(&Scope::CreatedToday, self.created.series)]);
-        self.shards.values().flatten().for_each(|(scope, count)| *totals.entry(scope).or_default() += count);
+        let mut totals: HashMap<&Scope, u64> =
+            HashMap::from([(&Scope::CreatedToday, self.created.series)]);
+        self.shards
+            .values()
+            .flatten()
+            .for_each(|(scope, count)| *totals.entry(scope).or_default() += count);
 
         let fullest = |limit_of: &dyn Fn(&Scope) -> Option<u64>| {
-            let scopes = totals.iter().filter_map(|(scope, count)| Some((*scope, *count, limit_of(scope)?)));
+            let scopes = totals
+                .iter()
+                .filter_map(|(scope, count)| Some((*scope, *count, limit_of(scope)?)));
             let fullest = scopes.max_by_key(|(scope, count, limit)| {
                 (
                     (u128::from(*count) << 64).checked_div(u128::from(*limit)),
@@ -162,17 +200,27 @@ impl TenantAccount {
             matches!(scope, Scope::Metric(_)).then_some(limits.max_series_per_metric)
         }));
         scopes.extend(
-            limits.limits_per_label_set.iter().map(|(set, limit)| (Scope::from_label_set(set), *limit)),
+            limits
+                .limits_per_label_set
+                .iter()
+                .map(|(set, limit)| (Scope::from_label_set(set), *limit)),
         );
         for reserve in Reserve::ALL {
             scopes.extend(fullest(&|scope| match scope {
-                Scope::Reserve(scope) if scope.reserve == reserve => Some(scope.series_limit(limits)),
+                Scope::Reserve(scope) if scope.reserve == reserve => {
+                    Some(scope.series_limit(limits))
+                }
                 _ => None,
             }));
         }
 
         let usage = scopes.iter().map(|(scope, limit)| {
-            (scope.config_key(), scope.display_name(), totals.get(scope).copied().unwrap_or(0), *limit)
+            (
+                scope.config_key(),
+                scope.display_name(),
+                totals.get(scope).copied().unwrap_or(0),
+                *limit,
+            )
         });
         let rate = (
             "max_samples_per_second",
@@ -184,7 +232,12 @@ impl TenantAccount {
         usage
             .chain([rate])
             .filter(|(.., limit)| *limit > 0)
-            .map(|(key, scope, used, limit)| LimitUsage { key: key.to_owned(), scope, used, limit })
+            .map(|(key, scope, used, limit)| LimitUsage {
+                key: key.to_owned(),
+                scope,
+                used,
+                limit,
+            })
             .collect()
     }
 }
@@ -203,9 +256,20 @@ mod tests {
         wanted: usize,
         now: Duration,
     ) -> Option<u64> {
-        let claims = Claims { scopes: vec![(Scope::All, 100)], units: vec![vec![0]; wanted] };
-        let request = Reservation { from, tenant: "a".into(), claims, counts: vec![count] };
-        ledger.reserve_series_capacity(&request, 2, now).ok().map(|headroom| headroom[0])
+        let claims = Claims {
+            scopes: vec![(Scope::All, 100)],
+            units: vec![vec![0]; wanted],
+        };
+        let request = Reservation {
+            from,
+            tenant: "a".into(),
+            claims,
+            counts: vec![count],
+        };
+        ledger
+            .reserve_series_capacity(&request, 2, now)
+            .ok()
+            .map(|headroom| headroom[0])
     }
 
     fn build_shard_series_counts(series: u64) -> ShardCounts {
@@ -213,26 +277,57 @@ mod tests {
     }
 
     #[test]
-    fn one_shard_may_reserve_the_whole_series_limit_and_a_new_leader_releases_unused_reservations() {
+    fn one_shard_may_reserve_the_whole_series_limit_and_a_new_leader_releases_unused_reservations()
+    {
         let mut ledger = Ledger::default();
         let now = Duration::ZERO;
-        ledger.replace_shard_series_counts((1, 1), Vec::new()).unwrap();
-        ledger.replace_shard_series_counts((2, 1), build_shard_series_counts(10)).unwrap();
+        ledger
+            .replace_shard_series_counts((1, 1), Vec::new())
+            .unwrap();
+        ledger
+            .replace_shard_series_counts((2, 1), build_shard_series_counts(10))
+            .unwrap();
 
-        assert_eq!(reserve_series_against_test_limit(&mut ledger, (1, 1), 0, 500, now), Some(90));
-        assert_eq!(reserve_series_against_test_limit(&mut ledger, (2, 1), 10, 1, now), Some(0));
+        assert_eq!(
+            reserve_series_against_test_limit(&mut ledger, (1, 1), 0, 500, now),
+            Some(90)
+        );
+        assert_eq!(
+            reserve_series_against_test_limit(&mut ledger, (2, 1), 10, 1, now),
+            Some(0)
+        );
 
-        ledger.replace_shard_series_counts((1, 2), build_shard_series_counts(60)).unwrap();
-        assert!(ledger.replace_shard_series_counts((1, 1), build_shard_series_counts(0)).is_err());
-        assert_eq!(reserve_series_against_test_limit(&mut ledger, (1, 1), 0, 1, now), None);
-        assert_eq!(reserve_series_against_test_limit(&mut ledger, (2, 1), 10, 1, now), Some(30));
+        ledger
+            .replace_shard_series_counts((1, 2), build_shard_series_counts(60))
+            .unwrap();
+        assert!(
+            ledger
+                .replace_shard_series_counts((1, 1), build_shard_series_counts(0))
+                .is_err()
+        );
+        assert_eq!(
+            reserve_series_against_test_limit(&mut ledger, (1, 1), 0, 1, now),
+            None
+        );
+        assert_eq!(
+            reserve_series_against_test_limit(&mut ledger, (2, 1), 10, 1, now),
+            Some(30)
+        );
     }
 
     #[test]
     fn new_series_limit_ledger_waits_for_all_shard_counts_until_timeout() {
         let mut ledger = Ledger::default();
-        ledger.replace_shard_series_counts((1, 1), build_shard_series_counts(5)).unwrap();
-        assert_eq!(reserve_series_against_test_limit(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT / 2), None);
-        assert_eq!(reserve_series_against_test_limit(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT), Some(95));
+        ledger
+            .replace_shard_series_counts((1, 1), build_shard_series_counts(5))
+            .unwrap();
+        assert_eq!(
+            reserve_series_against_test_limit(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT / 2),
+            None
+        );
+        assert_eq!(
+            reserve_series_against_test_limit(&mut ledger, (1, 1), 5, 1, GATHER_TIMEOUT),
+            Some(95)
+        );
     }
 }

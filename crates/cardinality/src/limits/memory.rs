@@ -34,16 +34,25 @@ pub(super) struct MemoryPressure {
 /// Returns the anonymous resident memory of this process in bytes, which the kernel cannot reclaim.
 fn anonymous_rss_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-    kib.trim_end_matches("kB").trim().parse::<u64>().ok().map(|kib| kib << 10)
+    let kib = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"))?;
+    kib.trim_end_matches("kB")
+        .trim()
+        .parse::<u64>()
+        .ok()
+        .map(|kib| kib << 10)
 }
 
 impl Limiter {
     /// Compares this node's memory usage with its limit, and notifies all nodes while it is
     /// exceeded.
     pub(super) fn check_memory_limit(&self, replication: &Arc<Replication>) -> Result<(), Failure> {
-        let used = anonymous_rss_bytes().unwrap_or(0).saturating_sub((self.query_footprint)());
-        let is_over = used > self.memory_limit && replication.is_storage_node(replication.node_id());
+        let used = anonymous_rss_bytes()
+            .unwrap_or(0)
+            .saturating_sub((self.query_footprint)());
+        let is_over =
+            used > self.memory_limit && replication.is_storage_node(replication.node_id());
         let was_over = self.is_over_memory.set(is_over.into()) == 1;
         if !is_over {
             if was_over {
@@ -52,8 +61,9 @@ impl Limiter {
             return Ok(());
         }
 
-        let node =
-            replication.node_name_if_clustered().map_or("the node".to_owned(), |name| format!("node {name}"));
+        let node = replication
+            .node_name_if_clustered()
+            .map_or("the node".to_owned(), |name| format!("node {name}"));
         let used = used.div_ceil(1 << 20);
         let limit = size::format_byte_size(self.memory_limit);
         let description = format!(
@@ -63,15 +73,20 @@ impl Limiter {
             tracing::warn!("{description}; its shards accept no new series");
         }
 
-        let notification = encode_json_message(&Request::Memory(replication.node_id().0, description))?;
+        let notification =
+            encode_json_message(&Request::Memory(replication.node_id().0, description))?;
         for (node, _) in replication.member_names() {
             let coordinator = replication.coordinator();
             let notification = notification.clone();
             // Ignore failures to send the memory pressure notification: it is repeated, and a node
             // that is down leads no shards.
-            tokio::spawn(
-                async move { drop(coordinator.send_request_to_node(node, TOPIC, notification).await) },
-            );
+            tokio::spawn(async move {
+                drop(
+                    coordinator
+                        .send_request_to_node(node, TOPIC, notification)
+                        .await,
+                )
+            });
         }
         Ok(())
     }
@@ -79,10 +94,18 @@ impl Limiter {
     pub(super) fn record_memory_pressure(&self, node: NodeId, description: String) {
         let now = self.clock.monotonic_time();
         let mut by_node = self.memory_pressure.lock();
-        let ongoing =
-            by_node.get(&node).filter(|pressure| now.saturating_sub(pressure.renewed_at) < PRESSURE_TTL);
+        let ongoing = by_node
+            .get(&node)
+            .filter(|pressure| now.saturating_sub(pressure.renewed_at) < PRESSURE_TTL);
         let since = ongoing.map_or(now, |pressure| pressure.since);
-        by_node.insert(node, MemoryPressure { since, renewed_at: now, description });
+        by_node.insert(
+            node,
+            MemoryPressure {
+                since,
+                renewed_at: now,
+                description,
+            },
+        );
     }
 
     /// Returns `Some` if a replica of `shard` is above its memory limit: a retryable failure during
@@ -95,9 +118,17 @@ impl Limiter {
             return None;
         }
 
-        let nodes = upgrade_weak_ref_unless_node_is_stopping(&self.replication).ok()?.replica_nodes(shard);
-        let MemoryPressure { since, renewed_at, description } =
-            nodes.iter().filter_map(|node| by_node.get(node)).min_by_key(|pressure| pressure.since)?;
+        let nodes = upgrade_weak_ref_unless_node_is_stopping(&self.replication)
+            .ok()?
+            .replica_nodes(shard);
+        let MemoryPressure {
+            since,
+            renewed_at,
+            description,
+        } = nodes
+            .iter()
+            .filter_map(|node| by_node.get(node))
+            .min_by_key(|pressure| pressure.since)?;
         Some(if renewed_at.saturating_sub(*since) < GRACE_PERIOD {
             Err(Failure::unavailable(description, RETRY_AFTER))
         } else {

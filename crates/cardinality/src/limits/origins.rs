@@ -35,9 +35,10 @@ impl SeriesOrigins {
     }
 
     pub(super) fn set_series_origin(&mut self, series_ref: u64, origin: WriteOrigin) {
-        for (refs, refs_origin) in
-            [(&mut self.rules, WriteOrigin::Rule), (&mut self.scrapes, WriteOrigin::Scrape)]
-        {
+        for (refs, refs_origin) in [
+            (&mut self.rules, WriteOrigin::Rule),
+            (&mut self.scrapes, WriteOrigin::Scrape),
+        ] {
             if origin == refs_origin {
                 refs.insert(series_ref);
             } else {
@@ -60,17 +61,22 @@ impl SeriesOrigins {
         let mut bytes = Vec::new();
         for refs in [&mut self.rules, &mut self.scrapes] {
             refs.optimize();
-            refs.serialize_into(&mut bytes).map_err(|error| Failure::internal(error.to_string()))?;
+            refs.serialize_into(&mut bytes)
+                .map_err(|error| Failure::internal(error.to_string()))?;
         }
         Ok(bytes)
     }
 
     pub(super) fn decode(mut bytes: &[u8]) -> Result<Self, Failure> {
         let mut read_bitmap = || {
-            RoaringTreemap::deserialize_from(&mut bytes)
-                .map_err(|error| Failure::internal(format!("invalid record of series origins: {error}")))
+            RoaringTreemap::deserialize_from(&mut bytes).map_err(|error| {
+                Failure::internal(format!("invalid record of series origins: {error}"))
+            })
         };
-        Ok(Self { rules: read_bitmap()?, scrapes: read_bitmap()? })
+        Ok(Self {
+            rules: read_bitmap()?,
+            scrapes: read_bitmap()?,
+        })
     }
 }
 
@@ -88,8 +94,15 @@ mod tests {
         let record = origins.encode().unwrap();
         assert!(record.len() < 200, "{} bytes", record.len());
         let restored = SeriesOrigins::decode(&record).unwrap();
-        let expected = [WriteOrigin::Rule, WriteOrigin::Scrape, WriteOrigin::External];
-        assert_eq!([1, 2, 3].map(|reference| restored.write_origin_of_series(reference)), expected);
+        let expected = [
+            WriteOrigin::Rule,
+            WriteOrigin::Scrape,
+            WriteOrigin::External,
+        ];
+        assert_eq!(
+            [1, 2, 3].map(|reference| restored.write_origin_of_series(reference)),
+            expected
+        );
         assert!(SeriesOrigins::decode(&record[..20]).is_err());
     }
 }

@@ -37,8 +37,9 @@ impl TokenBucket {
     /// bucket is full, since it could otherwise never succeed; later requests then wait until the
     /// excess is refilled.
     pub(super) fn take_tokens(&mut self, claim: SampleClaim, now: Duration) -> Option<u64> {
-        self.spent =
-            (self.spent - now.saturating_sub(self.updated_at).as_secs_f64() * claim.per_second).max(0.0);
+        self.spent = (self.spent
+            - now.saturating_sub(self.updated_at).as_secs_f64() * claim.per_second)
+            .max(0.0);
         (self.rate, self.updated_at) = (self.smoothed_rate(now), now);
 
         let deficit = self.spent + claim.samples.min(claim.burst) - claim.burst;
@@ -73,16 +74,31 @@ impl Limiter {
             return Ok(());
         }
 
-        let burst = if burst == 0 { rate.saturating_mul(BURST_SECONDS) } else { burst };
-        let claim = SampleClaim { samples: samples as f64, per_second: rate as f64, burst: burst as f64 };
-        let wait = match self.send_request_to_usage_ledger(Request::Samples(tenant.to_owned(), claim)).await {
+        let burst = if burst == 0 {
+            rate.saturating_mul(BURST_SECONDS)
+        } else {
+            burst
+        };
+        let claim = SampleClaim {
+            samples: samples as f64,
+            per_second: rate as f64,
+            burst: burst as f64,
+        };
+        let wait = match self
+            .send_request_to_usage_ledger(Request::Samples(tenant.to_owned(), claim))
+            .await
+        {
             Ok(wait) => wait.first().copied(),
             Err(error) => {
                 self.record_fallback_to_local_limits(&error);
-                let nodes =
-                    upgrade_weak_ref_unless_node_is_stopping(&self.replication)?.member_names().len().max(1)
-                        as f64;
-                let share = SampleClaim { samples: claim.samples * nodes, ..claim };
+                let nodes = upgrade_weak_ref_unless_node_is_stopping(&self.replication)?
+                    .member_names()
+                    .len()
+                    .max(1) as f64;
+                let share = SampleClaim {
+                    samples: claim.samples * nodes,
+                    ..claim
+                };
                 self.local_buckets
                     .lock()
                     .entry(batch.tenant.clone())
@@ -97,7 +113,10 @@ impl Limiter {
             "tenant {tenant} has reached max_samples_per_second of {rate} with max_samples_burst of {burst}"
         );
         // Cap the retry delay, since the rate limit may be raised in the meantime.
-        Err(Failure::unavailable(message, Duration::from_secs(seconds.min(BURST_SECONDS))))
+        Err(Failure::unavailable(
+            message,
+            Duration::from_secs(seconds.min(BURST_SECONDS)),
+        ))
     }
 }
 
@@ -121,11 +140,21 @@ mod tests {
         let mut bucket = TokenBucket::default();
         let mut take = |samples, second| {
             bucket.take_tokens(
-                SampleClaim { samples, per_second: 10.0, burst: 100.0 },
+                SampleClaim {
+                    samples,
+                    per_second: 10.0,
+                    burst: 100.0,
+                },
                 Duration::from_secs(second),
             )
         };
-        assert_eq!([take(60.0, 0), take(60.0, 0), take(60.0, 2)], [None, Some(2), None]);
-        assert_eq!([take(300.0, 2), take(300.0, 12), take(10.0, 12)], [Some(10), None, Some(21)]);
+        assert_eq!(
+            [take(60.0, 0), take(60.0, 0), take(60.0, 2)],
+            [None, Some(2), None]
+        );
+        assert_eq!(
+            [take(300.0, 2), take(300.0, 12), take(10.0, 12)],
+            [Some(10), None, Some(21)]
+        );
     }
 }

@@ -24,7 +24,10 @@ pub(super) const ALERT_NAME: &str = "alertname";
 /// Returns the key by which the per-metric cap on reserved series groups a series: its metric name,
 /// or `ALERTS/` and the alert name for an alert state series.
 pub(super) fn metric_or_alert_name_for_series_limit(labels: &Labels) -> String {
-    match labels.get(ALERT_NAME).filter(|_| ALERT_STATE_NAMES.contains(&labels.metric_name())) {
+    match labels
+        .get(ALERT_NAME)
+        .filter(|_| ALERT_STATE_NAMES.contains(&labels.metric_name()))
+    {
         Some(alert) => format!("ALERTS/{alert}"),
         None => labels.metric_name().to_owned(),
     }
@@ -104,7 +107,11 @@ impl ReserveScope {
             0 => 0,
             per_day => per_day.max(limits.reserved_series_limit()),
         };
-        if self.metric.is_empty() { reserve_limit } else { reserve_limit.div_ceil(2) }
+        if self.metric.is_empty() {
+            reserve_limit
+        } else {
+            reserve_limit.div_ceil(2)
+        }
     }
 }
 
@@ -123,7 +130,10 @@ pub(super) struct PressureAllowance {
 impl PressureAllowance {
     pub(super) fn reset_allowance_if_due(&mut self, now: Duration) {
         if now.saturating_sub(self.started_at) >= RENEWAL_INTERVAL {
-            *self = Self { started_at: now, ..Self::default() };
+            *self = Self {
+                started_at: now,
+                ..Self::default()
+            };
         }
     }
 
@@ -146,13 +156,25 @@ impl PressureAllowance {
         let bounds = [
             ((reserve, None, None), size),
             ((reserve, Some(tenant.clone()), None), size / 2),
-            ((reserve, Some(tenant.clone()), Some(metric_or_alert_name_for_series_limit(labels))), size / 4),
+            (
+                (
+                    reserve,
+                    Some(tenant.clone()),
+                    Some(metric_or_alert_name_for_series_limit(labels)),
+                ),
+                size / 4,
+            ),
         ];
-        if bounds.iter().any(|(key, limit)| self.counts.get(key).is_some_and(|count| count >= limit)) {
+        if bounds
+            .iter()
+            .any(|(key, limit)| self.counts.get(key).is_some_and(|count| count >= limit))
+        {
             return false;
         }
 
-        bounds.into_iter().for_each(|(key, _)| *self.counts.entry(key).or_default() += 1);
+        bounds
+            .into_iter()
+            .for_each(|(key, _)| *self.counts.entry(key).or_default() += 1);
         self.admitted.insert(series);
         true
     }
@@ -170,9 +192,18 @@ mod tests {
         };
         let rules = Some(Reserve::Rules);
         let senders = Some(Reserve::Senders);
-        assert_eq!(reserves_for(WriteOrigin::Rule), [Some(Reserve::Alerts), rules, rules, rules]);
-        assert_eq!(reserves_for(WriteOrigin::Scrape), [senders, Some(Reserve::Scrapes), None, None]);
-        assert_eq!(reserves_for(WriteOrigin::External), [senders, senders, None, None]);
+        assert_eq!(
+            reserves_for(WriteOrigin::Rule),
+            [Some(Reserve::Alerts), rules, rules, rules]
+        );
+        assert_eq!(
+            reserves_for(WriteOrigin::Scrape),
+            [senders, Some(Reserve::Scrapes), None, None]
+        );
+        assert_eq!(
+            reserves_for(WriteOrigin::External),
+            [senders, senders, None, None]
+        );
     }
 
     #[test]
@@ -180,8 +211,11 @@ mod tests {
         let mut allowance = PressureAllowance::default();
         let mut count_admitted = |tenant, reserve, metric, count| {
             let tenant = TenantId::new(tenant).unwrap();
-            let labels =
-                |id: u32| Labels::empty().with_label("__name__", metric).with_label("id", &id.to_string());
+            let labels = |id: u32| {
+                Labels::empty()
+                    .with_label("__name__", metric)
+                    .with_label("id", &id.to_string())
+            };
             (0..count)
                 .filter(|id| allowance.try_admit_reserved_series(0, &tenant, reserve, &labels(*id)))
                 .count()

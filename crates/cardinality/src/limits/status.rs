@@ -31,7 +31,8 @@ impl Limiter {
             .ok_or_else(|| Failure::unavailable("the meta group has no leader", RETRY_AFTER))?;
 
         let store = replication.coordinator();
-        let timed_out = |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
+        let timed_out =
+            |_| Failure::unavailable("the meta group's leader does not respond", RETRY_AFTER);
         let response = tokio::time::timeout(
             REQUEST_TIMEOUT,
             store.send_request_to_node(node, TOPIC, encode_json_message(&tenant.as_str())?),
@@ -39,7 +40,12 @@ impl Limiter {
         let usage: Vec<WireUsage> = decode_json_message(&response.await.map_err(timed_out)??)?;
         Ok(usage
             .into_iter()
-            .map(|(key, scope, used, limit)| LimitUsage { key, scope, used, limit })
+            .map(|(key, scope, used, limit)| LimitUsage {
+                key,
+                scope,
+                used,
+                limit,
+            })
             .collect())
     }
 }
@@ -53,8 +59,9 @@ impl Responder for UsageResponder {
             let usage = upgrade_weak_ref_unless_node_is_stopping(&self.0)?
                 .collect_tenant_limit_usage(Some(&tenant))?
                 .into_iter();
-            let usage: Vec<WireUsage> =
-                usage.map(|(_, entry)| (entry.key, entry.scope, entry.used, entry.limit)).collect();
+            let usage: Vec<WireUsage> = usage
+                .map(|(_, entry)| (entry.key, entry.scope, entry.used, entry.limit))
+                .collect();
             encode_json_message(&usage)
         })
     }

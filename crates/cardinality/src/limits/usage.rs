@@ -91,14 +91,26 @@ impl TenantUsage {
         tenant: &TenantId,
         limits: &TenantLimits,
     ) {
-        let label_set_names =
-            limits.limits_per_label_set.iter().flat_map(|(set, _)| set.iter().map(|(name, _)| name));
-        let names: Vec<String> =
-            label_set_names.chain([METRIC_NAME, ALERT_NAME]).map(str::to_owned).collect();
+        let label_set_names = limits
+            .limits_per_label_set
+            .iter()
+            .flat_map(|(set, _)| set.iter().map(|(name, _)| name));
+        let names: Vec<String> = label_set_names
+            .chain([METRIC_NAME, ALERT_NAME])
+            .map(str::to_owned)
+            .collect();
         let mut group_counts: HashMap<(Labels, WriteOrigin), u64> = HashMap::new();
 
-        let Recount { shard, now_ms, next_ref, origins, empty_scrapes, missing, inactive, .. } =
-            &mut *recount;
+        let Recount {
+            shard,
+            now_ms,
+            next_ref,
+            origins,
+            empty_scrapes,
+            missing,
+            inactive,
+            ..
+        } = &mut *recount;
         let was_failed_scrape = |time: i64| empty_scrapes.contains(&time);
         shard.visit_series_with_labels_if_active(
             tenant,
@@ -119,33 +131,53 @@ impl TenantUsage {
 
         self.retain_in_flight_series(recount, tenant);
         for (labels, admitted) in &self.admitted {
-            *group_counts.entry((labels.clone(), admitted.origin)).or_default() += 1;
+            *group_counts
+                .entry((labels.clone(), admitted.origin))
+                .or_default() += 1;
         }
 
         let today = recount.now_ms.div_euclid(DAY_MS);
         let is_same_day = self.day.replace(today).is_none_or(|day| day == today);
-        self.counts.retain(|scope, _| is_same_day && scope.is_daily_series_limit());
+        self.counts
+            .retain(|scope, _| is_same_day && scope.is_daily_series_limit());
         for ((labels, origin), count) in &group_counts {
             let scopes = limit_scopes_for_series(
                 limits,
                 labels,
                 Reserve::category_for_series(*origin, labels.metric_name()),
             );
-            for (scope, _) in scopes.into_iter().filter(|(scope, _)| !scope.is_daily_series_limit()) {
+            for (scope, _) in scopes
+                .into_iter()
+                .filter(|(scope, _)| !scope.is_daily_series_limit())
+            {
                 *self.counts.entry(scope).or_default() += count;
             }
         }
-        self.counts.insert(Scope::Metadata, recount.shard.metadata_count(tenant));
-        self.headroom.retain(|scope, _| scope.metric_name().is_none() || self.counts.contains_key(scope));
+        self.counts
+            .insert(Scope::Metadata, recount.shard.metadata_count(tenant));
+        self.headroom
+            .retain(|scope, _| scope.metric_name().is_none() || self.counts.contains_key(scope));
     }
 
     /// Of the series that were admitted under the limits, keeps only those that the periodic
     /// recount of active series missed because their write was still in flight.
     fn retain_in_flight_series(&mut self, recount: &Recount<'_>, tenant: &TenantId) {
-        let Recount { shard, now_ms, now, next_ref, inactive, .. } = recount;
+        let Recount {
+            shard,
+            now_ms,
+            now,
+            next_ref,
+            inactive,
+            ..
+        } = recount;
         let admitted: Vec<_> = std::mem::take(&mut self.admitted).into_iter().collect();
-        let refs =
-            shard.lookup_series_refs(tenant, &admitted.iter().map(|(labels, _)| labels).collect::<Vec<_>>());
+        let refs = shard.lookup_series_refs(
+            tenant,
+            &admitted
+                .iter()
+                .map(|(labels, _)| labels)
+                .collect::<Vec<_>>(),
+        );
         let has_ended_again = |previous: ReactivatedSeries| {
             let state = shard
                 .labels_and_last_timestamp_of_inactive_series(
@@ -198,7 +230,11 @@ impl TenantUsage {
         let scope_headroom = |scope: &(Scope, u64)| {
             let (remaining, admitted_locally) = self.last_known_series_headroom(scope);
             let is_capped = outage < FAILOVER_PERIOD && !matches!(scope.0, Scope::Reserve(_));
-            let remaining = if is_capped { remaining.min(scope.1 / TOLERANCE_DIVISOR) } else { remaining };
+            let remaining = if is_capped {
+                remaining.min(scope.1 / TOLERANCE_DIVISOR)
+            } else {
+                remaining
+            };
             (remaining / shard_count).saturating_sub(admitted_locally)
         };
         claims.scopes.iter().map(scope_headroom).collect()
@@ -217,9 +253,10 @@ impl TenantUsage {
             let (remaining, admitted_locally) = self.last_known_series_headroom(scope);
             self.headroom.insert(
                 scope.0.clone(),
-                ledger_headroom.map_or((remaining, admitted_locally + granted), |ledger_headroom| {
-                    (ledger_headroom[index] - granted, 0)
-                }),
+                ledger_headroom
+                    .map_or((remaining, admitted_locally + granted), |ledger_headroom| {
+                        (ledger_headroom[index] - granted, 0)
+                    }),
             );
             if *granted > 0 && scope.0 != Scope::CreatedToday {
                 *self.counts.entry(scope.0.clone()).or_default() += granted;
@@ -234,14 +271,26 @@ mod tests {
 
     #[test]
     fn during_ledger_outage_shard_admits_few_series_at_first_then_its_equal_share() {
-        let claims = Claims { scopes: vec![(Scope::All, 100_000)], units: Vec::new() };
+        let claims = Claims {
+            scopes: vec![(Scope::All, 100_000)],
+            units: Vec::new(),
+        };
         let mut usage = TenantUsage::default();
 
         usage.record_admitted_series_counts(&claims, &[1000], Some(&[9000]));
-        assert_eq!(usage.series_headroom_during_ledger_outage(&claims, 8, Duration::ZERO), [50]);
+        assert_eq!(
+            usage.series_headroom_during_ledger_outage(&claims, 8, Duration::ZERO),
+            [50]
+        );
         usage.record_admitted_series_counts(&claims, &[50], None);
-        assert_eq!(usage.series_headroom_during_ledger_outage(&claims, 8, FAILOVER_PERIOD / 2), [0]);
-        assert_eq!(usage.series_headroom_during_ledger_outage(&claims, 8, FAILOVER_PERIOD), [950]);
+        assert_eq!(
+            usage.series_headroom_during_ledger_outage(&claims, 8, FAILOVER_PERIOD / 2),
+            [0]
+        );
+        assert_eq!(
+            usage.series_headroom_during_ledger_outage(&claims, 8, FAILOVER_PERIOD),
+            [950]
+        );
         assert_eq!(usage.series_count_in_scope(&Scope::All), 1050);
     }
 }

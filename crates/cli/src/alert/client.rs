@@ -45,7 +45,11 @@ impl Client {
         let scheme = if base.contains("://") { "" } else { "http://" };
 
         Ok(Self {
-            http: RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new())),
+            http: RequestClient::new(
+                &config,
+                http_client::USER_AGENT,
+                Arc::new(SystemClock::new()),
+            ),
             base_url: format!("{scheme}{base}"),
             timeout: Duration::from_millis(timeout.unsigned_abs()),
         })
@@ -76,7 +80,11 @@ impl Client {
         };
 
         let no_response = |message: String| RequestFailure { status: 0, message };
-        let reply = self.http.send_request(request).await.map_err(|error| no_response(error.to_string()))?;
+        let reply = self
+            .http
+            .send_request(request)
+            .await
+            .map_err(|error| no_response(error.to_string()))?;
         let text = String::from_utf8_lossy(&reply.body);
         let response: Option<Value> = serde_json::from_slice(&reply.body).ok();
 
@@ -84,7 +92,10 @@ impl Client {
             // The body of an error response is a JSON string, or an object with a `message` or
             // `error` field.
             let detail = response.as_ref().and_then(|detail| {
-                detail.as_str().or_else(|| detail["message"].as_str()).or_else(|| detail["error"].as_str())
+                detail
+                    .as_str()
+                    .or_else(|| detail["message"].as_str())
+                    .or_else(|| detail["error"].as_str())
             });
             let detail = detail.unwrap_or(text.trim());
             let message = format!(
@@ -92,10 +103,16 @@ impl Client {
                 reply.status,
                 if detail.is_empty() { "" } else { ": " }
             );
-            return Err(RequestFailure { status: reply.status, message });
+            return Err(RequestFailure {
+                status: reply.status,
+                message,
+            });
         }
 
-        if let Some(warnings) = response.as_ref().and_then(|response| response["warnings"].as_array()) {
+        if let Some(warnings) = response
+            .as_ref()
+            .and_then(|response| response["warnings"].as_array())
+        {
             warnings
                 .iter()
                 .filter_map(Value::as_str)

@@ -12,10 +12,19 @@ use super::{CommonFlags, Output, parse_api_timestamp_ms};
 fn write_table(out: &mut String, rows: &[Vec<String>]) {
     let rows: Vec<Vec<String>> = rows
         .iter()
-        .map(|row| row.iter().map(|cell| escape_for_terminal(cell).replace('\n', " ")).collect())
+        .map(|row| {
+            row.iter()
+                .map(|cell| escape_for_terminal(cell).replace('\n', " "))
+                .collect()
+        })
         .collect();
     let width = |column: usize| {
-        rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max().unwrap_or(0) + 2
+        rows.iter()
+            .filter_map(|row| row.get(column))
+            .map(|cell| cell.chars().count())
+            .max()
+            .unwrap_or(0)
+            + 2
     };
     let widths: Vec<usize> = (0..rows.first().map_or(0, Vec::len)).map(width).collect();
 
@@ -37,7 +46,11 @@ fn json_string_or_empty(value: &Value) -> String {
 }
 
 fn into_json_array(value: Value) -> Vec<Value> {
-    if let Value::Array(items) = value { items } else { Vec::new() }
+    if let Value::Array(items) = value {
+        items
+    } else {
+        Vec::new()
+    }
 }
 
 fn write_json_line(out: &mut String, value: &Value) {
@@ -59,15 +72,21 @@ pub(super) fn write_alerts_as_table_or_json(
     alerts.sort_by_key(|alert| parse_api_timestamp_ms(&alert["startsAt"]));
     let format_pairs = |set: &Value| {
         let pairs = set.as_object().into_iter().flatten();
-        let mut pairs: Vec<String> =
-            pairs.map(|(name, value)| format!("{name}=\"{}\"", json_string_or_empty(value))).collect();
+        let mut pairs: Vec<String> = pairs
+            .map(|(name, value)| format!("{name}=\"{}\"", json_string_or_empty(value)))
+            .collect();
         pairs.sort();
         pairs.join(" ")
     };
 
     let mut rows = Vec::new();
     if common.output == Output::Simple {
-        rows.push(build_table_row(["Alertname", "Starts At", "Summary", "State"]));
+        rows.push(build_table_row([
+            "Alertname",
+            "Starts At",
+            "Summary",
+            "State",
+        ]));
     } else {
         rows.push(build_table_row([
             "Labels",
@@ -117,9 +136,19 @@ fn parse_silence_matchers(silence: &Value) -> Vec<Matcher> {
             (true, true) => MatchOp::Regex,
             (false, true) => MatchOp::NotRegex,
         };
-        Matcher::new(json_string_or_empty(&matcher["name"]), op, json_string_or_empty(&matcher["value"])).ok()
+        Matcher::new(
+            json_string_or_empty(&matcher["name"]),
+            op,
+            json_string_or_empty(&matcher["value"]),
+        )
+        .ok()
     };
-    silence["matchers"].as_array().into_iter().flatten().filter_map(parse_matcher).collect()
+    silence["matchers"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(parse_matcher)
+        .collect()
 }
 
 /// Formats the time intervals of a recurring silence, such as `sunday 02:00-04:00 Europe/Berlin`.
@@ -134,15 +163,35 @@ fn format_time_intervals(intervals: &Value) -> String {
                         json_string_or_empty(&item["end_time"])
                     )
                 };
-                items.iter().map(|item| item.as_str().map_or_else(|| time(item), str::to_owned)).collect()
+                items
+                    .iter()
+                    .map(|item| item.as_str().map_or_else(|| time(item), str::to_owned))
+                    .collect()
             }
             other => vec![json_string_or_empty(other)],
         };
-        let parts = ["years", "months", "days_of_month", "weekdays", "times", "location"]
-            .map(|key| part(key).join(","));
-        parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
+        let parts = [
+            "years",
+            "months",
+            "days_of_month",
+            "weekdays",
+            "times",
+            "location",
+        ]
+        .map(|key| part(key).join(","));
+        parts
+            .into_iter()
+            .filter(|part| !part.is_empty())
+            .collect::<Vec<_>>()
+            .join(" ")
     };
-    intervals.as_array().into_iter().flatten().map(format_interval).collect::<Vec<_>>().join(" or ")
+    intervals
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(format_interval)
+        .collect::<Vec<_>>()
+        .join(" or ")
 }
 
 pub(super) fn write_silences(out: &mut String, common: &CommonFlags, mut silences: Vec<Value>) {
@@ -153,7 +202,13 @@ pub(super) fn write_silences(out: &mut String, common: &CommonFlags, mut silence
     silences.sort_by_key(|silence| parse_api_timestamp_ms(&silence["endsAt"]));
     let mut rows = Vec::new();
     if common.output == Output::Simple {
-        rows.push(build_table_row(["ID", "Matchers", "Ends At", "Created By", "Comment"]));
+        rows.push(build_table_row([
+            "ID",
+            "Matchers",
+            "Ends At",
+            "Created By",
+            "Comment",
+        ]));
     } else {
         rows.push(build_table_row([
             "ID",
@@ -173,7 +228,11 @@ pub(super) fn write_silences(out: &mut String, common: &CommonFlags, mut silence
         let mut comment = json_string_or_empty(&silence["comment"]);
         if !silence["timeIntervals"].is_null() {
             // Writing into a String cannot fail.
-            let _ = write!(comment, " (only {})", format_time_intervals(&silence["timeIntervals"]));
+            let _ = write!(
+                comment,
+                " (only {})",
+                format_time_intervals(&silence["timeIntervals"])
+            );
         }
         let ends_at = common.format_api_timestamp(&silence["endsAt"]);
         rows.push(match common.output {
@@ -184,7 +243,15 @@ pub(super) fn write_silences(out: &mut String, common: &CommonFlags, mut silence
             _ => {
                 let starts_at = common.format_api_timestamp(&silence["startsAt"]);
                 let updated_at = common.format_api_timestamp(&silence["updatedAt"]);
-                vec![id, alert::format_matchers(&matchers), starts_at, ends_at, updated_at, author, comment]
+                vec![
+                    id,
+                    alert::format_matchers(&matchers),
+                    starts_at,
+                    ends_at,
+                    updated_at,
+                    author,
+                    comment,
+                ]
             }
         });
     }
@@ -200,8 +267,19 @@ pub(super) fn write_alertmanager_config(out: &mut String, output: Output, status
     out.push_str(&json_string_or_empty(&status["config"]["original"]));
     out.push('\n');
     if output == Output::Extended {
-        for name in ["buildUser", "goVersion", "revision", "version", "branch", "buildDate"] {
-            let _ = writeln!(out, "{name} {}", json_string_or_empty(&status["versionInfo"][name]));
+        for name in [
+            "buildUser",
+            "goVersion",
+            "revision",
+            "version",
+            "branch",
+            "buildDate",
+        ] {
+            let _ = writeln!(
+                out,
+                "{name} {}",
+                json_string_or_empty(&status["versionInfo"][name])
+            );
         }
         let _ = writeln!(out, "uptime {}", json_string_or_empty(&status["uptime"]));
     }
@@ -213,20 +291,38 @@ pub(super) fn write_notification_log(out: &mut String, common: &CommonFlags, log
         return write_json_line(out, log);
     }
 
-    let mut rows =
-        vec![build_table_row(["Time", "Receiver", "Integration", "Group", "Why", "Alerts", "Outcome"])];
+    let mut rows = vec![build_table_row([
+        "Time",
+        "Receiver",
+        "Integration",
+        "Group",
+        "Why",
+        "Alerts",
+        "Outcome",
+    ])];
     for delivery in log.as_array().into_iter().flatten() {
         let instead_of = json_string_or_empty(&delivery["insteadOf"]);
         let error = json_string_or_empty(&delivery["error"]);
         let receiver = json_string_or_empty(&delivery["receiver"]);
         rows.push(vec![
             common.format_api_timestamp(&delivery["time"]),
-            if instead_of.is_empty() { receiver } else { format!("{receiver} (instead of {instead_of})") },
+            if instead_of.is_empty() {
+                receiver
+            } else {
+                format!("{receiver} (instead of {instead_of})")
+            },
             json_string_or_empty(&delivery["integration"]),
             json_string_or_empty(&delivery["groupKey"]),
             json_string_or_empty(&delivery["reason"]),
-            format!("{} firing, {} resolved", delivery["firing"], delivery["resolved"]),
-            if error.is_empty() { "delivered".into() } else { error },
+            format!(
+                "{} firing, {} resolved",
+                delivery["firing"], delivery["resolved"]
+            ),
+            if error.is_empty() {
+                "delivered".into()
+            } else {
+                error
+            },
         ]);
     }
 

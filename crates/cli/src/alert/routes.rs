@@ -55,27 +55,43 @@ pub(super) async fn run_alert_routes_command(
         RoutesSubcommand::Show => {
             out.push_str("Routing tree:\n.\n");
             write_route_tree(out, "", true, &config.route, &|route| {
-                (format_alert_route(route, true, true), route.routes.iter().collect())
+                (
+                    format_alert_route(route, true, true),
+                    route.routes.iter().collect(),
+                )
             });
             out.push('\n');
             Ok(())
         }
-        RoutesSubcommand::Test { verify, tree, labels } => {
+        RoutesSubcommand::Test {
+            verify,
+            tree,
+            labels,
+        } => {
             let labels = parse_key_value_pairs(labels, "Labels")?;
-            let labels = labels.iter().map(|(name, value)| (name, value.as_str().unwrap_or_default()));
+            let labels = labels
+                .iter()
+                .map(|(name, value)| (name, value.as_str().unwrap_or_default()));
             let labels = Labels::from_pairs(labels).map_err(|error| error.to_string())?;
 
             if tree {
                 out.push_str("Matching routes:\n.\n");
                 write_route_tree(out, "", true, &config.route, &|route| {
                     let children = matching_child_routes(route, &labels);
-                    (format_alert_route(route, false, children.is_empty()), children)
+                    (
+                        format_alert_route(route, false, children.is_empty()),
+                        children,
+                    )
                 });
                 out.push_str("\n\n");
             }
 
-            let receivers: Vec<&str> =
-                config.route.matching_routes(&labels).iter().map(|route| route.receiver.as_str()).collect();
+            let receivers: Vec<&str> = config
+                .route
+                .matching_routes(&labels)
+                .iter()
+                .map(|route| route.receiver.as_str())
+                .collect();
             let receivers = receivers.join(",");
             out.push_str(&format!("{receivers}\n"));
             match verify {
@@ -92,7 +108,11 @@ pub(super) async fn run_alert_routes_command(
 /// Returns the direct children of `route` that an alert with `labels` is routed through.
 fn matching_child_routes<'r>(route: &'r Route, labels: &Labels) -> Vec<&'r Route> {
     let mut children = Vec::new();
-    for child in route.routes.iter().filter(|child| !child.matching_routes(labels).is_empty()) {
+    for child in route
+        .routes
+        .iter()
+        .filter(|child| !child.matching_routes(labels).is_empty())
+    {
         children.push(child);
         if !child.continue_matching {
             break;
@@ -129,15 +149,27 @@ fn write_route_tree<'r>(
     describe_node: &dyn Fn(&'r Route) -> TreeNode<'r>,
 ) {
     let (text, children) = describe_node(route);
-    out.push_str(&format!("{indent}{} {text}\n", if is_last { "└──" } else { "├──" }));
+    out.push_str(&format!(
+        "{indent}{} {text}\n",
+        if is_last { "└──" } else { "├──" }
+    ));
     let indent = format!("{indent}{}", if is_last { "    " } else { "│   " });
     for (index, route) in children.iter().enumerate() {
-        write_route_tree(out, &indent, index + 1 == children.len(), route, describe_node);
+        write_route_tree(
+            out,
+            &indent,
+            index + 1 == children.len(),
+            route,
+            describe_node,
+        );
     }
 }
 
 /// Validates Alertmanager configuration files and their templates.
-pub(super) fn validate_alertmanager_config_files(files: &[PathBuf], out: &mut String) -> Result<(), String> {
+pub(super) fn validate_alertmanager_config_files(
+    files: &[PathBuf],
+    out: &mut String,
+) -> Result<(), String> {
     let mut failed_count = 0;
     for file in files {
         out.push_str(&format!("Checking '{}'", file.display()));
@@ -154,7 +186,9 @@ pub(super) fn validate_alertmanager_config_files(files: &[PathBuf], out: &mut St
                     config.templates.len()
                 ));
                 for setting in &config.inactive_settings {
-                    out.push_str(&format!("  NOTE: {setting} is accepted but has no effect yet\n"));
+                    out.push_str(&format!(
+                        "  NOTE: {setting} is accepted but has no effect yet\n"
+                    ));
                 }
                 for warning in &config.warnings {
                     out.push_str(&format!("  WARNING: {warning}\n"));
@@ -167,5 +201,9 @@ pub(super) fn validate_alertmanager_config_files(files: &[PathBuf], out: &mut St
         out.push('\n');
     }
 
-    if failed_count > 0 { Err(format!("failed to validate {failed_count} file(s)")) } else { Ok(()) }
+    if failed_count > 0 {
+        Err(format!("failed to validate {failed_count} file(s)"))
+    } else {
+        Ok(())
+    }
 }

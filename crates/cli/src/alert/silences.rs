@@ -12,8 +12,8 @@ use serde_json::{Map, Value, json};
 
 use super::client::Client;
 use super::{
-    CommonFlags, append_filter_params, convert_bare_alert_name_to_matcher, now_ms, parse_api_timestamp_ms,
-    parse_key_value_pairs, print,
+    CommonFlags, append_filter_params, convert_bare_alert_name_to_matcher, now_ms,
+    parse_api_timestamp_ms, parse_key_value_pairs, print,
 };
 
 #[derive(Subcommand, Debug)]
@@ -131,7 +131,11 @@ impl RecurringHours {
                 .ok_or_else(|| format!("--times: {text:?} is not of the form 02:00-04:00"))?;
             Ok(json!({"start_time": from, "end_time": to}))
         };
-        let times = self.times.iter().map(parse_time_range).collect::<Result<Vec<Value>, String>>()?;
+        let times = self
+            .times
+            .iter()
+            .map(parse_time_range)
+            .collect::<Result<Vec<Value>, String>>()?;
 
         for (key, value) in [
             ("times", json!(times)),
@@ -165,13 +169,19 @@ fn resolve_silence_end_time(
 ) -> Result<i64, String> {
     let end = match (end, duration) {
         (Some(end), _) => parse_rfc3339_flag(end)?,
-        (None, Some(duration)) => match parse_duration(duration).map_err(|error| error.to_string())? {
-            0 => return Err("silence duration must be greater than 0".into()),
-            ms => start + ms,
-        },
+        (None, Some(duration)) => {
+            match parse_duration(duration).map_err(|error| error.to_string())? {
+                0 => return Err("silence duration must be greater than 0".into()),
+                ms => start + ms,
+            }
+        }
         (None, None) => default_end,
     };
-    if start > end { Err("silence cannot start after it ends".into()) } else { Ok(end) }
+    if start > end {
+        Err("silence cannot start after it ends".into())
+    } else {
+        Ok(end)
+    }
 }
 
 fn parse_rfc3339_flag(text: &str) -> Result<i64, String> {
@@ -180,18 +190,30 @@ fn parse_rfc3339_flag(text: &str) -> Result<i64, String> {
 
 /// Returns the current user's name from the environment. Falls back to `/etc/passwd`, because cron
 /// and containers may leave the variables empty.
-#[allow(clippy::disallowed_methods, reason = "the command line reads the environment")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the command line reads the environment"
+)]
 fn current_user_name() -> String {
-    let mut names = ["USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
-    names.find(|name| !name.is_empty()).or_else(user_name_from_passwd).unwrap_or_default()
+    let mut names = ["USER", "LOGNAME"]
+        .into_iter()
+        .filter_map(|name| std::env::var(name).ok());
+    names
+        .find(|name| !name.is_empty())
+        .or_else(user_name_from_passwd)
+        .unwrap_or_default()
 }
 
 /// Looks up the owner of this process in `/etc/passwd`.
 fn user_name_from_passwd() -> Option<String> {
     let id = std::fs::metadata("/proc/self").ok()?.uid().to_string();
     let accounts = std::fs::read_to_string("/etc/passwd").ok()?;
-    let mut accounts = accounts.lines().map(|line| line.split(':').collect::<Vec<_>>());
-    accounts.find(|fields| fields.get(2) == Some(&id.as_str())).map(|fields| fields[0].to_owned())
+    let mut accounts = accounts
+        .lines()
+        .map(|line| line.split(':').collect::<Vec<_>>());
+    accounts
+        .find(|fields| fields.get(2) == Some(&id.as_str()))
+        .map(|fields| fields[0].to_owned())
 }
 
 pub(super) async fn run_silence_command(
@@ -237,17 +259,31 @@ pub(super) async fn run_silence_command(
             let id = post_silence(client, &silence).await?;
             out.push_str(&format!("{id}\n"));
         }
-        SilenceCommand::Query { expired, quiet, created_by, id, within, matchers } => {
+        SilenceCommand::Query {
+            expired,
+            quiet,
+            created_by,
+            id,
+            within,
+            matchers,
+        } => {
             let mut path = "/api/v2/silences?".to_owned();
             append_filter_params(&mut path, matchers);
-            let within =
-                within.map(|text| parse_duration(&text).map_err(|error| format!("--within: {error}")));
+            let within = within
+                .map(|text| parse_duration(&text).map_err(|error| format!("--within: {error}")));
             let now = now_ms();
             let within = within.transpose()?.unwrap_or(i64::MAX / 2);
 
-            let mut silences = client.get_json(&path).await?.as_array().cloned().unwrap_or_default();
+            let mut silences = client
+                .get_json(&path)
+                .await?
+                .as_array()
+                .cloned()
+                .unwrap_or_default();
             let matches_flag = |value: &Value, wanted: &Option<String>| {
-                wanted.as_deref().is_none_or(|wanted| value.as_str() == Some(wanted))
+                wanted
+                    .as_deref()
+                    .is_none_or(|wanted| value.as_str() == Some(wanted))
             };
             silences.retain(|silence| {
                 let ends_at = parse_api_timestamp_ms(&silence["endsAt"]);
@@ -261,16 +297,26 @@ pub(super) async fn run_silence_command(
         }
         SilenceCommand::Expire { ids } => {
             for id in ids {
-                client.send_json_request(Method::DELETE, &silence_api_path(&id), None).await?;
+                client
+                    .send_json_request(Method::DELETE, &silence_api_path(&id), None)
+                    .await?;
             }
         }
-        SilenceCommand::Update { quiet, duration, start, end, comment, ids } => {
+        SilenceCommand::Update {
+            quiet,
+            duration,
+            start,
+            end,
+            comment,
+            ids,
+        } => {
             let mut changed = Vec::new();
             for id in ids {
                 let mut silence = client.get_json(&silence_api_path(&id)).await?;
-                let starts_at = start
-                    .as_deref()
-                    .map_or(Ok(parse_api_timestamp_ms(&silence["startsAt"])), parse_rfc3339_flag)?;
+                let starts_at = start.as_deref().map_or(
+                    Ok(parse_api_timestamp_ms(&silence["startsAt"])),
+                    parse_rfc3339_flag,
+                )?;
                 let ends_at = resolve_silence_end_time(
                     starts_at,
                     end.as_deref(),
@@ -318,9 +364,17 @@ fn show_silences(silences: Vec<Value>, quiet: bool, common: &CommonFlags, out: &
     }
 }
 
-async fn post_silence(client: &Client, silence: &Value) -> Result<String, super::client::RequestFailure> {
-    let response = client.send_json_request(Method::POST, "/api/v2/silences", Some(silence)).await?;
-    Ok(response["silenceID"].as_str().unwrap_or_default().to_owned())
+async fn post_silence(
+    client: &Client,
+    silence: &Value,
+) -> Result<String, super::client::RequestFailure> {
+    let response = client
+        .send_json_request(Method::POST, "/api/v2/silences", Some(silence))
+        .await?;
+    Ok(response["silenceID"]
+        .as_str()
+        .unwrap_or_default()
+        .to_owned())
 }
 
 async fn import_silences(
@@ -330,12 +384,13 @@ async fn import_silences(
     out: &mut String,
 ) -> Result<(), String> {
     let text = match file {
-        Some(file) => {
-            std::fs::read_to_string(&file).map_err(|error| format!("{}: {error}", file.display()))?
-        }
+        Some(file) => std::fs::read_to_string(&file)
+            .map_err(|error| format!("{}: {error}", file.display()))?,
         None => {
             let mut text = String::new();
-            std::io::stdin().read_to_string(&mut text).map_err(|error| error.to_string())?;
+            std::io::stdin()
+                .read_to_string(&mut text)
+                .map_err(|error| error.to_string())?;
             text
         }
     };
@@ -364,7 +419,11 @@ async fn import_silences(
 
     match errors.as_slice() {
         [] => Ok(()),
-        _ => Err(format!("couldn't import {} out of {count} silences\n{}", errors.len(), errors.join("\n"))),
+        _ => Err(format!(
+            "couldn't import {} out of {count} silences\n{}",
+            errors.len(),
+            errors.join("\n")
+        )),
     }
 }
 
@@ -382,11 +441,19 @@ mod tests {
         };
         let json = hours.to_time_intervals().unwrap().unwrap();
         alert::Schedule::parse(&json.to_string()).unwrap();
-        assert!(RecurringHours::default().to_time_intervals().unwrap().is_none());
         assert!(
-            RecurringHours { location: Some("UTC".into()), ..RecurringHours::default() }
+            RecurringHours::default()
                 .to_time_intervals()
-                .is_err()
+                .unwrap()
+                .is_none()
+        );
+        assert!(
+            RecurringHours {
+                location: Some("UTC".into()),
+                ..RecurringHours::default()
+            }
+            .to_time_intervals()
+            .is_err()
         );
         assert_eq!(resolve_silence_end_time(5, None, Some("1s"), 0), Ok(1005));
         assert!(resolve_silence_end_time(5, None, None, 4).is_err());

@@ -23,7 +23,8 @@ pub(super) enum TemplateCommand {
         /// Template type; html escapes values.
         #[arg(long = "template.type", value_enum, default_value_t = TemplateKind::Text)]
         kind: TemplateKind,
-        /// File with the template data, in the JSON format of a webhook. Defaults to one firing alert.
+        /// File with the template data, in the JSON format of a webhook. Defaults to one firing
+        /// alert.
         #[arg(long = "template.data", value_name = "FILE")]
         data: Option<PathBuf>,
     },
@@ -40,10 +41,20 @@ pub(super) fn run_template_command(
     now: i64,
     out: &mut String,
 ) -> Result<(), String> {
-    let TemplateCommand::Render { files, text, kind, data } = command;
-    let patterns: Vec<String> = files.iter().map(|file| file.to_string_lossy().into_owned()).collect();
+    let TemplateCommand::Render {
+        files,
+        text,
+        kind,
+        data,
+    } = command;
+    let patterns: Vec<String> = files
+        .iter()
+        .map(|file| file.to_string_lossy().into_owned())
+        .collect();
     let templates = alertmanager::load_templates(&config::ConfigSources::default(), &patterns)?;
-    let data = data.as_deref().map_or_else(|| Ok(example_template_data()), read_template_data)?;
+    let data = data
+        .as_deref()
+        .map_or_else(|| Ok(example_template_data()), read_template_data)?;
     out.push_str(&render_template(&templates, &text, kind, &data, now)?);
     out.push('\n');
     Ok(())
@@ -56,8 +67,7 @@ fn read_template_data(file: &Path) -> Result<Value, String> {
 }
 
 fn example_template_data() -> Value {
-    let labels =
-        json!({"alertname": "InstanceDown", "instance": "web-1:9100", "job": "node", "severity": "page"});
+    let labels = json!({"alertname": "InstanceDown", "instance": "web-1:9100", "job": "node", "severity": "page"});
     json!({
         "receiver": "team",
         "groupLabels": {"alertname": "InstanceDown"},
@@ -100,25 +110,38 @@ fn render_template(
             generator_url: text_of(&fields["generatorURL"]),
         })
     };
-    let alerts = data["alerts"].as_array().into_iter().flatten().map(parse_alert);
+    let alerts = data["alerts"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(parse_alert);
     let alerts: Vec<Alert> = alerts.collect::<Result<_, String>>()?;
 
-    let route_labels: BTreeMap<String, String> =
-        parse_labels(&data["routeLabels"])?.iter().map(|(name, value)| (name.into(), value.into())).collect();
+    let route_labels: BTreeMap<String, String> = parse_labels(&data["routeLabels"])?
+        .iter()
+        .map(|(name, value)| (name.into(), value.into()))
+        .collect();
     let receiver = text_of(&data["receiver"]);
     let external_url = text_of(&data["externalURL"]);
     let template_data = TemplateData {
         receiver: &receiver,
         group_labels: &parse_labels(&data["groupLabels"])?,
         route_labels: &route_labels,
-        reason: data["notification_reason"].as_str().unwrap_or("first notification"),
+        reason: data["notification_reason"]
+            .as_str()
+            .unwrap_or("first notification"),
         external_url: &external_url,
         alerts: &alerts,
         now,
         since: now,
         previous_message_id: "",
     };
-    templates.render_template_with_webhook_payload(text, kind == TemplateKind::Html, &template_data, data)
+    templates.render_template_with_webhook_payload(
+        text,
+        kind == TemplateKind::Html,
+        &template_data,
+        data,
+    )
 }
 
 #[cfg(test)]
@@ -132,19 +155,29 @@ mod tests {
             "{{ define \"mine\" }}{{ .CommonLabels.job }} {{ len .Alerts.Resolved }}{{ end }}",
         )]);
         let templates = templates.unwrap();
-        let render =
-            |text, kind, data: &Value| render_template(&templates, text, kind, data, 1_700_000_000_000);
+        let render = |text, kind, data: &Value| {
+            render_template(&templates, text, kind, data, 1_700_000_000_000)
+        };
 
         assert_eq!(
-            render("{{ template \"slack.default.title\" . }}", TemplateKind::Text, &example_template_data())
-                .unwrap(),
+            render(
+                "{{ template \"slack.default.title\" . }}",
+                TemplateKind::Text,
+                &example_template_data()
+            )
+            .unwrap(),
             "[FIRING:1] InstanceDown (web-1:9100 node page)"
         );
 
-        let data =
-            json!({"alerts": [{"labels": {"job": "<a>"}, "status": "resolved"}, {"labels": {"job": "<a>"}}]});
-        assert_eq!(render("{{ template \"mine\" . }}", TemplateKind::Text, &data).unwrap(), "<a> 1");
-        assert_eq!(render("{{ template \"mine\" . }}", TemplateKind::Html, &data).unwrap(), "&lt;a&gt; 1");
+        let data = json!({"alerts": [{"labels": {"job": "<a>"}, "status": "resolved"}, {"labels": {"job": "<a>"}}]});
+        assert_eq!(
+            render("{{ template \"mine\" . }}", TemplateKind::Text, &data).unwrap(),
+            "<a> 1"
+        );
+        assert_eq!(
+            render("{{ template \"mine\" . }}", TemplateKind::Html, &data).unwrap(),
+            "&lt;a&gt; 1"
+        );
 
         let payload = json!({"commonLabels": {"job": "given"}, "alerts": [{"startsAt": "2026-01-05T01:30:15.25+09:00"}]});
         let text = "{{ .CommonLabels.job }} {{ (index .Alerts 0).StartsAt }}";
@@ -152,6 +185,10 @@ mod tests {
             render(text, TemplateKind::Text, &payload).unwrap(),
             "given 2026-01-05 01:30:15.25 +0900 +0900"
         );
-        assert!(render("{{ nope }}", TemplateKind::Text, &data).unwrap_err().contains("nope"));
+        assert!(
+            render("{{ nope }}", TemplateKind::Text, &data)
+                .unwrap_err()
+                .contains("nope")
+        );
     }
 }

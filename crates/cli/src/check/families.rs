@@ -43,8 +43,17 @@ pub(super) fn parse_metric_families(text: &[u8]) -> Result<BTreeMap<String, Fami
         }
     }
 
-    if !text.rsplit(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii().is_empty() {
-        return Err(error_at_offset(text.len(), "unexpected end of input stream"));
+    if !text
+        .rsplit(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default()
+        .trim_ascii()
+        .is_empty()
+    {
+        return Err(error_at_offset(
+            text.len(),
+            "unexpected end of input stream",
+        ));
     }
     families.retain(|_, family| family.sample_count > 0);
     Ok(families)
@@ -81,17 +90,27 @@ fn add_exposition_line_to_metric_families(
                 MetricKind::Summary => "quantile",
                 _ => "",
             };
-            if let Some(value) =
-                labels.get(boundary_label).filter(|value| model::number::parse_float(value).is_err())
+            if let Some(value) = labels
+                .get(boundary_label)
+                .filter(|value| model::number::parse_float(value).is_err())
             {
-                return Err(format!("expected float as value for '{boundary_label}' label, got {value:?}"));
+                return Err(format!(
+                    "expected float as value for '{boundary_label}' label, got {value:?}"
+                ));
             }
 
-            let count = family
-                .label_set_counts
-                .entry(labels.filter_labels_by_name(|name| name != METRIC_NAME && name != boundary_label))
-                .or_default();
-            *count = if boundary_label.is_empty() { *count + 1 } else { 1 };
+            let count =
+                family
+                    .label_set_counts
+                    .entry(labels.filter_labels_by_name(|name| {
+                        name != METRIC_NAME && name != boundary_label
+                    }))
+                    .or_default();
+            *count = if boundary_label.is_empty() {
+                *count + 1
+            } else {
+                1
+            };
             family.sample_count += 1;
         }
         Entry::Help { .. } | Entry::Unit { .. } => {}
@@ -113,6 +132,9 @@ fn get_or_create_metric_family<'a>(
                 | (Some(MetricKind::Summary), "sum" | "count")
         )
     });
-    let name = base.filter(|_| !families.contains_key(name)).map_or(name, |(base, _)| base).to_owned();
+    let name = base
+        .filter(|_| !families.contains_key(name))
+        .map_or(name, |(base, _)| base)
+        .to_owned();
     (name.clone(), families.entry(name).or_default())
 }

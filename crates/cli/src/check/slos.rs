@@ -23,22 +23,31 @@ struct Options {
     enable_feature: Vec<String>,
 }
 
-#[allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#[allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 pub(super) fn run_check_slos(args: Vec<String>) -> ExitCode {
     let options: Options = match crate::parse_command_args("isobar check slos", args, 2) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
 
-    let (enabled_features, warnings) = config::features::parse_feature_flags(&options.enable_feature);
-    warnings.iter().for_each(|warning| eprintln!("isobar: {warning}"));
+    let (enabled_features, warnings) =
+        config::features::parse_feature_flags(&options.enable_feature);
+    warnings
+        .iter()
+        .for_each(|warning| eprintln!("isobar: {warning}"));
 
     let mut defined_in = BTreeMap::new();
     let mut rules = String::new();
     let mut is_valid = true;
     for file in &options.files {
         match slo_file_to_rule_groups(file, &mut defined_in, &enabled_features.parser) {
-            Ok(groups) if options.print_rules => rules.extend(groups.iter().map(|group| group.to_yaml(0))),
+            Ok(groups) if options.print_rules => {
+                rules.extend(groups.iter().map(|group| group.to_yaml(0)))
+            }
             Ok(groups) => println!(
                 "{} SUCCESS: {} SLO{}",
                 file.display(),
@@ -47,7 +56,9 @@ pub(super) fn run_check_slos(args: Vec<String>) -> ExitCode {
             ),
             Err(errors) => {
                 is_valid = false;
-                errors.iter().for_each(|error| eprintln!("{} FAILED: {error}", file.display()));
+                errors
+                    .iter()
+                    .for_each(|error| eprintln!("{} FAILED: {error}", file.display()));
             }
         }
     }
@@ -55,7 +66,11 @@ pub(super) fn run_check_slos(args: Vec<String>) -> ExitCode {
     if is_valid && options.print_rules {
         print!("groups:\n{rules}");
     }
-    if is_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if is_valid {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
 }
 
 #[allow(clippy::print_stderr, reason = "this is the command line")]
@@ -70,9 +85,17 @@ fn slo_file_to_rule_groups<'p>(
         eprintln!("{} WARNING: {warning}", file.display());
     }
 
-    let groups = slos.iter().map(|slo| match defined_in.insert(slo.id(), file) {
-        Some(other) => Err(format!("the SLO {} is also defined in {}", slo.id(), other.display())),
-        None => slo.to_group_spec(RuleScope::Local, parser),
-    });
-    groups.collect::<Result<_, _>>().map_err(|error| vec![error])
+    let groups = slos
+        .iter()
+        .map(|slo| match defined_in.insert(slo.id(), file) {
+            Some(other) => Err(format!(
+                "the SLO {} is also defined in {}",
+                slo.id(),
+                other.display()
+            )),
+            None => slo.to_group_spec(RuleScope::Local, parser),
+        });
+    groups
+        .collect::<Result<_, _>>()
+        .map_err(|error| vec![error])
 }

@@ -1,4 +1,5 @@
-//! `isobar federation status`: the regions that a node queries, and whether each of their endpoints responds.
+//! `isobar federation status`: the regions that a node queries, and whether each of their endpoints
+//! responds.
 
 use std::process::ExitCode;
 
@@ -28,14 +29,18 @@ enum Command {
 
 /// Runs `isobar federation` with the arguments that follow the command name.
 pub fn run_federation_command(args: Vec<String>) -> ExitCode {
-    parse_and_run_cli_command("isobar federation", args, async |Command::Status { at: server, json }| {
-        let status = request_api_data(&server, &Method::GET, "federation/status", "").await?;
-        Ok(if json {
-            format!("{status:#}\n")
-        } else {
-            render_region_status(json_array_field(&status, "regions"))
-        })
-    })
+    parse_and_run_cli_command(
+        "isobar federation",
+        args,
+        async |Command::Status { at: server, json }| {
+            let status = request_api_data(&server, &Method::GET, "federation/status", "").await?;
+            Ok(if json {
+                format!("{status:#}\n")
+            } else {
+                render_region_status(json_array_field(&status, "regions"))
+            })
+        },
+    )
 }
 
 fn render_region_status(regions: &[Value]) -> String {
@@ -50,21 +55,38 @@ fn render_region_status(regions: &[Value]) -> String {
     for region in regions {
         let name = json_str_field(region, "name").to_owned();
         let bytes = |key: &str| format_bytes(region[key].as_u64().unwrap_or(0));
-        let replica_of =
-            region["copiesOf"].as_str().map(|primary| format!(", replica of {primary}")).unwrap_or_default();
+        let replica_of = region["copiesOf"]
+            .as_str()
+            .map(|primary| format!(", replica of {primary}"))
+            .unwrap_or_default();
         rows.push(vec![
             name.clone(),
-            if region["available"] == true { "available" } else { "UNAVAILABLE" }.to_owned(),
+            if region["available"] == true {
+                "available"
+            } else {
+                "UNAVAILABLE"
+            }
+            .to_owned(),
             format!("{}{replica_of}", json_str_field(region, "kind")),
-            if region["required"] == true { "yes" } else { "no" }.to_owned(),
+            if region["required"] == true {
+                "yes"
+            } else {
+                "no"
+            }
+            .to_owned(),
             region["requests"].to_string(),
             region["failures"].to_string(),
             bytes("sentBytes"),
             bytes("receivedBytes"),
-            region["digestAgeSeconds"].as_f64().map_or("-".to_owned(), |age| format!("{age:.0} s old")),
+            region["digestAgeSeconds"]
+                .as_f64()
+                .map_or("-".to_owned(), |age| format!("{age:.0} s old")),
         ]);
 
-        for warning in json_array_field(region, "warnings").iter().filter_map(Value::as_str) {
+        for warning in json_array_field(region, "warnings")
+            .iter()
+            .filter_map(Value::as_str)
+        {
             warnings.push_str(&format!("warning: region {name}: {warning}\n"));
         }
         for endpoint in json_array_field(region, "endpoints") {
@@ -73,14 +95,23 @@ fn render_region_status(regions: &[Value]) -> String {
                 // Control characters are replaced, because the error may contain text from the
                 // remote server.
                 None => {
-                    format!("FAILED: {}", json_str_field(endpoint, "error").replace(char::is_control, " "))
+                    format!(
+                        "FAILED: {}",
+                        json_str_field(endpoint, "error").replace(char::is_control, " ")
+                    )
                 }
             };
-            endpoints.push(vec![name.clone(), json_str_field(endpoint, "url").to_owned(), outcome]);
+            endpoints.push(vec![
+                name.clone(),
+                json_str_field(endpoint, "url").to_owned(),
+                outcome,
+            ]);
         }
     }
 
-    let header = ["REGION", "STATE", "KIND", "REQUIRED", "REQUESTS", "FAILED", "SENT", "RECEIVED", "DIGEST"];
+    let header = [
+        "REGION", "STATE", "KIND", "REQUIRED", "REQUESTS", "FAILED", "SENT", "RECEIVED", "DIGEST",
+    ];
     format!(
         "{}\n{}{warnings}",
         render_table(&header, &rows),

@@ -27,15 +27,24 @@ pub(super) async fn move_replica(
     from: &str,
     to: &str,
 ) -> Result<String, String> {
-    let form = format!("shard={shard}&from={}&to={}", percent_encode(from), percent_encode(to));
+    let form = format!(
+        "shard={shard}&from={}&to={}",
+        percent_encode(from),
+        percent_encode(to)
+    );
     request_api_data(server, &Method::POST, "cluster/move", &form).await?;
     let pending_moves = |status: &Value| {
-        let replicas =
-            shard_replicas_on_node(status, from).into_iter().filter(|(id, _)| *id == u64::from(shard));
-        replicas.map(|(shard, _)| format!("shard {shard}")).collect()
+        let replicas = shard_replicas_on_node(status, from)
+            .into_iter()
+            .filter(|(id, _)| *id == u64::from(shard));
+        replicas
+            .map(|(shard, _)| format!("shard {shard}"))
+            .collect()
     };
     wait_for_replica_moves(server, &format!("the replica on {from}"), pending_moves).await?;
-    Ok(format!("moved the replica of shard {shard} from {from} to {to}\n"))
+    Ok(format!(
+        "moved the replica of shard {shard} from {from} to {to}\n"
+    ))
 }
 
 /// Moves all replicas off a node, and waits until its remote write queue is empty.
@@ -47,7 +56,10 @@ pub(super) async fn drain_node(
     let form = format!("node={}&fewer_zones={fewer_zones}", percent_encode(node));
     request_node_drain(server, &form).await?;
     let pending_moves = |status: &Value| {
-        shard_replicas_on_node(status, node).into_iter().map(|(shard, _)| format!("shard {shard}")).collect()
+        shard_replicas_on_node(status, node)
+            .into_iter()
+            .map(|(shard, _)| format!("shard {shard}"))
+            .collect()
     };
     wait_for_replica_moves(server, node, pending_moves).await?;
 
@@ -56,7 +68,9 @@ pub(super) async fn drain_node(
     let mut last_progress = clock.monotonic_time();
     while let Some((samples, message)) = request_node_drain(server, &form).await? {
         if samples < previous_samples {
-            print_progress_to_stderr(&format!("{node}: {samples} samples left to send to remote write\n"));
+            print_progress_to_stderr(&format!(
+                "{node}: {samples} samples left to send to remote write\n"
+            ));
             last_progress = clock.monotonic_time();
         } else if clock.monotonic_time().saturating_sub(last_progress) >= QUEUE_STALL_TIMEOUT {
             let state = message.split("; ").next().unwrap_or_default();
@@ -76,7 +90,10 @@ pub(super) async fn drain_node(
 
 /// Asks the server to drain a node. If the node's remote write queue is still not empty after the
 /// server has waited a few seconds, returns the number of queued samples and the server's message.
-async fn request_node_drain(server: &ServerFlags, form: &str) -> Result<Option<(u64, String)>, String> {
+async fn request_node_drain(
+    server: &ServerFlags,
+    form: &str,
+) -> Result<Option<(u64, String)>, String> {
     let Err(message) = request_api_data(server, &Method::POST, "cluster/drain", form).await else {
         return Ok(None);
     };
@@ -88,23 +105,36 @@ async fn request_node_drain(server: &ServerFlags, form: &str) -> Result<Option<(
 }
 
 /// Permanently removes a node from the cluster.
-pub(super) async fn remove_node_from_cluster(server: &ServerFlags, node: &str) -> Result<String, String> {
+pub(super) async fn remove_node_from_cluster(
+    server: &ServerFlags,
+    node: &str,
+) -> Result<String, String> {
     let caveat = remote_write_warning_if_unreachable(server, node).await?;
-    request_api_data(server, &Method::POST, "cluster/remove", &format!("node={}", percent_encode(node)))
-        .await?;
+    request_api_data(
+        server,
+        &Method::POST,
+        "cluster/remove",
+        &format!("node={}", percent_encode(node)),
+    )
+    .await?;
     Ok(format!("{node} is permanently removed\n{caveat}"))
 }
 
 /// Returns a warning that the node's remote write queue could not be checked, if the node is
 /// unreachable. Otherwise returns an empty string.
-async fn remote_write_warning_if_unreachable(server: &ServerFlags, node: &str) -> Result<String, String> {
+async fn remote_write_warning_if_unreachable(
+    server: &ServerFlags,
+    node: &str,
+) -> Result<String, String> {
     let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
-    Ok(match find_cluster_member(&status, node).is_some_and(|member| member["answers"] == false) {
-        true => format!(
-            "{node} does not respond: samples in its remote write queue, if it has any, have not been sent\n"
-        ),
-        false => String::new(),
-    })
+    Ok(
+        match find_cluster_member(&status, node).is_some_and(|member| member["answers"] == false) {
+            true => format!(
+                "{node} does not respond: samples in its remote write queue, if it has any, have not been sent\n"
+            ),
+            false => String::new(),
+        },
+    )
 }
 
 /// Finds a cluster member by name or ID.
@@ -115,19 +145,29 @@ fn find_cluster_member<'s>(status: &'s Value, node: &str) -> Option<&'s Value> {
 }
 
 /// Rebalances replicas and waits for the moves. With `dry_run`, only returns the planned moves.
-pub(super) async fn rebalance_replicas(server: &ServerFlags, dry_run: bool) -> Result<String, String> {
+pub(super) async fn rebalance_replicas(
+    server: &ServerFlags,
+    dry_run: bool,
+) -> Result<String, String> {
     if dry_run {
-        let response = request_api_data(server, &Method::POST, "cluster/rebalance", "dry_run=true").await?;
+        let response =
+            request_api_data(server, &Method::POST, "cluster/rebalance", "dry_run=true").await?;
         return Ok(render_planned_moves(json_array_field(&response, "moves")));
     }
 
     loop {
         let response = request_api_data(server, &Method::POST, "cluster/rebalance", "").await?;
-        print_progress_to_stderr(&render_replica_move_lines(json_array_field(&response, "moves")));
+        print_progress_to_stderr(&render_replica_move_lines(json_array_field(
+            &response, "moves",
+        )));
 
         let moving_shards = |status: &Value| {
-            let shards = json_array_field(status, "shards").iter().filter(|shard| has_leaving_replica(shard));
-            shards.map(|shard| format!("shard {}", shard["shard"])).collect()
+            let shards = json_array_field(status, "shards")
+                .iter()
+                .filter(|shard| has_leaving_replica(shard));
+            shards
+                .map(|shard| format!("shard {}", shard["shard"]))
+                .collect()
         };
         let status = request_api_data(server, &Method::GET, "cluster/status", "").await?;
         let moving: Vec<String> = moving_shards(&status);
@@ -150,25 +190,34 @@ fn find_disk_space_warning(status: &Value) -> Option<&str> {
 }
 
 fn has_leaving_replica(shard: &Value) -> bool {
-    json_array_field(shard, "replicas").iter().any(|replica| replica["leaving"] == true)
+    json_array_field(shard, "replicas")
+        .iter()
+        .any(|replica| replica["leaving"] == true)
 }
 
 /// Returns the shards with a replica on `node` (a name or ID), and whether each of these replicas
 /// is leaving.
 fn shard_replicas_on_node(status: &Value, node: &str) -> Vec<(u64, bool)> {
     let id = find_cluster_member(status, node).map_or("", |member| json_str_field(member, "node"));
-    let shards = json_array_field(status, "shards").iter().filter_map(|shard| {
-        let replica = json_array_field(shard, "replicas")
-            .iter()
-            .find(|replica| json_str_field(replica, "node") == id)?;
-        Some((shard["shard"].as_u64()?, replica["leaving"] == true))
-    });
+    let shards = json_array_field(status, "shards")
+        .iter()
+        .filter_map(|shard| {
+            let replica = json_array_field(shard, "replicas")
+                .iter()
+                .find(|replica| json_str_field(replica, "node") == id)?;
+            Some((shard["shard"].as_u64()?, replica["leaving"] == true))
+        });
     shards.collect()
 }
 
 fn render_replica_move_lines(moves: &[Value]) -> String {
-    let name_or =
-        |name: &str, fallback: &str| if name.is_empty() { fallback.to_owned() } else { name.to_owned() };
+    let name_or = |name: &str, fallback: &str| {
+        if name.is_empty() {
+            fallback.to_owned()
+        } else {
+            name.to_owned()
+        }
+    };
     let line = |m: &Value| {
         format!(
             "shard {}: {} -> {}\n",
@@ -185,7 +234,13 @@ fn render_planned_moves(moves: &[Value]) -> String {
         return "load is balanced: nothing would move\n".to_owned();
     }
 
-    let name_or_dash = |name: &str| if name.is_empty() { "-".to_owned() } else { name.to_owned() };
+    let name_or_dash = |name: &str| {
+        if name.is_empty() {
+            "-".to_owned()
+        } else {
+            name.to_owned()
+        }
+    };
     let bytes = |m: &Value| m["bytes"].as_u64().unwrap_or(0);
     let row = |m: &Value| {
         vec![
@@ -236,7 +291,9 @@ async fn wait_for_replica_moves(
                     return Ok(());
                 }
 
-                if let Some(note) = find_disk_space_warning(&status).filter(|note| *note != last_note) {
+                if let Some(note) =
+                    find_disk_space_warning(&status).filter(|note| *note != last_note)
+                {
                     print_progress_to_stderr(&format!("{note}\n"));
                     last_note = note.to_owned();
                 }
@@ -271,7 +328,10 @@ fn format_time_remaining(elapsed: Duration, done: usize, left: usize) -> String 
         return String::new();
     }
     let seconds = elapsed.as_secs_f64() / done as f64 * left as f64;
-    format!(", about {}", model::time::format_duration((seconds.ceil() as i64).max(1) * 1000))
+    format!(
+        ", about {}",
+        model::time::format_duration((seconds.ceil() as i64).max(1) * 1000)
+    )
 }
 
 #[cfg(test)]
@@ -289,21 +349,35 @@ mod tests {
         });
 
         assert_eq!(shard_replicas_on_node(&status, "a"), [(1, true)]);
-        assert_eq!(shard_replicas_on_node(&status, "0b"), [(1, false), (2, false)]);
+        assert_eq!(
+            shard_replicas_on_node(&status, "0b"),
+            [(1, false), (2, false)]
+        );
         assert_eq!(shard_replicas_on_node(&status, "c"), []);
         assert_eq!(
-            json_array_field(&status, "shards").iter().filter(|shard| has_leaving_replica(shard)).count(),
+            json_array_field(&status, "shards")
+                .iter()
+                .filter(|shard| has_leaving_replica(shard))
+                .count(),
             1
         );
 
         let planned = json!([{"shard": 1, "from": "a", "to": "c", "bytes": 1 << 20}, {"shard": 2, "from": "b", "to": "", "bytes": 0}]);
         let rendered = render_planned_moves(planned.as_array().unwrap());
         assert!(
-            rendered.starts_with("SHARD  FROM  TO  SIZE\n1      a     c   1024 KiB\n2      b     -   0 B\n"),
+            rendered.starts_with(
+                "SHARD  FROM  TO  SIZE\n1      a     c   1024 KiB\n2      b     -   0 B\n"
+            ),
             "{rendered}"
         );
-        assert!(rendered.ends_with("2 replicas would move, 1024 KiB\n"), "{rendered}");
-        assert_eq!(render_planned_moves(&[]), "load is balanced: nothing would move\n");
+        assert!(
+            rendered.ends_with("2 replicas would move, 1024 KiB\n"),
+            "{rendered}"
+        );
+        assert_eq!(
+            render_planned_moves(&[]),
+            "load is balanced: nothing would move\n"
+        );
         assert_eq!(
             render_replica_move_lines(planned.as_array().unwrap()),
             "shard 1: a -> c\nshard 2: b -> (deleted)\n"
@@ -313,6 +387,9 @@ mod tests {
     #[test]
     fn remaining_time_of_replica_moves_is_extrapolated_from_progress() {
         assert_eq!(format_time_remaining(Duration::from_secs(9), 0, 3), "");
-        assert_eq!(format_time_remaining(Duration::from_secs(60), 2, 3), ", about 1m30s");
+        assert_eq!(
+            format_time_remaining(Duration::from_secs(60), 2, 3),
+            ", about 1m30s"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Renders the cluster status as text: nodes, shards, then problems. A small cluster fits on one screen.
+//! Renders the cluster status as text: nodes, shards, then problems. A small cluster fits on one
+//! screen.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -54,7 +55,9 @@ pub(super) fn format_bytes(bytes: u64) -> String {
 
 /// Renders the notes in the cluster status, one per line.
 fn render_status_notes(status: &Value) -> String {
-    let notes = json_array_field(status, "notes").iter().filter_map(Value::as_str);
+    let notes = json_array_field(status, "notes")
+        .iter()
+        .filter_map(Value::as_str);
     notes.map(|note| format!("NOTE: {note}\n")).collect()
 }
 
@@ -79,7 +82,9 @@ fn build_cluster_member_table_row(member: &Value) -> Vec<String> {
         json_str_field(member, "address").to_owned(),
         match (&member["answers"], &member["diskFull"]) {
             (Value::Bool(true), Value::Bool(true)) => "DISK FULL",
-            (Value::Bool(true), _) if member["drained"] == true && json_u64_field(member, "replicas") > 0 => {
+            (Value::Bool(true), _)
+                if member["drained"] == true && json_u64_field(member, "replicas") > 0 =>
+            {
                 "draining"
             }
             (Value::Bool(true), _) if member["drained"] == true => "drained",
@@ -99,7 +104,13 @@ fn build_cluster_member_table_row(member: &Value) -> Vec<String> {
 }
 
 fn build_replica_move_table_row(replica_move: &Value) -> Vec<String> {
-    let name_or_dash = |name: &str| if name.is_empty() { "-".to_owned() } else { name.to_owned() };
+    let name_or_dash = |name: &str| {
+        if name.is_empty() {
+            "-".to_owned()
+        } else {
+            name.to_owned()
+        }
+    };
     let bytes = json_u64_field(replica_move, "bytes");
     let total = json_u64_field(replica_move, "total");
     let transferred = if total == 0 {
@@ -107,7 +118,9 @@ fn build_replica_move_table_row(replica_move: &Value) -> Vec<String> {
     } else {
         format!("{} of {}", format_bytes(bytes), format_bytes(total))
     };
-    let time_left = replica_move["secondsLeft"].as_i64().map(|s| model::time::format_duration(s * 1000));
+    let time_left = replica_move["secondsLeft"]
+        .as_i64()
+        .map(|s| model::time::format_duration(s * 1000));
     vec![
         json_u64_field(replica_move, "shard").to_string(),
         name_or_dash(json_str_field(replica_move, "from")),
@@ -121,21 +134,32 @@ fn build_replica_move_table_row(replica_move: &Value) -> Vec<String> {
 pub(super) fn render_cluster_status(status: &Value) -> String {
     let waiting_reason = json_str_field(status, "waitsFor");
     if !waiting_reason.is_empty() {
-        return format!("node {} is not in its cluster: {waiting_reason}\n", json_str_field(status, "node"));
+        return format!(
+            "node {} is not in its cluster: {waiting_reason}\n",
+            json_str_field(status, "node")
+        );
     }
 
     let members = json_array_field(status, "members");
     let shards = json_array_field(status, "shards");
-    let names: BTreeMap<&str, &str> =
-        members.iter().map(|m| (json_str_field(m, "node"), json_str_field(m, "name"))).collect();
-    let node_name =
-        |node: &str| names.get(node).map_or_else(|| node.to_owned(), |node_name| (*node_name).to_owned());
+    let names: BTreeMap<&str, &str> = members
+        .iter()
+        .map(|m| (json_str_field(m, "node"), json_str_field(m, "name")))
+        .collect();
+    let node_name = |node: &str| {
+        names
+            .get(node)
+            .map_or_else(|| node.to_owned(), |node_name| (*node_name).to_owned())
+    };
 
     let leaderless = json_u64_field(status, "shardsWithoutLeader");
     let under_replicated = json_u64_field(status, "underReplicatedShards");
     let unreachable = members.iter().filter(|m| m["answers"] != true).count();
-    let health =
-        if leaderless == 0 && under_replicated == 0 && unreachable == 0 { "healthy" } else { "NOT HEALTHY" };
+    let health = if leaderless == 0 && under_replicated == 0 && unreachable == 0 {
+        "healthy"
+    } else {
+        "NOT HEALTHY"
+    };
     let mut out = format!(
         "cluster {} ({health}): {} nodes, {unreachable} unreachable; {} shards, {leaderless} without leader, {under_replicated} under-replicated\n\n",
         json_str_field(status, "name"),
@@ -144,7 +168,12 @@ pub(super) fn render_cluster_status(status: &Value) -> String {
     );
 
     let rows: Vec<_> = members.iter().map(build_cluster_member_table_row).collect();
-    out += &render_table(&["NODE", "ZONE", "ADDRESS", "STATE", "META", "REPLICAS", "LEADS"], &rows);
+    out += &render_table(
+        &[
+            "NODE", "ZONE", "ADDRESS", "STATE", "META", "REPLICAS", "LEADS",
+        ],
+        &rows,
+    );
     out.push('\n');
 
     let rows: Vec<Vec<String>> = shards
@@ -153,33 +182,64 @@ pub(super) fn render_cluster_status(status: &Value) -> String {
             let replicas = json_array_field(shard, "replicas").iter().map(|replica| {
                 let state = json_str_field(replica, "state");
                 let lag = json_u64_field(replica, "lag");
-                let lag_suffix = if lag > 0 { format!(" -{lag}") } else { String::new() };
-                let leaving_suffix = if replica["leaving"] == true { " leaving" } else { "" };
-                format!("{}:{state}{lag_suffix}{leaving_suffix}", node_name(json_str_field(replica, "node")))
+                let lag_suffix = if lag > 0 {
+                    format!(" -{lag}")
+                } else {
+                    String::new()
+                };
+                let leaving_suffix = if replica["leaving"] == true {
+                    " leaving"
+                } else {
+                    ""
+                };
+                format!(
+                    "{}:{state}{lag_suffix}{leaving_suffix}",
+                    node_name(json_str_field(replica, "node"))
+                )
             });
-            let leader = shard["leader"].as_str().map_or_else(|| "NONE".to_owned(), node_name);
+            let leader = shard["leader"]
+                .as_str()
+                .map_or_else(|| "NONE".to_owned(), node_name);
             let missing = json_u64_field(shard, "missing");
             vec![
                 json_u64_field(shard, "shard").to_string(),
                 leader,
-                if missing == 0 { "ok".to_owned() } else { format!("{missing} MISSING") },
+                if missing == 0 {
+                    "ok".to_owned()
+                } else {
+                    format!("{missing} MISSING")
+                },
                 replicas.collect::<Vec<_>>().join("  "),
             ]
         })
         .collect();
-    out += &render_table(&["SHARD", "LEADER", "REPLICATION", "REPLICAS (entries behind)"], &rows);
+    out += &render_table(
+        &[
+            "SHARD",
+            "LEADER",
+            "REPLICATION",
+            "REPLICAS (entries behind)",
+        ],
+        &rows,
+    );
     out.push('\n');
 
     let moves = json_array_field(status, "moves");
     if !moves.is_empty() {
         out += &render_table(
             &["MOVES", "FROM", "TO", "TRANSFERRED", "LEFT"],
-            &moves.iter().map(build_replica_move_table_row).collect::<Vec<_>>(),
+            &moves
+                .iter()
+                .map(build_replica_move_table_row)
+                .collect::<Vec<_>>(),
         );
         out.push('\n');
     }
 
-    out += &format!("settings version {}:", json_u64_field(status, "settingsVersion"));
+    out += &format!(
+        "settings version {}:",
+        json_u64_field(status, "settingsVersion")
+    );
     for (key, value) in status["settings"].as_object().into_iter().flatten() {
         out += &format!(" {key}={}", value.as_str().unwrap_or(""));
     }
@@ -187,7 +247,10 @@ pub(super) fn render_cluster_status(status: &Value) -> String {
 
     let scrub = json_str_field(status, "scrub");
     if !scrub.is_empty() {
-        out += &format!("stored data of {}: {scrub}\n", node_name(json_str_field(status, "node")));
+        out += &format!(
+            "stored data of {}: {scrub}\n",
+            node_name(json_str_field(status, "node"))
+        );
     }
     for member in members {
         for drift in json_array_field(member, "drift") {

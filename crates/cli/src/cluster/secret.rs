@@ -1,4 +1,5 @@
-//! `isobar cluster create-secret`: generates the peer credentials of a cluster as a Kubernetes Secret, once.
+//! `isobar cluster create-secret`: generates the peer credentials of a cluster as a Kubernetes
+//! Secret, once.
 //!
 //! The Helm chart cannot generate the credentials in a template: without access to the Kubernetes
 //! cluster, each rendering would generate new ones.
@@ -41,7 +42,14 @@ pub(super) struct SecretOptions {
 }
 
 pub(super) async fn create_secret(options: &SecretOptions) -> anyhow::Result<String> {
-    let SecretOptions { name, namespace, cluster, labels, kubeconfig, dry_run } = options;
+    let SecretOptions {
+        name,
+        namespace,
+        cluster,
+        labels,
+        kubeconfig,
+        dry_run,
+    } = options;
     let labels: BTreeMap<_, _> = labels.iter().cloned().collect();
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret",
@@ -58,12 +66,16 @@ pub(super) async fn create_secret(options: &SecretOptions) -> anyhow::Result<Str
         return Ok(format!("created Secret {namespace}/{name}\n"));
     }
 
-    let existing = client.get(&format!("{path}/{}", percent_encode(name))).await?;
+    let existing = client
+        .get(&format!("{path}/{}", percent_encode(name)))
+        .await?;
     match existing["metadata"]["annotations"][CLUSTER_NAME_ANNOTATION].as_str() {
         Some(other) if other != cluster => anyhow::bail!(
             "Secret {namespace}/{name} belongs to cluster {other:?}, not {cluster:?}; delete it if that cluster no longer exists"
         ),
-        _ => Ok(format!("Secret {namespace}/{name} exists and is unchanged\n")),
+        _ => Ok(format!(
+            "Secret {namespace}/{name} exists and is unchanged\n"
+        )),
     }
 }
 
@@ -73,8 +85,11 @@ fn generate_credentials(cluster: &str) -> anyhow::Result<Value> {
     let now = UNIX_EPOCH + Duration::from_millis(SystemClock::new().now_ms().unsigned_abs());
     let parameters = |subject: &str, names: Vec<String>| {
         let mut parameters = CertificateParams::new(names)?;
-        parameters.distinguished_name.push(DnType::CommonName, subject);
-        (parameters.not_before, parameters.not_after) = ((now - DAY).into(), (now + 3650 * DAY).into());
+        parameters
+            .distinguished_name
+            .push(DnType::CommonName, subject);
+        (parameters.not_before, parameters.not_after) =
+            ((now - DAY).into(), (now + 3650 * DAY).into());
         anyhow::Ok(parameters)
     };
 
@@ -93,5 +108,8 @@ fn generate_credentials(cluster: &str) -> anyhow::Result<Value> {
         ("tls.crt", certificate.pem()),
         ("tls.key", key.serialize_pem()),
     ];
-    Ok(files.into_iter().map(|(name, text)| (name, STANDARD.encode(text))).collect())
+    Ok(files
+        .into_iter()
+        .map(|(name, text)| (name, STANDARD.encode(text)))
+        .collect())
 }

@@ -1,4 +1,5 @@
-//! Renders the cluster's targets as text: the count per node, then each target, unhealthy ones first.
+//! Renders the cluster's targets as text: the count per node, then each target, unhealthy ones
+//! first.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -9,7 +10,10 @@ use super::render::{json_array_field, json_str_field, render_table};
 
 /// Returns the sort order of a target by health: 0 down, 1 up with a warning, 2 unknown, 3 up.
 fn scrape_target_health_sort_key(target: &Value) -> u8 {
-    match (json_str_field(target, "health"), json_str_field(target, "lastWarning")) {
+    match (
+        json_str_field(target, "health"),
+        json_str_field(target, "lastWarning"),
+    ) {
         ("down", _) => 0,
         ("up", "") => 3,
         ("up", _) => 1,
@@ -20,12 +24,17 @@ fn scrape_target_health_sort_key(target: &Value) -> u8 {
 /// Renders a response of `/api/v1/targets`.
 pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
     let targets = json_array_field(&response["data"], "activeTargets");
-    let up_count = targets.iter().filter(|target| scrape_target_health_sort_key(target) == 3).count();
+    let up_count = targets
+        .iter()
+        .filter(|target| scrape_target_health_sort_key(target) == 3)
+        .count();
     let mut out = format!("{} targets, {up_count} up", targets.len());
 
     let mut targets_per_node: BTreeMap<&str, usize> = BTreeMap::new();
     for target in targets {
-        *targets_per_node.entry(json_str_field(target, "node")).or_default() += 1;
+        *targets_per_node
+            .entry(json_str_field(target, "node"))
+            .or_default() += 1;
     }
     let has_assignments = targets_per_node.keys().any(|node| !node.is_empty());
     if has_assignments {
@@ -38,12 +47,19 @@ pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
         let _ = write!(
             out,
             "; by node: {}",
-            targets_per_node.iter().map(format_count).collect::<Vec<_>>().join(", ")
+            targets_per_node
+                .iter()
+                .map(format_count)
+                .collect::<Vec<_>>()
+                .join(", ")
         );
     }
     out.push('\n');
 
-    for note in json_array_field(response, "warnings").iter().filter_map(Value::as_str) {
+    for note in json_array_field(response, "warnings")
+        .iter()
+        .filter_map(Value::as_str)
+    {
         let _ = writeln!(out, "NOTE: {note}");
     }
 
@@ -65,7 +81,10 @@ pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
     let rows: Vec<Vec<String>> = shown
         .into_iter()
         .map(|target| {
-            let problem = [json_str_field(target, "lastError"), json_str_field(target, "lastWarning")];
+            let problem = [
+                json_str_field(target, "lastError"),
+                json_str_field(target, "lastWarning"),
+            ];
             let problem = problem.into_iter().find(|text| !text.is_empty());
             let cells = [
                 json_str_field(target, "health"),
@@ -75,7 +94,11 @@ pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
             let mut row: Vec<String> = cells.map(str::to_owned).into();
             if has_assignments {
                 row.extend(
-                    [json_str_field(target, "node"), json_str_field(target, "nodeReason")].map(str::to_owned),
+                    [
+                        json_str_field(target, "node"),
+                        json_str_field(target, "nodeReason"),
+                    ]
+                    .map(str::to_owned),
                 );
             }
             row.push(problem.unwrap_or("").to_owned());
@@ -84,7 +107,14 @@ pub(super) fn render_targets(response: &Value, only_unhealthy: bool) -> String {
         .collect();
 
     let header: &[&str] = match has_assignments {
-        true => &["STATE", "JOB", "TARGET", "NODE", "ASSIGNMENT", "LAST ERROR OR WARNING"],
+        true => &[
+            "STATE",
+            "JOB",
+            "TARGET",
+            "NODE",
+            "ASSIGNMENT",
+            "LAST ERROR OR WARNING",
+        ],
         false => &["STATE", "JOB", "TARGET", "LAST ERROR OR WARNING"],
     };
     out + "\n" + &render_table(header, &rows)
@@ -117,8 +147,7 @@ up     j    http://z/m  a     has bucket 7
         assert_eq!(render_targets(&response, false), expected);
         assert_eq!(render_targets(&response, true).lines().count(), 5);
 
-        let single_node =
-            json!({"data": {"activeTargets": [{"health": "up", "scrapePool": "j", "scrapeUrl": "u"}]}});
+        let single_node = json!({"data": {"activeTargets": [{"health": "up", "scrapePool": "j", "scrapeUrl": "u"}]}});
         assert_eq!(
             render_targets(&single_node, false),
             "1 targets, 1 up\n\nSTATE  JOB  TARGET  LAST ERROR OR WARNING\nup     j    u\n"

@@ -32,12 +32,21 @@ impl LostSamples {
     }
 
     fn format_report_line(&self, description: &str) -> Option<String> {
-        let mut names: Vec<&str> = self.metrics.iter().take(MAX_LISTED_METRICS).map(String::as_str).collect();
-        let more = format!("and {} more", self.metrics.len().saturating_sub(MAX_LISTED_METRICS));
+        let mut names: Vec<&str> = self
+            .metrics
+            .iter()
+            .take(MAX_LISTED_METRICS)
+            .map(String::as_str)
+            .collect();
+        let more = format!(
+            "and {} more",
+            self.metrics.len().saturating_sub(MAX_LISTED_METRICS)
+        );
         if self.metrics.len() > MAX_LISTED_METRICS {
             names.push(&more);
         }
-        (self.samples > 0).then(|| format!("{description}: {} ({})", self.samples, names.join(", ")))
+        (self.samples > 0)
+            .then(|| format!("{description}: {} ({})", self.samples, names.join(", ")))
     }
 }
 
@@ -54,7 +63,14 @@ pub(super) struct DumpWriter<W> {
 impl<W: Write> DumpWriter<W> {
     pub(super) fn new(out: W) -> Self {
         let [stale_markers, histograms, before_epoch, nan_payloads] = Default::default();
-        Self { out, samples: 0, stale_markers, histograms, before_epoch, nan_payloads }
+        Self {
+            out,
+            samples: 0,
+            stale_markers,
+            histograms,
+            before_epoch,
+            nan_payloads,
+        }
     }
 
     /// Returns the number of samples written to the dump so far, excluding omitted ones.
@@ -71,14 +87,23 @@ impl<W: Write> DumpWriter<W> {
     ) -> io::Result<()> {
         let name = labels.metric_name();
         for (_, histogram) in histograms {
-            if histogram.is_stale() { &mut self.stale_markers } else { &mut self.histograms }
-                .record_lost_sample(name);
+            if histogram.is_stale() {
+                &mut self.stale_markers
+            } else {
+                &mut self.histograms
+            }
+            .record_lost_sample(name);
         }
 
         // OpenMetrics and the Prometheus text format use the same syntax for a metric name and its
         // labels, so take that text from a line in the Prometheus format.
         let mut line = TextWriter::new();
-        line.write_sample(name, labels.iter().filter(|(label, _)| *label != METRIC_NAME), 0.0, None);
+        line.write_sample(
+            name,
+            labels.iter().filter(|(label, _)| *label != METRIC_NAME),
+            0.0,
+            None,
+        );
         let line = line.into_text();
         let series = line.rsplit_once(' ').map_or(&*line, |(series, _)| series);
 
@@ -94,7 +119,11 @@ impl<W: Write> DumpWriter<W> {
                 let seconds = timestamp / 1000;
                 let ms = timestamp % 1000;
                 let extra_digit = extra_digit_to_prevent_timestamp_truncation(timestamp);
-                writeln!(self.out, "{series} {} {seconds}.{ms:03}{extra_digit}", format_float(value))?;
+                writeln!(
+                    self.out,
+                    "{series} {} {seconds}.{ms:03}{extra_digit}",
+                    format_float(value)
+                )?;
                 self.samples += 1;
             }
         }
@@ -113,10 +142,13 @@ impl<W: Write> DumpWriter<W> {
             )),
             self.stale_markers
                 .format_report_line("omitted staleness markers, which OpenMetrics cannot carry"),
-            self.histograms
-                .format_report_line("omitted native histogram samples, which OpenMetrics cannot carry"),
-            self.before_epoch.format_report_line("omitted samples before 1970, which promtool would drop"),
-            self.nan_payloads.format_report_line("NaN values written without their payload bits"),
+            self.histograms.format_report_line(
+                "omitted native histogram samples, which OpenMetrics cannot carry",
+            ),
+            self.before_epoch
+                .format_report_line("omitted samples before 1970, which promtool would drop"),
+            self.nan_payloads
+                .format_report_line("NaN values written without their payload bits"),
         ];
         Ok(lines.into_iter().flatten().collect())
     }
@@ -125,7 +157,11 @@ impl<W: Write> DumpWriter<W> {
 /// Returns an extra digit to append to a timestamp in seconds, if one is needed. promtool
 /// multiplies by 1000 and truncates, so it would read 1.001 as 1000 ms.
 fn extra_digit_to_prevent_timestamp_truncation(timestamp: i64) -> &'static str {
-    if (timestamp as f64 / 1000.0 * 1000.0) as i64 == timestamp { "" } else { "1" }
+    if (timestamp as f64 / 1000.0 * 1000.0) as i64 == timestamp {
+        ""
+    } else {
+        "1"
+    }
 }
 
 #[cfg(test)]
@@ -143,7 +179,11 @@ mod tests {
                     extra_digit_to_prevent_timestamp_truncation(timestamp)
                 );
                 let read = text.parse::<f64>().unwrap() * 1000.0;
-                assert_eq!((read as i64, read.round() as i64), (timestamp, timestamp), "{text}");
+                assert_eq!(
+                    (read as i64, read.round() as i64),
+                    (timestamp, timestamp),
+                    "{text}"
+                );
             }
         }
     }
@@ -152,7 +192,9 @@ mod tests {
     fn loss_report_lists_only_the_first_metrics() {
         let mut loss = LostSamples::default();
         assert_eq!(loss.format_report_line("lost"), None);
-        ('a'..='l').chain(['a']).for_each(|name| loss.record_lost_sample(&name.to_string()));
+        ('a'..='l')
+            .chain(['a'])
+            .for_each(|name| loss.record_lost_sample(&name.to_string()));
         assert_eq!(
             loss.format_report_line("lost").unwrap(),
             "lost: 13 (a, b, c, d, e, f, g, h, i, j, and 2 more)"

@@ -45,7 +45,10 @@ pub(crate) struct ApiError {
 
 impl From<String> for ApiError {
     fn from(message: String) -> Self {
-        Self { message, is_rejection: false }
+        Self {
+            message,
+            is_rejection: false,
+        }
     }
 }
 
@@ -60,22 +63,39 @@ impl Client {
     /// Creates an API client for `server`. Fails on an invalid header or HTTP configuration file.
     pub(crate) fn new(server: &Server) -> Result<Self, String> {
         let base = server.server.trim_end_matches('/');
-        let base = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
+        let base = if base.contains("://") {
+            base.to_owned()
+        } else {
+            format!("http://{base}")
+        };
 
         let mut headers = Vec::new();
         for header in &server.headers {
             let pair = header.split_once('=').and_then(|(name, value)| {
-                Some((HeaderName::try_from(name).ok()?, HeaderValue::try_from(value).ok()?))
+                Some((
+                    HeaderName::try_from(name).ok()?,
+                    HeaderValue::try_from(value).ok()?,
+                ))
             });
-            headers.push(pair.ok_or_else(|| format!("header {header:?} is not of the form name=value"))?);
+            headers.push(
+                pair.ok_or_else(|| format!("header {header:?} is not of the form name=value"))?,
+            );
         }
 
         let config = match &server.http_config {
             None => HttpConfig::default(),
             Some(file) => load_http_client_file(file).map_err(|error| error.to_string())?,
         };
-        let http = RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
-        Ok(Self { base_url: base, headers, http })
+        let http = RequestClient::new(
+            &config,
+            http_client::USER_AGENT,
+            Arc::new(SystemClock::new()),
+        );
+        Ok(Self {
+            base_url: base,
+            headers,
+            http,
+        })
     }
 
     /// Returns the URL of `path` below `/api/v1/`.
@@ -85,11 +105,18 @@ impl Client {
 
     /// Calls the endpoint `path` and returns its parsed response. Falls back to GET if the server
     /// does not support POST.
-    pub(crate) async fn call_api(&self, method: Method, path: &str, form: &Form) -> Result<Value, ApiError> {
+    pub(crate) async fn call_api(
+        &self,
+        method: Method,
+        path: &str,
+        form: &Form,
+    ) -> Result<Value, ApiError> {
         let url = self.api_url(path);
         let (mut status, mut body) = self.send_form(&method, &url, &form.0).await?;
-        let is_method_unsupported =
-            matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED);
+        let is_method_unsupported = matches!(
+            status,
+            StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED
+        );
         if is_method_unsupported && method == Method::POST {
             (status, body) = self.send_form(&Method::GET, &url, &form.0).await?;
         }
@@ -110,12 +137,19 @@ impl Client {
             return Err(format_error("server").into());
         }
 
-        let response: Value = serde_json::from_slice(&body)
-            .map_err(|e| format!("query error: bad_response: {e} (status {})", status.as_u16()))?;
+        let response: Value = serde_json::from_slice(&body).map_err(|e| {
+            format!(
+                "query error: bad_response: {e} (status {})",
+                status.as_u16()
+            )
+        })?;
         if response["status"] != "success" {
             let text = |name: &str| response[name].as_str().unwrap_or("").to_owned();
             let message = format!("query error: {}: {}", text("errorType"), text("error"));
-            return Err(ApiError { message, is_rejection: status.is_client_error() });
+            return Err(ApiError {
+                message,
+                is_rejection: status.is_client_error(),
+            });
         }
         Ok(response)
     }
@@ -130,7 +164,10 @@ impl Client {
     ) -> Result<(StatusCode, Bytes), String> {
         let is_post = *method == Method::POST;
         let result = if is_post {
-            let form_type = (CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+            let form_type = (
+                CONTENT_TYPE,
+                HeaderValue::from_static("application/x-www-form-urlencoded"),
+            );
             self.send_request(
                 method,
                 url,
@@ -140,11 +177,21 @@ impl Client {
             )
             .await
         } else {
-            let target = if form.is_empty() { url.to_owned() } else { format!("{url}?{form}") };
-            self.send_request(method, &target, Vec::new(), Bytes::new(), usize::MAX).await
+            let target = if form.is_empty() {
+                url.to_owned()
+            } else {
+                format!("{url}?{form}")
+            };
+            self.send_request(method, &target, Vec::new(), Bytes::new(), usize::MAX)
+                .await
         };
         let method_name = if is_post { "Post" } else { "Get" };
-        result.map_err(|error| format!("query error: {method_name} {:?}: {error}", mask_url_passwords(url)))
+        result.map_err(|error| {
+            format!(
+                "query error: {method_name} {:?}: {error}",
+                mask_url_passwords(url)
+            )
+        })
     }
 
     /// Sends an HTTP request and returns the status and the response body, which is truncated after
@@ -168,7 +215,11 @@ impl Client {
             timeout: TIMEOUT,
         };
 
-        let response = self.http.send_request(request).await.map_err(|error| error.reason)?;
+        let response = self
+            .http
+            .send_request(request)
+            .await
+            .map_err(|error| error.reason)?;
         let status = StatusCode::from_u16(response.status).map_err(|error| error.to_string())?;
         Ok((status, response.body.into()))
     }

@@ -1,5 +1,5 @@
-//! `isobar query compare OLD NEW FILE...`: evaluates the expressions of rule files and dashboards on two servers, checks
-//! the history of the metrics that they read, and reports the differences.
+//! `isobar query compare OLD NEW FILE...`: evaluates the expressions of rule files and dashboards
+//! on two servers, checks the history of the metrics that they read, and reports the differences.
 //!
 //! | module | content |
 //! |---|---|
@@ -66,10 +66,12 @@ pub(super) struct Compare {
     /// Absolute difference up to which values are equal.
     #[arg(long = "absolute-tolerance", value_name = "NUMBER", default_value = "0", value_parser = parse_tolerance_flag)]
     absolute_tolerance: f64,
-    /// How much earlier or later the other server may show a value; at least the scrape interval for replicas of a pair.
+    /// How much earlier or later the other server may show a value; at least the scrape interval
+    /// for replicas of a pair.
     #[arg(long = "time-tolerance", value_name = "DURATION", default_value = "1m", value_parser = parse_duration_flag)]
     time_tolerance: i64,
-    /// Label to remove from the results of both servers, or only where it has the given value; may be repeated.
+    /// Label to remove from the results of both servers, or only where it has the given value; may
+    /// be repeated.
     #[arg(long = "ignore-label", value_name = "NAME[=VALUE]")]
     ignored: Vec<IgnoredLabel>,
     /// Value of a dashboard variable, or All; may be repeated.
@@ -78,7 +80,8 @@ pub(super) struct Compare {
     /// Header to send to both servers; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
-    /// Matchers to add to every selector on the old server, such as {cluster="eu"}. Labels matched with = are ignored.
+    /// Matchers to add to every selector on the old server, such as {cluster="eu"}. Labels matched
+    /// with = are ignored.
     #[arg(long = "old.match", value_name = "SELECTOR", value_parser = parse_extra_label_matchers_flag)]
     old_matchers: Option<AddedMatchers>,
     /// Like --old.match, for the new server.
@@ -102,8 +105,8 @@ pub(super) struct Compare {
 struct AddedMatchers(Vec<Matcher>);
 
 fn parse_extra_label_matchers_flag(text: &str) -> Result<AddedMatchers, String> {
-    let matchers =
-        promql::parse_selector(text, &ParseOptions::default()).map_err(|error| error.to_string())?;
+    let matchers = promql::parse_selector(text, &ParseOptions::default())
+        .map_err(|error| error.to_string())?;
     if matchers.iter().any(|matcher| matcher.name() == METRIC_NAME) {
         return Err("must not match the metric name".to_owned());
     }
@@ -115,12 +118,16 @@ fn parse_duration_flag(text: &str) -> Result<i64, String> {
 }
 
 fn parse_tolerance_flag(text: &str) -> Result<f64, String> {
-    let value = number::parse_float(text).ok().filter(|value| value.is_finite() && *value >= 0.0);
+    let value = number::parse_float(text)
+        .ok()
+        .filter(|value| value.is_finite() && *value >= 0.0);
     value.ok_or_else(|| "must be a number that is not negative".to_owned())
 }
 
 fn parse_dashboard_variable_flag(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("must be of the form name=value")?;
+    let (name, value) = text
+        .split_once('=')
+        .ok_or("must be of the form name=value")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
@@ -137,7 +144,11 @@ impl EvalGrid {
     /// whole seconds. The last evaluation time is `end`.
     fn with_steps_ending_at(end: i64, length: i64, steps: i64) -> Self {
         let step = (length / steps / 1000).max(1) * 1000;
-        Self { start: end - length / step * step, end, step }
+        Self {
+            start: end - length / step * step,
+            end,
+            step,
+        }
     }
 }
 
@@ -158,11 +169,16 @@ pub(super) fn run_query_compare_command(
     }
 }
 
-async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bool) -> Result<(), String> {
+async fn compare_servers(
+    command: &Compare,
+    http_config: Option<&Path>,
+    json: bool,
+) -> Result<(), String> {
     let grid = command.range_query_eval_times(SystemClock::new().now_ms())?;
     let mut inputs = Vec::new();
     for file in &command.files {
-        let expressions = inputs::read_rule_or_dashboard_expressions(file, &command.variables, grid);
+        let expressions =
+            inputs::read_rule_or_dashboard_expressions(file, &command.variables, grid);
         inputs.extend(expressions.map_err(|error| format!("{}: {error}", file.display()))?);
     }
 
@@ -189,7 +205,9 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
                         ComparisonKind::Expression,
                         &input.origin,
                         &text,
-                        servers.compare_query_results_of_expression(expr, grid).await,
+                        servers
+                            .compare_query_results_of_expression(expr, grid)
+                            .await,
                     )?;
                 }
             }
@@ -209,7 +227,11 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
         for (origin, selector) in history_selectors {
             let text = format!("count by (__name__) ({selector})");
             let outcome = match inputs::parse_range_expression(&text) {
-                Ok(expr) => servers.compare_query_results_of_expression(&expr, history_grid).await,
+                Ok(expr) => {
+                    servers
+                        .compare_query_results_of_expression(&expr, history_grid)
+                        .await
+                }
                 Err(reason) => Outcome::Skipped(reason),
             };
             report.record_comparison_outcome(ComparisonKind::History, origin, &text, outcome)?;
@@ -223,7 +245,9 @@ impl Compare {
     fn range_query_eval_times(&self, now: i64) -> Result<EvalGrid, String> {
         // The default end time lies in the past, because the newest samples may still be in transit
         // through remote write.
-        let end = self.end.unwrap_or((now - 60_000 - self.time_tolerance) / 1000 * 1000);
+        let end = self
+            .end
+            .unwrap_or((now - 60_000 - self.time_tolerance) / 1000 * 1000);
         let start = self.start.unwrap_or(end - 3_600_000);
         if start > end {
             return Err("the start time is after the end time".to_owned());
@@ -268,7 +292,10 @@ impl ComparedServer {
         form.append_form_parameter("end", &format_ms_as_seconds(grid.end + shift));
         form.append_form_parameter("step", &format_ms_as_seconds(grid.step));
 
-        let response = self.client.call_api(Method::POST, "query_range", &form).await;
+        let response = self
+            .client
+            .call_api(Method::POST, "query_range", &form)
+            .await;
         let results = response.and_then(|response| {
             RangeResults::parse(&response["data"], shift, ignored)
                 .ok_or_else(|| "the response is not a matrix".to_owned().into())
@@ -292,17 +319,27 @@ struct ServerPair {
 impl ServerPair {
     /// Creates the clients for the old and the new server. Fails unless both servers respond to a
     /// test query.
-    async fn connect_to_servers(command: &Compare, http_config: Option<&Path>) -> Result<Self, String> {
+    async fn connect_to_servers(
+        command: &Compare,
+        http_config: Option<&Path>,
+    ) -> Result<Self, String> {
         let build_server = |name,
                             url: &str,
                             file: Option<&Path>,
                             headers: &[String],
                             added: Option<&AddedMatchers>| {
             let http_config = file.or(http_config).map(Path::to_owned);
-            let server =
-                Server { http_config, server: url.to_owned(), headers: [&command.headers, headers].concat() };
+            let server = Server {
+                http_config,
+                server: url.to_owned(),
+                headers: [&command.headers, headers].concat(),
+            };
             let client = Client::new(&server).map_err(|error| format!("{name} server: {error}"))?;
-            Ok::<_, String>(ComparedServer { name, client, matchers: added.cloned().unwrap_or_default().0 })
+            Ok::<_, String>(ComparedServer {
+                name,
+                client,
+                matchers: added.cloned().unwrap_or_default().0,
+            })
         };
 
         let old = build_server(
@@ -323,15 +360,38 @@ impl ServerPair {
         let probe = inputs::parse_range_expression("vector(1)")?;
         let mut ignored = command.ignored.clone();
         for side in [&old, &new] {
-            side.query_range(&probe, EvalGrid { start: 0, end: 0, step: 1000 }, 0, &[])
-                .await
-                .map_err(|error| error.message)?;
-            let selected = side.matchers.iter().filter(|matcher| matcher.match_op() == MatchOp::Equal);
-            ignored.extend(selected.map(|matcher| IgnoredLabel::with_value(matcher.name(), matcher.value())));
+            side.query_range(
+                &probe,
+                EvalGrid {
+                    start: 0,
+                    end: 0,
+                    step: 1000,
+                },
+                0,
+                &[],
+            )
+            .await
+            .map_err(|error| error.message)?;
+            let selected = side
+                .matchers
+                .iter()
+                .filter(|matcher| matcher.match_op() == MatchOp::Equal);
+            ignored.extend(
+                selected.map(|matcher| IgnoredLabel::with_value(matcher.name(), matcher.value())),
+            );
         }
 
-        let tolerance = Tolerance { relative: command.tolerance, absolute: command.absolute_tolerance };
-        Ok(Self { old, new, ignored, tolerance, time_tolerance: command.time_tolerance })
+        let tolerance = Tolerance {
+            relative: command.tolerance,
+            absolute: command.absolute_tolerance,
+        };
+        Ok(Self {
+            old,
+            new,
+            ignored,
+            tolerance,
+            time_tolerance: command.time_tolerance,
+        })
     }
 
     async fn query_old_and_new_servers(
@@ -347,9 +407,14 @@ impl ServerPair {
         match (old, new) {
             (Ok(old), Ok(new)) => Ok((old, new)),
             (Err(old), Err(new)) if old.is_rejection && new.is_rejection && shift == 0 => {
-                Err(Outcome::Skipped(format!("both servers reject it: {}; {}", old.message, new.message)))
+                Err(Outcome::Skipped(format!(
+                    "both servers reject it: {}; {}",
+                    old.message, new.message
+                )))
             }
-            (Err(old), Err(new)) => Err(Outcome::Failed(format!("{}; {}", old.message, new.message))),
+            (Err(old), Err(new)) => {
+                Err(Outcome::Failed(format!("{}; {}", old.message, new.message)))
+            }
             (Err(error), Ok(_)) | (Ok(_), Err(error)) => Err(Outcome::Failed(error.message)),
         }
     }
@@ -364,7 +429,8 @@ impl ServerPair {
             let mut differences = results::diff_range_query_results(&old, &new, self.tolerance);
             if !differences.is_empty() && self.time_tolerance > 0 {
                 for shift in [-self.time_tolerance, self.time_tolerance] {
-                    let (near_old, near_new) = self.query_old_and_new_servers(expr, grid, shift).await?;
+                    let (near_old, near_new) =
+                        self.query_old_and_new_servers(expr, grid, shift).await?;
                     old.add_time_shifted_points(near_old);
                     new.add_time_shifted_points(near_new);
                 }
@@ -388,6 +454,9 @@ fn modify_each_promql_selector(expr: &mut Expr, change: &mut impl FnMut(&mut Sel
     match &mut expr.kind {
         ExprKind::Selector(selector) => change(selector),
         ExprKind::Matrix(matrix) => change(&mut matrix.selector),
-        _ => expr.children_mut().into_iter().for_each(|child| modify_each_promql_selector(child, change)),
+        _ => expr
+            .children_mut()
+            .into_iter()
+            .for_each(|child| modify_each_promql_selector(child, change)),
     }
 }

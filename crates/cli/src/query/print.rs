@@ -40,7 +40,8 @@ pub(super) fn render_label_sets(data: &Value, json: bool) -> String {
     if json {
         return render_json_line(data);
     }
-    let format_set = |labels: &Value| format!("{{{}}}\n", format_labels(parse_label_pairs(labels).iter()));
+    let format_set =
+        |labels: &Value| format!("{{{}}}\n", format_labels(parse_label_pairs(labels).iter()));
     json_array_or_empty(data).iter().map(format_set).collect()
 }
 
@@ -49,7 +50,10 @@ pub(super) fn render_label_values(data: &Value, json: bool) -> String {
     if json {
         return render_json_line(data);
     }
-    json_array_or_empty(data).iter().map(|item| format!("{}\n", escape_json_str_for_terminal(item))).collect()
+    json_array_or_empty(data)
+        .iter()
+        .map(|item| format!("{}\n", escape_json_str_for_terminal(item)))
+        .collect()
 }
 
 fn json_array_or_empty(value: &Value) -> &[Value] {
@@ -84,7 +88,10 @@ pub(super) fn render_json_line(value: &Value) -> String {
 }
 
 fn format_timestamp(value: &Value) -> String {
-    value.as_f64().map(model::number::format_float).unwrap_or_default()
+    value
+        .as_f64()
+        .map(model::number::format_float)
+        .unwrap_or_default()
 }
 
 fn join_lines(lines: impl Iterator<Item = String>) -> String {
@@ -94,7 +101,9 @@ fn join_lines(lines: impl Iterator<Item = String>) -> String {
 fn parse_label_pairs(metric: &Value) -> Vec<(String, String)> {
     let empty = Map::new();
     let map = metric.as_object().unwrap_or(&empty);
-    map.iter().map(|(name, value)| (name.clone(), json_str_or_empty(value).to_owned())).collect()
+    map.iter()
+        .map(|(name, value)| (name.clone(), json_str_or_empty(value).to_owned()))
+        .collect()
 }
 
 fn format_labels<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> String {
@@ -107,7 +116,10 @@ fn format_labels<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> Strin
 
 fn format_metric_name_and_labels(value: &Value) -> String {
     let pairs = parse_label_pairs(value);
-    let name = pairs.iter().find(|(name, _)| name == "__name__").map_or("", |(_, value)| value);
+    let name = pairs
+        .iter()
+        .find(|(name, _)| name == "__name__")
+        .map_or("", |(_, value)| value);
     let labels = format_labels(pairs.iter().filter(|(name, _)| name != "__name__"));
     match (name, labels.as_str()) {
         ("", "") => "{}".into(),
@@ -121,12 +133,19 @@ fn format_vector_sample(sample: &Value) -> String {
         Some(pair) => format_histogram_point(pair),
         None => format_float_point(&sample["value"]),
     };
-    format!("{} => {point}", format_metric_name_and_labels(&sample["metric"]))
+    format!(
+        "{} => {point}",
+        format_metric_name_and_labels(&sample["metric"])
+    )
 }
 
 fn format_matrix_series(series: &Value) -> String {
-    let floats = json_array_or_empty(&series["values"]).iter().map(format_float_point);
-    let histograms = json_array_or_empty(&series["histograms"]).iter().map(format_histogram_point);
+    let floats = json_array_or_empty(&series["values"])
+        .iter()
+        .map(format_float_point);
+    let histograms = json_array_or_empty(&series["histograms"])
+        .iter()
+        .map(format_histogram_point);
     format!(
         "{} =>\n{}",
         format_metric_name_and_labels(&series["metric"]),
@@ -135,12 +154,17 @@ fn format_matrix_series(series: &Value) -> String {
 }
 
 fn format_float_point(pair: &Value) -> String {
-    format!("{} @[{}]", escape_json_str_for_terminal(&pair[1]), format_timestamp(&pair[0]))
+    format!(
+        "{} @[{}]",
+        escape_json_str_for_terminal(&pair[1]),
+        format_timestamp(&pair[0])
+    )
 }
 
 fn format_histogram_point(pair: &Value) -> String {
     let histogram = &pair[1];
-    let float = |value: &Value| model::number::parse_float(json_str_or_empty(value)).unwrap_or(f64::NAN);
+    let float =
+        |value: &Value| model::number::parse_float(json_str_or_empty(value)).unwrap_or(f64::NAN);
     let format_bucket = |bucket: &Value| {
         let bounds = bucket[0].as_u64().unwrap_or(0);
         let open = if bounds == 1 || bounds == 3 { '[' } else { '(' };
@@ -153,7 +177,10 @@ fn format_histogram_point(pair: &Value) -> String {
         )
     };
 
-    let buckets: Vec<String> = json_array_or_empty(&histogram["buckets"]).iter().map(format_bucket).collect();
+    let buckets: Vec<String> = json_array_or_empty(&histogram["buckets"])
+        .iter()
+        .map(format_bucket)
+        .collect();
     format!(
         "Count: {}, Sum: {}, Buckets: [{}] @[{}]",
         model::number::format_float_with_fixed_decimals(float(&histogram["count"]), 6),
@@ -170,9 +197,16 @@ mod tests {
 
     #[test]
     fn values_print_as_promtool_prints_them() {
-        let check = |data: Value, expected: &str| assert_eq!(render_query_result(&data, false), expected);
-        check(json!({"resultType": "scalar", "result": [1.5, "2"]}), "scalar: 2 @[1.5]\n");
-        check(json!({"resultType": "string", "result": [1, "a b"]}), "a b\n");
+        let check =
+            |data: Value, expected: &str| assert_eq!(render_query_result(&data, false), expected);
+        check(
+            json!({"resultType": "scalar", "result": [1.5, "2"]}),
+            "scalar: 2 @[1.5]\n",
+        );
+        check(
+            json!({"resultType": "string", "result": [1, "a b"]}),
+            "a b\n",
+        );
         check(json!({"resultType": "vector", "result": []}), "\n");
         check(
             json!({"resultType": "vector", "result": [
@@ -210,18 +244,30 @@ mod tests {
     fn control_characters_from_the_server_are_escaped() {
         let hostile = "\u{1b}]0;x\u{7}\u{9b}2J\u{7f}\u{202e}\n";
         let metric = json!({"__name__": hostile, hostile: hostile});
-        let vector = json!({"resultType": "vector", "result": [{"metric": metric, "value": [1, hostile]}]});
+        let vector =
+            json!({"resultType": "vector", "result": [{"metric": metric, "value": [1, hostile]}]});
         for json in [false, true] {
             for printed in [
                 render_query_result(&vector, json),
-                render_query_result(&json!({"resultType": "string", "result": [1, hostile]}), json),
+                render_query_result(
+                    &json!({"resultType": "string", "result": [1, hostile]}),
+                    json,
+                ),
                 render_label_sets(&json!([metric]), json),
                 render_label_values(&json!([hostile]), json),
             ] {
                 let line = printed.strip_suffix('\n').unwrap();
-                assert!(line.chars().all(|c| c == ' ' || is_printable(c)), "{line:?}");
+                assert!(
+                    line.chars().all(|c| c == ' ' || is_printable(c)),
+                    "{line:?}"
+                );
                 if json {
-                    assert!(serde_json::from_str::<Value>(line).unwrap().to_string().contains('\u{202e}'));
+                    assert!(
+                        serde_json::from_str::<Value>(line)
+                            .unwrap()
+                            .to_string()
+                            .contains('\u{202e}')
+                    );
                 }
             }
         }

@@ -25,7 +25,8 @@ struct AnalyzeCommand {
     /// Any node of the cluster.
     #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
     server: String,
-    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's
+    /// http_config.
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
     /// The tenant [default: the server's default tenant].
@@ -62,9 +63,25 @@ pub(super) fn run_tsdb_analyze_command(args: Vec<String>) -> ExitCode {
 }
 
 async fn analyze_cardinality(command: AnalyzeCommand) -> Result<(), String> {
-    let AnalyzeCommand { server, http_config, tenant, selector, label, date, sort, limit } = command;
-    let headers = tenant.iter().map(|tenant| format!("X-Scope-OrgID={tenant}")).collect();
-    let client = Client::new(&Server { http_config, server, headers })?;
+    let AnalyzeCommand {
+        server,
+        http_config,
+        tenant,
+        selector,
+        label,
+        date,
+        sort,
+        limit,
+    } = command;
+    let headers = tenant
+        .iter()
+        .map(|tenant| format!("X-Scope-OrgID={tenant}"))
+        .collect();
+    let client = Client::new(&Server {
+        http_config,
+        server,
+        headers,
+    })?;
     let mut form = Form::default();
     for (name, value) in [
         ("selector", selector),
@@ -76,8 +93,10 @@ async fn analyze_cardinality(command: AnalyzeCommand) -> Result<(), String> {
         form.append_form_parameter(name, &value.unwrap_or_default());
     }
 
-    let response =
-        client.call_api(Method::GET, "status/cardinality", &form).await.map_err(|error| error.message)?;
+    let response = client
+        .call_api(Method::GET, "status/cardinality", &form)
+        .await
+        .map_err(|error| error.message)?;
     json_array_items(&response["warnings"])
         .for_each(|warning| eprintln!("warning: {}", format_json_value(warning)));
     match std::io::stdout()
@@ -93,16 +112,23 @@ fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn format_json_value(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), escape_for_terminal)
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), escape_for_terminal)
 }
 
 fn render_cardinality_report(data: &Value, label: Option<&str>) -> String {
     let number = |value: &Value| value.as_f64().unwrap_or(0.0);
     let format_change =
         |row: &Value, key: &str| format!("{:+}", number(&row[key]) - number(&row["previous"]));
-    let share =
-        |row: &Value, key: &str| format!("{:.1}%", 100.0 * number(&row[key]) / number(&data[key]).max(1.0));
-    let format_disk_size = |row: &Value| format!("{:.2}MiB", number(&row["bytes"]) / f64::from(1 << 20));
+    let share = |row: &Value, key: &str| {
+        format!(
+            "{:.1}%",
+            100.0 * number(&row[key]) / number(&data[key]).max(1.0)
+        )
+    };
+    let format_disk_size =
+        |row: &Value| format!("{:.2}MiB", number(&row["bytes"]) / f64::from(1 << 20));
 
     let series_cells = |row: &Value| {
         vec![
@@ -116,12 +142,24 @@ fn render_cardinality_report(data: &Value, label: Option<&str>) -> String {
         let rows = json_array_items(list).map(|row| {
             [
                 series_cells(row),
-                vec![format_disk_size(row), share(row, "bytes"), format_json_value(&row["reads"])],
+                vec![
+                    format_disk_size(row),
+                    share(row, "bytes"),
+                    format_json_value(&row["reads"]),
+                ],
             ]
             .concat()
         });
         render_table(
-            &["METRIC", "SERIES", "CHANGE", "SHARE", "DISK", "DISK SHARE", "READS"],
+            &[
+                "METRIC",
+                "SERIES",
+                "CHANGE",
+                "SHARE",
+                "DISK",
+                "DISK SHARE",
+                "READS",
+            ],
             &Vec::from_iter(rows),
         )
     };
@@ -135,11 +173,17 @@ fn render_cardinality_report(data: &Value, label: Option<&str>) -> String {
         ]
     });
     let jobs = json_array_items(&data["jobs"]).map(|row| {
-        series_cells(row).into_iter().chain(label.map(|_| format_json_value(&row["labelValues"]))).collect()
+        series_cells(row)
+            .into_iter()
+            .chain(label.map(|_| format_json_value(&row["labelValues"])))
+            .collect()
     });
     let label_column = label.map(|label| format!("VALUES OF {label}"));
-    let job_header =
-        Vec::from_iter(["JOB", "SERIES", "CHANGE", "SHARE"].into_iter().chain(label_column.as_deref()));
+    let job_header = Vec::from_iter(
+        ["JOB", "SERIES", "CHANGE", "SHARE"]
+            .into_iter()
+            .chain(label_column.as_deref()),
+    );
 
     let date = format_json_value(&data["date"]);
     let unread = &data["unread"];
@@ -151,7 +195,10 @@ fn render_cardinality_report(data: &Value, label: Option<&str>) -> String {
             format_disk_size(data)
         ),
         render_metrics_table(&data["metrics"]),
-        render_table(&["LABEL", "VALUES", "CHANGE", "SERIES"], &Vec::from_iter(labels)),
+        render_table(
+            &["LABEL", "VALUES", "CHANGE", "SERIES"],
+            &Vec::from_iter(labels),
+        ),
         render_table(&job_header, &Vec::from_iter(jobs)),
     ];
 
@@ -167,7 +214,9 @@ fn render_cardinality_report(data: &Value, label: Option<&str>) -> String {
 
     parts.extend(json_array_items(&data["suggestions"]).map(|rule| {
         let lines = rule["yaml"].as_str().unwrap_or_default().lines();
-        let yaml: String = lines.map(|line| format!("{}\n", escape_for_terminal(line))).collect();
+        let yaml: String = lines
+            .map(|line| format!("{}\n", escape_for_terminal(line)))
+            .collect();
         format!(
             "# {}: saves {} series.\n# {}\n{yaml}",
             format_json_value(&rule["title"]),

@@ -1,5 +1,9 @@
 //! `isobar tsdb backup` and `isobar tsdb restore`. Exit codes: 0 success, 1 failure, 2 usage error.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 
 mod client;
 
@@ -22,7 +26,8 @@ struct LocationArgs {
     /// Object storage configuration file in the format of Thanos, of type S3 or FILESYSTEM.
     #[arg(long = "objstore.config-file", value_name = "FILE")]
     objstore_config: Option<PathBuf>,
-    /// Where the backups are: file:///PATH or s3://BUCKET/PREFIX [default: as in --objstore.config-file].
+    /// Where the backups are: file:///PATH or s3://BUCKET/PREFIX [default: as
+    /// in --objstore.config-file].
     location: Option<String>,
 }
 
@@ -36,13 +41,15 @@ struct BackupCommand {
     /// A node of the cluster that runs with --web.enable-admin-api.
     #[arg(long, value_name = "URL", default_value = "http://localhost:9090")]
     server: String,
-    /// HTTP client configuration file for the server (TLS, credentials, headers), in the format of Prometheus's http_config.
+    /// HTTP client configuration file for the server (TLS, credentials, headers), in the format of
+    /// Prometheus's http_config.
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
     /// Header to send to the server; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
-    /// Read back all backups, and upload corrupt objects again. Fails if an older backup cannot be repaired.
+    /// Read back all backups, and upload corrupt objects again. Fails if an older backup cannot be
+    /// repaired.
     #[arg(long)]
     verify: bool,
     /// Afterwards, delete all but this many backups; 0 keeps all.
@@ -60,7 +67,11 @@ struct BackupCommand {
 )]
 struct RestoreCommand {
     /// The data directory to create. It must be empty, or hold an interrupted restore.
-    #[arg(long = "storage.tsdb.path", value_name = "DIR", required_unless_present = "list")]
+    #[arg(
+        long = "storage.tsdb.path",
+        value_name = "DIR",
+        required_unless_present = "list"
+    )]
     data_dir: Option<PathBuf>,
     /// The backup to restore [default: the newest].
     #[arg(long, value_name = "NAME")]
@@ -71,7 +82,8 @@ struct RestoreCommand {
     /// Restore only part K of N of the shards. The nodes of all parts form one cluster.
     #[arg(long, value_name = "K/N", requires = "backup")]
     part: Option<RestorePart>,
-    /// For an init container: restore the part of this StatefulSet pod, unless its directory is in use.
+    /// For an init container: restore the part of this StatefulSet pod, unless its directory is in
+    /// use.
     #[arg(long, value_name = "NAME", requires_all = ["pods", "backup"], conflicts_with = "part", value_parser = parse_pod_ordinal)]
     pod: Option<u32>,
     /// The number of parts, with --pod. Further pods restore nothing.
@@ -100,24 +112,40 @@ pub(super) fn run_backup(args: Vec<String>) -> ExitCode {
     };
 
     run_with_backup_location(&command.destination, async |destination| {
-        let server =
-            client::BackupClient::new(&command.server, command.http_config.as_deref(), &command.headers)?;
+        let server = client::BackupClient::new(
+            &command.server,
+            command.http_config.as_deref(),
+            &command.headers,
+        )?;
         let repository = Repository::open_or_create(destination)?;
         let verify_fraction = if command.verify { 1.0 } else { 0.0 };
         let now_ms = SystemClock::new().now_ms();
 
-        let result =
-            backup::create_backup(&server, &repository, now_ms, verify_fraction, &mut new_progress_printer())
-                .await?;
-        println!("backup {} is complete: {}", result.progress.name, result.progress);
+        let result = backup::create_backup(
+            &server,
+            &repository,
+            now_ms,
+            verify_fraction,
+            &mut new_progress_printer(),
+        )
+        .await?;
+        println!(
+            "backup {} is complete: {}",
+            result.progress.name, result.progress
+        );
         server.record_manual_backup().await?;
 
-        for name in repository.prune_backups(&result.progress.name, command.keep).await? {
+        for name in repository
+            .prune_backups(&result.progress.name, command.keep)
+            .await?
+        {
             println!("deleted backup {}", escape_for_terminal(&name));
         }
 
         if command.verify {
-            let problems = result.verify_other_backups(&repository, &mut new_progress_printer()).await?;
+            let problems = result
+                .verify_other_backups(&repository, &mut new_progress_printer())
+                .await?;
             if !problems.is_empty() {
                 let problems = problems.join("; ");
                 return Err(Failure::internal(format!(
@@ -138,7 +166,11 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
 
     let pod = command.pod.zip(command.pods);
     if let Some((ordinal, pods)) = pod
-        && (ordinal >= pods || command.data_dir.as_deref().is_some_and(RestoreDir::holds_existing_node_data))
+        && (ordinal >= pods
+            || command
+                .data_dir
+                .as_deref()
+                .is_some_and(RestoreDir::holds_existing_node_data))
     {
         println!("nothing to restore: this pod has data already, or no part of the backup");
         return ExitCode::SUCCESS;
@@ -156,20 +188,34 @@ pub(super) fn run_restore(args: Vec<String>) -> ExitCode {
         };
 
         let part = match pod {
-            Some((ordinal, pods)) => RestorePart::new(ordinal + 1, pods).map_err(Failure::invalid)?,
+            Some((ordinal, pods)) => {
+                RestorePart::new(ordinal + 1, pods).map_err(Failure::invalid)?
+            }
             None => command.part.unwrap_or_default(),
         };
-        let mode = if command.drill { RestoreMode::Drill } else { RestoreMode::Hold };
+        let mode = if command.drill {
+            RestoreMode::Drill
+        } else {
+            RestoreMode::Hold
+        };
         let options = RestoreOptions {
             backup: command.backup.as_deref(),
             skip_corrupt: command.skip_corrupt,
             part,
             mode,
         };
-        let result = backup::restore_backup(&repository, options, dir, &mut new_progress_printer()).await?;
+        let result =
+            backup::restore_backup(&repository, options, dir, &mut new_progress_printer()).await?;
 
-        let extent = if result.skipped.is_empty() { "" } else { " IN PART" };
-        println!("backup {} is restored{extent}: {result}", escape_for_terminal(&result.name));
+        let extent = if result.skipped.is_empty() {
+            ""
+        } else {
+            " IN PART"
+        };
+        println!(
+            "backup {} is restored{extent}: {result}",
+            escape_for_terminal(&result.name)
+        );
         for skipped in &result.skipped {
             println!("skipped in {skipped}");
         }
@@ -196,17 +242,25 @@ fn run_with_backup_location(
         ExitCode::from(code)
     };
 
-    let (destination, ignored) =
-        match load_backup_destination(location.location.as_deref(), location.objstore_config.as_deref()) {
-            Ok(found) => found,
-            Err(error) => return fail(2, &error),
-        };
+    let (destination, ignored) = match load_backup_destination(
+        location.location.as_deref(),
+        location.objstore_config.as_deref(),
+    ) {
+        Ok(found) => found,
+        Err(error) => return fail(2, &error),
+    };
     if !ignored.is_empty() {
-        eprintln!("warning: these keys of --objstore.config-file have no effect: {}", ignored.join(", "));
+        eprintln!(
+            "warning: these keys of --objstore.config-file have no effect: {}",
+            ignored.join(", ")
+        );
     }
 
     crate::logging::init_logging("warn", "logfmt");
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
     match runtime.map(|runtime| runtime.block_on(command(&destination))) {
         Ok(Ok(())) => ExitCode::SUCCESS,
         Ok(Err(failure)) => fail(1, &failure.message),

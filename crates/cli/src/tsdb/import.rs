@@ -1,4 +1,5 @@
-//! `isobar tsdb import`: copies history from TSDB blocks or a remote read endpoint to a server, and verifies it.
+//! `isobar tsdb import`: copies history from TSDB blocks or a remote read endpoint to a server, and
+//! verifies it.
 //!
 //! A `source` (`blocks` or `remote`) is read in windows of two hours, oldest first, and target by
 //! target within a window. Memory use therefore does not depend on the size of the source, the
@@ -8,7 +9,11 @@
 //! Before anything is written, a planning pass rejects label `collisions` and samples that the
 //! `retention` would drop, and a second pass rejects corrupt samples.
 
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "this is the command line")]
+#![allow(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is the command line"
+)]
 
 mod batches;
 mod block;
@@ -69,7 +74,8 @@ struct Import {
     /// Header to send, such as X-Scope-OrgID=TENANT; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
-    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's http_config.
+    /// HTTP client configuration file (TLS, credentials, headers), in the format of Prometheus's
+    /// http_config.
     #[arg(long = "http.config.file", value_name = "FILE")]
     http_config: Option<PathBuf>,
     /// Label to add to series that lack it, as external_labels do; may be repeated.
@@ -78,8 +84,8 @@ struct Import {
     /// Label to remove from series that have it with this value; may be repeated.
     #[arg(long = "remove-label", value_name = "NAME=VALUE", value_parser = selection::parse_label_flag)]
     removed: Vec<(String, String)>,
-    /// Label of blocks or series that distinguishes replicas; may be repeated [default: replica, prometheus_replica,
-    /// `__replica__`, receive_replica, rule_replica, thanos_ruler_replica].
+    /// Label of blocks or series that distinguishes replicas; may be repeated [default: replica,
+    /// prometheus_replica, `__replica__`, receive_replica, rule_replica, thanos_ruler_replica].
     #[arg(long = "replica-label", value_name = "NAME")]
     replica_labels: Vec<String>,
     /// Let the external labels of a block replace a series' own, as Thanos Query does.
@@ -89,7 +95,11 @@ struct Import {
     #[arg(long = "source.tenant", value_name = "NAME")]
     source_tenant: Option<String>,
     /// External label that names the tenant of a block.
-    #[arg(long = "source.tenant-label", value_name = "NAME", default_value = "tenant_id")]
+    #[arg(
+        long = "source.tenant-label",
+        value_name = "NAME",
+        default_value = "tenant_id"
+    )]
     tenant_label: String,
     /// Leave out the samples that the server's retention drops, instead of rejecting the import.
     #[arg(long = "skip-expired")]
@@ -103,7 +113,8 @@ struct Import {
     /// Last timestamp to import; required for remote read.
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp_flag)]
     end: Option<i64>,
-    /// When live writes to the server began. From then on, other samples than the source's are expected there.
+    /// When live writes to the server began. From then on, other samples than the source's are
+    /// expected there.
     #[arg(long = "live-since", value_name = "TIME", value_parser = parse_timestamp_flag)]
     live_since: Option<i64>,
     /// Read the source and print its series, samples and time range, without contacting the server.
@@ -127,7 +138,8 @@ struct Import {
     /// As --http.config.file, for the remote read endpoint.
     #[arg(long = "source.http.config.file", value_name = "FILE")]
     source_http_config: Option<PathBuf>,
-    /// A Prometheus data directory, snapshot or block, a directory of Thanos or Mimir blocks, or a remote read URL.
+    /// A Prometheus data directory, snapshot or block, a directory of Thanos or Mimir blocks, or a
+    /// remote read URL.
     source: String,
 }
 
@@ -153,7 +165,9 @@ impl Import {
     fn build_label_policy(&self, server: Option<&Limits>) -> LabelPolicy {
         LabelPolicy {
             replica_labels: self.replica_labels.clone(),
-            server_replica_labels: server.map(|limits| limits.replica_labels.clone()).unwrap_or_default(),
+            server_replica_labels: server
+                .map(|limits| limits.replica_labels.clone())
+                .unwrap_or_default(),
             tenant_label: self.tenant_label.clone(),
             tenant: self.source_tenant.clone(),
             server_has_tenants: server.map(|limits| limits.has_tenants),
@@ -181,7 +195,9 @@ impl Import {
             return Err("a remote read source requires --start and --end".to_owned());
         }
         if self.is_remote_read_source() && self.source_tenant.is_some() {
-            return Err("--source.tenant selects blocks; for remote read, use --source.header".to_owned());
+            return Err(
+                "--source.tenant selects blocks; for remote read, use --source.header".to_owned(),
+            );
         }
         let start = self.start.unwrap_or(i64::MIN);
         let end = self.end.unwrap_or(i64::MAX);
@@ -195,7 +211,11 @@ impl Import {
             added: added.map_err(|error| format!("--label: {error}"))?,
             removed: self.removed.clone(),
             prefer_external: self.prefer_external,
-            selectors: self.selectors.iter().map(|selector| selector.0.clone()).collect(),
+            selectors: self
+                .selectors
+                .iter()
+                .map(|selector| selector.0.clone())
+                .collect(),
         })
     }
 }
@@ -206,10 +226,12 @@ pub(super) fn run_import_command(args: Vec<String>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
-    let result = command.series_and_time_selection_from_flags().map_err(|error| (2, error));
-    match result
-        .and_then(|selection| import_and_verify_samples(&command, selection).map_err(|error| (1, error)))
-    {
+    let result = command
+        .series_and_time_selection_from_flags()
+        .map_err(|error| (2, error));
+    match result.and_then(|selection| {
+        import_and_verify_samples(&command, selection).map_err(|error| (1, error))
+    }) {
         Ok(Verdict::Equal) => ExitCode::SUCCESS,
         Ok(Verdict::Missing) => ExitCode::FAILURE,
         Ok(Verdict::OtherSender) => ExitCode::from(3),
@@ -222,20 +244,35 @@ pub(super) fn run_import_command(args: Vec<String>) -> ExitCode {
 }
 
 fn import_and_verify_samples(command: &Import, selection: Selection) -> Result<Verdict, String> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
     let runtime = runtime.map_err(|error| format!("starting: {error}"))?;
     if command.dry_run {
-        let (mut source, _) =
-            open_import_source(command, selection, &command.build_label_policy(None), &runtime)?;
+        let (mut source, _) = open_import_source(
+            command,
+            selection,
+            &command.build_label_policy(None),
+            &runtime,
+        )?;
         let plan = source.plan_import_time_windows(&mut RetentionCheck::default())?;
         source.check_samples_are_decodable(Purpose::Read)?;
         return dry_run::run_tsdb_import_dry_run(&mut *source, &plan).map(|()| Verdict::Equal);
     }
 
-    let endpoint = Endpoint::new(command.http_config.as_deref(), &command.headers, command.retry_timeout)?;
+    let endpoint = Endpoint::new(
+        command.http_config.as_deref(),
+        &command.headers,
+        command.retry_timeout,
+    )?;
     let client = Arc::new(Client::new(endpoint, &command.server));
     let limits = runtime.block_on(client.fetch_limits_without_retry())?;
-    let pipeline = BatchPipeline::new(&runtime, command.concurrency.into(), limits.max_request_bytes);
+    let pipeline = BatchPipeline::new(
+        &runtime,
+        command.concurrency.into(),
+        limits.max_request_bytes,
+    );
 
     let policy = command.build_label_policy(Some(&limits));
     let identity = format!(
@@ -260,7 +297,10 @@ fn import_and_verify_samples(command: &Import, selection: Selection) -> Result<V
     );
     let imported_until = checkpoint.load_imported_until()?;
     if let Some(imported_until) = imported_until {
-        eprintln!("resuming after {}, as recorded in {checkpoint}", format_rfc3339(imported_until));
+        eprintln!(
+            "resuming after {}, as recorded in {checkpoint}",
+            format_rfc3339(imported_until)
+        );
     }
 
     let mut retention_check = if command.skip_expired {
@@ -277,8 +317,10 @@ fn import_and_verify_samples(command: &Import, selection: Selection) -> Result<V
         )
     })?;
 
-    let remaining_plan = imported_until
-        .map_or_else(|| plan.clone(), |imported_until| plan.windows_after_timestamp(imported_until));
+    let remaining_plan = imported_until.map_or_else(
+        || plan.clone(),
+        |imported_until| plan.windows_after_timestamp(imported_until),
+    );
     send::import_time_windows(
         &mut *source,
         &remaining_plan,
@@ -326,5 +368,8 @@ fn open_import_source(
     for omission in &source_catalog.omissions {
         eprintln!("warning: {}", escape_for_terminal(omission));
     }
-    Ok((Box::new(blocks::BlockSource::new(source_catalog.blocks, selection)), source_catalog.omissions))
+    Ok((
+        Box::new(blocks::BlockSource::new(source_catalog.blocks, selection)),
+        source_catalog.omissions,
+    ))
 }

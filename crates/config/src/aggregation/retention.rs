@@ -19,15 +19,22 @@ pub(crate) fn merge_retention_rules(
     rules: &[RetentionRule],
     default_tenant: &TenantId,
 ) -> Vec<RetentionRule> {
-    let tenant_of = |entry: &Aggregation| entry.tenant.clone().unwrap_or_else(|| default_tenant.clone());
+    let tenant_of = |entry: &Aggregation| {
+        entry
+            .tenant
+            .clone()
+            .unwrap_or_else(|| default_tenant.clone())
+    };
     let mut inputs = Vec::new();
     for entry in entries.iter().filter(|entry| entry.keep_input_for > 0) {
         let tenant = tenant_of(entry);
         for matchers in entry.selectors_of_expiring_input_series() {
-            let readers = entries
-                .iter()
-                .filter(|reader| tenant_of(reader) == tenant && reader.may_read_or_write_series(&matchers));
-            let waits_for = readers.map(|reader| reader.input_expiry_watermark_key(&tenant)).collect();
+            let readers = entries.iter().filter(|reader| {
+                tenant_of(reader) == tenant && reader.may_read_or_write_series(&matchers)
+            });
+            let waits_for = readers
+                .map(|reader| reader.input_expiry_watermark_key(&tenant))
+                .collect();
             inputs.push(RetentionRule {
                 tenant: Some(tenant.clone()),
                 matchers,
@@ -40,12 +47,16 @@ pub(crate) fn merge_retention_rules(
 
     let mut merged = Vec::new();
     for rule in rules {
-        let tenant_inputs =
-            inputs.iter().filter(|input| rule.tenant.is_none() || rule.tenant == input.tenant);
+        let tenant_inputs = inputs
+            .iter()
+            .filter(|input| rule.tenant.is_none() || rule.tenant == input.tenant);
         merged.extend(
-            tenant_inputs.filter(|input| is_overridden_by_keep_input_for(rule, input.time_ms)).map(|input| {
-                RetentionRule { matchers: [&input.matchers[..], &rule.matchers].concat(), ..input.clone() }
-            }),
+            tenant_inputs
+                .filter(|input| is_overridden_by_keep_input_for(rule, input.time_ms))
+                .map(|input| RetentionRule {
+                    matchers: [&input.matchers[..], &rule.matchers].concat(),
+                    ..input.clone()
+                }),
         );
         merged.push(rule.clone());
     }
@@ -55,7 +66,10 @@ pub(crate) fn merge_retention_rules(
 
 /// Returns a warning if the `keep_input_for` setting of the stream aggregation `entry` would delete
 /// no series.
-pub(super) fn ineffective_retention_warning(entry: &Aggregation, rules: &[RetentionRule]) -> Option<String> {
+pub(super) fn ineffective_retention_warning(
+    entry: &Aggregation,
+    rules: &[RetentionRule],
+) -> Option<String> {
     let is_kept = |input: &Vec<Matcher>| {
         rules.iter().any(|rule| {
             (rule.tenant.is_none() || rule.tenant == entry.tenant)
@@ -100,8 +114,12 @@ isobar:
                 .with_label("__name__", name)
                 .with_label("job", "shop")
                 .with_label("tier", tier);
-            let matches = |matcher: &Matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default());
-            let rule = rules.iter().find(|rule| rule.matchers.iter().all(matches)).unwrap();
+            let matches =
+                |matcher: &Matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default());
+            let rule = rules
+                .iter()
+                .find(|rule| rule.matchers.iter().all(matches))
+                .unwrap();
             (rule.time_ms / DAY, rule.waits_for.len())
         };
 
@@ -109,7 +127,13 @@ isobar:
         assert_eq!(days_and_watermarks("scrape_pages_total", "basic"), (2, 2));
         assert_eq!(days_and_watermarks("orders", "test"), (2, 2));
         assert_eq!(days_and_watermarks("orders", "gold"), (30, 0));
-        for name in ["up", "scrape_duration_seconds", "ALERTS", "job:errors:rate5m", "orders:1m_total"] {
+        for name in [
+            "up",
+            "scrape_duration_seconds",
+            "ALERTS",
+            "job:errors:rate5m",
+            "orders:1m_total",
+        ] {
             assert_eq!(days_and_watermarks(name, "basic"), (90, 0), "{name}");
         }
         assert!(

@@ -6,11 +6,15 @@ use std::str::CharIndices;
 /// Rejects a malformed glob pattern. As in Go, a syntax error after a `*` counts only if some file
 /// matches the pattern up to that point.
 pub(super) fn check_glob_pattern(pattern: &str) -> Result<(), String> {
-    let Some(error_offset) = first_glob_syntax_error_offset(pattern) else { return Ok(()) };
+    let Some(error_offset) = first_glob_syntax_error_offset(pattern) else {
+        return Ok(());
+    };
     let valid = &pattern[..error_offset];
     if valid.contains('*') {
         let reached = &valid[..valid.rfind(['*', '/']).map_or(0, |at| at + 1)];
-        if golang::glob::expand_file_glob(&format!("{reached}*")).is_ok_and(|paths| paths.is_empty()) {
+        if golang::glob::expand_file_glob(&format!("{reached}*"))
+            .is_ok_and(|paths| paths.is_empty())
+        {
             return Ok(());
         }
     }
@@ -60,11 +64,23 @@ mod tests {
     fn malformed_glob_patterns_are_rejected_as_in_go() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("a.tmpl"), "").unwrap();
-        let check = |pattern: &str| check_glob_pattern(&format!("{}/{pattern}", directory.path().display()));
+        let check = |pattern: &str| {
+            check_glob_pattern(&format!("{}/{pattern}", directory.path().display()))
+        };
         for pattern in ["*.tmpl", r"[^a-c\]x].?", r"\[", "a]", "missing/*.[", "b*["] {
             assert_eq!(check(pattern), Ok(()), "{pattern}");
         }
-        for pattern in ["[", "[]", "[^]", "[a-]", "[-a]", "[a", "a\\", "*.[tmpl", "missing/[.tmpl"] {
+        for pattern in [
+            "[",
+            "[]",
+            "[^]",
+            "[a-]",
+            "[-a]",
+            "[a",
+            "a\\",
+            "*.[tmpl",
+            "missing/[.tmpl",
+        ] {
             assert!(
                 check(pattern).is_err_and(|error| error.ends_with("syntax error in pattern")),
                 "{pattern}"

@@ -1,4 +1,5 @@
-//! A tenant's own Alertmanager configuration, which must not use the node's files, environment or cloud identity.
+//! A tenant's own Alertmanager configuration, which must not use the node's files, environment or
+//! cloud identity.
 
 use std::path::Path;
 
@@ -7,15 +8,26 @@ use golang::yaml::{self, Kind, Node};
 
 /// The keys of a receiver integration that hold user-defined keys, which are not checked for
 /// references to the node's files.
-const FREE_FORM_KEYS: [&str; 7] =
-    ["attributes", "custom_fields", "details", "fields", "headers", "metadata", "payload"];
+const FREE_FORM_KEYS: [&str; 7] = [
+    "attributes",
+    "custom_fields",
+    "details",
+    "fields",
+    "headers",
+    "metadata",
+    "payload",
+];
 
 /// Loads a tenant's configuration from a document of Mimir's API. All its `template_files` are
 /// loaded, regardless of `templates`.
 pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplates), String> {
-    let parts = crate::load_standalone_yaml_mapping(document, "request", Path::new(""), &|_| None, |top| {
-        (top.read_text("alertmanager_config"), top.read_text_map("template_files"))
-    });
+    let parts =
+        crate::load_standalone_yaml_mapping(document, "request", Path::new(""), &|_| None, |top| {
+            (
+                top.read_text("alertmanager_config"),
+                top.read_text_map("template_files"),
+            )
+        });
     let (text, files) = parts.map_err(|error| error.to_string())?;
     let text = text.ok_or("alertmanager_config is empty")?;
 
@@ -23,12 +35,13 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
     for (key, value) in yaml_map_entries(&root) {
         match key {
             "global" => reject_file_and_environment_references(value, &[])?,
-            "receivers" => {
-                yaml_list_items(value).flat_map(yaml_map_entries).try_for_each(|(kind, integrations)| {
-                    yaml_list_items(integrations)
-                        .try_for_each(|integration| validate_tenant_receiver_integration(kind, integration))
-                })?
-            }
+            "receivers" => yaml_list_items(value)
+                .flat_map(yaml_map_entries)
+                .try_for_each(|(kind, integrations)| {
+                    yaml_list_items(integrations).try_for_each(|integration| {
+                        validate_tenant_receiver_integration(kind, integration)
+                    })
+                })?,
             _ => {}
         }
     }
@@ -36,9 +49,12 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
     let config = Config::parse(&text, Path::new("")).map_err(|error| error.to_string())?;
     // HTTP client settings are parsed again from separate YAML text. Check that text for references
     // to the node's files too, in case a value of the original document parses as a key there.
-    for text in super::http_configs(&config)
-        .flat_map(|(_, http)| [http.http_config_yaml(), http.sigv4_yaml().unwrap_or_default()])
-    {
+    for text in super::http_configs(&config).flat_map(|(_, http)| {
+        [
+            http.http_config_yaml(),
+            http.sigv4_yaml().unwrap_or_default(),
+        ]
+    }) {
         reject_file_and_environment_references(
             &yaml::parse_yaml_document(text).map_err(|error| error.to_string())?,
             &[],
@@ -46,18 +62,31 @@ pub fn load_tenant_config(document: &str) -> Result<(Config, NotificationTemplat
     }
     super::check_http_configs(&config)?;
 
-    let templates =
-        NotificationTemplates::new(files.iter().map(|(name, text)| (name.as_str(), text.as_str())));
+    let templates = NotificationTemplates::new(
+        files
+            .iter()
+            .map(|(name, text)| (name.as_str(), text.as_str())),
+    );
     Ok((config, templates.map_err(|error| error.to_string())?))
 }
 
 fn yaml_map_entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
-    let pairs = if let Kind::Map(pairs) = &node.kind { &pairs[..] } else { &[] };
-    pairs.iter().map(|(key, value)| (key.scalar_text().unwrap_or_default(), value))
+    let pairs = if let Kind::Map(pairs) = &node.kind {
+        &pairs[..]
+    } else {
+        &[]
+    };
+    pairs
+        .iter()
+        .map(|(key, value)| (key.scalar_text().unwrap_or_default(), value))
 }
 
 fn yaml_list_items(node: &Node) -> impl Iterator<Item = &Node> {
-    if let Kind::List(items) = &node.kind { items.iter() } else { [].iter() }
+    if let Kind::List(items) = &node.kind {
+        items.iter()
+    } else {
+        [].iter()
+    }
 }
 
 fn has_non_empty_value(node: &Node) -> bool {
@@ -66,7 +95,10 @@ fn has_non_empty_value(node: &Node) -> bool {
 
 fn validate_tenant_receiver_integration(kind: &str, integration: &Node) -> Result<(), String> {
     let has = |key: &&str| {
-        integration.get("sigv4").and_then(|sigv4| sigv4.get(key)).is_some_and(has_non_empty_value)
+        integration
+            .get("sigv4")
+            .and_then(|sigv4| sigv4.get(key))
+            .is_some_and(has_non_empty_value)
     };
     if kind == "sns_configs" && !["region", "access_key", "secret_key"].iter().all(has) {
         let Node { line, column, .. } = integration;
@@ -77,11 +109,16 @@ fn validate_tenant_receiver_integration(kind: &str, integration: &Node) -> Resul
     reject_file_and_environment_references(integration, &FREE_FORM_KEYS)
 }
 
-fn reject_file_and_environment_references(node: &Node, skipped_keys: &[&str]) -> Result<(), String> {
+fn reject_file_and_environment_references(
+    node: &Node,
+    skipped_keys: &[&str],
+) -> Result<(), String> {
     for (key, value) in yaml_map_entries(node)
         .filter(|(key, value)| !skipped_keys.contains(key) && has_non_empty_value(value))
     {
-        if ["_file", "_path", "_ref"].iter().any(|suffix| key.ends_with(suffix))
+        if ["_file", "_path", "_ref"]
+            .iter()
+            .any(|suffix| key.ends_with(suffix))
             || matches!(key, "files" | "profile")
             || key == "proxy_from_environment" && !matches!(value.kind, Kind::Bool(false, _))
         {
@@ -116,7 +153,10 @@ mod tests {
             let client = format!("http_config: {{{client}}}");
             for result in [
                 load_test_tenant_config(&client, ""),
-                load_test_tenant_config("", &format!("webhook_configs: [{{url: 'http://a', {client}}}]")),
+                load_test_tenant_config(
+                    "",
+                    &format!("webhook_configs: [{{url: 'http://a', {client}}}]"),
+                ),
             ] {
                 assert!(result.unwrap_err().contains("is not allowed"), "{client}");
             }
@@ -133,7 +173,10 @@ mod tests {
                 .contains("require sigv4")
         );
         assert_eq!(
-            load_test_tenant_config("", "pagerduty_configs: [{routing_key: a, details: {log_file: b}}]"),
+            load_test_tenant_config(
+                "",
+                "pagerduty_configs: [{routing_key: a, details: {log_file: b}}]"
+            ),
             Ok(())
         );
     }

@@ -9,8 +9,14 @@ use http_client::auth::environment::EnvLookup;
 use crate::section::{Reader, Section, parse_yaml};
 use crate::{ConfigError, read_text_file};
 
-/// Keys of an S3 configuration, and of its `http_config`, that tune Thanos's client and have no effect here.
-const TUNING_KEYS: [&str; 4] = ["disable_dualstack", "disable_multipart", "part_size", "trace"];
+/// Keys of an S3 configuration, and of its `http_config`, that tune Thanos's client and have no
+/// effect here.
+const TUNING_KEYS: [&str; 4] = [
+    "disable_dualstack",
+    "disable_multipart",
+    "part_size",
+    "trace",
+];
 const HTTP_TUNING_KEYS: [&str; 8] = [
     "disable_compression",
     "expect_continue_timeout",
@@ -32,18 +38,24 @@ pub(super) fn load_objstore_file(
     let text = read_text_file(path)
         .and_then(|text| expand_environment_variables(&text, env))
         .map_err(|message| ConfigError::without_line_position(&file, message))?;
-    let tree =
-        parse_yaml(&text).map_err(|problem| ConfigError { file: file.clone(), problems: vec![problem] })?;
+    let tree = parse_yaml(&text).map_err(|problem| ConfigError {
+        file: file.clone(),
+        problems: vec![problem],
+    })?;
     let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
     let mut top = Section::new(&reader, &tree, "");
 
     let kind = top.read_text_or("type", "");
     let prefix = top.read_text_or("prefix", "");
-    let mut config = top.subsection("config").unwrap_or_else(|| top.empty_subsection("config"));
+    let mut config = top
+        .subsection("config")
+        .unwrap_or_else(|| top.empty_subsection("config"));
     let destination = match kind.to_uppercase().as_str() {
         "S3" => Destination::S3(Box::new(read_s3_config(&mut config, prefix))),
         "FILESYSTEM" if config.has_value("directory") => Destination::Directory(
-            reader.resolve_path(&config.read_text_or("directory", "")).join(prefix.trim_start_matches('/')),
+            reader
+                .resolve_path(&config.read_text_or("directory", ""))
+                .join(prefix.trim_start_matches('/')),
         ),
         "GCS" => {
             let message = "type \"GCS\" is not supported: write `type: S3` with `endpoint: storage.googleapis.com`, and an HMAC key \
@@ -62,13 +74,18 @@ pub(super) fn load_objstore_file(
     mark_config_keys_as_ignored(&mut top, &["hedging_config"]);
     top.into_effective_config();
     let (problems, ignored, _) = reader.into_diagnostics_and_files();
-    if problems.is_empty() { Ok((destination, ignored)) } else { Err(ConfigError { file, problems }) }
+    if problems.is_empty() {
+        Ok((destination, ignored))
+    } else {
+        Err(ConfigError { file, problems })
+    }
 }
 
 /// Replaces each `$(NAME)` with the value of that environment variable, before the text is parsed.
 fn expand_environment_variables(text: &str, env: EnvLookup<'_>) -> Result<String, String> {
-    let is_name =
-        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let is_name = |name: &str| {
+        !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+    };
     let mut expanded = String::new();
     for (number, line) in (1..).zip(text.split_inclusive('\n')) {
         let is_comment = line.trim_start().starts_with('#');
@@ -76,7 +93,10 @@ fn expand_environment_variables(text: &str, env: EnvLookup<'_>) -> Result<String
         expanded.extend(parts.next());
 
         for part in parts {
-            match part.split_once(')').filter(|(name, _)| is_name(name) && !is_comment) {
+            match part
+                .split_once(')')
+                .filter(|(name, _)| is_name(name) && !is_comment)
+            {
                 Some((name, rest)) => {
                     let value = env(name).ok_or_else(|| {
                         format!("line {number}: the environment variable {name} is not set")
@@ -100,39 +120,67 @@ fn mark_config_keys_as_ignored(section: &mut Section<'_>, keys: &[&str]) {
 fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
     // Trim the values, because one from a Kubernetes Secret often ends in a newline, which is
     // invalid in an HTTP header.
-    let [bucket, endpoint, region, access_key, secret_key, session_token, sts_endpoint] =
-        ["bucket", "endpoint", "region", "access_key", "secret_key", "session_token", "sts_endpoint"].map(
-            |key| {
-                config.read_raw_text(key).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
-            },
-        );
+    let [
+        bucket,
+        endpoint,
+        region,
+        access_key,
+        secret_key,
+        session_token,
+        sts_endpoint,
+    ] = [
+        "bucket",
+        "endpoint",
+        "region",
+        "access_key",
+        "secret_key",
+        "session_token",
+        "sts_endpoint",
+    ]
+    .map(|key| {
+        config
+            .read_raw_text(key)
+            .map(|text| text.trim().to_owned())
+            .filter(|text| !text.is_empty())
+    });
     let endpoint = endpoint.map(|endpoint| endpoint.trim_end_matches('/').to_owned());
 
     if access_key.is_some() != secret_key.is_some() {
-        config.report_validation_error("access_key", "access_key and secret_key must be set together");
+        config.report_validation_error(
+            "access_key",
+            "access_key and secret_key must be set together",
+        );
     }
-    if endpoint
-        .as_ref()
-        .is_some_and(|endpoint| !endpoint.chars().all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c)))
-    {
+    if endpoint.as_ref().is_some_and(|endpoint| {
+        !endpoint
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || ".-_:[]".contains(c))
+    }) {
         config.report_validation_error(
             "endpoint",
             "endpoint must be HOST or HOST:PORT; `insecure: true` selects HTTP",
         );
     }
     if config.read_bool_or_false("signature_version2") {
-        config.report_validation_error("signature_version2", "signature version 2 is not supported");
+        config
+            .report_validation_error("signature_version2", "signature version 2 is not supported");
     }
     // `aws_sdk_auth` is accepted and ignored: without access keys, the AWS SDK's credential chain
     // is always used.
     config.read_bool_or_false("aws_sdk_auth");
 
-    let is_virtual_hosted = match config.read_text_or("bucket_lookup_type", "auto").to_lowercase().as_str() {
+    let is_virtual_hosted = match config
+        .read_text_or("bucket_lookup_type", "auto")
+        .to_lowercase()
+        .as_str()
+    {
         "virtual-hosted" => true,
         "path" => false,
         // Alibaba Cloud rejects path-style bucket addressing, so its endpoints default to
         // virtual-hosted style.
-        "auto" | "" => endpoint.as_ref().is_some_and(|endpoint| endpoint.ends_with(".aliyuncs.com")),
+        "auto" | "" => endpoint
+            .as_ref()
+            .is_some_and(|endpoint| endpoint.ends_with(".aliyuncs.com")),
         _ => {
             config.report_validation_error(
                 "bucket_lookup_type",
@@ -152,9 +200,13 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
         sts_endpoint,
         put_user_metadata: config.read_text_map("put_user_metadata"),
         omit_content_md5: !config.read_bool_or("send_content_md5", true),
-        list_objects_v1: config.read_enum_string("list_objects_version", &["", "v1", "v2"]).as_deref()
+        list_objects_v1: config
+            .read_enum_string("list_objects_version", &["", "v1", "v2"])
+            .as_deref()
             == Some("v1"),
-        max_retries: config.read_raw_number("max_retries").filter(|retries| *retries > 0),
+        max_retries: config
+            .read_raw_number("max_retries")
+            .filter(|retries| *retries > 0),
         session_token: session_token.map(Secret::new),
         ..S3Config::default()
     };
@@ -180,7 +232,10 @@ fn read_s3_config(config: &mut Section<'_>, prefix: String) -> S3Config {
 fn read_server_side_encryption(sse: &mut Section<'_>) -> Option<Encryption> {
     let key_file = sse.read_file_path("encryption_key", "SSE-C key");
 
-    match sse.read_enum_string("type", &["", "SSE-S3", "SSE-KMS", "SSE-C"])?.as_str() {
+    match sse
+        .read_enum_string("type", &["", "SSE-S3", "SSE-KMS", "SSE-C"])?
+        .as_str()
+    {
         "SSE-S3" => Some(Encryption::S3),
         "SSE-KMS" => Some(Encryption::Kms),
         "SSE-C" => {

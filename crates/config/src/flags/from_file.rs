@@ -13,23 +13,39 @@ use crate::ConfigSources;
 /// Fails if `value` is not valid for `flag`. Does not resolve host names.
 pub(crate) fn validate_command_line_flag_value(flag: &str, value: &str) -> Result<(), String> {
     if flag == "cluster.listen-address" {
-        let has_port = value.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        return if has_port { Ok(()) } else { Err(format!("{value:?} is not of the form HOST:PORT")) };
+        let has_port = value
+            .rsplit_once(':')
+            .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        return if has_port {
+            Ok(())
+        } else {
+            Err(format!("{value:?} is not of the form HOST:PORT"))
+        };
     }
-    match ServeFlags::command().try_get_matches_from(["isobar".to_owned(), format!("--{flag}={value}")]) {
-        Err(error) if error.kind() == ErrorKind::ValueValidation => {
-            Err(error.source().map_or_else(|| format!("invalid value {value:?}"), ToString::to_string))
-        }
+    match ServeFlags::command()
+        .try_get_matches_from(["isobar".to_owned(), format!("--{flag}={value}")])
+    {
+        Err(error) if error.kind() == ErrorKind::ValueValidation => Err(error
+            .source()
+            .map_or_else(|| format!("invalid value {value:?}"), ToString::to_string)),
         _ => Ok(()),
     }
 }
 
 /// Merges the flag values of the configuration file into `flags`, which were parsed from `args`.
 /// Logs the values that have no effect.
-pub fn merge_flags_from_config_file(flags: ServeFlags, args: &[String]) -> Result<ServeFlags, String> {
-    let Some(path) = flags.config_path() else { return Ok(flags) };
+pub fn merge_flags_from_config_file(
+    flags: ServeFlags,
+    args: &[String],
+) -> Result<ServeFlags, String> {
+    let Some(path) = flags.config_path() else {
+        return Ok(flags);
+    };
     let file = path.to_string_lossy();
-    #[allow(clippy::disallowed_methods, reason = "configuration comes from the environment")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "configuration comes from the environment"
+    )]
     let env = |name: &str| std::env::var(name).ok();
     let dir = path.parent().unwrap_or("".as_ref());
     let load = |sources: ConfigSources| {
@@ -53,8 +69,12 @@ pub fn merge_flags_from_config_file(flags: ServeFlags, args: &[String]) -> Resul
 /// Fails if a node would not start with the flag `values` from the configuration file and an empty
 /// command line.
 pub fn check_config_file_flags(values: &BTreeMap<&'static str, String>) -> Result<(), String> {
-    merge_config_file_values_with_command_line(&[], values.clone(), &ServeFlags::parse_from(["isobar serve"]))
-        .map(drop)
+    merge_config_file_values_with_command_line(
+        &[],
+        values.clone(),
+        &ServeFlags::parse_from(["isobar serve"]),
+    )
+    .map(drop)
 }
 
 fn merge_config_file_values_with_command_line(
@@ -62,13 +82,17 @@ fn merge_config_file_values_with_command_line(
     values: BTreeMap<&'static str, String>,
     command_line: &ServeFlags,
 ) -> Result<ServeFlags, String> {
-    let joins_cluster = !command_line.cluster.join.is_empty() || values.contains_key("cluster.join");
+    let joins_cluster =
+        !command_line.cluster.join.is_empty() || values.contains_key("cluster.join");
     let is_agent = command_line.agent || (command_line.role == "scrape" && !joins_cluster);
 
     let mut argv = vec!["isobar serve".to_owned()];
     for (flag, value) in &values {
         let long_flag = format!("--{flag}");
-        if args.iter().any(|arg| arg.split('=').next() == Some(&long_flag)) {
+        if args
+            .iter()
+            .any(|arg| arg.split('=').next() == Some(&long_flag))
+        {
             tracing::warn!(
                 flag = long_flag,
                 "the command line overrides this setting of the configuration file"
@@ -88,11 +112,15 @@ fn merge_config_file_values_with_command_line(
 
     let flags = ServeFlags::try_parse_from(argv).map_err(|error| match error.kind() {
         ErrorKind::MissingRequiredArgument => {
-            "isobar.cluster: tls_cert_file, tls_key_file and tls_ca_file must be set together".to_owned()
+            "isobar.cluster: tls_cert_file, tls_key_file and tls_ca_file must be set together"
+                .to_owned()
         }
         _ => format!("isobar.cluster: {error}"),
     })?;
-    Ok(ServeFlags { file_values: values, ..flags })
+    Ok(ServeFlags {
+        file_values: values,
+        ..flags
+    })
 }
 
 #[cfg(test)]
@@ -103,11 +131,19 @@ mod tests {
     use crate::flags::{Bytes, Millis, ReplicationFactorFlag};
 
     fn load_config_with_isobar_section(block: &str) -> Result<crate::LoadedConfig, String> {
-        crate::load_config_from_str(&format!("isobar: {block}"), "p.yml", Path::new("/etc"), &|_| None)
-            .map_err(|error| error.to_string())
+        crate::load_config_from_str(
+            &format!("isobar: {block}"),
+            "p.yml",
+            Path::new("/etc"),
+            &|_| None,
+        )
+        .map_err(|error| error.to_string())
     }
 
-    fn merge_config_and_command_line_flags(block: &str, args: &[&str]) -> Result<ServeFlags, String> {
+    fn merge_config_and_command_line_flags(
+        block: &str,
+        args: &[&str],
+    ) -> Result<ServeFlags, String> {
         let command_line = ServeFlags::parse_from(["isobar"].iter().chain(args));
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
         merge_config_file_values_with_command_line(
@@ -122,21 +158,51 @@ mod tests {
         let block = "{cluster: {name: c, listen_address: ':1', advertise_address: 'a:1', join: ['a:1', 'dns+b:2'], bootstrap_expect: 3, \
             replication_factor: 3, shards: 16, insecure: true, secret_file: s, tls_cert_file: c, tls_key_file: k, tls_ca_file: /ca}, \
             query: {timeout: 5s, lookback_delta: 1m, max_memory: 2MiB, max_concurrency: 7, max_text_bytes: 100}}";
-        assert_eq!(load_config_with_isobar_section(block).unwrap().inactive_keys, [""; 0]);
+        assert_eq!(
+            load_config_with_isobar_section(block)
+                .unwrap()
+                .inactive_keys,
+            [""; 0]
+        );
 
         let flags = merge_config_and_command_line_flags(block, &[]).unwrap();
         let cluster = flags.cluster;
-        assert_eq!((cluster.name.unwrap(), cluster.advertise.unwrap()), ("c".into(), "a:1".into()));
-        assert_eq!((cluster.peer_listen.port(), cluster.bootstrap_expect, cluster.shards), (1, 3, 16));
-        assert_eq!((cluster.replication_factor, cluster.insecure), (ReplicationFactorFlag(Some(3)), true));
+        assert_eq!(
+            (cluster.name.unwrap(), cluster.advertise.unwrap()),
+            ("c".into(), "a:1".into())
+        );
+        assert_eq!(
+            (
+                cluster.peer_listen.port(),
+                cluster.bootstrap_expect,
+                cluster.shards
+            ),
+            (1, 3, 16)
+        );
+        assert_eq!(
+            (cluster.replication_factor, cluster.insecure),
+            (ReplicationFactorFlag(Some(3)), true)
+        );
         assert_eq!(cluster.join, ["a:1", "dns+b:2"]);
-        let files =
-            [cluster.secret_file, cluster.tls_cert, cluster.tls_key, cluster.tls_ca].map(Option::unwrap);
+        let files = [
+            cluster.secret_file,
+            cluster.tls_cert,
+            cluster.tls_key,
+            cluster.tls_ca,
+        ]
+        .map(Option::unwrap);
         assert_eq!(files, ["/etc/s", "/etc/c", "/etc/k", "/ca"].map(Path::new));
 
-        assert_eq!((flags.query_timeout, flags.lookback), (Millis(5_000), Millis(60_000)));
         assert_eq!(
-            (flags.query_memory, flags.query_concurrency, flags.query_length),
+            (flags.query_timeout, flags.lookback),
+            (Millis(5_000), Millis(60_000))
+        );
+        assert_eq!(
+            (
+                flags.query_memory,
+                flags.query_concurrency,
+                flags.query_length
+            ),
             (Bytes(2 << 20), 7, Bytes(100))
         );
     }
@@ -144,14 +210,31 @@ mod tests {
     #[test]
     fn flags_override_the_config_file_and_agents_ignore_its_cluster_settings() {
         let block = "{cluster: {join: 'a:1', shards: 16}, query: {timeout: 5s, max_memory: 0}}";
-        let merged =
-            merge_config_and_command_line_flags(block, &["--cluster.join", "b:1", "--query.timeout=1s"])
-                .unwrap();
-        assert_eq!((merged.cluster.join, merged.cluster.shards), (vec!["b:1".to_owned()], 16));
-        assert_eq!((merged.query_timeout, merged.query_memory), (Millis(1_000), Bytes(1 << 30)));
-        assert!(merge_config_and_command_line_flags(block, &["--agent"]).unwrap().cluster.join.is_empty());
+        let merged = merge_config_and_command_line_flags(
+            block,
+            &["--cluster.join", "b:1", "--query.timeout=1s"],
+        )
+        .unwrap();
         assert_eq!(
-            merge_config_and_command_line_flags(block, &["--role=scrape"]).unwrap().cluster.join,
+            (merged.cluster.join, merged.cluster.shards),
+            (vec!["b:1".to_owned()], 16)
+        );
+        assert_eq!(
+            (merged.query_timeout, merged.query_memory),
+            (Millis(1_000), Bytes(1 << 30))
+        );
+        assert!(
+            merge_config_and_command_line_flags(block, &["--agent"])
+                .unwrap()
+                .cluster
+                .join
+                .is_empty()
+        );
+        assert_eq!(
+            merge_config_and_command_line_flags(block, &["--role=scrape"])
+                .unwrap()
+                .cluster
+                .join,
             ["a:1"]
         );
         assert_eq!(
@@ -165,16 +248,30 @@ mod tests {
 
     #[test]
     fn invalid_flag_values_in_the_config_file_are_rejected_and_ignored_keys_are_listed() {
-        for key in
-            ["shards: 0", "replication_factor: 2", "join: [a]", "listen_address: a", "bootstrap_expect: x"]
-        {
-            let error = load_config_with_isobar_section(&format!("{{cluster: {{{key}}}}}")).unwrap_err();
+        for key in [
+            "shards: 0",
+            "replication_factor: 2",
+            "join: [a]",
+            "listen_address: a",
+            "bootstrap_expect: x",
+        ] {
+            let error =
+                load_config_with_isobar_section(&format!("{{cluster: {{{key}}}}}")).unwrap_err();
             assert!(error.starts_with("p.yml:1:"), "{key}: {error}");
         }
-        let values = load_config_with_isobar_section("{cluster: {tls_cert_file: c}}").unwrap().isobar.flags;
-        assert!(check_config_file_flags(&values).unwrap_err().ends_with("must be set together"));
+        let values = load_config_with_isobar_section("{cluster: {tls_cert_file: c}}")
+            .unwrap()
+            .isobar
+            .flags;
+        assert!(
+            check_config_file_flags(&values)
+                .unwrap_err()
+                .ends_with("must be set together")
+        );
         assert_eq!(
-            load_config_with_isobar_section("{query: {timeout: 1s, max_series: 5}}").unwrap().inactive_keys,
+            load_config_with_isobar_section("{query: {timeout: 1s, max_series: 5}}")
+                .unwrap()
+                .inactive_keys,
             ["isobar.query.max_series"]
         );
     }

@@ -11,32 +11,56 @@ const IGNORED_FLAGS: &[(&str, &str)] = &[
     ("storage.tsdb.min-block-duration", "there are no blocks"),
     ("storage.tsdb.max-block-", "there are no blocks"),
     ("storage.tsdb.block-reload-interval", "there are no blocks"),
-    ("storage.tsdb.no-lockfile", "the data directory is always locked"),
+    (
+        "storage.tsdb.no-lockfile",
+        "the data directory is always locked",
+    ),
     (
         "storage.tsdb.allow-overlapping",
         "out_of_order_time_window decides which out-of-order samples are accepted",
     ),
     ("storage.tsdb.wal-", "the WAL has its own format"),
     ("storage.tsdb.head-chunks", "there are no head chunk files"),
-    ("storage.tsdb.samples-per-chunk", "chunks are sealed by rows"),
+    (
+        "storage.tsdb.samples-per-chunk",
+        "chunks are sealed by rows",
+    ),
     ("storage.tsdb.delay-compact", "there are no blocks"),
     ("storage.tsdb.delayed-compaction", "there are no blocks"),
-    ("storage.remote.flush-deadline", "samples that are unsent at shutdown are sent after the next start"),
-    ("storage.agent.", "the remote write queue has its own format"),
+    (
+        "storage.remote.flush-deadline",
+        "samples that are unsent at shutdown are sent after the next start",
+    ),
+    (
+        "storage.agent.",
+        "the remote write queue has its own format",
+    ),
     (
         "alertmanager.drain-notification-queue-on-shutdown",
         "queued alerts are always sent at shutdown, for at most 10 s",
     ),
     ("scrape.", "the scraper has no such setting"),
-    ("query.max-samples", "a query is bounded by its memory, see --query.max-memory"),
+    (
+        "query.max-samples",
+        "a query is bounded by its memory, see --query.max-memory",
+    ),
     ("web.console.", "consoles are not supported"),
     ("web.user-assets", "the web UI has no user assets"),
-    ("web.enable-remote-write-receiver", "the receiver is always enabled"),
+    (
+        "web.enable-remote-write-receiver",
+        "the receiver is always enabled",
+    ),
     ("web.enable-otlp-receiver", "the receiver needs no flag"),
     ("web.remote-write-receiver.", "accepted messages are fixed"),
     ("web.page-title", "the title is fixed"),
-    ("web.max-notifications-subscribers", "only --web.max-connections limits them"),
-    ("web.search.", "the search endpoints have limits of their own"),
+    (
+        "web.max-notifications-subscribers",
+        "only --web.max-connections limits them",
+    ),
+    (
+        "web.search.",
+        "the search endpoints have limits of their own",
+    ),
     ("auto-gomaxprocs", "there is no Go runtime"),
     ("auto-gomemlimit", "there is no Go runtime"),
 ];
@@ -57,14 +81,20 @@ const INTEGER_FLAGS: &[&str] = &[
 /// `--flag`, and numbers are rewritten as integers.
 pub fn normalize_prometheus_args(args: Vec<String>) -> (Vec<String>, Vec<String>) {
     let command = ServeFlags::command();
-    let find_flag = |name: &str| command.get_arguments().find(|arg| arg.get_long() == Some(name));
+    let find_flag = |name: &str| {
+        command
+            .get_arguments()
+            .find(|arg| arg.get_long() == Some(name))
+    };
     let mut kept: Vec<String> = Vec::with_capacity(args.len());
     let mut warnings: Vec<String> = Vec::new();
 
     let mut args = args.into_iter().peekable();
     while let Some(arg) = args.next() {
         let flag = arg.strip_prefix("--").unwrap_or("");
-        let (name, value) = flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
+        let (name, value) = flag
+            .split_once('=')
+            .map_or((flag, None), |(name, value)| (name, Some(value)));
         let base_name = name.strip_prefix("no-").unwrap_or(name);
         let defined = find_flag(base_name);
         if base_name != name && defined.is_some_and(|arg| !arg.get_action().takes_values()) {
@@ -73,13 +103,17 @@ pub fn normalize_prometheus_args(args: Vec<String>) -> (Vec<String>, Vec<String>
             continue;
         }
 
-        let ignored =
-            IGNORED_FLAGS.iter().find(|(prefix, _)| defined.is_none() && base_name.starts_with(prefix));
+        let ignored = IGNORED_FLAGS
+            .iter()
+            .find(|(prefix, _)| defined.is_none() && base_name.starts_with(prefix));
         let Some((_, reason)) = ignored else {
             if !INTEGER_FLAGS.contains(&name) {
                 kept.push(arg);
             } else if let Some(value) = value.map(str::to_owned).or_else(|| args.next()) {
-                kept.push(format!("--{name}={}", rewrite_float_notation_as_integer(&value)));
+                kept.push(format!(
+                    "--{name}={}",
+                    rewrite_float_notation_as_integer(&value)
+                ));
             } else {
                 kept.push(arg);
             }
@@ -111,9 +145,14 @@ mod tests {
 
     #[test]
     fn ignored_prometheus_flags_are_removed_with_their_values() {
-        let args =
-            ["--storage.tsdb.wal-compression", "--storage.tsdb.samples-per-chunk", "120", "--log.level=warn"];
-        let (kept, warnings) = normalize_prometheus_args(args.iter().map(|a| (*a).to_owned()).collect());
+        let args = [
+            "--storage.tsdb.wal-compression",
+            "--storage.tsdb.samples-per-chunk",
+            "120",
+            "--log.level=warn",
+        ];
+        let (kept, warnings) =
+            normalize_prometheus_args(args.iter().map(|a| (*a).to_owned()).collect());
         assert_eq!(kept, ["--log.level=warn"]);
         assert_eq!(warnings.len(), 2);
         assert!(warnings[1].contains("chunks are sealed by rows"));
@@ -205,7 +244,9 @@ mod tests {
     fn parse_prometheus_args(args: &[String]) -> Result<(ServeFlags, usize), String> {
         let (kept, warnings) = normalize_prometheus_args(args.to_vec());
         let argv = std::iter::once("isobar".to_owned()).chain(kept);
-        ServeFlags::try_parse_from(argv).map(|flags| (flags, warnings.len())).map_err(|e| e.to_string())
+        ServeFlags::try_parse_from(argv)
+            .map(|flags| (flags, warnings.len()))
+            .map_err(|e| e.to_string())
     }
 
     #[test]
@@ -217,17 +258,22 @@ mod tests {
                 Some((name, value)) => forms.push(vec![format!("--{name}"), value.to_owned()]),
                 None => forms.push(vec![format!("--no-{flag}")]),
             }
-            failed.extend(
-                forms
-                    .iter()
-                    .filter_map(|form| Some(format!("{form:?}: {}", parse_prometheus_args(form).err()?))),
-            );
+            failed.extend(forms.iter().filter_map(|form| {
+                Some(format!("{form:?}: {}", parse_prometheus_args(form).err()?))
+            }));
         }
         assert!(failed.is_empty(), "{}", failed.join("\n"));
 
-        let all_flags: Vec<String> = PROMETHEUS_FLAGS.iter().map(|flag| format!("--{flag}")).collect();
+        let all_flags: Vec<String> = PROMETHEUS_FLAGS
+            .iter()
+            .map(|flag| format!("--{flag}"))
+            .collect();
         parse_prometheus_args(
-            &all_flags.iter().filter(|flag| !flag.contains("listen-address")).cloned().collect::<Vec<_>>(),
+            &all_flags
+                .iter()
+                .filter(|flag| !flag.contains("listen-address"))
+                .cloned()
+                .collect::<Vec<_>>(),
         )
         .unwrap();
     }
@@ -235,10 +281,15 @@ mod tests {
     #[test]
     fn negated_cli_flags_and_float_notation_for_integers_are_accepted() {
         let parse = |args: &[&str]| {
-            parse_prometheus_args(&args.iter().map(|a| (*a).to_owned()).collect::<Vec<_>>()).unwrap().0
+            parse_prometheus_args(&args.iter().map(|a| (*a).to_owned()).collect::<Vec<_>>())
+                .unwrap()
+                .0
         };
         assert!(parse(&["--web.enable-lifecycle"]).enable_lifecycle);
         assert!(!parse(&["--web.enable-lifecycle", "--no-web.enable-lifecycle"]).enable_lifecycle);
-        assert_eq!(parse(&["--storage.remote.read-sample-limit", "5e7"]).read_samples, 50_000_000);
+        assert_eq!(
+            parse(&["--storage.remote.read-sample-limit", "5e7"]).read_samples,
+            50_000_000
+        );
     }
 }

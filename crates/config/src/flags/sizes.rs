@@ -1,4 +1,5 @@
-//! The sizes of caches, buffers and thread pools. Their defaults follow the machine's memory and cores.
+//! The sizes of caches, buffers and thread pools. Their defaults follow the machine's memory and
+//! cores.
 
 use std::path::Path;
 
@@ -13,13 +14,16 @@ const FALLBACK_MEMORY: u64 = 4 << 30;
 /// The flags that override [`NodeSizes`].
 #[derive(Args, Debug, Clone, Default)]
 pub struct SizeFlags {
-    /// Memory for routing series to their shards, about 100 bytes per active series [default: 1/8 of the memory].
+    /// Memory for routing series to their shards, about 100 bytes per active series [default: 1/8
+    /// of the memory].
     #[arg(long = "ingest.series-cache-size", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub series_cache: Option<Bytes>,
-    /// Memory use above which a storage node's shards accept no new series [default: 80 % of the memory].
+    /// Memory use above which a storage node's shards accept no new series [default: 80 % of the
+    /// memory].
     #[arg(long = "ingest.memory-limit", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub memory_limit: Option<Bytes>,
-    /// Memory that all queries of the node share, including their unsent results [default: 40 % of the memory].
+    /// Memory that all queries of the node share, including their unsent results [default: 40 % of
+    /// the memory].
     #[arg(long = "query.memory-budget", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub query_budget: Option<Bytes>,
     /// Memory for caching stored samples [default: 1/16 of the memory].
@@ -28,16 +32,19 @@ pub struct SizeFlags {
     /// Memory for caching the label indexes of sealed days [default: 1/32 of the memory].
     #[arg(long = "storage.index-cache-size", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub index_cache: Option<Bytes>,
-    /// Unflushed data above which shards are flushed; a restart replays up to this much [default: 1/64 of the memory, 16MiB to 1GiB].
+    /// Unflushed data above which shards are flushed; a restart replays up to this much [default:
+    /// 1/64 of the memory, 16MiB to 1GiB].
     #[arg(long = "storage.flush-size", value_name = "SIZE", value_parser = parse_bounded_size_flag)]
     pub flush_size: Option<Bytes>,
-    /// WAL size above which entries are purged although a replica lacks them [default: 1/16 of the memory or 5 % of the disk if that is less, 512MiB to 8GiB].
+    /// WAL size above which entries are purged although a replica lacks them [default: 1/16 of the
+    /// memory or 5 % of the disk if that is less, 512MiB to 8GiB].
     #[arg(long = "storage.wal-size", value_name = "SIZE", value_parser = parse_wal_size)]
     pub wal_size: Option<Bytes>,
     /// Threads that apply committed writes [default: half of the cores, 2 to 32].
     #[arg(long = "storage.apply-threads", value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     pub apply_threads: Option<u8>,
-    /// Threads for flushes, for writing day files, and for the database's compactions, each [default: a quarter of the cores, 1 to 16].
+    /// Threads for flushes, for writing day files, and for the database's compactions, each
+    /// [default: a quarter of the cores, 1 to 16].
     #[arg(long = "storage.compaction-threads", value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     pub compaction_threads: Option<u8>,
 }
@@ -83,12 +90,16 @@ impl SizeFlags {
     /// the process's cgroup.
     pub fn resolve_sizes(&self) -> NodeSizes {
         let memory = detect_memory_limit(Path::new("/")).unwrap_or(FALLBACK_MEMORY);
-        self.resolve_sizes_for_machine(memory, std::thread::available_parallelism().map_or(1, usize::from))
+        self.resolve_sizes_for_machine(
+            memory,
+            std::thread::available_parallelism().map_or(1, usize::from),
+        )
     }
 
     fn resolve_sizes_for_machine(&self, memory: u64, cores: usize) -> NodeSizes {
-        let size =
-            |flag: Option<Bytes>, default: u64| flag.map_or(default.next_multiple_of(MIB), |bytes| bytes.0);
+        let size = |flag: Option<Bytes>, default: u64| {
+            flag.map_or(default.next_multiple_of(MIB), |bytes| bytes.0)
+        };
         NodeSizes {
             memory,
             query_budget: size(self.query_budget, memory / 5 * 2),
@@ -98,8 +109,12 @@ impl SizeFlags {
             index_cache: size(self.index_cache, memory / 32),
             flush_size: size(self.flush_size, (memory / 64).clamp(16 * MIB, 1024 * MIB)),
             wal_size: size(self.wal_size, (memory / 16).clamp(512 * MIB, 8192 * MIB)),
-            apply_threads: self.apply_threads.map_or((cores / 2).clamp(2, 32), usize::from),
-            compaction_threads: self.compaction_threads.map_or((cores / 4).clamp(1, 16), usize::from),
+            apply_threads: self
+                .apply_threads
+                .map_or((cores / 2).clamp(2, 32), usize::from),
+            compaction_threads: self
+                .compaction_threads
+                .map_or((cores / 4).clamp(1, 16), usize::from),
         }
     }
 }
@@ -108,15 +123,39 @@ impl NodeSizes {
     /// Returns the cache, buffer and thread pool sizes as (flag name, value) pairs.
     pub fn size_flag_values(&self) -> [(&'static str, String); 9] {
         [
-            ("ingest.series-cache-size", model::size::format_byte_size(self.series_cache)),
-            ("ingest.memory-limit", model::size::format_byte_size(self.memory_limit)),
-            ("query.memory-budget", model::size::format_byte_size(self.query_budget)),
-            ("storage.cache-size", model::size::format_byte_size(self.sample_cache)),
-            ("storage.index-cache-size", model::size::format_byte_size(self.index_cache)),
-            ("storage.flush-size", model::size::format_byte_size(self.flush_size)),
-            ("storage.wal-size", model::size::format_byte_size(self.wal_size)),
+            (
+                "ingest.series-cache-size",
+                model::size::format_byte_size(self.series_cache),
+            ),
+            (
+                "ingest.memory-limit",
+                model::size::format_byte_size(self.memory_limit),
+            ),
+            (
+                "query.memory-budget",
+                model::size::format_byte_size(self.query_budget),
+            ),
+            (
+                "storage.cache-size",
+                model::size::format_byte_size(self.sample_cache),
+            ),
+            (
+                "storage.index-cache-size",
+                model::size::format_byte_size(self.index_cache),
+            ),
+            (
+                "storage.flush-size",
+                model::size::format_byte_size(self.flush_size),
+            ),
+            (
+                "storage.wal-size",
+                model::size::format_byte_size(self.wal_size),
+            ),
             ("storage.apply-threads", self.apply_threads.to_string()),
-            ("storage.compaction-threads", self.compaction_threads.to_string()),
+            (
+                "storage.compaction-threads",
+                self.compaction_threads.to_string(),
+            ),
         ]
     }
 }
@@ -126,10 +165,18 @@ impl NodeSizes {
 /// hierarchy.
 fn detect_memory_limit(root: &Path) -> Option<u64> {
     let read = |path: &Path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
-    let parse_total_kib =
-        |line: &str| line.strip_prefix("MemTotal:")?.trim_end_matches("kB").trim().parse::<u64>().ok();
-    let mut limits: Vec<u64> =
-        read("proc/meminfo".as_ref()).lines().filter_map(parse_total_kib).map(|kib| kib << 10).collect();
+    let parse_total_kib = |line: &str| {
+        line.strip_prefix("MemTotal:")?
+            .trim_end_matches("kB")
+            .trim()
+            .parse::<u64>()
+            .ok()
+    };
+    let mut limits: Vec<u64> = read("proc/meminfo".as_ref())
+        .lines()
+        .filter_map(parse_total_kib)
+        .map(|kib| kib << 10)
+        .collect();
 
     for line in read("proc/self/cgroup".as_ref()).lines() {
         let (mount, group, file) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
@@ -138,11 +185,12 @@ fn detect_memory_limit(root: &Path) -> Option<u64> {
             _ => continue,
         };
         let groups = Path::new(group.trim_start_matches('/')).ancestors();
-        limits.extend(
-            groups.filter_map(|group| {
-                read(&Path::new(mount).join(group).join(file)).trim().parse::<u64>().ok()
-            }),
-        );
+        limits.extend(groups.filter_map(|group| {
+            read(&Path::new(mount).join(group).join(file))
+                .trim()
+                .parse::<u64>()
+                .ok()
+        }));
     }
 
     limits.into_iter().min()
@@ -152,10 +200,15 @@ fn detect_memory_limit(root: &Path) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn detect_memory_limit_from_mock_cgroup_files(cgroup: &str, files: &[(&str, &str)]) -> Option<u64> {
+    fn detect_memory_limit_from_mock_cgroup_files(
+        cgroup: &str,
+        files: &[(&str, &str)],
+    ) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
-        let common =
-            [("proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n"), ("proc/self/cgroup", cgroup)];
+        let common = [
+            ("proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n"),
+            ("proc/self/cgroup", cgroup),
+        ];
         for (path, text) in common.iter().chain(files) {
             std::fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
             std::fs::write(root.path().join(path), text).unwrap();
@@ -166,14 +219,26 @@ mod tests {
     #[test]
     fn lowest_of_machine_memory_and_cgroup_limits_applies() {
         assert_eq!(
-            detect_memory_limit_from_mock_cgroup_files("0::/\n", &[("sys/fs/cgroup/memory.max", "max\n")]),
+            detect_memory_limit_from_mock_cgroup_files(
+                "0::/\n",
+                &[("sys/fs/cgroup/memory.max", "max\n")]
+            ),
             Some(8192)
         );
-        let nested = [("sys/fs/cgroup/a/memory.max", "500\n"), ("sys/fs/cgroup/a/b/memory.max", "700\n")];
-        assert_eq!(detect_memory_limit_from_mock_cgroup_files("0::/a/b\n", &nested), Some(500));
+        let nested = [
+            ("sys/fs/cgroup/a/memory.max", "500\n"),
+            ("sys/fs/cgroup/a/b/memory.max", "700\n"),
+        ];
+        assert_eq!(
+            detect_memory_limit_from_mock_cgroup_files("0::/a/b\n", &nested),
+            Some(500)
+        );
         let version_1 = [("sys/fs/cgroup/memory/memory.limit_in_bytes", "600\n")];
         assert_eq!(
-            detect_memory_limit_from_mock_cgroup_files("5:cpu:/x\n4:memory:/docker/1\n", &version_1),
+            detect_memory_limit_from_mock_cgroup_files(
+                "5:cpu:/x\n4:memory:/docker/1\n",
+                &version_1
+            ),
             Some(600)
         );
     }
@@ -182,14 +247,27 @@ mod tests {
     fn default_cache_and_thread_pool_sizes_scale_with_the_machine_and_flags_override_them() {
         let small = SizeFlags::default().resolve_sizes_for_machine(512 * MIB, 1);
         assert_eq!(
-            (small.series_cache, small.flush_size, small.wal_size, small.apply_threads),
+            (
+                small.series_cache,
+                small.flush_size,
+                small.wal_size,
+                small.apply_threads
+            ),
             (64 * MIB, 16 * MIB, 512 * MIB, 2)
         );
 
-        let large = SizeFlags { flush_size: Some(Bytes(MIB)), ..SizeFlags::default() }
-            .resolve_sizes_for_machine(64 << 30, 32);
+        let large = SizeFlags {
+            flush_size: Some(Bytes(MIB)),
+            ..SizeFlags::default()
+        }
+        .resolve_sizes_for_machine(64 << 30, 32);
         assert_eq!(
-            (large.series_cache, large.flush_size, large.wal_size, large.compaction_threads),
+            (
+                large.series_cache,
+                large.flush_size,
+                large.wal_size,
+                large.compaction_threads
+            ),
             (8 << 30, MIB, 4 << 30, 8)
         );
     }

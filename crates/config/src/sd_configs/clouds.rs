@@ -1,4 +1,5 @@
-//! Discovery in clouds whose credentials also come from the environment: Amazon, Azure, Google, OpenStack.
+//! Discovery in clouds whose credentials also come from the environment: Amazon, Azure, Google,
+//! OpenStack.
 
 use discovery::aws::ec2::Ec2;
 use discovery::aws::lightsail::Lightsail;
@@ -19,10 +20,18 @@ use crate::section::Section;
 
 /// Reads the discovery configurations of Amazon, Azure, Google and OpenStack.
 pub(super) fn read_cloud_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
-    read_polled_sd_configs(section, sources, ("ec2", 60_000), |item, _| read_ec2_sd(item));
-    read_polled_sd_configs(section, sources, ("lightsail", 60_000), |item, _| read_lightsail_sd(item));
-    read_polled_sd_configs(section, sources, ("aws", 60_000), |item, _| read_aws_sd(item));
-    read_polled_sd_configs(section, sources, ("azure", 300_000), |item, _| read_azure_sd(item));
+    read_polled_sd_configs(section, sources, ("ec2", 60_000), |item, _| {
+        read_ec2_sd(item)
+    });
+    read_polled_sd_configs(section, sources, ("lightsail", 60_000), |item, _| {
+        read_lightsail_sd(item)
+    });
+    read_polled_sd_configs(section, sources, ("aws", 60_000), |item, _| {
+        read_aws_sd(item)
+    });
+    read_polled_sd_configs(section, sources, ("azure", 300_000), |item, _| {
+        read_azure_sd(item)
+    });
     read_polled_sd_configs_without_http(section, sources, ("gce", 60_000), read_gce_sd);
     read_openstack_sd(section, sources);
 }
@@ -54,27 +63,42 @@ fn read_aws_account(item: &mut Section<'_>) -> Account {
 /// Marks the HTTP client's authentication keys inactive, because the cloud's own credentials occupy
 /// the `Authorization` header.
 fn mark_client_auth_as_ignored(item: &Section<'_>) {
-    http::AUTH_KEYS.iter().for_each(|key| item.record_key_without_effect(key));
+    http::AUTH_KEYS
+        .iter()
+        .for_each(|key| item.record_key_without_effect(key));
 }
 
 fn read_ec2_sd(item: &mut Section<'_>) -> Option<Kind> {
     let filters = read_sd_filters(item);
     if filters.iter().any(|filter| filter.values.is_empty()) {
-        item.report_validation_error("filters", "EC2 SD configuration filter values cannot be empty");
+        item.report_validation_error(
+            "filters",
+            "EC2 SD configuration filter values cannot be empty",
+        );
     }
-    Some(Kind::Ec2(Ec2 { account: read_aws_account(item), port: read_port(item, 80), filters }))
+    Some(Kind::Ec2(Ec2 {
+        account: read_aws_account(item),
+        port: read_port(item, 80),
+        filters,
+    }))
 }
 
 fn read_lightsail_sd(item: &mut Section<'_>) -> Option<Kind> {
-    Some(Kind::Lightsail(Lightsail { account: read_aws_account(item), port: read_port(item, 80) }))
+    Some(Kind::Lightsail(Lightsail {
+        account: read_aws_account(item),
+        port: read_port(item, 80),
+    }))
 }
 
 /// Reads an item of `aws_sd_configs`, whose `role` selects the AWS service.
 fn read_aws_sd(item: &mut Section<'_>) -> Option<Kind> {
     let position = item.value_position("role");
     let unsupported_roles = ["ecs", "elasticache", "msk", "rds"];
-    let roles: Vec<(&str, &str)> =
-        ["ec2", "lightsail"].into_iter().chain(unsupported_roles).map(|name| (name, name)).collect();
+    let roles: Vec<(&str, &str)> = ["ec2", "lightsail"]
+        .into_iter()
+        .chain(unsupported_roles)
+        .map(|name| (name, name))
+        .collect();
     let kind = match read_sd_role(item, &roles, None)? {
         "ec2" => return read_ec2_sd(item),
         "lightsail" => return read_lightsail_sd(item),
@@ -87,7 +111,10 @@ fn read_aws_sd(item: &mut Section<'_>) -> Option<Kind> {
     item.read_unvalidated_value("filters");
     item.read_unvalidated_value("clusters");
 
-    let message = format!("{}: role {kind} is not supported: it discovers no targets", item.path);
+    let message = format!(
+        "{}: role {kind} is not supported: it discovers no targets",
+        item.path
+    );
     item.reader.report_unsupported(position, &message);
     item.reader.record_key_without_effect(message);
     None
@@ -111,7 +138,8 @@ fn read_azure_sd(item: &mut Section<'_>) -> Option<Kind> {
         "WorkloadIdentity" => Method::WorkloadIdentity,
         other => {
             let supported = "\"OAuth\", \"ManagedIdentity\", \"SDK\" or \"WorkloadIdentity\"";
-            let message = format!("unknown authentication_type {other:?}. Supported types are {supported}");
+            let message =
+                format!("unknown authentication_type {other:?}. Supported types are {supported}");
             item.report_validation_error("authentication_method", message);
             Method::OAuth
         }
@@ -120,7 +148,10 @@ fn read_azure_sd(item: &mut Section<'_>) -> Option<Kind> {
     if method == Method::OAuth {
         for key in ["tenant_id", "client_id", "client_secret"] {
             if !item.has_value(key) {
-                item.report_validation_error(key, format!("azure SD configuration requires a {key}"));
+                item.report_validation_error(
+                    key,
+                    format!("azure SD configuration requires a {key}"),
+                );
             }
         }
     } else {
@@ -160,7 +191,10 @@ fn read_openstack_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
         "openstack_sd_configs",
         "empty or null section in openstack_sd_configs",
         |mut item| {
-            let http = HttpConfig { tls: http::read_tls_config(&mut item), ..HttpConfig::default() };
+            let http = HttpConfig {
+                tls: http::read_tls_config(&mut item),
+                ..HttpConfig::default()
+            };
             let refresh = duration_from_ms(item.read_duration_or("refresh_interval", 60_000));
             let identity = read_openstack_identity(&mut item);
             let roles = [
@@ -169,22 +203,37 @@ fn read_openstack_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
                 ("loadbalancer", Role::LoadBalancer),
             ];
             let role = read_sd_role(&mut item, &roles, None);
-            let region =
-                read_required_text(&mut item, "region", "openstack SD configuration requires a region");
+            let region = read_required_text(
+                &mut item,
+                "region",
+                "openstack SD configuration requires a region",
+            );
 
             let availability = item.read_text_or("availability", "public");
             if !["public", "internal", "admin"].contains(&availability.as_str()) {
-                let message =
-                    format!("unknown availability {availability}, must be one of admin, internal or public");
+                let message = format!(
+                    "unknown availability {availability}, must be one of admin, internal or public"
+                );
                 item.report_validation_error("availability", message);
             }
 
             let port = read_port(&mut item, 80);
             let all_tenants = item.read_bool_or_false("all_tenants");
             if let Some(role) = role {
-                let openstack = OpenStack { identity, role, region, port, all_tenants, availability };
+                let openstack = OpenStack {
+                    identity,
+                    role,
+                    region,
+                    port,
+                    all_tenants,
+                    availability,
+                };
                 let kind = Kind::OpenStack(openstack);
-                sources.push(Discovery::Refreshed(Box::new(Refreshed { kind, refresh, http })));
+                sources.push(Discovery::Refreshed(Box::new(Refreshed {
+                    kind,
+                    refresh,
+                    http,
+                })));
             }
             item.into_effective_config()
         },
@@ -208,18 +257,28 @@ fn read_openstack_identity(item: &mut Section<'_>) -> Identity {
         ..Identity::default()
     };
     identity.password = item.read_secret("password").unwrap_or_default();
-    identity.application_credential_secret =
-        item.read_secret("application_credential_secret").unwrap_or_default();
+    identity.application_credential_secret = item
+        .read_secret("application_credential_secret")
+        .unwrap_or_default();
 
     if identity.endpoint.is_empty() {
         let is_identity = |key: &str| {
-            ["user", "password", "project_", "domain_", "application_"].iter().any(|p| key.starts_with(p))
+            ["user", "password", "project_", "domain_", "application_"]
+                .iter()
+                .any(|p| key.starts_with(p))
         };
-        item.keys_matching(is_identity).into_iter().for_each(|key| item.record_key_without_effect(key));
+        item.keys_matching(is_identity)
+            .into_iter()
+            .for_each(|key| item.record_key_without_effect(key));
 
         let env = |name: &str| (item.reader.env)(name).unwrap_or_default();
-        let first_set =
-            |names: [&str; 2]| names.into_iter().map(env).find(|value| !value.is_empty()).unwrap_or_default();
+        let first_set = |names: [&str; 2]| {
+            names
+                .into_iter()
+                .map(env)
+                .find(|value| !value.is_empty())
+                .unwrap_or_default()
+        };
         identity = Identity {
             endpoint: env("OS_AUTH_URL"),
             username: env("OS_USERNAME"),
@@ -231,7 +290,9 @@ fn read_openstack_identity(item: &mut Section<'_>) -> Identity {
             domain_id: first_set(["OS_DOMAIN_ID", "OS_USER_DOMAIN_ID"]),
             application_credential_name: env("OS_APPLICATION_CREDENTIAL_NAME"),
             application_credential_id: env("OS_APPLICATION_CREDENTIAL_ID"),
-            application_credential_secret: http_client::Secret::new(env("OS_APPLICATION_CREDENTIAL_SECRET")),
+            application_credential_secret: http_client::Secret::new(env(
+                "OS_APPLICATION_CREDENTIAL_SECRET",
+            )),
         };
 
         if identity.endpoint.is_empty() {

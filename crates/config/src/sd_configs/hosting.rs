@@ -21,9 +21,17 @@ use crate::section::Section;
 pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     read_polled_sd_configs(section, sources, ("digitalocean", 60_000), |item, _| {
         use digitalocean::Role::{Databases, Droplets};
-        let role = read_sd_role(item, &[("droplets", Droplets), ("databases", Databases)], Some("droplets"));
+        let role = read_sd_role(
+            item,
+            &[("droplets", Droplets), ("databases", Databases)],
+            Some("droplets"),
+        );
         let server = digitalocean::SERVER.to_owned();
-        Some(Kind::DigitalOcean(DigitalOcean { server, port: read_port(item, 80), role: role? }))
+        Some(Kind::DigitalOcean(DigitalOcean {
+            server,
+            port: read_port(item, 80),
+            role: role?,
+        }))
     });
     read_polled_sd_configs(section, sources, ("hetzner", 60_000), |item, _| {
         use hetzner::Role::{Cloud, Robot};
@@ -31,10 +39,16 @@ pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Disco
         let label_selector = item.read_text("label_selector").unwrap_or_default();
         let port = read_port(item, 80);
         let role = role?;
-        Some(Kind::Hetzner(Hetzner { server: role.api_url().to_owned(), role, port, label_selector }))
+        Some(Kind::Hetzner(Hetzner {
+            server: role.api_url().to_owned(),
+            role,
+            port,
+            label_selector,
+        }))
     });
     read_polled_sd_configs(section, sources, ("ionos", 60_000), |item, _| {
-        let datacenter_id = read_required_text(item, "datacenter_id", "datacenter id can't be empty");
+        let datacenter_id =
+            read_required_text(item, "datacenter_id", "datacenter id can't be empty");
         Some(Kind::Ionos(Ionos {
             server: ionos::SERVER.to_owned(),
             datacenter_id,
@@ -52,7 +66,10 @@ pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Disco
     read_polled_sd_configs_without_http(section, sources, ("ovhcloud", 60_000), read_ovhcloud_sd);
     read_polled_sd_configs(section, sources, ("scaleway", 60_000), read_scaleway_sd);
     read_polled_sd_configs(section, sources, ("vultr", 60_000), |item, _| {
-        Some(Kind::Vultr(Vultr { server: vultr::SERVER.to_owned(), port: read_port(item, 80) }))
+        Some(Kind::Vultr(Vultr {
+            server: vultr::SERVER.to_owned(),
+            port: read_port(item, 80),
+        }))
     });
 }
 
@@ -64,17 +81,23 @@ fn read_ovhcloud_sd(item: &mut Section<'_>) -> Option<Kind> {
         item.report_validation_error("endpoint", format!("unknown endpoint {endpoint:?}"));
     }
 
-    let application_key = read_required_secret(item, "application_key", "application key can not be empty");
-    let application_secret =
-        read_required_secret(item, "application_secret", "application secret can not be empty");
+    let application_key =
+        read_required_secret(item, "application_key", "application key can not be empty");
+    let application_secret = read_required_secret(
+        item,
+        "application_secret",
+        "application secret can not be empty",
+    );
     let consumer_key = read_required_secret(item, "consumer_key", "consumer key can not be empty");
 
     let service = match item.read_text("service").as_deref() {
         Some("vps") => Vps,
         Some("dedicated_server") => DedicatedServer,
         other => {
-            let message =
-                format!("unknown service: {} (one of: vps, dedicated_server)", other.unwrap_or_default());
+            let message = format!(
+                "unknown service: {} (one of: vps, dedicated_server)",
+                other.unwrap_or_default()
+            );
             item.report_validation_error("service", message);
             return None;
         }
@@ -91,7 +114,11 @@ fn read_ovhcloud_sd(item: &mut Section<'_>) -> Option<Kind> {
 
 fn read_scaleway_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
     use scaleway::Role::{Baremetal, Instance};
-    let role = read_sd_role(item, &[("instance", Instance), ("baremetal", Baremetal)], None);
+    let role = read_sd_role(
+        item,
+        &[("instance", Instance), ("baremetal", Baremetal)],
+        None,
+    );
     read_required_text(item, "project_id", "project_id is mandatory");
     read_required_secret(item, "access_key", "access_key is mandatory");
 
@@ -118,7 +145,10 @@ fn read_scaleway_sd(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kin
     http.headers.insert("X-Auth-Token".into(), vec![secret]);
 
     let scaleway = Scaleway {
-        server: item.read_text_or("api_url", scaleway::SERVER).trim_end_matches('/').to_owned(),
+        server: item
+            .read_text_or("api_url", scaleway::SERVER)
+            .trim_end_matches('/')
+            .to_owned(),
         zone: item.read_text_or("zone", "fr-par-1"),
         name_filter: item.read_text("name_filter").unwrap_or_default(),
         tags_filter: item.read_text_list("tags_filter"),

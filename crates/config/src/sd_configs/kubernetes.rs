@@ -11,39 +11,46 @@ use crate::section::Section;
 
 pub(super) fn read_kubernetes_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
     let key = "kubernetes_sd_configs";
-    section.read_subsections(key, "empty or null section in kubernetes_sd_configs", |mut item| {
-        let http = http::read_http_client_config(&mut item, true);
-        let namespaces = item.subsection("namespaces").map(|mut namespaces| {
-            let own_namespace = namespaces.read_bool_or_false("own_namespace");
-            let names = namespaces.read_text_list("names");
-            item.record_effective_value("namespaces", namespaces.into_effective_config());
-            (own_namespace, names)
-        });
-        let (own_namespace, names) = namespaces.unwrap_or_default();
-        let access = read_kubernetes_api_access(&mut item, http, own_namespace);
+    section.read_subsections(
+        key,
+        "empty or null section in kubernetes_sd_configs",
+        |mut item| {
+            let http = http::read_http_client_config(&mut item, true);
+            let namespaces = item.subsection("namespaces").map(|mut namespaces| {
+                let own_namespace = namespaces.read_bool_or_false("own_namespace");
+                let names = namespaces.read_text_list("names");
+                item.record_effective_value("namespaces", namespaces.into_effective_config());
+                (own_namespace, names)
+            });
+            let (own_namespace, names) = namespaces.unwrap_or_default();
+            let access = read_kubernetes_api_access(&mut item, http, own_namespace);
 
-        let role = read_kubernetes_role(&mut item, "role");
-        if role.is_none() && !item.has_value("role") {
-            item.report_validation_error(
-                "role",
-                format!("role missing (one of: {})", kubernetes_role_names().join(", ")),
-            );
-        }
-        let selectors = read_kubernetes_selectors(&mut item, role);
-        let attach = read_kubernetes_attach_metadata_config(&mut item);
+            let role = read_kubernetes_role(&mut item, "role");
+            if role.is_none() && !item.has_value("role") {
+                item.report_validation_error(
+                    "role",
+                    format!(
+                        "role missing (one of: {})",
+                        kubernetes_role_names().join(", ")
+                    ),
+                );
+            }
+            let selectors = read_kubernetes_selectors(&mut item, role);
+            let attach = read_kubernetes_attach_metadata_config(&mut item);
 
-        if let (Some(access), Some(role)) = (access, role) {
-            sources.push(Discovery::Kubernetes(Box::new(Kubernetes {
-                access,
-                role,
-                namespaces: names,
-                own_namespace,
-                selectors,
-                attach,
-            })));
-        }
-        item.into_effective_config()
-    });
+            if let (Some(access), Some(role)) = (access, role) {
+                sources.push(Discovery::Kubernetes(Box::new(Kubernetes {
+                    access,
+                    role,
+                    namespaces: names,
+                    own_namespace,
+                    selectors,
+                    attach,
+                })));
+            }
+            item.into_effective_config()
+        },
+    );
 }
 
 pub(crate) fn read_kubernetes_api_access(
@@ -77,14 +84,19 @@ pub(crate) fn read_kubernetes_api_access(
     }
 
     Some(match (server, file) {
-        (Some(url), _) => Access::Server { url, http: Box::new(http) },
+        (Some(url), _) => Access::Server {
+            url,
+            http: Box::new(http),
+        },
         (None, Some(file)) => Access::KubeConfig(file),
         (None, None) => {
             let service_variable = |suffix: &str| {
                 let env = item.reader.env;
                 env(&format!("KUBERNETES_SERVICE_{suffix}")).filter(|value| !value.is_empty())
             };
-            Access::InCluster { service: service_variable("HOST").zip(service_variable("PORT")) }
+            Access::InCluster {
+                service: service_variable("HOST").zip(service_variable("PORT")),
+            }
         }
     })
 }
@@ -100,39 +112,55 @@ fn read_kubernetes_role(item: &mut Section<'_>, key: &str) -> Option<Role> {
 
 fn read_kubernetes_selectors(item: &mut Section<'_>, item_role: Option<Role>) -> Vec<Selector> {
     let mut selectors: Vec<Selector> = Vec::new();
-    item.read_subsections("selectors", "empty or null section in selectors", |mut section| {
-        let selected = read_kubernetes_role(&mut section, "role");
-        let label = section.read_text("label").unwrap_or_default();
-        let field = section.read_text("field").unwrap_or_default();
-        if let Err(problem) = check_label_selector(&label) {
-            section.report_validation_error("label", problem);
-        }
-        if let Err(problem) = check_field_selector(&field) {
-            section.report_validation_error("field", problem);
-        }
-
-        let Some(selected) = selected else {
-            if !section.has_value("role") {
-                section.report_validation_error("role", "a selector requires a role");
+    item.read_subsections(
+        "selectors",
+        "empty or null section in selectors",
+        |mut section| {
+            let selected = read_kubernetes_role(&mut section, "role");
+            let label = section.read_text("label").unwrap_or_default();
+            let field = section.read_text("field").unwrap_or_default();
+            if let Err(problem) = check_label_selector(&label) {
+                section.report_validation_error("label", problem);
             }
-            return section.into_effective_config();
-        };
-        if selectors.iter().any(|other| other.role == selected) {
-            section
-                .report_validation_error("role", format!("duplicated selector role: {}", selected.as_str()));
-        }
-        if let Some(role) = item_role
-            && !allowed_kubernetes_selector_roles(role).contains(&selected)
-        {
-            let allowed: Vec<&str> =
-                allowed_kubernetes_selector_roles(role).iter().map(|role| role.as_str()).collect();
-            let message = format!("{} role supports only {} selectors", role.as_str(), allowed.join(", "));
-            section.report_validation_error("role", message);
-        }
+            if let Err(problem) = check_field_selector(&field) {
+                section.report_validation_error("field", problem);
+            }
 
-        selectors.push(Selector { role: selected, label, field });
-        section.into_effective_config()
-    });
+            let Some(selected) = selected else {
+                if !section.has_value("role") {
+                    section.report_validation_error("role", "a selector requires a role");
+                }
+                return section.into_effective_config();
+            };
+            if selectors.iter().any(|other| other.role == selected) {
+                section.report_validation_error(
+                    "role",
+                    format!("duplicated selector role: {}", selected.as_str()),
+                );
+            }
+            if let Some(role) = item_role
+                && !allowed_kubernetes_selector_roles(role).contains(&selected)
+            {
+                let allowed: Vec<&str> = allowed_kubernetes_selector_roles(role)
+                    .iter()
+                    .map(|role| role.as_str())
+                    .collect();
+                let message = format!(
+                    "{} role supports only {} selectors",
+                    role.as_str(),
+                    allowed.join(", ")
+                );
+                section.report_validation_error("role", message);
+            }
+
+            selectors.push(Selector {
+                role: selected,
+                label,
+                field,
+            });
+            section.into_effective_config()
+        },
+    );
     selectors
 }
 
@@ -150,9 +178,14 @@ fn allowed_kubernetes_selector_roles(role: Role) -> &'static [Role] {
 
 /// Validates the syntax of a field selector such as `a=b,c!=d`.
 fn check_field_selector(selector: &str) -> Result<(), String> {
-    let invalid_term = selector.split(',').find(|term| !term.is_empty() && !term.contains('='));
-    invalid_term
-        .map_or(Ok(()), |term| Err(format!("invalid selector: {selector:?}; can't understand {term:?}")))
+    let invalid_term = selector
+        .split(',')
+        .find(|term| !term.is_empty() && !term.contains('='));
+    invalid_term.map_or(Ok(()), |term| {
+        Err(format!(
+            "invalid selector: {selector:?}; can't understand {term:?}"
+        ))
+    })
 }
 
 /// Validates the syntax of a label selector: comma-separated terms such as `a=b`, `a!=b`, `a`,
@@ -160,9 +193,12 @@ fn check_field_selector(selector: &str) -> Result<(), String> {
 pub(crate) fn check_label_selector(selector: &str) -> Result<(), String> {
     let mut rest = selector.trim();
     while !rest.is_empty() {
-        let syntax_error = || format!("invalid label selector {selector:?}: cannot understand {rest:?}");
+        let syntax_error =
+            || format!("invalid label selector {selector:?}: cannot understand {rest:?}");
         // A comma within the parentheses of `a in (b, c)` does not end the selector term.
-        let set_start = rest.find('(').filter(|open| rest.find(',').is_none_or(|comma| *open < comma));
+        let set_start = rest
+            .find('(')
+            .filter(|open| rest.find(',').is_none_or(|comma| *open < comma));
         let end = match set_start {
             Some(open) => open + rest[open..].find(')').ok_or_else(syntax_error)? + 1,
             None => rest.find(',').unwrap_or(rest.len()),
@@ -179,7 +215,10 @@ pub(crate) fn check_label_selector(selector: &str) -> Result<(), String> {
             }
             None => match term.find(['=', '!', '<', '>']) {
                 Some(0) => (term.trim_start_matches('!').trim(), term.starts_with('!')),
-                Some(at) => (term[..at].trim(), !term[at..].starts_with('!') || term[at..].starts_with("!=")),
+                Some(at) => (
+                    term[..at].trim(),
+                    !term[at..].starts_with('!') || term[at..].starts_with("!="),
+                ),
                 None => (term, true),
             },
         };
@@ -200,7 +239,9 @@ pub(crate) fn check_label_selector(selector: &str) -> Result<(), String> {
 }
 
 fn read_kubernetes_attach_metadata_config(item: &mut Section<'_>) -> Attach {
-    let Some(mut section) = item.subsection("attach_metadata") else { return Attach::default() };
+    let Some(mut section) = item.subsection("attach_metadata") else {
+        return Attach::default();
+    };
     let attach = Attach {
         node: section.read_bool_or_false("node"),
         namespace: section.read_bool_or_false("namespace"),
@@ -233,12 +274,23 @@ mod tests {
             assert_eq!(check_label_selector(selector), Ok(()), "{selector}");
         }
 
-        for selector in
-            ["a b=c", "=b", "a in b,c (", "a in (b", "a is (b)", "a=b,,c", "a=b,", "ä=b", "a in (b) c"]
-        {
+        for selector in [
+            "a b=c",
+            "=b",
+            "a in b,c (",
+            "a in (b",
+            "a is (b)",
+            "a=b,,c",
+            "a=b,",
+            "ä=b",
+            "a in (b) c",
+        ] {
             assert!(check_label_selector(selector).is_err(), "{selector}");
         }
-        assert_eq!(check_field_selector("spec.nodeName=n,status.phase!=Running"), Ok(()));
+        assert_eq!(
+            check_field_selector("spec.nodeName=n,status.phase!=Running"),
+            Ok(())
+        );
         assert!(check_field_selector("spec.nodeName").is_err());
     }
 }

@@ -14,15 +14,23 @@ fn load_scrape_job_from_yaml(items: &str) -> Result<LoadedConfig, ConfigError> {
 }
 
 fn load_discovery_config_from_yaml(items: &str) -> Discovery {
-    let loaded = load_scrape_job_from_yaml(items).unwrap_or_else(|error| panic!("{items}: {error}"));
-    assert!(loaded.inactive_keys.is_empty() && loaded.unsupported.is_empty(), "{items}");
+    let loaded =
+        load_scrape_job_from_yaml(items).unwrap_or_else(|error| panic!("{items}: {error}"));
+    assert!(
+        loaded.inactive_keys.is_empty() && loaded.unsupported.is_empty(),
+        "{items}"
+    );
     loaded.scrape.jobs[0].discovery[0].clone()
 }
 
 #[test]
 fn each_discovery_mechanism_is_read_with_its_default_refresh_interval() {
     let minimal_configs = [
-        ("azure", 300, "{subscription_id: s, tenant_id: t, client_id: c, client_secret: x}"),
+        (
+            "azure",
+            300,
+            "{subscription_id: s, tenant_id: t, client_id: c, client_secret: x}",
+        ),
         ("consul", 30, "{}"),
         ("digitalocean", 60, "{}"),
         ("dns", 30, "{names: [a]}"),
@@ -38,12 +46,28 @@ fn each_discovery_mechanism_is_read_with_its_default_refresh_interval() {
         ("linode", 60, "{}"),
         ("marathon", 30, "{servers: ['http://h']}"),
         ("nomad", 60, "{}"),
-        ("openstack", 60, "{role: instance, region: r, identity_endpoint: 'http://h/v3'}"),
-        ("ovhcloud", 60, "{application_key: a, application_secret: b, consumer_key: c, service: vps}"),
+        (
+            "openstack",
+            60,
+            "{role: instance, region: r, identity_endpoint: 'http://h/v3'}",
+        ),
+        (
+            "ovhcloud",
+            60,
+            "{application_key: a, application_secret: b, consumer_key: c, service: vps}",
+        ),
         ("puppetdb", 60, "{url: 'http://h', query: 'resources {}'}"),
-        ("scaleway", 60, "{project_id: p, access_key: a, secret_key: s, role: instance}"),
+        (
+            "scaleway",
+            60,
+            "{project_id: p, access_key: a, secret_key: s, role: instance}",
+        ),
         ("triton", 60, "{account: a, dns_suffix: d, endpoint: e}"),
-        ("uyuni", 60, "{server: 'http://h', username: u, password: p}"),
+        (
+            "uyuni",
+            60,
+            "{server: 'http://h', username: u, password: p}",
+        ),
         ("vultr", 60, "{}"),
     ];
 
@@ -53,7 +77,10 @@ fn each_discovery_mechanism_is_read_with_its_default_refresh_interval() {
         else {
             panic!("{name}")
         };
-        assert_eq!((refreshed.kind.name(), refreshed.refresh.as_secs()), (name, seconds));
+        assert_eq!(
+            (refreshed.kind.name(), refreshed.refresh.as_secs()),
+            (name, seconds)
+        );
 
         let Discovery::Refreshed(refreshed) = load_discovery_config_from_yaml(&format!(
             "{name}_sd_configs: [{{refresh_interval: 7s, {}]",
@@ -74,31 +101,46 @@ fn each_discovery_mechanism_is_read_with_its_default_refresh_interval() {
 
 #[test]
 fn consul_server_and_options_follow_the_configuration() {
-    let consul = |item: &str| match load_discovery_config_from_yaml(&format!("consul_sd_configs: [{item}]")) {
-        Discovery::Refreshed(refreshed) => match refreshed.kind {
-            Kind::Consul(consul) => consul,
+    let consul =
+        |item: &str| match load_discovery_config_from_yaml(&format!("consul_sd_configs: [{item}]"))
+        {
+            Discovery::Refreshed(refreshed) => match refreshed.kind {
+                Kind::Consul(consul) => consul,
+                _ => panic!("consul"),
+            },
             _ => panic!("consul"),
-        },
-        _ => panic!("consul"),
-    };
+        };
 
     assert_eq!(consul("{}").server, "http://localhost:8500");
-    let other = consul("{server: 'c:1', scheme: https, path_prefix: /p/, datacenter: d, allow_stale: false}");
-    assert_eq!((other.server.as_str(), other.options), ("https://c:1/p", vec![("dc".into(), "d".into())]));
+    let other = consul(
+        "{server: 'c:1', scheme: https, path_prefix: /p/, datacenter: d, allow_stale: false}",
+    );
+    assert_eq!(
+        (other.server.as_str(), other.options),
+        ("https://c:1/p", vec![("dc".into(), "d".into())])
+    );
 }
 
 #[test]
 fn kubernetes_roles_access_and_selectors_are_read() {
-    let kubernetes =
-        |item: &str| match load_discovery_config_from_yaml(&format!("kubernetes_sd_configs: [{item}]")) {
-            Discovery::Kubernetes(kubernetes) => *kubernetes,
-            _ => panic!("kubernetes"),
-        };
+    let kubernetes = |item: &str| match load_discovery_config_from_yaml(&format!(
+        "kubernetes_sd_configs: [{item}]"
+    )) {
+        Discovery::Kubernetes(kubernetes) => *kubernetes,
+        _ => panic!("kubernetes"),
+    };
 
     let in_cluster = kubernetes(
         "{role: pod, namespaces: {own_namespace: true, names: [a]}, attach_metadata: {node: true}}",
     );
-    assert_eq!((in_cluster.role, in_cluster.own_namespace, in_cluster.attach.node), (Role::Pod, true, true));
+    assert_eq!(
+        (
+            in_cluster.role,
+            in_cluster.own_namespace,
+            in_cluster.attach.node
+        ),
+        (Role::Pod, true, true)
+    );
     assert_eq!(
         (in_cluster.namespaces, in_cluster.access),
         (vec!["a".into()], Access::InCluster { service: None })
@@ -107,13 +149,20 @@ fn kubernetes_roles_access_and_selectors_are_read() {
     let with_kubeconfig = kubernetes(
         "{role: endpointslice, kubeconfig_file: k, selectors: [{role: service, label: 'a in (b, c)', field: 'x=y'}]}",
     );
-    assert_eq!(with_kubeconfig.access, Access::KubeConfig("/etc/p/k".into()));
     assert_eq!(
-        (with_kubeconfig.selectors[0].role, with_kubeconfig.selectors[0].field.as_str()),
+        with_kubeconfig.access,
+        Access::KubeConfig("/etc/p/k".into())
+    );
+    assert_eq!(
+        (
+            with_kubeconfig.selectors[0].role,
+            with_kubeconfig.selectors[0].field.as_str()
+        ),
         (Role::Service, "x=y")
     );
 
-    let explicit = kubernetes("{role: node, api_server: 'https://k', authorization: {credentials: t}}");
+    let explicit =
+        kubernetes("{role: node, api_server: 'https://k', authorization: {credentials: t}}");
     assert!(matches!(explicit.access, Access::Server { .. }));
 }
 
@@ -124,7 +173,10 @@ fn discovery_errors_are_reported_with_their_line() {
             "kubernetes_sd_configs: [{}]",
             "role missing (one of: node, pod, service, ingress, endpoints, endpointslice)",
         ),
-        ("kubernetes_sd_configs: [{role: pods}]", "role must be one of node, pod"),
+        (
+            "kubernetes_sd_configs: [{role: pods}]",
+            "role must be one of node, pod",
+        ),
         (
             "kubernetes_sd_configs: [{role: pod, api_server: 'http://k', kubeconfig_file: k}]",
             "cannot use 'kubeconfig_file' and 'api_server' simultaneously",
@@ -141,22 +193,46 @@ fn discovery_errors_are_reported_with_their_line() {
             "kubernetes_sd_configs: [{role: pod, selectors: [{role: pod, label: 'a b'}]}]",
             "invalid label selector",
         ),
-        ("dns_sd_configs: [{names: [a], type: A}]", "a port is required"),
-        ("dns_sd_configs: [{names: [a], type: TXT}]", "invalid DNS-SD records type TXT"),
+        (
+            "dns_sd_configs: [{names: [a], type: A}]",
+            "a port is required",
+        ),
+        (
+            "dns_sd_configs: [{names: [a], type: TXT}]",
+            "invalid DNS-SD records type TXT",
+        ),
         ("docker_sd_configs: [{}]", "host missing"),
-        ("docker_sd_configs: [{host: 'h:2375'}]", "host must begin with one of http://"),
-        ("dockerswarm_sd_configs: [{host: 'http://h', role: x}]", "unknown role \"x\" (one of: tasks"),
-        ("azure_sd_configs: [{subscription_id: s}]", "azure SD configuration requires a tenant_id"),
-        ("openstack_sd_configs: [{role: instance, region: r}]", "OS_AUTH_URL is not set"),
+        (
+            "docker_sd_configs: [{host: 'h:2375'}]",
+            "host must begin with one of http://",
+        ),
+        (
+            "dockerswarm_sd_configs: [{host: 'http://h', role: x}]",
+            "unknown role \"x\" (one of: tasks",
+        ),
+        (
+            "azure_sd_configs: [{subscription_id: s}]",
+            "azure SD configuration requires a tenant_id",
+        ),
+        (
+            "openstack_sd_configs: [{role: instance, region: r}]",
+            "OS_AUTH_URL is not set",
+        ),
         (
             "scaleway_sd_configs: [{project_id: p, access_key: a, role: instance}]",
             "one of secret_key & secret_key_file",
         ),
-        ("ec2_sd_configs: [{port: 70000}]", "70000 is not a valid port"),
+        (
+            "ec2_sd_configs: [{port: 70000}]",
+            "70000 is not a valid port",
+        ),
     ] {
         let error = load_scrape_job_from_yaml(items).unwrap_err();
         assert!(
-            error.problems.iter().any(|problem| problem.message.contains(want) && problem.line == 3),
+            error
+                .problems
+                .iter()
+                .any(|problem| problem.message.contains(want) && problem.line == 3),
             "{items}: {error}"
         );
     }
@@ -166,11 +242,17 @@ fn discovery_errors_are_reported_with_their_line() {
 fn unsupported_discovery_mechanisms_load_but_are_reported() {
     let loaded = load_scrape_job_from_yaml("rds_sd_configs: [{region: r}]").unwrap();
     let key = "scrape_configs[job_name=\"a\"].rds_sd_configs";
-    assert_eq!(loaded.unsupported, [format!("p.yml:3:19: {key} is not supported: it discovers no targets")]);
+    assert_eq!(
+        loaded.unsupported,
+        [format!(
+            "p.yml:3:19: {key} is not supported: it discovers no targets"
+        )]
+    );
     assert_eq!(loaded.inactive_keys, [key]);
 
     let loaded =
-        load_scrape_job_from_yaml("aws_sd_configs: [{role: msk, region: r, clusters: [c]}]").unwrap();
+        load_scrape_job_from_yaml("aws_sd_configs: [{role: msk, region: r, clusters: [c]}]")
+            .unwrap();
     assert!(
         loaded.unsupported[0]
             .ends_with("aws_sd_configs[0]: role msk is not supported: it discovers no targets")
@@ -182,7 +264,12 @@ fn alertmanagers_support_all_discovery_mechanisms() {
     let text = "alerting:\n  alertmanagers:\n  - kubernetes_sd_configs: [{role: pod}]\n    dns_sd_configs: [{names: [a]}]\n";
     let loaded = load_config_from_str(text, "p.yml", Path::new("/etc/p"), &|_| None)
         .unwrap_or_else(|error| panic!("{error}"));
-    let [set] = loaded.alerting.sets.as_slice() else { panic!("one set") };
-    assert!(matches!(set.discovery.as_slice(), [Discovery::Kubernetes(_), Discovery::Refreshed(_)]));
+    let [set] = loaded.alerting.sets.as_slice() else {
+        panic!("one set")
+    };
+    assert!(matches!(
+        set.discovery.as_slice(),
+        [Discovery::Kubernetes(_), Discovery::Refreshed(_)]
+    ));
     assert!(loaded.inactive_keys.is_empty());
 }

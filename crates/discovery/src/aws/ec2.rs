@@ -31,15 +31,23 @@ impl Ec2 {
 
         // Ignore a failure here: many AWS accounts are allowed to list instances but not
         // availability zones.
-        let zones = session.post_form(&[("Action", "DescribeAvailabilityZones"), VERSION]).await;
+        let zones = session
+            .post_form(&[("Action", "DescribeAvailabilityZones"), VERSION])
+            .await;
         let zones = zones.unwrap_or_else(|error| {
             tracing::debug!(%error, "failed to list availability zones");
             Value::Null
         });
-        let zones: BTreeMap<String, String> = xml_elements_at_path(&zones, "/availabilityZoneInfo/item")
-            .iter()
-            .map(|zone| (json_scalar_to_string(&zone["zoneName"]), json_scalar_to_string(&zone["zoneId"])))
-            .collect();
+        let zones: BTreeMap<String, String> =
+            xml_elements_at_path(&zones, "/availabilityZoneInfo/item")
+                .iter()
+                .map(|zone| {
+                    (
+                        json_scalar_to_string(&zone["zoneName"]),
+                        json_scalar_to_string(&zone["zoneId"]),
+                    )
+                })
+                .collect();
 
         let mut filters = Vec::new();
         for (i, filter) in self.filters.iter().enumerate() {
@@ -53,14 +61,23 @@ impl Ec2 {
         let mut next_token = String::new();
         loop {
             let mut fields = vec![("Action", "DescribeInstances"), VERSION];
-            fields.extend(filters.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+            fields.extend(
+                filters
+                    .iter()
+                    .map(|(name, value)| (name.as_str(), value.as_str())),
+            );
             fields.extend((!next_token.is_empty()).then_some(("NextToken", next_token.as_str())));
             let page = session.post_form(&fields).await?;
             for reservation in xml_elements_at_path(&page, "/reservationSet/item") {
                 let owner = json_scalar_to_string(&reservation["ownerId"]);
                 let instances = xml_elements_at_path(reservation, "/instancesSet/item").iter();
                 targets.extend(instances.filter_map(|instance| {
-                    self.build_ec2_instance_target(instance, &owner, &session.credentials.region, &zones)
+                    self.build_ec2_instance_target(
+                        instance,
+                        &owner,
+                        &session.credentials.region,
+                        &zones,
+                    )
                 }));
             }
             next_token = json_scalar_to_string(&page["nextToken"]);
@@ -83,9 +100,16 @@ impl Ec2 {
             .filter(|interface| is_in_vpc && interface.get("subnetId").is_some())
             .collect();
         let (primary_ipv6, all_ipv6) = ipv6_addresses(&interfaces);
-        let default_ipv6 = primary_ipv6.iter().chain(&all_ipv6).find(|address| !address.is_empty());
+        let default_ipv6 = primary_ipv6
+            .iter()
+            .chain(&all_ipv6)
+            .find(|address| !address.is_empty());
         let private_ip = json_scalar_to_string(&instance["privateIpAddress"]);
-        let address = if private_ip.is_empty() { default_ipv6?.clone() } else { private_ip };
+        let address = if private_ip.is_empty() {
+            default_ipv6?.clone()
+        } else {
+            private_ip
+        };
 
         let mut labels = MetaLabels::new("__meta_ec2_");
         labels.set_labels_from_json_pointers(
@@ -106,16 +130,24 @@ impl Ec2 {
             ],
         );
 
-        let zone = zones.get(&json_scalar_to_string(&instance["placement"]["availabilityZone"]));
+        let zone = zones.get(&json_scalar_to_string(
+            &instance["placement"]["availabilityZone"],
+        ));
         labels
             .set("region", region)
             .set("owner_id", owner)
             .set("availability_zone_id", zone.map_or("", String::as_str))
-            .set("default_ipv6_address", default_ipv6.map_or("", String::as_str));
+            .set(
+                "default_ipv6_address",
+                default_ipv6.map_or("", String::as_str),
+            );
         if instance.get("ipAddress").is_some() {
             labels.set_labels_from_json_pointers(instance, &[("public_dns_name", "/dnsName")]);
         }
-        for (name, addresses) in [("primary_ipv6_addresses", &primary_ipv6), ("ipv6_addresses", &all_ipv6)] {
+        for (name, addresses) in [
+            ("primary_ipv6_addresses", &primary_ipv6),
+            ("ipv6_addresses", &all_ipv6),
+        ] {
             if !addresses.is_empty() {
                 labels.set(name, join_with_enclosing_separators(addresses, ","));
             }
@@ -123,7 +155,10 @@ impl Ec2 {
 
         if is_in_vpc {
             let mut subnets: Vec<String> = Vec::new();
-            for subnet in interfaces.iter().map(|interface| json_scalar_to_string(&interface["subnetId"])) {
+            for subnet in interfaces
+                .iter()
+                .map(|interface| json_scalar_to_string(&interface["subnetId"]))
+            {
                 if !subnets.contains(&subnet) {
                     subnets.push(subnet);
                 }
@@ -152,7 +187,8 @@ fn ipv6_addresses(interfaces: &[&Value]) -> (Vec<String>, Vec<String>) {
         for address in xml_elements_at_path(interface, "/ipv6AddressesSet/item") {
             let ip = json_scalar_to_string(&address["ipv6Address"]);
             all.push(ip.clone());
-            let device = json_scalar_to_string(&interface["attachment"]["deviceIndex"]).parse::<usize>();
+            let device =
+                json_scalar_to_string(&interface["attachment"]["deviceIndex"]).parse::<usize>();
             if json_scalar_to_string(&address["isPrimaryIpv6"]) == "true"
                 && let Ok(device @ 0..256) = device
             {

@@ -1,4 +1,5 @@
-//! Virtual machines of Amazon Lightsail (`lightsail_sd_configs`). Source: upstream `discovery/aws/lightsail.go`.
+//! Virtual machines of Amazon Lightsail (`lightsail_sd_configs`). Source: upstream
+//! `discovery/aws/lightsail.go`.
 
 use http_client::api::{Api, ApiError, json_scalar_to_string, parse_json_response};
 use http_client::auth::aws::Account;
@@ -6,7 +7,9 @@ use serde_json::{Value, json};
 
 use super::Session;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings};
+use crate::meta_labels::{
+    MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
+};
 
 /// The settings of one `lightsail_sd_configs` entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,10 +26,15 @@ impl Lightsail {
         let mut targets = Vec::new();
         let mut next_token = String::new();
         loop {
-            let body = if next_token.is_empty() { json!({}) } else { json!({"pageToken": next_token}) };
+            let body = if next_token.is_empty() {
+                json!({})
+            } else {
+                json!({"pageToken": next_token})
+            };
             let target = Some("Lightsail_20161128.GetInstances");
-            let page =
-                session.send_signed_request("application/x-amz-json-1.1", target, body.to_string()).await?;
+            let page = session
+                .send_signed_request("application/x-amz-json-1.1", target, body.to_string())
+                .await?;
             let page: Value = parse_json_response(&session.credentials.endpoint, &page)?;
             let instances = page["instances"].as_array().into_iter().flatten();
             targets.extend(instances.filter_map(|instance| {
@@ -96,7 +104,12 @@ mod tests {
         .await;
 
         let keys = Some((Secret::new("KEY"), Secret::new("s")));
-        let account = Account { region: "eu-1".into(), endpoint: server.url(""), keys, ..Account::default() };
+        let account = Account {
+            region: "eu-1".into(),
+            endpoint: server.url(""),
+            keys,
+            ..Account::default()
+        };
 
         assert_eq!(
             discover_and_format_targets(Kind::Lightsail(Lightsail { account, port: 80 }))

@@ -11,7 +11,8 @@ use crate::refresh::Kind;
 use crate::refresh::tests::discover_and_format_targets;
 
 const COMPUTE_PATH: &str = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute";
-const NIC_PATH: &str = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Network/networkInterfaces";
+const NIC_PATH: &str =
+    "/subscriptions/s/resourceGroups/g/providers/Microsoft.Network/networkInterfaces";
 
 fn azure_virtual_machine_json(name: &str, interface: &str) -> String {
     format!(
@@ -83,10 +84,16 @@ fn azure_config(server: &Server, method: Method, variables: &[(&str, &str)]) -> 
     let host = server.url("");
     let look_up = |name: &str| match name {
         "AZURE_POD_IDENTITY_AUTHORITY_HOST" => Some(host.clone()),
-        _ => variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()),
+        _ => variables
+            .iter()
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| (*value).to_owned()),
     };
     Azure {
-        cloud: Cloud { manager: server.url(""), login: server.url("") },
+        cloud: Cloud {
+            manager: server.url(""),
+            login: server.url(""),
+        },
         subscription_id: "s".into(),
         tenant_id: "dir".into(),
         client_id: "me".into(),
@@ -111,8 +118,14 @@ async fn machines_are_discovered_across_pages_despite_throttling() {
     let got = discover_and_format_targets(Kind::Azure(azure_config(&server, Method::OAuth, &[])))
         .await
         .replace("azure_", "");
-    assert_eq!(got, line("a", "10.0.0.1", "") + &line("set_0", "10.0.0.2", " machine_scale_set=set"));
-    assert_eq!(server.take_requests()[1].header("authorization"), "Bearer tok");
+    assert_eq!(
+        got,
+        line("a", "10.0.0.1", "") + &line("set_0", "10.0.0.2", " machine_scale_set=set")
+    );
+    assert_eq!(
+        server.take_requests()[1].header("authorization"),
+        "Bearer tok"
+    );
 }
 
 #[tokio::test]
@@ -123,7 +136,9 @@ async fn each_azure_authentication_method_obtains_a_token() {
     std::fs::write(&file, "jwt\n").unwrap();
 
     let token_request = async |method, variables: &[(&str, &str)]| {
-        let found = discover_and_format_targets(Kind::Azure(azure_config(&server, method, variables))).await;
+        let found =
+            discover_and_format_targets(Kind::Azure(azure_config(&server, method, variables)))
+                .await;
         assert_eq!(found.lines().count(), 2, "{found}");
         let first = server.take_requests().swap_remove(0);
         format!("{} {}", first.uri, String::from_utf8_lossy(&first.body))
@@ -133,15 +148,26 @@ async fn each_azure_authentication_method_obtains_a_token() {
     let by_secret = format!(
         "/dir/oauth2/v2.0/token grant_type=client_credentials&client_id=me&scope={scope}&client_secret="
     );
-    assert_eq!(token_request(Method::OAuth, &[]).await, format!("{by_secret}hush"));
+    assert_eq!(
+        token_request(Method::OAuth, &[]).await,
+        format!("{by_secret}hush")
+    );
     assert_eq!(
         token_request(Method::Sdk, &[("AZURE_CLIENT_SECRET", "env")]).await,
         format!("{by_secret}env")
     );
 
     let federated_env = [("AZURE_FEDERATED_TOKEN_FILE", file.to_str().unwrap())];
-    assert!(token_request(Method::WorkloadIdentity, &federated_env).await.ends_with("client_assertion=jwt"));
-    assert!(token_request(Method::Sdk, &federated_env).await.ends_with("client_assertion=jwt"));
+    assert!(
+        token_request(Method::WorkloadIdentity, &federated_env)
+            .await
+            .ends_with("client_assertion=jwt")
+    );
+    assert!(
+        token_request(Method::Sdk, &federated_env)
+            .await
+            .ends_with("client_assertion=jwt")
+    );
     assert!(
         token_request(Method::ManagedIdentity, &[])
             .await
@@ -149,15 +175,28 @@ async fn each_azure_authentication_method_obtains_a_token() {
     );
 
     let hosted = server.url("/hosted/token");
-    let hosted_env = [("IDENTITY_ENDPOINT", hosted.as_str()), ("IDENTITY_HEADER", "h")];
+    let hosted_env = [
+        ("IDENTITY_ENDPOINT", hosted.as_str()),
+        ("IDENTITY_HEADER", "h"),
+    ];
     assert!(
-        token_request(Method::Sdk, &hosted_env).await.starts_with("/hosted/token?api-version=2019-08-01")
+        token_request(Method::Sdk, &hosted_env)
+            .await
+            .starts_with("/hosted/token?api-version=2019-08-01")
     );
 }
 
 #[test]
 fn cloud_names_map_to_endpoints() {
-    assert_eq!(Cloud::from_name("AzurePublicCloud").unwrap().manager, "https://management.azure.com");
-    assert!(Cloud::from_name("AzureChinaCloud").unwrap().login.ends_with(".cn"));
+    assert_eq!(
+        Cloud::from_name("AzurePublicCloud").unwrap().manager,
+        "https://management.azure.com"
+    );
+    assert!(
+        Cloud::from_name("AzureChinaCloud")
+            .unwrap()
+            .login
+            .ends_with(".cn")
+    );
     assert_eq!(Cloud::from_name("other"), None);
 }

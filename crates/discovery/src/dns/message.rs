@@ -107,7 +107,10 @@ pub(crate) fn encode_dns_query(
 }
 
 /// Decodes the response to `query`. Returns `None` if `bytes` is not a response to that query.
-pub(crate) fn decode_dns_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsResponse>, String> {
+pub(crate) fn decode_dns_response(
+    bytes: &[u8],
+    query: &[u8],
+) -> Result<Option<DnsResponse>, String> {
     let mut reader = Reader { bytes, position: 0 };
     let id = reader.read_u16()?;
     let flags = reader.read_u16()?;
@@ -115,7 +118,10 @@ pub(crate) fn decode_dns_response(bytes: &[u8], query: &[u8]) -> Result<Option<D
     let answer_count = reader.read_u16()?;
     reader.skip_bytes(4)?;
 
-    let mut query_reader = Reader { bytes: query, position: 12 };
+    let mut query_reader = Reader {
+        bytes: query,
+        position: 12,
+    };
     if id.to_be_bytes() != query[..2] || flags & 0x8000 == 0 {
         return Ok(None);
     }
@@ -145,7 +151,11 @@ pub(crate) fn decode_dns_response(bytes: &[u8], query: &[u8]) -> Result<Option<D
     }
 
     let code = u8::try_from(flags & 0xf).unwrap_or_default();
-    Ok(Some(DnsResponse { code, truncated: flags & 0x0200 != 0, records }))
+    Ok(Some(DnsResponse {
+        code,
+        truncated: flags & 0x0200 != 0,
+        records,
+    }))
 }
 
 const TRUNCATED_ERROR: &str = "the response is truncated";
@@ -157,7 +167,10 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn read_byte_array<const N: usize>(&mut self) -> Result<[u8; N], String> {
-        let part = self.bytes.get(self.position..).and_then(|rest| rest.first_chunk::<N>());
+        let part = self
+            .bytes
+            .get(self.position..)
+            .and_then(|rest| rest.first_chunk::<N>());
         self.position += N;
         part.copied().ok_or_else(|| TRUNCATED_ERROR.to_owned())
     }
@@ -168,7 +181,11 @@ impl Reader<'_> {
 
     fn skip_bytes(&mut self, len: usize) -> Result<(), String> {
         self.position += len;
-        if self.position > self.bytes.len() { Err(TRUNCATED_ERROR.into()) } else { Ok(()) }
+        if self.position > self.bytes.len() {
+            Err(TRUNCATED_ERROR.into())
+        } else {
+            Ok(())
+        }
     }
 
     /// Reads a domain name, with a trailing dot. Separators and unprintable bytes inside a label
@@ -233,7 +250,10 @@ impl Reader<'_> {
             (33, _) => {
                 self.skip_bytes(4)?;
                 let port = self.read_u16()?;
-                Record::Srv { port, target: self.read_domain_name()? }
+                Record::Srv {
+                    port,
+                    target: self.read_domain_name()?,
+                }
             }
             _ => Record::Other,
         })

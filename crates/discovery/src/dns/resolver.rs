@@ -34,13 +34,18 @@ impl Resolver {
     /// Reads the resolver settings from `file`, which has the format of `resolv.conf(5)`.
     pub(super) async fn from_file(file: &Path) -> Result<Self, ApiError> {
         let text = tokio::fs::read_to_string(file).await;
-        let text = text.map_err(|error| ApiError::from_message(format!("{}: {error}", file.display())))?;
+        let text =
+            text.map_err(|error| ApiError::from_message(format!("{}: {error}", file.display())))?;
         Ok(Self::parse(&text))
     }
 
     pub(super) fn parse(text: &str) -> Self {
-        let mut resolver =
-            Self { servers: Vec::new(), search: Vec::new(), ndots: 1, timeout: Duration::from_secs(5) };
+        let mut resolver = Self {
+            servers: Vec::new(),
+            search: Vec::new(),
+            ndots: 1,
+            timeout: Duration::from_secs(5),
+        };
 
         for line in text.lines() {
             let line = line.split(['#', ';']).next().unwrap_or_default();
@@ -49,18 +54,26 @@ impl Resolver {
                 ["nameserver", address, ..] => {
                     // Strip the IPv6 zone, which names the interface of a link-local address.
                     let address = address.split('%').next().unwrap_or_default();
-                    resolver.servers.extend(address.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, 53)));
+                    resolver.servers.extend(
+                        address
+                            .parse::<IpAddr>()
+                            .ok()
+                            .map(|ip| SocketAddr::new(ip, 53)),
+                    );
                 }
                 ["search" | "domain", domains @ ..] => {
                     resolver.search = domains.iter().map(|domain| (*domain).to_owned()).collect();
                 }
                 ["options", options @ ..] => {
-                    for (name, value) in options.iter().filter_map(|option| option.split_once(':')) {
+                    for (name, value) in options.iter().filter_map(|option| option.split_once(':'))
+                    {
                         // As in Go's DNS library, an option value that is not a number counts as 0.
                         let value: u32 = value.parse().unwrap_or(0);
                         match name {
                             "ndots" => resolver.ndots = value.min(15) as usize,
-                            "timeout" => resolver.timeout = Duration::from_secs(value.clamp(1, 30).into()),
+                            "timeout" => {
+                                resolver.timeout = Duration::from_secs(value.clamp(1, 30).into())
+                            }
                             _ => {}
                         }
                     }
@@ -70,7 +83,9 @@ impl Resolver {
         }
 
         if resolver.servers.is_empty() {
-            resolver.servers.push(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 53));
+            resolver
+                .servers
+                .push(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 53));
         }
         resolver
     }
@@ -80,10 +95,16 @@ impl Resolver {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
-        let mut names: Vec<String> =
-            self.search.iter().map(|domain| format!("{name}.{}", domain.trim_matches('.'))).collect();
+        let mut names: Vec<String> = self
+            .search
+            .iter()
+            .map(|domain| format!("{name}.{}", domain.trim_matches('.')))
+            .collect();
         let has_enough_dots = name.matches('.').count() >= self.ndots;
-        names.insert(if has_enough_dots { 0 } else { names.len() }, name.to_owned());
+        names.insert(
+            if has_enough_dots { 0 } else { names.len() },
+            name.to_owned(),
+        );
         names
     }
 
@@ -103,18 +124,27 @@ impl Resolver {
             }
         }
         match failure {
-            Some(reason) => Err(ApiError::from_message(format!("could not resolve {name:?}: {reason}"))),
+            Some(reason) => Err(ApiError::from_message(format!(
+                "could not resolve {name:?}: {reason}"
+            ))),
             None => Ok(Vec::new()),
         }
     }
 
-    async fn query_name_servers_in_turn(&self, name: &str, kind: RecordType) -> Result<DnsResponse, String> {
+    async fn query_name_servers_in_turn(
+        &self,
+        name: &str,
+        kind: RecordType,
+    ) -> Result<DnsResponse, String> {
         let mut failures = Vec::new();
         for server in &self.servers {
-            let result = tokio::time::timeout(self.timeout, query_server(*server, name, kind)).await;
+            let result =
+                tokio::time::timeout(self.timeout, query_server(*server, name, kind)).await;
             match result.unwrap_or_else(|_| Err(format!("no response within {:?}", self.timeout))) {
                 Ok(reply) if reply.code == 0 || reply.code == NXDOMAIN => return Ok(reply),
-                Ok(reply) => failures.push(format!("{server} returned response code {}", reply.code)),
+                Ok(reply) => {
+                    failures.push(format!("{server} returned response code {}", reply.code))
+                }
                 Err(reason) => failures.push(format!("{server}: {reason}")),
             }
         }
@@ -123,14 +153,21 @@ impl Resolver {
 }
 
 /// Queries one server over UDP, and retries over TCP if the response is truncated.
-async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> Result<DnsResponse, String> {
+async fn query_server(
+    server: SocketAddr,
+    name: &str,
+    kind: RecordType,
+) -> Result<DnsResponse, String> {
     let to_message = |error: io::Error| error.to_string();
     let id = RandomState::new().hash_one(name).to_be_bytes();
     let id = u16::from_be_bytes([id[0], id[1]]);
     let query = encode_dns_query(id, name, kind, true)?;
 
-    let local_ip: IpAddr =
-        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let local_ip: IpAddr = if server.is_ipv4() {
+        Ipv4Addr::UNSPECIFIED.into()
+    } else {
+        Ipv6Addr::UNSPECIFIED.into()
+    };
     let socket = UdpSocket::bind((local_ip, 0)).await.map_err(to_message)?;
     socket.connect(server).await.map_err(to_message)?;
     socket.send(&query).await.map_err(to_message)?;
@@ -149,8 +186,12 @@ async fn query_server(server: SocketAddr, name: &str, kind: RecordType) -> Resul
     let query = encode_dns_query(id, name, kind, false)?;
     let mut stream = TcpStream::connect(server).await.map_err(to_message)?;
     let len = u16::try_from(query.len()).map_err(|error| error.to_string())?;
-    stream.write_all(&[&len.to_be_bytes(), query.as_slice()].concat()).await.map_err(to_message)?;
+    stream
+        .write_all(&[&len.to_be_bytes(), query.as_slice()].concat())
+        .await
+        .map_err(to_message)?;
     let mut bytes = vec![0; usize::from(stream.read_u16().await.map_err(to_message)?)];
     stream.read_exact(&mut bytes).await.map_err(to_message)?;
-    decode_dns_response(&bytes, &query)?.ok_or_else(|| "the response does not match the query".to_owned())
+    decode_dns_response(&bytes, &query)?
+        .ok_or_else(|| "the response does not match the query".to_owned())
 }

@@ -24,7 +24,15 @@ fn encode_dns_name(text: &str) -> Vec<u8> {
 }
 
 fn srv_record(port: u16, target: &str) -> RecordData {
-    (33, [&[0, 1, 0, 2], port.to_be_bytes().as_slice(), &encode_dns_name(target)].concat())
+    (
+        33,
+        [
+            &[0, 1, 0, 2],
+            port.to_be_bytes().as_slice(),
+            &encode_dns_name(target),
+        ]
+        .concat(),
+    )
 }
 
 /// Encodes a response to `query`. The name of each record is a compression pointer to the queried
@@ -54,14 +62,29 @@ fn mock_dns_response(query: &[u8], is_tcp: bool) -> Vec<u8> {
         b"web" if is_qualified => encode_dns_response(
             query,
             0,
-            &[(5, encode_dns_name("x.org")), (1, vec![10, 0, 0, 1]), (1, vec![10, 0, 0, 2])],
+            &[
+                (5, encode_dns_name("x.org")),
+                (1, vec![10, 0, 0, 1]),
+                (1, vec![10, 0, 0, 2]),
+            ],
         ),
-        b"six" => encode_dns_response(query, 0, &[(28, [&[0xfd; 1], [0; 14].as_slice(), &[1]].concat())]),
-        b"_srv" => encode_dns_response(query, 0, &[srv_record(8080, "a.x.org"), srv_record(81, "b.x.org")]),
+        b"six" => encode_dns_response(
+            query,
+            0,
+            &[(28, [&[0xfd; 1], [0; 14].as_slice(), &[1]].concat())],
+        ),
+        b"_srv" => encode_dns_response(
+            query,
+            0,
+            &[srv_record(8080, "a.x.org"), srv_record(81, "b.x.org")],
+        ),
         b"mail" => encode_dns_response(
             query,
             0,
-            &[(15, [&[0, 10], encode_dns_name("mx.x.org").as_slice()].concat())],
+            &[(
+                15,
+                [&[0, 10], encode_dns_name("mx.x.org").as_slice()].concat(),
+            )],
         ),
         b"zone" => encode_dns_response(query, 0, &[(2, encode_dns_name("ns.x.org"))]),
         b"large" if !is_tcp => encode_dns_response(query, 0x0200, &[]),
@@ -80,10 +103,15 @@ async fn start_mock_dns_server() -> SocketAddr {
         let mut buffer = [0; 512];
         while let Ok((len, from)) = udp.recv_from(&mut buffer).await {
             // Send a forged response first, which the resolver must ignore.
-            let mut forged = mock_dns_response(b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x05other\0\0\x01\0\x01", false);
+            let mut forged = mock_dns_response(
+                b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x05other\0\0\x01\0\x01",
+                false,
+            );
             forged[..2].copy_from_slice(&buffer[..2]);
             udp.send_to(&forged, from).await.unwrap();
-            udp.send_to(&mock_dns_response(&buffer[..len], false), from).await.unwrap();
+            udp.send_to(&mock_dns_response(&buffer[..len], false), from)
+                .await
+                .unwrap();
         }
     });
 
@@ -102,11 +130,15 @@ async fn start_mock_dns_server() -> SocketAddr {
 async fn assert_dns_discovery_targets(kind: RecordType, names: &[&str], want: &str) {
     let mut resolver = Resolver::parse("search none.org x.org\noptions ndots:2 timeout:20");
     resolver.servers = vec![start_mock_dns_server().await];
-    let dns = Dns { names: names.iter().map(|name| (*name).to_owned()).collect(), kind, port: 9100 };
+    let dns = Dns {
+        names: names.iter().map(|name| (*name).to_owned()).collect(),
+        kind,
+        port: 9100,
+    };
     let results = dns.resolve_dns_names_to_targets(&resolver).await;
-    let text = results
-        .into_iter()
-        .map(|(_, outcome)| outcome.map_or_else(|e| format!("{e}\n"), |found| format_target_groups(&found)));
+    let text = results.into_iter().map(|(_, outcome)| {
+        outcome.map_or_else(|e| format!("{e}\n"), |found| format_target_groups(&found))
+    });
     assert_eq!(text.collect::<String>(), want);
 }
 
@@ -118,7 +150,12 @@ async fn dns_records_of_each_type_become_targets() {
         "10.0.0.1:9100 dns_name=web\n10.0.0.2:9100 dns_name=web\n",
     )
     .await;
-    assert_dns_discovery_targets(RecordType::Aaaa, &["six."], "[fd00::1]:9100 dns_name=six.\n").await;
+    assert_dns_discovery_targets(
+        RecordType::Aaaa,
+        &["six."],
+        "[fd00::1]:9100 dns_name=six.\n",
+    )
+    .await;
     assert_dns_discovery_targets(
         RecordType::Mx,
         &["mail"],
@@ -138,18 +175,37 @@ async fn dns_records_of_each_type_become_targets() {
          b.x.org:81 dns_name=_srv._tcp.x.org dns_srv_record_port=81 dns_srv_record_target=b.x.org.\n",
     )
     .await;
-    assert_dns_discovery_targets(RecordType::A, &["large"], &"10.0.0.9:9100 dns_name=large\n".repeat(2000))
-        .await;
+    assert_dns_discovery_targets(
+        RecordType::A,
+        &["large"],
+        &"10.0.0.9:9100 dns_name=large\n".repeat(2000),
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn dns_nxdomain_yields_no_targets_and_servfail_is_an_error() {
     assert_dns_discovery_targets(RecordType::A, &["gone"], "").await;
-    let resolver =
-        Resolver { servers: vec![start_mock_dns_server().await], ..Resolver::parse("options timeout:20") };
-    let dns = Dns { names: vec!["broken".into()], kind: RecordType::A, port: 1 };
-    let error = dns.resolve_dns_names_to_targets(&resolver).await.remove(0).1.unwrap_err().to_string();
-    assert!(error.starts_with("could not resolve \"broken\"") && error.contains("code 2"), "{error}");
+    let resolver = Resolver {
+        servers: vec![start_mock_dns_server().await],
+        ..Resolver::parse("options timeout:20")
+    };
+    let dns = Dns {
+        names: vec!["broken".into()],
+        kind: RecordType::A,
+        port: 1,
+    };
+    let error = dns
+        .resolve_dns_names_to_targets(&resolver)
+        .await
+        .remove(0)
+        .1
+        .unwrap_err()
+        .to_string();
+    assert!(
+        error.starts_with("could not resolve \"broken\"") && error.contains("code 2"),
+        "{error}"
+    );
 }
 
 #[test]
@@ -158,8 +214,14 @@ fn resolv_conf_is_parsed() {
     let resolver = Resolver::parse(text);
     let servers: Vec<String> = resolver.servers.iter().map(ToString::to_string).collect();
     assert_eq!(servers, ["10.0.0.10:53", "[fe80::1]:53"]);
-    assert_eq!((resolver.ndots, resolver.timeout), (5, Duration::from_secs(2)));
-    assert_eq!(Resolver::parse("").servers, ["127.0.0.1:53".parse::<SocketAddr>().unwrap()]);
+    assert_eq!(
+        (resolver.ndots, resolver.timeout),
+        (5, Duration::from_secs(2))
+    );
+    assert_eq!(
+        Resolver::parse("").servers,
+        ["127.0.0.1:53".parse::<SocketAddr>().unwrap()]
+    );
 }
 
 #[test]
@@ -169,9 +231,19 @@ fn malformed_dns_responses_do_not_panic() {
     assert!(encode_dns_query(7, &"a.".repeat(200), RecordType::A, true).is_err());
 
     let good = encode_dns_response(&query, 0, &[srv_record(1, "a.b"), (1, vec![1, 2, 3, 4])]);
-    assert_eq!(decode_dns_response(&good, &query).unwrap().unwrap().records.len(), 2);
+    assert_eq!(
+        decode_dns_response(&good, &query)
+            .unwrap()
+            .unwrap()
+            .records
+            .len(),
+        2
+    );
     for len in 0..good.len() {
-        assert!(decode_dns_response(&good[..len], &query).is_err(), "cut at {len}");
+        assert!(
+            decode_dns_response(&good[..len], &query).is_err(),
+            "cut at {len}"
+        );
     }
 
     for position in 0..good.len() {
@@ -187,7 +259,11 @@ fn malformed_dns_responses_do_not_panic() {
     let mut looping = encode_dns_response(&query, 0, &[(2, vec![0xc0, 0])]);
     let position = looping.len() - 2;
     looping[position + 1] = position as u8;
-    assert!(decode_dns_response(&looping, &query).unwrap_err().contains("later"));
+    assert!(
+        decode_dns_response(&looping, &query)
+            .unwrap_err()
+            .contains("later")
+    );
 }
 
 #[test]

@@ -22,24 +22,38 @@ pub(super) async fn fetch_json_over_unix_socket<T: DeserializeOwned>(
     file: &str,
     path: &str,
 ) -> Result<T, ApiError> {
-    let failed = |reason: String| ApiError::Failed { url: format!("unix://{file}{path}"), reason };
+    let failed = |reason: String| ApiError::Failed {
+        url: format!("unix://{file}{path}"),
+        reason,
+    };
     let fetch = async {
-        let stream = UnixStream::connect(file).await.map_err(|error| failed(error.to_string()))?;
+        let stream = UnixStream::connect(file)
+            .await
+            .map_err(|error| failed(error.to_string()))?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|error| failed(format_error_chain(&error)))?;
-        let request = Request::get(path).header("host", "docker").body(Empty::<Bytes>::new());
+        let request = Request::get(path)
+            .header("host", "docker")
+            .body(Empty::<Bytes>::new());
         let request = request.map_err(|error| failed(error.to_string()))?;
 
         let exchange = async {
-            let response =
-                sender.send_request(request).await.map_err(|error| failed(format_error_chain(&error)))?;
+            let response = sender
+                .send_request(request)
+                .await
+                .map_err(|error| failed(format_error_chain(&error)))?;
             let (head, body) = response.into_parts();
             let limit = usize::try_from(MAX_BYTES).unwrap_or(usize::MAX);
-            let body =
-                Limited::new(body, limit).collect().await.map_err(|error| failed(error.to_string()))?;
+            let body = Limited::new(body, limit)
+                .collect()
+                .await
+                .map_err(|error| failed(error.to_string()))?;
             if !head.status.is_success() {
-                return Err(failed(format!("server returned HTTP status {}", head.status)));
+                return Err(failed(format!(
+                    "server returned HTTP status {}",
+                    head.status
+                )));
             }
             parse_json_response(path, &body.to_bytes())
         };
@@ -89,12 +103,24 @@ mod tests {
         });
 
         let file = path.to_str().unwrap();
-        assert_eq!(fetch_json_over_unix_socket::<Vec<u8>>(file, "/networks").await.unwrap(), [1]);
-        let error = fetch_json_over_unix_socket::<Vec<u8>>(file, "/networks").await.unwrap_err().to_string();
-        assert!(error.contains("docker.sock/networks") && error.contains("500"), "{error}");
-        let missing = fetch_json_over_unix_socket::<Vec<u8>>("/nonexistent/docker.sock", "/networks")
+        assert_eq!(
+            fetch_json_over_unix_socket::<Vec<u8>>(file, "/networks")
+                .await
+                .unwrap(),
+            [1]
+        );
+        let error = fetch_json_over_unix_socket::<Vec<u8>>(file, "/networks")
             .await
-            .unwrap_err();
+            .unwrap_err()
+            .to_string();
+        assert!(
+            error.contains("docker.sock/networks") && error.contains("500"),
+            "{error}"
+        );
+        let missing =
+            fetch_json_over_unix_socket::<Vec<u8>>("/nonexistent/docker.sock", "/networks")
+                .await
+                .unwrap_err();
         assert!(missing.to_string().contains("No such file"), "{missing}");
     }
 }

@@ -1,4 +1,5 @@
-//! Services, tasks and nodes of a Docker swarm. Source: upstream `discovery/moby/{nodes,services,tasks}.go`.
+//! Services, tasks and nodes of a Docker swarm. Source: upstream
+//! `discovery/moby/{nodes,services,tasks}.go`.
 
 use std::collections::BTreeMap;
 
@@ -57,12 +58,16 @@ fn published_port(port: &Value) -> u64 {
 
 impl DockerSwarm {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let list = |path: &'static str, filters| fetch_docker_objects(api, &self.host, path, filters);
+        let list =
+            |path: &'static str, filters| fetch_docker_objects(api, &self.host, path, filters);
         let no_filters: &[Filter] = &[];
         match self.role {
             Role::Nodes => {
                 let nodes = list("/nodes", &self.filters).await?;
-                Ok(nodes.iter().map(|node| self.build_swarm_node_target(node)).collect())
+                Ok(nodes
+                    .iter()
+                    .map(|node| self.build_swarm_node_target(node))
+                    .collect())
             }
             Role::Services => {
                 let services = list("/services", &self.filters).await?;
@@ -75,14 +80,18 @@ impl DockerSwarm {
             Role::Tasks => {
                 let tasks = list("/tasks", &self.filters).await?;
                 let by_id = |objects: Vec<Value>| {
-                    objects.into_iter().map(|object| (json_scalar_to_string(&object["ID"]), object)).collect()
+                    objects
+                        .into_iter()
+                        .map(|object| (json_scalar_to_string(&object["ID"]), object))
+                        .collect()
                 };
                 let services: BTreeMap<String, Value> = by_id(list("/services", no_filters).await?);
                 let nodes: BTreeMap<String, Value> = by_id(list("/nodes", no_filters).await?);
                 let networks = fetch_network_labels(api, &self.host, PREFIX).await?;
                 let targets_of_task = |task: &Value| {
-                    let service =
-                        services.get(&json_scalar_to_string(&task["ServiceID"])).unwrap_or(&Value::Null);
+                    let service = services
+                        .get(&json_scalar_to_string(&task["ServiceID"]))
+                        .unwrap_or(&Value::Null);
                     self.build_swarm_task_targets(
                         task,
                         service,
@@ -101,12 +110,21 @@ impl DockerSwarm {
             node,
             &[("node_engine_version", "/Description/Engine/EngineVersion")],
         );
-        if let Some(manager) = node.get("ManagerStatus").filter(|manager| manager.is_object()) {
+        if let Some(manager) = node
+            .get("ManagerStatus")
+            .filter(|manager| manager.is_object())
+        {
             labels
-                .set("node_manager_leader", manager["Leader"].as_bool().unwrap_or(false).to_string())
+                .set(
+                    "node_manager_leader",
+                    manager["Leader"].as_bool().unwrap_or(false).to_string(),
+                )
                 .set_labels_from_json_pointers(
                     manager,
-                    &[("node_manager_reachability", "/Reachability"), ("node_manager_address", "/Addr")],
+                    &[
+                        ("node_manager_reachability", "/Reachability"),
+                        ("node_manager_address", "/Addr"),
+                    ],
                 );
         }
         labels.into_target_group(
@@ -124,8 +142,14 @@ impl DockerSwarm {
         common.set_labels_from_json_pointers(
             service,
             &[
-                ("service_task_container_hostname", "/Spec/TaskTemplate/ContainerSpec/Hostname"),
-                ("service_task_container_image", "/Spec/TaskTemplate/ContainerSpec/Image"),
+                (
+                    "service_task_container_hostname",
+                    "/Spec/TaskTemplate/ContainerSpec/Hostname",
+                ),
+                (
+                    "service_task_container_image",
+                    "/Spec/TaskTemplate/ContainerSpec/Image",
+                ),
                 ("service_updating_status", "/UpdateStatus/State"),
             ],
         );
@@ -147,11 +171,16 @@ impl DockerSwarm {
                         ("service_endpoint_port_publish_mode", "/PublishMode"),
                     ],
                 );
-                targets
-                    .push(labels.into_target_group(join_host_port(&ip, published_port(port)), "DockerSwarm"));
+                targets.push(
+                    labels.into_target_group(
+                        join_host_port(&ip, published_port(port)),
+                        "DockerSwarm",
+                    ),
+                );
             }
             if targets.len() == count_before {
-                targets.push(common.into_target_group(join_host_port(&ip, self.port), "DockerSwarm"));
+                targets
+                    .push(common.into_target_group(join_host_port(&ip, self.port), "DockerSwarm"));
             }
         }
         targets
@@ -187,22 +216,27 @@ impl DockerSwarm {
 
         let with_publish_mode = |common: &MetaLabels, port: &Value| {
             let mut labels = common.clone();
-            labels.set_labels_from_json_pointers(port, &[("task_port_publish_mode", "/PublishMode")]);
+            labels
+                .set_labels_from_json_pointers(port, &[("task_port_publish_mode", "/PublishMode")]);
             labels
         };
 
         let mut targets = Vec::new();
         // Add a target for each port that the task publishes on its own node.
-        let node_address =
-            node.map(|node| json_scalar_to_string(&node["Status"]["Addr"])).unwrap_or_default();
+        let node_address = node
+            .map(|node| json_scalar_to_string(&node["Status"]["Addr"]))
+            .unwrap_or_default();
         for port in filter_tcp_ports(&task["Status"]["PortStatus"]["Ports"]) {
             let address = join_host_port(&node_address, published_port(port));
-            targets.push(with_publish_mode(&common, port).into_target_group(address, "DockerSwarm"));
+            targets
+                .push(with_publish_mode(&common, port).into_target_group(address, "DockerSwarm"));
         }
 
         for attachment in json_array_items(&task["NetworksAttachments"]) {
             let mut common = common.clone();
-            if let Some(network) = networks.get(&json_scalar_to_string(&attachment["Network"]["ID"])) {
+            if let Some(network) =
+                networks.get(&json_scalar_to_string(&attachment["Network"]["ID"]))
+            {
                 common.merge_labels_from(network);
             }
             for address in json_array_to_strings(&attachment["Addresses"]) {
@@ -210,11 +244,15 @@ impl DockerSwarm {
                 let count_before = targets.len();
                 for port in filter_tcp_ports(&service["Endpoint"]["Ports"]) {
                     let address = join_host_port(&ip, published_port(port));
-                    targets.push(with_publish_mode(&common, port).into_target_group(address, "DockerSwarm"));
+                    targets.push(
+                        with_publish_mode(&common, port).into_target_group(address, "DockerSwarm"),
+                    );
                 }
                 if targets.len() == count_before {
                     targets.push(
-                        common.clone().into_target_group(join_host_port(&ip, self.port), "DockerSwarm"),
+                        common
+                            .clone()
+                            .into_target_group(join_host_port(&ip, self.port), "DockerSwarm"),
                     );
                 }
             }
@@ -233,7 +271,10 @@ fn swarm_node_meta_labels(node: &Value) -> MetaLabels {
                 ("node_role", "/Spec/Role"),
                 ("node_availability", "/Spec/Availability"),
                 ("node_hostname", "/Description/Hostname"),
-                ("node_platform_architecture", "/Description/Platform/Architecture"),
+                (
+                    "node_platform_architecture",
+                    "/Description/Platform/Architecture",
+                ),
                 ("node_platform_os", "/Description/Platform/OS"),
                 ("node_status", "/Status/State"),
                 ("node_address", "/Status/Addr"),
@@ -245,11 +286,19 @@ fn swarm_node_meta_labels(node: &Value) -> MetaLabels {
 
 fn swarm_service_meta_labels(service: &Value) -> MetaLabels {
     let mode = &service["Spec"]["Mode"];
-    let mode_name = ["Global", "Replicated"].into_iter().find(|name| mode[name].is_object());
+    let mode_name = ["Global", "Replicated"]
+        .into_iter()
+        .find(|name| mode[name].is_object());
     let mut labels = MetaLabels::new(PREFIX);
     labels
-        .set_labels_from_json_pointers(service, &[("service_id", "/ID"), ("service_name", "/Spec/Name")])
-        .set("service_mode", mode_name.unwrap_or_default().to_ascii_lowercase())
+        .set_labels_from_json_pointers(
+            service,
+            &[("service_id", "/ID"), ("service_name", "/Spec/Name")],
+        )
+        .set(
+            "service_mode",
+            mode_name.unwrap_or_default().to_ascii_lowercase(),
+        )
         .set_labels_from_json_map("service_label_", &service["Spec"]["Labels"]);
     labels
 }
@@ -288,18 +337,27 @@ mod tests {
                 {"ID": "t2", "ServiceID": "s2", "NodeID": "gone", "Status": {"State": "new", "PortStatus": {}},
                  "NetworksAttachments": [{"Network": {"ID": "other"}, "Addresses": ["10.8.0.3/24"]}]}]"#,
         ),
-        ("/networks", r#"[{"Id": "net", "Name": "front", "Scope": "swarm", "Ingress": true}]"#),
+        (
+            "/networks",
+            r#"[{"Id": "net", "Name": "front", "Scope": "swarm", "Ingress": true}]"#,
+        ),
     ];
 
     async fn assert_discovered_swarm_targets(role: Role, want: &str) {
         let server = start_mock_service(PAGES).await;
-        let swarm = DockerSwarm { host: Secret::new(server.url("")), role, port: 80, filters: Vec::new() };
-        let got = discover_and_format_targets(Kind::DockerSwarm(swarm)).await.replace("dockerswarm_", "");
+        let swarm = DockerSwarm {
+            host: Secret::new(server.url("")),
+            role,
+            port: 80,
+            filters: Vec::new(),
+        };
+        let got = discover_and_format_targets(Kind::DockerSwarm(swarm))
+            .await
+            .replace("dockerswarm_", "");
         assert_eq!(got, want, "got:\n{got}");
     }
 
-    const NETWORK: &str =
-        "network_id=net network_ingress=true network_internal=false network_name=front network_scope=swarm";
+    const NETWORK: &str = "network_id=net network_ingress=true network_internal=false network_name=front network_scope=swarm";
     const NODE: &str = "node_address=10.0.0.1 node_availability=active node_hostname=h node_id=n1 node_label_a_b=c \
                         node_platform_architecture=x86_64 node_platform_os=linux node_role=manager node_status=ready";
 

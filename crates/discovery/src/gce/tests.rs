@@ -27,7 +27,9 @@ async fn start_mock_google() -> Server {
     Server::start(|request| {
         let path = request.uri.split('?').next().unwrap_or_default();
         let body = match path {
-            "/compute/v1/projects/p/zones/z/instances" if request.uri.contains("pageToken=2") => SECOND_PAGE,
+            "/compute/v1/projects/p/zones/z/instances" if request.uri.contains("pageToken=2") => {
+                SECOND_PAGE
+            }
             "/compute/v1/projects/p/zones/z/instances" => FIRST_PAGE,
             "/computeMetadata/v1/instance/service-accounts/default/token" => {
                 r#"{"access_token": "of-machine", "expires_in": 3599}"#
@@ -44,19 +46,30 @@ fn gce_config(server: &Server, variables: &[(&str, &str)]) -> Gce {
     let host = server.host_and_port();
     let look_up = |name: &str| match name {
         "GCE_METADATA_HOST" => Some(host.clone()),
-        _ => variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()),
+        _ => variables
+            .iter()
+            .find(|(key, _)| *key == name)
+            .map(|(_, value)| (*value).to_owned()),
     };
-    Gce { server: server.url(""), ..Gce::new("p".into(), "z".into(), &look_up) }
+    Gce {
+        server: server.url(""),
+        ..Gce::new("p".into(), "z".into(), &look_up)
+    }
 }
 
 #[tokio::test]
 async fn gce_instances_are_discovered_across_result_pages() {
     let server = start_mock_google().await;
     let variables = [("HOME", "/nonexistent")];
-    let gce = Gce { filter: "name = a".into(), ..gce_config(&server, &variables) };
+    let gce = Gce {
+        filter: "name = a".into(),
+        ..gce_config(&server, &variables)
+    };
 
     assert_eq!(
-        discover_and_format_targets(Kind::Gce(gce)).await.replace("gce_", ""),
+        discover_and_format_targets(Kind::Gce(gce))
+            .await
+            .replace("gce_", ""),
         "10.0.0.1:80 instance_id=8221184387 instance_name=a instance_status=RUNNING interface_ipv4_nic0=10.0.0.1 \
          interface_ipv4_nic1=10.1.0.1 label_team_a=t machine_type=https://g/e2 metadata_startup_script=s network=n \
          private_ip=10.0.0.1 project=p public_ip=192.0.2.1 subnetwork=s tags=,x,y, zone=https://g/zones/z\n\
@@ -66,7 +79,11 @@ async fn gce_instances_are_discovered_across_result_pages() {
     let requests = server.take_requests();
     assert_eq!(requests[0].header("metadata-flavor"), "Google");
     assert_eq!(requests[1].header("authorization"), "Bearer of-machine");
-    assert!(requests[1].uri.ends_with("?filter=name%20%3D%20a"), "{}", requests[1].uri);
+    assert!(
+        requests[1].uri.ends_with("?filter=name%20%3D%20a"),
+        "{}",
+        requests[1].uri
+    );
 }
 
 #[tokio::test]
@@ -91,7 +108,10 @@ async fn gce_discovery_reads_google_credentials_from_a_file() {
     let user = r#"{"type": "authorized_user", "client_id": "c", "client_secret": "d", "refresh_token": "e", "token_uri": "SERVER"}"#;
     let (machines, form) = discover_with(user).await;
     assert_eq!(machines.lines().count(), 2);
-    assert_eq!(form.unwrap(), "grant_type=refresh_token&client_id=c&client_secret=d&refresh_token=e");
+    assert_eq!(
+        form.unwrap(),
+        "grant_type=refresh_token&client_id=c&client_secret=d&refresh_token=e"
+    );
 
     let pair = KeyPair::generate(KeySize::Rsa2048).unwrap();
     let der: Pkcs8V1Der<'_> = pair.as_der().unwrap();
@@ -105,18 +125,26 @@ async fn gce_discovery_reads_google_credentials_from_a_file() {
     );
     let (machines, form) = discover_with(&account).await;
     assert!(machines.lines().count() == 2, "{machines}");
-    assert!(
-        form.unwrap()
-            .starts_with("grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Ajwt-bearer&assertion=ey")
-    );
+    assert!(form.unwrap().starts_with(
+        "grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Ajwt-bearer&assertion=ey"
+    ));
 
     let (error, _) = discover_with(r#"{"type": "other"}"#).await;
-    assert!(error.contains("key.json: credentials of type \"other\" are not supported"), "{error}");
+    assert!(
+        error.contains("key.json: credentials of type \"other\" are not supported"),
+        "{error}"
+    );
     let (error, _) = discover_with("CANARY").await;
-    assert!(error.contains("invalid JSON") && !error.contains("CANARY"), "{error}");
+    assert!(
+        error.contains("invalid JSON") && !error.contains("CANARY"),
+        "{error}"
+    );
 }
 
 #[test]
 fn gce_discovery_defaults_to_the_google_compute_api_url() {
-    assert_eq!(Gce::new("p".into(), "z".into(), &|_| None).server, "https://compute.googleapis.com");
+    assert_eq!(
+        Gce::new("p".into(), "z".into(), &|_| None).server,
+        "https://compute.googleapis.com"
+    );
 }

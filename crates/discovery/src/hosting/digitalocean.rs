@@ -1,4 +1,5 @@
-//! Droplets and databases of DigitalOcean (`digitalocean_sd_configs`). Source: upstream `discovery/digitalocean`.
+//! Droplets and databases of DigitalOcean (`digitalocean_sd_configs`). Source: upstream
+//! `discovery/digitalocean`.
 
 use http_client::api::{Api, ApiError, json_scalar_to_string};
 use serde_json::Value;
@@ -32,20 +33,28 @@ pub struct DigitalOcean {
 }
 
 impl DigitalOcean {
-    pub(crate) async fn fetch_digitalocean_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_digitalocean_targets(
+        &self,
+        api: &Api,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
         let (path, name) = match self.role {
             Role::Droplets => ("droplets", "droplets"),
             Role::Databases => ("databases", "databases"),
         };
         let url = format!("{}/v2/{path}?per_page=100&page=", self.server);
-        let items =
-            fetch_paginated_api_items(api, &url, name, |page, _| page["links"]["pages"]["next"].is_string())
-                .await?;
+        let items = fetch_paginated_api_items(api, &url, name, |page, _| {
+            page["links"]["pages"]["next"].is_string()
+        })
+        .await?;
         Ok(match self.role {
-            Role::Droplets => items.iter().filter_map(|droplet| self.build_droplet_target(droplet)).collect(),
-            Role::Databases => {
-                items.iter().filter_map(|database| self.build_database_target(database)).collect()
-            }
+            Role::Droplets => items
+                .iter()
+                .filter_map(|droplet| self.build_droplet_target(droplet))
+                .collect(),
+            Role::Databases => items
+                .iter()
+                .filter_map(|database| self.build_database_target(database))
+                .collect(),
         })
     }
 
@@ -58,7 +67,9 @@ impl DigitalOcean {
                 .map(|network| json_scalar_to_string(&network["ip_address"]))
                 .unwrap_or_default()
         };
-        droplet["networks"]["v4"].as_array().filter(|networks| !networks.is_empty())?;
+        droplet["networks"]["v4"]
+            .as_array()
+            .filter(|networks| !networks.is_empty())?;
         let public = address("v4", "public");
 
         let mut labels = MetaLabels::new(PREFIX);
@@ -88,8 +99,12 @@ impl DigitalOcean {
     fn build_database_target(&self, database: &Value) -> Option<TargetGroup> {
         let private = json_scalar_to_string(&database["private_connection"]["host"]);
         let public = json_scalar_to_string(&database["connection"]["host"]);
-        let host =
-            Some(if private.is_empty() { &public } else { &private }).filter(|host| !host.is_empty())?;
+        let host = Some(if private.is_empty() {
+            &public
+        } else {
+            &private
+        })
+        .filter(|host| !host.is_empty())?;
 
         let mut labels = MetaLabels::new(PREFIX);
         labels
@@ -145,8 +160,17 @@ mod tests {
         ])
         .await;
 
-        let kind = Kind::DigitalOcean(DigitalOcean { server: server.url(""), role, port: 80 });
-        assert_eq!(discover_and_format_targets(kind).await.replace("digitalocean_", ""), want);
+        let kind = Kind::DigitalOcean(DigitalOcean {
+            server: server.url(""),
+            role,
+            port: 80,
+        });
+        assert_eq!(
+            discover_and_format_targets(kind)
+                .await
+                .replace("digitalocean_", ""),
+            want
+        );
     }
 
     #[tokio::test]

@@ -55,24 +55,46 @@ impl Hetzner {
         }
 
         let selector = [("label_selector", &*self.label_selector)];
-        let selector = encode_url_query_string(selector.into_iter().filter(|(_, value)| !value.is_empty()));
+        let selector =
+            encode_url_query_string(selector.into_iter().filter(|(_, value)| !value.is_empty()));
         let separator = if selector.is_empty() { "" } else { "&" };
-        let servers = self.list_all_pages(api, "servers", &format!("{selector}{separator}")).await?;
+        let servers = self
+            .list_all_pages(api, "servers", &format!("{selector}{separator}"))
+            .await?;
         let networks = self.list_all_pages(api, "networks", "").await?;
         let networks = networks
             .iter()
-            .map(|network| (json_scalar_to_string(&network["id"]), json_scalar_to_string(&network["name"])))
+            .map(|network| {
+                (
+                    json_scalar_to_string(&network["id"]),
+                    json_scalar_to_string(&network["name"]),
+                )
+            })
             .collect();
-        Ok(servers.iter().map(|server| self.build_cloud_target(server, &networks)).collect())
+        Ok(servers
+            .iter()
+            .map(|server| self.build_cloud_target(server, &networks))
+            .collect())
     }
 
-    async fn list_all_pages(&self, api: &Api, name: &str, filter: &str) -> Result<Vec<Value>, ApiError> {
+    async fn list_all_pages(
+        &self,
+        api: &Api,
+        name: &str,
+        filter: &str,
+    ) -> Result<Vec<Value>, ApiError> {
         let url = format!("{}/{name}?{filter}per_page=50&page=", self.server);
-        fetch_paginated_api_items(api, &url, name, |page, _| page["meta"]["pagination"]["next_page"].is_u64())
-            .await
+        fetch_paginated_api_items(api, &url, name, |page, _| {
+            page["meta"]["pagination"]["next_page"].is_u64()
+        })
+        .await
     }
 
-    fn build_cloud_target(&self, server: &Value, networks: &BTreeMap<String, String>) -> TargetGroup {
+    fn build_cloud_target(
+        &self,
+        server: &Value,
+        networks: &BTreeMap<String, String>,
+    ) -> TargetGroup {
         let mut labels = MetaLabels::new(PREFIX);
         labels.set("role", "hcloud").set_labels_from_json_pointers(
             server,
@@ -94,9 +116,14 @@ impl Hetzner {
         );
 
         // Older API responses have the location inside `datacenter`.
-        let location = server.get("location").unwrap_or(&server["datacenter"]["location"]);
+        let location = server
+            .get("location")
+            .unwrap_or(&server["datacenter"]["location"]);
         for name in ["location", "datacenter_location"] {
-            labels.set(&format!("hcloud_{name}"), json_scalar_to_string(&location["name"]));
+            labels.set(
+                &format!("hcloud_{name}"),
+                json_scalar_to_string(&location["name"]),
+            );
             labels.set(
                 &format!("hcloud_{name}_network_zone"),
                 json_scalar_to_string(&location["network_zone"]),
@@ -115,11 +142,18 @@ impl Hetzner {
             }
         }
         for (name, value) in server["labels"].as_object().into_iter().flatten() {
-            labels.set_label_with_sanitized_name("hcloud_label_", name, json_scalar_to_string(value));
+            labels.set_label_with_sanitized_name(
+                "hcloud_label_",
+                name,
+                json_scalar_to_string(value),
+            );
             labels.set_label_with_sanitized_name("hcloud_labelpresent_", name, "true");
         }
         labels.into_target_group(
-            join_host_port(&json_scalar_to_string(&server["public_net"]["ipv4"]["ip"]), self.port),
+            join_host_port(
+                &json_scalar_to_string(&server["public_net"]["ipv4"]["ip"]),
+                self.port,
+            ),
             "hetzner",
         )
     }
@@ -141,10 +175,15 @@ impl Hetzner {
             )
             .set("datacenter", &*datacenter)
             .set("robot_datacenter", &*datacenter)
-            .set("robot_cancelled", server["cancelled"].as_bool().unwrap_or(false).to_string());
+            .set(
+                "robot_cancelled",
+                server["cancelled"].as_bool().unwrap_or(false).to_string(),
+            );
 
         let mut subnets = server["subnet"].as_array().into_iter().flatten();
-        if let Some(subnet) = subnets.find(|subnet| json_scalar_to_string(&subnet["ip"]).contains(':')) {
+        if let Some(subnet) =
+            subnets.find(|subnet| json_scalar_to_string(&subnet["ip"]).contains(':'))
+        {
             labels.set(
                 "public_ipv6_network",
                 format!(
@@ -193,8 +232,18 @@ mod tests {
         .await;
 
         let label_selector = label_selector.to_owned();
-        let hetzner = Hetzner { server: server.url(""), role, port: 80, label_selector };
-        assert_eq!(discover_and_format_targets(Kind::Hetzner(hetzner)).await.replace("hetzner_", ""), want);
+        let hetzner = Hetzner {
+            server: server.url(""),
+            role,
+            port: 80,
+            label_selector,
+        };
+        assert_eq!(
+            discover_and_format_targets(Kind::Hetzner(hetzner))
+                .await
+                .replace("hetzner_", ""),
+            want
+        );
     }
 
     #[tokio::test]

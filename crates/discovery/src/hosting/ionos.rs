@@ -7,7 +7,9 @@ use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::Value;
 
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings};
+use crate::meta_labels::{
+    MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
+};
 
 /// The base URL of the IONOS API.
 pub const SERVER: &str = "https://api.ionos.com";
@@ -24,8 +26,14 @@ pub struct Ionos {
 }
 
 impl Ionos {
-    pub(crate) async fn fetch_ionos_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let path = format!("cloudapi/v6/datacenters/{}/servers?depth=3", percent_encode(&self.datacenter_id));
+    pub(crate) async fn fetch_ionos_targets(
+        &self,
+        api: &Api,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
+        let path = format!(
+            "cloudapi/v6/datacenters/{}/servers?depth=3",
+            percent_encode(&self.datacenter_id)
+        );
         let response: Value = api.get_json(&format!("{}/{path}", self.server)).await?;
         let machines = response["items"].as_array().into_iter().flatten();
         Ok(machines
@@ -39,11 +47,20 @@ impl Ionos {
         // Collect the server's IP addresses, with those of the last network interface first.
         let mut all_ips = Vec::new();
         let mut ips_by_nic = BTreeMap::<String, Vec<String>>::new();
-        for interface in machine["entities"]["nics"]["items"].as_array().into_iter().flatten() {
-            let name = interface["properties"]["name"].as_str().unwrap_or("unnamed");
+        for interface in machine["entities"]["nics"]["items"]
+            .as_array()
+            .into_iter()
+            .flatten()
+        {
+            let name = interface["properties"]["name"]
+                .as_str()
+                .unwrap_or("unnamed");
             let nic_ips = json_array_to_strings(&interface["properties"]["ips"]);
             all_ips.splice(0..0, nic_ips.iter().cloned());
-            ips_by_nic.entry(name.to_owned()).or_default().splice(0..0, nic_ips);
+            ips_by_nic
+                .entry(name.to_owned())
+                .or_default()
+                .splice(0..0, nic_ips);
         }
         let address = join_host_port(all_ips.first()?, self.port);
 
@@ -61,7 +78,10 @@ impl Ionos {
                     ("type", "/properties/type"),
                     ("boot_cdrom_id", "/properties/bootCdrom/id"),
                     ("boot_volume_id", "/properties/bootVolume/id"),
-                    ("boot_image_id", "/entities/volumes/items/0/properties/image"),
+                    (
+                        "boot_image_id",
+                        "/entities/volumes/items/0/properties/image",
+                    ),
                 ],
             )
             .set("servers_id", servers_id)
@@ -98,9 +118,15 @@ mod tests {
         )])
         .await;
 
-        let ionos = Kind::Ionos(Ionos { server: server.url(""), datacenter_id: "dc".into(), port: 80 });
+        let ionos = Kind::Ionos(Ionos {
+            server: server.url(""),
+            datacenter_id: "dc".into(),
+            port: 80,
+        });
         assert_eq!(
-            discover_and_format_targets(ionos).await.replace("ionos_server_", ""),
+            discover_and_format_targets(ionos)
+                .await
+                .replace("ionos_server_", ""),
             "10.0.0.1:80 availability_zone=ZONE_1 boot_image_id=img boot_volume_id=v cpu_family=INTEL id=s \
              ip=,10.0.0.1,192.0.2.1,192.0.2.2, lifecycle=AVAILABLE name=web nic_ip_my_nic=,10.0.0.1, \
              nic_ip_unnamed=,192.0.2.1,192.0.2.2, servers_id=dc/servers state=RUNNING type=ENTERPRISE\n"

@@ -5,7 +5,9 @@ use serde_json::{Value, json};
 
 use super::take_items_from_response_page;
 use crate::config::TargetGroup;
-use crate::meta_labels::{MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings};
+use crate::meta_labels::{
+    MetaLabels, join_host_port, join_with_enclosing_separators, json_array_to_strings,
+};
 
 /// The base URL of the Linode API.
 pub const SERVER: &str = "https://api.linode.com";
@@ -24,11 +26,18 @@ pub struct Linode {
 }
 
 impl Linode {
-    pub(crate) async fn fetch_linode_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_linode_targets(
+        &self,
+        api: &Api,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
         let machines = self.list_all_pages(api, "linode/instances").await?;
         let addresses = self.list_all_pages(api, "networking/ips").await?;
         let ranges = self.list_all_pages(api, "networking/ipv6/ranges").await?;
-        let has_address = |machine: &&Value| machine["ipv4"].as_array().is_some_and(|ips| !ips.is_empty());
+        let has_address = |machine: &&Value| {
+            machine["ipv4"]
+                .as_array()
+                .is_some_and(|ips| !ips.is_empty())
+        };
         let target = |machine| self.build_linode_instance_target(machine, &addresses, &ranges);
         Ok(machines.iter().filter(has_address).map(target).collect())
     }
@@ -36,9 +45,13 @@ impl Linode {
     async fn list_all_pages(&self, api: &Api, path: &str) -> Result<Vec<Value>, ApiError> {
         let mut items = Vec::new();
         for number in 1_u64.. {
-            let mut request = Request::get(format!("{}/v4/{path}?page={number}&page_size=500", self.server));
+            let mut request = Request::get(format!(
+                "{}/v4/{path}?page={number}&page_size=500",
+                self.server
+            ));
             if !self.region.is_empty() {
-                request = request.with_header("x-filter", &json!({"region": self.region}).to_string())?;
+                request =
+                    request.with_header("x-filter", &json!({"region": self.region}).to_string())?;
             }
             let mut page: Value = api.send_for_json(request).await?;
             items.extend(take_items_from_response_page(&mut page, "data"));
@@ -57,7 +70,9 @@ impl Linode {
     ) -> TargetGroup {
         let find_address = |ip: &str| addresses.iter().find(|entry| entry["address"] == *ip);
         let reverse_dns = |entry: &Value| {
-            Some(json_scalar_to_string(&entry["rdns"])).filter(|name| name != "null").unwrap_or_default()
+            Some(json_scalar_to_string(&entry["rdns"]))
+                .filter(|name| name != "null")
+                .unwrap_or_default()
         };
         let mut labels = MetaLabels::new("__meta_linode_");
 
@@ -65,7 +80,9 @@ impl Linode {
         let mut private = String::new();
         let mut extra_ips = Vec::new();
         for ip in json_array_to_strings(&machine["ipv4"]) {
-            let Some(entry) = find_address(&ip) else { continue };
+            let Some(entry) = find_address(&ip) else {
+                continue;
+            };
             let is_public = entry["public"] == true;
             let first = if is_public { &mut public } else { &mut private };
             if first.is_empty() {
@@ -82,9 +99,13 @@ impl Linode {
         let ipv6 = json_scalar_to_string(&machine["ipv6"]);
         let ipv6 = ipv6.split('/').next().unwrap_or_default();
         if let Some(entry) = find_address(ipv6) {
-            labels.set("public_ipv6", ipv6).set("public_ipv6_rdns", reverse_dns(entry));
+            labels
+                .set("public_ipv6", ipv6)
+                .set("public_ipv6_rdns", reverse_dns(entry));
         }
-        let routed = ranges.iter().filter(|range| !ipv6.is_empty() && range["route_target"] == *ipv6);
+        let routed = ranges
+            .iter()
+            .filter(|range| !ipv6.is_empty() && range["route_target"] == *ipv6);
         let routed: Vec<String> = routed
             .map(|range| {
                 format!(
@@ -116,7 +137,14 @@ impl Linode {
             let bytes = machine["specs"][name].as_u64().unwrap_or(0) << 20;
             labels.set(&format!("specs_{name}_bytes"), bytes.to_string());
         }
-        labels.set("backups", if machine["backups"]["enabled"] == true { "enabled" } else { "disabled" });
+        labels.set(
+            "backups",
+            if machine["backups"]["enabled"] == true {
+                "enabled"
+            } else {
+                "disabled"
+            },
+        );
 
         for (name, list) in [
             ("tags", json_array_to_strings(&machine["tags"])),
@@ -124,7 +152,10 @@ impl Linode {
             ("ipv6_ranges", routed),
         ] {
             if !list.is_empty() {
-                labels.set(name, join_with_enclosing_separators(&list, &self.tag_separator));
+                labels.set(
+                    name,
+                    join_with_enclosing_separators(&list, &self.tag_separator),
+                );
             }
         }
         labels.into_target_group(join_host_port(&public, self.port), "Linode")
@@ -163,10 +194,16 @@ mod tests {
         ])
         .await;
 
-        let linode =
-            Linode { server: server.url(""), region: "eu".into(), port: 80, tag_separator: ",".into() };
+        let linode = Linode {
+            server: server.url(""),
+            region: "eu".into(),
+            port: 80,
+            tag_separator: ",".into(),
+        };
         assert_eq!(
-            discover_and_format_targets(Kind::Linode(linode)).await.replace("linode_", ""),
+            discover_and_format_targets(Kind::Linode(linode))
+                .await
+                .replace("linode_", ""),
             "192.0.2.1:80 backups=enabled extra_ips=,192.0.2.3, gpus=0 hypervisor=kvm image=linode/debian13 instance_id=1 \
              instance_label=a ipv6_ranges=,2001:db8:1::/64, private_ipv4=10.0.0.1 public_ipv4=192.0.2.1 \
              public_ipv4_rdns=a.example public_ipv6=2001:db8::1 public_ipv6_rdns=six.example region=eu specs_disk_bytes=1048576 \
@@ -174,6 +211,9 @@ mod tests {
              192.0.2.2:80 backups=disabled instance_id=2 public_ipv4=192.0.2.2 specs_disk_bytes=0 specs_memory_bytes=0 \
              specs_transfer_bytes=0\n"
         );
-        assert_eq!(server.take_requests()[0].header("x-filter"), r#"{"region":"eu"}"#);
+        assert_eq!(
+            server.take_requests()[0].header("x-filter"),
+            r#"{"region":"eu"}"#
+        );
     }
 }

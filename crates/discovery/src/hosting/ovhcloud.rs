@@ -67,7 +67,9 @@ impl OvhCloud {
         for name in names {
             let path = format!("{path}/{}", percent_encode(&name));
             let machine: Value = self.send_signed_get(api, time, &path).await?;
-            let addresses: Value = self.send_signed_get(api, time, &format!("{path}/ips")).await?;
+            let addresses: Value = self
+                .send_signed_get(api, time, &format!("{path}/ips"))
+                .await?;
             targets.extend(self.build_target(&machine, &json_array_to_strings(&addresses)));
         }
         Ok(targets)
@@ -84,7 +86,11 @@ impl OvhCloud {
         let consumer = self.consumer_key.expose();
         let text = format!("{secret}+{consumer}+GET+{url}++{time}");
         let hash = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes());
-        let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash: String = hash
+            .as_ref()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
         let request = Request::get(url)
             .with_header("x-ovh-application", self.application_key.expose())?
             .with_header("x-ovh-consumer", consumer)?
@@ -96,10 +102,15 @@ impl OvhCloud {
     /// Builds the target of a server. Returns `None` if the server has no address.
     fn build_target(&self, machine: &Value, addresses: &[String]) -> Option<TargetGroup> {
         // Skip network ranges, but accept a single address written as a `/32`.
-        let ips = addresses.iter().filter_map(|text| text.trim_end_matches("/32").parse::<IpAddr>().ok());
+        let ips = addresses
+            .iter()
+            .filter_map(|text| text.trim_end_matches("/32").parse::<IpAddr>().ok());
         let ips: Vec<IpAddr> = ips.filter(|ip| !ip.is_unspecified()).collect();
-        let last_ip =
-            |is_wanted: fn(&IpAddr) -> bool| ips.iter().rfind(|ip| is_wanted(ip)).map(ToString::to_string);
+        let last_ip = |is_wanted: fn(&IpAddr) -> bool| {
+            ips.iter()
+                .rfind(|ip| is_wanted(ip))
+                .map(ToString::to_string)
+        };
         let v4 = last_ip(IpAddr::is_ipv4);
         let v6 = last_ip(IpAddr::is_ipv6);
         let address = v4.clone().or_else(|| v6.clone())?;
@@ -132,7 +143,10 @@ impl OvhCloud {
                 // Format the list of data centres as Go prints a slice: `[a b]`.
                 labels.set(
                     "datacenter",
-                    format!("[{}]", json_array_to_strings(&machine["model"]["datacenter"]).join(" ")),
+                    format!(
+                        "[{}]",
+                        json_array_to_strings(&machine["model"]["datacenter"]).join(" ")
+                    ),
                 );
                 "ovhcloud_vps"
             }
@@ -202,12 +216,20 @@ mod tests {
             application_secret: Secret::new("CANARY1"),
             consumer_key: Secret::new("user"),
         };
-        assert_eq!(discover_and_format_targets(Kind::OvhCloud(ovh)).await.replace("ovhcloud_", ""), want);
+        assert_eq!(
+            discover_and_format_targets(Kind::OvhCloud(ovh))
+                .await
+                .replace("ovhcloud_", ""),
+            want
+        );
 
         let requests = server.take_requests();
         assert_eq!(requests[1].header("x-ovh-timestamp"), "1700000000");
         let signature = requests[1].header("x-ovh-signature");
-        assert!(signature.starts_with("$1$") && signature.len() == 43, "{signature}");
+        assert!(
+            signature.starts_with("$1$") && signature.len() == 43,
+            "{signature}"
+        );
     }
 
     #[tokio::test]
@@ -232,7 +254,10 @@ mod tests {
 
     #[test]
     fn endpoint_names_resolve_to_urls() {
-        assert_eq!(resolve_endpoint("ovh-eu").unwrap(), "https://eu.api.ovh.com/1.0");
+        assert_eq!(
+            resolve_endpoint("ovh-eu").unwrap(),
+            "https://eu.api.ovh.com/1.0"
+        );
         assert_eq!(resolve_endpoint("http://x/"), Some("http://x".into()));
         assert_eq!(resolve_endpoint("other"), None);
     }

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use http_client::api::{Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode};
+use http_client::api::{
+    Api, ApiError, encode_url_query_string, json_scalar_to_string, percent_encode,
+};
 use serde_json::Value;
 
 use super::{fetch_paginated_api_items, set_comma_separated_label};
@@ -45,19 +47,32 @@ impl Scaleway {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let tags = self.tags_filter.join(",");
         let filter = encode_url_query_string(
-            [("name", &*self.name_filter), ("tags", &*tags)].into_iter().filter(|param| !param.1.is_empty()),
+            [("name", &*self.name_filter), ("tags", &*tags)]
+                .into_iter()
+                .filter(|param| !param.1.is_empty()),
         );
 
         match self.role {
             Role::Instance => {
-                let servers = self.list_all_pages(api, "instance", "servers", "per_page", &filter).await?;
+                let servers = self
+                    .list_all_pages(api, "instance", "servers", "per_page", &filter)
+                    .await?;
                 let private = self.fetch_private_addresses(api, &servers).await?;
-                Ok(servers.iter().filter_map(|server| self.build_instance_target(server, &private)).collect())
+                Ok(servers
+                    .iter()
+                    .filter_map(|server| self.build_instance_target(server, &private))
+                    .collect())
             }
             Role::Baremetal => {
-                let servers = self.list_all_pages(api, "baremetal", "servers", "page_size", &filter).await?;
-                let offers = self.list_all_pages(api, "baremetal", "offers", "page_size", "").await?;
-                let systems = self.list_all_pages(api, "baremetal", "os", "page_size", "").await?;
+                let servers = self
+                    .list_all_pages(api, "baremetal", "servers", "page_size", &filter)
+                    .await?;
+                let offers = self
+                    .list_all_pages(api, "baremetal", "offers", "page_size", "")
+                    .await?;
+                let systems = self
+                    .list_all_pages(api, "baremetal", "os", "page_size", "")
+                    .await?;
                 Ok(servers
                     .iter()
                     .filter_map(|server| self.build_baremetal_target(server, &offers, &systems))
@@ -85,7 +100,9 @@ impl Scaleway {
 
     /// Returns the region of the configured zone, such as `fr-par` for `fr-par-1`.
     fn region_of_zone(&self) -> &str {
-        self.zone.rsplit_once('-').map_or(&self.zone, |(region, _)| region)
+        self.zone
+            .rsplit_once('-')
+            .map_or(&self.zone, |(region, _)| region)
     }
 
     /// Fetches the IPv4 addresses of private interfaces, keyed by interface ID, for servers that
@@ -95,10 +112,15 @@ impl Scaleway {
         api: &Api,
         servers: &[Value],
     ) -> Result<BTreeMap<String, String>, ApiError> {
-        let has_no_address =
-            |server: &&Value| ["private_ip", "public_ip", "ipv6"].iter().all(|field| server[field].is_null());
-        let interfaces =
-            servers.iter().filter(has_no_address).flat_map(|server| server["private_nics"].as_array());
+        let has_no_address = |server: &&Value| {
+            ["private_ip", "public_ip", "ipv6"]
+                .iter()
+                .all(|field| server[field].is_null())
+        };
+        let interfaces = servers
+            .iter()
+            .filter(has_no_address)
+            .flat_map(|server| server["private_nics"].as_array());
         let ids: Vec<String> = interfaces
             .flatten()
             .map(|nic| json_scalar_to_string(&nic["id"]))
@@ -108,17 +130,23 @@ impl Scaleway {
         let mut addresses = BTreeMap::new();
         for batch in ids.chunks(50) {
             let params = batch.iter().map(|id| ("resource_ids", id.as_str()));
-            let params = encode_url_query_string(params.chain([("resource_types", "instance_private_nic")]));
+            let params =
+                encode_url_query_string(params.chain([("resource_types", "instance_private_nic")]));
             let url = format!(
                 "{}/ipam/v1/regions/{}/ips?{params}&page_size={PAGE_SIZE}&page=",
                 self.server,
                 self.region_of_zone()
             );
-            for ip in fetch_paginated_api_items(api, &url, "ips", |_, count| count == PAGE_SIZE).await? {
+            for ip in
+                fetch_paginated_api_items(api, &url, "ips", |_, count| count == PAGE_SIZE).await?
+            {
                 if ip["is_ipv6"] != true {
                     let address = json_scalar_to_string(&ip["address"]);
                     let address = address.split('/').next().unwrap_or_default();
-                    addresses.insert(json_scalar_to_string(&ip["resource"]["id"]), address.to_owned());
+                    addresses.insert(
+                        json_scalar_to_string(&ip["resource"]["id"]),
+                        address.to_owned(),
+                    );
                 }
             }
         }
@@ -131,33 +159,38 @@ impl Scaleway {
         private: &BTreeMap<String, String>,
     ) -> Option<TargetGroup> {
         let mut labels = MetaLabels::new("__meta_scaleway_instance_");
-        labels.set("region", self.region_of_zone()).set_labels_from_json_pointers(
-            server,
-            &[
-                ("boot_type", "/boot_type"),
-                ("hostname", "/hostname"),
-                ("id", "/id"),
-                ("name", "/name"),
-                ("organization_id", "/organization"),
-                ("project_id", "/project"),
-                ("status", "/state"),
-                ("type", "/commercial_type"),
-                ("zone", "/zone"),
-                ("image_arch", "/image/arch"),
-                ("image_id", "/image/id"),
-                ("image_name", "/image/name"),
-                ("location_cluster_id", "/location/cluster_id"),
-                ("location_hypervisor_id", "/location/hypervisor_id"),
-                ("location_node_id", "/location/node_id"),
-                ("security_group_id", "/security_group/id"),
-                ("security_group_name", "/security_group/name"),
-                ("private_ipv4", "/private_ip"),
-                ("public_ipv6", "/ipv6/address"),
-            ],
-        );
+        labels
+            .set("region", self.region_of_zone())
+            .set_labels_from_json_pointers(
+                server,
+                &[
+                    ("boot_type", "/boot_type"),
+                    ("hostname", "/hostname"),
+                    ("id", "/id"),
+                    ("name", "/name"),
+                    ("organization_id", "/organization"),
+                    ("project_id", "/project"),
+                    ("status", "/state"),
+                    ("type", "/commercial_type"),
+                    ("zone", "/zone"),
+                    ("image_arch", "/image/arch"),
+                    ("image_id", "/image/id"),
+                    ("image_name", "/image/name"),
+                    ("location_cluster_id", "/location/cluster_id"),
+                    ("location_hypervisor_id", "/location/hypervisor_id"),
+                    ("location_node_id", "/location/node_id"),
+                    ("security_group_id", "/security_group/id"),
+                    ("security_group_name", "/security_group/name"),
+                    ("private_ipv4", "/private_ip"),
+                    ("public_ipv6", "/ipv6/address"),
+                ],
+            );
 
         set_comma_separated_label(&mut labels, "tags", &server["tags"]);
-        for (family, name) in [("inet", "public_ipv4_addresses"), ("inet6", "public_ipv6_addresses")] {
+        for (family, name) in [
+            ("inet", "public_ipv4_addresses"),
+            ("inet6", "public_ipv6_addresses"),
+        ] {
             let ips = server["public_ips"].as_array().into_iter().flatten();
             let ips: Vec<String> = ips
                 .filter(|entry| entry["family"] == family)
@@ -178,13 +211,17 @@ impl Scaleway {
             json_scalar_to_string(&public["address"]),
             json_scalar_to_string(&server["ipv6"]["address"]),
         ];
-        let address = candidates.into_iter().find(|address| !address.is_empty()).or_else(|| {
-            let interfaces = server["private_nics"].as_array().into_iter().flatten();
-            let address =
-                interfaces.into_iter().find_map(|entry| private.get(&json_scalar_to_string(&entry["id"])))?;
-            labels.set("private_ipv4", &**address);
-            Some(address.clone())
-        })?;
+        let address = candidates
+            .into_iter()
+            .find(|address| !address.is_empty())
+            .or_else(|| {
+                let interfaces = server["private_nics"].as_array().into_iter().flatten();
+                let address = interfaces
+                    .into_iter()
+                    .find_map(|entry| private.get(&json_scalar_to_string(&entry["id"])))?;
+                labels.set("private_ipv4", &**address);
+                Some(address.clone())
+            })?;
         Some(labels.into_target_group(join_host_port(&address, self.port), "scaleway"))
     }
 
@@ -206,12 +243,21 @@ impl Scaleway {
             ],
         );
 
-        if let Some(offer) = offers.iter().find(|offer| offer["id"] == server["offer_id"]) {
+        if let Some(offer) = offers
+            .iter()
+            .find(|offer| offer["id"] == server["offer_id"])
+        {
             labels.set_labels_from_json_pointers(offer, &[("type", "/name")]);
         }
         let system = &server["install"]["os_id"];
-        if let Some(system) = systems.iter().find(|entry| !system.is_null() && entry["id"] == *system) {
-            labels.set_labels_from_json_pointers(system, &[("os_name", "/name"), ("os_version", "/version")]);
+        if let Some(system) = systems
+            .iter()
+            .find(|entry| !system.is_null() && entry["id"] == *system)
+        {
+            labels.set_labels_from_json_pointers(
+                system,
+                &[("os_name", "/name"), ("os_version", "/version")],
+            );
         }
         set_comma_separated_label(&mut labels, "tags", &server["tags"]);
 
@@ -275,7 +321,9 @@ mod tests {
             port: 80,
         };
         assert_eq!(
-            discover_and_format_targets(Kind::Scaleway(scaleway)).await.replace("scaleway_", ""),
+            discover_and_format_targets(Kind::Scaleway(scaleway))
+                .await
+                .replace("scaleway_", ""),
             want
         );
     }

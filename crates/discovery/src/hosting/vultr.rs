@@ -29,8 +29,12 @@ impl Vultr {
             } else {
                 format!("&cursor={}", percent_encode(&cursor))
             };
-            let mut page: Value =
-                api.get_json(&format!("{}/v2/instances?per_page=100{cursor_param}", self.server)).await?;
+            let mut page: Value = api
+                .get_json(&format!(
+                    "{}/v2/instances?per_page=100{cursor_param}",
+                    self.server
+                ))
+                .await?;
             targets.extend(
                 take_items_from_response_page(&mut page, "instances")
                     .iter()
@@ -98,9 +102,14 @@ mod tests {
         ])
         .await;
 
-        let vultr = Kind::Vultr(Vultr { server: server.url(""), port: 80 });
+        let vultr = Kind::Vultr(Vultr {
+            server: server.url(""),
+            port: 80,
+        });
         assert_eq!(
-            discover_and_format_targets(vultr).await.replace("vultr_instance_", ""),
+            discover_and_format_targets(vultr)
+                .await
+                .replace("vultr_instance_", ""),
             "192.0.2.1:80 allowed_bandwidth_gb=1000 disk_gb=25 features=,ipv6, hostname=h id=i label=l main_ip=192.0.2.1 \
              main_ipv6=2001:db8::1 os=Debian os_id=2136 plan=vc2 ram_mb=1024 region=fra server_status=ok tags=,a, vcpu_count=1\n\
              192.0.2.2:80 id=j main_ip=192.0.2.2\n"

@@ -55,19 +55,21 @@ impl Access {
                 http: (**http).clone(),
                 namespace: None,
             }),
-            Self::InCluster { service: Some((host, port)) } => {
-                load_in_cluster_config(host, port, Path::new(SERVICE_ACCOUNT_DIR))
-            }
+            Self::InCluster {
+                service: Some((host, port)),
+            } => load_in_cluster_config(host, port, Path::new(SERVICE_ACCOUNT_DIR)),
             Self::InCluster { service: None } => Err(ApiError::from_message(
                 "unable to load in-cluster configuration, KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT must be defined; \
                  outside of a cluster, set api_server or kubeconfig_file",
             )),
             Self::KubeConfig(path) => {
                 let text = std::fs::read_to_string(path);
-                let text =
-                    text.map_err(|error| ApiError::from_message(format!("{}: {error}", path.display())))?;
-                parse_kubeconfig(&text, path.parent().unwrap_or(Path::new("")))
-                    .map_err(|reason| ApiError::from_message(format!("{}: {reason}", path.display())))
+                let text = text.map_err(|error| {
+                    ApiError::from_message(format!("{}: {error}", path.display()))
+                })?;
+                parse_kubeconfig(&text, path.parent().unwrap_or(Path::new(""))).map_err(|reason| {
+                    ApiError::from_message(format!("{}: {reason}", path.display()))
+                })
             }
         }
     }
@@ -77,15 +79,26 @@ impl Access {
 fn load_in_cluster_config(host: &str, port: &str, dir: &Path) -> Result<Server, ApiError> {
     let file = |name: &str| dir.join(name);
     let namespace = std::fs::read_to_string(file("namespace"));
-    let namespace = namespace
-        .map_err(|error| ApiError::from_message(format!("{}: {error}", file("namespace").display())))?;
+    let namespace = namespace.map_err(|error| {
+        ApiError::from_message(format!("{}: {error}", file("namespace").display()))
+    })?;
     let http = HttpConfig {
-        auth: Auth::Header { kind: "Bearer".into(), credentials: Source::File(file("token")) },
-        tls: TlsConfig { ca: Some(Pem::File(file("ca.crt"))), ..TlsConfig::default() },
+        auth: Auth::Header {
+            kind: "Bearer".into(),
+            credentials: Source::File(file("token")),
+        },
+        tls: TlsConfig {
+            ca: Some(Pem::File(file("ca.crt"))),
+            ..TlsConfig::default()
+        },
         ..HttpConfig::default()
     };
     let url = format!("https://{}", join_host_port(host, port));
-    Ok(Server { url, http, namespace: Some(namespace.trim().to_owned()) })
+    Ok(Server {
+        url,
+        http,
+        namespace: Some(namespace.trim().to_owned()),
+    })
 }
 
 #[derive(Default, Deserialize)]
@@ -155,8 +168,8 @@ fn parse_kubeconfig(text: &str, dir: &Path) -> Result<Server, String> {
             })?;
 
     let name = &config.current_context;
-    let context =
-        find_by_name(config.contexts, name).ok_or_else(|| format!("there is no context {name:?}"))?;
+    let context = find_by_name(config.contexts, name)
+        .ok_or_else(|| format!("there is no context {name:?}"))?;
     let cluster = find_by_name(config.clusters, &context.cluster)
         .ok_or_else(|| format!("there is no cluster {:?}", context.cluster))?;
     if cluster.server.is_empty() {
@@ -188,7 +201,11 @@ fn parse_kubeconfig(text: &str, dir: &Path) -> Result<Server, String> {
             cluster.certificate_authority,
             "certificate-authority-data",
         )?,
-        cert: pem(user.client_certificate_data, user.client_certificate, "client-certificate-data")?,
+        cert: pem(
+            user.client_certificate_data,
+            user.client_certificate,
+            "client-certificate-data",
+        )?,
         key,
         server_name: cluster.tls_server_name.unwrap_or_default(),
         insecure_skip_verify: cluster.insecure_skip_tls_verify,
@@ -196,12 +213,19 @@ fn parse_kubeconfig(text: &str, dir: &Path) -> Result<Server, String> {
     };
 
     let inline = |text: String| Source::Inline(Secret::new(text));
-    let token = user.token_file.map(|file| Source::File(dir.join(file))).or(user.token.map(inline));
+    let token = user
+        .token_file
+        .map(|file| Source::File(dir.join(file)))
+        .or(user.token.map(inline));
     let auth = match (token, user.username) {
-        (Some(credentials), _) => Auth::Header { kind: "Bearer".into(), credentials },
-        (None, Some(username)) => {
-            Auth::Basic { username: inline(username), password: inline(user.password.unwrap_or_default()) }
-        }
+        (Some(credentials), _) => Auth::Header {
+            kind: "Bearer".into(),
+            credentials,
+        },
+        (None, Some(username)) => Auth::Basic {
+            username: inline(username),
+            password: inline(user.password.unwrap_or_default()),
+        },
         (None, None) => Auth::None,
     };
 
@@ -211,13 +235,22 @@ fn parse_kubeconfig(text: &str, dir: &Path) -> Result<Server, String> {
         ("Group".to_owned(), user.as_groups.unwrap_or_default()),
     ];
     let extra = user.as_user_extra.into_iter().flatten();
-    let extra =
-        extra.map(|(key, values)| (format!("Extra-{}", http_client::api::percent_encode(&key)), values));
+    let extra = extra.map(|(key, values)| {
+        (
+            format!("Extra-{}", http_client::api::percent_encode(&key)),
+            values,
+        )
+    });
     let headers = impersonated
         .into_iter()
         .chain(extra)
         .filter(|(_, values)| values.iter().any(|value| !value.is_empty()))
-        .map(|(name, values)| (format!("Impersonate-{name}"), values.into_iter().map(inline).collect()))
+        .map(|(name, values)| {
+            (
+                format!("Impersonate-{name}"),
+                values.into_iter().map(inline).collect(),
+            )
+        })
         .collect();
 
     let proxy = cluster.proxy_url.map(Secret::new).map(|url| ProxyConfig {
@@ -229,17 +262,29 @@ fn parse_kubeconfig(text: &str, dir: &Path) -> Result<Server, String> {
     });
     Ok(Server {
         url: cluster.server.trim_end_matches('/').to_owned(),
-        http: HttpConfig { auth, tls, proxy, headers, ..HttpConfig::default() },
+        http: HttpConfig {
+            auth,
+            tls,
+            proxy,
+            headers,
+            ..HttpConfig::default()
+        },
         namespace: None,
     })
 }
 
 fn find_by_name<T>(entries: Option<Vec<Named<T>>>, name: &str) -> Option<T> {
-    entries.into_iter().flatten().find(|entry| entry.name == *name).map(|entry| entry.value)
+    entries
+        .into_iter()
+        .flatten()
+        .find(|entry| entry.name == *name)
+        .map(|entry| entry.value)
 }
 
 fn decode_base64_pem(data: &str, field: &str) -> Result<String, String> {
-    let bytes = STANDARD.decode(data.trim()).map_err(|_| format!("{field} is not valid base64"))?;
+    let bytes = STANDARD
+        .decode(data.trim())
+        .map_err(|_| format!("{field} is not valid base64"))?;
     String::from_utf8(bytes).map_err(|_| format!("{field} contains no PEM data"))
 }
 
@@ -257,9 +302,21 @@ mod tests {
             ("https://[fd00::1]:443", Some("monitoring"))
         );
         let credentials = Source::File(dir.path().join("token"));
-        assert_eq!(server.http.auth, Auth::Header { kind: "Bearer".into(), credentials });
-        assert_eq!(server.http.tls.ca, Some(Pem::File(dir.path().join("ca.crt"))));
-        let outside = Access::InCluster { service: None }.resolve_api_server().unwrap_err().to_string();
+        assert_eq!(
+            server.http.auth,
+            Auth::Header {
+                kind: "Bearer".into(),
+                credentials
+            }
+        );
+        assert_eq!(
+            server.http.tls.ca,
+            Some(Pem::File(dir.path().join("ca.crt")))
+        );
+        let outside = Access::InCluster { service: None }
+            .resolve_api_server()
+            .unwrap_err()
+            .to_string();
         assert!(outside.contains("KUBERNETES_SERVICE_HOST"), "{outside}");
     }
 
@@ -282,33 +339,63 @@ users:
     fn kubeconfig_files_are_read() {
         let server = parse_kubeconfig(CONFIG, Path::new("/etc/k")).unwrap();
         assert_eq!(server.url, "https://k:6443");
-        let TlsConfig { ca, cert, key, server_name, .. } = server.http.tls;
+        let TlsConfig {
+            ca,
+            cert,
+            key,
+            server_name,
+            ..
+        } = server.http.tls;
         assert_eq!(ca, Some(Pem::Inline("CA".into())));
         assert_eq!(cert, Some(Pem::File("/etc/k/c.pem".into())));
         assert_eq!(key, Some(Source::Inline(Secret::new("KEY"))));
         assert_eq!(server_name, "api");
         let credentials = Source::Inline(Secret::new("CANARY"));
-        assert_eq!(server.http.auth, Auth::Header { kind: "Bearer".into(), credentials });
+        assert_eq!(
+            server.http.auth,
+            Auth::Header {
+                kind: "Bearer".into(),
+                credentials
+            }
+        );
     }
 
     #[test]
     fn a_kubeconfig_user_can_impersonate_another() {
-        let text =
-            CONFIG.replace("token: CANARY", "as: reader, as-groups: [a, b], as-user-extra: {x/y: [z]}");
+        let text = CONFIG.replace(
+            "token: CANARY",
+            "as: reader, as-groups: [a, b], as-user-extra: {x/y: [z]}",
+        );
         let headers = parse_kubeconfig(&text, Path::new("")).unwrap().http.headers;
-        let counts: Vec<_> = headers.iter().map(|(name, values)| (name.as_str(), values.len())).collect();
+        let counts: Vec<_> = headers
+            .iter()
+            .map(|(name, values)| (name.as_str(), values.len()))
+            .collect();
         assert_eq!(
             counts,
-            [("Impersonate-Extra-x%2Fy", 1), ("Impersonate-Group", 2), ("Impersonate-User", 1)]
+            [
+                ("Impersonate-Extra-x%2Fy", 1),
+                ("Impersonate-Group", 2),
+                ("Impersonate-User", 1)
+            ]
         );
     }
 
     #[test]
     fn kubeconfig_errors_name_the_problem_without_leaking_secrets() {
         let error = |text: &str| parse_kubeconfig(text, Path::new("")).unwrap_err();
-        assert_eq!(error(&CONFIG.replace("context: main", "context: none")), "there is no context \"none\"");
-        assert_eq!(error(&CONFIG.replace("cluster: c,", "cluster: z,")), "there is no cluster \"z\"");
-        assert!(error(&CONFIG.replace("token: CANARY", "exec: {command: aws}")).contains("not supported"));
+        assert_eq!(
+            error(&CONFIG.replace("context: main", "context: none")),
+            "there is no context \"none\""
+        );
+        assert_eq!(
+            error(&CONFIG.replace("cluster: c,", "cluster: z,")),
+            "there is no cluster \"z\""
+        );
+        assert!(
+            error(&CONFIG.replace("token: CANARY", "exec: {command: aws}"))
+                .contains("not supported")
+        );
         assert!(error("clusters: null").contains("there is no context"));
         let broken = error(&CONFIG.replace("CANARY}", "CANARY"));
         assert!(!broken.contains("CANARY"), "{broken}");

@@ -1,4 +1,5 @@
-//! A cache of Kubernetes objects, kept current by watches. Jobs that request the same objects from a cluster share it.
+//! A cache of Kubernetes objects, kept current by watches. Jobs that request the same objects from
+//! a cluster share it.
 
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};
@@ -75,7 +76,9 @@ impl ListState {
     /// would drop the targets that the node that ran discovery before may have found.
     fn state_after_failed_list_request(self, error: &ApiError) -> Self {
         match self {
-            Self::Pending(failures @ ..2) if error.status() != Some(403) => Self::Pending(failures + 1),
+            Self::Pending(failures @ ..2) if error.status() != Some(403) => {
+                Self::Pending(failures + 1)
+            }
             Self::Pending(_) | Self::Failing => Self::Failing,
             Self::Listed => Self::Listed,
         }
@@ -99,7 +102,12 @@ impl Clusters {
         let server = tokio::task::spawn_blocking(move || owned_access.resolve_api_server()).await;
         let server = server.map_err(|error| ApiError::from_message(error.to_string()))??;
         let api = Arc::new(Api::new(&server.http, connection_context, TIMEOUT));
-        let cluster = Arc::new(Cluster { server, api, metrics: metrics.clone(), watches: Mutex::default() });
+        let cluster = Arc::new(Cluster {
+            server,
+            api,
+            metrics: metrics.clone(),
+            watches: Mutex::default(),
+        });
 
         let mut entries = self.entries.lock();
         // Check again: another scrape job may have connected to the same cluster while the lock was
@@ -117,7 +125,10 @@ fn find_open_cluster_connection(
     entries: &[(Access, Weak<Cluster>)],
     access: &Access,
 ) -> Option<Arc<Cluster>> {
-    entries.iter().filter(|(other, _)| other == access).find_map(|(_, cluster)| cluster.upgrade())
+    entries
+        .iter()
+        .filter(|(other, _)| other == access)
+        .find_map(|(_, cluster)| cluster.upgrade())
 }
 
 impl Cluster {
@@ -128,7 +139,9 @@ impl Cluster {
 
     /// Sends a GET request for `path` to the API server and parses the response.
     pub(super) async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, ApiError> {
-        self.api.get_json(&format!("{}{path}", self.server.url)).await
+        self.api
+            .get_json(&format!("{}{path}", self.server.url))
+            .await
     }
 
     /// Returns the shared watch of `resource`, starting it if necessary. `role` is the value of the
@@ -183,7 +196,11 @@ impl Cluster {
 impl<T: Object> ObjectCache<T> {
     /// Applies a change to the cache. Subscribers are notified only if a field that discovery uses
     /// has changed.
-    fn apply_watch_event_to_cache(&self, change: Change<T>, count_event: impl Fn(&'static str) -> u64) {
+    fn apply_watch_event_to_cache(
+        &self,
+        change: Change<T>,
+        count_event: impl Fn(&'static str) -> u64,
+    ) {
         self.health.record_discovery_success();
         let mut objects = self.objects.write();
         let changed = match change {
@@ -194,18 +211,31 @@ impl<T: Object> ObjectCache<T> {
                     let key = kubernetes_object_cache_key(&object);
                     // Reuse the allocations of unchanged Kubernetes objects, so that they are in
                     // memory only once even while a reader holds the cache's previous snapshot.
-                    let existing = objects.get(&key).filter(|existing| ***existing == object).map(Arc::clone);
+                    let existing = objects
+                        .get(&key)
+                        .filter(|existing| ***existing == object)
+                        .map(Arc::clone);
                     if existing.is_none() {
-                        count_event(if objects.contains_key(&key) { "update" } else { "add" });
+                        count_event(if objects.contains_key(&key) {
+                            "update"
+                        } else {
+                            "add"
+                        });
                     }
                     relisted.insert(key, existing.unwrap_or_else(|| Arc::new(object)));
                 }
 
-                objects.keys().filter(|key| !relisted.contains_key(*key)).for_each(|_| {
-                    count_event("delete");
-                });
+                objects
+                    .keys()
+                    .filter(|key| !relisted.contains_key(*key))
+                    .for_each(|_| {
+                        count_event("delete");
+                    });
                 let is_unchanged = relisted.len() == objects.len()
-                    && relisted.iter().zip(objects.iter()).all(|(new, old)| Arc::ptr_eq(new.1, old.1));
+                    && relisted
+                        .iter()
+                        .zip(objects.iter())
+                        .all(|(new, old)| Arc::ptr_eq(new.1, old.1));
                 *objects = Arc::new(relisted);
                 !is_unchanged || *self.state.borrow() != ListState::Listed
             }
@@ -221,7 +251,9 @@ impl<T: Object> ObjectCache<T> {
             }
             Change::Deleted(object) => {
                 count_event("delete");
-                Arc::make_mut(&mut objects).remove(&kubernetes_object_cache_key(&object)).is_some()
+                Arc::make_mut(&mut objects)
+                    .remove(&kubernetes_object_cache_key(&object))
+                    .is_some()
             }
         };
 

@@ -48,12 +48,17 @@ pub(crate) struct Resource {
 
 /// Returns the distinct namespaces to watch for the configured `names`. An empty list or an empty
 /// name gives a single `None`, which means all namespaces.
-pub(super) fn namespaces_to_watch<'a>(names: impl IntoIterator<Item = &'a str>) -> Vec<Option<String>> {
+pub(super) fn namespaces_to_watch<'a>(
+    names: impl IntoIterator<Item = &'a str>,
+) -> Vec<Option<String>> {
     let names: BTreeSet<&str> = names.into_iter().collect();
     if names.is_empty() || names.contains("") {
         return vec![None];
     }
-    names.into_iter().map(|name| Some(name.to_owned())).collect()
+    names
+        .into_iter()
+        .map(|name| Some(name.to_owned()))
+        .collect()
 }
 
 /// A change reported by a list or a watch.
@@ -73,12 +78,25 @@ impl Resource {
     /// Returns the API path with the selectors. It ends in `?` or `&`, so that more parameters can
     /// be appended.
     fn path_with_selectors(&self) -> String {
-        let root = if self.version.contains('/') { "/apis" } else { "/api" };
-        let namespace = self.namespace.as_ref().map(|name| format!("/namespaces/{}", percent_encode(name)));
-        let mut path = format!("{root}/{}{}/{}?", self.version, namespace.unwrap_or_default(), self.plural);
-        for (key, selector) in
-            [("labelSelector", &self.label_selector), ("fieldSelector", &self.field_selector)]
-        {
+        let root = if self.version.contains('/') {
+            "/apis"
+        } else {
+            "/api"
+        };
+        let namespace = self
+            .namespace
+            .as_ref()
+            .map(|name| format!("/namespaces/{}", percent_encode(name)));
+        let mut path = format!(
+            "{root}/{}{}/{}?",
+            self.version,
+            namespace.unwrap_or_default(),
+            self.plural
+        );
+        for (key, selector) in [
+            ("labelSelector", &self.label_selector),
+            ("fieldSelector", &self.field_selector),
+        ] {
             if !selector.is_empty() {
                 path.push_str(&format!("{key}={}&", percent_encode(selector)));
             }
@@ -143,8 +161,8 @@ enum WatchEnd {
 /// Passes all objects of `resource` and then each change to `on_change`, and each failure to
 /// `on_failure`. Never returns.
 ///
-/// As in client-go's reflector, a watch resumes from its last version after a disconnect or a 429. After any other error the
-/// objects are listed again, because the error may recur at that version.
+/// As in client-go's reflector, a watch resumes from its last version after a disconnect or a 429.
+/// After any other error the objects are listed again, because the error may recur at that version.
 pub(crate) async fn list_and_watch_kubernetes_resource<T: DeserializeOwned>(
     api: &Api,
     server: &str,
@@ -170,7 +188,8 @@ pub(crate) async fn list_and_watch_kubernetes_resource<T: DeserializeOwned>(
         loop {
             let started_at = Instant::now();
             let start_version = version.clone();
-            let ended = watch_kubernetes_object_changes(api, &path, &mut version, &mut on_change).await;
+            let ended =
+                watch_kubernetes_object_changes(api, &path, &mut version, &mut on_change).await;
             let is_stuck = started_at.elapsed() < MIN_WATCH_DURATION && version == start_version;
 
             let (can_resume, error) = match ended {
@@ -179,7 +198,9 @@ pub(crate) async fn list_and_watch_kubernetes_resource<T: DeserializeOwned>(
                 // An expired resource version (410 Gone) is routine, so list again without
                 // reporting a failure.
                 WatchEnd::Failed(error) if error.status() == Some(410) => (false, None),
-                WatchEnd::Failed(error) => (is_api_server_overloaded_or_restarting(&error), Some(error)),
+                WatchEnd::Failed(error) => {
+                    (is_api_server_overloaded_or_restarting(&error), Some(error))
+                }
             };
             if let Some(error) = &error {
                 on_failure(error);
@@ -216,7 +237,10 @@ async fn list_kubernetes_objects_paginated<T: DeserializeOwned>(
     loop {
         let url = match continue_token.as_str() {
             "" => format!("{path}limit={PAGE_SIZE}"),
-            continue_token => format!("{path}limit={PAGE_SIZE}&continue={}", percent_encode(continue_token)),
+            continue_token => format!(
+                "{path}limit={PAGE_SIZE}&continue={}",
+                percent_encode(continue_token)
+            ),
         };
         let list: List<T> = match api.get_json(&url).await {
             // Continue tokens expire after a few minutes. Fall back to an unpaginated list, which
@@ -229,7 +253,11 @@ async fn list_kubernetes_objects_paginated<T: DeserializeOwned>(
         };
 
         items.extend(list.items.unwrap_or_default());
-        match list.metadata.next.filter(|continue_token| !continue_token.is_empty()) {
+        match list
+            .metadata
+            .next
+            .filter(|continue_token| !continue_token.is_empty())
+        {
             Some(token) => continue_token = token,
             None => return Ok((items, list.metadata.resource_version.unwrap_or_default())),
         }
@@ -256,7 +284,11 @@ async fn watch_kubernetes_object_changes<T: DeserializeOwned>(
     };
     on_change(Change::Connected);
 
-    let mut lines = LineReader { body: response.into_body(), buffer: Vec::new(), searched: 0 };
+    let mut lines = LineReader {
+        body: response.into_body(),
+        buffer: Vec::new(),
+        searched: 0,
+    };
     let watch_timeout = Duration::from_secs(WATCH_TIMEOUT_SECONDS + 30);
     let read_events = async {
         loop {
@@ -269,29 +301,44 @@ async fn watch_kubernetes_object_changes<T: DeserializeOwned>(
 
             let EventHeader { kind, object } = parse_json_response(path, &line)?;
             match kind.as_str() {
-                "ADDED" | "MODIFIED" => {
-                    on_change(Change::Put(parse_json_response::<Event<T>>(path, &line)?.object))
-                }
-                "DELETED" => on_change(Change::Deleted(parse_json_response::<Event<T>>(path, &line)?.object)),
+                "ADDED" | "MODIFIED" => on_change(Change::Put(
+                    parse_json_response::<Event<T>>(path, &line)?.object,
+                )),
+                "DELETED" => on_change(Change::Deleted(
+                    parse_json_response::<Event<T>>(path, &line)?.object,
+                )),
                 "BOOKMARK" => {}
                 "ERROR" => {
-                    let Status { code, message } = parse_json_response::<Event<Status>>(path, &line)?.object;
-                    let status = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+                    let Status { code, message } =
+                        parse_json_response::<Event<Status>>(path, &line)?.object;
+                    let status =
+                        StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
                     let url = redacted_url.clone();
                     let text = format!(": {message}");
-                    return Err(ApiError::Status { url, status, retry_after: None, text });
+                    return Err(ApiError::Status {
+                        url,
+                        status,
+                        retry_after: None,
+                        text,
+                    });
                 }
                 other => return Err(failed(format!("unknown event {other:?}"))),
             }
 
-            if let Some(new_version) = object.metadata.resource_version.filter(|version| !version.is_empty())
+            if let Some(new_version) = object
+                .metadata
+                .resource_version
+                .filter(|version| !version.is_empty())
             {
                 *version = new_version;
             }
         }
     };
 
-    timeout(watch_timeout, read_events).await.unwrap_or(Ok(WatchEnd::Closed)).unwrap_or_else(WatchEnd::Failed)
+    timeout(watch_timeout, read_events)
+        .await
+        .unwrap_or(Ok(WatchEnd::Closed))
+        .unwrap_or_else(WatchEnd::Failed)
 }
 
 /// Splits a streaming response body into lines.
@@ -305,7 +352,10 @@ struct LineReader {
 impl LineReader {
     async fn next_line(&mut self) -> Result<Option<Vec<u8>>, String> {
         loop {
-            if let Some(offset) = self.buffer[self.searched..].iter().position(|byte| *byte == b'\n') {
+            if let Some(offset) = self.buffer[self.searched..]
+                .iter()
+                .position(|byte| *byte == b'\n')
+            {
                 let remainder = self.buffer.split_off(self.searched + offset + 1);
                 let line = std::mem::replace(&mut self.buffer, remainder);
                 self.searched = 0;
@@ -346,7 +396,10 @@ impl Backoff {
         self.failures += 1;
         let jitter = RandomState::new().hash_one(self.failures) % 1000;
         let server_delay = match error {
-            Some(ApiError::Status { retry_after: Some(wait), .. }) => (*wait).min(max),
+            Some(ApiError::Status {
+                retry_after: Some(wait),
+                ..
+            }) => (*wait).min(max),
             _ => Duration::ZERO,
         };
         tokio::time::sleep(server_delay.max(base / 2) + base.mul_f64(jitter as f64 / 2000.0)).await;

@@ -104,8 +104,10 @@ impl Watch {
         groups.sort_unstable();
         groups.dedup();
         for group in groups {
-            let plurals =
-                cluster.fetch_api_group_resources(group).await.map_err(|error| error.to_string())?;
+            let plurals = cluster
+                .fetch_api_group_resources(group)
+                .await
+                .map_err(|error| error.to_string())?;
             served_kinds.extend(kinds.iter().filter(|(kind_group, plural)| {
                 *kind_group == group && plurals.iter().any(|name| name == plural)
             }));
@@ -130,19 +132,32 @@ impl Watch {
         let kinds: Vec<_> = served_kinds.into_iter().map(watch_kind).collect();
 
         let all_watches = kinds.iter().flat_map(|(_, watches)| watches);
-        let mut states: Vec<_> = all_watches.map(|watch| watch.subscribe_to_cache_changes()).collect();
+        let mut states: Vec<_> = all_watches
+            .map(|watch| watch.subscribe_to_cache_changes())
+            .collect();
         let listed = async {
             for state in &mut states {
                 // The wait cannot fail, because the channel's sender lives as long as the watch.
-                let _ = state.wait_for(ListState::is_initial_list_done_or_failing).await;
+                let _ = state
+                    .wait_for(ListState::is_initial_list_done_or_failing)
+                    .await;
             }
         };
 
-        if tokio::time::timeout(INITIAL_LIST_TIMEOUT, listed).await.is_err() {
-            tracing::warn!("some kinds of objects are not listed yet; the others are used without them");
+        if tokio::time::timeout(INITIAL_LIST_TIMEOUT, listed)
+            .await
+            .is_err()
+        {
+            tracing::warn!(
+                "some kinds of objects are not listed yet; the others are used without them"
+            );
         }
         states.iter_mut().for_each(watch::Receiver::mark_unchanged);
-        Ok(Self { cluster, kinds, states })
+        Ok(Self {
+            cluster,
+            kinds,
+            states,
+        })
     }
 
     /// Returns the requested kinds that the cluster serves.
@@ -163,14 +178,22 @@ impl Watch {
     pub fn snapshot_objects(&self) -> Vec<(Kind, CustomObject)> {
         let mut snapshot = Vec::new();
         for (kind, watches) in &self.kinds {
-            for objects in watches.iter().map(|watch| watch.cached_kubernetes_objects()) {
+            for objects in watches
+                .iter()
+                .map(|watch| watch.cached_kubernetes_objects())
+            {
                 snapshot.extend(objects.values().map(|object| {
                     let CachedObject { metadata, spec } = &**object;
                     let namespace = metadata.namespace.to_string();
                     let name = metadata.name.to_string();
                     (
                         *kind,
-                        CustomObject { namespace, name, uid: metadata.uid.to_string(), spec: spec.clone() },
+                        CustomObject {
+                            namespace,
+                            name,
+                            uid: metadata.uid.to_string(),
+                            spec: spec.clone(),
+                        },
                     )
                 }));
             }
@@ -196,8 +219,11 @@ impl Watch {
         }
 
         let plural = if is_secret { "secrets" } else { "configmaps" };
-        let path =
-            format!("/api/v1/namespaces/{}/{plural}/{}", percent_encode(namespace), percent_encode(name));
+        let path = format!(
+            "/api/v1/namespaces/{}/{plural}/{}",
+            percent_encode(namespace),
+            percent_encode(name)
+        );
         let object: DataObject = match self.cluster.get_json(&path).await {
             Err(error) if error.status() == Some(404) => return Ok(None),
             outcome => outcome.map_err(|error| error.to_string())?,
@@ -207,10 +233,17 @@ impl Watch {
         if !is_secret {
             return Ok(Some(data.collect()));
         }
-        let decoded =
-            |text: String| STANDARD.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+        let decoded = |text: String| {
+            STANDARD
+                .decode(text)
+                .ok()
+                .and_then(|bytes| String::from_utf8(bytes).ok())
+        };
         // Skip values that are not UTF-8 text, because they cannot be part of a configuration.
-        Ok(Some(data.filter_map(|(key, text)| Some((key, decoded(text)?))).collect()))
+        Ok(Some(
+            data.filter_map(|(key, text)| Some((key, decoded(text)?)))
+                .collect(),
+        ))
     }
 }
 
@@ -227,7 +260,11 @@ impl Cluster {
             resources: Vec<Named>,
         }
         match self.get_json::<List>(&format!("/apis/{group}")).await {
-            Ok(list) => Ok(list.resources.into_iter().map(|resource| resource.name).collect()),
+            Ok(list) => Ok(list
+                .resources
+                .into_iter()
+                .map(|resource| resource.name)
+                .collect()),
             Err(error) if error.status() == Some(404) => Ok(Vec::new()),
             Err(error) => Err(error),
         }

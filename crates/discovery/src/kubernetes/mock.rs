@@ -1,5 +1,5 @@
-//! A mock API server: stores versioned objects, lists them in pages, sends changes to watches, and expires old versions on
-//! demand. It follows the API's documentation.
+//! A mock API server: stores versioned objects, lists them in pages, sends changes to watches, and
+//! expires old versions on demand. It follows the API's documentation.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -46,7 +46,11 @@ struct State {
 
 impl MockApiServer {
     pub(super) async fn start() -> Self {
-        let state = Arc::new(Mutex::new(State { version: 10, page_size: 500, ..State::default() }));
+        let state = Arc::new(Mutex::new(State {
+            version: 10,
+            page_size: 500,
+            ..State::default()
+        }));
         let events = watch::Sender::new(0);
         let server_state = Arc::clone(&state);
         let server_events = events.clone();
@@ -54,7 +58,11 @@ impl MockApiServer {
             handle_mock_kubernetes_api_request(&server_state, &server_events, request)
         })
         .await;
-        Self { server, state, events }
+        Self {
+            server,
+            state,
+            events,
+        }
     }
 
     fn update_state_and_wake_watches(&self, change: impl FnOnce(&mut State)) {
@@ -69,9 +77,18 @@ impl MockApiServer {
             let mut object = object;
             object["metadata"]["resourceVersion"] = json!(state.version.to_string());
             let objects = state.objects.entry(path.to_owned()).or_default();
-            let previous = objects.insert(namespaced_name_of_kubernetes_object(&object), object.clone());
-            let event = if previous.is_some() { "MODIFIED" } else { "ADDED" };
-            state.log.push((state.version, path.to_owned(), event, object));
+            let previous = objects.insert(
+                namespaced_name_of_kubernetes_object(&object),
+                object.clone(),
+            );
+            let event = if previous.is_some() {
+                "MODIFIED"
+            } else {
+                "ADDED"
+            };
+            state
+                .log
+                .push((state.version, path.to_owned(), event, object));
         });
     }
 
@@ -81,7 +98,9 @@ impl MockApiServer {
             state.version += 1;
             let mut object = state.objects.get_mut(path).unwrap().remove(name).unwrap();
             object["metadata"]["resourceVersion"] = json!(state.version.to_string());
-            state.log.push((state.version, path.to_owned(), "DELETED", object));
+            state
+                .log
+                .push((state.version, path.to_owned(), "DELETED", object));
         });
     }
 
@@ -117,7 +136,9 @@ impl MockApiServer {
     /// Makes watches that start from the current resource version get only `body` as their
     /// response.
     pub(super) fn set_fixed_watch_response(&self, body: &'static str) {
-        self.update_state_and_wake_watches(|state| state.fixed_watch_response = Some((state.version, body)));
+        self.update_state_and_wake_watches(|state| {
+            state.fixed_watch_response = Some((state.version, body))
+        });
     }
 
     /// Sets the maximum number of objects in a page.
@@ -132,8 +153,7 @@ fn namespaced_name_of_kubernetes_object(object: &Value) -> String {
 }
 
 fn error_response(code: u16, reason: &str) -> TestResponse {
-    let status =
-        json!({"kind": "Status", "status": "Failure", "reason": reason, "message": reason, "code": code});
+    let status = json!({"kind": "Status", "status": "Failure", "reason": reason, "message": reason, "code": code});
     let mut response = http_200_response("application/json", status.to_string());
     *response.status_mut() = StatusCode::from_u16(code).unwrap();
     response
@@ -150,11 +170,15 @@ fn handle_mock_kubernetes_api_request(
         .filter_map(|pair| pair.split_once('='))
         .map(|(name, value)| (name, value.replace("%3D", "=").replace("%2C", ",")))
         .collect();
-    let (kind, namespace) =
-        match path.split_once("/namespaces/").and_then(|(a, b)| Some((a, b.split_once('/')?))) {
-            Some((root, (namespace, plural))) => (format!("{root}/{plural}"), Some(namespace.to_owned())),
-            None => (path.to_owned(), None),
-        };
+    let (kind, namespace) = match path
+        .split_once("/namespaces/")
+        .and_then(|(a, b)| Some((a, b.split_once('/')?)))
+    {
+        Some((root, (namespace, plural))) => {
+            (format!("{root}/{plural}"), Some(namespace.to_owned()))
+        }
+        None => (path.to_owned(), None),
+    };
 
     let labels = query.get("labelSelector").cloned().unwrap_or_default();
     let is_selected = move |object: &Value| {
@@ -162,15 +186,24 @@ fn handle_mock_kubernetes_api_request(
             let (name, value) = pair.split_once('=').unwrap();
             object["metadata"]["labels"][name] == value
         };
-        namespace.as_ref().is_none_or(|namespace| object["metadata"]["namespace"] == **namespace)
-            && labels.split(',').filter(|pair| !pair.is_empty()).all(has_label)
+        namespace
+            .as_ref()
+            .is_none_or(|namespace| object["metadata"]["namespace"] == **namespace)
+            && labels
+                .split(',')
+                .filter(|pair| !pair.is_empty())
+                .all(has_label)
     };
 
     let locked = state.lock();
     if let Some(status) = locked.reject_all_status {
         return error_response(status, "TooManyRequests");
     }
-    if let Some((_, status)) = locked.reject_rule.as_ref().filter(|(text, _)| request.uri.contains(text)) {
+    if let Some((_, status)) = locked
+        .reject_rule
+        .as_ref()
+        .filter(|(text, _)| request.uri.contains(text))
+    {
         return error_response(*status, "Rejected");
     }
     if path == "/apis/example.com/v1" {
@@ -179,7 +212,10 @@ fn handle_mock_kubernetes_api_request(
 
     if query.contains_key("watch") {
         let from: u64 = query["resourceVersion"].parse().unwrap();
-        if let Some((_, body)) = locked.fixed_watch_response.filter(|(version, _)| *version == from) {
+        if let Some((_, body)) = locked
+            .fixed_watch_response
+            .filter(|(version, _)| *version == from)
+        {
             return http_200_response("application/json", body);
         }
         let generation = locked.watch_generation;
@@ -195,11 +231,16 @@ fn handle_mock_kubernetes_api_request(
         );
     }
 
-    let objects = locked.objects.get(&kind).into_iter().flat_map(BTreeMap::values);
+    let objects = locked
+        .objects
+        .get(&kind)
+        .into_iter()
+        .flat_map(BTreeMap::values);
     let objects: Vec<&Value> = objects.filter(|object| is_selected(object)).collect();
     // A continue token is `version:offset`, and is valid until that version expires.
     let next = query.get("continue").map(|next| next.replace("%3A", ":"));
-    let (version, from): (u64, usize) = match next.as_deref().and_then(|next| next.split_once(':')) {
+    let (version, from): (u64, usize) = match next.as_deref().and_then(|next| next.split_once(':'))
+    {
         Some((version, from)) => (version.parse().unwrap(), from.parse().unwrap()),
         None => (locked.version, 0),
     };
@@ -207,8 +248,9 @@ fn handle_mock_kubernetes_api_request(
         return error_response(410, "Expired");
     }
 
-    let limit =
-        query.get("limit").map_or(usize::MAX, |limit| limit.parse::<usize>().unwrap().min(locked.page_size));
+    let limit = query.get("limit").map_or(usize::MAX, |limit| {
+        limit.parse::<usize>().unwrap().min(locked.page_size)
+    });
     let end = from.saturating_add(limit).min(objects.len());
     let mut metadata = json!({"resourceVersion": version.to_string()});
     if end < objects.len() {
@@ -240,14 +282,19 @@ fn stream_kubernetes_watch_events(
                 if locked.watch_generation != generation {
                     return;
                 }
-                let new_events =
-                    locked.log.iter().filter(|(version, path, ..)| *version > from && *path == kind);
+                let new_events = locked
+                    .log
+                    .iter()
+                    .filter(|(version, path, ..)| *version > from && *path == kind);
                 for (_, _, event, object) in new_events.filter(|(.., object)| is_selected(object)) {
                     text.push_str(&format!("{}\n", json!({"type": event, "object": object})));
                 }
                 from = locked.version;
                 let bookmark = json!({"metadata": {"resourceVersion": from.to_string()}});
-                text.push_str(&format!("{}\n", json!({"type": "BOOKMARK", "object": bookmark})));
+                text.push_str(&format!(
+                    "{}\n",
+                    json!({"type": "BOOKMARK", "object": bookmark})
+                ));
             }
             if lines.send(text.into()).await.is_err() {
                 return;

@@ -19,7 +19,10 @@ pub(crate) struct Pairs(pub(crate) Box<[(Box<str>, Box<str>)]>);
 impl Pairs {
     /// Returns the value of the label or annotation `name`.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(key, _)| **key == *name).map(|(_, value)| &**value)
+        self.0
+            .iter()
+            .find(|(key, _)| **key == *name)
+            .map(|(_, value)| &**value)
     }
 }
 
@@ -39,7 +42,10 @@ pub(crate) struct Metadata {
     pub(crate) uid: Box<str>,
     pub(crate) labels: Pairs,
     pub(crate) annotations: Pairs,
-    #[serde(rename = "ownerReferences", deserialize_with = "deserialize_controller")]
+    #[serde(
+        rename = "ownerReferences",
+        deserialize_with = "deserialize_controller"
+    )]
     pub(crate) controller: Option<Box<Owner>>,
 }
 
@@ -56,7 +62,10 @@ fn deserialize_controller<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Box<Owner>>, D::Error> {
     let owners: Vec<Owner> = null_as_default(deserializer)?;
-    Ok(owners.into_iter().find(|owner| owner.controller).map(Box::new))
+    Ok(owners
+        .into_iter()
+        .find(|owner| owner.controller)
+        .map(Box::new))
 }
 
 /// Deserializes null as the default value, because Go encodes empty lists as null.
@@ -202,7 +211,10 @@ fn deserialize_ready_status<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Box<str>>, D::Error> {
     let conditions: Vec<Condition> = null_as_default(deserializer)?;
-    Ok(conditions.into_iter().find(|condition| &*condition.kind == "Ready").map(|ready| ready.status))
+    Ok(conditions
+        .into_iter()
+        .find(|condition| &*condition.kind == "Ready")
+        .map(|ready| ready.status))
 }
 
 #[derive(Debug, Default, PartialEq, Deserialize)]

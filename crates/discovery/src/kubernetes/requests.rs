@@ -28,18 +28,24 @@ impl ApiClient {
             user_agent: http_client::user_agent("isobar"),
             clock: Arc::new(SystemClock::new()),
         };
-        Ok(Self { api: Api::new(&server.http, &connection_context, TIMEOUT), url: server.url })
+        Ok(Self {
+            api: Api::new(&server.http, &connection_context, TIMEOUT),
+            url: server.url,
+        })
     }
 
     /// Creates a client for the cluster in `kubeconfig`, or for the cluster that this process runs
     /// in if it is `None`.
     pub fn from_environment(kubeconfig: Option<&Path>) -> Result<Self, ApiError> {
-        #[allow(clippy::disallowed_methods, reason = "this is how a pod finds its API server")]
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "this is how a pod finds its API server"
+        )]
         let env = |name: &str| std::env::var(name).ok();
         let service = env("KUBERNETES_SERVICE_HOST").zip(env("KUBERNETES_SERVICE_PORT"));
-        Self::new(
-            &kubeconfig.map_or(Access::InCluster { service }, |file| Access::KubeConfig(file.to_owned())),
-        )
+        Self::new(&kubeconfig.map_or(Access::InCluster { service }, |file| {
+            Access::KubeConfig(file.to_owned())
+        }))
     }
 
     /// Fetches the object or list at `path`.
@@ -48,8 +54,16 @@ impl ApiClient {
     }
 
     /// Creates `object` in the collection at `path`. Returns false if its name is taken.
-    pub async fn create_kubernetes_object(&self, path: &str, object: &Value) -> Result<bool, ApiError> {
-        let request = Request::post(format!("{}{path}", self.url), "application/json", object.to_string());
+    pub async fn create_kubernetes_object(
+        &self,
+        path: &str,
+        object: &Value,
+    ) -> Result<bool, ApiError> {
+        let request = Request::post(
+            format!("{}{path}", self.url),
+            "application/json",
+            object.to_string(),
+        );
         match self.api.send(request).await {
             Err(error) if error.status() == Some(409) => Ok(false),
             outcome => outcome.map(|_| true),

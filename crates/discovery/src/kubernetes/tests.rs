@@ -16,7 +16,10 @@ const PODS: &str = "/api/v1/pods";
 fn kubernetes_config(mock: &MockApiServer, role: Role) -> Kubernetes {
     let url = Secret::new(mock.server.url(""));
     Kubernetes {
-        access: Access::Server { url, http: Box::new(HttpConfig::default()) },
+        access: Access::Server {
+            url,
+            http: Box::new(HttpConfig::default()),
+        },
         role,
         namespaces: Vec::new(),
         own_namespace: false,
@@ -44,7 +47,11 @@ impl RunningSource {
         let (sender, updates) = mpsc::channel(16);
         let stop = CancellationToken::new();
         tokio::spawn(source.run_service_discovery(0, sender, stop.clone()));
-        Self { updates, stop, context: context.clone() }
+        Self {
+            updates,
+            stop,
+            context: context.clone(),
+        }
     }
 
     /// Waits for an update with exactly these space-separated addresses, in order, and returns its
@@ -53,8 +60,12 @@ impl RunningSource {
         let mut last = String::new();
         let wait = async {
             while let Some(update) = self.updates.recv().await {
-                last =
-                    update.groups.iter().map(|group| group.targets.join(" ")).collect::<Vec<_>>().join(" ");
+                last = update
+                    .groups
+                    .iter()
+                    .map(|group| group.targets.join(" "))
+                    .collect::<Vec<_>>()
+                    .join(" ");
                 if last == addresses {
                     return update.groups;
                 }
@@ -78,7 +89,8 @@ fn pod_json(namespace: &str, name: &str, ip: &str) -> Value {
 async fn added_changed_and_deleted_pods_update_the_targets() {
     let mock = MockApiServer::start().await;
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
-    let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
+    let mut running =
+        RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
     running.wait_for_targets("10.0.0.1:80").await;
 
     mock.put_object(PODS, pod_json("a", "two", "10.0.0.2"));
@@ -90,8 +102,12 @@ async fn added_changed_and_deleted_pods_update_the_targets() {
     mock.delete_object(PODS, "a/two");
     running.wait_for_targets("").await;
 
-    let lists =
-        mock.server.take_requests().iter().filter(|request| !request.uri.contains("watch=true")).count();
+    let lists = mock
+        .server
+        .take_requests()
+        .iter()
+        .filter(|request| !request.uri.contains("watch=true"))
+        .count();
     assert_eq!(lists, 1, "changes arrive through the watch");
 }
 
@@ -99,15 +115,23 @@ async fn added_changed_and_deleted_pods_update_the_targets() {
 async fn many_pods_are_listed_page_by_page() {
     let mock = MockApiServer::start().await;
     for i in 100..125 {
-        mock.put_object(PODS, pod_json("a", &format!("p{i}"), &format!("10.0.0.{i}")));
+        mock.put_object(
+            PODS,
+            pod_json("a", &format!("p{i}"), &format!("10.0.0.{i}")),
+        );
     }
     mock.set_page_size(10);
 
-    let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
+    let mut running =
+        RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
     let addresses: Vec<String> = (100..125).map(|i| format!("10.0.0.{i}:80")).collect();
     running.wait_for_targets(&addresses.join(" ")).await;
-    let pages =
-        mock.server.take_requests().iter().filter(|request| request.uri.contains("limit=500")).count();
+    let pages = mock
+        .server
+        .take_requests()
+        .iter()
+        .filter(|request| request.uri.contains("limit=500"))
+        .count();
     assert_eq!(pages, 3);
 }
 
@@ -116,7 +140,8 @@ async fn an_expired_kubernetes_resource_version_causes_a_relist() {
     let mock = MockApiServer::start().await;
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
     mock.put_object(PODS, pod_json("a", "two", "10.0.0.2"));
-    let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
+    let mut running =
+        RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
     running.wait_for_targets("10.0.0.1:80 10.0.0.2:80").await;
 
     mock.delete_object(PODS, "a/one");
@@ -129,7 +154,8 @@ async fn an_expired_kubernetes_resource_version_causes_a_relist() {
 async fn targets_are_kept_during_kubernetes_api_failures_and_the_watch_resumes() {
     let mock = MockApiServer::start().await;
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
-    let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
+    let mut running =
+        RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
     running.wait_for_targets("10.0.0.1:80").await;
 
     // Deliver an event first, because a watch that ends before its first event causes a new list.
@@ -149,7 +175,10 @@ async fn targets_are_kept_during_kubernetes_api_failures_and_the_watch_resumes()
     mock.put_object(PODS, pod_json("a", "two", "10.0.0.2"));
     running.wait_for_targets("10.0.0.9:80 10.0.0.2:80").await;
     assert!(
-        mock.server.take_requests().iter().all(|request| request.uri.contains("watch=true")),
+        mock.server
+            .take_requests()
+            .iter()
+            .all(|request| request.uri.contains("watch=true")),
         "the watch resumes without a new list"
     );
 }
@@ -157,21 +186,37 @@ async fn targets_are_kept_during_kubernetes_api_failures_and_the_watch_resumes()
 #[tokio::test]
 async fn namespaces_and_selectors_restrict_the_watched_objects() {
     let mock = MockApiServer::start().await;
-    for (namespace, name, ip) in
-        [("a", "x", "10.0.0.1"), ("b", "x", "10.0.0.2"), ("c", "x", "10.0.0.3"), ("a", "y", "10.0.0.4")]
-    {
+    for (namespace, name, ip) in [
+        ("a", "x", "10.0.0.1"),
+        ("b", "x", "10.0.0.2"),
+        ("c", "x", "10.0.0.3"),
+        ("a", "y", "10.0.0.4"),
+    ] {
         mock.put_object(PODS, pod_json(namespace, name, ip));
     }
 
     let mut config = kubernetes_config(&mock, Role::Pod);
     config.namespaces = vec!["a".into(), "b".into()];
-    config.selectors = vec![Selector { role: Role::Pod, label: "app=x".into(), field: String::new() }];
+    config.selectors = vec![Selector {
+        role: Role::Pod,
+        label: "app=x".into(),
+        field: String::new(),
+    }];
     let mut running = RunningSource::start(config, &Context::for_tests());
     running.wait_for_targets("10.0.0.1:80 10.0.0.2:80").await;
 
     let requests = mock.server.take_requests();
-    let first = requests.iter().find(|request| request.uri.contains("/namespaces/a/")).unwrap();
-    assert!(first.uri.starts_with("/api/v1/namespaces/a/pods?labelSelector=app%3Dx&"), "{}", first.uri);
+    let first = requests
+        .iter()
+        .find(|request| request.uri.contains("/namespaces/a/"))
+        .unwrap();
+    assert!(
+        first
+            .uri
+            .starts_with("/api/v1/namespaces/a/pods?labelSelector=app%3Dx&"),
+        "{}",
+        first.uri
+    );
 }
 
 #[tokio::test]
@@ -194,21 +239,30 @@ async fn scrape_jobs_share_watches_of_the_same_kubernetes_resource() {
     let found = endpoints.wait_for_targets("10.0.0.1:80").await;
 
     assert_eq!(&found[0].labels["__meta_kubernetes_pod_name"], "one");
-    let lists =
-        mock.server.take_requests().iter().filter(|request| request.uri.contains("/pods?limit")).count();
+    let lists = mock
+        .server
+        .take_requests()
+        .iter()
+        .filter(|request| request.uri.contains("/pods?limit"))
+        .count();
     assert_eq!(lists, 1);
 }
 
 #[tokio::test]
 async fn attached_node_and_namespace_labels_are_kept_current() {
     let mock = MockApiServer::start().await;
-    let named = |name: &str, zone: &str| json!({"metadata": {"name": name, "labels": {"zone": zone}}});
+    let named =
+        |name: &str, zone: &str| json!({"metadata": {"name": name, "labels": {"zone": zone}}});
     mock.put_object("/api/v1/nodes", named("n1", "north"));
     mock.put_object("/api/v1/namespaces", named("a", "x"));
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
 
     let mut config = kubernetes_config(&mock, Role::Pod);
-    config.attach = Attach { node: true, namespace: true, ..Attach::default() };
+    config.attach = Attach {
+        node: true,
+        namespace: true,
+        ..Attach::default()
+    };
     let mut running = RunningSource::start(config, &Context::for_tests());
     let found = running.wait_for_targets("10.0.0.1:80").await;
     assert!(
@@ -235,7 +289,8 @@ async fn a_failed_kubernetes_watch_causes_a_relist() {
             Some(body) => mock.set_fixed_watch_response(body),
             None => mock.reject_requests_matching_uri(Some(("watch=true", 500))),
         }
-        let mut running = RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
+        let mut running =
+            RunningSource::start(kubernetes_config(&mock, Role::Pod), &Context::for_tests());
         running.wait_for_targets("10.0.0.1:80").await;
         mock.put_object(PODS, pod_json("a", "one", "10.0.0.2"));
         running.wait_for_targets("10.0.0.2:80").await;
@@ -276,7 +331,10 @@ async fn no_empty_target_list_is_sent_while_kubernetes_list_requests_fail() {
     let mock = MockApiServer::start().await;
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
     mock.reject_requests_matching_uri(Some(("/pods", 403)));
-    let config = Kubernetes { namespaces: vec!["a".into()], ..kubernetes_config(&mock, Role::Pod) };
+    let config = Kubernetes {
+        namespaces: vec!["a".into()],
+        ..kubernetes_config(&mock, Role::Pod)
+    };
     let mut running = RunningSource::start(config, &Context::for_tests());
 
     while running.context.metrics.kubernetes_failures.get() < 2 {
@@ -291,9 +349,13 @@ async fn an_empty_namespace_name_means_all_namespaces() {
     let mock = MockApiServer::start().await;
     mock.put_object(PODS, pod_json("a", "one", "10.0.0.1"));
     mock.put_object(PODS, pod_json("b", "two", "10.0.0.2"));
-    let config =
-        Kubernetes { namespaces: vec!["a".into(), String::new()], ..kubernetes_config(&mock, Role::Pod) };
-    RunningSource::start(config, &Context::for_tests()).wait_for_targets("10.0.0.1:80 10.0.0.2:80").await;
+    let config = Kubernetes {
+        namespaces: vec!["a".into(), String::new()],
+        ..kubernetes_config(&mock, Role::Pod)
+    };
+    RunningSource::start(config, &Context::for_tests())
+        .wait_for_targets("10.0.0.1:80 10.0.0.2:80")
+        .await;
 }
 
 #[tokio::test]
@@ -309,11 +371,19 @@ async fn custom_object_watches_skip_forbidden_namespaces_and_treat_an_empty_name
 
     let context = Context::for_tests();
     let access = kubernetes_config(&mock, Role::Pod).access;
-    for (names, expected) in [(["open", "closed", "open"], "open"), (["open", "", "open"], "closed open")] {
+    for (names, expected) in [
+        (["open", "closed", "open"], "open"),
+        (["open", "", "open"], "closed open"),
+    ] {
         let kinds = [("example.com/v1", "things")];
-        let watch = Watch::start(&context, &access, &kinds, &names.map(String::from), "").await.unwrap();
-        let found: Vec<String> =
-            watch.snapshot_objects().into_iter().map(|(_, object)| object.namespace).collect();
+        let watch = Watch::start(&context, &access, &kinds, &names.map(String::from), "")
+            .await
+            .unwrap();
+        let found: Vec<String> = watch
+            .snapshot_objects()
+            .into_iter()
+            .map(|(_, object)| object.namespace)
+            .collect();
         assert_eq!(found.join(" "), expected);
     }
 }

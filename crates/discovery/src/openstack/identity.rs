@@ -26,23 +26,39 @@ impl Project {
         let server = server.trim_end_matches("/v2.0").trim_end_matches("/v3");
         let url = format!("{server}/v3/auth/tokens");
         let page = api
-            .send(Request::post(&url, "application/json", auth_request_body(identity).to_string()))
+            .send(Request::post(
+                &url,
+                "application/json",
+                auth_request_body(identity).to_string(),
+            ))
             .await?;
 
-        let token = page.headers.get("x-subject-token").and_then(|token| token.to_str().ok());
+        let token = page
+            .headers
+            .get("x-subject-token")
+            .and_then(|token| token.to_str().ok());
         let token = token
             .ok_or_else(|| ApiError::from_message(format!("{url}: the response has no token")))?
             .to_owned();
 
         let mut response: Value = parse_json_response(&url, &page.body)?;
         let catalog = response["token"]["catalog"].take();
-        Ok(Self { token, region: region.to_owned(), availability: availability.to_owned(), catalog })
+        Ok(Self {
+            token,
+            region: region.to_owned(),
+            availability: availability.to_owned(),
+            catalog,
+        })
     }
 
     fn catalog_endpoints(&self) -> impl Iterator<Item = (&Value, &Value)> {
         let services = self.catalog.as_array().into_iter().flatten();
         services.flat_map(|service| {
-            service["endpoints"].as_array().into_iter().flatten().map(move |endpoint| (service, endpoint))
+            service["endpoints"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(move |endpoint| (service, endpoint))
         })
     }
 
@@ -59,7 +75,11 @@ impl Project {
             .find(is_match)
             .map(|(_, endpoint)| json_scalar_to_string(&endpoint["url"]));
         let url = url.ok_or_else(|| {
-            let Self { region, availability, .. } = self;
+            let Self {
+                region,
+                availability,
+                ..
+            } = self;
             ApiError::from_message(format!(
                 "region {region:?} has no {availability} endpoint of the service {kind}"
             ))
@@ -78,8 +98,14 @@ impl Project {
 fn auth_request_body(identity: &Identity) -> Value {
     // Builds a JSON object without the null and empty fields.
     let object = |pairs: &[(&str, Value)]| {
-        let present = pairs.iter().filter(|(_, value)| !value.is_null() && *value != "");
-        Value::Object(present.map(|(name, value)| ((*name).to_owned(), value.clone())).collect())
+        let present = pairs
+            .iter()
+            .filter(|(_, value)| !value.is_null() && *value != "");
+        Value::Object(
+            present
+                .map(|(name, value)| ((*name).to_owned(), value.clone()))
+                .collect(),
+        )
     };
 
     let domain = match (&*identity.domain_id, &*identity.domain_name) {
@@ -87,8 +113,16 @@ fn auth_request_body(identity: &Identity) -> Value {
         ("", name) => json!({"name": name}),
         (id, _) => json!({"id": id}),
     };
-    let user_domain = if identity.userid.is_empty() { domain.clone() } else { Value::Null };
-    let user = [("id", json!(identity.userid)), ("name", json!(identity.username)), ("domain", user_domain)];
+    let user_domain = if identity.userid.is_empty() {
+        domain.clone()
+    } else {
+        Value::Null
+    };
+    let user = [
+        ("id", json!(identity.userid)),
+        ("name", json!(identity.username)),
+        ("domain", user_domain),
+    ];
 
     let secret = identity.application_credential_secret.expose();
     if !secret.is_empty() {
@@ -104,8 +138,17 @@ fn auth_request_body(identity: &Identity) -> Value {
     }
 
     let [id, name, user_domain] = user;
-    let user = object(&[id, name, user_domain, ("password", json!(identity.password.expose()))]);
-    let project_domain = if identity.project_id.is_empty() { domain.clone() } else { Value::Null };
+    let user = object(&[
+        id,
+        name,
+        user_domain,
+        ("password", json!(identity.password.expose())),
+    ]);
+    let project_domain = if identity.project_id.is_empty() {
+        domain.clone()
+    } else {
+        Value::Null
+    };
     let project = object(&[
         ("id", json!(identity.project_id)),
         ("name", json!(identity.project_name)),
@@ -130,8 +173,12 @@ mod tests {
     #[test]
     fn a_link_with_an_explicit_default_port_matches_the_catalog_origin() {
         let catalog = json!([{"endpoints": [{"url": "https://nova.example/v2.1"}]}]);
-        let project =
-            Project { token: String::new(), region: String::new(), availability: String::new(), catalog };
+        let project = Project {
+            token: String::new(),
+            region: String::new(),
+            availability: String::new(),
+            catalog,
+        };
         assert!(project.is_catalog_origin("https://nova.example:443/v2.1/servers?marker=1"));
         assert!(
             !project.is_catalog_origin("https://nova.example:8774/v2.1/servers")

@@ -16,8 +16,7 @@ const FIRST_PAGE: &str = r#"{"servers": [
      "addresses": {"private": [{"addr": "10.0.0.1"}, {"addr": "192.0.2.1"}]}},
     {"id": "s2", "flavor": {"id": "2"}, "image": "", "addresses": {}}
 ], "servers_links": [{"rel": "next", "href": "SERVER/compute/servers/detail?marker=s2"}]}"#;
-const SECOND_PAGE: &str =
-    r#"{"servers": [{"id": "s3", "flavor": {"id": "2"}, "addresses": {"net": [{"addr": "10.0.0.3"}]}}]}"#;
+const SECOND_PAGE: &str = r#"{"servers": [{"id": "s3", "flavor": {"id": "2"}, "addresses": {"net": [{"addr": "10.0.0.3"}]}}]}"#;
 
 async fn assert_role_discovers_targets(role: Role, expected: &str) {
     let base_url: Arc<Mutex<String>> = Arc::default();
@@ -72,7 +71,10 @@ async fn assert_role_discovers_targets(role: Role, expected: &str) {
     *base_url.lock() = server.url("");
 
     let openstack = OpenStack {
-        identity: Identity { endpoint: server.url("/identity/v3/"), ..Identity::default() },
+        identity: Identity {
+            endpoint: server.url("/identity/v3/"),
+            ..Identity::default()
+        },
         role,
         region: "r".into(),
         port: 80,
@@ -80,7 +82,9 @@ async fn assert_role_discovers_targets(role: Role, expected: &str) {
         availability: "public".into(),
     };
     assert_eq!(
-        discover_and_format_targets(Kind::OpenStack(openstack)).await.replace("openstack_", ""),
+        discover_and_format_targets(Kind::OpenStack(openstack))
+            .await
+            .replace("openstack_", ""),
         expected
     );
 }

@@ -17,9 +17,14 @@ pub struct Eureka {
 }
 
 impl Eureka {
-    pub(crate) async fn fetch_eureka_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
+    pub(crate) async fn fetch_eureka_targets(
+        &self,
+        api: &Api,
+    ) -> Result<Vec<TargetGroup>, ApiError> {
         let url = format!("{}/apps", self.server.expose().trim_end_matches('/'));
-        let page = api.send(Request::get(url).with_accept("application/xml")).await?;
+        let page = api
+            .send(Request::get(url).with_accept("application/xml"))
+            .await?;
         let apps = xml::parse_xml_to_json(&String::from_utf8_lossy(&page.body));
         let apps = apps.map_err(|reason| ApiError::from_message(format!("eureka: {reason}")))?;
         let app_targets = |app: &Value| {
@@ -29,7 +34,10 @@ impl Eureka {
                 .map(move |instance| build_eureka_instance_target(instance, &name))
                 .collect::<Vec<_>>()
         };
-        Ok(xml_elements_at_path(&apps, "/application").iter().flat_map(app_targets).collect())
+        Ok(xml_elements_at_path(&apps, "/application")
+            .iter()
+            .flat_map(app_targets)
+            .collect())
     }
 }
 
@@ -57,8 +65,18 @@ fn build_eureka_instance_target(instance: &Value, app: &str) -> TargetGroup {
     );
 
     let country = json_scalar_to_string(&instance["countryId"]);
-    labels.set("instance_country_id", if country.is_empty() { "0".to_owned() } else { country });
-    for (element, name) in [("port", "instance_port"), ("securePort", "instance_secure_port")] {
+    labels.set(
+        "instance_country_id",
+        if country.is_empty() {
+            "0".to_owned()
+        } else {
+            country
+        },
+    );
+    for (element, name) in [
+        ("port", "instance_port"),
+        ("securePort", "instance_secure_port"),
+    ] {
         if let Some(port) = instance.get(element) {
             labels.set(name, xml_element_text(port));
             let enabled = json_scalar_to_string(&port["@enabled"]).eq_ignore_ascii_case("true");
@@ -67,20 +85,31 @@ fn build_eureka_instance_target(instance: &Value, app: &str) -> TargetGroup {
     }
 
     let metadata = [
-        ("instance_datacenterinfo_metadata_", &instance["dataCenterInfo"]["metadata"]),
+        (
+            "instance_datacenterinfo_metadata_",
+            &instance["dataCenterInfo"]["metadata"],
+        ),
         ("instance_metadata_", &instance["metadata"]),
     ];
     for (name_prefix, entries) in metadata {
-        for (key, value) in
-            entries.as_object().into_iter().flatten().filter(|(key, _)| !key.starts_with(['@', '$']))
+        for (key, value) in entries
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter(|(key, _)| !key.starts_with(['@', '$']))
         {
             labels.set_label_with_sanitized_name(name_prefix, key, xml_element_text(value));
         }
     }
 
     labels.set_unprefixed_label("instance", json_scalar_to_string(&instance["instanceId"]));
-    let port = instance.get("port").map_or_else(|| "80".to_owned(), xml_element_text);
-    labels.into_target_group(join_host_port(&json_scalar_to_string(&instance["hostName"]), port), "eureka")
+    let port = instance
+        .get("port")
+        .map_or_else(|| "80".to_owned(), xml_element_text);
+    labels.into_target_group(
+        join_host_port(&json_scalar_to_string(&instance["hostName"]), port),
+        "eureka",
+    )
 }
 
 #[cfg(test)]
@@ -104,9 +133,13 @@ mod tests {
         )])
         .await;
 
-        let eureka = Kind::Eureka(Eureka { server: Secret::new(server.url("/eureka/")) });
+        let eureka = Kind::Eureka(Eureka {
+            server: Secret::new(server.url("/eureka/")),
+        });
         assert_eq!(
-            discover_and_format_targets(eureka).await.replace("eureka_app_", ""),
+            discover_and_format_targets(eureka)
+                .await
+                .replace("eureka_app_", ""),
             "a.example:8080 instance_country_id=1 instance_datacenterinfo_name=MyOwn instance_hostname=a.example instance_id=web:1 \
              instance_ip_addr=10.0.0.1 instance_metadata_management_port=8090 instance_port=8080 instance_port_enabled=true \
              instance_secure_port=443 instance_secure_port_enabled=false instance_status=UP name=WEB instance=web:1\n\

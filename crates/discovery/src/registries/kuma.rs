@@ -31,8 +31,11 @@ impl Kuma {
 
         // The xDS request has no version, so the control plane immediately returns all monitoring
         // assignments.
-        let body = json!({"type_url": ASSIGNMENT_TYPE_URL, "node": {"id": self.client_id}}).to_string();
-        let response: Value = api.send_for_json(Request::post(url, "application/json", body)).await?;
+        let body =
+            json!({"type_url": ASSIGNMENT_TYPE_URL, "node": {"id": self.client_id}}).to_string();
+        let response: Value = api
+            .send_for_json(Request::post(url, "application/json", body))
+            .await?;
 
         let type_url = response
             .get("type_url")
@@ -59,16 +62,27 @@ fn build_kuma_target_groups(assignment: &Value) -> Vec<TargetGroup> {
         labels
             .set_labels_from_json_map("label_", &target["labels"])
             .set_labels_from_json_map("label_", &assignment["labels"])
-            .set_labels_from_json_pointers(assignment, &[("mesh", "/mesh"), ("service", "/service")])
+            .set_labels_from_json_pointers(
+                assignment,
+                &[("mesh", "/mesh"), ("service", "/service")],
+            )
             .set_labels_from_json_pointers(target, &[("dataplane", "/name")]);
         let path = target.get("metrics_path").or(target.get("metricsPath"));
         labels
             .set_unprefixed_label("instance", json_scalar_to_string(&target["name"]))
             .set_unprefixed_label("__scheme__", json_scalar_to_string(&target["scheme"]))
-            .set_unprefixed_label("__metrics_path__", path.map(json_scalar_to_string).unwrap_or_default());
+            .set_unprefixed_label(
+                "__metrics_path__",
+                path.map(json_scalar_to_string).unwrap_or_default(),
+            );
         labels.into_target_group(json_scalar_to_string(&target["address"]), "kuma")
     };
-    assignment["targets"].as_array().into_iter().flatten().map(target).collect()
+    assignment["targets"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .map(target)
+        .collect()
 }
 
 #[cfg(test)]
@@ -94,7 +108,11 @@ mod tests {
         let kuma = |path: &str| {
             let server = Secret::new(server.url(path));
             let fetch_timeout = "2m".into();
-            Kind::Kuma(Kuma { server, client_id: "me".into(), fetch_timeout })
+            Kind::Kuma(Kuma {
+                server,
+                client_id: "me".into(),
+                fetch_timeout,
+            })
         };
 
         assert_eq!(
@@ -102,6 +120,10 @@ mod tests {
             "10.0.0.1:1234 kuma_dataplane=web-1 kuma_label_kuma_io_zone=z kuma_label_v=1 kuma_mesh=default kuma_service=web \
              __metrics_path__=/m __scheme__=http instance=web-1\n"
         );
-        assert!(discover_and_format_targets(kuma("/other")).await.contains("instead of assignments"));
+        assert!(
+            discover_and_format_targets(kuma("/other"))
+                .await
+                .contains("instead of assignments")
+        );
     }
 }

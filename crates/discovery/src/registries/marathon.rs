@@ -27,8 +27,10 @@ impl Marathon {
 
         let mut last_error = ApiError::from_message("there is no Marathon server");
         for server in &self.servers {
-            let mut request =
-                Request::get(format!("{}/v2/apps/?embed=apps.tasks", server.trim_end_matches('/')));
+            let mut request = Request::get(format!(
+                "{}/v2/apps/?embed=apps.tasks",
+                server.trim_end_matches('/')
+            ));
             if let Some(token) = &token {
                 request = request.with_header("authorization", &format!("token={token}"))?;
             }
@@ -59,8 +61,14 @@ fn build_marathon_app_targets(app: &Value) -> Vec<TargetGroup> {
         .set_labels_from_json_map("app_label_", &app["labels"]);
 
     let uses_container_network = app["networks"][0]["mode"] == "container";
-    let mappings = [&app["container"]["portMappings"], &app["container"]["docker"]["portMappings"]];
-    let mapped = mappings.into_iter().map(json_array_items).find(|mappings| !mappings.is_empty());
+    let mappings = [
+        &app["container"]["portMappings"],
+        &app["container"]["docker"]["portMappings"],
+    ];
+    let mapped = mappings
+        .into_iter()
+        .map(json_array_items)
+        .find(|mappings| !mappings.is_empty());
     let definitions = json_array_items(&app["portDefinitions"]);
 
     // Choose the list that describes the app's ports (mappings or definitions), and the JSON key
@@ -75,7 +83,11 @@ fn build_marathon_app_targets(app: &Value) -> Vec<TargetGroup> {
     let mut targets = Vec::new();
     for task in json_array_items(&app["tasks"]) {
         let task_ports = json_array_items(&task["ports"]);
-        let count = if port_specs.is_empty() { task_ports.len() } else { port_specs.len() };
+        let count = if port_specs.is_empty() {
+            task_ports.len()
+        } else {
+            port_specs.len()
+        };
         let container_ip = json_scalar_to_string(&task["ipAddresses"][0]["ipAddress"]);
         let host = if uses_container_network && !container_ip.is_empty() {
             container_ip
@@ -83,19 +95,26 @@ fn build_marathon_app_targets(app: &Value) -> Vec<TargetGroup> {
             json_scalar_to_string(&task["host"])
         };
         for i in 0..count {
-            let fixed_port =
-                port_specs.get(i).and_then(|spec| spec[port_key].as_u64()).filter(|port| *port != 0);
-            let assigned_port =
-                task_ports.get(i).filter(|_| task_ports.len() == count).and_then(Value::as_u64);
+            let fixed_port = port_specs
+                .get(i)
+                .and_then(|spec| spec[port_key].as_u64())
+                .filter(|port| *port != 0);
+            let assigned_port = task_ports
+                .get(i)
+                .filter(|_| task_ports.len() == count)
+                .and_then(Value::as_u64);
             let mut labels = app_labels.clone();
-            labels.set_labels_from_json_pointers(task, &[("task", "/id")]).set("port_index", i.to_string());
+            labels
+                .set_labels_from_json_pointers(task, &[("task", "/id")])
+                .set("port_index", i.to_string());
             if let Some(port_spec) = port_specs.get(i) {
                 labels.set_labels_from_json_map(label_prefix, &port_spec["labels"]);
             }
             let port = fixed_port.or(assigned_port).unwrap_or(0);
-            targets.push(
-                labels.into_target_group(join_host_port(&host, port), json_scalar_to_string(&app["id"])),
-            );
+            targets.push(labels.into_target_group(
+                join_host_port(&host, port),
+                json_scalar_to_string(&app["id"]),
+            ));
         }
     }
     targets
@@ -125,7 +144,10 @@ mod tests {
         .await;
 
         let token = Some(Source::Inline(Secret::new("tok")));
-        let marathon = Marathon { servers: vec![server.url("/gone"), server.url("/")], token };
+        let marathon = Marathon {
+            servers: vec![server.url("/gone"), server.url("/")],
+            token,
+        };
         let host = "marathon_app=/host marathon_app_label_team_a=t marathon_image=web:1";
         assert_eq!(
             discover_and_format_targets(Kind::Marathon(marathon)).await,
@@ -137,6 +159,9 @@ mod tests {
                  10.0.0.1:8080 marathon_app=/net marathon_port_index=0 marathon_port_mapping_label_x=y marathon_task=t3\n"
             )
         );
-        assert_eq!(server.take_requests()[1].header("authorization"), "token=tok");
+        assert_eq!(
+            server.take_requests()[1].header("authorization"),
+            "token=tok"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Containers and compute nodes of Triton's container monitor (`triton_sd_configs`). Source: upstream
-//! `discovery/triton/triton.go`.
+//! Containers and compute nodes of Triton's container monitor (`triton_sd_configs`). Source:
+//! upstream `discovery/triton/triton.go`.
 
 use http_client::api::{Api, ApiError, json_scalar_to_string, percent_encode};
 use serde_json::Value;
@@ -26,12 +26,18 @@ pub struct Triton {
 
 impl Triton {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let path = if self.compute_nodes { "gz/discover" } else { "discover" };
+        let path = if self.compute_nodes {
+            "gz/discover"
+        } else {
+            "discover"
+        };
         let groups = match self.groups.is_empty() {
             true => String::new(),
             false => format!("?groups={}", percent_encode(&self.groups.join(","))),
         };
-        let response: Value = api.get_json(&format!("{}/{path}{groups}", self.server)).await?;
+        let response: Value = api
+            .get_json(&format!("{}/{path}{groups}", self.server))
+            .await?;
 
         let (list_key, id_key, alias_pointer) = match self.compute_nodes {
             true => ("cns", "server_uuid", "/server_hostname"),
@@ -52,12 +58,22 @@ impl Triton {
                 set_comma_separated_label(&mut labels, "groups", &machine["groups"]);
             }
             labels.into_target_group(
-                format!("{}.{}:{}", json_scalar_to_string(&machine[id_key]), self.dns_suffix, self.port),
+                format!(
+                    "{}.{}:{}",
+                    json_scalar_to_string(&machine[id_key]),
+                    self.dns_suffix,
+                    self.port
+                ),
                 "triton",
             )
         };
 
-        Ok(response[list_key].as_array().into_iter().flatten().map(target).collect())
+        Ok(response[list_key]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(target)
+            .collect())
     }
 }
 

@@ -1,4 +1,5 @@
-//! Exporters that Uyuni manages (`uyuni_sd_configs`), over XML-RPC. Source: upstream `discovery/uyuni/uyuni.go`.
+//! Exporters that Uyuni manages (`uyuni_sd_configs`), over XML-RPC. Source: upstream
+//! `discovery/uyuni/uyuni.go`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +33,11 @@ pub struct Uyuni {
 impl Uyuni {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let session = api.cached_credentials(async {
-            let fields = [json!(self.username), json!(self.password.expose()), json!(SESSION_SECONDS)];
+            let fields = [
+                json!(self.username),
+                json!(self.password.expose()),
+                json!(SESSION_SECONDS),
+            ];
             Ok((
                 self.call_xml_rpc(api, "auth.login", &fields).await?,
                 Duration::from_secs(u64::from(SESSION_SECONDS) / 2),
@@ -41,30 +46,53 @@ impl Uyuni {
         let session = Box::pin(session).await?;
 
         let fields = [session.clone(), json!(self.entitlement)];
-        let systems =
-            self.call_xml_rpc(api, "system.listSystemGroupsForSystemsWithEntitlement", &fields).await?;
+        let systems = self
+            .call_xml_rpc(
+                api,
+                "system.listSystemGroupsForSystemsWithEntitlement",
+                &fields,
+            )
+            .await?;
         let systems: BTreeMap<String, Value> = index_json_objects_by_field(systems, "id");
-        let ids = Value::Array(systems.values().map(|system| system["id"].clone()).collect());
+        let ids = Value::Array(
+            systems
+                .values()
+                .map(|system| system["id"].clone())
+                .collect(),
+        );
         let endpoints = self
-            .call_xml_rpc(api, "system.monitoring.listEndpoints", &[session.clone(), ids.clone()])
+            .call_xml_rpc(
+                api,
+                "system.monitoring.listEndpoints",
+                &[session.clone(), ids.clone()],
+            )
             .await?;
         let networks = index_json_objects_by_field(
-            self.call_xml_rpc(api, "system.getNetworkForSystems", &[session, ids]).await?,
+            self.call_xml_rpc(api, "system.getNetworkForSystems", &[session, ids])
+                .await?,
             "system_id",
         );
 
         let target = |endpoint: &Value| {
             let id = json_scalar_to_string(&endpoint["system_id"]);
             let network = networks.get(&id).unwrap_or(&Value::Null);
-            let groups = systems.get(&id).and_then(|system| system["system_groups"].as_array());
-            let groups: Vec<String> =
-                groups.into_iter().flatten().map(|group| json_scalar_to_string(&group["name"])).collect();
+            let groups = systems
+                .get(&id)
+                .and_then(|system| system["system_groups"].as_array());
+            let groups: Vec<String> = groups
+                .into_iter()
+                .flatten()
+                .map(|group| json_scalar_to_string(&group["name"]))
+                .collect();
 
             let mut labels = MetaLabels::new("__meta_uyuni_");
             labels
                 .set_labels_from_json_pointers(
                     network,
-                    &[("minion_hostname", "/hostname"), ("primary_fqdn", "/primary_fqdn")],
+                    &[
+                        ("minion_hostname", "/hostname"),
+                        ("primary_fqdn", "/primary_fqdn"),
+                    ],
                 )
                 .set_labels_from_json_pointers(
                     endpoint,
@@ -77,7 +105,14 @@ impl Uyuni {
                     ],
                 )
                 .set("groups", groups.join(&self.separator))
-                .set("scheme", if endpoint["tls_enabled"] == true { "https" } else { "http" });
+                .set(
+                    "scheme",
+                    if endpoint["tls_enabled"] == true {
+                        "https"
+                    } else {
+                        "http"
+                    },
+                );
             labels.into_target_group(
                 format!(
                     "{}:{}",
@@ -87,33 +122,57 @@ impl Uyuni {
                 "uyuni",
             )
         };
-        Ok(endpoints.as_array().into_iter().flatten().map(target).collect())
+        Ok(endpoints
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(target)
+            .collect())
     }
 
-    async fn call_xml_rpc(&self, api: &Api, method: &str, params: &[Value]) -> Result<Value, ApiError> {
-        let params: String =
-            params.iter().map(|field| format!("<param>{}</param>", encode_xml_rpc_value(field))).collect();
+    async fn call_xml_rpc(
+        &self,
+        api: &Api,
+        method: &str,
+        params: &[Value],
+    ) -> Result<Value, ApiError> {
+        let params: String = params
+            .iter()
+            .map(|field| format!("<param>{}</param>", encode_xml_rpc_value(field)))
+            .collect();
         let body = format!(
             "<?xml version=\"1.0\"?><methodCall><methodName>{method}</methodName><params>{params}</params></methodCall>"
         );
         let url = format!("{}/rpc/api", self.server.expose().trim_end_matches('/'));
-        let page = api.send(Request::post(url, "text/xml", body).with_accept("text/xml")).await?;
+        let page = api
+            .send(Request::post(url, "text/xml", body).with_accept("text/xml"))
+            .await?;
 
-        let call_error = |reason: String| ApiError::from_message(format!("uyuni: {method}: {reason}"));
-        let response = xml::parse_xml_to_json(&String::from_utf8_lossy(&page.body)).map_err(call_error)?;
+        let call_error =
+            |reason: String| ApiError::from_message(format!("uyuni: {method}: {reason}"));
+        let response =
+            xml::parse_xml_to_json(&String::from_utf8_lossy(&page.body)).map_err(call_error)?;
         if let Some(fault) = response.pointer("/fault/value") {
-            return Err(call_error(json_scalar_to_string(&decode_xml_rpc_value(fault)["faultString"])));
+            return Err(call_error(json_scalar_to_string(
+                &decode_xml_rpc_value(fault)["faultString"],
+            )));
         }
-        let value =
-            response.pointer("/params/param/value").ok_or_else(|| call_error("no response".into()))?;
+        let value = response
+            .pointer("/params/param/value")
+            .ok_or_else(|| call_error("no response".into()))?;
         Ok(decode_xml_rpc_value(value))
     }
 }
 
 /// Indexes a JSON array of objects by their field `key`.
 fn index_json_objects_by_field(objects: Value, key: &str) -> BTreeMap<String, Value> {
-    let Value::Array(objects) = objects else { return BTreeMap::new() };
-    objects.into_iter().map(|object| (json_scalar_to_string(&object[key]), object)).collect()
+    let Value::Array(objects) = objects else {
+        return BTreeMap::new();
+    };
+    objects
+        .into_iter()
+        .map(|object| (json_scalar_to_string(&object[key]), object))
+        .collect()
 }
 
 fn encode_xml_rpc_value(value: &Value) -> String {
@@ -125,7 +184,10 @@ fn encode_xml_rpc_value(value: &Value) -> String {
                 items.iter().map(encode_xml_rpc_value).collect::<String>()
             )
         }
-        other => format!("<string>{}</string>", escape_xml_text(&json_scalar_to_string(other))),
+        other => format!(
+            "<string>{}</string>",
+            escape_xml_text(&json_scalar_to_string(other))
+        ),
     };
     format!("<value>{inner}</value>")
 }
@@ -141,15 +203,23 @@ fn decode_xml_rpc_value(value: &Value) -> Value {
             Value::Object(
                 members
                     .map(|member| {
-                        (json_scalar_to_string(&member["name"]), decode_xml_rpc_value(&member["value"]))
+                        (
+                            json_scalar_to_string(&member["name"]),
+                            decode_xml_rpc_value(&member["value"]),
+                        )
                     })
                     .collect::<Map<_, _>>(),
             )
         }
         "array" => Value::Array(
-            xml_elements_at_path(inner, "/data/value").iter().map(decode_xml_rpc_value).collect(),
+            xml_elements_at_path(inner, "/data/value")
+                .iter()
+                .map(decode_xml_rpc_value)
+                .collect(),
         ),
-        "int" | "i4" | "i8" => json_scalar_to_string(inner).parse::<i64>().map_or(Value::Null, Value::from),
+        "int" | "i4" | "i8" => json_scalar_to_string(inner)
+            .parse::<i64>()
+            .map_or(Value::Null, Value::from),
         "boolean" => Value::Bool(json_scalar_to_string(inner) == "1"),
         _ => inner.clone(),
     }
@@ -168,15 +238,20 @@ mod tests {
     }
 
     fn format_xml_rpc_struct(members: &[(&str, &str)]) -> String {
-        let members: String =
-            members.iter().map(|(name, value)| format_xml_rpc_member(name, value)).collect();
+        let members: String = members
+            .iter()
+            .map(|(name, value)| format_xml_rpc_member(name, value))
+            .collect();
         format!("<value><struct>{members}</struct></value>")
     }
 
     fn mock_uyuni_response(body: &str) -> String {
         let list = |items: &str| format!("<value><array><data>{items}</data></array></value>");
-        let method =
-            body.split("<methodName>").nth(1).and_then(|rest| rest.split('<').next()).unwrap_or_default();
+        let method = body
+            .split("<methodName>")
+            .nth(1)
+            .and_then(|rest| rest.split('<').next())
+            .unwrap_or_default();
 
         let value = match method {
             "auth.login" if !body.contains("<string>p&amp;w</string>") => {
@@ -189,10 +264,17 @@ mod tests {
             "auth.login" => "<value><string>tok</string></value>".to_owned(),
             "system.listSystemGroupsForSystemsWithEntitlement" => {
                 let groups = list(
-                    &(format_xml_rpc_struct(&[("name", "a")]) + &format_xml_rpc_struct(&[("name", "b")])),
+                    &(format_xml_rpc_struct(&[("name", "a")])
+                        + &format_xml_rpc_struct(&[("name", "b")])),
                 );
-                let groups = groups.trim_start_matches("<value>").trim_end_matches("</value>").to_owned();
-                list(&format_xml_rpc_struct(&[("id", "<int>7</int>"), ("system_groups", &groups)]))
+                let groups = groups
+                    .trim_start_matches("<value>")
+                    .trim_end_matches("</value>")
+                    .to_owned();
+                list(&format_xml_rpc_struct(&[
+                    ("id", "<int>7</int>"),
+                    ("system_groups", &groups),
+                ]))
             }
             "system.monitoring.listEndpoints" => list(&format_xml_rpc_struct(&[
                 ("system_id", "<int>7</int>"),
@@ -214,7 +296,10 @@ mod tests {
     #[tokio::test]
     async fn uyuni_exporters_are_discovered() {
         let server = Server::start(|request| {
-            http_200_response("text/xml", mock_uyuni_response(&String::from_utf8_lossy(&request.body)))
+            http_200_response(
+                "text/xml",
+                mock_uyuni_response(&String::from_utf8_lossy(&request.body)),
+            )
         })
         .await;
         let uyuni = |password: &str| {
@@ -228,10 +313,15 @@ mod tests {
         };
 
         assert_eq!(
-            discover_and_format_targets(uyuni("p&w")).await.replace("uyuni_", ""),
+            discover_and_format_targets(uyuni("p&w"))
+                .await
+                .replace("uyuni_", ""),
             "h.example:9100 endpoint_name=node exporter=node_exporter groups=a,b metrics_path=/metrics minion_hostname=h.example \
              primary_fqdn=f.example scheme=https system_id=7\n"
         );
-        assert_eq!(discover_and_format_targets(uyuni("x")).await, "uyuni: auth.login: wrong password");
+        assert_eq!(
+            discover_and_format_targets(uyuni("x")).await,
+            "uyuni: auth.login: wrong password"
+        );
     }
 }

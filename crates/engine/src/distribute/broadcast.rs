@@ -23,17 +23,27 @@ const MAX_INPUT_BYTES: usize = 4 << 20;
 /// Returns the "one" side of the join to broadcast, if `node` aggregates a many-to-one join whose
 /// "many" side can be pushed down.
 fn join_operand_to_broadcast(node: &mut Node) -> Option<&mut Node> {
-    let Kind::Aggregate(aggregation) = &mut node.kind else { return None };
+    let Kind::Aggregate(aggregation) = &mut node.kind else {
+        return None;
+    };
     if pushdown_rule_for_promql_construct(aggregation.op.as_str()) != PushdownRule::Partial
-        || !aggregation.param.as_ref().is_none_or(is_expr_independent_of_series_data)
+        || !aggregation
+            .param
+            .as_ref()
+            .is_none_or(is_expr_independent_of_series_data)
     {
         return None;
     }
 
-    let Kind::Binary(binary) = &mut aggregation.inner.kind else { return None };
+    let Kind::Binary(binary) = &mut aggregation.inner.kind else {
+        return None;
+    };
     // A join with a `fill` modifier cannot be evaluated separately on each node: a series without a
     // match on one node, which would be filled in, may have a match on another.
-    let matching = binary.matching.as_ref().filter(|m| m.fill_left.is_none() && m.fill_right.is_none())?;
+    let matching = binary
+        .matching
+        .as_ref()
+        .filter(|m| m.fill_left.is_none() && m.fill_right.is_none())?;
     let (many, one) = match matching.cardinality {
         Cardinality::ManyToOne => (&binary.lhs, &mut binary.rhs),
         Cardinality::OneToMany => (&binary.rhs, &mut binary.lhs),
@@ -50,12 +60,19 @@ pub(super) fn extract_join_operand_to_broadcast(node: &mut Node) -> Option<(Part
     let matchers = vec![Matcher::equal(METRIC_NAME, "input")];
     let select = Select {
         matchers,
-        time: TimeShift { at: None, offset: 0 },
+        time: TimeShift {
+            at: None,
+            offset: 0,
+        },
         extended: Extended::None,
         histogram_stats_only: false,
     };
-    let placeholder =
-        Node { kind: Kind::Select(select), span: side.span, evaluate_once: false, remote_part: None };
+    let placeholder = Node {
+        kind: Kind::Select(select),
+        span: side.span,
+        evaluate_once: false,
+        remote_part: None,
+    };
 
     let removed = std::mem::replace(side, placeholder);
     let Some(text) = PartText::from_plan_node(node) else {
@@ -77,8 +94,13 @@ pub(super) fn attach_broadcast_result_to_join(
     let side = join_operand_to_broadcast(node)
         .ok_or_else(|| Failure::new(Code::Invalid, "a part with an input is not a join"))?;
     side.remote_part = Some(0);
-    let columns = [Part { kind: PartKind::Columns, ..part.clone() }];
-    Ok(Partial::decode(input, &columns, &ctx.budget)?.into_final_evaluation_inputs(&columns)?.0)
+    let columns = [Part {
+        kind: PartKind::Columns,
+        ..part.clone()
+    }];
+    Ok(Partial::decode(input, &columns, &ctx.budget)?
+        .into_final_evaluation_inputs(&columns)?
+        .0)
 }
 
 impl Plan {
@@ -89,8 +111,8 @@ impl Plan {
         self.inputs.iter().map(|(_, plan)| plan)
     }
 
-    /// Removes the first of [`Plan::broadcast_join_operand_plans`], evaluates it over the `merged` partial
-    /// results of all nodes, and attaches the result to its join.
+    /// Removes the first of [`Plan::broadcast_join_operand_plans`], evaluates it over the `merged`
+    /// partial results of all nodes, and attaches the result to its join.
     ///
     /// Returns `false` if that side is too large or has an evaluation error. The expression must
     /// then be planned again with [`super::Pushdown::Everything`].
@@ -102,20 +124,25 @@ impl Plan {
         merged: Partial,
         ctx: &EvalContext,
     ) -> Result<bool, Failure> {
-        let Some((part_index, side)) = self.inputs.pop_front().filter(|_| merged.error().is_none()) else {
+        let Some((part_index, side)) = self.inputs.pop_front().filter(|_| merged.error().is_none())
+        else {
             return Ok(false);
         };
 
-        let (columns, annotations) = match side
-            .evaluate_over_partial_results(merged, ctx, |eval, node| eval.evaluate_and_collect_vector(node))
-        {
-            Ok(result) => result,
-            Err(EvalError::Source(failure)) => return Err(failure),
-            Err(_) => return Ok(false),
-        };
+        let (columns, annotations) =
+            match side.evaluate_over_partial_results(merged, ctx, |eval, node| {
+                eval.evaluate_and_collect_vector(node)
+            }) {
+                Ok(result) => result,
+                Err(EvalError::Source(failure)) => return Err(failure),
+                Err(_) => return Ok(false),
+            };
 
         let mut input = Partial::empty();
-        input.push_subexpression_result(PartResult::Evaluated(RemoteResult::Columns(columns)), annotations);
+        input.push_subexpression_result(
+            PartResult::Evaluated(RemoteResult::Columns(columns)),
+            annotations,
+        );
         self.pushed_down_subexpressions[part_index].input = Some(Arc::from(input.encode()));
 
         let bytes: usize = self

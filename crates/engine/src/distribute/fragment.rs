@@ -94,7 +94,9 @@ impl Fragment {
             is_instant: false,
             features: self.features,
             budget,
-            step_counts: self.step_count_grid.map(|grid| Arc::new(StepCounts::new(grid))),
+            step_counts: self
+                .step_count_grid
+                .map(|grid| Arc::new(StepCounts::new(grid))),
         }
     }
 
@@ -118,10 +120,16 @@ impl Fragment {
             ReadLevel::MaxStaleness(staleness) => 1 + saturating_millis(staleness),
         });
         writer.write_varint(saturating_millis(self.deadline));
-        writer.write_varint(self.memory_bytes.min(RULE_BIT - 1) | if self.is_rule { RULE_BIT } else { 0 });
+        writer.write_varint(
+            self.memory_bytes.min(RULE_BIT - 1) | if self.is_rule { RULE_BIT } else { 0 },
+        );
         writer.write_signed_varint(self.lookback_ms);
 
-        let Features { delayed_name_removal, type_and_unit_labels, use_start_timestamps } = self.features;
+        let Features {
+            delayed_name_removal,
+            type_and_unit_labels,
+            use_start_timestamps,
+        } = self.features;
         writer.write_u8(
             u8::from(delayed_name_removal)
                 | u8::from(type_and_unit_labels) << 1
@@ -135,8 +143,11 @@ impl Fragment {
             writer.write_signed_varint(grid.step);
         }
 
-        let inputs =
-            || (0..).zip(&self.parts).filter_map(|(index, part)| Some((index, part.input.as_ref()?)));
+        let inputs = || {
+            (0..)
+                .zip(&self.parts)
+                .filter_map(|(index, part)| Some((index, part.input.as_ref()?)))
+        };
         writer.write_varint(inputs().count() as u64);
         for (index, input) in inputs() {
             writer.write_varint(index);
@@ -188,7 +199,8 @@ impl Fragment {
             ));
         }
 
-        let tenant = TenantId::new(&reader.read_text()?).map_err(|e| reader.corruption_error(&e))?;
+        let tenant =
+            TenantId::new(&reader.read_text()?).map_err(|e| reader.corruption_error(&e))?;
         let n_shards = reader.read_list_len(1)?;
         let mut shards: Vec<ShardId> = Vec::with_capacity(n_shards);
         let mut previous = 0u64;
@@ -230,12 +242,18 @@ impl Fragment {
             parts.push(decode_pushed_down_subexpression(&mut reader)?);
         }
         for (index, input) in inputs {
-            let part = usize::try_from(index).ok().and_then(|index| parts.get_mut(index));
-            part.ok_or_else(|| reader.corruption_error("input refers to an unknown part"))?.input =
-                Some(input.into());
+            let part = usize::try_from(index)
+                .ok()
+                .and_then(|index| parts.get_mut(index));
+            part.ok_or_else(|| reader.corruption_error("input refers to an unknown part"))?
+                .input = Some(input.into());
         }
 
-        let label = if features & 8 != 0 { Some((reader.read_text()?, reader.read_text()?)) } else { None };
+        let label = if features & 8 != 0 {
+            Some((reader.read_text()?, reader.read_text()?))
+        } else {
+            None
+        };
         reader.ensure_no_trailing_bytes()?;
         Ok(Self {
             tenant,
@@ -262,11 +280,17 @@ impl Fragment {
 fn decode_query_start_and_step(reader: &mut Reader<'_>, count: u64) -> Result<StepGrid, Failure> {
     let start = reader.read_signed_varint()?;
     let step = reader.read_signed_varint()?;
-    let last = step.checked_mul(count as i64).and_then(|length| start.checked_add(length));
+    let last = step
+        .checked_mul(count as i64)
+        .and_then(|length| start.checked_add(length));
     if step <= 0 || count == 0 || count > MAX_COUNTED_STEPS || last.is_none() {
         return Err(reader.corruption_error("invalid step grid"));
     }
-    Ok(StepGrid { start, step, count: count as usize })
+    Ok(StepGrid {
+        start,
+        step,
+        count: count as usize,
+    })
 }
 
 fn decode_pushed_down_subexpression(reader: &mut Reader<'_>) -> Result<Part, Failure> {
@@ -283,7 +307,10 @@ fn decode_pushed_down_subexpression(reader: &mut Reader<'_>) -> Result<Part, Fai
     for _ in 0..n_spans {
         let start = reader.read_varint()?;
         let len = reader.read_varint()?;
-        match (u32::try_from(start), u32::try_from(start.saturating_add(len))) {
+        match (
+            u32::try_from(start),
+            u32::try_from(start.saturating_add(len)),
+        ) {
             (Ok(start), Ok(end)) => spans.push(Span { start, end }),
             _ => return Err(reader.corruption_error("a span beyond 32 bits")),
         }
@@ -293,23 +320,38 @@ fn decode_pushed_down_subexpression(reader: &mut Reader<'_>) -> Result<Part, Fai
     let start = reader.read_signed_varint()?;
     let step = reader.read_signed_varint()?;
     let count = reader.read_varint()?;
-    let last = step.checked_mul(count as i64).and_then(|length| start.checked_add(length));
+    let last = step
+        .checked_mul(count as i64)
+        .and_then(|length| start.checked_add(length));
     if step <= 0 || count == 0 || count > MAX_STEPS || last.is_none() {
         return Err(reader.corruption_error("invalid step grid"));
     }
 
-    let range = TimeRange { after: reader.read_signed_varint()?, until: reader.read_signed_varint()? };
+    let range = TimeRange {
+        after: reader.read_signed_varint()?,
+        until: reader.read_signed_varint()?,
+    };
     Ok(Part {
         kind,
-        text: PartText { text, spans, counts_only },
-        step_grid: StepGrid { start, step, count: count as usize },
+        text: PartText {
+            text,
+            spans,
+            counts_only,
+        },
+        step_grid: StepGrid {
+            start,
+            step,
+            count: count as usize,
+        },
         range,
         input: None,
     })
 }
 
 fn saturating_millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX - 1).min(u64::MAX - 1)
+    u64::try_from(duration.as_millis())
+        .unwrap_or(u64::MAX - 1)
+        .min(u64::MAX - 1)
 }
 
 #[cfg(test)]
@@ -320,7 +362,8 @@ mod tests {
 
     fn build_test_query_fragment(query: &str) -> Fragment {
         let expr = promql::parse(query, &promql::ParseOptions::ALL).unwrap();
-        let ctx = EvalContext::for_range_query(TenantId::anonymous(), 600_000, QueryBudget::unlimited());
+        let ctx =
+            EvalContext::for_range_query(TenantId::anonymous(), 600_000, QueryBudget::unlimited());
         let plan = plan_distributed_query(
             &expr,
             StepGrid::for_range_query(0, 600_000, 15_000),
@@ -337,7 +380,10 @@ mod tests {
             memory_bytes: 1 << 30,
             is_rule: true,
             lookback_ms: 300_000,
-            features: Features { type_and_unit_labels: true, ..Features::default() },
+            features: Features {
+                type_and_unit_labels: true,
+                ..Features::default()
+            },
             step_count_grid: Some(StepGrid::for_range_query(0, 600_000, 15_000)),
             parts: plan.pushed_down_subexpressions().to_vec(),
             extra_label: Some(("__region__".into(), "eu".into())),
@@ -361,7 +407,10 @@ mod tests {
 
         let mut other_version = bytes;
         other_version[1] = 9;
-        assert_eq!(Fragment::decode(&other_version).unwrap_err().code, Code::Unimplemented);
+        assert_eq!(
+            Fragment::decode(&other_version).unwrap_err().code,
+            Code::Unimplemented
+        );
     }
 
     proptest! {

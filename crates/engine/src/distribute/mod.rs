@@ -1,15 +1,16 @@
 //! Distributed query evaluation: runs subexpressions on the nodes that hold their series, and
 //! combines the results.
 //!
-//! [`plan_distributed_query()`] lowers an expression and extracts the parts that the pushdown table ([`TABLE`])
-//! allows to be pushed down. Each node runs its [`Part`]s over its local series ([`evaluate_pushed_down_subexpressions()`])
-//! and returns a [`Partial`]. Partials merge in any order ([`Partial::merge`]), and
-//! [`Plan::evaluate_query_from_merged_partials`] evaluates the rest over them. If a part cannot be split exactly, its
-//! series are transferred instead, so the result is bit-identical to that of [`crate::evaluate_promql_query`]
-//! over all series, wherever they are.
+//! [`plan_distributed_query()`] lowers an expression and extracts the parts that the pushdown table
+//! ([`TABLE`]) allows to be pushed down. Each node runs its [`Part`]s over its local series
+//! ([`evaluate_pushed_down_subexpressions()`]) and returns a [`Partial`]. Partials merge in any
+//! order ([`Partial::merge`]), and [`Plan::evaluate_query_from_merged_partials`] evaluates the rest
+//! over them. If a part cannot be split exactly, its series are transferred instead, so the result
+//! is bit-identical to that of [`crate::evaluate_promql_query`] over all series, wherever they are.
 //!
-//! If a node hits an evaluation error (such as duplicate series), its partial reports it, and the expression must be planned
-//! again with [`Pushdown::Nothing`]: over raw series, the error text is exactly that of a local evaluation.
+//! If a node hits an evaluation error (such as duplicate series), its partial reports it, and the
+//! expression must be planned again with [`Pushdown::Nothing`]: over raw series, the error text is
+//! exactly that of a local evaluation.
 //!
 //! Not here: the location of series and the transport (`query`).
 
@@ -150,8 +151,8 @@ pub fn plan_distributed_query(
 /// regions.
 pub type SharedSelectors<'a> = &'a dyn Fn(&[Matcher]) -> bool;
 
-/// Plans a distributed query like [`plan_distributed_query()`], but transfers raw series for the selectors
-/// whose series may be `shared` between nodes or regions.
+/// Plans a distributed query like [`plan_distributed_query()`], but transfers raw series for the
+/// selectors whose series may be `shared` between nodes or regions.
 ///
 /// # Errors
 /// The same errors as [`plan_distributed_query()`].
@@ -193,14 +194,17 @@ impl Plan {
     /// Evaluates the root expression over the merged partials of all nodes.
     ///
     /// # Errors
-    /// The same errors as [`crate::evaluate_promql_query`]. The partial must not have a [`Partial::error`].
+    /// The same errors as [`crate::evaluate_promql_query`]. The partial must not have a
+    /// [`Partial::error`].
     pub fn evaluate_query_from_merged_partials(
         self,
         merged: Partial,
         ctx: &EvalContext,
     ) -> Result<EvalResult, EvalError> {
-        let (value, annotations) = self
-            .evaluate_over_partial_results(merged, ctx, |eval, node| eval.evaluate_root_expression(node))?;
+        let (value, annotations) =
+            self.evaluate_over_partial_results(merged, ctx, |eval, node| {
+                eval.evaluate_root_expression(node)
+            })?;
         Ok(EvalResult { value, annotations })
     }
 
@@ -210,8 +214,13 @@ impl Plan {
     ///
     /// # Errors
     /// Fails if `merged` is not the result of this plan's pushed-down subexpressions.
-    pub fn merged_raw_series_source(&self, merged: Partial) -> Result<impl SeriesSource + use<>, EvalError> {
-        Ok(merged.into_final_evaluation_inputs(&self.pushed_down_subexpressions)?.1)
+    pub fn merged_raw_series_source(
+        &self,
+        merged: Partial,
+    ) -> Result<impl SeriesSource + use<>, EvalError> {
+        Ok(merged
+            .into_final_evaluation_inputs(&self.pushed_down_subexpressions)?
+            .1)
     }
 
     fn evaluate_over_partial_results<T>(
@@ -244,7 +253,10 @@ impl Plan {
 fn aggregation_operator_of_plan_node(node: &Node) -> Result<AggregateOp, Failure> {
     match &node.kind {
         Kind::Aggregate(group) => Ok(group.op),
-        _ => Err(Failure::new(model::Code::Invalid, "a part of kind groups is not an aggregation")),
+        _ => Err(Failure::new(
+            model::Code::Invalid,
+            "a part of kind groups is not an aggregation",
+        )),
     }
 }
 

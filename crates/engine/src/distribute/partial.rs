@@ -60,7 +60,11 @@ pub struct Partial {
 
 /// Returns the memory size of a series in bytes.
 pub(super) fn series_memory_bytes(data: &SeriesData) -> u64 {
-    let histograms: usize = data.histograms.iter().map(|(_, h)| histogram_bytes(h)).sum();
+    let histograms: usize = data
+        .histograms
+        .iter()
+        .map(|(_, h)| histogram_bytes(h))
+        .sum();
     (data.labels.as_bytes().len()
         + 16 * data.timestamps.len()
         + 8 * data.starts.len()
@@ -80,7 +84,11 @@ impl Partial {
         }
     }
 
-    pub(super) fn push_subexpression_result(&mut self, result: PartResult, annotations: Annotations) {
+    pub(super) fn push_subexpression_result(
+        &mut self,
+        result: PartResult,
+        annotations: Annotations,
+    ) {
         self.results.push((result, annotations));
     }
 
@@ -91,7 +99,10 @@ impl Partial {
 
     /// Creates a partial result that only reports an evaluation error; see [`Partial::error`].
     pub fn from_error(error: String) -> Self {
-        Self { error: Some(error), ..Self::empty() }
+        Self {
+            error: Some(error),
+            ..Self::empty()
+        }
     }
 
     pub(super) fn set_stats(&mut self, samples: u64, peak_bytes: u64) {
@@ -115,20 +126,27 @@ impl Partial {
     pub fn new_without_series(parts: &[Part], budget: &Arc<QueryBudget>) -> Self {
         let mut partial = Self::empty();
         for part in parts {
-            let result = match part.kind {
-                PartKind::Series => PartResult::Series(Vec::new(), Charge::new(budget)),
-                PartKind::Columns => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
-                PartKind::Groups => {
-                    match part.text.to_plan_node().ok().as_ref().map(aggregation_operator_of_plan_node) {
-                        Some(Ok(op)) => PartResult::Evaluated(RemoteResult::Groups(Groups::new(
-                            op,
-                            part.step_grid.count,
-                            budget,
-                        ))),
-                        _ => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
+            let result =
+                match part.kind {
+                    PartKind::Series => PartResult::Series(Vec::new(), Charge::new(budget)),
+                    PartKind::Columns => {
+                        PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget)))
                     }
-                }
-            };
+                    PartKind::Groups => {
+                        match part
+                            .text
+                            .to_plan_node()
+                            .ok()
+                            .as_ref()
+                            .map(aggregation_operator_of_plan_node)
+                        {
+                            Some(Ok(op)) => PartResult::Evaluated(RemoteResult::Groups(
+                                Groups::new(op, part.step_grid.count, budget),
+                            )),
+                            _ => PartResult::Evaluated(RemoteResult::Columns(Columns::new(budget))),
+                        }
+                    }
+                };
             partial.push_subexpression_result(result, Annotations::default());
         }
         partial
@@ -144,18 +162,24 @@ impl Partial {
     pub fn has_matched_samples(&self) -> bool {
         self.samples > 0
             || self.results.iter().any(|(result, _)| match result {
-                PartResult::Series(raw, _) => raw.iter().any(|(_, series)| !series.timestamps.is_empty()),
+                PartResult::Series(raw, _) => {
+                    raw.iter().any(|(_, series)| !series.timestamps.is_empty())
+                }
                 PartResult::Evaluated(RemoteResult::Columns(columns)) => !columns.list.is_empty(),
-                PartResult::Evaluated(RemoteResult::Groups(groups)) => !groups.accumulators.is_empty(),
+                PartResult::Evaluated(RemoteResult::Groups(groups)) => {
+                    !groups.accumulators.is_empty()
+                }
             })
     }
 
     /// Iterates over the raw series of each pushed-down subexpression of kind [`PartKind::Series`].
     pub(super) fn raw_series_mut(&mut self) -> impl Iterator<Item = &mut Vec<(u32, SeriesData)>> {
-        self.results.iter_mut().filter_map(|(result, _)| match result {
-            PartResult::Series(series, _) => Some(series),
-            PartResult::Evaluated(_) => None,
-        })
+        self.results
+            .iter_mut()
+            .filter_map(|(result, _)| match result {
+                PartResult::Series(series, _) => Some(series),
+                PartResult::Evaluated(_) => None,
+            })
     }
 
     /// Returns the number of samples that the nodes read to compute this result.
@@ -179,7 +203,9 @@ impl Partial {
     pub fn set_series_merge_priority(&mut self, rank: u32) {
         for (result, _) in &mut self.results {
             if let PartResult::Series(series, _) = result {
-                series.iter_mut().for_each(|(series_rank, _)| *series_rank = rank);
+                series
+                    .iter_mut()
+                    .for_each(|(series_rank, _)| *series_rank = rank);
             }
         }
     }
@@ -205,8 +231,10 @@ impl Partial {
     /// Fails if the memory budget is exhausted, or the results belong to different subexpressions.
     pub fn merge(&mut self, other: Self) -> Result<(), EvalError> {
         self.samples += other.samples;
-        self.transferred =
-            (self.transferred.0 + other.transferred.0, self.transferred.1 + other.transferred.1);
+        self.transferred = (
+            self.transferred.0 + other.transferred.0,
+            self.transferred.1 + other.transferred.1,
+        );
         self.peak_bytes = self.peak_bytes.max(other.peak_bytes);
 
         let errors = [self.error.take(), other.error];
@@ -224,7 +252,10 @@ impl Partial {
         {
             annotations.merge(incoming_annotations);
             match (result, incoming) {
-                (PartResult::Series(merged, charge), PartResult::Series(mut series, incoming_charge)) => {
+                (
+                    PartResult::Series(merged, charge),
+                    PartResult::Series(mut series, incoming_charge),
+                ) => {
                     merged.append(&mut series);
                     charge.absorb_memory_reservation(incoming_charge);
                 }
@@ -312,7 +343,11 @@ impl Partial {
     /// # Errors
     /// [`Code::Invalid`] if the bytes are not a partial result for these subexpressions;
     /// [`Code::TooMany`] if the budget is exhausted.
-    pub fn decode(bytes: &[u8], parts: &[Part], budget: &Arc<QueryBudget>) -> Result<Self, Failure> {
+    pub fn decode(
+        bytes: &[u8],
+        parts: &[Part],
+        budget: &Arc<QueryBudget>,
+    ) -> Result<Self, Failure> {
         let mut reader = Reader::new(bytes);
         let version = reader.read_u8()?;
         if version != ENCODING_VERSION {
@@ -324,13 +359,25 @@ impl Partial {
             ));
         }
 
-        let error = if reader.read_flag()? { Some(reader.read_text()?) } else { None };
+        let error = if reader.read_flag()? {
+            Some(reader.read_text()?)
+        } else {
+            None
+        };
         let samples = reader.read_varint()?;
         let peak_bytes = reader.read_varint()?;
-        let mut partial = Self { results: Vec::new(), error, samples, peak_bytes, ..Self::empty() };
+        let mut partial = Self {
+            results: Vec::new(),
+            error,
+            samples,
+            peak_bytes,
+            ..Self::empty()
+        };
         budget.count_samples(samples);
         for _ in 0..reader.read_list_len(2)? {
-            partial.samples_per_step.push((reader.read_varint()?, reader.read_varint()?));
+            partial
+                .samples_per_step
+                .push((reader.read_varint()?, reader.read_varint()?));
         }
 
         if partial.error.is_none() {
@@ -348,7 +395,10 @@ impl Partial {
                         decode_evaluated_series(&mut reader, part.step_grid.count, budget)?,
                     )),
                     PartKind::Groups => {
-                        let node = part.text.to_plan_node().map_err(|e| reader.corruption_error(&e))?;
+                        let node = part
+                            .text
+                            .to_plan_node()
+                            .map_err(|e| reader.corruption_error(&e))?;
                         let groups = Groups::new(
                             aggregation_operator_of_plan_node(&node)?,
                             part.step_grid.count,
@@ -371,7 +421,10 @@ impl Partial {
 }
 
 fn partial_results_of_different_queries_error() -> EvalError {
-    EvalError::Source(Failure::new(Code::Internal, "partial results of different queries were merged"))
+    EvalError::Source(Failure::new(
+        Code::Internal,
+        "partial results of different queries were merged",
+    ))
 }
 
 /// Checks that `bytes` fit into the budget, before they are allocated.
@@ -423,17 +476,23 @@ fn encode_raw_series(series: &[(u32, SeriesData)], writer: &mut Writer) {
 /// for their memory.
 type ChargedSeries = (Vec<(u32, SeriesData)>, Charge);
 
-fn decode_raw_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<ChargedSeries, Failure> {
+fn decode_raw_series(
+    reader: &mut Reader<'_>,
+    budget: &Arc<QueryBudget>,
+) -> Result<ChargedSeries, Failure> {
     let mut charge = Charge::new(budget);
     let n_series = reader.read_list_len(5)?;
     let mut series = Vec::with_capacity(n_series);
     let mut labels = Labels::empty();
     for _ in 0..n_series {
         labels = reader.read_labels(&labels)?;
-        let rank =
-            u32::try_from(reader.read_varint()?).map_err(|_| reader.corruption_error("invalid order"))?;
+        let rank = u32::try_from(reader.read_varint()?)
+            .map_err(|_| reader.corruption_error("invalid order"))?;
         let count = reader.read_list_len(1)?;
-        let mut data = SeriesData { labels: labels.clone(), ..SeriesData::default() };
+        let mut data = SeriesData {
+            labels: labels.clone(),
+            ..SeriesData::default()
+        };
 
         fail_if_over_query_memory_budget(budget, 16 * count as u64)?;
         data.timestamps.reserve_exact(count);
@@ -457,7 +516,8 @@ fn decode_raw_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Resu
                 return Err(reader.corruption_error("a histogram without a timestamp"));
             }
             next = position + 1;
-            data.histograms.push((position as u32, Arc::new(reader.read_histogram()?)));
+            data.histograms
+                .push((position as u32, Arc::new(reader.read_histogram()?)));
         }
 
         if reader.read_flag()? {
@@ -477,10 +537,13 @@ fn decode_raw_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Resu
 fn encode_evaluated_series(columns: &[Column], writer: &mut Writer) {
     let mut sorted: Vec<&Column> = columns.iter().collect();
     sorted.sort_by(|a, b| {
-        a.labels.cmp(&b.labels).then_with(|| a.drop_name.cmp(&b.drop_name)).then_with(|| {
-            let bits = |c: &Column| c.floats.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
-            bits(a).cmp(&bits(b))
-        })
+        a.labels
+            .cmp(&b.labels)
+            .then_with(|| a.drop_name.cmp(&b.drop_name))
+            .then_with(|| {
+                let bits = |c: &Column| c.floats.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
+                bits(a).cmp(&bits(b))
+            })
     });
 
     writer.write_varint(sorted.len() as u64);
@@ -549,7 +612,9 @@ fn decode_evaluated_series(
                 next = step + 1;
                 let h = match (reader.read_flag()?, previous_histogram.take()) {
                     (true, Some(same)) => same,
-                    (true, None) => return Err(reader.corruption_error("reference to a missing histogram")),
+                    (true, None) => {
+                        return Err(reader.corruption_error("reference to a missing histogram"));
+                    }
                     (false, _) => Arc::new(reader.read_histogram()?),
                 };
                 column.set_histogram(step as usize, Arc::clone(&h));
@@ -576,7 +641,11 @@ fn encode_aggregation_groups(groups: &Groups, writer: &mut Writer) {
                 | u8::from(exponential.is_some()) << 1
                 | u8::from(custom.is_some()) << 2,
         );
-        group.histogram_metric_names.iter().flatten().for_each(|name| writer.write_text(name));
+        group
+            .histogram_metric_names
+            .iter()
+            .flatten()
+            .for_each(|name| writer.write_text(name));
         encode_aggregation_accumulator(&group.state, writer);
 
         writer.write_varint(group.histograms.len() as u64);
@@ -589,7 +658,10 @@ fn encode_aggregation_groups(groups: &Groups, writer: &mut Writer) {
     }
 }
 
-fn decode_aggregation_groups(reader: &mut Reader<'_>, mut groups: Groups) -> Result<Groups, Failure> {
+fn decode_aggregation_groups(
+    reader: &mut Reader<'_>,
+    mut groups: Groups,
+) -> Result<Groups, Failure> {
     let steps = groups.steps;
     let count = reader.read_list_len(3)?;
     let mut labels = Labels::empty();
@@ -600,11 +672,17 @@ fn decode_aggregation_groups(reader: &mut Reader<'_>, mut groups: Groups) -> Res
             return Err(reader.corruption_error("a group of an unknown kind"));
         }
         let read_name = |reader: &mut Reader<'_>, bit: u8| {
-            if flags & bit == 0 { Ok(None) } else { reader.read_text().map(Some) }
+            if flags & bit == 0 {
+                Ok(None)
+            } else {
+                reader.read_text().map(Some)
+            }
         };
         let names = [read_name(reader, 2)?, read_name(reader, 4)?];
 
-        let group = groups.get_or_create_group_accumulator(labels.as_bytes()).map_err(Failure::from)?;
+        let group = groups
+            .get_or_create_group_accumulator(labels.as_bytes())
+            .map_err(Failure::from)?;
         group.drop_name = flags & 1 != 0;
         group.histogram_metric_names = names;
         decode_aggregation_accumulator(&mut group.state, steps, reader)?;
@@ -650,7 +728,11 @@ fn encode_exact_sums(sums: &ExactSums, counts: &[u32], writer: &mut Writer) {
         .for_each(|step| sums.exact_sum_at_step(step).write(writer));
 }
 
-fn decode_exact_sums(sums: &mut ExactSums, counts: &[u32], reader: &mut Reader<'_>) -> Result<(), Failure> {
+fn decode_exact_sums(
+    sums: &mut ExactSums,
+    counts: &[u32],
+    reader: &mut Reader<'_>,
+) -> Result<(), Failure> {
     for step in (0..counts.len()).filter(|step| counts[*step] > 0) {
         sums.add_exact_sum_at_step(step, &ExactSum::read(reader)?);
     }

@@ -32,21 +32,38 @@ pub(super) fn split_into_pushdown_subexpressions(
     pushdown: Pushdown,
     shared: SharedSelectors<'_>,
 ) -> Result<Plan, EvalError> {
-    let mut planner = Planner { ctx, pushdown, shared, parts: Vec::new(), inputs: VecDeque::new() };
+    let mut planner = Planner {
+        ctx,
+        pushdown,
+        shared,
+        parts: Vec::new(),
+        inputs: VecDeque::new(),
+    };
     planner.push_down_expression(&mut node, grid)?;
-    Ok(Plan { node, grid, pushed_down_subexpressions: planner.parts, inputs: planner.inputs })
+    Ok(Plan {
+        node,
+        grid,
+        pushed_down_subexpressions: planner.parts,
+        inputs: planner.inputs,
+    })
 }
 
 impl Planner<'_> {
     fn push_down_expression(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
-        let grid = if node.evaluate_once && grid.count > 1 { StepGrid { count: 1, ..grid } } else { grid };
+        let grid = if node.evaluate_once && grid.count > 1 {
+            StepGrid { count: 1, ..grid }
+        } else {
+            grid
+        };
         if self.pushdown != Pushdown::Nothing
             && node.value_type() == ValueType::Vector
             && !self.may_select_series_stored_on_several_nodes(node)
         {
             let kind = match &node.kind {
                 _ if can_evaluate_expr_per_shard(node) => Some(PartKind::Columns),
-                Kind::Aggregate(aggregation) if can_evaluate_aggregation_input_per_shard(aggregation) => {
+                Kind::Aggregate(aggregation)
+                    if can_evaluate_aggregation_input_per_shard(aggregation) =>
+                {
                     match pushdown_rule_for_promql_construct(aggregation.op.as_str()) {
                         PushdownRule::Partial => Some(PartKind::Groups),
                         PushdownRule::Candidates => Some(PartKind::Columns),
@@ -77,7 +94,13 @@ impl Planner<'_> {
             if let Some((kind, text)) = pushed {
                 node.remote_part = Some(self.parts.len());
                 let range = TimeRange { after: 0, until: 0 };
-                self.parts.push(Part { kind, text, step_grid: grid, range, input: None });
+                self.parts.push(Part {
+                    kind,
+                    text,
+                    step_grid: grid,
+                    range,
+                    input: None,
+                });
                 return Ok(());
             }
         }
@@ -91,13 +114,19 @@ impl Planner<'_> {
             Kind::Select(select) | Kind::Matrix(select, _) => (self.shared)(&select.matchers),
             Kind::Subquery(sub) => reads(&sub.inner),
             Kind::Call(call) => call.args.iter().any(reads),
-            Kind::Aggregate(aggregation) => reads(&aggregation.inner) || aggregation.param.iter().any(reads),
+            Kind::Aggregate(aggregation) => {
+                reads(&aggregation.inner) || aggregation.param.iter().any(reads)
+            }
             Kind::Binary(binary) => reads(&binary.lhs) || reads(&binary.rhs),
             Kind::Negate(inner) | Kind::Plus(inner) => reads(inner),
         }
     }
 
-    fn push_down_child_expressions(&mut self, node: &mut Node, grid: StepGrid) -> Result<(), EvalError> {
+    fn push_down_child_expressions(
+        &mut self,
+        node: &mut Node,
+        grid: StepGrid,
+    ) -> Result<(), EvalError> {
         match &mut node.kind {
             Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) => Ok(()),
             Kind::Select(select) => {
@@ -106,7 +135,8 @@ impl Planner<'_> {
                 Ok(())
             }
             Kind::Matrix(select, range_ms) => {
-                let range = selector_time_range(select, Some(*range_ms), grid, self.ctx.lookback_ms);
+                let range =
+                    selector_time_range(select, Some(*range_ms), grid, self.ctx.lookback_ms);
                 self.add_raw_series_request_to_plan(&select.matchers, range, grid);
                 Ok(())
             }
@@ -118,13 +148,20 @@ impl Planner<'_> {
                 let matchers = info_matchers(call)?;
                 let shift = time_modifiers_for_info_function(call);
                 let range = TimeRange {
-                    after: shift.evaluation_time_for_step(grid.start).saturating_sub(self.ctx.lookback_ms),
+                    after: shift
+                        .evaluation_time_for_step(grid.start)
+                        .saturating_sub(self.ctx.lookback_ms),
                     until: shift.evaluation_time_for_step(grid.last_step_time()),
                 };
                 self.add_raw_series_request_to_plan(&matchers, range, grid);
-                call.args.first_mut().map_or(Ok(()), |base| self.push_down_expression(base, grid))
+                call.args
+                    .first_mut()
+                    .map_or(Ok(()), |base| self.push_down_expression(base, grid))
             }
-            Kind::Call(call) => call.args.iter_mut().try_for_each(|arg| self.push_down_expression(arg, grid)),
+            Kind::Call(call) => call
+                .args
+                .iter_mut()
+                .try_for_each(|arg| self.push_down_expression(arg, grid)),
             Kind::Aggregate(aggregation) => {
                 if let Some(param) = &mut aggregation.param {
                     self.push_down_expression(param, grid)?;
@@ -141,20 +178,41 @@ impl Planner<'_> {
 
     /// Adds a request for the raw series of a selector to the plan, or widens the time range of an
     /// existing request with the same selector.
-    fn add_raw_series_request_to_plan(&mut self, matchers: &[Matcher], range: TimeRange, grid: StepGrid) {
-        let text = PartText { text: format_selector(matchers), spans: Vec::new(), counts_only: false };
-        let has_same_selector = |part: &&mut Part| part.kind == PartKind::Series && part.text == text;
+    fn add_raw_series_request_to_plan(
+        &mut self,
+        matchers: &[Matcher],
+        range: TimeRange,
+        grid: StepGrid,
+    ) {
+        let text = PartText {
+            text: format_selector(matchers),
+            spans: Vec::new(),
+            counts_only: false,
+        };
+        let has_same_selector =
+            |part: &&mut Part| part.kind == PartKind::Series && part.text == text;
         if let Some(part) = self.parts.iter_mut().find(has_same_selector) {
             part.range.after = part.range.after.min(range.after);
             part.range.until = part.range.until.max(range.until);
             return;
         }
-        self.parts.push(Part { kind: PartKind::Series, text, step_grid: grid, range, input: None });
+        self.parts.push(Part {
+            kind: PartKind::Series,
+            text,
+            step_grid: grid,
+            range,
+            input: None,
+        });
     }
 }
 
 /// Returns the time range of the samples that a selector reads.
-fn selector_time_range(select: &Select, range_ms: Option<i64>, grid: StepGrid, lookback: i64) -> TimeRange {
+fn selector_time_range(
+    select: &Select,
+    range_ms: Option<i64>,
+    grid: StepGrid,
+    lookback: i64,
+) -> TimeRange {
     let first = select.time.evaluation_time_for_step(grid.start);
     let last = select.time.evaluation_time_for_step(grid.last_step_time());
     let extended = select.extended != Extended::None;
@@ -163,6 +221,13 @@ fn selector_time_range(select: &Select, range_ms: Option<i64>, grid: StepGrid, l
         Some(range) if extended => range.saturating_add(lookback),
         Some(range) => range,
     };
-    let look_ahead = if select.extended == Extended::Smoothed { lookback } else { 0 };
-    TimeRange { after: first.saturating_sub(look_back), until: last.saturating_add(look_ahead) }
+    let look_ahead = if select.extended == Extended::Smoothed {
+        lookback
+    } else {
+        0
+    };
+    TimeRange {
+        after: first.saturating_sub(look_back),
+        until: last.saturating_add(look_ahead),
+    }
 }

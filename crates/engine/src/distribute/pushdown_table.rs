@@ -1,8 +1,9 @@
-//! The pushdown table: where each construct may run. It is exhaustive: every kind of function (declared in
-//! `promql::functions`), every aggregation and every other construct of the language has exactly one row, and
-//! `planner.rs` pushes nothing that the table does not allow.
+//! The pushdown table: where each construct may run. It is exhaustive: every kind of function
+//! (declared in `promql::functions`), every aggregation and every other construct of the language
+//! has exactly one row, and `planner.rs` pushes nothing that the table does not allow.
 //!
-//! A frontend treats a region as a region treats a node with its shards, so the same table applies to both.
+//! A frontend treats a region as a region treats a node with its shards, so the same table applies
+//! to both.
 
 use promql::functions::{self, Function, Scope};
 
@@ -70,7 +71,11 @@ impl PushdownRow {
             .iter()
             .filter(|f| self.functions == Some(f.scope))
             .map(|f| f.name);
-        self.other_constructs.iter().copied().chain(functions).collect()
+        self.other_constructs
+            .iter()
+            .copied()
+            .chain(functions)
+            .collect()
     }
 }
 
@@ -189,7 +194,17 @@ pub static TABLE: &[PushdownRow] = &[
     },
     PushdownRow {
         functions: None,
-        other_constructs: &["sum", "avg", "count", "min", "max", "group", "stddev", "stdvar", "count_values"],
+        other_constructs: &[
+            "sum",
+            "avg",
+            "count",
+            "min",
+            "max",
+            "group",
+            "stddev",
+            "stdvar",
+            "count_values",
+        ],
         rule: PushdownRule::Partial,
         justification: "accumulators merge in any order: exact sums of values and squares and of histograms by layout, counts, extremes; \
              rounding, layouts and mixed types are resolved once, at the end",
@@ -266,13 +281,19 @@ pub static TABLE: &[PushdownRow] = &[
 /// Returns the pushdown rule for the PromQL construct `name`, which is not a function. A construct
 /// that is not in the table is evaluated on the querying node.
 pub(crate) fn pushdown_rule_for_promql_construct(name: &str) -> PushdownRule {
-    TABLE.iter().find(|row| row.other_constructs.contains(&name)).map_or(PushdownRule::Root, |row| row.rule)
+    TABLE
+        .iter()
+        .find(|row| row.other_constructs.contains(&name))
+        .map_or(PushdownRule::Root, |row| row.rule)
 }
 
 /// Returns the pushdown rule for a PromQL function. A function that is not in the table is
 /// evaluated on the querying node.
 pub(crate) fn pushdown_rule_for_function(function: &Function) -> PushdownRule {
-    TABLE.iter().find(|row| row.functions == Some(function.scope)).map_or(PushdownRule::Root, |row| row.rule)
+    TABLE
+        .iter()
+        .find(|row| row.functions == Some(function.scope))
+        .map_or(PushdownRule::Root, |row| row.rule)
 }
 
 #[cfg(test)]
@@ -326,7 +347,10 @@ mod tests {
             .chain(others)
             .collect();
 
-        let missing: Vec<_> = constructs.iter().filter(|name| !rows.contains_key(*name)).collect();
+        let missing: Vec<_> = constructs
+            .iter()
+            .filter(|name| !rows.contains_key(*name))
+            .collect();
         assert!(missing.is_empty(), "in no row: {missing:?}");
         assert_eq!(rows.len(), constructs.len(), "rows for unknown constructs");
     }

@@ -9,7 +9,9 @@ use super::partial::{PartResult, Partial};
 use super::{Part, PartKind, aggregation_operator_of_plan_node, empty_pushdown_results};
 use crate::annotations::Annotations;
 use crate::column::{ABSENT, Charge};
-use crate::eval::{Evaluator, RemoteResult, SelectOptions, evaluate_with_retry_on_type_or_unit_labels};
+use crate::eval::{
+    Evaluator, RemoteResult, SelectOptions, evaluate_with_retry_on_type_or_unit_labels,
+};
 use crate::groups::Groups;
 use crate::plan::Kind;
 use crate::steps::StepCounts;
@@ -54,10 +56,19 @@ fn convert_external_aggregation_result(
     group_values: Vec<GroupValues>,
     ctx: &EvalContext,
 ) -> Result<PartResult, EvalError> {
-    let op = aggregation_operator_of_plan_node(&part.text.to_plan_node().map_err(Failure::invalid)?)?;
+    let op =
+        aggregation_operator_of_plan_node(&part.text.to_plan_node().map_err(Failure::invalid)?)?;
     let mut groups = Groups::new(op, part.step_grid.count, &ctx.budget);
-    for GroupValues { labels, values, members } in group_values {
-        let floats: Vec<f64> = values.into_iter().map(|value| value.unwrap_or(ABSENT)).collect();
+    for GroupValues {
+        labels,
+        values,
+        members,
+    } in group_values
+    {
+        let floats: Vec<f64> = values
+            .into_iter()
+            .map(|value| value.unwrap_or(ABSENT))
+            .collect();
         groups
             .get_or_create_group_accumulator(labels.as_bytes())?
             .state
@@ -83,7 +94,11 @@ pub fn evaluate_subexpressions_with_external_aggregation(
 
     for part in parts {
         let annotations = RefCell::new(Annotations::default());
-        let groups = if part.kind == PartKind::Groups { delegate(part)? } else { None };
+        let groups = if part.kind == PartKind::Groups {
+            delegate(part)?
+        } else {
+            None
+        };
         match groups.map_or_else(
             || evaluate_pushed_down_subexpression(part, source, ctx, rank, &annotations),
             |values| convert_external_aggregation_result(part, values, ctx),
@@ -97,9 +112,15 @@ pub fn evaluate_subexpressions_with_external_aggregation(
         }
     }
 
-    partial.set_stats(ctx.budget.samples_read() - samples_before, ctx.budget.peak_bytes());
+    partial.set_stats(
+        ctx.budget.samples_read() - samples_before,
+        ctx.budget.peak_bytes(),
+    );
     partial.set_samples_per_step(
-        ctx.step_counts.as_deref().map(StepCounts::sample_counts_by_step).unwrap_or_default(),
+        ctx.step_counts
+            .as_deref()
+            .map(StepCounts::sample_counts_by_step)
+            .unwrap_or_default(),
     );
     Ok(partial)
 }
@@ -122,7 +143,9 @@ fn evaluate_pushed_down_subexpression(
     evaluate_with_retry_on_type_or_unit_labels(annotations, |type_labels| {
         let mut node = part.text.to_plan_node().map_err(invalid)?;
         let remote_results = match &part.input {
-            Some(input) => super::broadcast::attach_broadcast_result_to_join(part, input, &mut node, ctx)?,
+            Some(input) => {
+                super::broadcast::attach_broadcast_result_to_join(part, input, &mut node, ctx)?
+            }
             None => empty_pushdown_results(),
         };
         let select_options = SelectOptions::default();
@@ -163,8 +186,12 @@ fn read_raw_series(
 ) -> Result<PartResult, EvalError> {
     let matchers = promql::parse_selector(&part.text.text, &promql::ParseOptions::ALL)
         .map_err(|e| invalid(e.to_string()))?;
-    let request =
-        SelectRequest { tenant: ctx.tenant.clone(), matchers, range: part.range, budget: ctx.budget.clone() };
+    let request = SelectRequest {
+        tenant: ctx.tenant.clone(),
+        matchers,
+        range: part.range,
+        budget: ctx.budget.clone(),
+    };
 
     let mut charge = Charge::new(&ctx.budget);
     let mut series = Vec::new();

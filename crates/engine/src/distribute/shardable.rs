@@ -35,12 +35,13 @@ fn pushdown_rule_allows_per_shard_evaluation(rule: PushdownRule) -> bool {
 pub(crate) fn can_evaluate_expr_per_shard(node: &Node) -> bool {
     match &node.kind {
         _ if node.remote_part.is_some() => false,
-        Kind::Select(_) => {
-            pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(construct::SELECTOR))
-        }
+        Kind::Select(_) => pushdown_rule_allows_per_shard_evaluation(
+            pushdown_rule_for_promql_construct(construct::SELECTOR),
+        ),
         Kind::Subquery(sub) => {
-            pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(construct::SUBQUERY))
-                && can_evaluate_expr_per_shard(&sub.inner)
+            pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(
+                construct::SUBQUERY,
+            )) && can_evaluate_expr_per_shard(&sub.inner)
         }
         Kind::Negate(inner) | Kind::Plus(inner) => {
             node.value_type() == ValueType::Vector
@@ -75,8 +76,9 @@ pub(crate) fn can_evaluate_expr_per_shard(node: &Node) -> bool {
 }
 
 fn is_vector_scalar_op_shardable(vector: &Node, scalar: &Node) -> bool {
-    pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(construct::WITH_SCALAR))
-        && can_evaluate_expr_per_shard(vector)
+    pushdown_rule_allows_per_shard_evaluation(pushdown_rule_for_promql_construct(
+        construct::WITH_SCALAR,
+    )) && can_evaluate_expr_per_shard(vector)
         && is_expr_independent_of_series_data(scalar)
 }
 
@@ -97,14 +99,23 @@ fn can_evaluate_function_args_per_shard(call: &Call) -> bool {
 
 pub(super) fn can_evaluate_aggregation_input_per_shard(aggregation: &AggregateNode) -> bool {
     can_evaluate_expr_per_shard(&aggregation.inner)
-        && aggregation.param.as_ref().is_none_or(is_expr_independent_of_series_data)
+        && aggregation
+            .param
+            .as_ref()
+            .is_none_or(is_expr_independent_of_series_data)
 }
 
 /// Whether the series that a binary operation pairs are always on the same shard, because its
 /// vector matching compares all labels that determine the shard.
 fn vector_matching_pairs_only_series_of_one_shard(binary: &BinaryNode) -> bool {
-    let Some(matching) = &binary.matching else { return true };
-    let is_outside_key =
-        |label: &String| matches!(label.as_str(), "le" | "quantile" | "__name__" | "__type__" | "__unit__");
+    let Some(matching) = &binary.matching else {
+        return true;
+    };
+    let is_outside_key = |label: &String| {
+        matches!(
+            label.as_str(),
+            "le" | "quantile" | "__name__" | "__type__" | "__unit__"
+        )
+    };
     !matching.on && matching.include.is_empty() && matching.labels.iter().all(is_outside_key)
 }

@@ -44,7 +44,12 @@ impl TransferredSeries {
             }
         }
 
-        self.selectors.push(SelectorSeries { matchers, range: part.range(), series, _charge: charge });
+        self.selectors.push(SelectorSeries {
+            matchers,
+            range: part.range(),
+            series,
+            _charge: charge,
+        });
         Ok(())
     }
 
@@ -57,9 +62,16 @@ impl TransferredSeries {
         // Several transferred selectors may cover the request. Prefer the one with the most
         // matchers, because a selector without a metric name lacks the series that global
         // (cross-region) rules record.
-        self.selectors.iter().filter(covers_request).max_by_key(|s| s.matchers.len()).ok_or_else(|| {
-            Failure::new(Code::Internal, format!("series of {:?} did not move to the root", request.matchers))
-        })
+        self.selectors
+            .iter()
+            .filter(covers_request)
+            .max_by_key(|s| s.matchers.len())
+            .ok_or_else(|| {
+                Failure::new(
+                    Code::Internal,
+                    format!("series of {:?} did not move to the root", request.matchers),
+                )
+            })
     }
 }
 
@@ -71,23 +83,35 @@ struct TransferredIter<'a> {
 impl SeriesIter for TransferredIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         let matches = |data: &&SeriesData| {
-            self.request.matchers.iter().all(|m| m.matches(data.labels.get(m.name()).unwrap_or("")))
+            self.request
+                .matchers
+                .iter()
+                .all(|m| m.matches(data.labels.get(m.name()).unwrap_or("")))
         };
         let Some(data) = self.remaining.find(matches) else {
             out.clear();
             return Ok(false);
         };
 
-        let from = data.timestamps.partition_point(|t| *t <= self.request.range.after);
-        let to = data.timestamps.partition_point(|t| *t <= self.request.range.until).max(from);
+        let from = data
+            .timestamps
+            .partition_point(|t| *t <= self.request.range.after);
+        let to = data
+            .timestamps
+            .partition_point(|t| *t <= self.request.range.until)
+            .max(from);
         out.clear();
         out.labels = data.labels.clone();
         out.timestamps.extend_from_slice(&data.timestamps[from..to]);
         out.values.extend_from_slice(&data.values[from..to]);
-        out.starts.extend_from_slice(data.starts.get(from..to).unwrap_or(&[]));
-        let in_range =
-            data.histograms.iter().filter(|(position, _)| (from..to).contains(&(*position as usize)));
-        out.histograms.extend(in_range.map(|(position, h)| (*position - from as u32, h.clone())));
+        out.starts
+            .extend_from_slice(data.starts.get(from..to).unwrap_or(&[]));
+        let in_range = data
+            .histograms
+            .iter()
+            .filter(|(position, _)| (from..to).contains(&(*position as usize)));
+        out.histograms
+            .extend(in_range.map(|(position, h)| (*position - from as u32, h.clone())));
         Ok(true)
     }
 }
@@ -95,7 +119,10 @@ impl SeriesIter for TransferredIter<'_> {
 impl SeriesSource for TransferredSeries {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let selected = self.find_covering_selector(request)?;
-        Ok(Box::new(TransferredIter { remaining: selected.series.iter(), request: request.clone() }))
+        Ok(Box::new(TransferredIter {
+            remaining: selected.series.iter(),
+            request: request.clone(),
+        }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
@@ -126,5 +153,8 @@ impl SeriesSource for TransferredSeries {
 }
 
 fn lookup_unsupported_error() -> Failure {
-    Failure::new(Code::Unimplemented, "series transferred for a query do not support lookups")
+    Failure::new(
+        Code::Unimplemented,
+        "series transferred for a query do not support lookups",
+    )
 }

@@ -7,8 +7,8 @@
 
 use model::{METRIC_NAME, MatchOp, Matcher};
 use promql::ast::{
-    Aggregate, At, Binary, Call as CallExpr, Expr, ExprKind, MatrixSelector, Modifiers, Selector, Span,
-    Subquery,
+    Aggregate, At, Binary, Call as CallExpr, Expr, ExprKind, MatrixSelector, Modifiers, Selector,
+    Span, Subquery,
 };
 use promql::{ParseOptions, parse};
 
@@ -36,8 +36,15 @@ impl PartText {
         collect_expression_spans(&expr, &mut spans);
         let text = expr.to_string();
         [false, true].into_iter().find_map(|counts_only| {
-            let part = Self { text: text.clone(), spans: spans.clone(), counts_only };
-            part.to_plan_node().ok().filter(|parsed| are_query_plans_equal(parsed, node)).map(|_| part)
+            let part = Self {
+                text: text.clone(),
+                spans: spans.clone(),
+                counts_only,
+            };
+            part.to_plan_node()
+                .ok()
+                .filter(|parsed| are_query_plans_equal(parsed, node))
+                .map(|_| part)
         })
     }
 
@@ -88,7 +95,11 @@ fn plan_selector_to_ast(select: &Select) -> Selector {
 }
 
 fn plan_time_modifiers_to_ast(time: TimeShift) -> Modifiers {
-    Modifiers { offset_ms: time.offset, offset_expr: None, at: time.at.map(At::Time) }
+    Modifiers {
+        offset_ms: time.offset,
+        offset_expr: None,
+        at: time.at.map(At::Time),
+    }
 }
 
 fn plan_node_to_ast_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
@@ -100,7 +111,10 @@ fn plan_node_to_ast_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
             ExprKind::Call(_) | ExprKind::Aggregate(_) => expr,
             ExprKind::Number { value, .. } if value.is_sign_positive() => expr,
             ExprKind::Selector(s) if s.modifiers == Modifiers::default() => expr,
-            _ => Expr { span: expr.span, kind: ExprKind::Paren(Box::new(expr)) },
+            _ => Expr {
+                span: expr.span,
+                kind: ExprKind::Paren(Box::new(expr)),
+            },
         })
     };
 
@@ -113,11 +127,17 @@ fn plan_node_to_ast_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
             modifiers: Modifiers::default(),
             extended: promql::ast::Extended::None,
         };
-        return Some(Expr { kind: ExprKind::Selector(Box::new(selector)), span: node.span });
+        return Some(Expr {
+            kind: ExprKind::Selector(Box::new(selector)),
+            span: node.span,
+        });
     }
 
     let kind = match &node.kind {
-        Kind::Number(value) => ExprKind::Number { value: *value, is_duration: false },
+        Kind::Number(value) => ExprKind::Number {
+            value: *value,
+            is_duration: false,
+        },
         Kind::Text(text) => ExprKind::String(text.clone()),
         Kind::Bytes(bytes) => ExprKind::Bytes(bytes.clone()),
         Kind::Select(select) => ExprKind::Selector(Box::new(plan_selector_to_ast(select))),
@@ -159,26 +179,36 @@ fn plan_node_to_ast_expr(node: &Node, outline: Option<()>) -> Option<Expr> {
         Kind::Negate(inner) => ExprKind::Unary(true, Box::new(parenthesized(inner)?)),
         Kind::Plus(inner) => ExprKind::Unary(false, Box::new(parenthesized(inner)?)),
     };
-    Some(Expr { kind, span: node.span })
+    Some(Expr {
+        kind,
+        span: node.span,
+    })
 }
 
 fn collect_expression_spans(expr: &Expr, spans: &mut Vec<Span>) {
     spans.push(expr.span);
-    expr.children().into_iter().for_each(|child| collect_expression_spans(child, spans));
+    expr.children()
+        .into_iter()
+        .for_each(|child| collect_expression_spans(child, spans));
 }
 
 fn set_expression_spans<'s>(expr: &mut Expr, spans: &mut impl Iterator<Item = &'s Span>) -> bool {
-    let Some(span) = spans.next() else { return false };
+    let Some(span) = spans.next() else {
+        return false;
+    };
     expr.span = *span;
-    expr.children_mut().into_iter().all(|child| set_expression_spans(child, spans))
+    expr.children_mut()
+        .into_iter()
+        .all(|child| set_expression_spans(child, spans))
 }
 
 /// Whether two plans are equal, ignoring the `evaluate_once` flag of their top nodes.
 fn are_query_plans_equal(a: &Node, b: &Node) -> bool {
     let children_equal =
         |a: &Node, b: &Node| a.evaluate_once == b.evaluate_once && are_query_plans_equal(a, b);
-    let lists_equal =
-        |a: &[Node], b: &[Node]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| children_equal(a, b));
+    let lists_equal = |a: &[Node], b: &[Node]| {
+        a.len() == b.len() && a.iter().zip(b).all(|(a, b)| children_equal(a, b))
+    };
 
     a.span == b.span
         && match (&a.kind, &b.kind) {
@@ -193,7 +223,9 @@ fn are_query_plans_equal(a: &Node, b: &Node) -> bool {
                     && x.time == y.time
                     && children_equal(&x.inner, &y.inner)
             }
-            (Kind::Call(x), Kind::Call(y)) => x.function == y.function && lists_equal(&x.args, &y.args),
+            (Kind::Call(x), Kind::Call(y)) => {
+                x.function == y.function && lists_equal(&x.args, &y.args)
+            }
             (Kind::Aggregate(x), Kind::Aggregate(y)) => {
                 x.op == y.op
                     && x.labels == y.labels
@@ -212,7 +244,9 @@ fn are_query_plans_equal(a: &Node, b: &Node) -> bool {
                     && children_equal(&x.lhs, &y.lhs)
                     && children_equal(&x.rhs, &y.rhs)
             }
-            (Kind::Negate(x), Kind::Negate(y)) | (Kind::Plus(x), Kind::Plus(y)) => children_equal(x, y),
+            (Kind::Negate(x), Kind::Negate(y)) | (Kind::Plus(x), Kind::Plus(y)) => {
+                children_equal(x, y)
+            }
             _ => false,
         }
 }
@@ -238,11 +272,19 @@ mod tests {
 
     fn assert_query_plan_round_trips_through_text(query: &str, expected: &str) {
         let expr = parse(query, &ParseOptions::ALL).unwrap();
-        let ctx = EvalContext::for_range_query(TenantId::anonymous(), 7_200_000, QueryBudget::unlimited());
-        let node =
-            lower::lower_query_to_plan(&expr, StepGrid::for_range_query(-1000, 7_200_000, 60_000), &ctx)
-                .unwrap();
-        let part = PartText::from_plan_node(&node).unwrap_or_else(|| panic!("{query} does not round-trip"));
+        let ctx = EvalContext::for_range_query(
+            TenantId::anonymous(),
+            7_200_000,
+            QueryBudget::unlimited(),
+        );
+        let node = lower::lower_query_to_plan(
+            &expr,
+            StepGrid::for_range_query(-1000, 7_200_000, 60_000),
+            &ctx,
+        )
+        .unwrap();
+        let part = PartText::from_plan_node(&node)
+            .unwrap_or_else(|| panic!("{query} does not round-trip"));
         assert_eq!(part.text, expected);
         assert!(are_query_plans_equal(&part.to_plan_node().unwrap(), &node));
     }
@@ -253,7 +295,10 @@ mod tests {
             "sum by (b, a) (rate(x[5m]))",
             "sum by (a, b) (rate(x[5m]))",
         );
-        assert_query_plan_round_trips_through_text("x @ end() offset -1m", "x @ 7200.000 offset -1m");
+        assert_query_plan_round_trips_through_text(
+            "x @ end() offset -1m",
+            "x @ 7200.000 offset -1m",
+        );
         assert_query_plan_round_trips_through_text("x ^ start() ^ 2", "x ^ ((-1) ^ 2)");
         assert_query_plan_round_trips_through_text("(x + -1) * 2", "(x + (-1)) * 2");
         assert_query_plan_round_trips_through_text("-(x)", "-x");
@@ -280,9 +325,12 @@ mod tests {
     #[test]
     fn argument_of_histogram_count_is_pushed_down_as_counts_only() {
         let expr = parse("histogram_count(sum(h))", &ParseOptions::ALL).unwrap();
-        let ctx = EvalContext::for_instant_query(TenantId::anonymous(), 0, QueryBudget::unlimited());
+        let ctx =
+            EvalContext::for_instant_query(TenantId::anonymous(), 0, QueryBudget::unlimited());
         let node = lower::lower_query_to_plan(&expr, StepGrid::for_instant_query(0), &ctx).unwrap();
-        let Kind::Call(call) = &node.kind else { panic!("a call") };
+        let Kind::Call(call) = &node.kind else {
+            panic!("a call")
+        };
         let part = PartText::from_plan_node(&call.args[0]).unwrap();
         assert!(part.counts_only);
         assert_eq!(part.spans[0], call.args[0].span);

@@ -21,7 +21,10 @@ pub(super) struct Grouping<'g> {
 
 impl<'g> Grouping<'g> {
     pub(super) fn from_aggregation(aggregation: &'g AggregateNode) -> Self {
-        Self { labels: &aggregation.labels, without: aggregation.without }
+        Self {
+            labels: &aggregation.labels,
+            without: aggregation.without,
+        }
     }
 
     fn keeps_label(&self, name: &[u8], has_name: bool) -> bool {
@@ -57,7 +60,10 @@ impl Evaluator<'_> {
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
         match aggregation.op {
-            AggregateOp::Topk | AggregateOp::Bottomk | AggregateOp::Limitk | AggregateOp::LimitRatio => {
+            AggregateOp::Topk
+            | AggregateOp::Bottomk
+            | AggregateOp::Limitk
+            | AggregateOp::LimitRatio => {
                 self.evaluate_topk_like_aggregation(aggregation, span, sink)
             }
             AggregateOp::CountValues => {
@@ -84,14 +90,23 @@ impl Evaluator<'_> {
         }
     }
 
-    fn accumulate_aggregation_groups(&self, aggregation: &AggregateNode) -> Result<Groups, EvalError> {
+    fn accumulate_aggregation_groups(
+        &self,
+        aggregation: &AggregateNode,
+    ) -> Result<Groups, EvalError> {
         let shardable = can_evaluate_expr_per_shard(&aggregation.inner);
         let labels = (shardable
             && !aggregation.without
             && self.can_aggregate_with_only_grouping_labels(&aggregation.inner))
         .then(|| {
-            let name_labels = [model::METRIC_NAME, model::TYPE_LABEL, model::UNIT_LABEL].map(str::to_owned);
-            aggregation.labels.iter().cloned().chain(name_labels).collect()
+            let name_labels =
+                [model::METRIC_NAME, model::TYPE_LABEL, model::UNIT_LABEL].map(str::to_owned);
+            aggregation
+                .labels
+                .iter()
+                .cloned()
+                .chain(name_labels)
+                .collect()
         });
 
         let steps = self.num_steps();
@@ -101,8 +116,15 @@ impl Evaluator<'_> {
             || shardable && aggregation.op != AggregateOp::Quantile,
             |ctx| Groups::new(aggregation.op, steps, &ctx.budget),
             |eval, groups| {
-                let select_options = SelectOptions { labels: labels.as_ref(), ..eval.select_options };
-                Evaluator { select_options, ..*eval }.add_series_to_aggregation_groups(aggregation, groups)
+                let select_options = SelectOptions {
+                    labels: labels.as_ref(),
+                    ..eval.select_options
+                };
+                Evaluator {
+                    select_options,
+                    ..*eval
+                }
+                .add_series_to_aggregation_groups(aggregation, groups)
             },
             Groups::merge,
         )
@@ -111,12 +133,14 @@ impl Evaluator<'_> {
     /// Whether the expression `node` yields one result per selected series and reads no labels
     /// other than the metric name, type and unit.
     fn can_aggregate_with_only_grouping_labels(&self, node: &Node) -> bool {
-        let is_plain_range =
-            |arg: &Node| matches!(arg.kind, Kind::Matrix(..)) && !self.may_collide_after_name_removal(arg);
+        let is_plain_range = |arg: &Node| {
+            matches!(arg.kind, Kind::Matrix(..)) && !self.may_collide_after_name_removal(arg)
+        };
         match &node.kind {
             Kind::Select(_) => true,
             Kind::Call(call) => {
-                matches!(call.function.action, Action::Range(_)) && call.args.iter().any(is_plain_range)
+                matches!(call.function.action, Action::Range(_))
+                    && call.args.iter().any(is_plain_range)
             }
             _ => false,
         }
@@ -128,14 +152,19 @@ impl Evaluator<'_> {
         groups: &mut Groups,
     ) -> Result<(), EvalError> {
         let grouping = Grouping::from_aggregation(aggregation);
-        let site = AggregationSite { span: aggregation.inner.span };
+        let site = AggregationSite {
+            span: aggregation.inner.span,
+        };
         let mut key = Vec::new();
         self.evaluate_vector_to_sink(&aggregation.inner, &mut |column| {
             let has_name = self.is_metric_name_removal_delayed() || !column.drop_name;
             grouping.write_group_key(&column.labels, has_name, &mut key);
             // The metric name is needed only for PromQL warnings and infos about histograms.
-            let name =
-                if has_name && !column.histograms.is_empty() { column.labels.metric_name() } else { "" };
+            let name = if has_name && !column.histograms.is_empty() {
+                column.labels.metric_name()
+            } else {
+                ""
+            };
             groups.add_series_to_aggregation_group(
                 &key,
                 column,
@@ -163,8 +192,11 @@ impl Evaluator<'_> {
             _ => Vec::new(),
         };
 
-        let site = AggregationSite { span: aggregation.inner.span };
-        for mut column in groups.into_aggregation_result_series(&quantiles, site, self.annotations) {
+        let site = AggregationSite {
+            span: aggregation.inner.span,
+        };
+        for mut column in groups.into_aggregation_result_series(&quantiles, site, self.annotations)
+        {
             if !column.is_empty() {
                 sink(&mut column)?;
             }
@@ -173,7 +205,9 @@ impl Evaluator<'_> {
     }
 
     fn annotate_invalid_quantile_bounds(&self, values: &[f64], span: Span) {
-        let (low, high) = values.iter().fold((f64::MAX, f64::MIN), |(l, h), v| (l.min(*v), h.max(*v)));
+        let (low, high) = values
+            .iter()
+            .fold((f64::MAX, f64::MIN), |(l, h), v| (l.min(*v), h.max(*v)));
         self.with_annotations(|annotations| {
             if values.iter().any(|v| v.is_nan()) {
                 annotations.add_invalid_quantile_warning(f64::NAN, span);

@@ -34,12 +34,22 @@ impl Evaluator<'_> {
                     _ => self.evaluate_vector_vector_operation(binary, matching, span, sink),
                 }
             }
-            (ValueType::Vector, _) => {
-                self.evaluate_vector_scalar_operation(binary, &binary.lhs, &binary.rhs, false, span, sink)
-            }
-            (_, ValueType::Vector) => {
-                self.evaluate_vector_scalar_operation(binary, &binary.rhs, &binary.lhs, true, span, sink)
-            }
+            (ValueType::Vector, _) => self.evaluate_vector_scalar_operation(
+                binary,
+                &binary.lhs,
+                &binary.rhs,
+                false,
+                span,
+                sink,
+            ),
+            (_, ValueType::Vector) => self.evaluate_vector_scalar_operation(
+                binary,
+                &binary.rhs,
+                &binary.lhs,
+                true,
+                span,
+                sink,
+            ),
             _ => Err(EvalError::Invalid("expected an instant vector".into())),
         }
     }
@@ -60,7 +70,11 @@ impl Evaluator<'_> {
             self.evaluate_vector_to_sink(vector, &mut |column| {
                 self.apply_scalar_operation_to_series(binary, column, &scalar, swapped, span);
                 column.drop_name |= drops_name;
-                if !is_arithmetic(binary.op) && column.is_empty() { Ok(()) } else { sink(column) }
+                if !is_arithmetic(binary.op) && column.is_empty() {
+                    Ok(())
+                } else {
+                    sink(column)
+                }
             })
         };
         if drops_name {
@@ -79,7 +93,11 @@ impl Evaluator<'_> {
         span: Span,
     ) {
         let op = binary.op;
-        let keep = if binary.return_bool { ComparisonMode::Bool } else { ComparisonMode::Filter };
+        let keep = if binary.return_bool {
+            ComparisonMode::Bool
+        } else {
+            ComparisonMode::Filter
+        };
         if column.histograms.is_empty() && (is_arithmetic(op) || is_comparison(op)) {
             if swapped {
                 let mut values = scalar.to_vec();
@@ -92,7 +110,9 @@ impl Evaluator<'_> {
         }
 
         for (step, value) in scalar.iter().enumerate() {
-            let Some(cell) = column.value_at(step) else { continue };
+            let Some(cell) = column.value_at(step) else {
+                continue;
+            };
             let number = Cell::Float(*value);
             let outcome = if swapped {
                 self.apply_binary_op_to_samples(op, &number, &cell, span)

@@ -44,16 +44,28 @@ enum Statistic {
 type LabeledStatistic = (Option<(String, String)>, Statistic);
 
 impl Evaluator<'_> {
-    pub(super) fn histogram_quantile(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn histogram_quantile(
+        &self,
+        call: &Call,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         let [quantile, vector] = call.args.as_slice() else {
             return fail_with_unexpected_function_arguments(call);
         };
         let values = self.evaluate_scalar(quantile)?;
         self.warn_about_out_of_range_quantiles(&values, quantile.span);
-        self.evaluate_histogram_quantiles_or_fractions(vector, &[(None, Statistic::Quantile(values))], sink)
+        self.evaluate_histogram_quantiles_or_fractions(
+            vector,
+            &[(None, Statistic::Quantile(values))],
+            sink,
+        )
     }
 
-    pub(super) fn histogram_quantiles(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn histogram_quantiles(
+        &self,
+        call: &Call,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         let [vector, label, quantiles @ ..] = call.args.as_slice() else {
             return fail_with_unexpected_function_arguments(call);
         };
@@ -70,7 +82,11 @@ impl Evaluator<'_> {
             distinct.dedup_by(|a, b| a.to_bits() == b.to_bits());
             for value in distinct {
                 let skip_others = |v: &f64| {
-                    if v.to_bits() == value.to_bits() { *v } else { f64::from_bits(SKIPPED_QUANTILE) }
+                    if v.to_bits() == value.to_bits() {
+                        *v
+                    } else {
+                        f64::from_bits(SKIPPED_QUANTILE)
+                    }
                 };
                 let steps = values.iter().map(skip_others).collect();
                 statistics.push((
@@ -82,16 +98,24 @@ impl Evaluator<'_> {
         self.evaluate_histogram_quantiles_or_fractions(vector, &statistics, sink)
     }
 
-    pub(super) fn histogram_fraction(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn histogram_fraction(
+        &self,
+        call: &Call,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         let [lower, upper, vector] = call.args.as_slice() else {
             return fail_with_unexpected_function_arguments(call);
         };
-        let statistic = Statistic::Fraction(self.evaluate_scalar(lower)?, self.evaluate_scalar(upper)?);
+        let statistic =
+            Statistic::Fraction(self.evaluate_scalar(lower)?, self.evaluate_scalar(upper)?);
         self.evaluate_histogram_quantiles_or_fractions(vector, &[(None, statistic)], sink)
     }
 
     fn warn_about_out_of_range_quantiles(&self, values: &[f64], span: Span) {
-        for value in values.iter().filter(|q| q.is_nan() || !(0.0..=1.0).contains(*q)) {
+        for value in values
+            .iter()
+            .filter(|q| q.is_nan() || !(0.0..=1.0).contains(*q))
+        {
             self.with_annotations(|n| n.add_invalid_quantile_warning(*value, span));
         }
     }
@@ -108,7 +132,9 @@ impl Evaluator<'_> {
             let mut buckets = Vec::new();
             let conflicts: Vec<Vec<bool>> = histograms
                 .iter()
-                .map(|histogram| self.find_mixed_classic_native_steps(histogram, &columns, vector.span))
+                .map(|histogram| {
+                    self.find_mixed_classic_native_steps(histogram, &columns, vector.span)
+                })
                 .collect();
 
             for (label, statistic) in statistics {
@@ -118,7 +144,9 @@ impl Evaluator<'_> {
                     if let Some((name, value)) = label {
                         let mut builder = LabelsBuilder::from_labels(&labels);
                         builder.set(name, value);
-                        labels = builder.build().map_err(|e| EvalError::Execution(e.to_string()))?;
+                        labels = builder
+                            .build()
+                            .map_err(|e| EvalError::Execution(e.to_string()))?;
                     }
 
                     let mut column = Column::new_empty(labels, self.num_steps());
@@ -148,7 +176,11 @@ impl Evaluator<'_> {
         let mut histograms: Vec<HistogramSeries> = Vec::new();
         let mut index_for = |labels: Labels, histograms: &mut Vec<HistogramSeries>| {
             *index_by_labels.entry(labels.clone()).or_insert_with(|| {
-                histograms.push(HistogramSeries { labels, buckets: Vec::new(), native: None });
+                histograms.push(HistogramSeries {
+                    labels,
+                    buckets: Vec::new(),
+                    native: None,
+                });
                 histograms.len() - 1
             })
         };
@@ -162,7 +194,11 @@ impl Evaluator<'_> {
                     index_of_series_that_sorts_later(columns, existing, column_index)
                 }));
             }
-            if column.floats.iter().all(|v| crate::column::is_missing_value_marker(*v)) {
+            if column
+                .floats
+                .iter()
+                .all(|v| crate::column::is_missing_value_marker(*v))
+            {
                 continue;
             }
 
@@ -173,7 +209,11 @@ impl Evaluator<'_> {
                     histograms[index].buckets.push((upper, column_index));
                 }
                 _ => {
-                    let name = if self.is_metric_name_removal_delayed() { labels.metric_name() } else { "" };
+                    let name = if self.is_metric_name_removal_delayed() {
+                        labels.metric_name()
+                    } else {
+                        ""
+                    };
                     self.with_annotations(|n| n.add_bad_bucket_label_warning(name, le, span));
                 }
             }
@@ -184,7 +224,9 @@ impl Evaluator<'_> {
             // matter.
             histogram.buckets.sort_by(|a, b| {
                 let labels = || columns.list[a.1].labels.cmp(&columns.list[b.1].labels);
-                a.0.partial_cmp(&b.0).unwrap_or(Ordering::Equal).then_with(labels)
+                a.0.partial_cmp(&b.0)
+                    .unwrap_or(Ordering::Equal)
+                    .then_with(labels)
             });
         }
         histograms
@@ -199,15 +241,19 @@ impl Evaluator<'_> {
         span: Span,
     ) -> Vec<bool> {
         let mut steps = vec![false; self.num_steps()];
-        let Some(native) = histogram.native.filter(|_| !histogram.buckets.is_empty()) else { return steps };
+        let Some(native) = histogram.native.filter(|_| !histogram.buckets.is_empty()) else {
+            return steps;
+        };
         for (step, conflict) in steps.iter_mut().enumerate() {
-            let classic = histogram
-                .buckets
-                .iter()
-                .any(|(_, index)| !crate::column::is_missing_value_marker(columns.list[*index].floats[step]));
+            let classic = histogram.buckets.iter().any(|(_, index)| {
+                !crate::column::is_missing_value_marker(columns.list[*index].floats[step])
+            });
             if classic && columns.list[native].histogram_at(step).is_some() {
-                let name =
-                    if self.is_metric_name_removal_delayed() { histogram.labels.metric_name() } else { "" };
+                let name = if self.is_metric_name_removal_delayed() {
+                    histogram.labels.metric_name()
+                } else {
+                    ""
+                };
                 self.with_annotations(|n| n.add_mixed_classic_native_warning(name, span));
                 *conflict = true;
             }
@@ -226,12 +272,21 @@ impl Evaluator<'_> {
         span: Span,
         out: &mut Column,
     ) {
-        let name = if self.is_metric_name_removal_delayed() { histogram.labels.metric_name() } else { "" };
-        if let Some(h) = histogram.native.and_then(|index| columns.list[index].histogram_at(step)) {
+        let name = if self.is_metric_name_removal_delayed() {
+            histogram.labels.metric_name()
+        } else {
+            ""
+        };
+        if let Some(h) = histogram
+            .native
+            .and_then(|index| columns.list[index].histogram_at(step))
+        {
             let (value, nan_effect) = match statistic {
                 Statistic::Quantile(q) if q[step].to_bits() == SKIPPED_QUANTILE => return,
                 Statistic::Quantile(q) => native_histogram_quantile(q[step], h),
-                Statistic::Fraction(lower, upper) => native_histogram_fraction(lower[step], upper[step], h),
+                Statistic::Fraction(lower, upper) => {
+                    native_histogram_fraction(lower[step], upper[step], h)
+                }
             };
             match (nan_effect, statistic) {
                 (NanEffect::None, _) => {}
@@ -253,7 +308,10 @@ impl Evaluator<'_> {
         for (upper, index) in &histogram.buckets {
             let count = columns.list[*index].floats[step];
             if !crate::column::is_missing_value_marker(count) {
-                buckets.push(ClassicBucket { upper: *upper, count });
+                buckets.push(ClassicBucket {
+                    upper: *upper,
+                    count,
+                });
             }
         }
         if buckets.is_empty() {
@@ -266,7 +324,12 @@ impl Evaluator<'_> {
                 let (value, forced) = classic_histogram_quantile(q[step], buckets);
                 if let Some(forced) = forced {
                     self.with_annotations(|n| {
-                        n.add_forced_monotonicity_info(name, self.grid.time_at_step(step), forced, span)
+                        n.add_forced_monotonicity_info(
+                            name,
+                            self.grid.time_at_step(step),
+                            forced,
+                            span,
+                        )
                     });
                 }
                 value
@@ -280,7 +343,11 @@ impl Evaluator<'_> {
 
 /// Returns whichever of the input series indexes `a` and `b` has the labels that sort later.
 fn index_of_series_that_sorts_later(columns: &Columns, a: usize, b: usize) -> usize {
-    if columns.list[a].labels > columns.list[b].labels { a } else { b }
+    if columns.list[a].labels > columns.list[b].labels {
+        a
+    } else {
+        b
+    }
 }
 
 /// The placeholder φ for a step at which a quantile is not computed.
@@ -289,9 +356,16 @@ const SKIPPED_QUANTILE: u64 = model::STALE_NAN_BITS;
 /// Formats a float like OpenMetrics does in labels: always with a decimal point or an exponent.
 fn format_openmetrics_float(value: f64) -> String {
     let text = format_float_in_go_g_format(value);
-    if value.is_finite() && !text.contains(['.', 'e']) { format!("{text}.0") } else { text }
+    if value.is_finite() && !text.contains(['.', 'e']) {
+        format!("{text}.0")
+    } else {
+        text
+    }
 }
 
 fn fail_with_unexpected_function_arguments(call: &Call) -> Result<(), EvalError> {
-    Err(EvalError::Invalid(format!("unexpected arguments in call to function {:?}", call.function.name)))
+    Err(EvalError::Invalid(format!(
+        "unexpected arguments in call to function {:?}",
+        call.function.name
+    )))
 }

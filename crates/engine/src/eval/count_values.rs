@@ -14,19 +14,27 @@ use crate::plan::{AggregateNode, Kind};
 impl Evaluator<'_> {
     /// Evaluates `count_values`, with one output group for each distinct value in an input group.
     pub(super) fn count_values(&self, aggregation: &AggregateNode) -> Result<Groups, EvalError> {
-        let invalid = |name: String| Err(EvalError::Execution(format!("invalid label name {name}")));
+        let invalid =
+            |name: String| Err(EvalError::Execution(format!("invalid label name {name}")));
         let label = match aggregation.param.as_ref().map(|p| &p.kind) {
             Some(Kind::Text(label)) if !label.is_empty() => label,
             Some(Kind::Text(label)) => return invalid(quote_go_string(label)),
             Some(Kind::Bytes(bytes)) => return invalid(quote_bytes(bytes)),
-            _ => return Err(EvalError::Invalid("expected a label name in count_values".into())),
+            _ => {
+                return Err(EvalError::Invalid(
+                    "expected a label name in count_values".into(),
+                ));
+            }
         };
 
         let mut names = aggregation.labels.clone();
         if !aggregation.without {
             names.push(label.clone());
         }
-        let grouping = Grouping { labels: &names, without: aggregation.without };
+        let grouping = Grouping {
+            labels: &names,
+            without: aggregation.without,
+        };
         let steps = self.num_steps();
         let mut groups = Groups::new(aggregation.op, steps, &self.ctx.budget);
         let mut key = Vec::new();
@@ -50,7 +58,9 @@ impl Evaluator<'_> {
                 };
 
                 builder.set(label, &text);
-                let labels_with_value = builder.build().map_err(|e| EvalError::Execution(e.to_string()))?;
+                let labels_with_value = builder
+                    .build()
+                    .map_err(|e| EvalError::Execution(e.to_string()))?;
                 grouping.write_group_key(&labels_with_value, true, &mut key);
                 increment_aggregation_group_series_count(&mut groups, &key, step)?;
                 previous_bits = bits;

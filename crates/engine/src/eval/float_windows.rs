@@ -89,21 +89,32 @@ impl FloatWindows {
                     }
                 }
             }
-            RangeFn::SumOverTime | RangeFn::AvgOverTime if self.compute_exact_prefix_sums(values) => {
-                let divisor =
-                    |w: &Range<usize>| if func == RangeFn::SumOverTime { 1.0 } else { w.len() as f64 };
+            RangeFn::SumOverTime | RangeFn::AvgOverTime
+                if self.compute_exact_prefix_sums(values) =>
+            {
+                let divisor = |w: &Range<usize>| {
+                    if func == RangeFn::SumOverTime {
+                        1.0
+                    } else {
+                        w.len() as f64
+                    }
+                };
                 self.map_window_index_ranges(out, |w| {
                     (self.prefix_sums[w.end] - self.prefix_sums[w.start]) / divisor(&w)
                 });
             }
-            RangeFn::SumOverTime => self.map_window_values(values, out, meter, kahan::compensated_sum)?,
-            RangeFn::AvgOverTime => self.map_window_values(values, out, meter, kahan::compensated_mean)?,
-            RangeFn::MinOverTime => {
-                self.map_window_values(values, out, meter, |w| min_or_max_value(w, |v, best| v < best))?
+            RangeFn::SumOverTime => {
+                self.map_window_values(values, out, meter, kahan::compensated_sum)?
             }
-            RangeFn::MaxOverTime => {
-                self.map_window_values(values, out, meter, |w| min_or_max_value(w, |v, best| v > best))?
+            RangeFn::AvgOverTime => {
+                self.map_window_values(values, out, meter, kahan::compensated_mean)?
             }
+            RangeFn::MinOverTime => self.map_window_values(values, out, meter, |w| {
+                min_or_max_value(w, |v, best| v < best)
+            })?,
+            RangeFn::MaxOverTime => self.map_window_values(values, out, meter, |w| {
+                min_or_max_value(w, |v, best| v > best)
+            })?,
             RangeFn::CountOverTime => self.map_window_index_ranges(out, |w| w.len() as f64),
             RangeFn::PresentOverTime => self.map_window_index_ranges(out, |_| 1.0),
             RangeFn::LastOverTime => self.map_window_index_ranges(out, |w| values[w.end - 1]),
@@ -124,7 +135,11 @@ impl FloatWindows {
         self.extrapolations.clear();
 
         let extrapolates = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Delta);
-        let divisor = if func == RangeFn::Rate { slide.range as f64 / 1000.0 } else { 1.0 };
+        let divisor = if func == RangeFn::Rate {
+            slide.range as f64 / 1000.0
+        } else {
+            1.0
+        };
         let mut from = 0;
         let mut to = 0;
         let mut entering = self.omitted.iter().peekable();
@@ -148,13 +163,14 @@ impl FloatWindows {
                 while let Some((_, count)) = leaving.next_if(|(time, _)| *time <= start) {
                     omitted -= count;
                 }
-                self.extrapolations.push(Extrapolation::from_window_timestamps(
-                    &timestamps[from..to],
-                    omitted,
-                    start,
-                    end,
-                    divisor,
-                ));
+                self.extrapolations
+                    .push(Extrapolation::from_window_timestamps(
+                        &timestamps[from..to],
+                        omitted,
+                        start,
+                        end,
+                        divisor,
+                    ));
             }
         }
     }
@@ -166,19 +182,26 @@ impl FloatWindows {
         let max_magnitude = (1u64 << 53) / (values.len() as u64 + 1);
         let mut sum = 0;
         self.prefix_sums.resize(values.len() + 1, 0.0);
-        values.iter().zip(&mut self.prefix_sums[1..]).all(|(value, prefix_sum)| {
-            let integer = *value as i64;
-            sum = integer.wrapping_add(sum);
-            *prefix_sum = sum as f64;
-            integer as f64 == *value && integer.unsigned_abs() <= max_magnitude
-        })
+        values
+            .iter()
+            .zip(&mut self.prefix_sums[1..])
+            .all(|(value, prefix_sum)| {
+                let integer = *value as i64;
+                sum = integer.wrapping_add(sum);
+                *prefix_sum = sum as f64;
+                integer as f64 == *value && integer.unsigned_abs() <= max_magnitude
+            })
     }
 
     /// Applies `f` to the sample index range of every non-empty window, and writes the results to
     /// `out`.
     #[inline(always)]
     fn map_window_index_ranges(&self, out: &mut [f64], f: impl Fn(Range<usize>) -> f64) {
-        for (out, window) in out.iter_mut().zip(&self.windows).filter(|(_, w)| w.start < w.end) {
+        for (out, window) in out
+            .iter_mut()
+            .zip(&self.windows)
+            .filter(|(_, w)| w.start < w.end)
+        {
             *out = f(window.clone());
         }
     }
@@ -193,7 +216,11 @@ impl FloatWindows {
         mut meter: Meter<'_>,
         f: impl Fn(&[f64]) -> f64,
     ) -> Result<(), Failure> {
-        for (out, window) in out.iter_mut().zip(&self.windows).filter(|(_, w)| w.start < w.end) {
+        for (out, window) in out
+            .iter_mut()
+            .zip(&self.windows)
+            .filter(|(_, w)| w.start < w.end)
+        {
             meter.count_samples_and_check_budget(window.len())?;
             *out = f(&values[window.clone()]);
         }

@@ -73,7 +73,10 @@ fn histogram_variance(h: &model::Histogram) -> f64 {
     let mean = h.sum / h.count;
     let mut variance = 0.0;
     let mut compensation = 0.0;
-    for bucket in histogram_buckets_in_ascending_order(h).iter().filter(|b| b.count != 0.0) {
+    for bucket in histogram_buckets_in_ascending_order(h)
+        .iter()
+        .filter(|b| b.count != 0.0)
+    {
         let midpoint = if h.has_custom_buckets() {
             (bucket.upper + bucket.lower) / 2.0
         } else if bucket.lower <= 0.0 && bucket.upper >= 0.0 {
@@ -83,13 +86,17 @@ fn histogram_variance(h: &model::Histogram) -> f64 {
             if bucket.upper < 0.0 { -root } else { root }
         };
         let delta = midpoint - mean;
-        (variance, compensation) = compensated_add(bucket.count * delta * delta, variance, compensation);
+        (variance, compensation) =
+            compensated_add(bucket.count * delta * delta, variance, compensation);
     }
     (variance + compensation) / h.count
 }
 
 fn wrong_return_type_error(call: &Call) -> EvalError {
-    EvalError::Invalid(format!("{} does not return the expected type", call.function.name))
+    EvalError::Invalid(format!(
+        "{} does not return the expected type",
+        call.function.name
+    ))
 }
 
 impl Evaluator<'_> {
@@ -110,24 +117,38 @@ impl Evaluator<'_> {
             Action::Date(function) => {
                 self.evaluate_date_function(call, date_function_implementation(function), sink)
             }
-            Action::Histogram(function) => {
-                self.map_histogram_samples(&call.args[0], histogram_function_implementation(function), sink)
-            }
+            Action::Histogram(function) => self.map_histogram_samples(
+                &call.args[0],
+                histogram_function_implementation(function),
+                sink,
+            ),
             // Unreachable in practice: the parser rejects a scalar where a vector is expected.
             Action::Scalar(_) | Action::Query(_) => Err(wrong_return_type_error(call)),
             Action::Vector => {
                 let floats = self.evaluate_scalar(&call.args[0])?;
-                sink(&mut Column { floats, ..Column::default() })
+                sink(&mut Column {
+                    floats,
+                    ..Column::default()
+                })
             }
             Action::Absent => self.evaluate_absent_function(&call.args[0], sink),
             Action::Timestamp => self.evaluate_timestamp_function(call, SampleProperty::Time, sink),
-            Action::StartTimestamp => self.evaluate_timestamp_function(call, SampleProperty::Start, sink),
-            Action::Round => self.evaluate_round_function(call, sink),
-            Action::Clamp => {
-                self.evaluate_clamp_function(Some(&call.args[1]), Some(&call.args[2]), &call.args[0], sink)
+            Action::StartTimestamp => {
+                self.evaluate_timestamp_function(call, SampleProperty::Start, sink)
             }
-            Action::ClampMin => self.evaluate_clamp_function(Some(&call.args[1]), None, &call.args[0], sink),
-            Action::ClampMax => self.evaluate_clamp_function(None, Some(&call.args[1]), &call.args[0], sink),
+            Action::Round => self.evaluate_round_function(call, sink),
+            Action::Clamp => self.evaluate_clamp_function(
+                Some(&call.args[1]),
+                Some(&call.args[2]),
+                &call.args[0],
+                sink,
+            ),
+            Action::ClampMin => {
+                self.evaluate_clamp_function(Some(&call.args[1]), None, &call.args[0], sink)
+            }
+            Action::ClampMax => {
+                self.evaluate_clamp_function(None, Some(&call.args[1]), &call.args[0], sink)
+            }
             Action::Sort => self.stream_sorted(call, SortKey::Value, false, span, sink),
             Action::SortDesc => self.stream_sorted(call, SortKey::Value, true, span, sink),
             Action::SortByLabel => self.stream_sorted(call, SortKey::Labels, false, span, sink),
@@ -152,7 +173,11 @@ impl Evaluator<'_> {
             ScalarFn::MaxOf | ScalarFn::MinOf => {
                 let mut a = self.evaluate_scalar(&call.args[0])?;
                 let b = self.evaluate_scalar(&call.args[1])?;
-                let choose = if function == ScalarFn::MaxOf { math::max_like_go } else { math::min_like_go };
+                let choose = if function == ScalarFn::MaxOf {
+                    math::max_like_go
+                } else {
+                    math::min_like_go
+                };
                 a.iter_mut().zip(b).for_each(|(a, b)| *a = choose(*a, b));
                 a
             }
@@ -160,11 +185,18 @@ impl Evaluator<'_> {
                 let mut series_counts = vec![0u8; self.num_steps()];
                 let mut values = vec![f64::NAN; self.num_steps()];
                 self.evaluate_vector_to_sink(&call.args[0], &mut |column| {
-                    for (step, value) in
-                        column.floats.iter().enumerate().filter(|(_, v)| !is_missing_value_marker(**v))
+                    for (step, value) in column
+                        .floats
+                        .iter()
+                        .enumerate()
+                        .filter(|(_, v)| !is_missing_value_marker(**v))
                     {
                         series_counts[step] = series_counts[step].saturating_add(1);
-                        values[step] = if series_counts[step] == 1 { *value } else { f64::NAN };
+                        values[step] = if series_counts[step] == 1 {
+                            *value
+                        } else {
+                            f64::NAN
+                        };
                     }
                     Ok(())
                 })?;
@@ -187,9 +219,17 @@ impl Evaluator<'_> {
                 column.drop_name = true;
                 for (step, value) in column.floats.iter_mut().enumerate() {
                     let mapped = f(step, *value);
-                    *value = if is_missing_value_marker(*value) { ABSENT } else { mapped };
+                    *value = if is_missing_value_marker(*value) {
+                        ABSENT
+                    } else {
+                        mapped
+                    };
                 }
-                if column.is_empty() { Ok(()) } else { sink(column) }
+                if column.is_empty() {
+                    Ok(())
+                } else {
+                    sink(column)
+                }
             })
         })
     }
@@ -207,7 +247,11 @@ impl Evaluator<'_> {
                 }
                 column.histograms.clear();
                 column.drop_name = true;
-                if column.is_empty() { Ok(()) } else { sink(column) }
+                if column.is_empty() {
+                    Ok(())
+                } else {
+                    sink(column)
+                }
             })
         })
     }
@@ -217,7 +261,11 @@ impl Evaluator<'_> {
         // it.
         let inverse: Vec<f64> = match call.args.get(1) {
             None => vec![1.0; self.num_steps()],
-            Some(to_nearest) => self.evaluate_scalar(to_nearest)?.iter().map(|v| 1.0 / v).collect(),
+            Some(to_nearest) => self
+                .evaluate_scalar(to_nearest)?
+                .iter()
+                .map(|v| 1.0 / v)
+                .collect(),
         };
         self.map_float_samples(&call.args[0], sink, |step, v| {
             (v * inverse[step] + 0.5).floor() / inverse[step]
@@ -232,7 +280,10 @@ impl Evaluator<'_> {
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
         let bound = |node: Option<&Node>, default| {
-            node.map_or_else(|| Ok(vec![default; self.num_steps()]), |n| self.evaluate_scalar(n))
+            node.map_or_else(
+                || Ok(vec![default; self.num_steps()]),
+                |n| self.evaluate_scalar(n),
+            )
         };
         let low = bound(low, f64::NEG_INFINITY)?;
         let high = bound(high, f64::INFINITY)?;
@@ -254,10 +305,17 @@ impl Evaluator<'_> {
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
         let Some(input) = call.args.first() else {
-            let floats = step_times(self.grid).map(|t| f(CivilTime::from_ms(t)) as f64).collect();
-            return sink(&mut Column { floats, ..Column::default() });
+            let floats = step_times(self.grid)
+                .map(|t| f(CivilTime::from_ms(t)) as f64)
+                .collect();
+            return sink(&mut Column {
+                floats,
+                ..Column::default()
+            });
         };
-        self.map_float_samples(input, sink, |_, v| f(CivilTime::from_seconds(math::go_int64(v))) as f64)
+        self.map_float_samples(input, sink, |_, v| {
+            f(CivilTime::from_seconds(math::go_int64(v))) as f64
+        })
     }
 
     fn evaluate_absent_function(&self, arg: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
@@ -272,11 +330,21 @@ impl Evaluator<'_> {
         })?;
 
         let labels = match &arg.kind {
-            Kind::Select(select) => super::labels::result_labels_of_promql_absent(&select.matchers)?,
+            Kind::Select(select) => {
+                super::labels::result_labels_of_promql_absent(&select.matchers)?
+            }
             _ => Labels::empty(),
         };
-        let mut column = Column { labels, floats: missing, ..Column::default() };
-        if column.is_empty() { Ok(()) } else { sink(&mut column) }
+        let mut column = Column {
+            labels,
+            floats: missing,
+            ..Column::default()
+        };
+        if column.is_empty() {
+            Ok(())
+        } else {
+            sink(&mut column)
+        }
     }
 
     fn evaluate_timestamp_function(
@@ -294,14 +362,18 @@ impl Evaluator<'_> {
             };
             match &arg.kind {
                 Kind::Select(_) if is_start && !self.ctx.features.use_start_timestamps => Ok(()),
-                Kind::Select(select) if !arg.evaluate_once => {
-                    self.evaluate_instant_selector_value_or_timestamp(select, property, arg.span, &mut emit)
-                }
+                Kind::Select(select) if !arg.evaluate_once => self
+                    .evaluate_instant_selector_value_or_timestamp(
+                        select, property, arg.span, &mut emit,
+                    ),
                 _ if is_start => Ok(()),
                 _ => self.evaluate_vector_to_sink(arg, &mut |column| {
                     for (step, time) in step_times(self.grid).enumerate() {
-                        column.floats[step] =
-                            if column.has_value(step) { time as f64 / 1000.0 } else { ABSENT };
+                        column.floats[step] = if column.has_value(step) {
+                            time as f64 / 1000.0
+                        } else {
+                            ABSENT
+                        };
                     }
                     column.histograms.clear();
                     emit(column)

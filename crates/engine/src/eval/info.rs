@@ -1,4 +1,5 @@
-//! `info(v, {selector})`: adds labels of info series (by default of `target_info`) to series of the same target.
+//! `info(v, {selector})`: adds labels of info series (by default of `target_info`) to series of the
+//! same target.
 
 use hashbrown::HashMap;
 use model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher, TimeRange};
@@ -38,7 +39,10 @@ impl DataLabelMatchers {
 /// With only negative matchers, the name must also end in `_info`. Otherwise `matchers` is returned
 /// unchanged.
 pub fn info_name_matchers(matchers: Vec<Matcher>) -> Result<Vec<Matcher>, EvalError> {
-    if matchers.iter().any(|m| matches!(m.match_op(), MatchOp::Equal | MatchOp::Regex)) {
+    if matchers
+        .iter()
+        .any(|m| matches!(m.match_op(), MatchOp::Equal | MatchOp::Regex))
+    {
         return Ok(matchers);
     }
     if matchers.is_empty() {
@@ -55,8 +59,10 @@ fn split_info_matchers(call: &Call) -> Result<(Vec<Matcher>, Vec<Matcher>), Eval
         Some(Kind::Select(select)) => &select.matchers,
         _ => &[],
     };
-    let (name_matchers, data): (Vec<Matcher>, Vec<Matcher>) =
-        matchers.iter().cloned().partition(|m| m.name() == METRIC_NAME);
+    let (name_matchers, data): (Vec<Matcher>, Vec<Matcher>) = matchers
+        .iter()
+        .cloned()
+        .partition(|m| m.name() == METRIC_NAME);
     Ok((info_name_matchers(name_matchers)?, data))
 }
 
@@ -69,9 +75,15 @@ pub(crate) fn info_matchers(call: &Call) -> Result<Vec<Matcher>, EvalError> {
 /// Returns the `@` time or offset at which an `info` call reads its info series.
 pub(crate) fn time_modifiers_for_info_function(call: &Call) -> TimeShift {
     match call.args.first().map(Node::selector_evaluation_time) {
-        Some(ReferenceTime::Fixed(time)) => TimeShift { at: Some(time), offset: 0 },
+        Some(ReferenceTime::Fixed(time)) => TimeShift {
+            at: Some(time),
+            offset: 0,
+        },
         Some(ReferenceTime::Before(offset)) => TimeShift { at: None, offset },
-        _ => TimeShift { at: None, offset: 0 },
+        _ => TimeShift {
+            at: None,
+            offset: 0,
+        },
     }
 }
 
@@ -81,21 +93,31 @@ fn instance_and_job_label_values(labels: &Labels) -> [String; 2] {
 }
 
 impl Evaluator<'_> {
-    pub(super) fn evaluate_info_function(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn evaluate_info_function(
+        &self,
+        call: &Call,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         let [base, ..] = call.args.as_slice() else {
-            return Err(EvalError::Invalid("expected an argument in call to function \"info\"".into()));
+            return Err(EvalError::Invalid(
+                "expected an argument in call to function \"info\"".into(),
+            ));
         };
         let shift = time_modifiers_for_info_function(call);
         let (name_matchers, data) = split_info_matchers(call)?;
         let data_matchers = DataLabelMatchers { matchers: data };
 
         let mut columns = self.evaluate_and_collect_vector(base)?;
-        columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        columns
+            .list
+            .sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
 
         // Input series that are info series themselves get no labels added.
         let is_info = |c: &Column| {
             let labels = self.labels_after_name_removal(c);
-            name_matchers.iter().all(|m| m.matches(labels.metric_name()))
+            name_matchers
+                .iter()
+                .all(|m| m.matches(labels.metric_name()))
         };
         let targets: Vec<[String; 2]> = columns
             .list
@@ -107,7 +129,10 @@ impl Evaluator<'_> {
 
         let mut by_target: HashMap<[String; 2], Vec<usize>> = HashMap::new();
         for (index, info) in infos.iter().enumerate() {
-            by_target.entry(instance_and_job_label_values(&info.labels)).or_default().push(index);
+            by_target
+                .entry(instance_and_job_label_values(&info.labels))
+                .or_default()
+                .push(index);
         }
 
         let mut out = Columns::new(&self.ctx.budget);
@@ -118,11 +143,16 @@ impl Evaluator<'_> {
                 continue;
             }
             let candidates = by_target
-                .get(&instance_and_job_label_values(&self.labels_after_name_removal(column)))
+                .get(&instance_and_job_label_values(
+                    &self.labels_after_name_removal(column),
+                ))
                 .map_or(&[][..], Vec::as_slice);
             self.add_info_labels(column, candidates, &infos, &data_matchers, &mut out)?;
         }
-        self.merge_equal_label_sets(out)?.list.iter_mut().try_for_each(sink)
+        self.merge_equal_label_sets(out)?
+            .list
+            .iter_mut()
+            .try_for_each(sink)
     }
 
     /// Reads the info series of the given targets, each identified by its `instance` and `job`.
@@ -157,7 +187,9 @@ impl Evaluator<'_> {
 
         let lookback = self.ctx.lookback_ms;
         let range = TimeRange {
-            after: shift.evaluation_time_for_step(self.grid.start).saturating_sub(lookback),
+            after: shift
+                .evaluation_time_for_step(self.grid.start)
+                .saturating_sub(lookback),
             until: shift.evaluation_time_for_step(self.grid.last_step_time()),
         };
         let mut infos = Vec::new();
@@ -175,7 +207,10 @@ impl Evaluator<'_> {
                 else {
                     continue;
                 };
-                if let Some((_, h)) = data.histograms.iter().find(|(position, _)| *position as usize == index)
+                if let Some((_, h)) = data
+                    .histograms
+                    .iter()
+                    .find(|(position, _)| *position as usize == index)
                 {
                     if !h.is_stale() {
                         let text = format_labels(&data.labels);
@@ -189,13 +224,19 @@ impl Evaluator<'_> {
             }
 
             if let Some(counts) = self.per_step_sample_counts() {
-                for (step, _) in sample_times.iter().enumerate().filter(|(_, timestamp)| timestamp.is_some())
+                for (step, _) in sample_times
+                    .iter()
+                    .enumerate()
+                    .filter(|(_, timestamp)| timestamp.is_some())
                 {
                     counts.add_samples(step, 1, 1);
                 }
             }
             if sample_times.iter().any(Option::is_some) {
-                infos.push(InfoSeries { labels: data.labels.clone(), sample_times });
+                infos.push(InfoSeries {
+                    labels: data.labels.clone(),
+                    sample_times,
+                });
             }
             Ok(())
         })?;
@@ -218,18 +259,25 @@ impl Evaluator<'_> {
         let base = self.labels_after_name_removal(column).into_owned();
         let mut variants: Vec<(Vec<usize>, Column)> = Vec::new();
         for step in 0..self.num_steps() {
-            let Some(cell) = column.value_at(step) else { continue };
+            let Some(cell) = column.value_at(step) else {
+                continue;
+            };
             let chosen = select_newest_info_series(candidates, infos, step)?;
             if chosen.is_empty() && !data_matchers.all_match_empty_value() {
                 continue;
             }
 
-            let index = match variants.iter().position(|(info_indices, _)| *info_indices == chosen) {
+            let index = match variants
+                .iter()
+                .position(|(info_indices, _)| *info_indices == chosen)
+            {
                 Some(index) => index,
                 None => {
                     let labels = merge_info_labels(&base, &chosen, infos, data_matchers)?;
-                    let empty =
-                        Column { drop_name: column.drop_name, ..Column::new_empty(labels, self.num_steps()) };
+                    let empty = Column {
+                        drop_name: column.drop_name,
+                        ..Column::new_empty(labels, self.num_steps())
+                    };
                     variants.push((chosen, empty));
                     variants.len() - 1
                 }
@@ -253,9 +301,14 @@ fn select_newest_info_series(
 ) -> Result<Vec<usize>, EvalError> {
     let mut chosen: Vec<usize> = Vec::new();
     for index in candidates {
-        let Some(time) = infos[*index].sample_times[step] else { continue };
+        let Some(time) = infos[*index].sample_times[step] else {
+            continue;
+        };
         let name = infos[*index].labels.metric_name();
-        let Some(slot) = chosen.iter_mut().find(|other| infos[**other].labels.metric_name() == name) else {
+        let Some(slot) = chosen
+            .iter_mut()
+            .find(|other| infos[**other].labels.metric_name() == name)
+        else {
             chosen.push(*index);
             continue;
         };
@@ -303,5 +356,7 @@ fn merge_info_labels(
     for (name, value) in added.pairs() {
         builder.set(name, value);
     }
-    builder.build().map_err(|e| EvalError::Execution(e.to_string()))
+    builder
+        .build()
+        .map_err(|e| EvalError::Execution(e.to_string()))
 }

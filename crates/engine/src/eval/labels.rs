@@ -22,7 +22,9 @@ pub(super) fn result_labels_of_promql_absent(matchers: &[Matcher]) -> Result<Lab
             builder.remove(matcher.name());
         }
     }
-    builder.build().map_err(|e| EvalError::Execution(e.to_string()))
+    builder
+        .build()
+        .map_err(|e| EvalError::Execution(e.to_string()))
 }
 
 /// Replaces `$1`, `$name`, `${name}` and `$$` in a template, as Go's `Regexp.Expand` does.
@@ -40,7 +42,9 @@ fn expand_replacement_template(template: &str, captures: &regex::Captures<'_>, o
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
         let (name, after) = match rest.strip_prefix('{') {
             Some(inner) => match inner.split_once('}') {
-                Some((name, after)) if !name.is_empty() && name.chars().all(is_word) => (name, after),
+                Some((name, after)) if !name.is_empty() && name.chars().all(is_word) => {
+                    (name, after)
+                }
                 _ => {
                     out.push('$');
                     continue;
@@ -67,11 +71,18 @@ fn expand_replacement_template(template: &str, captures: &regex::Captures<'_>, o
 }
 
 impl Evaluator<'_> {
-    pub(super) fn evaluate_label_replace(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn evaluate_label_replace(
+        &self,
+        call: &Call,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         let [vector, rest @ ..] = call.args.as_slice() else {
             return fail_with_invalid_string_arguments(call);
         };
-        let texts: Vec<&str> = rest.iter().filter_map(promql_string_literal_value).collect();
+        let texts: Vec<&str> = rest
+            .iter()
+            .filter_map(promql_string_literal_value)
+            .collect();
         let [destination, replacement, source_label, pattern] = texts[..] else {
             return fail_with_invalid_string_arguments(call);
         };
@@ -95,11 +106,18 @@ impl Evaluator<'_> {
         })
     }
 
-    pub(super) fn evaluate_label_join(&self, call: &Call, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(super) fn evaluate_label_join(
+        &self,
+        call: &Call,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         let [vector, rest @ ..] = call.args.as_slice() else {
             return fail_with_invalid_string_arguments(call);
         };
-        let texts: Vec<&str> = rest.iter().filter_map(promql_string_literal_value).collect();
+        let texts: Vec<&str> = rest
+            .iter()
+            .filter_map(promql_string_literal_value)
+            .collect();
         let [destination, separator, sources @ ..] = &texts[..] else {
             return fail_with_invalid_string_arguments(call);
         };
@@ -115,7 +133,10 @@ impl Evaluator<'_> {
         }
 
         self.set_label_on_each_series(vector, sink, |labels| {
-            let values: Vec<&str> = sources.iter().map(|name| labels.get(name).unwrap_or("")).collect();
+            let values: Vec<&str> = sources
+                .iter()
+                .map(|name| labels.get(name).unwrap_or(""))
+                .collect();
             Some((destination, values.join(separator)))
         })
     }
@@ -139,7 +160,9 @@ impl Evaluator<'_> {
             if let Some((name, value)) = change(&labels) {
                 let mut builder = LabelsBuilder::from_labels(&labels);
                 builder.set(name, &value);
-                column.labels = builder.build().map_err(|e| EvalError::Execution(e.to_string()))?;
+                column.labels = builder
+                    .build()
+                    .map_err(|e| EvalError::Execution(e.to_string()))?;
                 if name == model::METRIC_NAME {
                     column.drop_name = false;
                 }
@@ -148,7 +171,10 @@ impl Evaluator<'_> {
             }
             Ok(relabeled.push(column)?)
         })?;
-        self.merge_equal_label_sets(relabeled)?.list.iter_mut().try_for_each(sink)
+        self.merge_equal_label_sets(relabeled)?
+            .list
+            .iter_mut()
+            .try_for_each(sink)
     }
 }
 
@@ -163,5 +189,8 @@ fn fail_with_invalid_string_arguments(call: &Call) -> Result<(), EvalError> {
             call.function.name
         )));
     }
-    Err(EvalError::Invalid(format!("expected string arguments in call to function {:?}", call.function.name)))
+    Err(EvalError::Invalid(format!(
+        "expected string arguments in call to function {:?}",
+        call.function.name
+    )))
 }

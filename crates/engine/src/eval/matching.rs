@@ -38,7 +38,11 @@ fn write_vector_matching_signature(
 /// Whether the label `name` is used for vector matching, according to `on` or `ignoring`.
 fn is_vector_matching_label(name: &[u8], matching: &VectorMatching) -> bool {
     let listed = matching.labels.iter().any(|l| l.as_bytes() == name);
-    if matching.on { listed } else { !listed && !is_metadata_label(name) }
+    if matching.on {
+        listed
+    } else {
+        !listed && !is_metadata_label(name)
+    }
 }
 
 fn vector_matching_labels(labels: &Labels, matching: &VectorMatching) -> Labels {
@@ -95,23 +99,33 @@ impl Evaluator<'_> {
         let presence_by_step = |columns: &Columns, indices: &[usize]| {
             let mut present = vec![false; self.num_steps()];
             for column in indices.iter().map(|index| &columns.list[*index]) {
-                present.iter_mut().enumerate().for_each(|(step, present)| *present |= column.has_value(step));
+                present
+                    .iter_mut()
+                    .enumerate()
+                    .for_each(|(step, present)| *present |= column.has_value(step));
             }
             present
         };
         let retain_steps = |column: &mut Column, keep: &dyn Fn(usize) -> bool| {
-            (0..column.floats.len()).filter(|step| !keep(*step)).for_each(|step| column.remove_value(step));
+            (0..column.floats.len())
+                .filter(|step| !keep(*step))
+                .for_each(|step| column.remove_value(step));
         };
 
         for group in &groups {
             if binary.op == BinaryOp::Or {
                 let left = presence_by_step(&lhs, &group.left);
-                group.right.iter().for_each(|index| retain_steps(&mut rhs.list[*index], &|step| !left[step]));
+                group
+                    .right
+                    .iter()
+                    .for_each(|index| retain_steps(&mut rhs.list[*index], &|step| !left[step]));
             } else {
                 let right = presence_by_step(&rhs, &group.right);
                 let keep_if_present = binary.op == BinaryOp::And;
                 group.left.iter().for_each(|index| {
-                    retain_steps(&mut lhs.list[*index], &|step| right[step] == keep_if_present)
+                    retain_steps(&mut lhs.list[*index], &|step| {
+                        right[step] == keep_if_present
+                    })
                 });
             }
         }
@@ -152,7 +166,9 @@ impl Evaluator<'_> {
             for side in [&mut lhs, &mut rhs] {
                 // Sort by the labels without dropped metric names, because one node may already
                 // have removed such a name from its columns while another has not.
-                side.list.sort_by_cached_key(|column| self.labels_after_name_removal(column).into_owned());
+                side.list.sort_by_cached_key(|column| {
+                    self.labels_after_name_removal(column).into_owned()
+                });
             }
             joined = self.join_vectors(binary, matching, span, (&lhs, &rhs), true);
         }
@@ -172,10 +188,16 @@ impl Evaluator<'_> {
     ) -> Result<Columns, EvalError> {
         let swapped = matching.cardinality == Cardinality::OneToMany;
         let (many, one) = if swapped { (rhs, lhs) } else { (lhs, rhs) };
-        let loses_label =
-            |column: &Column| matching.include.iter().any(|name| column.labels.get(name).is_some());
+        let loses_label = |column: &Column| {
+            matching
+                .include
+                .iter()
+                .any(|name| column.labels.get(name).is_some())
+        };
         if self.sees_only_series_subset && many.list.iter().any(loses_label) {
-            return Err(EvalError::Invalid("series on other nodes may get the same labels".into()));
+            return Err(EvalError::Invalid(
+                "series on other nodes may get the same labels".into(),
+            ));
         }
 
         let (fill_one, fill_many) = if swapped {
@@ -202,8 +224,10 @@ impl Evaluator<'_> {
             self.ctx.budget.check_cancellation_and_limits()?;
             match join.join_series_in_match_group(&group) {
                 Err(EvalError::Execution(text)) if continue_after_errors => {
-                    smallest_error =
-                        Some(smallest_error.map_or(text.clone(), |smallest_error| smallest_error.min(text)));
+                    smallest_error = Some(
+                        smallest_error
+                            .map_or(text.clone(), |smallest_error| smallest_error.min(text)),
+                    );
                 }
                 other => other?,
             }
@@ -240,7 +264,8 @@ impl Join<'_, '_> {
         }
 
         let steps = self.eval.num_steps();
-        let is_single_match = group.left.len() == 1 && self.fill_one.is_none() && self.fill_many.is_none();
+        let is_single_match =
+            group.left.len() == 1 && self.fill_one.is_none() && self.fill_many.is_none();
         // The steps at which this match group has already produced a match: in total, and for each
         // result label set.
         let mut matched = vec![false; if is_single_match { 0 } else { steps }];
@@ -255,7 +280,8 @@ impl Join<'_, '_> {
                     &self.eval.labels_after_name_removal(l),
                     &self.eval.labels_after_name_removal(r),
                 );
-                let (column, hits) = self.apply_binary_op_to_series_pair(l, r, labels, !is_single_match);
+                let (column, hits) =
+                    self.apply_binary_op_to_series_pair(l, r, labels, !is_single_match);
                 self.record_matched_steps_or_fail_on_duplicate(
                     &mut matched,
                     &mut matched_by_labels,
@@ -267,9 +293,17 @@ impl Join<'_, '_> {
             if let Some(fill) = self.fill_one {
                 let l = &self.many.list[*left];
                 let labels = self.eval.labels_after_name_removal(l);
-                let mut filler = Column::new_empty(vector_matching_labels(&labels, self.matching), steps);
-                let needs_fill = |step: usize| !group.right.iter().any(|r| self.one.list[*r].has_value(step));
-                (0..steps).filter(|step| needs_fill(*step)).for_each(|step| filler.floats[step] = fill);
+                let mut filler =
+                    Column::new_empty(vector_matching_labels(&labels, self.matching), steps);
+                let needs_fill = |step: usize| {
+                    !group
+                        .right
+                        .iter()
+                        .any(|r| self.one.list[*r].has_value(step))
+                };
+                (0..steps)
+                    .filter(|step| needs_fill(*step))
+                    .for_each(|step| filler.floats[step] = fill);
                 let result = self.joined_series_labels(&labels, &filler.labels);
                 let (column, hits) = self.apply_binary_op_to_series_pair(l, &filler, result, true);
                 self.record_matched_steps_or_fail_on_duplicate(
@@ -286,8 +320,11 @@ impl Join<'_, '_> {
             for right in &group.right {
                 let r = &self.one.list[*right];
                 let labels = self.eval.labels_after_name_removal(r);
-                let mut filler = Column::new_empty(vector_matching_labels(&labels, self.matching), steps);
-                (0..steps).filter(|step| !matched[*step]).for_each(|step| filler.floats[step] = fill);
+                let mut filler =
+                    Column::new_empty(vector_matching_labels(&labels, self.matching), steps);
+                (0..steps)
+                    .filter(|step| !matched[*step])
+                    .for_each(|step| filler.floats[step] = fill);
                 let result = self.joined_series_labels(&filler.labels, &labels);
                 let (column, _) = self.apply_binary_op_to_series_pair(&filler, r, result, false);
                 self.push_result_series_unless_empty(column)?;
@@ -309,21 +346,30 @@ impl Join<'_, '_> {
         let many = self.many;
         let steps = self.eval.num_steps();
         let many_has_value = self.many_has_value.get_or_insert_with(|| {
-            (0..steps).map(|step| many.list.iter().any(|column| column.has_value(step))).collect()
+            (0..steps)
+                .map(|step| many.list.iter().any(|column| column.has_value(step)))
+                .collect()
         });
 
         // Check every step for duplicates on the "one" side of the join if this node evaluates only
         // a subset of the series: another node may have a series on the "many" side at any step.
-        let check_all_steps =
-            self.fill_one.is_some() || self.fill_many.is_some() || self.eval.sees_only_series_subset;
+        let check_all_steps = self.fill_one.is_some()
+            || self.fill_many.is_some()
+            || self.eval.sees_only_series_subset;
         for step in (0..steps).filter(|step| many_has_value[*step] || check_all_steps) {
-            let mut present = right.iter().map(|index| &self.one.list[*index]).filter(|c| c.has_value(step));
-            let (Some(first), Some(second)) = (present.next(), present.next()) else { continue };
+            let mut present = right
+                .iter()
+                .map(|index| &self.one.list[*index])
+                .filter(|c| c.has_value(step));
+            let (Some(first), Some(second)) = (present.next(), present.next()) else {
+                continue;
+            };
             let group = format_labels(&vector_matching_labels(
                 &self.eval.labels_after_name_removal(second),
                 self.matching,
             ));
-            let mut both = [first, second].map(|c| format_labels(&self.eval.labels_after_name_removal(c)));
+            let mut both =
+                [first, second].map(|c| format_labels(&self.eval.labels_after_name_removal(c)));
             both.sort();
             return Err(EvalError::Execution(format!(
                 "found duplicate series for the match group {group} on the {} hand-side of the operation: [{}, {}]\
@@ -350,14 +396,22 @@ impl Join<'_, '_> {
         }
 
         let one_to_one = self.matching.cardinality == Cardinality::OneToOne;
-        if one_to_one && matched.iter().zip(&hits).any(|(before, now)| *before && *now) {
+        if one_to_one
+            && matched
+                .iter()
+                .zip(&hits)
+                .any(|(before, now)| *before && *now)
+        {
             return Err(EvalError::Execution(
                 "multiple matches for labels: many-to-one matching must be explicit (group_left/group_right)"
                     .into(),
             ));
         }
 
-        matched.iter_mut().zip(&hits).for_each(|(seen, now)| *seen |= *now);
+        matched
+            .iter_mut()
+            .zip(&hits)
+            .for_each(|(seen, now)| *seen |= *now);
         if one_to_one {
             return Ok(());
         }
@@ -369,10 +423,14 @@ impl Join<'_, '_> {
             Some(before) => {
                 if before.iter().zip(&hits).any(|(a, b)| *a && *b) {
                     return Err(EvalError::Execution(
-                        "multiple matches for labels: grouping labels must ensure unique matches".into(),
+                        "multiple matches for labels: grouping labels must ensure unique matches"
+                            .into(),
                     ));
                 }
-                before.iter_mut().zip(&hits).for_each(|(seen, now)| *seen |= *now);
+                before
+                    .iter_mut()
+                    .zip(&hits)
+                    .for_each(|(seen, now)| *seen |= *now);
             }
         }
         Ok(())
@@ -388,17 +446,31 @@ impl Join<'_, '_> {
         track_hits: bool,
     ) -> (Column, Vec<bool>) {
         let op = self.binary.op;
-        let (l, r) = if self.swapped { (one, many) } else { (many, one) };
+        let (l, r) = if self.swapped {
+            (one, many)
+        } else {
+            (many, one)
+        };
         let only_floats = l.histograms.is_empty() && r.histograms.is_empty();
-        let mut column = Column { labels, drop_name: self.binary.return_bool, ..Column::default() };
+        let mut column = Column {
+            labels,
+            drop_name: self.binary.return_bool,
+            ..Column::default()
+        };
         let mut hits = Vec::new();
 
         if only_floats && (is_arithmetic(op) || is_comparison(op)) {
-            let mode = if self.binary.return_bool { ComparisonMode::Bool } else { ComparisonMode::Filter };
+            let mode = if self.binary.return_bool {
+                ComparisonMode::Bool
+            } else {
+                ComparisonMode::Filter
+            };
             column.floats.clone_from(&l.floats);
             apply_binary_op_to_floats(op, &mut column.floats, &r.floats, mode, false);
             if track_hits {
-                hits = (0..l.floats.len()).map(|step| l.has_value(step) && r.has_value(step)).collect();
+                hits = (0..l.floats.len())
+                    .map(|step| l.has_value(step) && r.has_value(step))
+                    .collect();
             }
             return (column, hits);
         }
@@ -408,8 +480,12 @@ impl Join<'_, '_> {
             hits = vec![false; l.floats.len()];
         }
         for step in 0..l.floats.len() {
-            let (Some(a), Some(b)) = (l.value_at(step), r.value_at(step)) else { continue };
-            let Some(outcome) = self.eval.apply_binary_op_to_samples(op, &a, &b, self.span) else { continue };
+            let (Some(a), Some(b)) = (l.value_at(step), r.value_at(step)) else {
+                continue;
+            };
+            let Some(outcome) = self.eval.apply_binary_op_to_samples(op, &a, &b, self.span) else {
+                continue;
+            };
             if let Some(hit) = hits.get_mut(step) {
                 *hit = true;
             }
@@ -430,15 +506,20 @@ impl Join<'_, '_> {
         let matching = self.matching;
         let drop_name = is_arithmetic(self.binary.op)
             || (self.binary.return_bool && !self.eval.is_metric_name_removal_delayed());
-        let labels = if drop_name { without_metadata_labels(many) } else { many.clone() };
+        let labels = if drop_name {
+            without_metadata_labels(many)
+        } else {
+            many.clone()
+        };
         let base = if matching.cardinality == Cardinality::OneToOne {
-            labels.filter_labels_by_name(|name| matching.labels.iter().any(|l| l == name) == matching.on)
+            labels.filter_labels_by_name(|name| {
+                matching.labels.iter().any(|l| l == name) == matching.on
+            })
         } else {
             labels
         };
-        matching
-            .include
-            .iter()
-            .fold(base, |labels, name| labels.with_label(name, one.get(name).unwrap_or("")))
+        matching.include.iter().fold(base, |labels, name| {
+            labels.with_label(name, one.get(name).unwrap_or(""))
+        })
     }
 }

@@ -17,7 +17,10 @@ impl<'b> Meter<'b> {
     const SAMPLES_PER_SERIES: usize = 1 << 10;
 
     pub(super) fn new(budget: &'b QueryBudget) -> Self {
-        Self { budget, samples_since_check: 0 }
+        Self {
+            budget,
+            samples_since_check: 0,
+        }
     }
 
     /// Records that `samples` samples are about to be processed. Fails if the query budget stops

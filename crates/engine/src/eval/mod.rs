@@ -145,8 +145,13 @@ impl<'a> Evaluator<'a> {
     /// Returns an evaluator for only the first step, if `node` is step-invariant and the grid has
     /// several steps.
     fn first_step_evaluator(&self, node: &Node) -> Option<Self> {
-        (node.evaluate_once && self.grid.count > 1)
-            .then(|| self.with_grid(StepGrid { start: self.grid.start, step: self.grid.step, count: 1 }))
+        (node.evaluate_once && self.grid.count > 1).then(|| {
+            self.with_grid(StepGrid {
+                start: self.grid.start,
+                step: self.grid.step,
+                count: 1,
+            })
+        })
     }
 
     fn with_annotations<R>(&self, add: impl FnOnce(&mut Annotations) -> R) -> R {
@@ -162,22 +167,30 @@ impl<'a> Evaluator<'a> {
                 ValueType::Scalar => Ok(self.scalar_to_matrix(&self.evaluate_scalar(node)?)),
                 ValueType::String | ValueType::Matrix => Err(EvalError::Invalid(format!(
                     "invalid expression type {:?} for range query, must be Scalar or instant Vector",
-                    if kind == ValueType::String { "string" } else { "range vector" }
+                    if kind == ValueType::String {
+                        "string"
+                    } else {
+                        "range vector"
+                    }
                 ))),
             };
         }
 
         let time = self.grid.start;
         match (kind, &node.kind) {
-            (ValueType::Scalar, _) => {
-                Ok(Value::Scalar(Point { timestamp: time, value: self.evaluate_scalar(node)?[0] }))
-            }
+            (ValueType::Scalar, _) => Ok(Value::Scalar(Point {
+                timestamp: time,
+                value: self.evaluate_scalar(node)?[0],
+            })),
             (ValueType::String, Kind::Text(text)) => Ok(Value::String(text.clone(), time)),
-            (ValueType::String, Kind::Bytes(bytes)) => {
-                Ok(Value::String(String::from_utf8_lossy(bytes).into_owned(), time))
-            }
+            (ValueType::String, Kind::Bytes(bytes)) => Ok(Value::String(
+                String::from_utf8_lossy(bytes).into_owned(),
+                time,
+            )),
             (ValueType::Vector, _) => self.evaluate_to_instant_vector(node),
-            (ValueType::Matrix, Kind::Matrix(select, range)) => self.evaluate_range_selector(select, *range),
+            (ValueType::Matrix, Kind::Matrix(select, range)) => {
+                self.evaluate_range_selector(select, *range)
+            }
             (ValueType::Matrix, Kind::Subquery(sub)) => {
                 let Some(grid) = self.subquery_evaluation_steps(sub) else {
                     return Ok(Value::Matrix(Vec::new()));
@@ -189,9 +202,17 @@ impl<'a> Evaluator<'a> {
     }
 
     fn scalar_to_matrix(&self, values: &[f64]) -> Value {
-        let floats =
-            step_times(self.grid).zip(values).map(|(timestamp, v)| Point { timestamp, value: *v }).collect();
-        Value::Matrix(vec![Series { floats, ..Series::default() }])
+        let floats = step_times(self.grid)
+            .zip(values)
+            .map(|(timestamp, v)| Point {
+                timestamp,
+                value: *v,
+            })
+            .collect();
+        Value::Matrix(vec![Series {
+            floats,
+            ..Series::default()
+        }])
     }
 
     fn evaluate_to_matrix(&self, node: &Node) -> Result<Value, EvalError> {
@@ -201,22 +222,41 @@ impl<'a> Evaluator<'a> {
 
         // A result series takes twice the memory of the column (one value per step) that it is
         // built from, but each column is freed as soon as it is converted.
-        let columns = self.collect_result_series(node)?.into_vec_keeping_memory_reserved();
+        let columns = self
+            .collect_result_series(node)?
+            .into_vec_keeping_memory_reserved();
         let mut matrix = Vec::with_capacity(columns.len());
         for column in columns {
-            let mut series = Series { labels: column.labels.clone(), ..Series::default() };
+            let mut series = Series {
+                labels: column.labels.clone(),
+                ..Series::default()
+            };
             if column.histograms.is_empty() {
                 series.floats.reserve_exact(column.floats.len());
                 let present = step_times(self.grid)
                     .zip(&column.floats)
                     .filter(|(_, v)| !crate::column::is_missing_value_marker(**v));
-                series.floats.extend(present.map(|(timestamp, value)| Point { timestamp, value: *value }));
+                series
+                    .floats
+                    .extend(present.map(|(timestamp, value)| Point {
+                        timestamp,
+                        value: *value,
+                    }));
             }
-            for (step, timestamp) in step_times(self.grid).enumerate().take(column.histograms.len()) {
+            for (step, timestamp) in step_times(self.grid)
+                .enumerate()
+                .take(column.histograms.len())
+            {
                 if let Some(histogram) = column.histogram_at(step) {
-                    series.histograms.push(HistogramPoint { timestamp, histogram: histogram.clone() });
+                    series.histograms.push(HistogramPoint {
+                        timestamp,
+                        histogram: histogram.clone(),
+                    });
                 } else if !crate::column::is_missing_value_marker(column.floats[step]) {
-                    series.floats.push(Point { timestamp, value: column.floats[step] });
+                    series.floats.push(Point {
+                        timestamp,
+                        value: column.floats[step],
+                    });
                 }
             }
 
@@ -236,10 +276,16 @@ impl<'a> Evaluator<'a> {
             let value = match column.value_at(0) {
                 None => continue,
                 Some(crate::column::Cell::Float(value)) => SampleValue::Float(value),
-                Some(crate::column::Cell::Histogram(histogram)) => SampleValue::Histogram(histogram),
+                Some(crate::column::Cell::Histogram(histogram)) => {
+                    SampleValue::Histogram(histogram)
+                }
             };
             self.ctx.budget.charge_memory(column.memory_bytes())?;
-            samples.push(Sample { labels: column.labels.clone(), timestamp, value });
+            samples.push(Sample {
+                labels: column.labels.clone(),
+                timestamp,
+                value,
+            });
         }
         Ok(Value::Vector(samples))
     }
@@ -255,10 +301,21 @@ impl<'a> Evaluator<'a> {
         }
 
         if self.ctx.is_instant && sorting::expression_returns_sorted_series(node) {
-            return if any_name_dropped { self.merge_equal_label_sets(columns) } else { Ok(columns) };
+            return if any_name_dropped {
+                self.merge_equal_label_sets(columns)
+            } else {
+                Ok(columns)
+            };
         }
-        columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
-        if any_name_dropped && columns.list.windows(2).any(|pair| pair[0].labels == pair[1].labels) {
+        columns
+            .list
+            .sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        if any_name_dropped
+            && columns
+                .list
+                .windows(2)
+                .any(|pair| pair[0].labels == pair[1].labels)
+        {
             columns = self.merge_equal_label_sets(columns)?;
         }
         Ok(columns)
@@ -270,7 +327,9 @@ impl<'a> Evaluator<'a> {
             || can_evaluate_expr_per_shard(node),
             |ctx| Columns::new(&ctx.budget),
             |eval, columns| {
-                eval.evaluate_vector_to_sink(node, &mut |column| Ok(columns.push(std::mem::take(column))?))
+                eval.evaluate_vector_to_sink(node, &mut |column| {
+                    Ok(columns.push(std::mem::take(column))?)
+                })
             },
             |columns, more| {
                 columns.append(more);
@@ -280,7 +339,11 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Evaluates a vector and passes its columns to `sink` one at a time.
-    pub(crate) fn evaluate_vector_to_sink(&self, node: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    pub(crate) fn evaluate_vector_to_sink(
+        &self,
+        node: &Node,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         self.check_query_time_and_memory_limits()?;
         if let Some(first) = self.first_step_evaluator(node) {
             let steps = self.num_steps();
@@ -297,7 +360,11 @@ impl<'a> Evaluator<'a> {
         self.dispatch_vector_expression(node, sink)
     }
 
-    fn dispatch_vector_expression(&self, node: &Node, sink: &mut Sink<'_>) -> Result<(), EvalError> {
+    fn dispatch_vector_expression(
+        &self,
+        node: &Node,
+        sink: &mut Sink<'_>,
+    ) -> Result<(), EvalError> {
         if let Some(part_index) = node.remote_part {
             return self.emit_remote_subexpression_result(node, part_index, sink);
         }
@@ -305,19 +372,25 @@ impl<'a> Evaluator<'a> {
         match &node.kind {
             Kind::Select(select) => self.evaluate_instant_selector(select, node.span, sink),
             Kind::Call(call) => self.evaluate_vector_function_call(call, node.span, sink),
-            Kind::Aggregate(aggregation) => self.evaluate_aggregation_to_sink(aggregation, node.span, sink),
+            Kind::Aggregate(aggregation) => {
+                self.evaluate_aggregation_to_sink(aggregation, node.span, sink)
+            }
             Kind::Binary(binary) => self.evaluate_binary_operation(binary, node.span, sink),
             Kind::Plus(inner) => self.evaluate_vector_to_sink(inner, sink),
-            Kind::Negate(inner) => self.evaluate_merging_duplicate_label_sets(inner, sink, |sink| {
-                self.evaluate_vector_to_sink(inner, &mut |column| {
-                    column.drop_name = true;
-                    operators::negate_series_values(column);
-                    sink(column)
+            Kind::Negate(inner) => {
+                self.evaluate_merging_duplicate_label_sets(inner, sink, |sink| {
+                    self.evaluate_vector_to_sink(inner, &mut |column| {
+                        column.drop_name = true;
+                        operators::negate_series_values(column);
+                        sink(column)
+                    })
                 })
-            }),
-            Kind::Number(_) | Kind::Text(_) | Kind::Bytes(_) | Kind::Matrix(..) | Kind::Subquery(_) => {
-                Err(EvalError::Invalid("expected an instant vector".into()))
             }
+            Kind::Number(_)
+            | Kind::Text(_)
+            | Kind::Bytes(_)
+            | Kind::Matrix(..)
+            | Kind::Subquery(_) => Err(EvalError::Invalid("expected an instant vector".into())),
         }
     }
 
@@ -325,7 +398,10 @@ impl<'a> Evaluator<'a> {
     pub(crate) fn evaluate_scalar(&self, node: &Node) -> Result<Vec<f64>, EvalError> {
         self.check_step_count_and_memory_limits()?;
         if let Some(first) = self.first_step_evaluator(node) {
-            return Ok(vec![first.dispatch_scalar_expression(node)?[0]; self.num_steps()]);
+            return Ok(vec![
+                first.dispatch_scalar_expression(node)?[0];
+                self.num_steps()
+            ]);
         }
         self.dispatch_scalar_expression(node)
     }

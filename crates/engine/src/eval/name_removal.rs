@@ -60,7 +60,8 @@ impl Evaluator<'_> {
 
         if !self.may_collide_after_name_removal(input) {
             return produce(&mut |column| {
-                if self.type_labels.get() == TypeLabels::Unseen && has_type_or_unit(&column.labels) {
+                if self.type_labels.get() == TypeLabels::Unseen && has_type_or_unit(&column.labels)
+                {
                     self.type_labels.set(TypeLabels::Seen);
                     return Err(EvalError::Invalid("series have types".into()));
                 }
@@ -86,8 +87,9 @@ impl Evaluator<'_> {
             self.ctx.features.type_and_unit_labels || self.type_labels.get() == TypeLabels::Allowed;
         match &node.kind {
             Kind::Select(select) | Kind::Matrix(select, _) => {
-                let is_exact_name =
-                    |m: &model::Matcher| m.name() == METRIC_NAME && m.match_op() == model::MatchOp::Equal;
+                let is_exact_name = |m: &model::Matcher| {
+                    m.name() == METRIC_NAME && m.match_op() == model::MatchOp::Equal
+                };
                 may_have_type_labels || !select.matchers.iter().any(is_exact_name)
             }
             Kind::Subquery(sub) => self.may_collide_after_name_removal(&sub.inner),
@@ -97,7 +99,11 @@ impl Evaluator<'_> {
             Kind::Call(call) => !matches!(
                 call.function.action,
                 Action::Range(
-                    RangeFn::Rate | RangeFn::Increase | RangeFn::Delta | RangeFn::Irate | RangeFn::Idelta
+                    RangeFn::Rate
+                        | RangeFn::Increase
+                        | RangeFn::Delta
+                        | RangeFn::Irate
+                        | RangeFn::Idelta
                 ) | Action::Float(_)
                     | Action::Round
                     | Action::Vector
@@ -118,7 +124,12 @@ impl Evaluator<'_> {
     /// step.
     pub(super) fn merge_equal_label_sets(&self, columns: Columns) -> Result<Columns, EvalError> {
         let mut seen: HashMap<Labels, usize> = HashMap::with_capacity(columns.list.len());
-        if columns.list.iter().enumerate().all(|(index, c)| seen.insert(c.labels.clone(), index).is_none()) {
+        if columns
+            .list
+            .iter()
+            .enumerate()
+            .all(|(index, c)| seen.insert(c.labels.clone(), index).is_none())
+        {
             return Ok(columns);
         }
 
@@ -131,7 +142,9 @@ impl Evaluator<'_> {
                     seen.insert(column.labels.clone(), merged.list.len());
                     merged.push(column)?;
                 }
-                Some(index) => merge_non_overlapping_result_series(&mut merged.list[*index], &column)?,
+                Some(index) => {
+                    merge_non_overlapping_result_series(&mut merged.list[*index], &column)?
+                }
             }
         }
         Ok(merged)

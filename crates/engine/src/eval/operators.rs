@@ -1,4 +1,5 @@
-//! Operators on single values and on columns: arithmetic, comparison, trimming, on floats and histograms.
+//! Operators on single values and on columns: arithmetic, comparison, trimming, on floats and
+//! histograms.
 
 use std::sync::Arc;
 
@@ -94,10 +95,15 @@ pub(super) fn apply_binary_op_to_scalars(
     }
     arithmetic!(op, run, {
         if !is_comparison(op) {
-            let text = format!("operator {:?} not allowed for Scalar operations", operator_symbol(op));
+            let text = format!(
+                "operator {:?} not allowed for Scalar operations",
+                operator_symbol(op)
+            );
             return Err(EvalError::Invalid(text));
         }
-        lhs.iter_mut().zip(rhs).for_each(|(l, r)| *l = f64::from(u8::from(comparison_holds(op, *l, *r))));
+        lhs.iter_mut()
+            .zip(rhs)
+            .for_each(|(l, r)| *l = f64::from(u8::from(comparison_holds(op, *l, *r))));
     });
     Ok(())
 }
@@ -126,7 +132,11 @@ pub(super) fn apply_binary_op_to_floats(
             let f = $f;
             for (l, r) in lhs.iter_mut().zip(rhs) {
                 let value = f(*l, *r);
-                *l = if is_missing_value_marker(*l) || is_missing_value_marker(*r) { ABSENT } else { value };
+                *l = if is_missing_value_marker(*l) || is_missing_value_marker(*r) {
+                    ABSENT
+                } else {
+                    value
+                };
             }
         }};
     }
@@ -149,7 +159,11 @@ pub(super) fn apply_binary_op_to_floats(
 
 /// Negates all floats and histograms of `column`.
 pub(super) fn negate_series_values(column: &mut Column) {
-    for value in column.floats.iter_mut().filter(|v| !is_missing_value_marker(**v)) {
+    for value in column
+        .floats
+        .iter_mut()
+        .filter(|v| !is_missing_value_marker(**v))
+    {
         *value = -*value;
     }
     for histogram in column.histograms.iter_mut().flatten() {
@@ -188,7 +202,10 @@ impl Evaluator<'_> {
         let (left, right) = match (lhs, rhs) {
             (Cell::Float(l), Cell::Float(r)) => {
                 if is_comparison(op) {
-                    return Some(CellOutcome { value: lhs.clone(), keep: comparison_holds(op, *l, *r) });
+                    return Some(CellOutcome {
+                        value: lhs.clone(),
+                        keep: comparison_holds(op, *l, *r),
+                    });
                 }
                 let mut value = [*l];
                 if is_arithmetic(op) {
@@ -216,7 +233,12 @@ impl Evaluator<'_> {
                     }
                     _ => {
                         self.with_annotations(|n| {
-                            n.add_incompatible_types_info("histogram", operator_symbol(op), "float", span)
+                            n.add_incompatible_types_info(
+                                "histogram",
+                                operator_symbol(op),
+                                "float",
+                                span,
+                            )
                         });
                         return None;
                     }
@@ -225,16 +247,25 @@ impl Evaluator<'_> {
             }
             (Cell::Histogram(l), Cell::Histogram(r)) => match op {
                 BinaryOp::Eq => {
-                    return Some(CellOutcome { value: lhs.clone(), keep: histograms_equal(l, r) });
+                    return Some(CellOutcome {
+                        value: lhs.clone(),
+                        keep: histograms_equal(l, r),
+                    });
                 }
                 BinaryOp::Ne => {
-                    return Some(CellOutcome { value: lhs.clone(), keep: !histograms_equal(l, r) });
+                    return Some(CellOutcome {
+                        value: lhs.clone(),
+                        keep: !histograms_equal(l, r),
+                    });
                 }
                 BinaryOp::Add | BinaryOp::Sub => {
                     let mut h = (**l).clone();
                     let adding = op == BinaryOp::Add;
-                    let outcome =
-                        if adding { add_histogram(&mut h, r) } else { subtract_histogram(&mut h, r) };
+                    let outcome = if adding {
+                        add_histogram(&mut h, r)
+                    } else {
+                        subtract_histogram(&mut h, r)
+                    };
                     let Ok(outcome) = outcome else {
                         self.with_annotations(|n| {
                             n.add_incompatible_buckets_warning(operator_symbol(op), span)
@@ -242,12 +273,20 @@ impl Evaluator<'_> {
                         return None;
                     };
 
-                    let operation = if adding { Operation::Addition } else { Operation::Subtraction };
+                    let operation = if adding {
+                        Operation::Addition
+                    } else {
+                        Operation::Subtraction
+                    };
                     if outcome.bounds_reconciled {
-                        self.with_annotations(|n| n.add_mismatched_custom_buckets_info(operation, span));
+                        self.with_annotations(|n| {
+                            n.add_mismatched_custom_buckets_info(operation, span)
+                        });
                     }
                     if outcome.resets_collide {
-                        self.with_annotations(|n| n.add_counter_reset_collision_warning(operation, span));
+                        self.with_annotations(|n| {
+                            n.add_counter_reset_collision_warning(operation, span)
+                        });
                     }
                     if !adding {
                         h.reset_hint = ResetHint::Gauge;
@@ -258,7 +297,9 @@ impl Evaluator<'_> {
             },
         };
 
-        self.with_annotations(|n| n.add_incompatible_types_info(left, operator_symbol(op), right, span));
+        self.with_annotations(|n| {
+            n.add_incompatible_types_info(left, operator_symbol(op), right, span)
+        });
         None
     }
 }

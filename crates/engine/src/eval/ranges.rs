@@ -47,8 +47,10 @@ impl Evaluator<'_> {
         func: RangeFn,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        let Some(range_arg) =
-            call.args.iter().position(|a| matches!(a.kind, Kind::Matrix(..) | Kind::Subquery(_)))
+        let Some(range_arg) = call
+            .args
+            .iter()
+            .position(|a| matches!(a.kind, Kind::Matrix(..) | Kind::Subquery(_)))
         else {
             return Err(EvalError::Invalid(format!(
                 "expected a range vector in call to function {:?}",
@@ -68,7 +70,12 @@ impl Evaluator<'_> {
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
         let mut params = Vec::with_capacity(call.args.len() - 1);
-        for (_, arg) in call.args.iter().enumerate().filter(|(other, _)| *other != range_arg) {
+        for (_, arg) in call
+            .args
+            .iter()
+            .enumerate()
+            .filter(|(other, _)| *other != range_arg)
+        {
             params.push(self.evaluate_scalar(arg)?);
         }
         let spans = || call.args.iter().map(|a| a.span);
@@ -83,7 +90,11 @@ impl Evaluator<'_> {
         let mut state = RangeCallState {
             func,
             params,
-            slide: self.build_sliding_range_window(&call.args[range_arg], call.function.name, func)?,
+            slide: self.build_sliding_range_window(
+                &call.args[range_arg],
+                call.function.name,
+                func,
+            )?,
             span: call.args[0].span,
             all_args,
             samples: SplitSamples::default(),
@@ -97,10 +108,12 @@ impl Evaluator<'_> {
 
         match &call.args[range_arg].kind {
             Kind::Matrix(select, _) => {
-                let with_starts = self.ctx.features.use_start_timestamps && func.uses_start_timestamps();
-                let is_increase = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Delta)
-                    && !with_starts
-                    && self.per_step_sample_counts().is_none();
+                let with_starts =
+                    self.ctx.features.use_start_timestamps && func.uses_start_timestamps();
+                let is_increase =
+                    matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Delta)
+                        && !with_starts
+                        && self.per_step_sample_counts().is_none();
                 let windows = self.range_windows_read_hint(state.slide, is_increase);
                 self.read_selector_series(
                     select,
@@ -113,17 +126,22 @@ impl Evaluator<'_> {
                 )
             }
             Kind::Subquery(sub) => {
-                let Some(grid) = self.subquery_evaluation_steps(sub) else { return Ok(()) };
-                self.with_grid(grid).evaluate_vector_to_sink(&sub.inner, &mut |column| {
-                    state.samples.load_samples_from_subquery_result(column, grid);
-                    // Pass the labels without a dropped metric name, so that PromQL warnings and
-                    // infos do not mention it.
-                    self.evaluate_range_function_at_all_steps(
-                        &mut state,
-                        &self.labels_after_name_removal(column),
-                        column.drop_name,
-                    )
-                })
+                let Some(grid) = self.subquery_evaluation_steps(sub) else {
+                    return Ok(());
+                };
+                self.with_grid(grid)
+                    .evaluate_vector_to_sink(&sub.inner, &mut |column| {
+                        state
+                            .samples
+                            .load_samples_from_subquery_result(column, grid);
+                        // Pass the labels without a dropped metric name, so that PromQL warnings and
+                        // infos do not mention it.
+                        self.evaluate_range_function_at_all_steps(
+                            &mut state,
+                            &self.labels_after_name_removal(column),
+                            column.drop_name,
+                        )
+                    })
             }
             _ => Ok(()),
         }
@@ -148,21 +166,40 @@ impl Evaluator<'_> {
             } else {
                 ("smoothed", "delta, increase, rate")
             };
-            let text = format!("{mode} modifier can only be used with: {allowed} - not with {name}");
+            let text =
+                format!("{mode} modifier can only be used with: {allowed} - not with {name}");
             return Err(EvalError::Execution(text));
         }
 
-        let before = if extended == Extended::None { 0 } else { lookback };
-        let after = if extended == Extended::Smoothed { lookback } else { 0 };
-        Ok(WindowSlide { time, range, extended, before, after })
+        let before = if extended == Extended::None {
+            0
+        } else {
+            lookback
+        };
+        let after = if extended == Extended::Smoothed {
+            lookback
+        } else {
+            0
+        };
+        Ok(WindowSlide {
+            time,
+            range,
+            extended,
+            before,
+            after,
+        })
     }
 
     /// Returns the time range that covers the windows of a range function at all steps.
     fn time_range_of_all_steps(&self, slide: WindowSlide) -> TimeRange {
         let first = slide.time.evaluation_time_for_step(self.grid.start);
-        let last = slide.time.evaluation_time_for_step(self.grid.last_step_time());
+        let last = slide
+            .time
+            .evaluation_time_for_step(self.grid.last_step_time());
         TimeRange {
-            after: first.saturating_sub(slide.range).saturating_sub(slide.before),
+            after: first
+                .saturating_sub(slide.range)
+                .saturating_sub(slide.before),
             until: last.saturating_add(slide.after),
         }
     }
@@ -172,7 +209,9 @@ impl Evaluator<'_> {
     fn range_windows_read_hint(&self, slide: WindowSlide, is_increase: bool) -> Option<Windows> {
         let ends = (
             slide.time.evaluation_time_for_step(self.grid.start),
-            slide.time.evaluation_time_for_step(self.grid.last_step_time()),
+            slide
+                .time
+                .evaluation_time_for_step(self.grid.last_step_time()),
         );
         let mut windows = Windows::new(ends, self.grid.step, slide.range)?;
         windows.is_increase = is_increase;
@@ -182,8 +221,10 @@ impl Evaluator<'_> {
     /// Adds the number of samples in each step's window to `counts`.
     fn count_window_samples(&self, counts: &StepCounts, slide: WindowSlide, series: &SplitSamples) {
         let floats = series.timestamps.iter().map(|time| (*time, 1));
-        let histograms =
-            series.histograms.iter().map(|point| (point.time, histogram_sample_weight(&point.value)));
+        let histograms = series
+            .histograms
+            .iter()
+            .map(|point| (point.time, histogram_sample_weight(&point.value)));
         // Count float and histogram samples in separate passes: the binary search for each window
         // needs samples sorted by time, which each list is but their concatenation is not.
         for samples in [floats.collect::<Vec<(i64, u64)>>(), histograms.collect()] {
@@ -196,8 +237,11 @@ impl Evaluator<'_> {
 
             let mut previous_to = 0;
             for step in 0..self.num_steps() {
-                let end = slide.time.evaluation_time_for_step(self.grid.time_at_step(step));
-                let from = samples.partition_point(|(time, _)| *time <= end.saturating_sub(slide.range));
+                let end = slide
+                    .time
+                    .evaluation_time_for_step(self.grid.time_at_step(step));
+                let from =
+                    samples.partition_point(|(time, _)| *time <= end.saturating_sub(slide.range));
                 let to = samples.partition_point(|(time, _)| *time <= end).max(from);
                 if to > from {
                     counts.add_samples(
@@ -241,7 +285,12 @@ impl Evaluator<'_> {
         column.drop_name = name_dropped || !func.keeps_metric_name();
 
         // The scan for a decreasing value has no early exit, so that the compiler can vectorize it.
-        let has_decrease = || samples.values.windows(2).fold(false, |any, pair| any | (pair[1] < pair[0]));
+        let has_decrease = || {
+            samples
+                .values
+                .windows(2)
+                .fold(false, |any, pair| any | (pair[1] < pair[0]))
+        };
         let is_counter = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Resets);
         let never_decreases = is_counter && samples.start_timestamps.is_empty() && !has_decrease();
         let only_plain_floats = samples.histograms.is_empty()
@@ -291,7 +340,9 @@ impl Evaluator<'_> {
         let mut meter = Meter::new(&self.ctx.budget);
 
         for step in 0..steps {
-            let end = slide.time.evaluation_time_for_step(self.grid.time_at_step(step));
+            let end = slide
+                .time
+                .evaluation_time_for_step(self.grid.time_at_step(step));
             let start = end.saturating_sub(slide.range);
             let after = start.saturating_sub(slide.before);
             let until = end.saturating_add(slide.after);
@@ -324,7 +375,10 @@ impl Evaluator<'_> {
                 values: &samples.values[from..to],
                 start_timestamps: samples.start_timestamps.get(from..to).unwrap_or(&[]),
                 histograms: &histograms[histograms_from..histograms_to],
-                histogram_starts: samples.histogram_starts.get(histograms_from..histograms_to).unwrap_or(&[]),
+                histogram_starts: samples
+                    .histogram_starts
+                    .get(histograms_from..histograms_to)
+                    .unwrap_or(&[]),
                 never_decreases,
                 extended: slide.extended,
                 extended_start: after,
@@ -374,7 +428,9 @@ impl Evaluator<'_> {
                 annotations.add_non_counter_type_label_info(name, kind, span);
             }
         } else if last_annotated_name != name
-            && !["_total", "_sum", "_count", "_bucket"].iter().any(|s| name.ends_with(s))
+            && !["_total", "_sum", "_count", "_bucket"]
+                .iter()
+                .any(|s| name.ends_with(s))
         {
             annotations.add_possible_non_counter_info(name, span);
             name.clone_into(last_annotated_name);
@@ -394,7 +450,8 @@ impl Evaluator<'_> {
     ) -> Result<(), EvalError> {
         let arg = &call.args[0];
         let mut missing = vec![1.0; self.num_steps()];
-        let slide = self.build_sliding_range_window(arg, call.function.name, RangeFn::PresentOverTime)?;
+        let slide =
+            self.build_sliding_range_window(arg, call.function.name, RangeFn::PresentOverTime)?;
 
         let mut mark_present = |samples: &SplitSamples| {
             if let Some(counts) = self.per_step_sample_counts() {
@@ -407,7 +464,9 @@ impl Evaluator<'_> {
             timestamps.extend(samples.histograms.iter().map(|h| h.time));
             timestamps.sort_unstable();
             for (step, missing) in missing.iter_mut().enumerate() {
-                let end = slide.time.evaluation_time_for_step(self.grid.time_at_step(step));
+                let end = slide
+                    .time
+                    .evaluation_time_for_step(self.grid.time_at_step(step));
                 while to < timestamps.len() && timestamps[to] <= end {
                     to += 1;
                 }
@@ -423,28 +482,42 @@ impl Evaluator<'_> {
         let mut samples = SplitSamples::default();
         let labels = match &arg.kind {
             Kind::Matrix(select, _) => {
-                self.read_series(&select.matchers, self.time_range_of_all_steps(slide), &mut |data| {
-                    samples.take_samples_from_series(data, false);
-                    mark_present(&samples);
-                    Ok(())
-                })?;
+                self.read_series(
+                    &select.matchers,
+                    self.time_range_of_all_steps(slide),
+                    &mut |data| {
+                        samples.take_samples_from_series(data, false);
+                        mark_present(&samples);
+                        Ok(())
+                    },
+                )?;
                 super::labels::result_labels_of_promql_absent(&select.matchers)?
             }
             Kind::Subquery(sub) => {
                 if let Some(grid) = self.subquery_evaluation_steps(sub) {
-                    self.with_grid(grid).evaluate_vector_to_sink(&sub.inner, &mut |column| {
-                        samples.load_samples_from_subquery_result(column, grid);
-                        mark_present(&samples);
-                        Ok(())
-                    })?;
+                    self.with_grid(grid)
+                        .evaluate_vector_to_sink(&sub.inner, &mut |column| {
+                            samples.load_samples_from_subquery_result(column, grid);
+                            mark_present(&samples);
+                            Ok(())
+                        })?;
                 }
                 Labels::empty()
             }
             _ => Labels::empty(),
         };
 
-        let mut column = Column { labels, drop_name: true, floats: missing, histograms: Vec::new() };
-        if column.is_empty() { Ok(()) } else { sink(&mut column) }
+        let mut column = Column {
+            labels,
+            drop_name: true,
+            floats: missing,
+            histograms: Vec::new(),
+        };
+        if column.is_empty() {
+            Ok(())
+        } else {
+            sink(&mut column)
+        }
     }
 }
 
@@ -466,7 +539,8 @@ fn validate_range_function_scalar_args(func: RangeFn, params: &[f64]) -> Result<
     if func == RangeFn::DoubleExponentialSmoothing {
         for (name, symbol, value) in [("smoothing", "sf", params[0]), ("trend", "tf", params[1])] {
             if value <= 0.0 || value >= 1.0 {
-                let text = format!("invalid {name} factor. Expected: 0 < {symbol} < 1, got: {value:.6}");
+                let text =
+                    format!("invalid {name} factor. Expected: 0 < {symbol} < 1, got: {value:.6}");
                 return Err(EvalError::Execution(text));
             }
         }

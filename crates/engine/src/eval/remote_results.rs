@@ -34,10 +34,15 @@ impl Evaluator<'_> {
         part_index: usize,
         sink: &mut Sink<'_>,
     ) -> Result<(), EvalError> {
-        let Some((result, annotations)) =
-            self.remote_results.borrow_mut().get_mut(part_index).and_then(Option::take)
+        let Some((result, annotations)) = self
+            .remote_results
+            .borrow_mut()
+            .get_mut(part_index)
+            .and_then(Option::take)
         else {
-            return Err(EvalError::Invalid(format!("part {part_index} of the query was not evaluated")));
+            return Err(EvalError::Invalid(format!(
+                "part {part_index} of the query was not evaluated"
+            )));
         };
         self.with_annotations(|collected| collected.merge(annotations));
 
@@ -48,12 +53,14 @@ impl Evaluator<'_> {
             (RemoteResult::Columns(columns), Kind::Aggregate(aggregation))
                 if aggregation.op != AggregateOp::LimitRatio =>
             {
-                self.evaluate_topk_like_over_candidates(aggregation, node.span, sink, move || Ok(columns))
+                self.evaluate_topk_like_over_candidates(aggregation, node.span, sink, move || {
+                    Ok(columns)
+                })
             }
             (RemoteResult::Columns(mut columns), _) => columns.list.iter_mut().try_for_each(sink),
-            (RemoteResult::Groups(_), _) => {
-                Err(EvalError::Invalid(format!("part {part_index} of the query is not an aggregation")))
-            }
+            (RemoteResult::Groups(_), _) => Err(EvalError::Invalid(format!(
+                "part {part_index} of the query is not an aggregation"
+            ))),
         }
     }
 }

@@ -69,8 +69,11 @@ impl Evaluator<'_> {
             range,
             budget: Arc::clone(&self.ctx.budget),
         };
-        let projection =
-            Projection { labels: self.select_options.labels.cloned(), newest: newest_only, windows };
+        let projection = Projection {
+            labels: self.select_options.labels.cloned(),
+            newest: newest_only,
+            windows,
+        };
         let mut series = self.source.select_with_projection(&request, &projection)?;
 
         let mut data = SeriesData::default();
@@ -78,18 +81,26 @@ impl Evaluator<'_> {
         while series.next_series(&mut data)? {
             self.ctx.budget.check_cancellation_and_limits()?;
             let samples = data.timestamps.len() as u64;
-            self.ctx.budget.charge_shared_thread_work(self.num_steps() as u64)?;
+            self.ctx
+                .budget
+                .charge_shared_thread_work(self.num_steps() as u64)?;
             if let Some(progress) = self.select_options.progress {
                 progress(SERIES_WORK + samples);
             }
 
             if samples > 0 {
                 uncounted += if newest_only { 1 } else { samples };
-                uncounted += data.omitted.iter().map(|(_, count)| *count as u64).sum::<u64>();
+                uncounted += data
+                    .omitted
+                    .iter()
+                    .map(|(_, count)| *count as u64)
+                    .sum::<u64>();
                 each(&mut data)?;
             }
             if uncounted >= SAMPLE_COUNT_BATCH {
-                self.ctx.budget.count_samples(std::mem::take(&mut uncounted));
+                self.ctx
+                    .budget
+                    .count_samples(std::mem::take(&mut uncounted));
             }
         }
         self.ctx.budget.count_samples(uncounted);
@@ -139,9 +150,18 @@ impl Evaluator<'_> {
         let lookback = self.ctx.lookback_ms;
         let smoothed = select.extended == Extended::Smoothed && property == SampleProperty::Value;
         let first = select.time.evaluation_time_for_step(self.grid.start);
-        let last = select.time.evaluation_time_for_step(self.grid.last_step_time());
-        let until = if smoothed { last.saturating_add(lookback) } else { last };
-        let range = TimeRange { after: first.saturating_sub(lookback), until };
+        let last = select
+            .time
+            .evaluation_time_for_step(self.grid.last_step_time());
+        let until = if smoothed {
+            last.saturating_add(lookback)
+        } else {
+            last
+        };
+        let range = TimeRange {
+            after: first.saturating_sub(lookback),
+            until,
+        };
 
         let mut column = Column::default();
         let windows = Windows::new((first, last), self.grid.step, lookback).filter(|_| !smoothed);
@@ -149,7 +169,13 @@ impl Evaluator<'_> {
             column.reset(data.labels.clone(), self.num_steps());
             if smoothed {
                 self.with_annotations(|annotations| {
-                    self.fill_column_with_smoothed_samples(select, data, &mut column, annotations, span)
+                    self.fill_column_with_smoothed_samples(
+                        select,
+                        data,
+                        &mut column,
+                        annotations,
+                        span,
+                    )
                 });
             } else {
                 self.fill_steps_with_latest_sample_in_lookback(select, data, property, &mut column);
@@ -157,18 +183,27 @@ impl Evaluator<'_> {
 
             if let Some(counts) = self.per_step_sample_counts() {
                 for step in (0..self.num_steps()).filter(|step| column.has_value(*step)) {
-                    let weight = column.histogram_at(step).map_or(1, |h| histogram_sample_weight(h));
+                    let weight = column
+                        .histogram_at(step)
+                        .map_or(1, |h| histogram_sample_weight(h));
                     counts.add_samples(step, weight, weight);
                 }
             }
-            if column.is_empty() { Ok(()) } else { sink(&mut column) }
+            if column.is_empty() {
+                Ok(())
+            } else {
+                sink(&mut column)
+            }
         })
     }
 
     /// Returns the per-step sample counts, if they were requested and this evaluator uses the
     /// query's top-level grid.
     pub(super) fn per_step_sample_counts(&self) -> Option<&StepCounts> {
-        self.ctx.step_counts.as_deref().filter(|counts| counts.step_grid() == self.grid)
+        self.ctx
+            .step_counts
+            .as_deref()
+            .filter(|counts| counts.step_grid() == self.grid)
     }
 
     fn fill_steps_with_latest_sample_in_lookback(
@@ -214,9 +249,12 @@ impl Evaluator<'_> {
             {
                 next_histogram += 1;
             }
-            let histogram =
-                data.histograms.get(next_histogram).filter(|(position, _)| *position as usize == index);
-            let stale = histogram.map_or_else(|| is_stale(data.values[index]), |(_, h)| h.is_stale());
+            let histogram = data
+                .histograms
+                .get(next_histogram)
+                .filter(|(position, _)| *position as usize == index);
+            let stale =
+                histogram.map_or_else(|| is_stale(data.values[index]), |(_, h)| h.is_stale());
             if stale {
                 continue;
             }
@@ -226,16 +264,24 @@ impl Evaluator<'_> {
                 (SampleProperty::Value, Some((_, histogram))) => {
                     column.set_histogram(step, Arc::clone(histogram))
                 }
-                (SampleProperty::Time, _) => column.floats[step] = timestamps[index] as f64 / 1000.0,
+                (SampleProperty::Time, _) => {
+                    column.floats[step] = timestamps[index] as f64 / 1000.0
+                }
                 (SampleProperty::Start, _) => {
-                    column.floats[step] =
-                        data.starts.get(index).copied().map_or(0, model::seam::user_visible_start_timestamp)
-                            as f64
-                            / 1000.0;
+                    column.floats[step] = data
+                        .starts
+                        .get(index)
+                        .copied()
+                        .map_or(0, model::seam::user_visible_start_timestamp)
+                        as f64
+                        / 1000.0;
                 }
             }
         }
-        debug_assert!(data.values.len() == timestamps.len(), "one value per timestamp");
+        debug_assert!(
+            data.values.len() == timestamps.len(),
+            "one value per timestamp"
+        );
     }
 
     /// Fills `column` for a `smoothed` selector, by interpolating between the samples around each
@@ -253,9 +299,14 @@ impl Evaluator<'_> {
         let mut floats: Vec<(i64, f64)> = Vec::new();
         let mut histograms_left = data.histograms.iter().peekable();
         for (index, (time, value)) in data.timestamps.iter().zip(&data.values).enumerate() {
-            if let Some((_, h)) = histograms_left.next_if(|(position, _)| *position as usize == index) {
+            if let Some((_, h)) =
+                histograms_left.next_if(|(position, _)| *position as usize == index)
+            {
                 if !h.is_stale() {
-                    histograms.push(TimedHistogram { time: *time, value: Arc::clone(h) });
+                    histograms.push(TimedHistogram {
+                        time: *time,
+                        value: Arc::clone(h),
+                    });
                 }
             } else if !is_missing_value_marker(*value) {
                 floats.push((*time, *value));
@@ -276,7 +327,10 @@ impl Evaluator<'_> {
                 }
                 (false, true) => {
                     let next = near_floats.partition_point(|p| p.0 < time);
-                    match (next.checked_sub(1).map(|index| near_floats[index]), near_floats.get(next)) {
+                    match (
+                        next.checked_sub(1).map(|index| near_floats[index]),
+                        near_floats.get(next),
+                    ) {
                         (_, Some(exact)) if exact.0 == time => column.floats[step] = exact.1,
                         (Some(before), Some(after)) => {
                             column.floats[step] =
@@ -288,7 +342,9 @@ impl Evaluator<'_> {
                 }
                 (true, false) => {
                     let name = data.labels.metric_name();
-                    if let Some(h) = smoothed_histogram_at(near_histograms, time, name, annotations, span) {
+                    if let Some(h) =
+                        smoothed_histogram_at(near_histograms, time, name, annotations, span)
+                    {
                         column.set_histogram(step, Arc::new(h));
                     }
                 }
@@ -309,8 +365,15 @@ fn fill_reset_hints(data: &mut SeriesData) {
     for (_, h) in data.histograms.iter_mut().filter(|(_, h)| !h.is_stale()) {
         let original = Arc::clone(h);
         if let Some(previous) = previous.filter(|_| h.reset_hint == Unknown) {
-            let hint = if is_counter_reset(h, &previous) { Reset } else { NotReset };
-            *h = Arc::new(model::Histogram { reset_hint: hint, ..(**h).clone() });
+            let hint = if is_counter_reset(h, &previous) {
+                Reset
+            } else {
+                NotReset
+            };
+            *h = Arc::new(model::Histogram {
+                reset_hint: hint,
+                ..(**h).clone()
+            });
         }
         previous = Some(original);
     }
@@ -318,7 +381,12 @@ fn fill_reset_hints(data: &mut SeriesData) {
 
 /// Returns the slice of `items`, which are sorted by time, whose times are in the range
 /// `(after, until]`.
-fn slice_items_in_time_range<T>(items: &[T], after: i64, until: i64, time: impl Fn(&T) -> i64) -> &[T] {
+fn slice_items_in_time_range<T>(
+    items: &[T],
+    after: i64,
+    until: i64,
+    time: impl Fn(&T) -> i64,
+) -> &[T] {
     let from = items.partition_point(|p| time(p) <= after);
     let to = items.partition_point(|p| time(p) <= until);
     &items[from..to.max(from)]

@@ -36,10 +36,14 @@ impl Evaluator<'_> {
         fill: impl Fn(&Evaluator<'_>, &mut T) -> Result<(), EvalError> + Sync,
         merge: impl Fn(&mut T, T) -> Result<(), EvalError>,
     ) -> Result<T, EvalError> {
-        let should_split =
-            !self.select_options.sharding_attempted && !self.ctx.budget.is_on_shared_thread() && can_split();
-        let thread_results =
-            if should_split { self.accumulate_shards_in_parallel(&new, &fill)? } else { Vec::new() };
+        let should_split = !self.select_options.sharding_attempted
+            && !self.ctx.budget.is_on_shared_thread()
+            && can_split();
+        let thread_results = if should_split {
+            self.accumulate_shards_in_parallel(&new, &fill)?
+        } else {
+            Vec::new()
+        };
         let mut values = thread_results.into_iter().map(|result| {
             self.with_annotations(|annotations| annotations.merge(result.annotations.into_inner()));
             result.value
@@ -51,7 +55,13 @@ impl Evaluator<'_> {
                 sharding_attempted: self.select_options.sharding_attempted || should_split,
                 ..self.select_options
             };
-            fill(&Evaluator { select_options, ..*self }, &mut merged)?;
+            fill(
+                &Evaluator {
+                    select_options,
+                    ..*self
+                },
+                &mut merged,
+            )?;
             return Ok(merged);
         };
         values.try_for_each(|more| merge(&mut merged, more))?;
@@ -95,8 +105,11 @@ impl Evaluator<'_> {
             let remote_results = &RefCell::default();
             let type_labels = &Cell::new(type_labels);
             let annotations = &result.annotations;
-            let select_options =
-                SelectOptions { labels: None, progress: Some(&progress), sharding_attempted: true };
+            let select_options = SelectOptions {
+                labels: None,
+                progress: Some(&progress),
+                sharding_attempted: true,
+            };
             let eval = Evaluator {
                 source,
                 ctx,
@@ -107,7 +120,9 @@ impl Evaluator<'_> {
                 type_labels,
                 select_options,
             };
-            result.error = result.error.or_else(|| fill(&eval, &mut result.value).err());
+            result.error = result
+                .error
+                .or_else(|| fill(&eval, &mut result.value).err());
             saw_type_labels.fetch_or(type_labels.get() == TypeLabels::Seen, Ordering::Relaxed);
 
             let should_continue = result.error.is_none();
@@ -124,7 +139,9 @@ impl Evaluator<'_> {
             }
             // The query exceeded its memory limit. Each thread holds its own aggregation groups and
             // storage pages, so a retry on a single thread may still fit.
-            Some(EvalError::Source(failure)) if failure.code == model::Code::TooMany && results.len() > 1 => {
+            Some(EvalError::Source(failure))
+                if failure.code == model::Code::TooMany && results.len() > 1 =>
+            {
                 Ok(Vec::new())
             }
             Some(error @ EvalError::Source(_)) => Err(error),

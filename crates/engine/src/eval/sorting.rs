@@ -16,9 +16,14 @@ pub(super) fn expression_returns_sorted_series(node: &Node) -> bool {
     match &node.kind {
         Kind::Call(call) => {
             use Action::{Sort, SortByLabel, SortByLabelDesc, SortDesc};
-            matches!(call.function.action, Sort | SortDesc | SortByLabel | SortByLabelDesc)
+            matches!(
+                call.function.action,
+                Sort | SortDesc | SortByLabel | SortByLabelDesc
+            )
         }
-        Kind::Aggregate(aggregation) => matches!(aggregation.op, AggregateOp::Topk | AggregateOp::Bottomk),
+        Kind::Aggregate(aggregation) => {
+            matches!(aggregation.op, AggregateOp::Topk | AggregateOp::Bottomk)
+        }
         Kind::Plus(inner) | Kind::Negate(inner) => expression_returns_sorted_series(inner),
         _ => false,
     }
@@ -60,7 +65,9 @@ fn split_into_digit_and_non_digit_runs(text: &str) -> impl Iterator<Item = &str>
     let mut rest = text;
     std::iter::from_fn(move || {
         let starts_with_digit = rest.chars().next()?.is_ascii_digit();
-        let end = rest.find(|c: char| c.is_ascii_digit() != starts_with_digit).unwrap_or(rest.len());
+        let end = rest
+            .find(|c: char| c.is_ascii_digit() != starts_with_digit)
+            .unwrap_or(rest.len());
         let (chunk, after) = rest.split_at(end);
         rest = after;
         Some(chunk)
@@ -81,7 +88,9 @@ impl Evaluator<'_> {
         }
 
         let mut columns = self.evaluate_and_collect_vector(&call.args[0])?;
-        columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        columns
+            .list
+            .sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
         let by_value = key == SortKey::Value;
         if by_value {
             columns.list.iter_mut().for_each(|c| c.histograms.clear());
@@ -99,7 +108,10 @@ impl Evaluator<'_> {
                 if descending { order.reverse() } else { order }
             });
         } else if self.num_steps() == 1 {
-            let names: Vec<&str> = call.args[1..].iter().filter_map(promql_string_literal_value).collect();
+            let names: Vec<&str> = call.args[1..]
+                .iter()
+                .filter_map(promql_string_literal_value)
+                .collect();
             columns.list.sort_by(|a, b| {
                 let a = self.labels_after_name_removal(a);
                 let b = self.labels_after_name_removal(b);
@@ -114,7 +126,10 @@ impl Evaluator<'_> {
         }
 
         debug_assert!(
-            columns.list.iter().all(|c| !by_value || c.floats.iter().any(|v| !is_missing_value_marker(*v)))
+            columns
+                .list
+                .iter()
+                .all(|c| !by_value || c.floats.iter().any(|v| !is_missing_value_marker(*v)))
         );
         columns.list.iter_mut().try_for_each(sink)
     }

@@ -34,7 +34,10 @@ impl SplitSamples {
         std::mem::swap(&mut self.omitted, &mut data.omitted);
 
         if data.histograms.is_empty()
-            && !data.values.iter().fold(false, |any, v| any | is_missing_value_marker(*v))
+            && !data
+                .values
+                .iter()
+                .fold(false, |any, v| any | is_missing_value_marker(*v))
         {
             std::mem::swap(&mut self.timestamps, &mut data.timestamps);
             std::mem::swap(&mut self.values, &mut data.values);
@@ -49,9 +52,14 @@ impl SplitSamples {
         let with_starts = with_starts && !data.starts.is_empty();
         let mut histograms_left = data.histograms.iter().peekable();
         for (index, (time, value)) in data.timestamps.iter().zip(&data.values).enumerate() {
-            if let Some((_, h)) = histograms_left.next_if(|(position, _)| *position as usize == index) {
+            if let Some((_, h)) =
+                histograms_left.next_if(|(position, _)| *position as usize == index)
+            {
                 if !h.is_stale() {
-                    self.histograms.push(TimedHistogram { time: *time, value: Arc::clone(h) });
+                    self.histograms.push(TimedHistogram {
+                        time: *time,
+                        value: Arc::clone(h),
+                    });
                     if with_starts {
                         self.histogram_starts.push(data.starts[index]);
                     }

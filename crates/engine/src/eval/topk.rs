@@ -42,7 +42,11 @@ fn compare_for_topk_or_bottomk(op: AggregateOp, a: f64, b: f64) -> Ordering {
         (false, true) => Ordering::Less,
         (false, false) => {
             let order = a.partial_cmp(&b).unwrap_or(Ordering::Equal);
-            if op == AggregateOp::Topk { order.reverse() } else { order }
+            if op == AggregateOp::Topk {
+                order.reverse()
+            } else {
+                order
+            }
         }
     }
 }
@@ -70,11 +74,15 @@ impl Evaluator<'_> {
         candidates: impl FnOnce() -> Result<Columns, EvalError>,
     ) -> Result<(), EvalError> {
         let Some(param) = &aggregation.param else {
-            return Err(EvalError::Invalid("expected a parameter in aggregation".into()));
+            return Err(EvalError::Invalid(
+                "expected a parameter in aggregation".into(),
+            ));
         };
 
         let params = self.evaluate_scalar(param)?;
-        let (low, high) = params.iter().fold((f64::MAX, f64::MIN), |(l, h), v| (l.min(*v), h.max(*v)));
+        let (low, high) = params
+            .iter()
+            .fold((f64::MAX, f64::MIN), |(l, h), v| (l.min(*v), h.max(*v)));
         let has_nan = params.iter().any(|v| v.is_nan());
         let mut columns = candidates()?;
 
@@ -101,10 +109,16 @@ impl Evaluator<'_> {
                 return Ok(());
             }
             if low <= i64::MIN as f64 {
-                return Err(EvalError::Execution(format!("Scalar value {} underflows int64", general(low))));
+                return Err(EvalError::Execution(format!(
+                    "Scalar value {} underflows int64",
+                    general(low)
+                )));
             }
             if high >= i64::MAX as f64 {
-                return Err(EvalError::Execution(format!("Scalar value {} overflows int64", general(high))));
+                return Err(EvalError::Execution(format!(
+                    "Scalar value {} overflows int64",
+                    general(high)
+                )));
             }
         }
 
@@ -119,7 +133,9 @@ impl Evaluator<'_> {
                 column.labels = without_metadata_labels(&column.labels);
             }
         }
-        columns.list.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
+        columns
+            .list
+            .sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
 
         let groups = self.group_column_indices(aggregation, &columns.list);
         let mut kept: Vec<Option<Column>> = columns.list.iter().map(|_| None).collect();
@@ -156,7 +172,11 @@ impl Evaluator<'_> {
 
     /// Returns, for each aggregation group, the indices of its series in `columns`. The groups are
     /// ordered by their labels.
-    fn group_column_indices(&self, aggregation: &AggregateNode, columns: &[Column]) -> Vec<Vec<usize>> {
+    fn group_column_indices(
+        &self,
+        aggregation: &AggregateNode,
+        columns: &[Column],
+    ) -> Vec<Vec<usize>> {
         let grouping = Grouping::from_aggregation(aggregation);
         let mut index_by_key: HashMap<Vec<u8>, usize> = HashMap::new();
         let mut groups: Vec<(Labels, Vec<usize>)> = Vec::new();
@@ -194,8 +214,15 @@ impl Evaluator<'_> {
         order: &mut Vec<usize>,
         span: Span,
     ) -> Result<(), EvalError> {
-        if members.iter().any(|index| columns[*index].histograms.iter().any(Option::is_some)) {
-            let name = if op == AggregateOp::Topk { "topk" } else { "bottomk" };
+        if members
+            .iter()
+            .any(|index| columns[*index].histograms.iter().any(Option::is_some))
+        {
+            let name = if op == AggregateOp::Topk {
+                "topk"
+            } else {
+                "bottomk"
+            };
             self.with_annotations(|n| n.add_histogram_ignored_in_aggregation_info(name, span));
         }
 
@@ -207,7 +234,9 @@ impl Evaluator<'_> {
             let k = (*k as i64).clamp(0, members.len() as i64) as usize;
             candidates.clear();
             candidates.extend(
-                members.iter().filter(|index| !is_missing_value_marker(columns[**index].floats[step])),
+                members
+                    .iter()
+                    .filter(|index| !is_missing_value_marker(columns[**index].floats[step])),
             );
             if k == 0 {
                 continue;
@@ -239,13 +268,17 @@ impl Evaluator<'_> {
 /// For `topk` or `bottomk` with a single group and step, removes the float series that are
 /// outranked by `k` others, so that their labels need no processing. `k` must be at least 1.
 fn retain_top_k_candidates(op: AggregateOp, k: usize, columns: &mut Vec<Column>) {
-    let mut values: Vec<f64> =
-        columns.iter().map(|c| c.floats[0]).filter(|v| !is_missing_value_marker(*v)).collect();
+    let mut values: Vec<f64> = columns
+        .iter()
+        .map(|c| c.floats[0])
+        .filter(|v| !is_missing_value_marker(*v))
+        .collect();
     if matches!(op, AggregateOp::Topk | AggregateOp::Bottomk) && k < values.len() {
         let (_, kth, _) =
             values.select_nth_unstable_by(k - 1, |a, b| compare_for_topk_or_bottomk(op, *a, *b));
         columns.retain(|c| {
-            is_missing_value_marker(c.floats[0]) || compare_for_topk_or_bottomk(op, c.floats[0], *kth).is_le()
+            is_missing_value_marker(c.floats[0])
+                || compare_for_topk_or_bottomk(op, c.floats[0], *kth).is_le()
         });
     }
 }
@@ -261,10 +294,19 @@ fn copy_series_value_at_step(kept: &mut Option<Column>, from: &Column, step: usi
     }
 }
 
-fn select_limitk(members: &[usize], params: &[f64], columns: &[Column], kept: &mut [Option<Column>]) {
+fn select_limitk(
+    members: &[usize],
+    params: &[f64],
+    columns: &[Column],
+    kept: &mut [Option<Column>],
+) {
     for (step, k) in params.iter().enumerate() {
         let k = (*k as i64).clamp(0, members.len() as i64) as usize;
-        for index in members.iter().filter(|index| columns[**index].has_value(step)).take(k) {
+        for index in members
+            .iter()
+            .filter(|index| columns[**index].has_value(step))
+            .take(k)
+        {
             copy_series_value_at_step(&mut kept[*index], &columns[*index], step);
         }
     }
@@ -278,12 +320,19 @@ fn select_series_for_limit_ratio(
 ) {
     for index in members {
         let hash_ratio = label_hash_ratio(&columns[*index].labels);
-        for (step, limit) in params.iter().enumerate().filter(|(step, _)| columns[*index].has_value(*step)) {
+        for (step, limit) in params
+            .iter()
+            .enumerate()
+            .filter(|(step, _)| columns[*index].has_value(*step))
+        {
             let limit = limit.clamp(-1.0, 1.0);
             if (limit > 0.0 && hash_ratio < limit) || (limit < 0.0 && hash_ratio >= 1.0 + limit) {
                 copy_series_value_at_step(&mut kept[*index], &columns[*index], step);
             }
         }
     }
-    debug_assert!(is_missing_value_marker(ABSENT), "new columns start out absent");
+    debug_assert!(
+        is_missing_value_marker(ABSENT),
+        "new columns start out absent"
+    );
 }

@@ -3,7 +3,9 @@
 use model::Histogram;
 use model::histogram::{ResetHint, Span, exponential_bucket_upper_bound};
 
-use super::buckets::{LayoutBuilder, iter_bucket_indexes_and_counts, merge_buckets_into_coarser_schema};
+use super::buckets::{
+    LayoutBuilder, iter_bucket_indexes_and_counts, merge_buckets_into_coarser_schema,
+};
 use super::custom_bucket_bounds;
 use super::sum::CompensationTerms;
 use super::zero::reconcile_histogram_zero_buckets;
@@ -25,12 +27,18 @@ pub(crate) struct AddOutcome {
 }
 
 /// Adds the histogram `other` to `h`, reconciling their bucket layouts.
-pub(crate) fn add_histogram(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
+pub(crate) fn add_histogram(
+    h: &mut Histogram,
+    other: &Histogram,
+) -> Result<AddOutcome, Incompatible> {
     add_or_subtract_histogram(h, other, 1.0)
 }
 
 /// Subtracts the histogram `other` from `h`, reconciling their bucket layouts.
-pub(crate) fn subtract_histogram(h: &mut Histogram, other: &Histogram) -> Result<AddOutcome, Incompatible> {
+pub(crate) fn subtract_histogram(
+    h: &mut Histogram,
+    other: &Histogram,
+) -> Result<AddOutcome, Incompatible> {
     add_or_subtract_histogram(h, other, -1.0)
 }
 
@@ -44,7 +52,10 @@ fn add_or_subtract_histogram(
     }
 
     h.integer = false;
-    let mut outcome = AddOutcome { resets_collide: merge_reset_hints(h, other), bounds_reconciled: false };
+    let mut outcome = AddOutcome {
+        resets_collide: merge_reset_hints(h, other),
+        bounds_reconciled: false,
+    };
     if !h.has_custom_buckets() {
         let (other_zero_count, _) = reconcile_histogram_zero_buckets(h, other, &mut None);
         h.zero_count += sign * other_zero_count;
@@ -73,10 +84,18 @@ fn add_or_subtract_histogram(
     let other = match other.schema.cmp(&h.schema) {
         std::cmp::Ordering::Less => {
             let to = other.schema;
-            (h.positive_spans, h.positive_buckets) =
-                merge_buckets_into_coarser_schema(&h.positive_spans, &h.positive_buckets, h.schema, to);
-            (h.negative_spans, h.negative_buckets) =
-                merge_buckets_into_coarser_schema(&h.negative_spans, &h.negative_buckets, h.schema, to);
+            (h.positive_spans, h.positive_buckets) = merge_buckets_into_coarser_schema(
+                &h.positive_spans,
+                &h.positive_buckets,
+                h.schema,
+                to,
+            );
+            (h.negative_spans, h.negative_buckets) = merge_buckets_into_coarser_schema(
+                &h.negative_spans,
+                &h.negative_buckets,
+                h.schema,
+                to,
+            );
             h.schema = to;
             other
         }
@@ -145,7 +164,9 @@ fn add_buckets(
     sign: f64,
     skip: impl Fn(i32) -> bool,
 ) {
-    let Some((first, _)) = iter_bucket_indexes_and_counts(other_spans, other_buckets).next() else { return };
+    let Some((first, _)) = iter_bucket_indexes_and_counts(other_spans, other_buckets).next() else {
+        return;
+    };
     if spans == other_spans && buckets.len() == other_buckets.len() && !skip(first) {
         for (bucket, other) in buckets.iter_mut().zip(other_buckets) {
             *bucket += sign * other;
@@ -155,8 +176,8 @@ fn add_buckets(
 
     let mut layout = LayoutBuilder::default();
     let mut left = iter_bucket_indexes_and_counts(spans, buckets).peekable();
-    for (index, count) in
-        iter_bucket_indexes_and_counts(other_spans, other_buckets).skip_while(|(index, _)| skip(*index))
+    for (index, count) in iter_bucket_indexes_and_counts(other_spans, other_buckets)
+        .skip_while(|(index, _)| skip(*index))
     {
         while let Some((own_index, value)) = left.next_if(|(next_index, _)| *next_index < index) {
             layout.push(own_index, value);
@@ -186,8 +207,12 @@ pub(super) fn add_histogram_on_common_bucket_bounds(
     let mut accumulate =
         |spans: &[Span], buckets: &[f64], source_bounds: &[f64], sign: f64, terms: &[f64]| {
             let mut target = 0;
-            for (position, (index, count)) in iter_bucket_indexes_and_counts(spans, buckets).enumerate() {
-                let upper = usize::try_from(index).ok().and_then(|i| source_bounds.get(i));
+            for (position, (index, count)) in
+                iter_bucket_indexes_and_counts(spans, buckets).enumerate()
+            {
+                let upper = usize::try_from(index)
+                    .ok()
+                    .and_then(|i| source_bounds.get(i));
                 let slot = match upper {
                     None => common.len(),
                     Some(upper) => {
@@ -205,8 +230,20 @@ pub(super) fn add_histogram_on_common_bucket_bounds(
         };
 
     let own_terms = terms.as_ref().map_or(&[][..], |t| &t.positive);
-    accumulate(&h.positive_spans, &h.positive_buckets, custom_bucket_bounds(h), 1.0, own_terms);
-    accumulate(&other.positive_spans, &other.positive_buckets, custom_bucket_bounds(other), sign, &[]);
+    accumulate(
+        &h.positive_spans,
+        &h.positive_buckets,
+        custom_bucket_bounds(h),
+        1.0,
+        own_terms,
+    );
+    accumulate(
+        &other.positive_spans,
+        &other.positive_buckets,
+        custom_bucket_bounds(other),
+        sign,
+        &[],
+    );
 
     let mut layout = LayoutBuilder::default();
     let mut kept_terms = Vec::new();

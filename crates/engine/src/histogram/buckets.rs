@@ -1,4 +1,5 @@
-//! Buckets of a native histogram: their bounds, iteration over them, layouts as spans, change of resolution.
+//! Buckets of a native histogram: their bounds, iteration over them, layouts as spans, change of
+//! resolution.
 
 use model::Histogram;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, Span, exponential_bucket_upper_bound};
@@ -62,8 +63,14 @@ impl LayoutBuilder {
     pub(super) fn push(&mut self, index: i32, count: f64) {
         match self.spans.last_mut() {
             Some(last) if index == self.next_index => last.length += 1,
-            None => self.spans.push(Span { offset: index, length: 1 }),
-            Some(_) => self.spans.push(Span { offset: index.wrapping_sub(self.next_index), length: 1 }),
+            None => self.spans.push(Span {
+                offset: index,
+                length: 1,
+            }),
+            Some(_) => self.spans.push(Span {
+                offset: index.wrapping_sub(self.next_index),
+                length: 1,
+            }),
         }
         self.counts.push(count);
         self.next_index = index.wrapping_add(1);
@@ -107,7 +114,11 @@ pub(crate) fn copy_histogram_to_coarser_schema(h: &Histogram, to: i8) -> Histogr
         positive_buckets,
         negative_spans,
         negative_buckets,
-        ..Histogram { positive_spans: Vec::new(), positive_buckets: Vec::new(), ..h.clone() }
+        ..Histogram {
+            positive_spans: Vec::new(),
+            positive_buckets: Vec::new(),
+            ..h.clone()
+        }
     }
 }
 
@@ -138,24 +149,54 @@ fn remove_empty_histogram_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>)
 /// Iterates over the positive buckets in ascending order, including empty ones.
 pub(super) fn iter_positive_histogram_buckets(h: &Histogram) -> impl Iterator<Item = Bucket> + '_ {
     let custom = h.has_custom_buckets();
-    iter_bucket_indexes_and_counts(&h.positive_spans, &h.positive_buckets).map(move |(index, count)| {
-        let upper = histogram_bucket_upper_bound(index, h.schema, custom_bucket_bounds(h));
-        let lower = histogram_bucket_upper_bound(index.wrapping_sub(1), h.schema, custom_bucket_bounds(h));
-        if custom {
-            Bucket { lower, upper, lower_inclusive: index == 0, upper_inclusive: true, count }
-        } else {
-            Bucket { lower, upper, lower_inclusive: lower < 0.0, upper_inclusive: upper > 0.0, count }
-        }
-    })
+    iter_bucket_indexes_and_counts(&h.positive_spans, &h.positive_buckets).map(
+        move |(index, count)| {
+            let upper = histogram_bucket_upper_bound(index, h.schema, custom_bucket_bounds(h));
+            let lower = histogram_bucket_upper_bound(
+                index.wrapping_sub(1),
+                h.schema,
+                custom_bucket_bounds(h),
+            );
+            if custom {
+                Bucket {
+                    lower,
+                    upper,
+                    lower_inclusive: index == 0,
+                    upper_inclusive: true,
+                    count,
+                }
+            } else {
+                Bucket {
+                    lower,
+                    upper,
+                    lower_inclusive: lower < 0.0,
+                    upper_inclusive: upper > 0.0,
+                    count,
+                }
+            }
+        },
+    )
 }
 
 /// Iterates over the negative buckets from the zero bucket downwards, including empty ones.
 pub(super) fn iter_negative_histogram_buckets(h: &Histogram) -> impl Iterator<Item = Bucket> + '_ {
-    iter_bucket_indexes_and_counts(&h.negative_spans, &h.negative_buckets).map(move |(index, count)| {
-        let lower = -histogram_bucket_upper_bound(index, h.schema, custom_bucket_bounds(h));
-        let upper = -histogram_bucket_upper_bound(index.wrapping_sub(1), h.schema, custom_bucket_bounds(h));
-        Bucket { lower, upper, lower_inclusive: lower < 0.0, upper_inclusive: upper > 0.0, count }
-    })
+    iter_bucket_indexes_and_counts(&h.negative_spans, &h.negative_buckets).map(
+        move |(index, count)| {
+            let lower = -histogram_bucket_upper_bound(index, h.schema, custom_bucket_bounds(h));
+            let upper = -histogram_bucket_upper_bound(
+                index.wrapping_sub(1),
+                h.schema,
+                custom_bucket_bounds(h),
+            );
+            Bucket {
+                lower,
+                upper,
+                lower_inclusive: lower < 0.0,
+                upper_inclusive: upper > 0.0,
+                count,
+            }
+        },
+    )
 }
 
 pub(super) fn zero_bucket_of_histogram(h: &Histogram) -> Bucket {

@@ -14,7 +14,9 @@ use std::sync::Arc;
 use model::histogram::{CUSTOM_BUCKETS_SCHEMA, ResetHint, Span, exponential_bucket_upper_bound};
 use model::{Failure, Histogram};
 
-use super::buckets::{LayoutBuilder, bucket_index_in_coarser_schema, iter_bucket_indexes_and_counts};
+use super::buckets::{
+    LayoutBuilder, bucket_index_in_coarser_schema, iter_bucket_indexes_and_counts,
+};
 use super::{add, custom_bucket_bounds};
 use crate::encoding::{MAX_BUCKETS, Reader, Writer};
 use crate::sum::ExactSum;
@@ -62,7 +64,10 @@ fn reset_hint_bit(hint: ResetHint) -> u8 {
 impl BucketSums {
     fn add(&mut self, spans: &[Span], buckets: &[f64]) {
         if self.spans == spans && self.buckets.len() == buckets.len() {
-            self.buckets.iter_mut().zip(buckets).for_each(|(sum, b)| sum.add(*b));
+            self.buckets
+                .iter_mut()
+                .zip(buckets)
+                .for_each(|(sum, b)| sum.add(*b));
             return;
         }
         let other: Vec<(i32, ExactSum)> = iter_bucket_indexes_and_counts(spans, buckets)
@@ -73,7 +78,10 @@ impl BucketSums {
 
     fn merge(&mut self, other: &Self) {
         if self.spans == other.spans && self.buckets.len() == other.buckets.len() {
-            self.buckets.iter_mut().zip(&other.buckets).for_each(|(sum, b)| sum.merge(b));
+            self.buckets
+                .iter_mut()
+                .zip(&other.buckets)
+                .for_each(|(sum, b)| sum.merge(b));
             return;
         }
         self.merge_sums_by_bucket_index(other.sums_by_bucket_index());
@@ -81,14 +89,17 @@ impl BucketSums {
 
     fn sums_by_bucket_index(&self) -> impl Iterator<Item = (i32, &ExactSum)> {
         let placeholders: Vec<f64> = vec![0.0; self.buckets.len()];
-        let indices: Vec<i32> =
-            iter_bucket_indexes_and_counts(&self.spans, &placeholders).map(|(index, _)| index).collect();
+        let indices: Vec<i32> = iter_bucket_indexes_and_counts(&self.spans, &placeholders)
+            .map(|(index, _)| index)
+            .collect();
         indices.into_iter().zip(&self.buckets)
     }
 
     fn merge_sums_by_bucket_index<'e>(&mut self, other: impl Iterator<Item = (i32, &'e ExactSum)>) {
-        let mut by_index: BTreeMap<i32, ExactSum> =
-            self.sums_by_bucket_index().map(|(index, sum)| (index, sum.clone())).collect();
+        let mut by_index: BTreeMap<i32, ExactSum> = self
+            .sums_by_bucket_index()
+            .map(|(index, sum)| (index, sum.clone()))
+            .collect();
         for (index, exact) in other {
             by_index.entry(index).or_default().merge(exact);
         }
@@ -102,7 +113,10 @@ impl BucketSums {
             layout.push(index, 0.0);
             buckets.push(exact);
         }
-        Self { spans: layout.spans, buckets }
+        Self {
+            spans: layout.spans,
+            buckets,
+        }
     }
 }
 
@@ -129,7 +143,12 @@ impl LayoutSum {
     /// Compares layouts in a total order, in which only identical layouts are equal.
     fn compare_bucket_layout(&self, other: &Self) -> Ordering {
         let by_bounds = || {
-            let bits = |l: &Self| l.custom_bounds().iter().map(|b| b.to_bits()).collect::<Vec<_>>();
+            let bits = |l: &Self| {
+                l.custom_bounds()
+                    .iter()
+                    .map(|b| b.to_bits())
+                    .collect::<Vec<_>>()
+            };
             bits(self).cmp(&bits(other))
         };
         self.schema
@@ -205,7 +224,11 @@ impl ExactHistogram {
         self.sum.merge(&other.sum);
 
         for layout in other.layouts {
-            match self.layouts.iter_mut().find(|l| l.compare_bucket_layout(&layout).is_eq()) {
+            match self
+                .layouts
+                .iter_mut()
+                .find(|l| l.compare_bucket_layout(&layout).is_eq())
+            {
                 None => self.layouts.push(layout),
                 Some(existing) => {
                     existing.zero_count.merge(&layout.zero_count);
@@ -218,14 +241,20 @@ impl ExactHistogram {
 
     /// Whether exponential and custom buckets were mixed, in which case the sum is undefined.
     pub(crate) fn mixes_exponential_and_custom_buckets(&self) -> bool {
-        let customs = self.layouts.iter().filter(|l| l.has_custom_buckets()).count();
+        let customs = self
+            .layouts
+            .iter()
+            .filter(|l| l.has_custom_buckets())
+            .count();
         customs > 0 && customs < self.layouts.len()
     }
 
     /// Whether histograms with different custom bounds were added.
     pub(crate) fn has_mismatched_bounds(&self) -> bool {
         let mut customs = self.layouts.iter().filter(|l| l.has_custom_buckets());
-        let Some(first) = customs.next() else { return false };
+        let Some(first) = customs.next() else {
+            return false;
+        };
         customs.any(|l| !add::are_bucket_bounds_equal(l.custom_bounds(), first.custom_bounds()))
     }
 
@@ -244,7 +273,13 @@ impl ExactHistogram {
         }
 
         let divisor = self.histogram_count as f64;
-        let round = |sum: &ExactSum| if mean { sum.mean(divisor) } else { sum.rounded_sum() };
+        let round = |sum: &ExactSum| {
+            if mean {
+                sum.mean(divisor)
+            } else {
+                sum.rounded_sum()
+            }
+        };
         let mut h = Histogram {
             reset_hint: match self.hints {
                 hints if hints & 8 != 0 => ResetHint::Gauge,
@@ -267,7 +302,10 @@ impl ExactHistogram {
         h.zero_count = round(&zero);
 
         let round_side = |round_side: &BucketSums| -> (Vec<Span>, Vec<f64>) {
-            (round_side.spans.clone(), round_side.buckets.iter().map(&round).collect())
+            (
+                round_side.spans.clone(),
+                round_side.buckets.iter().map(&round).collect(),
+            )
         };
         (h.positive_spans, h.positive_buckets) = round_side(&positive);
         (h.negative_spans, h.negative_buckets) = round_side(&negative);
@@ -293,14 +331,20 @@ impl ExactHistogram {
         let mut by_index: BTreeMap<i32, ExactSum> = BTreeMap::new();
         for layout in &self.layouts {
             for (index, exact) in layout.positive.sums_by_bucket_index() {
-                let upper = usize::try_from(index).ok().and_then(|i| layout.custom_bounds().get(i));
-                let target = upper.map_or(common.len(), |upper| common.partition_point(|c| c < upper));
+                let upper = usize::try_from(index)
+                    .ok()
+                    .and_then(|i| layout.custom_bounds().get(i));
+                let target =
+                    upper.map_or(common.len(), |upper| common.partition_point(|c| c < upper));
                 by_index.entry(target as i32).or_default().merge(exact);
             }
         }
 
         h.custom_values = Some(common.into());
-        (BucketSums::from_sums_by_bucket_index(by_index), BucketSums::default())
+        (
+            BucketSums::from_sums_by_bucket_index(by_index),
+            BucketSums::default(),
+        )
     }
 
     /// Merges the sums of histograms with different exponential bucket layouts into the coarsest
@@ -312,7 +356,9 @@ impl ExactHistogram {
     ) -> (BucketSums, BucketSums) {
         h.schema = self.layouts.iter().map(|l| l.schema).min().unwrap_or(0);
         let thresholds = || self.layouts.iter().map(|l| l.zero_threshold);
-        let mut threshold = thresholds().filter(|t| !t.is_nan()).fold(f64::NEG_INFINITY, f64::max);
+        let mut threshold = thresholds()
+            .filter(|t| !t.is_nan())
+            .fold(f64::NEG_INFINITY, f64::max);
         if threshold == f64::NEG_INFINITY {
             threshold = thresholds().next().unwrap_or(0.0);
         }
@@ -326,11 +372,18 @@ impl ExactHistogram {
         // Widen the zero bucket until its threshold does not fall inside any populated bucket.
         loop {
             let previous_threshold = threshold;
-            for layout in self.layouts.iter().filter(|l| l.zero_threshold < previous_threshold) {
-                for (index, exact) in
-                    layout.positive.sums_by_bucket_index().chain(layout.negative.sums_by_bucket_index())
+            for layout in self
+                .layouts
+                .iter()
+                .filter(|l| l.zero_threshold < previous_threshold)
+            {
+                for (index, exact) in layout
+                    .positive
+                    .sums_by_bucket_index()
+                    .chain(layout.negative.sums_by_bucket_index())
                 {
-                    let lower = exponential_bucket_upper_bound(index.wrapping_sub(1), layout.schema);
+                    let lower =
+                        exponential_bucket_upper_bound(index.wrapping_sub(1), layout.schema);
                     let upper = exponential_bucket_upper_bound(index, layout.schema);
                     if lower < threshold && upper > threshold && exact.rounded_sum() != 0.0 {
                         threshold = upper;
@@ -345,14 +398,21 @@ impl ExactHistogram {
 
         let mut sides = [BTreeMap::new(), BTreeMap::new()];
         for layout in &self.layouts {
-            for (side, by_index) in [&layout.positive, &layout.negative].into_iter().zip(&mut sides) {
+            for (side, by_index) in [&layout.positive, &layout.negative]
+                .into_iter()
+                .zip(&mut sides)
+            {
                 for (index, exact) in side.sums_by_bucket_index() {
-                    let lower = exponential_bucket_upper_bound(index.wrapping_sub(1), layout.schema);
+                    let lower =
+                        exponential_bucket_upper_bound(index.wrapping_sub(1), layout.schema);
                     if layout.zero_threshold < threshold && lower < threshold {
                         zero.merge(exact);
                     } else {
                         let target = bucket_index_in_coarser_schema(index, layout.schema, h.schema);
-                        by_index.entry(target).or_insert_with(ExactSum::default).merge(exact);
+                        by_index
+                            .entry(target)
+                            .or_insert_with(ExactSum::default)
+                            .merge(exact);
                     }
                 }
             }
@@ -364,9 +424,15 @@ impl ExactHistogram {
 
     /// Returns the memory size of the sum in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let buckets: usize =
-            self.layouts.iter().map(|l| l.positive.buckets.len() + l.negative.buckets.len()).sum();
-        let single_bytes = self.single.as_ref().map_or(0, |h| crate::column::histogram_bytes(h));
+        let buckets: usize = self
+            .layouts
+            .iter()
+            .map(|l| l.positive.buckets.len() + l.negative.buckets.len())
+            .sum();
+        let single_bytes = self
+            .single
+            .as_ref()
+            .map_or(0, |h| crate::column::histogram_bytes(h));
         (size_of::<Self>()
             + single_bytes
             + self.layouts.len() * size_of::<LayoutSum>()
@@ -419,7 +485,12 @@ impl ExactHistogram {
         }
         if histogram_count == 1 {
             let single = Some(Arc::new(reader.read_histogram()?));
-            return Ok(Self { histogram_count, hints, single, ..Self::default() });
+            return Ok(Self {
+                histogram_count,
+                hints,
+                single,
+                ..Self::default()
+            });
         }
 
         let count = ExactSum::read(reader)?;
@@ -429,8 +500,11 @@ impl ExactHistogram {
         for _ in 0..n_layouts {
             let schema = reader.read_u8()? as i8;
             let zero_threshold = reader.read_float()?;
-            let custom_bounds =
-                if reader.read_flag()? { Some(reader.read_float_list(MAX_BUCKETS)?.into()) } else { None };
+            let custom_bounds = if reader.read_flag()? {
+                Some(reader.read_float_list(MAX_BUCKETS)?.into())
+            } else {
+                None
+            };
             let zero_count = ExactSum::read(reader)?;
 
             let mut sides = [BucketSums::default(), BucketSums::default()];
@@ -450,8 +524,22 @@ impl ExactHistogram {
             }
 
             let [positive, negative] = sides;
-            layouts.push(LayoutSum { schema, zero_threshold, custom_bounds, zero_count, positive, negative });
+            layouts.push(LayoutSum {
+                schema,
+                zero_threshold,
+                custom_bounds,
+                zero_count,
+                positive,
+                negative,
+            });
         }
-        Ok(Self { histogram_count, single: None, hints, count, sum, layouts })
+        Ok(Self {
+            histogram_count,
+            single: None,
+            hints,
+            count,
+            sum,
+            layouts,
+        })
     }
 }

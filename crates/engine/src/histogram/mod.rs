@@ -1,5 +1,5 @@
-//! Arithmetic on native histograms, as PromQL needs it: bucket bounds and iteration, addition and subtraction with
-//! reconciled layouts, counter resets, trimming, text.
+//! Arithmetic on native histograms, as PromQL needs it: bucket bounds and iteration, addition and
+//! subtraction with reconciled layouts, counter resets, trimming, text.
 //!
 //! The values are `model::Histogram`s with absolute float counts. The code does not assume that
 //! spans and buckets are consistent: missing buckets end an iteration, and surplus ones are
@@ -34,7 +34,10 @@ pub(crate) fn multiply_histogram(h: &mut Histogram, factor: f64) {
     h.zero_count *= factor;
     h.count *= factor;
     h.sum *= factor;
-    h.positive_buckets.iter_mut().chain(&mut h.negative_buckets).for_each(|b| *b *= factor);
+    h.positive_buckets
+        .iter_mut()
+        .chain(&mut h.negative_buckets)
+        .for_each(|b| *b *= factor);
     if factor < 0.0 {
         h.reset_hint = ResetHint::Gauge;
     }
@@ -54,7 +57,10 @@ pub(crate) fn divide_histogram(h: &mut Histogram, divisor: f64) {
         h.negative_spans.clear();
         return;
     }
-    h.positive_buckets.iter_mut().chain(&mut h.negative_buckets).for_each(|b| *b /= divisor);
+    h.positive_buckets
+        .iter_mut()
+        .chain(&mut h.negative_buckets)
+        .for_each(|b| *b /= divisor);
     if divisor < 0.0 {
         h.reset_hint = ResetHint::Gauge;
     }

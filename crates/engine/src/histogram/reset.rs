@@ -34,7 +34,8 @@ pub(crate) fn is_counter_reset(h: &Histogram, previous: &Histogram) -> bool {
     if h.schema > previous.schema || h.zero_threshold < previous.zero_threshold {
         return true;
     }
-    let (previous_zero_count, threshold) = zero_bucket_count_for_threshold(previous, h.zero_threshold);
+    let (previous_zero_count, threshold) =
+        zero_bucket_count_for_threshold(previous, h.zero_threshold);
     if threshold != h.zero_threshold || h.zero_count < previous_zero_count {
         return true;
     }
@@ -64,8 +65,14 @@ fn has_bucket_reset(
     previous_spans: &[Span],
     previous_buckets: &[f64],
 ) -> bool {
-    if h.schema == previous.schema && spans == previous_spans && h.zero_threshold == previous.zero_threshold {
-        return buckets.iter().zip(previous_buckets).any(|(now, before)| now < before);
+    if h.schema == previous.schema
+        && spans == previous_spans
+        && h.zero_threshold == previous.zero_threshold
+    {
+        return buckets
+            .iter()
+            .zip(previous_buckets)
+            .any(|(now, before)| now < before);
     }
 
     let custom = h.has_custom_buckets();
@@ -78,7 +85,11 @@ fn has_bucket_reset(
     let mut before = iter_bucket_indexes_and_counts(previous_spans, previous_buckets)
         .map(|(index, count)| {
             (
-                if custom { index } else { bucket_index_in_coarser_schema(index, previous.schema, h.schema) },
+                if custom {
+                    index
+                } else {
+                    bucket_index_in_coarser_schema(index, previous.schema, h.schema)
+                },
                 count,
             )
         })
@@ -92,7 +103,10 @@ fn has_bucket_reset(
             continue;
         }
 
-        while now.next_if(|(current_index, _)| *current_index < index).is_some() {}
+        while now
+            .next_if(|(current_index, _)| *current_index < index)
+            .is_some()
+        {}
         match now.peek() {
             Some((current_index, current)) if *current_index == index => {
                 if *current < count {
@@ -109,18 +123,25 @@ fn has_bucket_reset(
 fn has_counter_reset_in_shared_buckets(h: &Histogram, previous: &Histogram) -> bool {
     let current_bounds = custom_bucket_bounds(h);
     let previous_bounds = custom_bucket_bounds(previous);
-    let upper =
-        |custom: &[f64], h: &Histogram, index: i32| histogram_bucket_upper_bound(index, h.schema, custom);
+    let upper = |custom: &[f64], h: &Histogram, index: i32| {
+        histogram_bucket_upper_bound(index, h.schema, custom)
+    };
     let mut now = iter_bucket_indexes_and_counts(&h.positive_spans, &h.positive_buckets).peekable();
     let mut before =
-        iter_bucket_indexes_and_counts(&previous.positive_spans, &previous.positive_buckets).peekable();
-    let common =
-        current_bounds.iter().filter(|b| previous_bounds.contains(b)).copied().chain([f64::INFINITY]);
+        iter_bucket_indexes_and_counts(&previous.positive_spans, &previous.positive_buckets)
+            .peekable();
+    let common = current_bounds
+        .iter()
+        .filter(|b| previous_bounds.contains(b))
+        .copied()
+        .chain([f64::INFINITY]);
 
     for limit in common {
         let mut sum_now = 0.0;
         let mut sum_before = 0.0;
-        while let Some((_, count)) = now.next_if(|(index, _)| upper(current_bounds, h, *index) <= limit) {
+        while let Some((_, count)) =
+            now.next_if(|(index, _)| upper(current_bounds, h, *index) <= limit)
+        {
             sum_now += count;
         }
         while let Some((_, count)) =
@@ -146,11 +167,26 @@ pub(crate) fn histograms_equal(a: &Histogram, b: &Histogram) -> bool {
             || are_bucket_bounds_equal(custom_bucket_bounds(a), custom_bucket_bounds(b)))
         && a.zero_threshold == b.zero_threshold
         && same_bits(a.zero_count, b.zero_count)
-        && buckets_equal(&a.positive_spans, &a.positive_buckets, &b.positive_spans, &b.positive_buckets)
-        && buckets_equal(&a.negative_spans, &a.negative_buckets, &b.negative_spans, &b.negative_buckets)
+        && buckets_equal(
+            &a.positive_spans,
+            &a.positive_buckets,
+            &b.positive_spans,
+            &b.positive_buckets,
+        )
+        && buckets_equal(
+            &a.negative_spans,
+            &a.negative_buckets,
+            &b.negative_spans,
+            &b.negative_buckets,
+        )
 }
 
-fn buckets_equal(spans: &[Span], buckets: &[f64], other_spans: &[Span], other_buckets: &[f64]) -> bool {
+fn buckets_equal(
+    spans: &[Span],
+    buckets: &[f64],
+    other_spans: &[Span],
+    other_buckets: &[f64],
+) -> bool {
     buckets.len() == other_buckets.len()
         && iter_bucket_indexes_and_counts(spans, buckets)
             .zip(iter_bucket_indexes_and_counts(other_spans, other_buckets))

@@ -8,7 +8,9 @@ use super::add::{
     AddOutcome, Incompatible, add_histogram_on_common_bucket_bounds, are_bucket_bounds_equal,
     merge_reset_hints,
 };
-use super::buckets::{LayoutBuilder, bucket_index_in_coarser_schema, iter_bucket_indexes_and_counts};
+use super::buckets::{
+    LayoutBuilder, bucket_index_in_coarser_schema, iter_bucket_indexes_and_counts,
+};
 use super::zero::reconcile_histogram_zero_buckets;
 use super::{custom_bucket_bounds, divide_histogram, multiply_histogram};
 use crate::kahan::compensated_add;
@@ -33,7 +35,10 @@ pub(crate) struct HistogramSum {
 impl HistogramSum {
     /// Starts a sum with its first histogram.
     pub(crate) fn new(first: &Histogram) -> Self {
-        Self { sum: first.clone(), terms: None }
+        Self {
+            sum: first.clone(),
+            terms: None,
+        }
     }
 
     /// Adds the histogram `other` to the sum. After an error, the sum is meaningless.
@@ -44,8 +49,10 @@ impl HistogramSum {
 
         let h = &mut self.sum;
         h.integer = false;
-        let mut outcome =
-            AddOutcome { resets_collide: merge_reset_hints(h, other), bounds_reconciled: false };
+        let mut outcome = AddOutcome {
+            resets_collide: merge_reset_hints(h, other),
+            bounds_reconciled: false,
+        };
         if self.terms.is_none() {
             self.terms = Some(CompensationTerms {
                 positive: vec![0.0; h.positive_buckets.len()],
@@ -55,14 +62,20 @@ impl HistogramSum {
         }
 
         let custom = h.has_custom_buckets();
-        let zero =
-            if custom { None } else { Some(reconcile_histogram_zero_buckets(h, other, &mut self.terms)) };
-        if custom && !are_bucket_bounds_equal(custom_bucket_bounds(h), custom_bucket_bounds(other)) {
+        let zero = if custom {
+            None
+        } else {
+            Some(reconcile_histogram_zero_buckets(h, other, &mut self.terms))
+        };
+        if custom && !are_bucket_bounds_equal(custom_bucket_bounds(h), custom_bucket_bounds(other))
+        {
             outcome.bounds_reconciled = true;
             add_histogram_on_common_bucket_bounds(h, other, 1.0, &mut self.terms);
         }
 
-        let Some(terms) = &mut self.terms else { return Ok(outcome) };
+        let Some(terms) = &mut self.terms else {
+            return Ok(outcome);
+        };
         if let Some((zero, c)) = zero {
             (h.zero_count, terms.zero) = compensated_add(zero, h.zero_count, terms.zero);
             (h.zero_count, terms.zero) = compensated_add(c, h.zero_count, terms.zero);
@@ -74,8 +87,14 @@ impl HistogramSum {
         }
 
         if custom {
-            let side = (&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive);
-            add_buckets_compensated(side, &other.positive_spans, &other.positive_buckets, |_| false);
+            let side = (
+                &mut h.positive_spans,
+                &mut h.positive_buckets,
+                &mut terms.positive,
+            );
+            add_buckets_compensated(side, &other.positive_spans, &other.positive_buckets, |_| {
+                false
+            });
             return Ok(outcome);
         }
 
@@ -106,11 +125,30 @@ impl HistogramSum {
         };
 
         let threshold = h.zero_threshold;
-        let in_zero_bucket = |index: i32| exponential_bucket_upper_bound(index, schema) <= threshold;
-        let side = (&mut h.positive_spans, &mut h.positive_buckets, &mut terms.positive);
-        add_buckets_compensated(side, &other.positive_spans, &other.positive_buckets, in_zero_bucket);
-        let side = (&mut h.negative_spans, &mut h.negative_buckets, &mut terms.negative);
-        add_buckets_compensated(side, &other.negative_spans, &other.negative_buckets, in_zero_bucket);
+        let in_zero_bucket =
+            |index: i32| exponential_bucket_upper_bound(index, schema) <= threshold;
+        let side = (
+            &mut h.positive_spans,
+            &mut h.positive_buckets,
+            &mut terms.positive,
+        );
+        add_buckets_compensated(
+            side,
+            &other.positive_spans,
+            &other.positive_buckets,
+            in_zero_bucket,
+        );
+        let side = (
+            &mut h.negative_spans,
+            &mut h.negative_buckets,
+            &mut terms.negative,
+        );
+        add_buckets_compensated(
+            side,
+            &other.negative_spans,
+            &other.negative_buckets,
+            in_zero_bucket,
+        );
         Ok(outcome)
     }
 
@@ -120,7 +158,10 @@ impl HistogramSum {
             t.zero *= factor;
             t.count *= factor;
             t.sum *= factor;
-            t.positive.iter_mut().chain(&mut t.negative).for_each(|v| *v *= factor);
+            t.positive
+                .iter_mut()
+                .chain(&mut t.negative)
+                .for_each(|v| *v *= factor);
         }
     }
 
@@ -130,7 +171,10 @@ impl HistogramSum {
             t.zero /= divisor;
             t.count /= divisor;
             t.sum /= divisor;
-            t.positive.iter_mut().chain(&mut t.negative).for_each(|v| *v /= divisor);
+            t.positive
+                .iter_mut()
+                .chain(&mut t.negative)
+                .for_each(|v| *v /= divisor);
         }
     }
 
@@ -142,8 +186,14 @@ impl HistogramSum {
             h.zero_count += t.zero;
             h.count += t.count;
             h.sum += t.sum;
-            h.positive_buckets.iter_mut().zip(&t.positive).for_each(|(b, c)| *b += c);
-            h.negative_buckets.iter_mut().zip(&t.negative).for_each(|(b, c)| *b += c);
+            h.positive_buckets
+                .iter_mut()
+                .zip(&t.positive)
+                .for_each(|(b, c)| *b += c);
+            h.negative_buckets
+                .iter_mut()
+                .zip(&t.negative)
+                .for_each(|(b, c)| *b += c);
         }
         h
     }
@@ -158,7 +208,9 @@ fn add_buckets_compensated(
     skip: impl Fn(i32) -> bool,
 ) {
     let (spans, buckets, terms) = side;
-    let Some((first, _)) = iter_bucket_indexes_and_counts(other_spans, other_buckets).next() else { return };
+    let Some((first, _)) = iter_bucket_indexes_and_counts(other_spans, other_buckets).next() else {
+        return;
+    };
     if spans == other_spans && buckets.len() == other_buckets.len() && !skip(first) {
         for ((bucket, term), other) in buckets.iter_mut().zip(terms.iter_mut()).zip(other_buckets) {
             (*bucket, *term) = compensated_add(*other, *bucket, *term);
@@ -168,11 +220,14 @@ fn add_buckets_compensated(
 
     let mut layout = LayoutBuilder::default();
     let mut merged_terms = Vec::with_capacity(terms.len() + other_buckets.len());
-    let mut left = iter_bucket_indexes_and_counts(spans, buckets).zip(terms.iter().copied()).peekable();
-    for (index, count) in
-        iter_bucket_indexes_and_counts(other_spans, other_buckets).skip_while(|(index, _)| skip(*index))
+    let mut left = iter_bucket_indexes_and_counts(spans, buckets)
+        .zip(terms.iter().copied())
+        .peekable();
+    for (index, count) in iter_bucket_indexes_and_counts(other_spans, other_buckets)
+        .skip_while(|(index, _)| skip(*index))
     {
-        while let Some(((own_index, value), term)) = left.next_if(|((next_index, _), _)| *next_index < index)
+        while let Some(((own_index, value), term)) =
+            left.next_if(|((next_index, _), _)| *next_index < index)
         {
             layout.push(own_index, value);
             merged_terms.push(term);
@@ -233,7 +288,11 @@ pub(crate) struct HistogramMean {
 impl HistogramMean {
     /// Starts a mean with its first histogram.
     pub(crate) fn new(first: &Histogram) -> Self {
-        Self { state: HistogramSum::new(first), count: 1.0, incremental: false }
+        Self {
+            state: HistogramSum::new(first),
+            count: 1.0,
+            incremental: false,
+        }
     }
 
     /// Adds the histogram `other` to the running mean. After an error, the mean is meaningless.
@@ -270,7 +329,10 @@ impl HistogramMean {
 
 fn any_histogram_count_or_sum_satisfies(h: &Histogram, test: impl Fn(f64) -> bool) -> bool {
     [h.zero_count, h.count, h.sum].into_iter().any(&test)
-        || h.positive_buckets.iter().chain(&h.negative_buckets).any(|b| test(*b))
+        || h.positive_buckets
+            .iter()
+            .chain(&h.negative_buckets)
+            .any(|b| test(*b))
 }
 
 fn is_histogram_near_overflow(h: &Histogram) -> bool {

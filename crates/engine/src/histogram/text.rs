@@ -6,14 +6,17 @@ use std::fmt::Write;
 use model::Histogram;
 
 use super::buckets::{
-    Bucket, iter_negative_histogram_buckets, iter_positive_histogram_buckets, zero_bucket_of_histogram,
+    Bucket, iter_negative_histogram_buckets, iter_positive_histogram_buckets,
+    zero_bucket_of_histogram,
 };
 use model::number::format_float_in_go_g_format as general;
 
 /// Formats `h` as `{count:2, sum:3, (1,2]:2}`, omitting empty buckets.
 pub(crate) fn format_histogram(h: &Histogram) -> String {
     let mut out = format!("{{count:{}, sum:{}", general(h.count), general(h.sum));
-    let negative: Vec<Bucket> = iter_negative_histogram_buckets(h).filter(|b| b.count != 0.0).collect();
+    let negative: Vec<Bucket> = iter_negative_histogram_buckets(h)
+        .filter(|b| b.count != 0.0)
+        .collect();
     for bucket in negative.iter().rev() {
         append_bucket_text(&mut out, bucket);
     }

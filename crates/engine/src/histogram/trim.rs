@@ -19,10 +19,21 @@ pub(crate) fn trim_histogram(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
         let mut populated = false;
         for (slot, bucket) in kept.iter_mut().zip(buckets).filter(|(_, b)| b.count != 0.0) {
             populated = true;
-            let keeps_whole = if trim_upper { bucket.upper <= cutoff } else { bucket.lower >= cutoff };
-            let keeps_part = if trim_upper { bucket.lower < cutoff } else { bucket.upper > cutoff };
+            let keeps_whole = if trim_upper {
+                bucket.upper <= cutoff
+            } else {
+                bucket.lower >= cutoff
+            };
+            let keeps_part = if trim_upper {
+                bucket.lower < cutoff
+            } else {
+                bucket.upper > cutoff
+            };
             let (keep, middle) = if keeps_whole {
-                (bucket.count, bucket_midpoint(bucket.lower, bucket.upper, positive, custom))
+                (
+                    bucket.count,
+                    bucket_midpoint(bucket.lower, bucket.upper, positive, custom),
+                )
             } else if keeps_part {
                 trim_bucket_at_cutoff(&bucket, cutoff, trim_upper, positive, custom)
             } else {
@@ -91,17 +102,28 @@ fn trim_bucket_at_cutoff(
         bucket.count * fraction_of_bucket_below_value(bucket, cutoff, custom)
     };
     if trim_upper {
-        (count_below, bucket_midpoint(bucket.lower, cutoff, positive, custom))
+        (
+            count_below,
+            bucket_midpoint(bucket.lower, cutoff, positive, custom),
+        )
     } else {
-        (bucket.count - count_below, bucket_midpoint(cutoff, bucket.upper, positive, custom))
+        (
+            bucket.count - count_below,
+            bucket_midpoint(cutoff, bucket.upper, positive, custom),
+        )
     }
 }
 
-/// Like [`trim_bucket_at_cutoff`], for an infinitely wide bucket, in which the distribution of observations
-/// is unknown.
+/// Like [`trim_bucket_at_cutoff`], for an infinitely wide bucket, in which the distribution of
+/// observations is unknown.
 fn trim_infinite_bucket(bucket: &Bucket, cutoff: f64, trim_upper: bool) -> (f64, f64) {
     let finite_or_zero = |x: f64| if x.is_infinite() { 0.0 } else { x };
-    let Bucket { lower, upper: end, count, .. } = *bucket;
+    let Bucket {
+        lower,
+        upper: end,
+        count,
+        ..
+    } = *bucket;
     let end_is_finite = end != f64::INFINITY;
 
     if lower == f64::NEG_INFINITY {
@@ -125,7 +147,11 @@ fn trim_infinite_bucket(bucket: &Bucket, cutoff: f64, trim_upper: bool) -> (f64,
         };
     }
 
-    if !trim_upper && cutoff >= lower { (count, cutoff) } else { (0.0, finite_or_zero(lower)) }
+    if !trim_upper && cutoff >= lower {
+        (count, cutoff)
+    } else {
+        (0.0, finite_or_zero(lower))
+    }
 }
 
 fn trim_histogram_zero_bucket_at_cutoff(
@@ -135,16 +161,30 @@ fn trim_histogram_zero_bucket_at_cutoff(
     has_negative: bool,
     has_positive: bool,
 ) -> (f64, f64) {
-    let end = if has_negative && !has_positive { 0.0 } else { zero.upper };
-    let start = if has_positive && !has_negative { 0.0 } else { zero.lower };
+    let end = if has_negative && !has_positive {
+        0.0
+    } else {
+        zero.upper
+    };
+    let start = if has_positive && !has_negative {
+        0.0
+    } else {
+        zero.lower
+    };
     let untrimmed = (zero.count, (start + end) / 2.0);
     match (trim_upper, cutoff <= start, cutoff >= end) {
         (true, true, _) => (0.0, 0.0),
         (true, false, true) => untrimmed,
-        (true, false, false) => (zero.count * ((cutoff - start) / (end - start)), (start + cutoff) / 2.0),
+        (true, false, false) => (
+            zero.count * ((cutoff - start) / (end - start)),
+            (start + cutoff) / 2.0,
+        ),
         (false, true, _) => untrimmed,
         (false, false, true) => (0.0, 0.0),
-        (false, false, false) => (zero.count * ((end - cutoff) / (end - start)), (cutoff + end) / 2.0),
+        (false, false, false) => (
+            zero.count * ((end - cutoff) / (end - start)),
+            (cutoff + end) / 2.0,
+        ),
     }
 }
 

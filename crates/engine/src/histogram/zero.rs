@@ -4,8 +4,8 @@ use model::Histogram;
 use model::histogram::Span;
 
 use super::buckets::{
-    LayoutBuilder, compact_histogram, iter_bucket_indexes_and_counts, iter_negative_histogram_buckets,
-    iter_positive_histogram_buckets,
+    LayoutBuilder, compact_histogram, iter_bucket_indexes_and_counts,
+    iter_negative_histogram_buckets, iter_positive_histogram_buckets,
 };
 use super::sum::CompensationTerms;
 use crate::kahan::compensated_add;
@@ -39,7 +39,13 @@ fn count_in_widened_zero_bucket(
             if bucket.lower >= threshold {
                 break;
             }
-            add_bucket(position, bucket.count, terms.map(|t| &t.positive), &mut count, &mut c);
+            add_bucket(
+                position,
+                bucket.count,
+                terms.map(|t| &t.positive),
+                &mut count,
+                &mut c,
+            );
             if bucket.upper > threshold {
                 if bucket.count != 0.0 {
                     threshold = bucket.upper;
@@ -52,7 +58,13 @@ fn count_in_widened_zero_bucket(
             if bucket.upper <= -threshold {
                 break;
             }
-            add_bucket(position, bucket.count, terms.map(|t| &t.negative), &mut count, &mut c);
+            add_bucket(
+                position,
+                bucket.count,
+                terms.map(|t| &t.negative),
+                &mut count,
+                &mut c,
+            );
             if bucket.lower < -threshold {
                 if bucket.count != 0.0 {
                     // This negative bucket widens the zero threshold, so start again: more positive
@@ -90,7 +102,8 @@ pub(super) fn reconcile_histogram_zero_buckets(
     // equal, so they end the loop.
     while threshold != h.zero_threshold && !threshold.is_nan() && !h.zero_threshold.is_nan() {
         if h.zero_threshold > threshold {
-            (zero_count, threshold, c) = count_in_widened_zero_bucket(other, h.zero_threshold, None);
+            (zero_count, threshold, c) =
+                count_in_widened_zero_bucket(other, h.zero_threshold, None);
         }
         if threshold > h.zero_threshold {
             let (count, widened, term) = count_in_widened_zero_bucket(h, threshold, terms.as_ref());
@@ -106,15 +119,33 @@ pub(super) fn reconcile_histogram_zero_buckets(
 
 /// Removes the buckets that lie within the zero bucket.
 fn remove_buckets_in_zero_bucket(h: &mut Histogram, terms: &mut Option<CompensationTerms>) {
-    let positive = iter_positive_histogram_buckets(h).take_while(|b| b.lower < h.zero_threshold).count();
-    let negative = iter_negative_histogram_buckets(h).take_while(|b| b.upper > -h.zero_threshold).count();
-    h.positive_buckets.iter_mut().take(positive).for_each(|b| *b = 0.0);
-    h.negative_buckets.iter_mut().take(negative).for_each(|b| *b = 0.0);
+    let positive = iter_positive_histogram_buckets(h)
+        .take_while(|b| b.lower < h.zero_threshold)
+        .count();
+    let negative = iter_negative_histogram_buckets(h)
+        .take_while(|b| b.upper > -h.zero_threshold)
+        .count();
+    h.positive_buckets
+        .iter_mut()
+        .take(positive)
+        .for_each(|b| *b = 0.0);
+    h.negative_buckets
+        .iter_mut()
+        .take(negative)
+        .for_each(|b| *b = 0.0);
     match terms {
         None => compact_histogram(h),
         Some(terms) => {
-            terms.positive.iter_mut().take(positive).for_each(|b| *b = 0.0);
-            terms.negative.iter_mut().take(negative).for_each(|b| *b = 0.0);
+            terms
+                .positive
+                .iter_mut()
+                .take(positive)
+                .for_each(|b| *b = 0.0);
+            terms
+                .negative
+                .iter_mut()
+                .take(negative)
+                .for_each(|b| *b = 0.0);
             drop_empty_kahan_summed_buckets(
                 &mut h.positive_spans,
                 &mut h.positive_buckets,
@@ -129,7 +160,11 @@ fn remove_buckets_in_zero_bucket(h: &mut Histogram, terms: &mut Option<Compensat
     }
 }
 
-fn drop_empty_kahan_summed_buckets(spans: &mut Vec<Span>, buckets: &mut Vec<f64>, terms: &mut Vec<f64>) {
+fn drop_empty_kahan_summed_buckets(
+    spans: &mut Vec<Span>,
+    buckets: &mut Vec<f64>,
+    terms: &mut Vec<f64>,
+) {
     let mut layout = LayoutBuilder::default();
     let mut kept_terms = Vec::with_capacity(terms.len());
     for ((index, count), term) in iter_bucket_indexes_and_counts(spans, buckets).zip(terms.iter()) {

@@ -26,11 +26,21 @@ fn samples_in_time_order<'a>(w: &Window<'a>) -> Option<Vec<MixedSample<'a>>> {
     let mut samples: Vec<MixedSample<'a>> = Vec::with_capacity(w.values.len() + w.histograms.len());
     for (index, (time, value)) in w.timestamps.iter().zip(w.values).enumerate() {
         let start = w.start_timestamps.get(index).copied().unwrap_or(0);
-        samples.push(MixedSample { time: *time, start, value: *value, histogram: None });
+        samples.push(MixedSample {
+            time: *time,
+            start,
+            value: *value,
+            histogram: None,
+        });
     }
     for (index, point) in w.histograms.iter().enumerate() {
         let start = w.histogram_starts.get(index).copied().unwrap_or(0);
-        samples.push(MixedSample { time: point.time, start, value: 0.0, histogram: Some(&point.value) });
+        samples.push(MixedSample {
+            time: point.time,
+            start,
+            value: 0.0,
+            histogram: Some(&point.value),
+        });
     }
 
     if !w.histograms.is_empty() {
@@ -50,7 +60,12 @@ fn count_differing_adjacent_samples(
     samples: &[MixedSample<'_>],
     differs: impl Fn(&MixedSample<'_>, &MixedSample<'_>) -> bool,
 ) -> Cell {
-    Cell::Float(samples.windows(2).filter(|pair| differs(&pair[0], &pair[1])).count() as f64)
+    Cell::Float(
+        samples
+            .windows(2)
+            .filter(|pair| differs(&pair[0], &pair[1]))
+            .count() as f64,
+    )
 }
 
 fn has_only_floats_without_start_times_or_modifiers(w: &Window<'_>) -> bool {
@@ -62,12 +77,18 @@ pub(super) fn count_counter_resets(w: &Window<'_>) -> Option<Cell> {
         if w.never_decreases {
             return Some(Cell::Float(0.0));
         }
-        return Some(Cell::Float(w.values.windows(2).filter(|p| p[1] < p[0]).count() as f64));
+        return Some(Cell::Float(
+            w.values.windows(2).filter(|p| p[1] < p[0]).count() as f64,
+        ));
     }
     let samples = samples_in_time_order(w)?;
     Some(count_differing_adjacent_samples(&samples, |before, now| {
-        let restarted =
-            start_timestamps::start_timestamp_indicates_reset(before.start, before.time, now.start, now.time);
+        let restarted = start_timestamps::start_timestamp_indicates_reset(
+            before.start,
+            before.time,
+            now.start,
+            now.time,
+        );
         match (before.histogram, now.histogram) {
             (None, None) => now.value < before.value || restarted,
             (Some(earlier), Some(later)) => restarted || is_counter_reset(later, earlier),
@@ -79,12 +100,17 @@ pub(super) fn count_counter_resets(w: &Window<'_>) -> Option<Cell> {
 pub(super) fn count_sample_value_changes(w: &Window<'_>) -> Option<Cell> {
     let changed = |before: f64, now: f64| now != before && !(now.is_nan() && before.is_nan());
     if has_only_floats_without_start_times_or_modifiers(w) {
-        return Some(Cell::Float(w.values.windows(2).filter(|p| changed(p[0], p[1])).count() as f64));
+        return Some(Cell::Float(
+            w.values.windows(2).filter(|p| changed(p[0], p[1])).count() as f64,
+        ));
     }
     let samples = samples_in_time_order(w)?;
-    Some(count_differing_adjacent_samples(&samples, |before, now| match (before.histogram, now.histogram) {
-        (None, None) => changed(before.value, now.value),
-        (Some(earlier), Some(later)) => !histograms_equal(later, earlier),
-        _ => true,
-    }))
+    Some(count_differing_adjacent_samples(
+        &samples,
+        |before, now| match (before.histogram, now.histogram) {
+            (None, None) => changed(before.value, now.value),
+            (Some(earlier), Some(later)) => !histograms_equal(later, earlier),
+            _ => true,
+        },
+    ))
 }

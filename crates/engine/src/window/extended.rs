@@ -1,5 +1,5 @@
-//! Ranges with synthetic samples at their ends: `anchored` (the last sample before the range is placed at its start) and
-//! `smoothed` (the values at both ends are interpolated).
+//! Ranges with synthetic samples at their ends: `anchored` (the last sample before the range is
+//! placed at its start) and `smoothed` (the values at both ends are interpolated).
 //!
 //! If a start timestamp indicates a counter reset, a zero sample is inserted at that time and
 //! treated like any other sample.
@@ -15,8 +15,8 @@ use super::{AnnotationSite, TimedHistogram, Window, start_timestamps};
 use crate::annotations::{Annotations, Operation};
 use crate::column::Cell;
 use crate::histogram::{
-    Incompatible, add_histogram, compact_histogram, divide_histogram, is_counter_reset, multiply_histogram,
-    subtract_histogram,
+    Incompatible, add_histogram, compact_histogram, divide_histogram, is_counter_reset,
+    multiply_histogram, subtract_histogram,
 };
 
 /// Interpolates linearly between two samples at `time`. With `reset`, the counter is assumed to
@@ -73,7 +73,9 @@ fn sample_index_bounds_of_extended_range<T>(
     w: &Window<'_>,
 ) -> Option<(usize, usize)> {
     let mut last = points.len().checked_sub(1)?;
-    let first = points[..last].partition_point(|p| time(p) <= w.start).saturating_sub(1);
+    let first = points[..last]
+        .partition_point(|p| time(p) <= w.start)
+        .saturating_sub(1);
     let smoothed = w.extended == Extended::Smoothed;
     if smoothed {
         last = points[..last].partition_point(|p| time(p) < w.end);
@@ -118,7 +120,12 @@ pub(super) fn anchored_or_smoothed_float_rate(
     is_counter: bool,
     per_second: bool,
 ) -> Option<Cell> {
-    let mut points: Vec<(i64, f64)> = w.timestamps.iter().copied().zip(w.values.iter().copied()).collect();
+    let mut points: Vec<(i64, f64)> = w
+        .timestamps
+        .iter()
+        .copied()
+        .zip(w.values.iter().copied())
+        .collect();
     if is_counter && !w.start_timestamps.is_empty() {
         points = insert_zeros_at_start_timestamps(
             &points,
@@ -148,10 +155,24 @@ pub(super) fn anchored_or_smoothed_float_rate(
 
     let mut result = right - left;
     if is_counter {
-        let from = if points[first].0 <= w.start { first + 1 } else { first };
-        let until = if points[last].0 >= w.end { last } else { last + 1 };
+        let from = if points[first].0 <= w.start {
+            first + 1
+        } else {
+            first
+        };
+        let until = if points[last].0 >= w.end {
+            last
+        } else {
+            last + 1
+        };
         let mut previous = left;
-        for value in points.get(from..until).unwrap_or(&[]).iter().map(|p| p.1).chain([right]) {
+        for value in points
+            .get(from..until)
+            .unwrap_or(&[])
+            .iter()
+            .map(|p| p.1)
+            .chain([right])
+        {
             if value < previous {
                 result += previous;
             }
@@ -159,7 +180,11 @@ pub(super) fn anchored_or_smoothed_float_rate(
         }
     }
 
-    Some(Cell::Float(if per_second { result / w.duration_seconds() } else { result }))
+    Some(Cell::Float(if per_second {
+        result / w.duration_seconds()
+    } else {
+        result
+    }))
 }
 
 /// Evaluates `rate`, `increase` or `delta` over an `anchored` or `smoothed` window of histograms.
@@ -181,8 +206,13 @@ pub(super) fn anchored_or_smoothed_histogram_rate(
                 ..Histogram::default()
             }),
         };
-        with_zero_samples =
-            insert_zeros_at_start_timestamps(points, |p| p.time, w.histogram_starts, w.extended_start, zero);
+        with_zero_samples = insert_zeros_at_start_timestamps(
+            points,
+            |p| p.time,
+            w.histogram_starts,
+            w.extended_start,
+            zero,
+        );
         points = &with_zero_samples;
     }
 
@@ -191,16 +221,19 @@ pub(super) fn anchored_or_smoothed_histogram_rate(
     let custom = points[first].value.has_custom_buckets();
     for point in &points[first..=last] {
         if point.value.has_custom_buckets() != custom {
-            site.annotations.add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
+            site.annotations
+                .add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
             return None;
         }
         if is_counter && point.value.reset_hint == ResetHint::Gauge {
-            site.annotations.add_histogram_not_counter_warning(site.labels.metric_name(), site.span);
+            site.annotations
+                .add_histogram_not_counter_warning(site.labels.metric_name(), site.span);
         }
     }
 
-    let is_reset_at =
-        |index: usize| is_counter && is_counter_reset(&points[index].value, &points[index - 1].value);
+    let is_reset_at = |index: usize| {
+        is_counter && is_counter_reset(&points[index].value, &points[index - 1].value)
+    };
     let interpolates_left = smoothed && points[first].time < w.start && first + 1 < points.len();
     let interpolates_right = smoothed && last > 0 && points[last].time > w.end;
     let mut interpolate_after = |index: usize, time: i64, reset: bool| {
@@ -213,7 +246,8 @@ pub(super) fn anchored_or_smoothed_histogram_rate(
             site.span,
         );
         if interpolated.is_err() {
-            site.annotations.add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
+            site.annotations
+                .add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
         }
         interpolated.ok()
     };
@@ -228,8 +262,13 @@ pub(super) fn anchored_or_smoothed_histogram_rate(
     } else {
         (*points[last].value).clone()
     };
-    if !is_counter && [&left, &right].iter().any(|h| h.reset_hint != ResetHint::Gauge) {
-        site.annotations.add_histogram_not_gauge_warning(site.labels.metric_name(), site.span);
+    if !is_counter
+        && [&left, &right]
+            .iter()
+            .any(|h| h.reset_hint != ResetHint::Gauge)
+    {
+        site.annotations
+            .add_histogram_not_gauge_warning(site.labels.metric_name(), site.span);
     }
 
     let mut result = right.clone();

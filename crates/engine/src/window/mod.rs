@@ -83,11 +83,13 @@ pub(crate) struct AnnotationSite<'a> {
 
 impl AnnotationSite<'_> {
     fn annotate_mixed_types(&mut self) {
-        self.annotations.add_mixed_floats_histograms_warning(self.labels.metric_name(), self.span);
+        self.annotations
+            .add_mixed_floats_histograms_warning(self.labels.metric_name(), self.span);
     }
 
     fn annotate_ignored_histograms(&mut self) {
-        self.annotations.add_histogram_ignored_in_range_info(self.labels.metric_name(), self.span);
+        self.annotations
+            .add_histogram_ignored_in_range_info(self.labels.metric_name(), self.span);
     }
 }
 
@@ -101,7 +103,12 @@ pub(crate) trait Evaluate {
 
     /// Evaluates the range function over `w`, the samples of one series at one step, of which there
     /// is at least one. `params` are the scalar arguments at this step.
-    fn evaluate_window(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell>;
+    fn evaluate_window(
+        self,
+        w: &Window<'_>,
+        params: &[f64],
+        site: &mut AnnotationSite<'_>,
+    ) -> Option<Cell>;
 }
 
 impl Evaluate for RangeFn {
@@ -110,11 +117,19 @@ impl Evaluate for RangeFn {
     }
 
     fn uses_start_timestamps(self) -> bool {
-        matches!(self, Self::Rate | Self::Irate | Self::Increase | Self::Resets)
+        matches!(
+            self,
+            Self::Rate | Self::Irate | Self::Increase | Self::Resets
+        )
     }
 
     #[inline]
-    fn evaluate_window(self, w: &Window<'_>, params: &[f64], site: &mut AnnotationSite<'_>) -> Option<Cell> {
+    fn evaluate_window(
+        self,
+        w: &Window<'_>,
+        params: &[f64],
+        site: &mut AnnotationSite<'_>,
+    ) -> Option<Cell> {
         let param = |index: usize| params.get(index).copied();
         match self {
             Self::Rate => rate::extrapolated_rate(w, true, true, site),
@@ -144,7 +159,9 @@ impl Evaluate for RangeFn {
             Self::TsOfLast => over_time::ts_of_last_over_time(w),
             Self::MadOverTime => over_time::median_absolute_deviation(w, site),
             Self::QuantileOverTime => over_time::quantile_over_time(w, param(0)?, site),
-            Self::StddevOverTime => over_time::variance_over_time(w, site).map(|v| Cell::Float(v.sqrt())),
+            Self::StddevOverTime => {
+                over_time::variance_over_time(w, site).map(|v| Cell::Float(v.sqrt()))
+            }
             Self::StdvarOverTime => over_time::variance_over_time(w, site).map(Cell::Float),
             Self::Deriv => trend::evaluate_promql_deriv(w, site),
             Self::PredictLinear => trend::predict_linear(w, param(0)?, site),

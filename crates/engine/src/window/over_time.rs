@@ -57,7 +57,8 @@ fn accumulate_histograms_with_annotations(
         match add(value) {
             Ok(outcome) => reconciled |= outcome.bounds_reconciled,
             Err(_) => {
-                site.annotations.add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
+                site.annotations
+                    .add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
                 return None;
             }
         }
@@ -65,17 +66,22 @@ fn accumulate_histograms_with_annotations(
 
     let seen = |hint: ResetHint| points.iter().any(|p| p.value.reset_hint == hint);
     if seen(ResetHint::Reset) && seen(ResetHint::NotReset) {
-        site.annotations.add_counter_reset_collision_warning(Operation::Aggregation, site.span);
+        site.annotations
+            .add_counter_reset_collision_warning(Operation::Aggregation, site.span);
     }
     if reconciled {
-        site.annotations.add_mismatched_custom_buckets_info(Operation::Aggregation, site.span);
+        site.annotations
+            .add_mismatched_custom_buckets_info(Operation::Aggregation, site.span);
     }
     Some(())
 }
 
 /// Returns the window's floats, or `None` if there are none. If the window also has histograms,
 /// adds an info annotation that they are ignored.
-fn range_floats_ignoring_histograms<'a>(w: &Window<'a>, site: &mut AnnotationSite<'_>) -> Option<&'a [f64]> {
+fn range_floats_ignoring_histograms<'a>(
+    w: &Window<'a>,
+    site: &mut AnnotationSite<'_>,
+) -> Option<&'a [f64]> {
     if w.values.is_empty() {
         return None;
     }
@@ -102,7 +108,11 @@ pub(super) fn min_or_max_over_time(
             (best, best_index) = (*value, index);
         }
     }
-    Some(Cell::Float(if return_timestamp { w.timestamps[best_index] as f64 / 1000.0 } else { best }))
+    Some(Cell::Float(if return_timestamp {
+        w.timestamps[best_index] as f64 / 1000.0
+    } else {
+        best
+    }))
 }
 
 pub(super) fn first_over_time(w: &Window<'_>) -> Option<Cell> {
@@ -123,16 +133,29 @@ pub(super) fn last_over_time(w: &Window<'_>) -> Option<Cell> {
 }
 
 pub(super) fn ts_of_first_over_time(w: &Window<'_>) -> Option<Cell> {
-    let times = w.timestamps.first().copied().into_iter().chain(w.histograms.first().map(|h| h.time));
+    let times = w
+        .timestamps
+        .first()
+        .copied()
+        .into_iter()
+        .chain(w.histograms.first().map(|h| h.time));
     times.min().map(|t| Cell::Float(t as f64 / 1000.0))
 }
 
 pub(super) fn ts_of_last_over_time(w: &Window<'_>) -> Option<Cell> {
-    let times = w.timestamps.last().copied().into_iter().chain(w.histograms.last().map(|h| h.time));
+    let times = w
+        .timestamps
+        .last()
+        .copied()
+        .into_iter()
+        .chain(w.histograms.last().map(|h| h.time));
     times.max().map(|t| Cell::Float(t as f64 / 1000.0))
 }
 
-pub(super) fn median_absolute_deviation(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+pub(super) fn median_absolute_deviation(
+    w: &Window<'_>,
+    site: &mut AnnotationSite<'_>,
+) -> Option<Cell> {
     let values = range_floats_ignoring_histograms(w, site)?;
     if values.iter().any(|v| v.is_nan()) {
         return Some(Cell::Float(f64::NAN));
@@ -145,7 +168,11 @@ pub(super) fn median_absolute_deviation(w: &Window<'_>, site: &mut AnnotationSit
     Some(Cell::Float(quantiles::quantile_of_values(0.5, scratch)))
 }
 
-pub(super) fn quantile_over_time(w: &Window<'_>, q: f64, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+pub(super) fn quantile_over_time(
+    w: &Window<'_>,
+    q: f64,
+    site: &mut AnnotationSite<'_>,
+) -> Option<Cell> {
     if w.values.is_empty() {
         return None;
     }

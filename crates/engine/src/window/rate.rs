@@ -1,4 +1,5 @@
-//! `rate`, `increase`, `delta` (extrapolated to the ends of the range), `irate`, `idelta` (the last two samples).
+//! `rate`, `increase`, `delta` (extrapolated to the ends of the range), `irate`, `idelta` (the last
+//! two samples).
 
 use std::sync::Arc;
 
@@ -10,8 +11,8 @@ use super::{AnnotationSite, TimedHistogram, Window, extended, start_timestamps};
 use crate::annotations::Operation;
 use crate::column::Cell;
 use crate::histogram::{
-    add_histogram, compact_histogram, copy_histogram_to_coarser_schema, divide_histogram, is_counter_reset,
-    multiply_histogram, subtract_histogram,
+    add_histogram, compact_histogram, copy_histogram_to_coarser_schema, divide_histogram,
+    is_counter_reset, multiply_histogram, subtract_histogram,
 };
 
 /// Returns the difference over the window, extrapolated to the ends of the range. It is corrected
@@ -41,13 +42,36 @@ pub(super) fn extrapolated_rate(
         let last = *w.timestamps.last()?;
         let intervals = w.timestamps.len() - 1;
         let difference = w.values[intervals] - w.values[0];
-        let difference =
-            if is_counter { correct_for_counter_resets(w, difference, site) } else { difference };
-        let start = if is_counter { w.start_timestamps.first().copied().unwrap_or(0) } else { 0 };
-        let (factor, from_zero) =
-            rate_extrapolation_factor(w, first, last, intervals, start, is_counter, w.values[0], difference)?;
-        let difference = if from_zero { difference + w.values[0] } else { difference };
-        let factor = if per_second { factor / w.duration_seconds() } else { factor };
+        let difference = if is_counter {
+            correct_for_counter_resets(w, difference, site)
+        } else {
+            difference
+        };
+        let start = if is_counter {
+            w.start_timestamps.first().copied().unwrap_or(0)
+        } else {
+            0
+        };
+        let (factor, from_zero) = rate_extrapolation_factor(
+            w,
+            first,
+            last,
+            intervals,
+            start,
+            is_counter,
+            w.values[0],
+            difference,
+        )?;
+        let difference = if from_zero {
+            difference + w.values[0]
+        } else {
+            difference
+        };
+        let factor = if per_second {
+            factor / w.duration_seconds()
+        } else {
+            factor
+        };
         return Some(Cell::Float(difference * factor));
     }
     extrapolated_histogram_rate(w, is_counter, per_second, site)
@@ -79,12 +103,18 @@ impl Extrapolation {
         end: i64,
         divisor: f64,
     ) -> Option<Self> {
-        let [first, .., last] = timestamps else { return None };
+        let [first, .., last] = timestamps else {
+            return None;
+        };
         let sampled_interval = (last - first) as f64 / 1000.0;
         let average = sampled_interval / (timestamps.len() + omitted - 1) as f64;
         let extrapolated_gap = |ms: i64| {
             let seconds = ms as f64 / 1000.0;
-            if seconds >= average * 1.1 { average / 2.0 } else { seconds }
+            if seconds >= average * 1.1 {
+                average / 2.0
+            } else {
+                seconds
+            }
         };
         let mut extrapolation = Self {
             sampled_interval,
@@ -93,7 +123,8 @@ impl Extrapolation {
             divisor,
             factor: 0.0,
         };
-        extrapolation.factor = extrapolation.extrapolation_factor_for_start_gap(extrapolation.to_start);
+        extrapolation.factor =
+            extrapolation.extrapolation_factor_for_start_gap(extrapolation.to_start);
         Some(extrapolation)
     }
 
@@ -143,7 +174,11 @@ impl Extrapolation {
 
 /// Adds the value before each reset to `difference`.
 #[inline]
-fn correct_for_counter_resets(w: &Window<'_>, mut difference: f64, site: &mut AnnotationSite<'_>) -> f64 {
+fn correct_for_counter_resets(
+    w: &Window<'_>,
+    mut difference: f64,
+    site: &mut AnnotationSite<'_>,
+) -> f64 {
     if w.start_timestamps.is_empty() {
         if !w.never_decreases {
             for pair in w.values.windows(2) {
@@ -162,9 +197,14 @@ fn correct_for_counter_resets(w: &Window<'_>, mut difference: f64, site: &mut An
         let before_start = w.start_timestamps[index - 1];
         let start = w.start_timestamps[index];
         if !overlap_reported
-            && start_timestamps::start_overlaps_previous_sample(before_start, w.timestamps[index - 1], start)
+            && start_timestamps::start_overlaps_previous_sample(
+                before_start,
+                w.timestamps[index - 1],
+                start,
+            )
         {
-            site.annotations.add_start_time_overlap_warning(site.labels.metric_name(), site.span);
+            site.annotations
+                .add_start_time_overlap_warning(site.labels.metric_name(), site.span);
             overlap_reported = true;
         }
         if now < before
@@ -202,7 +242,11 @@ fn rate_extrapolation_factor(
     let mut to_start = (first - w.start) as f64 / 1000.0;
     let mut to_end = (w.end - last) as f64 / 1000.0;
     let mut sampled = (last - first) as f64 / 1000.0;
-    let average = if intervals > 0 { sampled / intervals as f64 } else { 0.0 };
+    let average = if intervals > 0 {
+        sampled / intervals as f64
+    } else {
+        0.0
+    };
     let threshold = average * 1.1;
 
     let from_zero = is_counter && start != 0 && start > w.start && start < first;
@@ -226,7 +270,11 @@ fn rate_extrapolation_factor(
     if to_end >= threshold {
         to_end = average / 2.0;
     }
-    let factor = if sampled == 0.0 { 1.0 } else { (sampled + to_start + to_end) / sampled };
+    let factor = if sampled == 0.0 {
+        1.0
+    } else {
+        (sampled + to_start + to_end) / sampled
+    };
     Some((factor, from_zero))
 }
 
@@ -239,10 +287,17 @@ fn extrapolated_histogram_rate(
     let first = w.histograms.first()?;
     let last = w.histograms.last()?;
     let intervals = w.histograms.len() - 1;
-    let mut result =
-        if intervals > 0 { Some(histogram_difference_over_range(w, is_counter, site)?) } else { None };
+    let mut result = if intervals > 0 {
+        Some(histogram_difference_over_range(w, is_counter, site)?)
+    } else {
+        None
+    };
 
-    let start = if is_counter { w.histogram_starts.first().copied().unwrap_or(0) } else { 0 };
+    let start = if is_counter {
+        w.histogram_starts.first().copied().unwrap_or(0)
+    } else {
+        0
+    };
     let count_increase = result.as_ref().map_or(0.0, |h| h.count);
     let (factor, from_zero) = rate_extrapolation_factor(
         w,
@@ -264,7 +319,14 @@ fn extrapolated_histogram_rate(
             h
         }
     };
-    multiply_histogram(&mut h, if per_second { factor / w.duration_seconds() } else { factor });
+    multiply_histogram(
+        &mut h,
+        if per_second {
+            factor / w.duration_seconds()
+        } else {
+            factor
+        },
+    );
     Some(Cell::Histogram(Arc::new(h)))
 }
 
@@ -319,10 +381,12 @@ fn histogram_difference_over_range(
     }
 
     if has_gauge {
-        site.annotations.add_histogram_not_counter_warning(site.labels.metric_name(), site.span);
+        site.annotations
+            .add_histogram_not_counter_warning(site.labels.metric_name(), site.span);
     }
     if !compatible {
-        site.annotations.add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
+        site.annotations
+            .add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
         return None;
     }
 
@@ -342,7 +406,8 @@ fn histogram_difference_over_range(
                     start_timestamps[index],
                 )
             {
-                site.annotations.add_start_time_overlap_warning(site.labels.metric_name(), site.span);
+                site.annotations
+                    .add_start_time_overlap_warning(site.labels.metric_name(), site.span);
                 overlap_reported = true;
             }
             if (reset_at(index) || is_counter_reset(current, previous))
@@ -353,7 +418,8 @@ fn histogram_difference_over_range(
             previous = current;
         }
     } else if !is_gauge(&points[0].value) || !is_gauge(last) {
-        site.annotations.add_histogram_not_gauge_warning(site.labels.metric_name(), site.span);
+        site.annotations
+            .add_histogram_not_gauge_warning(site.labels.metric_name(), site.span);
     }
 
     h.reset_hint = ResetHint::Gauge;
@@ -372,7 +438,8 @@ pub(super) fn add_histogram_with_annotations(
     annotate_histogram_arithmetic(outcome, Operation::Addition, site)
 }
 
-/// Subtracts `other` from `h`, with the result and annotations of [`add_histogram_with_annotations`].
+/// Subtracts `other` from `h`, with the result and annotations of
+/// [`add_histogram_with_annotations`].
 pub(super) fn subtract_histogram_with_annotations(
     h: &mut Histogram,
     other: &Histogram,
@@ -390,12 +457,14 @@ fn annotate_histogram_arithmetic(
     match outcome {
         Ok(outcome) => {
             if outcome.bounds_reconciled {
-                site.annotations.add_mismatched_custom_buckets_info(operation, site.span);
+                site.annotations
+                    .add_mismatched_custom_buckets_info(operation, site.span);
             }
             true
         }
         Err(_) => {
-            site.annotations.add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
+            site.annotations
+                .add_mixed_bucket_schemas_warning(site.labels.metric_name(), site.span);
             false
         }
     }
@@ -412,7 +481,11 @@ struct RecentSample<'a> {
 
 /// Returns the difference of the last two samples. If `is_rate`, it is per second and corrected for
 /// a reset.
-pub(super) fn irate_or_idelta(w: &Window<'_>, is_rate: bool, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+pub(super) fn irate_or_idelta(
+    w: &Window<'_>,
+    is_rate: bool,
+    site: &mut AnnotationSite<'_>,
+) -> Option<Cell> {
     if w.values.len() + w.histograms.len() < 2 {
         return None;
     }
@@ -430,7 +503,12 @@ pub(super) fn irate_or_idelta(w: &Window<'_>, is_rate: bool, site: &mut Annotati
     for index in w.histograms.len().saturating_sub(2)..w.histograms.len() {
         let start = w.histogram_starts.get(index).copied().unwrap_or(0);
         let point = &w.histograms[index];
-        recent.push(RecentSample { time: point.time, start, value: 0.0, histogram: Some(&point.value) });
+        recent.push(RecentSample {
+            time: point.time,
+            start,
+            value: 0.0,
+            histogram: Some(&point.value),
+        });
     }
 
     recent.sort_by_key(|r| r.time);
@@ -442,22 +520,36 @@ pub(super) fn irate_or_idelta(w: &Window<'_>, is_rate: bool, site: &mut Annotati
     }
 
     let seconds = interval as f64 / 1000.0;
-    let restarted =
-        start_timestamps::start_timestamp_indicates_reset(before.start, before.time, now.start, now.time);
+    let restarted = start_timestamps::start_timestamp_indicates_reset(
+        before.start,
+        before.time,
+        now.start,
+        now.time,
+    );
     match (before.histogram, now.histogram) {
         (None, None) => {
             let reset = is_rate && (now.value < before.value || restarted);
-            let difference = if reset { now.value } else { now.value - before.value };
-            Some(Cell::Float(if is_rate { difference / seconds } else { difference }))
+            let difference = if reset {
+                now.value
+            } else {
+                now.value - before.value
+            };
+            Some(Cell::Float(if is_rate {
+                difference / seconds
+            } else {
+                difference
+            }))
         }
         (Some(earlier), Some(later)) => {
             let gauges = [earlier, later].map(|h| h.reset_hint == ResetHint::Gauge);
             site.span = site.all_args;
             if is_rate && gauges.contains(&true) {
-                site.annotations.add_histogram_not_counter_warning(site.labels.metric_name(), site.span);
+                site.annotations
+                    .add_histogram_not_counter_warning(site.labels.metric_name(), site.span);
             }
             if !is_rate && gauges.contains(&false) {
-                site.annotations.add_histogram_not_gauge_warning(site.labels.metric_name(), site.span);
+                site.annotations
+                    .add_histogram_not_gauge_warning(site.labels.metric_name(), site.span);
             }
 
             let mut h = (**later).clone();

@@ -21,6 +21,10 @@ pub(super) fn start_timestamp_indicates_reset(
 
 /// Whether a sample has a changed start timestamp that lies before the previous sample's timestamp,
 /// so that their intervals overlap.
-pub(super) fn start_overlaps_previous_sample(previous_start: i64, previous: i64, start: i64) -> bool {
+pub(super) fn start_overlaps_previous_sample(
+    previous_start: i64,
+    previous: i64,
+    start: i64,
+) -> bool {
     start != 0 && start < previous && start != previous_start
 }

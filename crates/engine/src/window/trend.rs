@@ -34,7 +34,11 @@ fn linear_regression(w: &Window<'_>, origin: i64) -> (f64, f64) {
     // includes it, which changes the result only for a window with a single NaN, and windows here
     // have at least two values.
     if is_constant {
-        return if first.is_infinite() { (f64::NAN, f64::NAN) } else { (0.0, first) };
+        return if first.is_infinite() {
+            (f64::NAN, f64::NAN)
+        } else {
+            (0.0, first)
+        };
     }
 
     let n = w.values.len() as f64;
@@ -50,7 +54,11 @@ pub(super) fn evaluate_promql_deriv(w: &Window<'_>, site: &mut AnnotationSite<'_
     check_at_least_two_floats(w, site).then(|| Cell::Float(linear_regression(w, w.timestamps[0]).0))
 }
 
-pub(super) fn predict_linear(w: &Window<'_>, seconds: f64, site: &mut AnnotationSite<'_>) -> Option<Cell> {
+pub(super) fn predict_linear(
+    w: &Window<'_>,
+    seconds: f64,
+    site: &mut AnnotationSite<'_>,
+) -> Option<Cell> {
     if !check_at_least_two_floats(w, site) {
         return None;
     }
@@ -98,7 +106,8 @@ pub(super) fn evaluate_promql_integral(
 
     let method = method.unwrap_or(2.0);
     if method != 0.0 && method != 1.0 && method != 2.0 {
-        site.annotations.add_invalid_integral_method_warning(method, site.span);
+        site.annotations
+            .add_invalid_integral_method_warning(method, site.span);
     }
 
     let nan_to_zero = |v: f64| if v.is_nan() { 0.0 } else { v };

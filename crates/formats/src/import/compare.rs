@@ -74,7 +74,10 @@ struct Coverage<'a> {
 }
 
 fn median_interval(timestamps: &[i64]) -> Option<u64> {
-    let mut intervals: Vec<u64> = timestamps.windows(2).map(|pair| pair[1].abs_diff(pair[0])).collect();
+    let mut intervals: Vec<u64> = timestamps
+        .windows(2)
+        .map(|pair| pair[1].abs_diff(pair[0]))
+        .collect();
     let middle = intervals.len().checked_sub(1)? / 2;
     Some(*intervals.select_nth_unstable(middle).1)
 }
@@ -87,18 +90,26 @@ impl<'a> Coverage<'a> {
         let interval = match median_interval(timestamps) {
             _ if timestamps.is_empty() => 0,
             Some(median) if !is_slow(&median) => median,
-            median => {
-                median_interval(source).filter(is_slow).map_or(0, |slow| slow.min(median.unwrap_or(slow)))
-            }
+            median => median_interval(source)
+                .filter(is_slow)
+                .map_or(0, |slow| slow.min(median.unwrap_or(slow))),
         };
-        Self { timestamps, interval }
+        Self {
+            timestamps,
+            interval,
+        }
     }
 
     /// Returns the timestamp of a sample that is less than one scrape interval away from
     /// `timestamp`, if any.
     fn find_sample_within_scrape_interval(&self, timestamp: i64) -> Option<i64> {
         let next = self.timestamps.partition_point(|other| *other < timestamp);
-        let mut neighbours = self.timestamps.iter().skip(next.saturating_sub(1)).take(2).copied();
+        let mut neighbours = self
+            .timestamps
+            .iter()
+            .skip(next.saturating_sub(1))
+            .take(2)
+            .copied();
         neighbours.find(|other| other.abs_diff(timestamp) < self.interval.max(1))
     }
 }
@@ -155,7 +166,10 @@ fn classify_samples_against_stored(
 
 /// Removes the samples from `series` that are already `stored`, conflict with a stored sample, or
 /// are covered by another scraper's samples. Returns the number of samples of each kind.
-pub fn drop_already_stored_samples_from_import(series: &mut Series, stored: &SeriesData) -> Comparison {
+pub fn drop_already_stored_samples_from_import(
+    series: &mut Series,
+    stored: &SeriesData,
+) -> Comparison {
     let (result, missing) = classify_samples_against_stored(series, stored);
     if missing.len() < series.data.timestamps.len() {
         series.data = copy_samples_at_positions(&series.data, missing);
@@ -170,7 +184,11 @@ pub fn compare_import_with_stored_samples(series: &Series, stored: &SeriesData) 
     let (mut result, absent) = classify_samples_against_stored(series, stored);
     for position in absent {
         let timestamp = series.data.timestamps[position];
-        let following = stored.timestamps.get(stored.timestamps.partition_point(|other| *other <= timestamp));
+        let following = stored.timestamps.get(
+            stored
+                .timestamps
+                .partition_point(|other| *other <= timestamp),
+        );
         match following.filter(|next| **next <= timestamp.saturating_add(LOOKBACK_MS)) {
             Some(next) if sample_value_fingerprint(&series.data, position) == STALE_NAN_BITS => {
                 result.covered += 1;

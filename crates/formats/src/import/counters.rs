@@ -1,7 +1,7 @@
 //! Keeps the merging of replicas from creating counter resets.
 //!
-//! The counter of another replica may lag behind, or be a different one, as with a target on localhost. A single lower value
-//! would make `rate` add the whole counter.
+//! The counter of another replica may lag behind, or be a different one, as with a target on
+//! localhost. A single lower value would make `rate` add the whole counter.
 
 use model::histogram::ResetHint;
 use model::seam::SeriesData;
@@ -35,13 +35,19 @@ pub fn non_stale_counter_samples(data: &SeriesData) -> Vec<CounterSample> {
     if data.histograms.is_empty() && !has_counter_metric_name_suffix(data) {
         return Vec::new();
     }
-    (0..data.timestamps.len()).filter_map(|at| counter_sample_at(data, at)).collect()
+    (0..data.timestamps.len())
+        .filter_map(|at| counter_sample_at(data, at))
+        .collect()
 }
 
 /// Returns the timestamps of the samples before and after each decrease of a counter.
 pub fn find_counter_resets(data: &SeriesData) -> Vec<(i64, i64)> {
     let samples = non_stale_counter_samples(data);
-    samples.windows(2).filter(|pair| pair[1].1 < pair[0].1).map(|pair| (pair[0].0, pair[1].0)).collect()
+    samples
+        .windows(2)
+        .filter(|pair| pair[1].1 < pair[0].1)
+        .map(|pair| (pair[0].0, pair[1].0))
+        .collect()
 }
 
 /// Decides which samples of a second HA replica can be inserted between those of the preferred
@@ -72,7 +78,8 @@ impl<'a> ResetGuard<'a> {
     /// Returns whether the non-preferred replica's sample at `position` can be added without
     /// risking a false counter reset. `interval` is the scrape interval in milliseconds.
     pub(super) fn can_insert_without_false_reset(&self, position: usize, interval: u64) -> bool {
-        let Some(sample) = counter_sample_at(self.other, position).filter(|_| self.has_mismatch) else {
+        let Some(sample) = counter_sample_at(self.other, position).filter(|_| self.has_mismatch)
+        else {
             return true;
         };
         match self.preferred_replica_samples_around(sample.0) {
@@ -88,8 +95,13 @@ impl<'a> ResetGuard<'a> {
     }
 
     fn preferred_replica_samples_around(&self, timestamp: i64) -> [Option<CounterSample>; 2] {
-        let next = self.preferred.partition_point(|sample| sample.0 < timestamp);
-        [self.preferred[..next].last().copied(), self.preferred.get(next).copied()]
+        let next = self
+            .preferred
+            .partition_point(|sample| sample.0 < timestamp);
+        [
+            self.preferred[..next].last().copied(),
+            self.preferred.get(next).copied(),
+        ]
     }
 
     /// Returns whether adding the sample would cause a counter reset that neither replica has.
@@ -99,6 +111,9 @@ impl<'a> ResetGuard<'a> {
         };
         before.1 <= after.1
             && (value < before.1 || value > after.1)
-            && !self.other_replica_resets.iter().any(|(from, until)| *from < after.0 && *until > before.0)
+            && !self
+                .other_replica_resets
+                .iter()
+                .any(|(from, until)| *from < after.0 && *until > before.0)
     }
 }

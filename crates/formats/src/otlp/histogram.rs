@@ -13,10 +13,15 @@ const DEFAULT_ZERO_THRESHOLD: f64 = 1e-128;
 /// histogram, the +Inf bucket gets all observations that are in no finite bucket, regardless of the
 /// number of bucket counts. The sum of the counts must not overflow.
 pub(super) fn to_custom_buckets_histogram(point: &Point<'_>) -> Result<Histogram, String> {
-    let bounds = point.bounds.strip_suffix(&[f64::INFINITY]).unwrap_or(&point.bounds);
+    let bounds = point
+        .bounds
+        .strip_suffix(&[f64::INFINITY])
+        .unwrap_or(&point.bounds);
     let finite = &point.counts[..bounds.len().min(point.counts.len())];
     let inf_count = point.count.saturating_sub(finite.iter().sum());
-    let counts = (0..).zip(finite.iter().copied()).chain([(bounds.len() as i64, inf_count)]);
+    let counts = (0..)
+        .zip(finite.iter().copied())
+        .chain([(bounds.len() as i64, inf_count)]);
     let (positive_spans, positive_buckets) =
         build_histogram_bucket_spans(counts.map(|(index, count)| (index, count as f64)))
             .ok_or("bucket index out of range")?;
@@ -35,7 +40,10 @@ pub(super) fn to_custom_buckets_histogram(point: &Point<'_>) -> Result<Histogram
 
 pub(super) fn to_exponential_histogram(point: &Point<'_>) -> Result<Histogram, String> {
     if point.scale < i64::from(MIN_SCHEMA) {
-        return Err(format!("scale must be >= {MIN_SCHEMA}, was {}", point.scale));
+        return Err(format!(
+            "scale must be >= {MIN_SCHEMA}, was {}",
+            point.scale
+        ));
     }
 
     let schema = point.scale.min(i64::from(MAX_SCHEMA));
@@ -44,7 +52,10 @@ pub(super) fn to_exponential_histogram(point: &Point<'_>) -> Result<Histogram, S
         // OTLP bucket index i corresponds to native histogram index i + 1.
         let counts = side.counts.iter().enumerate();
         let indexed = counts.map(|(position, count)| {
-            (((side.offset.saturating_add(position as i64)) >> scale_down) + 1, *count as f64)
+            (
+                ((side.offset.saturating_add(position as i64)) >> scale_down) + 1,
+                *count as f64,
+            )
         });
         build_histogram_bucket_spans(indexed).ok_or_else(|| "bucket index out of range".to_owned())
     };

@@ -1,7 +1,8 @@
-//! OTLP's JSON encoding, transcoded to protobuf while it is read. There is no intermediate tree, unknown names are skipped,
-//! and the JSON reader limits nesting to 128 levels.
+//! OTLP's JSON encoding, transcoded to protobuf while it is read. There is no intermediate tree,
+//! unknown names are skipped, and the JSON reader limits nesting to 128 levels.
 //!
-//! The result is at most 4.5 times as long as the text: a one-digit number and its comma become 8 bytes and a tag.
+//! The result is at most 4.5 times as long as the text: a one-digit number and its comma become 8
+//! bytes and a tag.
 
 use std::fmt;
 
@@ -22,7 +23,11 @@ const LENGTH_BYTES: usize = 5;
 pub(super) fn transcode_to_protobuf(body: &[u8]) -> Result<Vec<u8>, DecodeError> {
     let mut out = Vec::with_capacity(body.len() / 2);
     let mut reader = serde_json::Deserializer::from_slice(body);
-    let read = MessageVisitor { fields: &REQUEST, out: &mut out }.deserialize(&mut reader);
+    let read = MessageVisitor {
+        fields: &REQUEST,
+        out: &mut out,
+    }
+    .deserialize(&mut reader);
     let read = read.and_then(|()| reader.end());
     read.map_err(|error| {
         // Truncate the error message, because it quotes the sender's input.
@@ -60,9 +65,11 @@ impl<'de> Visitor<'de> for MessageVisitor<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         while let Some(found) = map.next_key_seed(FieldNameVisitor(self.fields))? {
             match found {
-                Some(field) => {
-                    map.next_value_seed(ValueVisitor { field, repeated: field.repeated, out: self.out })?
-                }
+                Some(field) => map.next_value_seed(ValueVisitor {
+                    field,
+                    repeated: field.repeated,
+                    out: self.out,
+                })?,
                 None => {
                     map.next_value::<IgnoredAny>()?;
                 }
@@ -91,7 +98,10 @@ impl<'de> Visitor<'de> for FieldNameVisitor {
     }
 
     fn visit_str<E: Error>(self, name: &str) -> Result<Self::Value, E> {
-        Ok(self.0.iter().find(|field| matches_field_name(field.name, name)))
+        Ok(self
+            .0
+            .iter()
+            .find(|field| matches_field_name(field.name, name)))
     }
 }
 
@@ -101,7 +111,9 @@ fn matches_field_name(camel: &str, name: &str) -> bool {
     let mut rest = name.bytes();
     camel.bytes().all(|wanted| match rest.next() {
         Some(byte) if byte == wanted => true,
-        Some(b'_') => wanted.is_ascii_uppercase() && rest.next() == Some(wanted.to_ascii_lowercase()),
+        Some(b'_') => {
+            wanted.is_ascii_uppercase() && rest.next() == Some(wanted.to_ascii_lowercase())
+        }
         _ => false,
     }) && rest.next().is_none()
 }
@@ -132,7 +144,11 @@ impl ValueVisitor<'_> {
         write_protobuf_tag(self.out, self.field.number, 2);
         let start = self.out.len();
         self.out.extend_from_slice(&[0; LENGTH_BYTES]);
-        MessageVisitor { fields, out: &mut *self.out }.visit_map(map)?;
+        MessageVisitor {
+            fields,
+            out: &mut *self.out,
+        }
+        .visit_map(map)?;
 
         let mut length = self.out.len() - start - LENGTH_BYTES;
         for (position, byte) in self.out[start..start + LENGTH_BYTES].iter_mut().enumerate() {
@@ -233,7 +249,9 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
                 Ok(())
             }
             // JSON numbers such as "1.0" and "1e3" are valid values for an integer field too.
-            _ if value.fract() == 0.0 && value.abs() < 9.2e18 => self.write_integer(value as i64 as u64),
+            _ if value.fract() == 0.0 && value.abs() < 9.2e18 => {
+                self.write_integer(value as i64 as u64)
+            }
             _ => Err(self.unexpected_value_error("a fraction")),
         }
     }
@@ -263,7 +281,9 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
                 None => return Err(self.unexpected_value_error("an unknown name")),
             },
             Kind::Fixed64 | Kind::Varint | Kind::Zigzag => {
-                let bits = text.parse::<u64>().or_else(|_| text.parse::<i64>().map(|value| value as u64));
+                let bits = text
+                    .parse::<u64>()
+                    .or_else(|_| text.parse::<i64>().map(|value| value as u64));
                 return match bits {
                     Ok(bits) => self.write_integer(bits),
                     Err(_) => Err(self.unexpected_value_error("an invalid integer")),
@@ -276,7 +296,9 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
         match self.field.kind {
-            Kind::Message(fields) if !self.repeated => self.write_nested_protobuf_message(fields, map),
+            Kind::Message(fields) if !self.repeated => {
+                self.write_nested_protobuf_message(fields, map)
+            }
             _ => Err(self.unexpected_value_error("an object")),
         }
     }
@@ -286,7 +308,11 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
             return Err(self.unexpected_value_error("a list"));
         }
         while list
-            .next_element_seed(ValueVisitor { field: self.field, repeated: false, out: self.out })?
+            .next_element_seed(ValueVisitor {
+                field: self.field,
+                repeated: false,
+                out: self.out,
+            })?
             .is_some()
         {}
         Ok(())
@@ -294,9 +320,17 @@ impl<'de> Visitor<'de> for ValueVisitor<'_> {
 }
 
 fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    let digits: Option<Vec<u8>> = text.chars().map(|c| c.to_digit(16).map(|digit| digit as u8)).collect();
+    let digits: Option<Vec<u8>> = text
+        .chars()
+        .map(|c| c.to_digit(16).map(|digit| digit as u8))
+        .collect();
     let digits = digits.filter(|digits| digits.len().is_multiple_of(2))?;
-    Some(digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect())
+    Some(
+        digits
+            .chunks_exact(2)
+            .map(|pair| pair[0] << 4 | pair[1])
+            .collect(),
+    )
 }
 
 /// Decodes base64 in the standard or the URL-safe alphabet, with or without padding.
@@ -307,7 +341,9 @@ fn decode_base64(text: &str) -> Option<Vec<u8>> {
             .with_decode_allow_trailing_bits(true)
             .with_decode_padding_mode(DecodePaddingMode::Indifferent),
     );
-    LENIENT.decode(text.replace('-', "+").replace('_', "/")).ok()
+    LENIENT
+        .decode(text.replace('-', "+").replace('_', "/"))
+        .ok()
 }
 
 #[cfg(test)]
@@ -328,11 +364,18 @@ mod tests {
     #[test]
     fn hex_and_base64_are_decoded() {
         assert_eq!(decode_hex("0aFf"), Some(vec![10, 255]));
-        assert_eq!((decode_hex("0"), decode_hex("0g"), decode_hex("")), (None, None, Some(vec![])));
+        assert_eq!(
+            (decode_hex("0"), decode_hex("0g"), decode_hex("")),
+            (None, None, Some(vec![]))
+        );
         for text in ["", "f", "fo", "foo", "foob"] {
             let encoded = STANDARD.encode(text);
             for form in [encoded.as_str(), encoded.trim_end_matches('=')] {
-                assert_eq!(decode_base64(form).as_deref(), Some(text.as_bytes()), "{form}");
+                assert_eq!(
+                    decode_base64(form).as_deref(),
+                    Some(text.as_bytes()),
+                    "{form}"
+                );
             }
         }
 

@@ -29,17 +29,24 @@ pub(super) struct Resource<'a> {
 
 impl<'a> Resource<'a> {
     pub(super) fn new(attributes: &Attributes<'a>, settings: &Settings) -> Result<Self, String> {
-        let job = attributes.get(SERVICE_NAME).map(|name| match attributes.get(SERVICE_NAMESPACE) {
-            Some(namespace) => format!("{namespace}/{name}"),
-            None => name.to_owned(),
-        });
+        let job =
+            attributes
+                .get(SERVICE_NAME)
+                .map(|name| match attributes.get(SERVICE_NAMESPACE) {
+                    Some(namespace) => format!("{namespace}/{name}"),
+                    None => name.to_owned(),
+                });
         let mut promoted = Vec::new();
         for (name, value) in &attributes.list {
             if settings.promote.is_attribute_promoted(name) {
                 promoted.push((translate_label_name(name, settings)?, value.clone()));
             }
         }
-        Ok(Self { job, instance: attributes.get(SERVICE_INSTANCE).map(str::to_owned), promoted })
+        Ok(Self {
+            job,
+            instance: attributes.get(SERVICE_INSTANCE).map(str::to_owned),
+            promoted,
+        })
     }
 
     /// Returns the labels of `target_info`, or `None` if the resource has only identifying
@@ -49,7 +56,8 @@ impl<'a> Resource<'a> {
         attributes: &Attributes<'a>,
         settings: &Settings,
     ) -> Result<Option<LabelSet<'a>>, String> {
-        let is_identifying = |name: &str| [SERVICE_NAME, SERVICE_NAMESPACE, SERVICE_INSTANCE].contains(&name);
+        let is_identifying =
+            |name: &str| [SERVICE_NAME, SERVICE_NAMESPACE, SERVICE_INSTANCE].contains(&name);
         if attributes.list.iter().all(|(name, _)| is_identifying(name)) {
             return Ok(None);
         }
@@ -89,10 +97,20 @@ impl<'a> Scope<'a> {
         let mut labels = Vec::new();
         for (key, value) in &attributes.list {
             let prefixed = format!("otel_scope_{key}");
-            labels.push((Cow::Owned(translate_label_name(&prefixed, settings)?.into_owned()), value.clone()));
+            labels.push((
+                Cow::Owned(translate_label_name(&prefixed, settings)?.into_owned()),
+                value.clone(),
+            ));
         }
-        for (key, value) in [("name", name), ("version", version), ("schema_url", schema_url)] {
-            labels.push((Cow::Owned(format!("otel_scope_{key}")), Cow::Borrowed(value)));
+        for (key, value) in [
+            ("name", name),
+            ("version", version),
+            ("schema_url", schema_url),
+        ] {
+            labels.push((
+                Cow::Owned(format!("otel_scope_{key}")),
+                Cow::Borrowed(value),
+            ));
         }
         Ok(Self { labels })
     }
@@ -106,7 +124,9 @@ pub(super) fn build_otlp_data_point_labels<'a>(
     settings: &Settings,
 ) -> Result<LabelSet<'a>, String> {
     let mut set = LabelSet::new();
-    add_attributes_as_labels(&mut set, &attributes.list, settings, |name| name != METRIC_NAME)?;
+    add_attributes_as_labels(&mut set, &attributes.list, settings, |name| {
+        name != METRIC_NAME
+    })?;
 
     for (name, value) in &resource.promoted {
         if set.get(name).is_none_or(|existing| existing.is_empty()) {
@@ -129,7 +149,10 @@ fn add_attributes_as_labels<'a>(
     settings: &Settings,
     is_wanted: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
-    let mut sorted: Vec<&Attribute<'a>> = attributes.iter().filter(|(name, _)| is_wanted(name)).collect();
+    let mut sorted: Vec<&Attribute<'a>> = attributes
+        .iter()
+        .filter(|(name, _)| is_wanted(name))
+        .collect();
     sorted.sort_by_key(|(name, _)| *name);
 
     for (name, value) in sorted {
@@ -168,7 +191,8 @@ pub(super) fn push_canonical_labels(
         {
             push_label_pair(out, added_name, added_value);
         }
-        let replaced = name == METRIC_NAME || extra.is_some_and(|(added_name, _)| added_name == name);
+        let replaced =
+            name == METRIC_NAME || extra.is_some_and(|(added_name, _)| added_name == name);
         if !replaced && !value.is_empty() {
             push_label_pair(out, name, value);
         }

@@ -71,8 +71,16 @@ fn unit_suffixes(unit: &str) -> (String, String) {
     let is_plain = |text: &str| !text.is_empty() && !text.contains(['{', '}']);
     let main = main.trim();
     let per = per.trim();
-    let main = if is_plain(main) { expand_unit_abbreviation(main).to_owned() } else { String::new() };
-    let per = if is_plain(per) { format!("per_{}", expand_denominator_unit(per)) } else { String::new() };
+    let main = if is_plain(main) {
+        expand_unit_abbreviation(main).to_owned()
+    } else {
+        String::new()
+    };
+    let per = if is_plain(per) {
+        format!("per_{}", expand_denominator_unit(per))
+    } else {
+        String::new()
+    };
     (main, per)
 }
 
@@ -85,7 +93,11 @@ fn is_ascii_alphanumeric_or_colon(c: char) -> bool {
 fn sanitize_unit(unit: &str) -> String {
     let mut out = String::with_capacity(unit.len());
     for c in unit.chars() {
-        let c = if is_ascii_alphanumeric_or_colon(c) { c } else { '_' };
+        let c = if is_ascii_alphanumeric_or_colon(c) {
+            c
+        } else {
+            '_'
+        };
         if c != '_' || !out.ends_with('_') {
             out.push(c);
         }
@@ -98,7 +110,11 @@ pub(super) fn translate_otlp_unit(unit: &str) -> String {
     let (main, per) = unit_suffixes(unit);
     let main = sanitize_unit(&main);
     let per = sanitize_unit(&per);
-    let separator = if main.is_empty() || per.is_empty() { "" } else { "_" };
+    let separator = if main.is_empty() || per.is_empty() {
+        ""
+    } else {
+        "_"
+    };
     let joined = format!("{main}{separator}{per}");
     let joined = joined.strip_prefix('_').unwrap_or(&joined);
     joined.strip_suffix('_').unwrap_or(joined).to_owned()
@@ -126,8 +142,9 @@ pub(super) fn translate_metric_name(
     let mut out = if strategy.adds_unit_and_type_suffixes() {
         escape_metric_name_and_add_suffixes(name, unit, kind)
     } else {
-        let parts =
-            name.split(|c| !is_ascii_alphanumeric_or_colon(c) && c != '_').filter(|part| !part.is_empty());
+        let parts = name
+            .split(|c| !is_ascii_alphanumeric_or_colon(c) && c != '_')
+            .filter(|part| !part.is_empty());
         parts.collect::<Vec<_>>().join("_")
     };
     if out.starts_with(|c: char| c.is_ascii_digit()) {
@@ -135,7 +152,10 @@ pub(super) fn translate_metric_name(
     }
 
     if out.is_empty() || (out != name && out.chars().all(|c| c == '_')) {
-        return Err(format!("metric {:?}: name is empty after normalization", truncate_for_message(name)));
+        return Err(format!(
+            "metric {:?}: name is empty after normalization",
+            truncate_for_message(name)
+        ));
     }
     Ok(out)
 }
@@ -143,14 +163,24 @@ pub(super) fn translate_metric_name(
 /// Builds the escaped name with unit and type suffixes. It splits the name into tokens, so that no
 /// suffix appears twice.
 fn escape_metric_name_and_add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
-    let mut tokens: Vec<&str> =
-        name.split(|c| !is_ascii_alphanumeric_or_colon(c)).filter(|part| !part.is_empty()).collect();
+    let mut tokens: Vec<&str> = name
+        .split(|c| !is_ascii_alphanumeric_or_colon(c))
+        .filter(|part| !part.is_empty())
+        .collect();
 
     let (main, per) = unit_suffixes(unit);
     let main = sanitize_unit(&main);
     let per = sanitize_unit(&per);
-    let mut main = if tokens.contains(&main.as_str()) { "" } else { main.as_str() };
-    let mut per = if per == "per_" { "" } else { per.strip_suffix('_').unwrap_or(&per) };
+    let mut main = if tokens.contains(&main.as_str()) {
+        ""
+    } else {
+        main.as_str()
+    };
+    let mut per = if per == "per_" {
+        ""
+    } else {
+        per.strip_suffix('_').unwrap_or(&per)
+    };
     if tokens.contains(&per) {
         per = "";
     }
@@ -194,7 +224,11 @@ fn add_unit_and_type_suffixes(name: &str, unit: &str, kind: SuffixKind) -> Strin
         out.push('_');
         out.push_str(&main);
     }
-    for (wanted, suffix) in [(!per.is_empty(), per.as_str()), (total, "total"), (ratio, "ratio")] {
+    for (wanted, suffix) in [
+        (!per.is_empty(), per.as_str()),
+        (total, "total"),
+        (ratio, "ratio"),
+    ] {
         if wanted {
             out.push('_');
             out.push_str(suffix);
@@ -205,15 +239,24 @@ fn add_unit_and_type_suffixes(name: &str, unit: &str, kind: SuffixKind) -> Strin
 
 /// Removes `suffix` and the character before it from `name`, unless nothing would remain.
 fn strip_metric_name_suffix<'a>(name: &'a str, suffix: &str) -> &'a str {
-    let Some(front) = name.strip_suffix(suffix) else { return name };
+    let Some(front) = name.strip_suffix(suffix) else {
+        return name;
+    };
     let mut chars = front.chars();
     chars.next_back();
-    if chars.as_str().is_empty() { name } else { chars.as_str() }
+    if chars.as_str().is_empty() {
+        name
+    } else {
+        chars.as_str()
+    }
 }
 
 /// Translates an attribute name to a label name. Fails if the name is empty or only underscores
 /// remain after escaping.
-pub(super) fn translate_label_name<'a>(name: &'a str, settings: &Settings) -> Result<Cow<'a, str>, String> {
+pub(super) fn translate_label_name<'a>(
+    name: &'a str,
+    settings: &Settings,
+) -> Result<Cow<'a, str>, String> {
     if name.is_empty() {
         return Err("label name is empty".into());
     }
@@ -223,7 +266,11 @@ pub(super) fn translate_label_name<'a>(name: &'a str, settings: &Settings) -> Re
 
     let mut out = String::with_capacity(name.len());
     let is_reserved = name.len() >= 4 && name.starts_with("__") && name.ends_with("__");
-    let inner = if is_reserved && !settings.keep_underscores { &name[2..name.len() - 2] } else { name };
+    let inner = if is_reserved && !settings.keep_underscores {
+        &name[2..name.len() - 2]
+    } else {
+        name
+    };
     for c in inner.chars() {
         if c.is_ascii_alphanumeric() {
             out.push(c);
@@ -247,7 +294,11 @@ pub(super) fn translate_label_name<'a>(name: &'a str, settings: &Settings) -> Re
             truncate_for_message(name)
         ));
     }
-    Ok(if out == name { Cow::Borrowed(name) } else { Cow::Owned(out) })
+    Ok(if out == name {
+        Cow::Borrowed(name)
+    } else {
+        Cow::Owned(out)
+    })
 }
 
 #[cfg(test)]
@@ -270,12 +321,48 @@ mod tests {
         };
 
         let with_suffixes = UnderscoreEscapingWithSuffixes;
-        check(with_suffixes, "http.server.duration", "s", Other, "http_server_duration_seconds");
-        check(with_suffixes, "http.server.duration_seconds", "s", Other, "http_server_duration_seconds");
-        check(with_suffixes, "system.io", "By", Counter, "system_io_bytes_total");
-        check(with_suffixes, "total.system.io", "By/s", Counter, "system_io_bytes_per_second_total");
-        check(with_suffixes, "cpu.utilization", "1", Gauge, "cpu_utilization_ratio");
-        check(with_suffixes, "requests", "{request}", Counter, "requests_total");
+        check(
+            with_suffixes,
+            "http.server.duration",
+            "s",
+            Other,
+            "http_server_duration_seconds",
+        );
+        check(
+            with_suffixes,
+            "http.server.duration_seconds",
+            "s",
+            Other,
+            "http_server_duration_seconds",
+        );
+        check(
+            with_suffixes,
+            "system.io",
+            "By",
+            Counter,
+            "system_io_bytes_total",
+        );
+        check(
+            with_suffixes,
+            "total.system.io",
+            "By/s",
+            Counter,
+            "system_io_bytes_per_second_total",
+        );
+        check(
+            with_suffixes,
+            "cpu.utilization",
+            "1",
+            Gauge,
+            "cpu_utilization_ratio",
+        );
+        check(
+            with_suffixes,
+            "requests",
+            "{request}",
+            Counter,
+            "requests_total",
+        );
         check(with_suffixes, "requests", "1", Counter, "requests_total");
         check(with_suffixes, "speed", "m/{thing}", Gauge, "speed_meters");
         check(with_suffixes, "__a__b", "", Gauge, "a_b");
@@ -284,19 +371,46 @@ mod tests {
         check(with_suffixes, "temp", "°C", Gauge, "temp_C");
 
         let without_suffixes = UnderscoreEscapingWithoutSuffixes;
-        check(without_suffixes, "http.server.duration", "s", Other, "http_server_duration");
+        check(
+            without_suffixes,
+            "http.server.duration",
+            "s",
+            Other,
+            "http_server_duration",
+        );
         check(without_suffixes, "a__b..c", "s", Counter, "a__b_c");
         check(without_suffixes, "2.x", "s", Counter, "_2_x");
 
         let utf8 = NoUTF8EscapingWithSuffixes;
-        check(utf8, "http.server.duration", "s", Other, "http.server.duration_seconds");
-        check(utf8, "system.io.total", "By/s", Counter, "system.io_bytes_per_second_total");
+        check(
+            utf8,
+            "http.server.duration",
+            "s",
+            Other,
+            "http.server.duration_seconds",
+        );
+        check(
+            utf8,
+            "system.io.total",
+            "By/s",
+            Counter,
+            "system.io_bytes_per_second_total",
+        );
         check(utf8, "cpu.ratio", "1", Gauge, "cpu_ratio");
         check(utf8, "x", "°C", Other, "x_°C");
 
-        check(NoTranslation, "http.server.duration", "s", Counter, "http.server.duration");
+        check(
+            NoTranslation,
+            "http.server.duration",
+            "s",
+            Counter,
+            "http.server.duration",
+        );
         for bad in ["", "...", "é"] {
-            assert!(translate_metric_name(bad, "", Other, with_suffixes).is_err(), "{bad}");
+            assert!(
+                translate_metric_name(bad, "", Other, with_suffixes).is_err(),
+                "{bad}"
+            );
         }
 
         assert_eq!(translate_otlp_unit("By/s"), "bytes_per_second");
@@ -307,9 +421,16 @@ mod tests {
     #[test]
     fn label_names_are_sanitized() {
         let check = |keep: bool, sanitize: bool, name: &str, want: &str| {
-            let settings =
-                Settings { keep_underscores: keep, sanitize_underscore: sanitize, ..Settings::default() };
-            assert_eq!(translate_label_name(name, &settings).as_deref(), Ok(want), "{name}");
+            let settings = Settings {
+                keep_underscores: keep,
+                sanitize_underscore: sanitize,
+                ..Settings::default()
+            };
+            assert_eq!(
+                translate_label_name(name, &settings).as_deref(),
+                Ok(want),
+                "{name}"
+            );
         };
 
         check(true, true, "http.status", "http_status");
@@ -324,7 +445,10 @@ mod tests {
 
         let is_rejected = |name: &str| translate_label_name(name, &Settings::default()).is_err();
         assert!(is_rejected("") && is_rejected("__"));
-        let utf8 = Settings { strategy: Strategy::NoTranslation, ..Settings::default() };
+        let utf8 = Settings {
+            strategy: Strategy::NoTranslation,
+            ..Settings::default()
+        };
         assert_eq!(translate_label_name("a.b", &utf8).as_deref(), Ok("a.b"));
     }
 }

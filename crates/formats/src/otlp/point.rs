@@ -101,18 +101,30 @@ impl<'a> Point<'a> {
     /// Returns whether this is a number point with neither a value nor the `NO_RECORDED_VALUE`
     /// flag, which is invalid.
     pub(super) fn is_number_point_without_value(&self, point_type: PointType) -> bool {
-        point_type == PointType::Number && self.value.is_none() && !self.has_no_recorded_value_flag()
+        point_type == PointType::Number
+            && self.value.is_none()
+            && !self.has_no_recorded_value_flag()
     }
 
     fn clear(&mut self) {
         self.attributes.clear();
-        for list in [&mut self.counts, &mut self.positive.counts, &mut self.negative.counts] {
+        for list in [
+            &mut self.counts,
+            &mut self.positive.counts,
+            &mut self.negative.counts,
+        ] {
             list.clear();
         }
         self.bounds.clear();
         self.quantiles.clear();
         self.exemplars.clear();
-        (self.start_nanos, self.time_nanos, self.flags, self.count, self.zero_count) = (0, 0, 0, 0, 0);
+        (
+            self.start_nanos,
+            self.time_nanos,
+            self.flags,
+            self.count,
+            self.zero_count,
+        ) = (0, 0, 0, 0, 0);
         (self.value, self.sum, self.zero_threshold, self.scale) = (None, None, 0.0, 0);
         (self.positive.offset, self.negative.offset) = (0, 0);
     }
@@ -168,7 +180,9 @@ impl<'a> Point<'a> {
             3 => self.time_nanos = read_fixed64(wire, kind)?,
             4 => self.count = read_fixed64(wire, kind)?,
             5 => self.sum = Some(f64::from_bits(read_fixed64(wire, kind)?)),
-            6 => wire.read_fixed64s(kind, |count| push_unless_over_length_limit(&mut self.counts, count))?,
+            6 => wire.read_fixed64s(kind, |count| {
+                push_unless_over_length_limit(&mut self.counts, count)
+            })?,
             7 => wire.read_fixed64s(kind, |bits| {
                 push_unless_over_length_limit(&mut self.bounds, f64::from_bits(bits))
             })?,
@@ -219,12 +233,20 @@ impl<'a> Point<'a> {
             3 => self.time_nanos = read_fixed64(wire, kind)?,
             4 => self.count = read_fixed64(wire, kind)?,
             5 => self.sum = Some(f64::from_bits(read_fixed64(wire, kind)?)),
-            6 => self.quantiles.push(decode_quantile(read_nested_protobuf_message(wire, kind, "quantile")?)?),
+            6 => self
+                .quantiles
+                .push(decode_quantile(read_nested_protobuf_message(
+                    wire, kind, "quantile",
+                )?)?),
             7 => self.add_attribute(wire, kind)?,
             8 => self.flags = read_varint(wire, kind)?,
             _ => wire.skip_value(kind)?,
         }
-        crate::fail_if_over_decode_limit("quantiles of a data point", self.quantiles.len(), MAX_LIST_LEN)
+        crate::fail_if_over_decode_limit(
+            "quantiles of a data point",
+            self.quantiles.len(),
+            MAX_LIST_LEN,
+        )
     }
 
     fn add_attribute(&mut self, wire: &mut WireReader<'a>, kind: Kind) -> Result<(), DecodeError> {
@@ -235,7 +257,11 @@ impl<'a> Point<'a> {
     fn add_exemplar(&mut self, wire: &mut WireReader<'a>, kind: Kind) -> Result<(), DecodeError> {
         let message = read_nested_protobuf_message(wire, kind, "exemplar")?;
         self.exemplars.push(decode_exemplar(message)?);
-        crate::fail_if_over_decode_limit("exemplars of a data point", self.exemplars.len(), MAX_LIST_LEN)
+        crate::fail_if_over_decode_limit(
+            "exemplars of a data point",
+            self.exemplars.len(),
+            MAX_LIST_LEN,
+        )
     }
 }
 
@@ -245,8 +271,9 @@ impl BucketRange {
         while !message.is_at_end() {
             match message.read_tag()? {
                 (1, kind) => self.offset = read_sint32(&mut message, kind)?,
-                (2, kind) => message
-                    .read_varints(kind, |count| push_unless_over_length_limit(&mut self.counts, count))?,
+                (2, kind) => message.read_varints(kind, |count| {
+                    push_unless_over_length_limit(&mut self.counts, count)
+                })?,
                 (_, kind) => message.skip_value(kind)?,
             }
         }
@@ -317,7 +344,11 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<PointExemplar, DecodeErro
             (6, kind) => value = Some(read_fixed64(&mut wire, kind)? as i64 as f64),
             (field @ (4 | 5), Kind::Bytes) => {
                 let range = wire.read_byte_range()?;
-                *(if field == 4 { &mut span_id } else { &mut trace_id }) = &wire.buf[range];
+                *(if field == 4 {
+                    &mut span_id
+                } else {
+                    &mut trace_id
+                }) = &wire.buf[range];
             }
             (7, kind) => attributes.read_attribute(read_nested_protobuf_message(
                 &mut wire,
@@ -331,19 +362,41 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<PointExemplar, DecodeErro
     let id_label = |name: &'static str, bytes: &[u8]| {
         let is_valid = !bytes.is_empty() && bytes.len() <= 16 && bytes.iter().any(|b| *b != 0);
         is_valid.then(|| {
-            (Cow::Borrowed(name), bytes.iter().map(|b| format!("{b:02x}")).collect::<String>().into())
+            (
+                Cow::Borrowed(name),
+                bytes
+                    .iter()
+                    .map(|b| format!("{b:02x}"))
+                    .collect::<String>()
+                    .into(),
+            )
         })
     };
-    let mut pairs: Vec<(Cow<'_, str>, Cow<'_, str>)> =
-        id_label("trace_id", trace_id).into_iter().chain(id_label("span_id", span_id)).collect();
+    let mut pairs: Vec<(Cow<'_, str>, Cow<'_, str>)> = id_label("trace_id", trace_id)
+        .into_iter()
+        .chain(id_label("span_id", span_id))
+        .collect();
 
     let count_chars = |name: &str, value: &str| name.chars().count() + value.chars().count();
     let total_chars = pairs.iter().map(|(n, v)| count_chars(n, v)).sum::<usize>()
-        + attributes.list.iter().map(|(n, v)| count_chars(n, v)).sum::<usize>();
+        + attributes
+            .list
+            .iter()
+            .map(|(n, v)| count_chars(n, v))
+            .sum::<usize>();
     if total_chars <= MAX_EXEMPLAR_CHARS {
-        pairs.extend(attributes.list.into_iter().map(|(name, value)| (Cow::Borrowed(name), value)));
+        pairs.extend(
+            attributes
+                .list
+                .into_iter()
+                .map(|(name, value)| (Cow::Borrowed(name), value)),
+        );
     }
 
     let labels = Labels::from_pairs(pairs).ok();
-    Ok(value.zip(labels).map(|(value, labels)| Exemplar { labels, value, timestamp: nanos_to_millis(nanos) }))
+    Ok(value.zip(labels).map(|(value, labels)| Exemplar {
+        labels,
+        value,
+        timestamp: nanos_to_millis(nanos),
+    }))
 }

@@ -8,11 +8,15 @@ use std::sync::Arc;
 use model::histogram::ResetHint;
 use model::seam::{BatchSeries, DeltaOrigin, WriteBatch};
 use model::text::truncate_for_message;
-use model::{Exemplar, Histogram, MetricKind, MetricMetadata, Sample, TYPE_LABEL, UNIT_LABEL, stale_nan};
+use model::{
+    Exemplar, Histogram, MetricKind, MetricMetadata, Sample, TYPE_LABEL, UNIT_LABEL, stale_nan,
+};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use super::histogram::{to_custom_buckets_histogram, to_exponential_histogram};
-use super::labels::{LabelSet, Resource, Scope, build_otlp_data_point_labels, push_canonical_labels};
+use super::labels::{
+    LabelSet, Resource, Scope, build_otlp_data_point_labels, push_canonical_labels,
+};
 use super::names::{SuffixKind, translate_metric_name, translate_otlp_unit};
 use super::point::{Point, PointType};
 use super::value::Attributes;
@@ -39,7 +43,10 @@ pub(super) fn translate_protobuf_request(
     settings: &Settings,
 ) -> Result<TranslatedRequest, DecodeError> {
     let batch = WriteBatch::new(context.tenant.clone());
-    let deltas = WriteBatch { is_delta: true, ..batch.clone() };
+    let deltas = WriteBatch {
+        is_delta: true,
+        ..batch.clone()
+    };
     let mut translator = Translator {
         settings,
         context,
@@ -74,7 +81,10 @@ pub(super) fn translate_protobuf_request(
         }
     }
 
-    let mut out = TranslatedRequest { bytes: translator.size.bytes, ..translator.out };
+    let mut out = TranslatedRequest {
+        bytes: translator.size.bytes,
+        ..translator.out
+    };
     for batch in [&mut out.batch, &mut out.deltas] {
         for starts in [&mut batch.starts, &mut batch.histogram_starts] {
             if starts.iter().all(|start| *start == 0) {
@@ -146,9 +156,8 @@ impl<'a> Translator<'a> {
                     self.resource_hash = hash_encoded_message(message, self.resource_hash);
                     while !message.is_at_end() {
                         match message.read_tag()? {
-                            (1, Kind::Bytes) => {
-                                attributes.read_attribute(message.read_message("resource attribute")?)?
-                            }
+                            (1, Kind::Bytes) => attributes
+                                .read_attribute(message.read_message("resource attribute")?)?,
                             (_, kind) => message.skip_value(kind)?,
                         }
                     }
@@ -197,9 +206,8 @@ impl<'a> Translator<'a> {
                         match message.read_tag()? {
                             (1, Kind::Bytes) => name = message.read_string()?,
                             (2, Kind::Bytes) => version = message.read_string()?,
-                            (3, Kind::Bytes) => {
-                                attributes.read_attribute(message.read_message("scope attribute")?)?
-                            }
+                            (3, Kind::Bytes) => attributes
+                                .read_attribute(message.read_message("scope attribute")?)?,
                             (_, kind) => message.skip_value(kind)?,
                         }
                     }
@@ -231,7 +239,9 @@ impl<'a> Translator<'a> {
         scope: &Result<Scope<'a>, String>,
     ) -> Result<(), DecodeError> {
         let fields = decode_otlp_metric_fields(wire)?;
-        let Some((field, data)) = fields.data else { return Ok(()) };
+        let Some((field, data)) = fields.data else {
+            return Ok(());
+        };
         let (temporality, monotonic) = if matches!(field, 7 | 9 | 10) {
             decode_otlp_temporality_and_monotonicity(data)?
         } else {
@@ -241,8 +251,16 @@ impl<'a> Translator<'a> {
             5 => (PointType::Number, MetricKind::Gauge, SuffixKind::Gauge),
             7 if monotonic => (PointType::Number, MetricKind::Counter, SuffixKind::Counter),
             7 => (PointType::Number, MetricKind::Gauge, SuffixKind::Other),
-            9 => (PointType::Histogram, MetricKind::Histogram, SuffixKind::Other),
-            10 => (PointType::Exponential, MetricKind::Histogram, SuffixKind::Other),
+            9 => (
+                PointType::Histogram,
+                MetricKind::Histogram,
+                SuffixKind::Other,
+            ),
+            10 => (
+                PointType::Exponential,
+                MetricKind::Histogram,
+                SuffixKind::Other,
+            ),
             _ => (PointType::Summary, MetricKind::Summary, SuffixKind::Other),
         };
 
@@ -255,11 +273,23 @@ impl<'a> Translator<'a> {
             _ => None,
         };
         let name = match rejection {
-            None => translate_metric_name(fields.name, fields.unit, suffix_kind, self.settings.strategy),
-            Some(reason) => Err(format!("metric {:?}: {reason}", truncate_for_message(fields.name))),
+            None => translate_metric_name(
+                fields.name,
+                fields.unit,
+                suffix_kind,
+                self.settings.strategy,
+            ),
+            Some(reason) => Err(format!(
+                "metric {:?}: {reason}",
+                truncate_for_message(fields.name)
+            )),
         };
 
-        let kind = if delta_mode == Some(DeltaMode::Native) { MetricKind::Unknown } else { kind };
+        let kind = if delta_mode == Some(DeltaMode::Native) {
+            MetricKind::Unknown
+        } else {
+            kind
+        };
         let metric = Metric {
             original_name: fields.name,
             name,
@@ -336,15 +366,19 @@ impl<'a> Translator<'a> {
     }
 
     fn record_dropped_otlp_data(&mut self, category: &'static str, reason: String) {
-        self.out.skipped.entry(category).or_insert_with(|| (0, reason.clone())).0 += 1;
+        self.out
+            .skipped
+            .entry(category)
+            .or_insert_with(|| (0, reason.clone()))
+            .0 += 1;
         if self.out.reasons.len() < MAX_ERROR_MESSAGES && !self.out.reasons.contains(&reason) {
             self.out.reasons.push(reason);
         }
     }
 
-    /// Adds a delta point to the batch of deltas, as [`Self::add_data_point_to_batch`] does for other
-    /// points. `wire` is the encoded point; its hash identifies the delta, because a retry sends
-    /// the same bytes.
+    /// Adds a delta point to the batch of deltas, as [`Self::add_data_point_to_batch`] does for
+    /// other points. `wire` is the encoded point; its hash identifies the delta, because a retry
+    /// sends the same bytes.
     fn add_delta_to_batch(
         &mut self,
         point: &mut Point<'a>,
@@ -365,10 +399,16 @@ impl<'a> Translator<'a> {
             _ => None,
         };
         if let Some(problem) = problem {
-            return Ok(Err(format!("metric {:?}: {problem}", truncate_for_message(metric.original_name))));
+            return Ok(Err(format!(
+                "metric {:?}: {problem}",
+                truncate_for_message(metric.original_name)
+            )));
         }
 
-        let previous_lens = (self.out.deltas.starts.len(), self.out.deltas.histogram_starts.len());
+        let previous_lens = (
+            self.out.deltas.starts.len(),
+            self.out.deltas.histogram_starts.len(),
+        );
         std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
         let outcome = self.add_data_point_to_batch(point, metric);
         std::mem::swap(&mut self.out.batch, &mut self.out.deltas);
@@ -376,12 +416,18 @@ impl<'a> Translator<'a> {
         // Include the occurrence count in the delta's hash: identical points within one request, as
         // after a collector has removed an attribute, are not retries of each other.
         let metric_hash = xxh3_64_with_seed(metric.original_name.as_bytes(), self.scope_hash);
-        let occurrences = self.delta_occurrences.entry(hash_encoded_message(wire, metric_hash)).or_default();
+        let occurrences = self
+            .delta_occurrences
+            .entry(hash_encoded_message(wire, metric_hash))
+            .or_default();
         let seed = self.scope_hash.wrapping_add(*occurrences);
         *occurrences += 1;
-        let origin =
-            DeltaOrigin::new(point.start_timestamp(), point.timestamp(), hash_encoded_message(wire, seed))
-                .to_start_timestamp();
+        let origin = DeltaOrigin::new(
+            point.start_timestamp(),
+            point.timestamp(),
+            hash_encoded_message(wire, seed),
+        )
+        .to_start_timestamp();
         self.out.deltas.starts[previous_lens.0..].fill(origin);
         self.out.deltas.histogram_starts[previous_lens.1..].fill(origin);
         outcome
@@ -397,22 +443,28 @@ impl<'a> Translator<'a> {
         let parts = (&metric.name, metric.resource, metric.scope);
         let (name, resource, scope) = match parts {
             (Ok(name), Ok(resource), Ok(scope)) => (name, resource, scope),
-            (Err(reason), ..) | (_, Err(reason), _) | (_, _, Err(reason)) => return Ok(Err(reason.clone())),
+            (Err(reason), ..) | (_, Err(reason), _) | (_, _, Err(reason)) => {
+                return Ok(Err(reason.clone()));
+            }
         };
 
-        let with_metric_name =
-            |reason: String| format!("metric {:?}: {reason}", truncate_for_message(metric.original_name));
+        let with_metric_name = |reason: String| {
+            format!(
+                "metric {:?}: {reason}",
+                truncate_for_message(metric.original_name)
+            )
+        };
         if point.is_number_point_without_value(metric.point_type) {
             return Ok(Err(with_metric_name(
                 "a data point has no value (JSON null stands for NaN or an infinity)".into(),
             )));
         }
 
-        let mut labels = match build_otlp_data_point_labels(&point.attributes, resource, scope, self.settings)
-        {
-            Ok(labels) => labels,
-            Err(reason) => return Ok(Err(with_metric_name(reason))),
-        };
+        let mut labels =
+            match build_otlp_data_point_labels(&point.attributes, resource, scope, self.settings) {
+                Ok(labels) => labels,
+                Err(reason) => return Ok(Err(with_metric_name(reason))),
+            };
         // Count the labels against the request's decoded size limit before the data point can be
         // rejected. This bounds the work spent on rejected points that inherit many labels from
         // their OTLP resource.
@@ -440,7 +492,12 @@ impl<'a> Translator<'a> {
                 )?;
             }
             PointType::Summary => self.add_summary_metric_series(point, &labels, name)?,
-            _ if point.counts.iter().try_fold(0u64, |sum, count| sum.checked_add(*count)).is_none() => {
+            _ if point
+                .counts
+                .iter()
+                .try_fold(0u64, |sum, count| sum.checked_add(*count))
+                .is_none() =>
+            {
                 return Ok(Err(with_metric_name("bucket counts overflow".into())));
             }
             PointType::Histogram if !self.settings.convert_histograms => {
@@ -508,9 +565,22 @@ impl<'a> Translator<'a> {
         value: f64,
         exemplars: Vec<Exemplar>,
     ) -> Result<(), DecodeError> {
-        let value = if point.has_no_recorded_value_flag() { stale_nan() } else { value };
-        let sample = Sample { timestamp: point.timestamp(), value };
-        self.add_sample(labels, (name, extra), sample, point.start_timestamp(), exemplars)
+        let value = if point.has_no_recorded_value_flag() {
+            stale_nan()
+        } else {
+            value
+        };
+        let sample = Sample {
+            timestamp: point.timestamp(),
+            value,
+        };
+        self.add_sample(
+            labels,
+            (name, extra),
+            sample,
+            point.start_timestamp(),
+            exemplars,
+        )
     }
 
     fn add_sample(
@@ -524,7 +594,10 @@ impl<'a> Translator<'a> {
         let first = self.out.batch.samples.len() as u32;
         self.out.batch.samples.push(sample);
         self.out.batch.starts.push(start);
-        let series = BatchSeries { samples: first..first + 1, ..BatchSeries::default() };
+        let series = BatchSeries {
+            samples: first..first + 1,
+            ..BatchSeries::default()
+        };
         self.add_series_to_write_batch(labels, (name, extra), series, exemplars)
     }
 
@@ -536,13 +609,25 @@ impl<'a> Translator<'a> {
         histogram: Histogram,
         exemplars: Vec<Exemplar>,
     ) -> Result<(), DecodeError> {
-        let histogram =
-            if point.has_no_recorded_value_flag() { Histogram::stale_marker() } else { histogram };
+        let histogram = if point.has_no_recorded_value_flag() {
+            Histogram::stale_marker()
+        } else {
+            histogram
+        };
         self.size.add_histogram(&histogram)?;
         let first = self.out.batch.histograms.len() as u32;
-        self.out.batch.histograms.push((point.timestamp(), Arc::new(histogram)));
-        self.out.batch.histogram_starts.push(point.start_timestamp());
-        let series = BatchSeries { histograms: first..first + 1, ..BatchSeries::default() };
+        self.out
+            .batch
+            .histograms
+            .push((point.timestamp(), Arc::new(histogram)));
+        self.out
+            .batch
+            .histogram_starts
+            .push(point.start_timestamp());
+        let series = BatchSeries {
+            histograms: first..first + 1,
+            ..BatchSeries::default()
+        };
         self.add_series_to_write_batch(labels, (name, None), series, exemplars)
     }
 
@@ -553,7 +638,9 @@ impl<'a> Translator<'a> {
         mut series: BatchSeries,
         exemplars: Vec<Exemplar>,
     ) -> Result<(), DecodeError> {
-        exemplars.iter().try_for_each(|exemplar| self.size.add_exemplar(exemplar))?;
+        exemplars
+            .iter()
+            .try_for_each(|exemplar| self.size.add_exemplar(exemplar))?;
         let batch = &mut self.out.batch;
         let buffer: &mut Vec<u8> = &mut batch.buffer;
         let start = buffer.len();
@@ -580,13 +667,22 @@ impl<'a> Translator<'a> {
             self.add_float_series(point, labels, &format!("{name}_sum"), None, sum, Vec::new())?;
         }
         let count = point.count as f64;
-        self.add_float_series(point, labels, &format!("{name}_count"), None, count, Vec::new())?;
+        self.add_float_series(
+            point,
+            labels,
+            &format!("{name}_count"),
+            None,
+            count,
+            Vec::new(),
+        )?;
 
         // Assign each exemplar to its bucket. The input is sorted by time, so each bucket's
         // exemplars stay sorted.
         let mut bucket_exemplars: Vec<Vec<Exemplar>> = vec![Vec::new(); point.bounds.len() + 1];
         for exemplar in exemplars {
-            let bucket = point.bounds.partition_point(|bound| exemplar.value > *bound);
+            let bucket = point
+                .bounds
+                .partition_point(|bound| exemplar.value > *bound);
             bucket_exemplars[bucket].push(exemplar);
         }
 
@@ -612,7 +708,14 @@ impl<'a> Translator<'a> {
         }
 
         inf_exemplars.extend(bucket_exemplars.flatten());
-        self.add_float_series(point, labels, &bucket_name, Some(("le", "+Inf")), count, inf_exemplars)
+        self.add_float_series(
+            point,
+            labels,
+            &bucket_name,
+            Some(("le", "+Inf")),
+            count,
+            inf_exemplars,
+        )
     }
 
     fn add_summary_metric_series(
@@ -623,7 +726,14 @@ impl<'a> Translator<'a> {
     ) -> Result<(), DecodeError> {
         let sum = point.sum.unwrap_or(0.0);
         self.add_float_series(point, labels, &format!("{name}_sum"), None, sum, Vec::new())?;
-        self.add_float_series(point, labels, &format!("{name}_count"), None, point.count as f64, Vec::new())?;
+        self.add_float_series(
+            point,
+            labels,
+            &format!("{name}_count"),
+            None,
+            point.count as f64,
+            Vec::new(),
+        )?;
         for (quantile, value) in &point.quantiles {
             self.add_float_series(
                 point,
@@ -653,9 +763,20 @@ impl<'a> Translator<'a> {
     }
 
     fn add_metadata_once(&mut self, metadata: MetricMetadata) -> Result<(), DecodeError> {
-        let MetricMetadata { family, kind, help, unit } = &metadata;
-        let key =
-            [family.as_bytes(), &[0xff, *kind as u8], help.as_bytes(), &[0xff], unit.as_bytes()].concat();
+        let MetricMetadata {
+            family,
+            kind,
+            help,
+            unit,
+        } = &metadata;
+        let key = [
+            family.as_bytes(),
+            &[0xff, *kind as u8],
+            help.as_bytes(),
+            &[0xff],
+            unit.as_bytes(),
+        ]
+        .concat();
         if self.seen_metadata_hashes.insert(xxh3_128(&key)) {
             self.size.count_metadata_bytes(&metadata)?;
             self.out.batch.metadata.push(metadata);
@@ -675,7 +796,10 @@ impl<'a> Translator<'a> {
             Ok(Some(labels)) => labels,
             Ok(None) => return Ok(()),
             Err(reason) => {
-                self.record_dropped_otlp_data("invalid_target_info", format!("{TARGET_INFO}: {reason}"));
+                self.record_dropped_otlp_data(
+                    "invalid_target_info",
+                    format!("{TARGET_INFO}: {reason}"),
+                );
                 return Ok(());
             }
         };
@@ -684,12 +808,18 @@ impl<'a> Translator<'a> {
         push_canonical_labels(&mut bytes, &labels, TARGET_INFO, None);
         let hash = xxh3_128(&bytes);
 
-        let step = i64::try_from(self.settings.lookback.as_millis() / 2).unwrap_or(i64::MAX).max(1);
-        let mut next_timestamp = first.max(last.saturating_sub(step.saturating_mul(MAX_TARGET_INFO_SAMPLES)));
+        let step = i64::try_from(self.settings.lookback.as_millis() / 2)
+            .unwrap_or(i64::MAX)
+            .max(1);
+        let mut next_timestamp =
+            first.max(last.saturating_sub(step.saturating_mul(MAX_TARGET_INFO_SAMPLES)));
         loop {
             let timestamp = next_timestamp.min(last);
             if self.target_infos.insert((hash, timestamp)) {
-                let sample = Sample { timestamp, value: 1.0 };
+                let sample = Sample {
+                    timestamp,
+                    value: 1.0,
+                };
                 self.add_sample(&labels, (TARGET_INFO, None), sample, 0, Vec::new())?;
             }
             if next_timestamp >= last {
@@ -713,7 +843,11 @@ fn hash_encoded_message(message: WireReader<'_>, seed: u64) -> u64 {
 
 /// Formats a bucket bound or quantile as a label value, without an exponent.
 fn format_bound_or_quantile(number: f64) -> String {
-    if number.is_finite() { format!("{number}") } else { crate::format_float(number) }
+    if number.is_finite() {
+        format!("{number}")
+    } else {
+        crate::format_float(number)
+    }
 }
 
 fn decode_otlp_metric_fields(mut wire: WireReader<'_>) -> Result<MetricFields<'_>, DecodeError> {
@@ -736,7 +870,9 @@ fn decode_otlp_metric_fields(mut wire: WireReader<'_>) -> Result<MetricFields<'_
 }
 
 /// Returns the aggregation temporality and whether a sum is monotonic.
-fn decode_otlp_temporality_and_monotonicity(mut wire: WireReader<'_>) -> Result<(u64, bool), DecodeError> {
+fn decode_otlp_temporality_and_monotonicity(
+    mut wire: WireReader<'_>,
+) -> Result<(u64, bool), DecodeError> {
     let mut out = (0, false);
     while !wire.is_at_end() {
         match wire.read_tag()? {

@@ -1,5 +1,5 @@
-//! OTLP responses, in the encoding of the request: `ExportMetricsServiceResponse` for a request that was accepted wholly or
-//! in part, and `google.rpc.Status` otherwise.
+//! OTLP responses, in the encoding of the request: `ExportMetricsServiceResponse` for a request
+//! that was accepted wholly or in part, and `google.rpc.Status` otherwise.
 
 use super::OtlpEncoding;
 use crate::wire::{put_protobuf_string_field, put_protobuf_varint_field};
@@ -34,7 +34,11 @@ impl OtlpEncoding {
 
 /// Encodes the response to a request of which `rejected` points were not stored. `message` holds
 /// the reason or a warning.
-pub fn encode_otlp_partial_success_response(encoding: OtlpEncoding, rejected: u64, message: &str) -> Vec<u8> {
+pub fn encode_otlp_partial_success_response(
+    encoding: OtlpEncoding,
+    rejected: u64,
+    message: &str,
+) -> Vec<u8> {
     let has_details = rejected > 0 || !message.is_empty();
     match encoding {
         OtlpEncoding::Protobuf => {
@@ -54,13 +58,19 @@ pub fn encode_otlp_partial_success_response(encoding: OtlpEncoding, rejected: u6
                 "rejectedDataPoints": rejected.to_string(),
                 "errorMessage": message,
             });
-            serde_json::json!({ "partialSuccess": inner }).to_string().into_bytes()
+            serde_json::json!({ "partialSuccess": inner })
+                .to_string()
+                .into_bytes()
         }
     }
 }
 
 /// Encodes the `google.rpc.Status` response to a failed OTLP request.
-pub fn encode_otlp_error_response(encoding: OtlpEncoding, code: StatusCode, message: &str) -> Vec<u8> {
+pub fn encode_otlp_error_response(
+    encoding: OtlpEncoding,
+    code: StatusCode,
+    message: &str,
+) -> Vec<u8> {
     match encoding {
         OtlpEncoding::Protobuf => {
             let mut out = Vec::new();
@@ -68,8 +78,8 @@ pub fn encode_otlp_error_response(encoding: OtlpEncoding, code: StatusCode, mess
             put_protobuf_string_field(&mut out, 2, message);
             out
         }
-        OtlpEncoding::Json => {
-            serde_json::json!({ "code": code as u8, "message": message }).to_string().into_bytes()
-        }
+        OtlpEncoding::Json => serde_json::json!({ "code": code as u8, "message": message })
+            .to_string()
+            .into_bytes(),
     }
 }

@@ -41,21 +41,36 @@ pub(super) enum Kind {
 }
 
 const fn singular_protobuf_field(number: u32, name: &'static str, kind: Kind) -> Field {
-    Field { number, name, kind, repeated: false, null_is_nan: false }
+    Field {
+        number,
+        name,
+        kind,
+        repeated: false,
+        null_is_nan: false,
+    }
 }
 
 const fn repeated_field(number: u32, name: &'static str, kind: Kind) -> Field {
-    Field { repeated: true, ..singular_protobuf_field(number, name, kind) }
+    Field {
+        repeated: true,
+        ..singular_protobuf_field(number, name, kind)
+    }
 }
 
 /// Defines a double field that is stored as a sample and defaults to 0. Null is read as NaN,
 /// because JavaScript serializes NaN and the infinities as null.
 const fn double_field_with_null_as_nan(number: u32, name: &'static str) -> Field {
-    Field { null_is_nan: true, ..singular_protobuf_field(number, name, Kind::Double) }
+    Field {
+        null_is_nan: true,
+        ..singular_protobuf_field(number, name, Kind::Double)
+    }
 }
 
-pub(super) static REQUEST: [Field; 1] =
-    [repeated_field(1, "resourceMetrics", Kind::Message(&RESOURCE_METRICS))];
+pub(super) static REQUEST: [Field; 1] = [repeated_field(
+    1,
+    "resourceMetrics",
+    Kind::Message(&RESOURCE_METRICS),
+)];
 
 static RESOURCE_METRICS: [Field; 3] = [
     singular_protobuf_field(1, "resource", Kind::Message(&RESOURCE)),
@@ -94,7 +109,11 @@ const TEMPORALITY: Kind = Kind::Enum(&[
     "AGGREGATION_TEMPORALITY_CUMULATIVE",
 ]);
 
-static GAUGE: [Field; 1] = [repeated_field(1, "dataPoints", Kind::Message(&NUMBER_POINT))];
+static GAUGE: [Field; 1] = [repeated_field(
+    1,
+    "dataPoints",
+    Kind::Message(&NUMBER_POINT),
+)];
 static SUM: [Field; 3] = [
     repeated_field(1, "dataPoints", Kind::Message(&NUMBER_POINT)),
     singular_protobuf_field(2, "aggregationTemporality", TEMPORALITY),
@@ -108,7 +127,11 @@ static EXPONENTIAL: [Field; 2] = [
     repeated_field(1, "dataPoints", Kind::Message(&EXPONENTIAL_POINT)),
     singular_protobuf_field(2, "aggregationTemporality", TEMPORALITY),
 ];
-static SUMMARY: [Field; 1] = [repeated_field(1, "dataPoints", Kind::Message(&SUMMARY_POINT))];
+static SUMMARY: [Field; 1] = [repeated_field(
+    1,
+    "dataPoints",
+    Kind::Message(&SUMMARY_POINT),
+)];
 
 static NUMBER_POINT: [Field; 7] = [
     singular_protobuf_field(2, "startTimeUnixNano", Kind::Fixed64),
@@ -147,8 +170,10 @@ static EXPONENTIAL_POINT: [Field; 12] = [
     singular_protobuf_field(14, "zeroThreshold", Kind::Double),
 ];
 
-static BUCKETS: [Field; 2] =
-    [singular_protobuf_field(1, "offset", Kind::Zigzag), repeated_field(2, "bucketCounts", Kind::Varint)];
+static BUCKETS: [Field; 2] = [
+    singular_protobuf_field(1, "offset", Kind::Zigzag),
+    repeated_field(2, "bucketCounts", Kind::Varint),
+];
 
 static SUMMARY_POINT: [Field; 7] = [
     singular_protobuf_field(2, "startTimeUnixNano", Kind::Fixed64),
@@ -160,8 +185,10 @@ static SUMMARY_POINT: [Field; 7] = [
     singular_protobuf_field(8, "flags", Kind::Varint),
 ];
 
-static QUANTILE: [Field; 2] =
-    [singular_protobuf_field(1, "quantile", Kind::Double), double_field_with_null_as_nan(2, "value")];
+static QUANTILE: [Field; 2] = [
+    singular_protobuf_field(1, "quantile", Kind::Double),
+    double_field_with_null_as_nan(2, "value"),
+];
 
 static EXEMPLAR: [Field; 6] = [
     singular_protobuf_field(2, "timeUnixNano", Kind::Fixed64),

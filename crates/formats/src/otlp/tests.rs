@@ -11,15 +11,30 @@ use super::*;
 const NOW: i64 = 2_000_000;
 
 fn otlp_translation_test_context() -> Context {
-    Context { tenant: TenantId::anonymous(), now_ms: NOW, limits: RequestLimits::default() }
+    Context {
+        tenant: TenantId::anonymous(),
+        now_ms: NOW,
+        limits: RequestLimits::default(),
+    }
 }
 
 fn format_labels(labels: &Labels) -> String {
-    labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",")
+    labels
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 fn format_exemplars(exemplars: &[Exemplar]) -> String {
-    let format_one = |e: &Exemplar| format!(" #{{{}}} {}@{}", format_labels(&e.labels), e.value, e.timestamp);
+    let format_one = |e: &Exemplar| {
+        format!(
+            " #{{{}}} {}@{}",
+            format_labels(&e.labels),
+            e.value,
+            e.timestamp
+        )
+    };
     exemplars.iter().map(format_one).collect()
 }
 
@@ -28,9 +43,12 @@ fn format_histogram(histogram: &Histogram) -> String {
         return "stale".into();
     }
     let format_side = |spans: &[model::histogram::Span], counts: &[f64]| {
-        let pairs =
-            crate::buckets::iter_bucket_indexes_and_counts(spans, counts).filter(|(_, count)| *count != 0.0);
-        pairs.map(|(index, count)| format!("{index}:{count}")).collect::<Vec<_>>().join(" ")
+        let pairs = crate::buckets::iter_bucket_indexes_and_counts(spans, counts)
+            .filter(|(_, count)| *count != 0.0);
+        pairs
+            .map(|(index, count)| format!("{index}:{count}"))
+            .collect::<Vec<_>>()
+            .join(" ")
     };
     format!(
         "schema={} count={} sum={} zero={}/{:e} [{}] [{}] {:?}",
@@ -49,22 +67,33 @@ fn format_batch(batch: &WriteBatch) -> Vec<String> {
     let mut lines = Vec::new();
     for series in &batch.series {
         let region = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
-        let labels = format_labels(&Labels::from_canonical_bytes(region).expect("labels are canonical"));
+        let labels =
+            format_labels(&Labels::from_canonical_bytes(region).expect("labels are canonical"));
         let exemplars = format_exemplars(
             &batch.exemplars[series.exemplars.start as usize..series.exemplars.end as usize],
         );
 
         for index in series.samples.start as usize..series.samples.end as usize {
             let sample = batch.samples[index];
-            let value = if model::is_stale(sample.value) { "stale".into() } else { sample.value.to_string() };
+            let value = if model::is_stale(sample.value) {
+                "stale".into()
+            } else {
+                sample.value.to_string()
+            };
             let start = batch.starts.get(index).filter(|start| **start != 0);
             let start = start.map_or(String::new(), |start| format!(" start={start}"));
-            lines.push(format!("{labels} {value}@{}{start}{exemplars}", sample.timestamp));
+            lines.push(format!(
+                "{labels} {value}@{}{start}{exemplars}",
+                sample.timestamp
+            ));
         }
         for (timestamp, histogram) in
             &batch.histograms[series.histograms.start as usize..series.histograms.end as usize]
         {
-            lines.push(format!("{labels} {}@{timestamp}{exemplars}", format_histogram(histogram)));
+            lines.push(format!(
+                "{labels} {}@{timestamp}{exemplars}",
+                format_histogram(histogram)
+            ));
         }
     }
     lines
@@ -91,7 +120,10 @@ fn translate_otlp_json_to_series_lines(json: &str, settings: &Settings) -> Vec<S
         let translated = translated.unwrap();
         let mut lines = format_batch(&translated.batch);
         if translated.rejected > 0 || !translated.reasons.is_empty() {
-            lines.push(format!("{} of {} rejected", translated.rejected, translated.points));
+            lines.push(format!(
+                "{} of {} rejected",
+                translated.rejected, translated.points
+            ));
             lines.extend(translated.reasons);
         }
         lines
@@ -123,18 +155,24 @@ fn otlp_gauge_json(name: &str, attributes: &str, timestamp_ms: i64) -> String {
 
 #[test]
 fn otlp_metric_type_and_unit_become_labels() {
-    let settings = Settings { type_and_unit_labels: true, ..Settings::default() };
-    let gauge_with_unit = otlp_gauge_json("a", &otlp_string_attribute_json("x", "1"), 1000).replacen(
-        "\"name\"",
-        "\"unit\":\"By\",\"name\"",
-        1,
-    );
+    let settings = Settings {
+        type_and_unit_labels: true,
+        ..Settings::default()
+    };
+    let gauge_with_unit = otlp_gauge_json("a", &otlp_string_attribute_json("x", "1"), 1000)
+        .replacen("\"name\"", "\"unit\":\"By\",\"name\"", 1);
     assert_eq!(
         translate_otlp_json_to_series_lines(
-            &otlp_request_json("", &format!("{gauge_with_unit},{}", otlp_gauge_json("b", "", 1000))),
+            &otlp_request_json(
+                "",
+                &format!("{gauge_with_unit},{}", otlp_gauge_json("b", "", 1000))
+            ),
             &settings
         ),
-        ["__name__=a_bytes,__type__=gauge,__unit__=bytes,x=1 1.5@1000", "__name__=b,__type__=gauge 1.5@1000"]
+        [
+            "__name__=a_bytes,__type__=gauge,__unit__=bytes,x=1 1.5@1000",
+            "__name__=b,__type__=gauge 1.5@1000"
+        ]
     );
 }
 
@@ -222,7 +260,10 @@ fn otlp_histograms_and_summaries_are_translated_to_series() {
         ]
     );
 
-    let settings = Settings { convert_histograms: true, ..Settings::default() };
+    let settings = Settings {
+        convert_histograms: true,
+        ..Settings::default()
+    };
     assert_eq!(
         translate_otlp_json_to_series_lines(&json, &settings)[..2],
         [
@@ -260,15 +301,26 @@ fn otlp_exponential_histograms_become_native_histograms() {
     );
     assert_eq!(point(r#""flags":1,"scale":0"#), ["__name__=e stale@1000"]);
     assert_eq!(
-        point(r#""count":"1","scale":2147483647,"positive":{"offset":-2147483648,"bucketCounts":[1]}"#),
+        point(
+            r#""count":"1","scale":2147483647,"positive":{"offset":-2147483648,"bucketCounts":[1]}"#
+        ),
         ["__name__=e schema=8 count=1 sum=0 zero=0/1e-128 [] [0:1] []@1000"]
     );
 
     let assert_rejected = |fields: &str, reason: &str| {
-        assert_eq!(point(fields), ["1 of 1 rejected".to_owned(), format!("metric \"e\": {reason}")]);
+        assert_eq!(
+            point(fields),
+            [
+                "1 of 1 rejected".to_owned(),
+                format!("metric \"e\": {reason}")
+            ]
+        );
     };
     assert_rejected(r#""scale":-5"#, "scale must be >= -4, was -5");
-    assert_rejected(r#""scale":-2147483648"#, "scale must be >= -4, was -2147483648");
+    assert_rejected(
+        r#""scale":-2147483648"#,
+        "scale must be >= -4, was -2147483648",
+    );
     assert_rejected(
         r#""scale":0,"positive":{"offset":2147483647,"bucketCounts":[1]}"#,
         "bucket index out of range",
@@ -295,8 +347,14 @@ fn labels_come_from_otlp_resource_scope_and_data_point_attributes() {
         .join(","),
         400_000,
     );
-    let json = otlp_request_json(&resource, &(metrics + "," + &otlp_gauge_json("n", "", 1_000_000)));
-    let base = Settings { lookback: Duration::from_secs(600), ..Settings::default() };
+    let json = otlp_request_json(
+        &resource,
+        &(metrics + "," + &otlp_gauge_json("n", "", 1_000_000)),
+    );
+    let base = Settings {
+        lookback: Duration::from_secs(600),
+        ..Settings::default()
+    };
 
     assert_eq!(
         translate_otlp_json_to_series_lines(&json, &base),
@@ -311,8 +369,17 @@ fn labels_come_from_otlp_resource_scope_and_data_point_attributes() {
 
     let first_line =
         |settings: Settings| translate_otlp_json_to_series_lines(&json, &settings).swap_remove(0);
-    let last_line = |settings: Settings| translate_otlp_json_to_series_lines(&json, &settings).pop().unwrap();
-    let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
+    let last_line = |settings: Settings| {
+        translate_otlp_json_to_series_lines(&json, &settings)
+            .pop()
+            .unwrap()
+    };
+    let names = |names: &[&str]| {
+        names
+            .iter()
+            .map(|name| (*name).to_owned())
+            .collect::<BTreeSet<_>>()
+    };
     assert_eq!(
         first_line(Settings {
             promote: PromotedAttributes::Only(names(&["host.name", "absent"])),
@@ -328,15 +395,24 @@ fn labels_come_from_otlp_resource_scope_and_data_point_attributes() {
         "__name__=m,a_b=1;2,instance=i-1,job=eu/shop,k8s_pod=p,service_instance_id=i-1,service_name=shop,service_namespace=eu 1.5@400000"
     );
     assert_eq!(
-        first_line(Settings { promote_scope: true, ..base.clone() }),
+        first_line(Settings {
+            promote_scope: true,
+            ..base.clone()
+        }),
         "__name__=m,a_b=1;2,instance=i-1,job=eu/shop,otel_scope_name=lib,otel_scope_version=1 1.5@400000"
     );
     assert_eq!(
-        first_line(Settings { strategy: Strategy::NoTranslation, ..base.clone() }),
+        first_line(Settings {
+            strategy: Strategy::NoTranslation,
+            ..base.clone()
+        }),
         "__name__=m,a.b=1,a/b=2,instance=i-1,job=eu/shop 1.5@400000"
     );
     assert_eq!(
-        last_line(Settings { keep_identifying: true, ..base.clone() }),
+        last_line(Settings {
+            keep_identifying: true,
+            ..base.clone()
+        }),
         "__name__=target_info,host_name=h1,instance=i-1,job=eu/shop,k8s_pod=p,service_instance_id=i-1,service_name=shop,service_namespace=eu 1@1000000"
     );
 
@@ -359,10 +435,17 @@ fn labels_come_from_otlp_resource_scope_and_data_point_attributes() {
 
     // Points spread over a huge time range yield a bounded number of `target_info` samples.
     let wide_range_request = otlp_request_json(
-        &[otlp_string_attribute_json("service.name", "x"), otlp_string_attribute_json("a", "b")].join(","),
+        &[
+            otlp_string_attribute_json("service.name", "x"),
+            otlp_string_attribute_json("a", "b"),
+        ]
+        .join(","),
         &(otlp_gauge_json("m", "", 1) + "," + &otlp_gauge_json("m", "", 9_000_000_000_000)),
     );
-    assert_eq!(translate_otlp_json_to_series_lines(&wide_range_request, &base).len(), 2 + 1001);
+    assert_eq!(
+        translate_otlp_json_to_series_lines(&wide_range_request, &base).len(),
+        2 + 1001
+    );
 }
 
 #[test]
@@ -384,8 +467,14 @@ fn otlp_attribute_values_become_label_values() {
         r#"{"kvlistValue":{"values":[{"key":"b","value":{"boolValue":false}},{"key":"a","value":{"stringValue":"<\"x\">\u0001"}}]}}"#,
         r#"{"a":"\u003c\"x\"\u003e\u0001","b":false}"#,
     );
-    check(r#"{"arrayValue":{"values":[{"intValue":"1"},{},{"doubleValue":0.5}]}}"#, "[1,null,0.5]");
-    check(r#"{"array_value":{"values":[{"string_value":"x"}]},"unknown":[{"deep":[1]}]}"#, r#"["x"]"#);
+    check(
+        r#"{"arrayValue":{"values":[{"intValue":"1"},{},{"doubleValue":0.5}]}}"#,
+        "[1,null,0.5]",
+    );
+    check(
+        r#"{"array_value":{"values":[{"string_value":"x"}]},"unknown":[{"deep":[1]}]}"#,
+        r#"["x"]"#,
+    );
 
     let empty = format!(r#"{{"key":"v","value":{}}}"#, "{}");
     assert_eq!(
@@ -403,24 +492,44 @@ fn otlp_histograms_with_mismatched_bounds_and_counts_are_accepted() {
         ("1,2", "1,2", "1=1 2=3 +Inf=5", "[0:1 1:2 2:2] [1.0, 2.0]"),
         (r#"1,"Infinity""#, "1,4", "1=1 +Inf=5", "[0:1 1:4] [1.0]"),
         (r#"1,"Infinity""#, "1,3,1", "1=1 +Inf=5", "[0:1 1:4] [1.0]"),
-        (r#""-Infinity",1"#, "0,1,4", "-Inf=0 1=1 +Inf=5", "[1:1 2:4] [-inf, 1.0]"),
+        (
+            r#""-Infinity",1"#,
+            "0,1,4",
+            "-Inf=0 1=1 +Inf=5",
+            "[1:1 2:4] [-inf, 1.0]",
+        ),
         ("1,2", "", "+Inf=5", "[2:5] [1.0, 2.0]"),
         ("", "2,3", "+Inf=5", "[0:5] []"),
         ("2,1", "1,1,3", "2=1 1=2 +Inf=5", "[0:1 1:1 2:3] [2.0, 1.0]"),
     ] {
-        let point = format!(r#"{{"count":5,"explicitBounds":[{bounds}],"bucketCounts":[{counts}]}}"#);
-        let metric =
-            format!(r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#);
-
-        let lines =
-            translate_otlp_json_to_series_lines(&otlp_request_json("", &metric), &Settings::default());
-        let buckets =
-            lines.iter().filter_map(|line| line.strip_prefix("__name__=h_bucket,le=")?.strip_suffix("@0"));
-        assert_eq!(buckets.map(|bucket| bucket.replace(' ', "=")).collect::<Vec<_>>().join(" "), classic);
+        let point =
+            format!(r#"{{"count":5,"explicitBounds":[{bounds}],"bucketCounts":[{counts}]}}"#);
+        let metric = format!(
+            r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#
+        );
 
         let lines = translate_otlp_json_to_series_lines(
             &otlp_request_json("", &metric),
-            &Settings { convert_histograms: true, ..Settings::default() },
+            &Settings::default(),
+        );
+        let buckets = lines.iter().filter_map(|line| {
+            line.strip_prefix("__name__=h_bucket,le=")?
+                .strip_suffix("@0")
+        });
+        assert_eq!(
+            buckets
+                .map(|bucket| bucket.replace(' ', "="))
+                .collect::<Vec<_>>()
+                .join(" "),
+            classic
+        );
+
+        let lines = translate_otlp_json_to_series_lines(
+            &otlp_request_json("", &metric),
+            &Settings {
+                convert_histograms: true,
+                ..Settings::default()
+            },
         );
         assert!(lines[0].ends_with(&format!("{native}@0")), "{lines:?}");
     }
@@ -433,7 +542,11 @@ fn otlp_delta_points_are_accumulated_stored_or_rejected_as_configured() {
         {"name":"e","exponentialHistogram":{"aggregationTemporality":1,"dataPoints":[{"count":1,"zeroCount":1}]}}"#;
     let body = otlp_request_json("", &[metrics, &otlp_gauge_json("m", "", 1)].join(","));
     let translated = |delta_mode| {
-        let settings = Settings { delta_mode, type_and_unit_labels: true, ..Settings::default() };
+        let settings = Settings {
+            delta_mode,
+            type_and_unit_labels: true,
+            ..Settings::default()
+        };
         translate_otlp_request(
             body.as_bytes(),
             OtlpEncoding::Json,
@@ -443,38 +556,70 @@ fn otlp_delta_points_are_accumulated_stored_or_rejected_as_configured() {
         .unwrap()
     };
     let kinds = |request: &TranslatedRequest| {
-        request.batch.metadata.iter().map(|metadata| metadata.kind.as_str()).collect::<Vec<_>>()
+        request
+            .batch
+            .metadata
+            .iter()
+            .map(|metadata| metadata.kind.as_str())
+            .collect::<Vec<_>>()
     };
 
     let accumulated = translated(DeltaMode::Accumulate);
-    assert_eq!(format_batch(&accumulated.batch), ["__name__=m,__type__=gauge 1.5@1"]);
+    assert_eq!(
+        format_batch(&accumulated.batch),
+        ["__name__=m,__type__=gauge 1.5@1"]
+    );
     assert!(accumulated.deltas.is_delta && !accumulated.batch.is_delta);
-    assert!(format_batch(&accumulated.deltas)[0].starts_with("__name__=d_total,__type__=counter 1@2 start="));
-    assert_eq!(model::seam::DeltaOrigin::from_start_timestamp(accumulated.deltas.starts[0], 2).age_ms, 1);
+    assert!(
+        format_batch(&accumulated.deltas)[0]
+            .starts_with("__name__=d_total,__type__=counter 1@2 start=")
+    );
+    assert_eq!(
+        model::seam::DeltaOrigin::from_start_timestamp(accumulated.deltas.starts[0], 2).age_ms,
+        1
+    );
     assert_eq!(
         (accumulated.deltas.series.len(), kinds(&accumulated)),
         (2, vec!["counter", "histogram", "gauge"])
     );
     assert_eq!(
         accumulated.reasons,
-        ["metric \"d\": a delta of a monotonic sum is negative", "metric \"d\": a delta is NaN or infinite"]
+        [
+            "metric \"d\": a delta of a monotonic sum is negative",
+            "metric \"d\": a delta is NaN or infinite"
+        ]
     );
 
     let native = translated(DeltaMode::Native);
-    assert_eq!(format_batch(&native.batch)[0], "__name__=d_total 1@2 start=1");
+    assert_eq!(
+        format_batch(&native.batch)[0],
+        "__name__=d_total 1@2 start=1"
+    );
     assert_eq!((native.rejected, native.deltas.series.len()), (0, 0));
     assert_eq!(kinds(&native), ["unknown", "unknown", "gauge"]);
-    assert_eq!(native.batch.histograms[0].1.reset_hint, model::histogram::ResetHint::Gauge);
+    assert_eq!(
+        native.batch.histograms[0].1.reset_hint,
+        model::histogram::ResetHint::Gauge
+    );
 
     let rejected = translated(DeltaMode::Reject);
-    assert_eq!((rejected.skipped["temporality"].0, rejected.batch.series.len()), (5, 1));
+    assert_eq!(
+        (
+            rejected.skipped["temporality"].0,
+            rejected.batch.series.len()
+        ),
+        (5, 1)
+    );
 }
 
 #[test]
 fn invalid_otlp_data_points_are_rejected_and_counted() {
     let check = |metrics: &str, want: &[&str]| {
         assert_eq!(
-            translate_otlp_json_to_series_lines(&otlp_request_json("", metrics), &Settings::default()),
+            translate_otlp_json_to_series_lines(
+                &otlp_request_json("", metrics),
+                &Settings::default()
+            ),
             want,
             "{metrics}"
         );
@@ -482,18 +627,26 @@ fn invalid_otlp_data_points_are_rejected_and_counted() {
 
     check(
         r#"{"name":"d","exponentialHistogram":{"dataPoints":[{"scale":0}]}}"#,
-        &["1 of 1 rejected", "metric \"d\": aggregation temporality is unspecified"],
+        &[
+            "1 of 1 rejected",
+            "metric \"d\": aggregation temporality is unspecified",
+        ],
     );
 
     let histogram = |point: &str| {
-        format!(r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#)
+        format!(
+            r#"{{"name":"h","histogram":{{"aggregationTemporality":2,"dataPoints":[{point}]}}}}"#
+        )
     };
     check(
         &histogram(r#"{"bucketCounts":["18446744073709551615","1"],"explicitBounds":[1]}"#),
         &["1 of 1 rejected", "metric \"h\": bucket counts overflow"],
     );
 
-    check(&otlp_gauge_json("", "", 1), &["1 of 1 rejected", "metric without a name"]);
+    check(
+        &otlp_gauge_json("", "", 1),
+        &["1 of 1 rejected", "metric without a name"],
+    );
     check(
         &otlp_gauge_json("m", &otlp_string_attribute_json("", "x"), 1),
         &["1 of 1 rejected", "metric \"m\": label name is empty"],
@@ -529,9 +682,14 @@ fn oversized_otlp_exemplar_keeps_its_trace_id_and_drops_its_attributes() {
 }
 
 fn otlp_translation_error_message(body: &[u8], encoding: OtlpEncoding) -> String {
-    translate_otlp_request(body, encoding, &otlp_translation_test_context(), &Settings::default())
-        .unwrap_err()
-        .to_string()
+    translate_otlp_request(
+        body,
+        encoding,
+        &otlp_translation_test_context(),
+        &Settings::default(),
+    )
+    .unwrap_err()
+    .to_string()
 }
 
 fn encode_bytes_field(number: u8, bytes: &[u8]) -> Vec<u8> {
@@ -545,7 +703,10 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
     for (body, want) in [
         ("", "json: EOF while parsing"),
         ("[]", "json: invalid type: sequence, expected an object"),
-        (r#"{"resourceMetrics":{}}"#, "json: an object as the value of resourceMetrics"),
+        (
+            r#"{"resourceMetrics":{}}"#,
+            "json: an object as the value of resourceMetrics",
+        ),
         (
             r#"{"resourceMetrics":[{"scopeMetrics":[{"metrics":[{"name":5}]}]}]}"#,
             "json: a number as the value of name",
@@ -568,7 +729,10 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
         otlp_translation_error_message(&[0x0a, 0x7f], OtlpEncoding::Protobuf)
             .contains("length beyond the end")
     );
-    assert!(otlp_translation_error_message(&[0x08, 1], OtlpEncoding::Protobuf).contains("wrong wire type"));
+    assert!(
+        otlp_translation_error_message(&[0x08, 1], OtlpEncoding::Protobuf)
+            .contains("wrong wire type")
+    );
 
     // Lists nested 10,000 levels deep must not overflow the stack in either encoding.
     let mut value = encode_bytes_field(1, b"x");
@@ -576,10 +740,17 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
         value = encode_bytes_field(5, &encode_bytes_field(1, &value));
     }
     let attribute = [encode_bytes_field(1, b"k"), encode_bytes_field(2, &value)].concat();
-    let nested = encode_bytes_field(1, &encode_bytes_field(1, &encode_bytes_field(1, &attribute)));
-    assert!(otlp_translation_error_message(&nested, OtlpEncoding::Protobuf).contains("more than 64 levels"));
+    let nested = encode_bytes_field(
+        1,
+        &encode_bytes_field(1, &encode_bytes_field(1, &attribute)),
+    );
+    assert!(
+        otlp_translation_error_message(&nested, OtlpEncoding::Protobuf)
+            .contains("more than 64 levels")
+    );
     let json = r#"{"arrayValue":{"values":["#.repeat(10_000);
-    let json = format!(r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"k","value":{json}"#);
+    let json =
+        format!(r#"{{"resourceMetrics":[{{"resource":{{"attributes":[{{"key":"k","value":{json}"#);
     assert!(
         otlp_translation_error_message(json.as_bytes(), OtlpEncoding::Json)
             .contains("recursion limit exceeded")
@@ -611,8 +782,10 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
         100_001
     );
 
-    let many_attributes =
-        encode_bytes_field(1, &encode_bytes_field(1, &encode_bytes_field(1, b"").repeat(5000)));
+    let many_attributes = encode_bytes_field(
+        1,
+        &encode_bytes_field(1, &encode_bytes_field(1, b"").repeat(5000)),
+    );
     assert_eq!(
         otlp_translation_error_message(&many_attributes, OtlpEncoding::Protobuf),
         "attributes of one list: 4097 is over the limit of 4096"
@@ -622,11 +795,19 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
     let point = [
         encode_bytes_field(
             9,
-            &[encode_bytes_field(1, b"k"), encode_bytes_field(2, &encode_bytes_field(1, &[b'x'; 1 << 20]))]
-                .concat(),
+            &[
+                encode_bytes_field(1, b"k"),
+                encode_bytes_field(2, &encode_bytes_field(1, &[b'x'; 1 << 20])),
+            ]
+            .concat(),
         ),
         encode_bytes_field(6, &1u64.to_le_bytes().repeat(101)),
-        encode_bytes_field(7, &(0..100u64).flat_map(|i| (i as f64).to_le_bytes()).collect::<Vec<_>>()),
+        encode_bytes_field(
+            7,
+            &(0..100u64)
+                .flat_map(|i| (i as f64).to_le_bytes())
+                .collect::<Vec<_>>(),
+        ),
     ]
     .concat();
     let histogram = [encode_bytes_field(1, &point), vec![0x10, 2]].concat();
@@ -636,16 +817,32 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
             2,
             &encode_bytes_field(
                 2,
-                &[encode_bytes_field(1, b"m"), encode_bytes_field(9, &histogram)].concat(),
+                &[
+                    encode_bytes_field(1, b"m"),
+                    encode_bytes_field(9, &histogram),
+                ]
+                .concat(),
             ),
         ),
     );
-    let small = Context { limits: RequestLimits { max_bytes: 2 << 20 }, ..otlp_translation_test_context() };
-    let error =
-        translate_otlp_request(&fan_out, OtlpEncoding::Protobuf, &small, &Settings::default()).unwrap_err();
+    let small = Context {
+        limits: RequestLimits { max_bytes: 2 << 20 },
+        ..otlp_translation_test_context()
+    };
+    let error = translate_otlp_request(
+        &fan_out,
+        OtlpEncoding::Protobuf,
+        &small,
+        &Settings::default(),
+    )
+    .unwrap_err();
     assert_eq!(error, DecodeError::Expansion { limit: 16 << 20 });
 
-    let buckets = [encode_bytes_field(8, &encode_bytes_field(2, &vec![1; 70_000]))].concat();
+    let buckets = [encode_bytes_field(
+        8,
+        &encode_bytes_field(2, &vec![1; 70_000]),
+    )]
+    .concat();
     let exponential = [encode_bytes_field(1, &buckets), vec![0x10, 2]].concat();
     let wide = encode_bytes_field(
         1,
@@ -653,7 +850,11 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
             2,
             &encode_bytes_field(
                 2,
-                &[encode_bytes_field(1, b"m"), encode_bytes_field(10, &exponential)].concat(),
+                &[
+                    encode_bytes_field(1, b"m"),
+                    encode_bytes_field(10, &exponential),
+                ]
+                .concat(),
             ),
         ),
     );
@@ -675,8 +876,10 @@ fn malformed_and_oversized_otlp_requests_fail_as_a_whole() {
 #[test]
 fn otlp_responses_are_encoded_as_protobuf_and_json() {
     let text = |encoding, rejected, message| {
-        String::from_utf8_lossy(&response::encode_otlp_partial_success_response(encoding, rejected, message))
-            .into_owned()
+        String::from_utf8_lossy(&response::encode_otlp_partial_success_response(
+            encoding, rejected, message,
+        ))
+        .into_owned()
     };
     assert_eq!(text(OtlpEncoding::Protobuf, 0, ""), "");
     assert_eq!(text(OtlpEncoding::Json, 0, ""), "{}");
@@ -712,8 +915,23 @@ fn otlp_data_point_without_a_value_is_never_stored_as_zero() {
         &Settings::default(),
     )
     .unwrap();
-    let values: Vec<u64> = out.batch.samples.iter().map(|sample| sample.value.to_bits()).collect();
-    assert_eq!(values, [7.0, 0.0, model::stale_nan(), f64::NAN, 2.0, f64::NAN].map(f64::to_bits));
-    let skipped_counts: Vec<_> = out.skipped.iter().map(|(reason, (count, _))| (*reason, *count)).collect();
-    assert_eq!((out.rejected, skipped_counts), (5, vec![("no_value", 4), ("temporality", 1)]));
+    let values: Vec<u64> = out
+        .batch
+        .samples
+        .iter()
+        .map(|sample| sample.value.to_bits())
+        .collect();
+    assert_eq!(
+        values,
+        [7.0, 0.0, model::stale_nan(), f64::NAN, 2.0, f64::NAN].map(f64::to_bits)
+    );
+    let skipped_counts: Vec<_> = out
+        .skipped
+        .iter()
+        .map(|(reason, (count, _))| (*reason, *count))
+        .collect();
+    assert_eq!(
+        (out.rejected, skipped_counts),
+        (5, vec![("no_value", 4), ("temporality", 1)])
+    );
 }

@@ -35,7 +35,10 @@ const MAX_ATTRIBUTES: usize = 4096;
 
 impl<'a> Attributes<'a> {
     pub(super) fn new() -> Self {
-        Self { list: Vec::new(), remaining_bytes: MAX_JSON_BYTES }
+        Self {
+            list: Vec::new(),
+            remaining_bytes: MAX_JSON_BYTES,
+        }
     }
 
     pub(super) fn clear(&mut self) {
@@ -45,7 +48,10 @@ impl<'a> Attributes<'a> {
 
     /// Returns the value of the attribute `name`.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        self.list.iter().find(|(other, _)| *other == name).map(|(_, value)| value.as_ref())
+        self.list
+            .iter()
+            .find(|(other, _)| *other == name)
+            .map(|(_, value)| value.as_ref())
     }
 
     /// Decodes one OTLP `KeyValue` message and appends it to the attribute list.
@@ -59,7 +65,10 @@ impl<'a> Attributes<'a> {
         crate::fail_if_over_decode_limit("attributes of one list", self.list.len(), MAX_ATTRIBUTES)
     }
 
-    fn decode_value_as_string(&mut self, wire: WireReader<'a>) -> Result<Cow<'a, str>, DecodeError> {
+    fn decode_value_as_string(
+        &mut self,
+        wire: WireReader<'a>,
+    ) -> Result<Cow<'a, str>, DecodeError> {
         let value = decode_otlp_attribute_value(wire)?;
         Ok(match value {
             AnyValue::Empty => Cow::Borrowed(""),
@@ -69,7 +78,10 @@ impl<'a> Attributes<'a> {
             AnyValue::Double(value) => Cow::Owned(format_double_as_go_json(value)),
             AnyValue::Bytes(bytes) => Cow::Owned(STANDARD.encode(bytes)),
             AnyValue::List(_) | AnyValue::Map(_) => {
-                let mut json = JsonWriter { out: String::new(), remaining_bytes: self.remaining_bytes };
+                let mut json = JsonWriter {
+                    out: String::new(),
+                    remaining_bytes: self.remaining_bytes,
+                };
                 json.write_value(value, 0)?;
                 self.remaining_bytes = json.remaining_bytes;
                 Cow::Owned(json.out)
@@ -89,7 +101,9 @@ enum AnyValue<'a> {
     Bytes(&'a [u8]),
 }
 
-fn decode_key_value(mut wire: WireReader<'_>) -> Result<(&str, Option<WireReader<'_>>), DecodeError> {
+fn decode_key_value(
+    mut wire: WireReader<'_>,
+) -> Result<(&str, Option<WireReader<'_>>), DecodeError> {
     let mut key = "";
     let mut value = None;
     while !wire.is_at_end() {
@@ -148,7 +162,10 @@ impl JsonWriter {
         }
     }
 
-    #[allow(clippy::needless_pass_by_value, reason = "a tag and a slice: as cheap as a reference")]
+    #[allow(
+        clippy::needless_pass_by_value,
+        reason = "a tag and a slice: as cheap as a reference"
+    )]
     fn write_value(&mut self, value: AnyValue<'_>, depth: usize) -> Result<(), DecodeError> {
         let previous_len = self.out.len();
         match value {
@@ -262,7 +279,11 @@ fn format_double_as_go_json(value: f64) -> String {
     let magnitude = value.abs();
     if magnitude != 0.0 && !(1e-6..1e21).contains(&magnitude) {
         let text = format!("{value:e}");
-        return if text.contains("e-") { text } else { text.replace('e', "e+") };
+        return if text.contains("e-") {
+            text
+        } else {
+            text.replace('e', "e+")
+        };
     }
     format!("{value}")
 }

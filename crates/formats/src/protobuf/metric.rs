@@ -10,8 +10,8 @@ use model::text::truncate_for_message;
 use super::{Family, FamilyKind, HistogramOptions, ParsedExemplar, ParsedSample, Value};
 use crate::DecodeError;
 use crate::buckets::{
-    ClassicBuckets, MAX_SCHEMA, MIN_SCHEMA, build_histogram_bucket_spans, iter_bucket_indexes_and_counts,
-    reduce_histogram_resolution,
+    ClassicBuckets, MAX_SCHEMA, MIN_SCHEMA, build_histogram_bucket_spans,
+    iter_bucket_indexes_and_counts, reduce_histogram_resolution,
 };
 use crate::float::format_bucket_boundary;
 use crate::series_text::push_series_text;
@@ -110,7 +110,11 @@ fn read_protobuf_varint_field(wire: &mut WireReader<'_>, kind: Kind) -> Result<u
 fn read_protobuf_double_field(wire: &mut WireReader<'_>, kind: Kind) -> Result<f64, DecodeError> {
     wire.expect_wire_type(kind, Kind::Fixed64)?;
     let value = wire.read_double()?;
-    Ok(if value.is_nan() { crate::NORMAL_NAN } else { value })
+    Ok(if value.is_nan() {
+        crate::NORMAL_NAN
+    } else {
+        value
+    })
 }
 
 /// Reads a `google.protobuf.Timestamp` as milliseconds.
@@ -125,7 +129,9 @@ fn read_protobuf_timestamp_ms(wire: &mut WireReader<'_>, kind: Kind) -> Result<i
             (_, kind) => message.skip_value(kind)?,
         }
     }
-    Ok(seconds.saturating_mul(1000).saturating_add(nanos / 1_000_000))
+    Ok(seconds
+        .saturating_mul(1000)
+        .saturating_add(nanos / 1_000_000))
 }
 
 fn decode_label<'a>(mut wire: WireReader<'a>) -> Result<(&'a str, &'a str), DecodeError> {
@@ -154,8 +160,11 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Option<ParsedExemplar>, D
     while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, kind) => {
-                let (name, text) =
-                    decode_label(read_nested_protobuf_message(&mut wire, kind, "exemplar label")?)?;
+                let (name, text) = decode_label(read_nested_protobuf_message(
+                    &mut wire,
+                    kind,
+                    "exemplar label",
+                )?)?;
                 length += name.len() + text.len();
                 crate::fail_if_over_decode_limit(
                     "bytes of an exemplar's labels",
@@ -171,7 +180,11 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Option<ParsedExemplar>, D
     }
 
     let labels = Labels::from_pairs(labels).ok();
-    Ok(labels.map(|labels| ParsedExemplar { labels, value, timestamp }))
+    Ok(labels.map(|labels| ParsedExemplar {
+        labels,
+        value,
+        timestamp,
+    }))
 }
 
 impl<'a> Metric<'a> {
@@ -179,25 +192,31 @@ impl<'a> Metric<'a> {
         let mut out = Self::default();
         while !wire.is_at_end() {
             match wire.read_tag()? {
-                (1, kind) => {
-                    out.labels.push(decode_label(read_nested_protobuf_message(&mut wire, kind, "label")?)?)
-                }
+                (1, kind) => out.labels.push(decode_label(read_nested_protobuf_message(
+                    &mut wire, kind, "label",
+                )?)?),
                 (2 | 5, kind) => {
-                    out.simple.value =
-                        decode_counter_or_gauge(read_nested_protobuf_message(&mut wire, kind, "gauge")?)?
-                            .value
+                    out.simple.value = decode_counter_or_gauge(read_nested_protobuf_message(
+                        &mut wire, kind, "gauge",
+                    )?)?
+                    .value
                 }
                 (3, kind) => {
-                    out.simple =
-                        decode_counter_or_gauge(read_nested_protobuf_message(&mut wire, kind, "counter")?)?
+                    out.simple = decode_counter_or_gauge(read_nested_protobuf_message(
+                        &mut wire, kind, "counter",
+                    )?)?
                 }
                 (4, kind) => {
-                    out.summary = decode_summary(read_nested_protobuf_message(&mut wire, kind, "summary")?)?
+                    out.summary =
+                        decode_summary(read_nested_protobuf_message(&mut wire, kind, "summary")?)?
                 }
                 (6, kind) => out.timestamp = read_protobuf_varint_field(&mut wire, kind)? as i64,
                 (7, kind) => {
-                    out.histogram =
-                        decode_histogram(read_nested_protobuf_message(&mut wire, kind, "histogram")?)?
+                    out.histogram = decode_histogram(read_nested_protobuf_message(
+                        &mut wire,
+                        kind,
+                        "histogram",
+                    )?)?
                 }
                 (_, kind) => wire.skip_value(kind)?,
             }
@@ -213,11 +232,22 @@ impl<'a> Metric<'a> {
         scratch: &mut SeriesBuffers,
         on_sample: &mut dyn FnMut(ParsedSample<'_>) -> Result<(), E>,
     ) -> Result<(), E> {
-        let Self { labels, timestamp, simple, summary, histogram } = self;
+        let Self {
+            labels,
+            timestamp,
+            simple,
+            summary,
+            histogram,
+        } = self;
         // The protobuf exposition cannot distinguish a timestamp of 0 from an absent one.
         let timestamp = (timestamp != 0).then_some(timestamp);
-        let mut emitter =
-            SampleEmitter { family: family.name, labels: &labels, timestamp, scratch, on_sample };
+        let mut emitter = SampleEmitter {
+            family: family.name,
+            labels: &labels,
+            timestamp,
+            scratch,
+            on_sample,
+        };
 
         match family.kind {
             FamilyKind::Gauge | FamilyKind::Untyped => {
@@ -228,7 +258,13 @@ impl<'a> Metric<'a> {
                 emitter.emit_float_sample("", None, simple.value, simple.start, exemplar)
             }
             FamilyKind::Summary => {
-                emitter.emit_float_sample("_count", None, summary.count as f64, summary.start, None)?;
+                emitter.emit_float_sample(
+                    "_count",
+                    None,
+                    summary.count as f64,
+                    summary.start,
+                    None,
+                )?;
                 emitter.emit_float_sample("_sum", None, summary.sum, summary.start, None)?;
                 for (quantile, value) in &summary.quantiles {
                     let label = ("quantile", format_bucket_boundary(*quantile));
@@ -293,9 +329,17 @@ impl<E: From<DecodeError>> SampleEmitter<'_, '_, E> {
         name.push_str(self.family);
         name.push_str(suffix);
         series.clear();
-        let extra = extra.into_iter().map(|(name, value)| (*name, value.as_str()));
+        let extra = extra
+            .into_iter()
+            .map(|(name, value)| (*name, value.as_str()));
         push_series_text(series, name, self.labels.iter().copied().chain(extra));
-        (self.on_sample)(ParsedSample { series, value, timestamp: self.timestamp, start, exemplars })
+        (self.on_sample)(ParsedSample {
+            series,
+            value,
+            timestamp: self.timestamp,
+            start,
+            exemplars,
+        })
     }
 
     fn emit_float_sample(
@@ -306,7 +350,13 @@ impl<E: From<DecodeError>> SampleEmitter<'_, '_, E> {
         start: i64,
         exemplar: Option<ParsedExemplar>,
     ) -> Result<(), E> {
-        self.emit_sample(suffix, extra, Value::Float(value), start, exemplar.into_iter().collect())
+        self.emit_sample(
+            suffix,
+            extra,
+            Value::Float(value),
+            start,
+            exemplar.into_iter().collect(),
+        )
     }
 
     fn emit_native_histogram(
@@ -315,7 +365,13 @@ impl<E: From<DecodeError>> SampleEmitter<'_, '_, E> {
         start: i64,
         exemplars: Vec<ParsedExemplar>,
     ) -> Result<(), E> {
-        self.emit_sample("", None, Value::Histogram(Arc::new(histogram)), start, exemplars)
+        self.emit_sample(
+            "",
+            None,
+            Value::Histogram(Arc::new(histogram)),
+            start,
+            exemplars,
+        )
     }
 
     fn emit_classic_histogram(&mut self, histogram: &RawHistogram<'_>) -> Result<(), E> {
@@ -347,16 +403,22 @@ impl RawHistogram<'_> {
     }
 
     fn total_count(&self) -> f64 {
-        if self.count_float != 0.0 { self.count_float } else { self.count as f64 }
+        if self.count_float != 0.0 {
+            self.count_float
+        } else {
+            self.count as f64
+        }
     }
 
     /// Returns whether this is a float histogram. If all its counts are 0, that depends on whether
     /// the float or the integer fields hold them.
     fn is_float_histogram(&self) -> bool {
-        let has_only_floats = |side: &NativeBuckets| !side.floats.is_empty() && side.integers.is_empty();
+        let has_only_floats =
+            |side: &NativeBuckets| !side.floats.is_empty() && side.integers.is_empty();
         self.count_float > 0.0
             || self.zero_count_float > 0.0
-            || (self.count == 0 && (has_only_floats(&self.positive) || has_only_floats(&self.negative)))
+            || (self.count == 0
+                && (has_only_floats(&self.positive) || has_only_floats(&self.negative)))
     }
 
     fn to_native_histogram(&self, family: &str, is_gauge: bool) -> Result<Histogram, DecodeError> {
@@ -370,11 +432,17 @@ impl RawHistogram<'_> {
 
         let is_float = self.is_float_histogram();
         let convert_side = |side: &NativeBuckets, name: &str| {
-            let counts = if is_float { &side.floats } else { &side.integers };
+            let counts = if is_float {
+                &side.floats
+            } else {
+                &side.integers
+            };
             let required: u64 = side.spans.iter().map(|span| u64::from(span.length)).sum();
             if required != counts.len() as u64 {
                 let actual = counts.len();
-                return Err(invalid(format!("{name} side: spans require {required} buckets, have {actual}")));
+                return Err(invalid(format!(
+                    "{name} side: spans require {required} buckets, have {actual}"
+                )));
             }
             build_histogram_bucket_spans(iter_bucket_indexes_and_counts(&side.spans, counts))
                 .ok_or_else(|| invalid(format!("{name} side: bucket index out of range")))
@@ -384,11 +452,23 @@ impl RawHistogram<'_> {
 
         let mut histogram = Histogram {
             integer: !is_float,
-            reset_hint: if is_gauge { ResetHint::Gauge } else { ResetHint::Unknown },
+            reset_hint: if is_gauge {
+                ResetHint::Gauge
+            } else {
+                ResetHint::Unknown
+            },
             schema: self.schema as i8,
             zero_threshold: self.zero_threshold,
-            zero_count: if is_float { self.zero_count_float } else { self.zero_count as f64 },
-            count: if is_float { self.count_float } else { self.count as f64 },
+            zero_count: if is_float {
+                self.zero_count_float
+            } else {
+                self.zero_count as f64
+            },
+            count: if is_float {
+                self.count_float
+            } else {
+                self.count as f64
+            },
             sum: self.sum,
             positive_spans,
             positive_buckets,
@@ -400,7 +480,11 @@ impl RawHistogram<'_> {
         Ok(histogram)
     }
 
-    fn to_custom_buckets_histogram(&self, family: &str, is_gauge: bool) -> Result<Histogram, DecodeError> {
+    fn to_custom_buckets_histogram(
+        &self,
+        family: &str,
+        is_gauge: bool,
+    ) -> Result<Histogram, DecodeError> {
         let mut classic = ClassicBuckets::default();
         classic.set_count(self.total_count());
         classic.set_sum(self.sum);
@@ -408,10 +492,12 @@ impl RawHistogram<'_> {
             classic.add_bucket(bucket.boundary, bucket.count);
         }
 
-        let mut histogram = classic.into_histogram().ok_or_else(|| DecodeError::Histogram {
-            family: truncate_for_message(family).to_owned(),
-            problem: "classic buckets and count contradict each other".into(),
-        })?;
+        let mut histogram = classic
+            .into_histogram()
+            .ok_or_else(|| DecodeError::Histogram {
+                family: truncate_for_message(family).to_owned(),
+                problem: "classic buckets and count contradict each other".into(),
+            })?;
         if is_gauge {
             histogram.reset_hint = ResetHint::Gauge;
         }
@@ -423,7 +509,11 @@ impl RawHistogram<'_> {
     fn timestamped_exemplars(&self) -> Result<Vec<ParsedExemplar>, DecodeError> {
         let native_exemplars = self.exemplars.iter().copied();
         let messages: Vec<WireReader<'_>> = match self.exemplars.is_empty() {
-            true => self.buckets.iter().filter_map(|bucket| bucket.exemplar).collect(),
+            true => self
+                .buckets
+                .iter()
+                .filter_map(|bucket| bucket.exemplar)
+                .collect(),
             false => native_exemplars.collect(),
         };
         let mut out = Vec::new();
@@ -439,7 +529,9 @@ fn decode_counter_or_gauge(mut wire: WireReader<'_>) -> Result<SimpleMetric<'_>,
     while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, kind) => out.value = read_protobuf_double_field(&mut wire, kind)?,
-            (2, kind) => out.exemplar = Some(read_nested_protobuf_message(&mut wire, kind, "exemplar")?),
+            (2, kind) => {
+                out.exemplar = Some(read_nested_protobuf_message(&mut wire, kind, "exemplar")?)
+            }
             (3, kind) => out.start = read_protobuf_timestamp_ms(&mut wire, kind)?,
             (_, kind) => wire.skip_value(kind)?,
         }
@@ -486,23 +578,38 @@ fn decode_histogram(mut wire: WireReader<'_>) -> Result<RawHistogram<'_>, Decode
             1 => out.count = read_protobuf_varint_field(&mut wire, kind)?,
             2 => out.sum = read_protobuf_double_field(&mut wire, kind)?,
             3 => {
-                out.buckets.push(decode_bucket(read_nested_protobuf_message(&mut wire, kind, "bucket")?)?);
-                crate::fail_if_over_decode_limit("buckets of a histogram", out.buckets.len(), MAX_LIST_LEN)?;
+                out.buckets.push(decode_bucket(read_nested_protobuf_message(
+                    &mut wire, kind, "bucket",
+                )?)?);
+                crate::fail_if_over_decode_limit(
+                    "buckets of a histogram",
+                    out.buckets.len(),
+                    MAX_LIST_LEN,
+                )?;
             }
             4 => out.count_float = read_protobuf_double_field(&mut wire, kind)?,
             5 => out.schema = decode_zigzag(read_protobuf_varint_field(&mut wire, kind)?),
             6 => out.zero_threshold = read_protobuf_double_field(&mut wire, kind)?,
             7 => out.zero_count = read_protobuf_varint_field(&mut wire, kind)?,
             8 => out.zero_count_float = read_protobuf_double_field(&mut wire, kind)?,
-            9 => out.negative.read_span(read_nested_protobuf_message(&mut wire, kind, "bucket span")?)?,
+            9 => out.negative.read_span(read_nested_protobuf_message(
+                &mut wire,
+                kind,
+                "bucket span",
+            )?)?,
             10 => out.negative.read_bucket_deltas(&mut wire, kind)?,
             11 => out.negative.read_float_counts(&mut wire, kind)?,
-            12 => out.positive.read_span(read_nested_protobuf_message(&mut wire, kind, "bucket span")?)?,
+            12 => out.positive.read_span(read_nested_protobuf_message(
+                &mut wire,
+                kind,
+                "bucket span",
+            )?)?,
             13 => out.positive.read_bucket_deltas(&mut wire, kind)?,
             14 => out.positive.read_float_counts(&mut wire, kind)?,
             15 => out.start = read_protobuf_timestamp_ms(&mut wire, kind)?,
             16 => {
-                out.exemplars.push(read_nested_protobuf_message(&mut wire, kind, "exemplar")?);
+                out.exemplars
+                    .push(read_nested_protobuf_message(&mut wire, kind, "exemplar")?);
                 crate::fail_if_over_decode_limit(
                     "exemplars of a histogram",
                     out.exemplars.len(),
@@ -518,25 +625,39 @@ fn decode_histogram(mut wire: WireReader<'_>) -> Result<RawHistogram<'_>, Decode
 fn decode_bucket(mut wire: WireReader<'_>) -> Result<Bucket<'_>, DecodeError> {
     let mut count = 0;
     let mut count_float = 0.0;
-    let mut out = Bucket { boundary: 0.0, count: 0.0, exemplar: None };
+    let mut out = Bucket {
+        boundary: 0.0,
+        count: 0.0,
+        exemplar: None,
+    };
     while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, kind) => count = read_protobuf_varint_field(&mut wire, kind)?,
             (2, kind) => out.boundary = read_protobuf_double_field(&mut wire, kind)?,
-            (3, kind) => out.exemplar = Some(read_nested_protobuf_message(&mut wire, kind, "exemplar")?),
+            (3, kind) => {
+                out.exemplar = Some(read_nested_protobuf_message(&mut wire, kind, "exemplar")?)
+            }
             (4, kind) => count_float = read_protobuf_double_field(&mut wire, kind)?,
             (_, kind) => wire.skip_value(kind)?,
         }
     }
-    out.count = if count_float != 0.0 { count_float } else { count as f64 };
+    out.count = if count_float != 0.0 {
+        count_float
+    } else {
+        count as f64
+    };
     Ok(out)
 }
 
 impl NativeBuckets {
     fn read_span(&mut self, mut wire: WireReader<'_>) -> Result<(), DecodeError> {
-        let mut span = Span { offset: 0, length: 0 };
+        let mut span = Span {
+            offset: 0,
+            length: 0,
+        };
         while !wire.is_at_end() {
-            let out_of_range = |wire: &WireReader<'_>| wire.error_at_position("histogram span out of range");
+            let out_of_range =
+                |wire: &WireReader<'_>| wire.error_at_position("histogram span out of range");
             match wire.read_tag()? {
                 (1, kind) => {
                     let offset = decode_zigzag(read_protobuf_varint_field(&mut wire, kind)?);
@@ -554,17 +675,29 @@ impl NativeBuckets {
         crate::fail_if_over_decode_limit("spans of a histogram", self.spans.len(), MAX_LIST_LEN)
     }
 
-    fn read_bucket_deltas(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+    fn read_bucket_deltas(
+        &mut self,
+        wire: &mut WireReader<'_>,
+        kind: Kind,
+    ) -> Result<(), DecodeError> {
         wire.read_varints(kind, |delta| {
             self.last_count = self.last_count.saturating_add(decode_zigzag(delta));
             if self.integers.len() <= MAX_LIST_LEN {
                 self.integers.push(self.last_count as f64);
             }
         })?;
-        crate::fail_if_over_decode_limit("buckets of a histogram", self.integers.len(), MAX_LIST_LEN)
+        crate::fail_if_over_decode_limit(
+            "buckets of a histogram",
+            self.integers.len(),
+            MAX_LIST_LEN,
+        )
     }
 
-    fn read_float_counts(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+    fn read_float_counts(
+        &mut self,
+        wire: &mut WireReader<'_>,
+        kind: Kind,
+    ) -> Result<(), DecodeError> {
         wire.read_fixed64s(kind, |bits| {
             if self.floats.len() <= MAX_LIST_LEN {
                 self.floats.push(f64::from_bits(bits));

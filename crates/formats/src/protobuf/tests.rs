@@ -30,15 +30,25 @@ fn encode_zigzag_field(field: u32, value: i64) -> Vec<u8> {
 }
 
 fn encode_double_field(field: u32, value: f64) -> Vec<u8> {
-    [encode_varint(u64::from(field) << 3 | 1), value.to_le_bytes().to_vec()].concat()
+    [
+        encode_varint(u64::from(field) << 3 | 1),
+        value.to_le_bytes().to_vec(),
+    ]
+    .concat()
 }
 
 fn encode_label_pair_field(field: u32, name: &str, value: &str) -> Vec<u8> {
-    encode_message_field(field, &[encode_string_field(1, name), encode_string_field(2, value)].concat())
+    encode_message_field(
+        field,
+        &[encode_string_field(1, name), encode_string_field(2, value)].concat(),
+    )
 }
 
 fn encode_metric_family(name: &str, kind: u64, metrics: &[Vec<u8>]) -> Vec<u8> {
-    let metrics: Vec<u8> = metrics.iter().flat_map(|metric| encode_message_field(4, metric)).collect();
+    let metrics: Vec<u8> = metrics
+        .iter()
+        .flat_map(|metric| encode_message_field(4, metric))
+        .collect();
     let family = [
         encode_string_field(1, name),
         encode_string_field(2, "Help."),
@@ -51,16 +61,31 @@ fn encode_metric_family(name: &str, kind: u64, metrics: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn encode_bucket_span_field(field: u32, offset: i64, length: u64) -> Vec<u8> {
-    encode_message_field(field, &[encode_zigzag_field(1, offset), encode_varint_field(2, length)].concat())
+    encode_message_field(
+        field,
+        &[
+            encode_zigzag_field(1, offset),
+            encode_varint_field(2, length),
+        ]
+        .concat(),
+    )
 }
 
 fn encode_exemplar_field(field: u32, value: f64, seconds: Option<u64>) -> Vec<u8> {
     let time = seconds.map_or(Vec::new(), |s| {
-        encode_message_field(3, &[encode_varint_field(1, s), encode_varint_field(2, 5_000_000)].concat())
+        encode_message_field(
+            3,
+            &[encode_varint_field(1, s), encode_varint_field(2, 5_000_000)].concat(),
+        )
     });
     encode_message_field(
         field,
-        &[encode_label_pair_field(1, "id", "x"), encode_double_field(2, value), time].concat(),
+        &[
+            encode_label_pair_field(1, "id", "x"),
+            encode_double_field(2, value),
+            time,
+        ]
+        .concat(),
     )
 }
 
@@ -68,7 +93,12 @@ fn parse_protobuf_exposition_to_lines(body: &[u8], histograms: HistogramOptions)
     let mut lines = Vec::new();
     let result: Result<(), DecodeError> = parse_exposition(body, histograms, |item| {
         lines.push(match item {
-            Item::Family { name, kind, help, unit } => format!("{name} {} {help} {unit}", kind.as_str()),
+            Item::Family {
+                name,
+                kind,
+                help,
+                unit,
+            } => format!("{name} {} {help} {unit}", kind.as_str()),
             Item::Sample(sample) => {
                 let value = match &sample.value {
                     Value::Float(value) => value.to_string(),
@@ -94,9 +124,14 @@ fn parse_protobuf_exposition_to_lines(body: &[u8], histograms: HistogramOptions)
                     }
                 };
 
-                let timestamp = sample.timestamp.map_or(String::new(), |timestamp| format!("@{timestamp}"));
-                let start =
-                    if sample.start == 0 { String::new() } else { format!(" start={}", sample.start) };
+                let timestamp = sample
+                    .timestamp
+                    .map_or(String::new(), |timestamp| format!("@{timestamp}"));
+                let start = if sample.start == 0 {
+                    String::new()
+                } else {
+                    format!(" start={}", sample.start)
+                };
                 let exemplars: String = sample
                     .exemplars
                     .iter()
@@ -111,13 +146,21 @@ fn parse_protobuf_exposition_to_lines(body: &[u8], histograms: HistogramOptions)
     lines
 }
 
-const NATIVE: HistogramOptions = HistogramOptions { native: true, keep_classic: false, convert: false };
+const NATIVE: HistogramOptions = HistogramOptions {
+    native: true,
+    keep_classic: false,
+    convert: false,
+};
 
 #[test]
 fn protobuf_counters_gauges_and_summaries_are_parsed() {
     let created = encode_message_field(
         3,
-        &[encode_varint_field(1, 1000), encode_varint_field(2, 250_000_000)].concat(),
+        &[
+            encode_varint_field(1, 1000),
+            encode_varint_field(2, 250_000_000),
+        ]
+        .concat(),
     );
     let body = [
         encode_metric_family(
@@ -128,7 +171,12 @@ fn protobuf_counters_gauges_and_summaries_are_parsed() {
                     encode_label_pair_field(1, "a", "b\"\n"),
                     encode_message_field(
                         3,
-                        &[encode_double_field(1, 5.0), encode_exemplar_field(2, 2.0, None), created].concat(),
+                        &[
+                            encode_double_field(1, 5.0),
+                            encode_exemplar_field(2, 2.0, None),
+                            created,
+                        ]
+                        .concat(),
                     ),
                 ]
                 .concat(),
@@ -136,15 +184,30 @@ fn protobuf_counters_gauges_and_summaries_are_parsed() {
                     encode_label_pair_field(1, "a.b", "c"),
                     encode_message_field(
                         3,
-                        &[encode_double_field(1, f64::NAN), encode_exemplar_field(2, 1.0, Some(7))].concat(),
+                        &[
+                            encode_double_field(1, f64::NAN),
+                            encode_exemplar_field(2, 1.0, Some(7)),
+                        ]
+                        .concat(),
                     ),
                     encode_varint_field(6, 99),
                 ]
                 .concat(),
             ],
         ),
-        encode_metric_family("temp.c", 1, &[encode_message_field(2, &encode_double_field(1, -1.5))]),
-        encode_metric_family("u", 3, &[encode_message_field(5, &encode_double_field(1, 3.0)), Vec::new()]),
+        encode_metric_family(
+            "temp.c",
+            1,
+            &[encode_message_field(2, &encode_double_field(1, -1.5))],
+        ),
+        encode_metric_family(
+            "u",
+            3,
+            &[
+                encode_message_field(5, &encode_double_field(1, 3.0)),
+                Vec::new(),
+            ],
+        ),
         encode_metric_family("empty", 1, &[]),
         encode_metric_family(
             "s",
@@ -185,7 +248,10 @@ fn protobuf_counters_gauges_and_summaries_are_parsed() {
         "s_count 1",
         "s_sum 0",
     ];
-    assert_eq!(parse_protobuf_exposition_to_lines(&body, HistogramOptions::default()), want);
+    assert_eq!(
+        parse_protobuf_exposition_to_lines(&body, HistogramOptions::default()),
+        want
+    );
 }
 
 /// Encodes a histogram that has both classic and native buckets.
@@ -193,7 +259,12 @@ fn classic_and_native_histogram() -> Vec<u8> {
     let bucket = |bound: f64, count: u64, extra_fields: Vec<u8>| {
         encode_message_field(
             3,
-            &[encode_varint_field(1, count), encode_double_field(2, bound), extra_fields].concat(),
+            &[
+                encode_varint_field(1, count),
+                encode_double_field(2, bound),
+                extra_fields,
+            ]
+            .concat(),
         )
     };
     let histogram = [
@@ -233,7 +304,11 @@ fn protobuf_parser_options_select_classic_native_or_custom_bucket_histograms() {
     let check = |native_too: bool, keep_classic: bool, convert: bool, want: &[&str]| {
         let got = parse_protobuf_exposition_to_lines(
             &body,
-            HistogramOptions { native: native_too, keep_classic, convert },
+            HistogramOptions {
+                native: native_too,
+                keep_classic,
+                convert,
+            },
         );
         assert_eq!(got[0], "h histogram Help. s");
         assert_eq!(got[1..], *want, "{native_too} {keep_classic} {convert}");
@@ -260,7 +335,10 @@ fn protobuf_float_and_gauge_histograms_are_parsed() {
     let body = encode_metric_family("g", 5, &[encode_message_field(7, &float)]);
     assert_eq!(
         parse_protobuf_exposition_to_lines(&body, NATIVE),
-        ["g gaugehistogram Help. s", "g float Gauge schema=0 count=2.5 sum=0 zero=0.5/0 [] [1:2] []"]
+        [
+            "g gaugehistogram Help. s",
+            "g float Gauge schema=0 count=2.5 sum=0 zero=0.5/0 [] [1:2] []"
+        ]
     );
 
     // A histogram whose counts are all 0 is still parsed as a float histogram if the zeros are in
@@ -281,7 +359,11 @@ fn protobuf_float_and_gauge_histograms_are_parsed() {
     );
 
     // An empty span marks a native histogram without observations.
-    let empty = [encode_zigzag_field(5, 3), encode_bucket_span_field(12, 0, 0)].concat();
+    let empty = [
+        encode_zigzag_field(5, 3),
+        encode_bucket_span_field(12, 0, 0),
+    ]
+    .concat();
     assert!(
         parse_protobuf_exposition_to_lines(
             &encode_metric_family("g", 4, &[encode_message_field(7, &empty)]),
@@ -318,24 +400,44 @@ fn malformed_protobuf_exposition_yields_descriptive_errors() {
 
     check(vec![5, 1], NATIVE, "length beyond the end in metric family");
     check(vec![0xff; 12], NATIVE, "varint of more than 10 bytes");
-    check(encode_metric_family("x", 9, &[Vec::new()]), NATIVE, "unknown metric type");
-    check(encode_metric_family("", 1, &[Vec::new()]), NATIVE, "metric family without a name");
+    check(
+        encode_metric_family("x", 9, &[Vec::new()]),
+        NATIVE,
+        "unknown metric type",
+    );
+    check(
+        encode_metric_family("", 1, &[Vec::new()]),
+        NATIVE,
+        "metric family without a name",
+    );
     check(
         encode_metric_family("x", 1, &[encode_label_pair_field(1, "", "y")]),
         NATIVE,
         "label without a name",
     );
     check(
-        encode_metric_family("x", 1, &[encode_message_field(1, &encode_message_field(2, b"\xff"))]),
+        encode_metric_family(
+            "x",
+            1,
+            &[encode_message_field(1, &encode_message_field(2, b"\xff"))],
+        ),
         NATIVE,
         "not UTF-8 in label",
     );
-    check(encode_metric_family("x", 1, &[encode_varint_field(2, 1)]), NATIVE, "wrong wire type");
-
-    let histogram =
-        |fields: &[Vec<u8>]| encode_metric_family("h", 4, &[encode_message_field(7, &fields.concat())]);
     check(
-        histogram(&[encode_bucket_span_field(12, 0, 3), encode_zigzag_field(13, 1)]),
+        encode_metric_family("x", 1, &[encode_varint_field(2, 1)]),
+        NATIVE,
+        "wrong wire type",
+    );
+
+    let histogram = |fields: &[Vec<u8>]| {
+        encode_metric_family("h", 4, &[encode_message_field(7, &fields.concat())])
+    };
+    check(
+        histogram(&[
+            encode_bucket_span_field(12, 0, 3),
+            encode_zigzag_field(13, 1),
+        ]),
         NATIVE,
         "histogram \"h\": positive side: spans require 3 buckets, have 1",
     );
@@ -347,9 +449,21 @@ fn malformed_protobuf_exposition_yields_descriptive_errors() {
         NATIVE,
         "negative side: spans require 8000000000 buckets, have 0",
     );
-    check(histogram(&[encode_bucket_span_field(12, 0, 5_000_000_000)]), NATIVE, "span out of range");
-    check(histogram(&[encode_zigzag_field(5, 53), encode_varint_field(7, 1)]), NATIVE, "unknown schema 53");
-    check(histogram(&[encode_zigzag_field(5, -5), encode_varint_field(7, 1)]), NATIVE, "unknown schema -5");
+    check(
+        histogram(&[encode_bucket_span_field(12, 0, 5_000_000_000)]),
+        NATIVE,
+        "span out of range",
+    );
+    check(
+        histogram(&[encode_zigzag_field(5, 53), encode_varint_field(7, 1)]),
+        NATIVE,
+        "unknown schema 53",
+    );
+    check(
+        histogram(&[encode_zigzag_field(5, -5), encode_varint_field(7, 1)]),
+        NATIVE,
+        "unknown schema -5",
+    );
     check(
         histogram(&[
             encode_bucket_span_field(12, 2_147_483_647, 1),
@@ -361,13 +475,20 @@ fn malformed_protobuf_exposition_yields_descriptive_errors() {
         "bucket index out of range",
     );
 
-    let convert = HistogramOptions { convert: true, ..HistogramOptions::default() };
+    let convert = HistogramOptions {
+        convert: true,
+        ..HistogramOptions::default()
+    };
     check(
         histogram(&[
             encode_varint_field(1, 5),
             encode_message_field(
                 3,
-                &[encode_varint_field(1, 6), encode_double_field(2, f64::INFINITY)].concat(),
+                &[
+                    encode_varint_field(1, 6),
+                    encode_double_field(2, f64::INFINITY),
+                ]
+                .concat(),
             ),
         ]),
         convert,
@@ -383,7 +504,11 @@ fn malformed_protobuf_exposition_yields_descriptive_errors() {
         3,
         &encode_message_field(2, &encode_label_pair_field(1, "x", &"y".repeat(5000))),
     );
-    check(encode_metric_family("c", 0, &[long_exemplar]), NATIVE, "bytes of an exemplar's labels");
+    check(
+        encode_metric_family("c", 0, &[long_exemplar]),
+        NATIVE,
+        "bytes of an exemplar's labels",
+    );
 
     // The parser skips a large number of empty metric families without recursion.
     assert!(parse_protobuf_exposition_to_lines(&[0].repeat(1_000_000), NATIVE).is_empty());

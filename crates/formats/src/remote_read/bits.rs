@@ -21,14 +21,20 @@ pub(super) struct XorColumn {
 
 impl XorColumn {
     pub(super) fn new(first: f64) -> Self {
-        Self { value: first.to_bits(), window: None }
+        Self {
+            value: first.to_bits(),
+            window: None,
+        }
     }
 }
 
 impl BitWriter {
     /// Creates a writer that appends after the bytes of `header`.
     pub(super) fn with_header(header: &[u8]) -> Self {
-        Self { bytes: header.to_vec(), free_bits: 0 }
+        Self {
+            bytes: header.to_vec(),
+            free_bits: 0,
+        }
     }
 
     /// Returns the written bytes. The last byte is padded with zero bits.
@@ -84,7 +90,10 @@ impl BitWriter {
             && trailing >= previous_trailing
         {
             self.write_bits(0, 1);
-            self.write_bits(difference >> previous_trailing, 64 - previous_leading - previous_trailing);
+            self.write_bits(
+                difference >> previous_trailing,
+                64 - previous_leading - previous_trailing,
+            );
             return;
         }
 

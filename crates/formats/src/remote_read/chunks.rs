@@ -46,20 +46,31 @@ pub fn encode_samples_as_chunks(data: &SeriesData) -> Vec<Chunk> {
     let mut histograms = data.histograms.as_slice();
     let mut start = 0;
     while start < data.timestamps.len() {
-        let next_histogram =
-            histograms.first().map_or(data.timestamps.len(), |(position, _)| *position as usize);
+        let next_histogram = histograms
+            .first()
+            .map_or(data.timestamps.len(), |(position, _)| *position as usize);
         if start < next_histogram {
             let end = next_histogram.min(start + SAMPLES_PER_CHUNK);
-            out.push(encode_xor_chunk(&data.timestamps[start..end], &data.values[start..end]));
+            out.push(encode_xor_chunk(
+                &data.timestamps[start..end],
+                &data.values[start..end],
+            ));
             start = end;
             continue;
         }
 
         // Count the consecutive histograms before the next float.
-        let adjacent =
-            histograms.iter().enumerate().take_while(|(n, (p, _))| *p as usize == start + n).count();
-        let count = count_histograms_fitting_one_chunk(&histograms[..adjacent.min(SAMPLES_PER_CHUNK)]);
-        out.push(encode_histogram_chunk(&data.timestamps[start..start + count], &histograms[..count]));
+        let adjacent = histograms
+            .iter()
+            .enumerate()
+            .take_while(|(n, (p, _))| *p as usize == start + n)
+            .count();
+        let count =
+            count_histograms_fitting_one_chunk(&histograms[..adjacent.min(SAMPLES_PER_CHUNK)]);
+        out.push(encode_histogram_chunk(
+            &data.timestamps[start..start + count],
+            &histograms[..count],
+        ));
         histograms = &histograms[count..];
         start += count;
     }
@@ -111,13 +122,22 @@ fn encode_xor_chunk(timestamps: &[i64], values: &[f64]) -> Chunk {
 
 fn build_chunk_from_encoded_bits(timestamps: &[i64], kind: ChunkKind, out: BitWriter) -> Chunk {
     let last = timestamps[timestamps.len() - 1];
-    Chunk { min_time: timestamps[0], max_time: last, kind, bytes: out.into_bytes() }
+    Chunk {
+        min_time: timestamps[0],
+        max_time: last,
+        kind,
+        bytes: out.into_bytes(),
+    }
 }
 
 /// Returns how many of the leading `histograms` can share a chunk.
 fn count_histograms_fitting_one_chunk(histograms: &[(u32, Arc<Histogram>)]) -> usize {
-    let shares_chunk = |pair: &[(u32, Arc<Histogram>)]| can_histograms_share_chunk(&pair[0].1, &pair[1].1);
-    1 + histograms.windows(2).take_while(|pair| shares_chunk(pair)).count()
+    let shares_chunk =
+        |pair: &[(u32, Arc<Histogram>)]| can_histograms_share_chunk(&pair[0].1, &pair[1].1);
+    1 + histograms
+        .windows(2)
+        .take_while(|pair| shares_chunk(pair))
+        .count()
 }
 
 /// Returns whether `next` can follow `previous` in the same chunk. Readers assume that all
@@ -131,7 +151,12 @@ fn can_histograms_share_chunk(previous: &Histogram, next: &Histogram) -> bool {
     }
 
     let bounds = |h: &Histogram| {
-        h.custom_values.as_deref().unwrap_or(&[]).iter().map(|b| b.to_bits()).collect::<Vec<_>>()
+        h.custom_values
+            .as_deref()
+            .unwrap_or(&[])
+            .iter()
+            .map(|b| b.to_bits())
+            .collect::<Vec<_>>()
     };
     let same_layout = is_integer_histogram(previous) == is_integer_histogram(next)
         && previous.schema == next.schema
@@ -157,7 +182,10 @@ fn can_histograms_share_chunk(previous: &Histogram, next: &Histogram) -> bool {
 }
 
 fn encode_histogram_chunk(timestamps: &[i64], histograms: &[(u32, Arc<Histogram>)]) -> Chunk {
-    let samples: Vec<&Histogram> = histograms.iter().map(|(_, histogram)| histogram.as_ref()).collect();
+    let samples: Vec<&Histogram> = histograms
+        .iter()
+        .map(|(_, histogram)| histogram.as_ref())
+        .collect();
     let hint = match samples[0].reset_hint {
         ResetHint::Unknown => 0b0000_0000,
         ResetHint::Reset => 0b1000_0000,
@@ -168,8 +196,18 @@ fn encode_histogram_chunk(timestamps: &[i64], histograms: &[(u32, Arc<Histogram>
     let mut out = BitWriter::with_header(&[high, low, hint]);
 
     // A staleness marker is written without buckets, even if it has some.
-    let marker = Histogram { sum: samples[0].sum, ..Histogram::default() };
-    write_bucket_layout(&mut out, if samples[0].is_stale() { &marker } else { samples[0] });
+    let marker = Histogram {
+        sum: samples[0].sum,
+        ..Histogram::default()
+    };
+    write_bucket_layout(
+        &mut out,
+        if samples[0].is_stale() {
+            &marker
+        } else {
+            samples[0]
+        },
+    );
 
     let is_integer = is_integer_histogram(samples[0]);
     if is_integer {
@@ -179,7 +217,11 @@ fn encode_histogram_chunk(timestamps: &[i64], histograms: &[(u32, Arc<Histogram>
     }
     build_chunk_from_encoded_bits(
         timestamps,
-        if is_integer { ChunkKind::Histogram } else { ChunkKind::FloatHistogram },
+        if is_integer {
+            ChunkKind::Histogram
+        } else {
+            ChunkKind::FloatHistogram
+        },
         out,
     )
 }
@@ -247,12 +289,18 @@ impl IntegerColumn {
 
 fn write_integer_histograms(out: &mut BitWriter, timestamps: &[i64], histograms: &[&Histogram]) {
     let buckets = |h: &Histogram| -> Vec<i64> {
-        bucket_deltas(&h.positive_buckets).chain(bucket_deltas(&h.negative_buckets)).collect()
+        bucket_deltas(&h.positive_buckets)
+            .chain(bucket_deltas(&h.negative_buckets))
+            .collect()
     };
     let first = histograms[0];
     let is_stale = first.is_stale();
     let column = |value: i64| IntegerColumn { value, delta: 0 };
-    let (count, zero) = if is_stale { (0, 0) } else { (first.count as i64, first.zero_count as i64) };
+    let (count, zero) = if is_stale {
+        (0, 0)
+    } else {
+        (first.count as i64, first.zero_count as i64)
+    };
     let mut time = column(timestamps[0]);
     let mut count = column(count);
     let mut zero = column(zero);
@@ -262,8 +310,11 @@ fn write_integer_histograms(out: &mut BitWriter, timestamps: &[i64], histograms:
     out.write_varbit_unsigned(count.value as u64);
     out.write_varbit_unsigned(zero.value as u64);
     out.write_bits(first.sum.to_bits(), 64);
-    let mut columns: Vec<IntegerColumn> =
-        if is_stale { Vec::new() } else { buckets(first).into_iter().map(column).collect() };
+    let mut columns: Vec<IntegerColumn> = if is_stale {
+        Vec::new()
+    } else {
+        buckets(first).into_iter().map(column).collect()
+    };
     for bucket in &columns {
         out.write_varbit(bucket.value);
     }
@@ -291,10 +342,17 @@ fn write_float_histograms(out: &mut BitWriter, timestamps: &[i64], histograms: &
             return vec![0.0, 0.0, h.sum];
         }
         let head = [h.count, h.zero_count, h.sum];
-        head.iter().chain(&h.positive_buckets).chain(&h.negative_buckets).copied().collect()
+        head.iter()
+            .chain(&h.positive_buckets)
+            .chain(&h.negative_buckets)
+            .copied()
+            .collect()
     };
 
-    let mut time = IntegerColumn { value: timestamps[0], delta: 0 };
+    let mut time = IntegerColumn {
+        value: timestamps[0],
+        delta: 0,
+    };
     out.write_varbit(time.value);
     let mut columns: Vec<XorColumn> = values(histograms[0])
         .into_iter()

@@ -12,12 +12,15 @@ use crate::{DecodeError, RequestLimits, snappy};
 ///
 /// # Errors
 /// The request is too long to compress.
-pub fn encode_remote_read_request(range: TimeRange, matchers: &[Matcher]) -> Result<Vec<u8>, DecodeError> {
+pub fn encode_remote_read_request(
+    range: TimeRange,
+    matchers: &[Matcher],
+) -> Result<Vec<u8>, DecodeError> {
     snappy::compress_snappy_block(&encode_remote_read_query(range, matchers).out)
 }
 
-/// Encodes a remote read request like [`encode_remote_read_request`], but one that prefers a streamed response
-/// with chunks.
+/// Encodes a remote read request like [`encode_remote_read_request`], but one that prefers a
+/// streamed response with chunks.
 ///
 /// # Errors
 /// The request is too long to compress.
@@ -59,7 +62,10 @@ fn encode_remote_read_query(range: TimeRange, matchers: &[Matcher]) -> WireWrite
 ///
 /// # Errors
 /// Fails if the response is malformed or too large.
-pub fn decode_remote_read_response(body: &[u8], limit: usize) -> Result<DecodedRequest, DecodeError> {
+pub fn decode_remote_read_response(
+    body: &[u8],
+    limit: usize,
+) -> Result<DecodedRequest, DecodeError> {
     let body = snappy::decompress_snappy_block(body, limit)?;
     let mut wire = WireReader::new(&body, "read response");
     let mut result: &[u8] = &[];
@@ -74,6 +80,8 @@ pub fn decode_remote_read_response(body: &[u8], limit: usize) -> Result<DecodedR
     }
 
     // A query result encodes its series like a remote write 1.0 request.
-    let limits = RequestLimits { max_bytes: usize::MAX };
+    let limits = RequestLimits {
+        max_bytes: usize::MAX,
+    };
     decode_remote_write_v1_with_limits(result.to_vec(), TenantId::anonymous(), &limits)
 }

@@ -51,7 +51,11 @@ pub fn decode_remote_read_request(body: &[u8]) -> Result<ReadRequest, DecodeErro
         match field {
             1 => {
                 wire.expect_wire_type(kind, Kind::Bytes)?;
-                fail_if_over_decode_limit("queries of a read request", queries.len() + 1, MAX_QUERIES)?;
+                fail_if_over_decode_limit(
+                    "queries of a read request",
+                    queries.len() + 1,
+                    MAX_QUERIES,
+                )?;
                 queries.push(decode_remote_read_query(wire.read_message("queries")?)?);
             }
             2 => {
@@ -104,12 +108,17 @@ fn decode_remote_read_query(mut wire: WireReader<'_>) -> Result<ReadQuery, Decod
             3 => {
                 wire.expect_wire_type(kind, Kind::Bytes)?;
                 fail_if_over_decode_limit("matchers of a query", matchers.len() + 1, MAX_MATCHERS)?;
-                matchers.push(decode_remote_read_matcher(wire.read_message("queries.matchers")?)?);
+                matchers.push(decode_remote_read_matcher(
+                    wire.read_message("queries.matchers")?,
+                )?);
             }
             _ => wire.skip_value(kind)?,
         }
     }
-    Ok(ReadQuery { range: TimeRange::from_inclusive_bounds(start, end), matchers })
+    Ok(ReadQuery {
+        range: TimeRange::from_inclusive_bounds(start, end),
+        matchers,
+    })
 }
 
 fn decode_remote_read_matcher(mut wire: WireReader<'_>) -> Result<Matcher, DecodeError> {

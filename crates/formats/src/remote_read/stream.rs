@@ -23,15 +23,25 @@ pub struct ChunkedSeries {
 }
 
 impl ChunkedSeries {
-    /// Decodes the samples in `range`. `limit` is passed to [`decode_tsdb_chunk`]. Chunks may overlap.
+    /// Decodes the samples in `range`. `limit` is passed to [`decode_tsdb_chunk`]. Chunks may
+    /// overlap.
     ///
     /// # Errors
     /// A chunk is corrupt or has an unknown encoding.
     pub fn decode_samples(&self, limit: usize, range: TimeRange) -> Result<SeriesData, BlockError> {
-        let mut data = SeriesData { labels: self.labels.clone(), ..SeriesData::default() };
+        let mut data = SeriesData {
+            labels: self.labels.clone(),
+            ..SeriesData::default()
+        };
         for (encoding, bytes) in &self.chunks {
             let mut part = SeriesData::default();
-            decode_tsdb_chunk(*encoding, bytes, limit, &|timestamp| range.contains(timestamp), &mut part)?;
+            decode_tsdb_chunk(
+                *encoding,
+                bytes,
+                limit,
+                &|timestamp| range.contains(timestamp),
+                &mut part,
+            )?;
             merge_samples_into_series(&mut data, part);
         }
         Ok(data)
@@ -40,12 +50,20 @@ impl ChunkedSeries {
 
 fn merge_samples_into_series(data: &mut SeriesData, mut part: SeriesData) {
     let previous_len = data.timestamps.len();
-    if data.timestamps.last().zip(part.timestamps.first()).is_some_and(|(last, first)| last >= first) {
+    if data
+        .timestamps
+        .last()
+        .zip(part.timestamps.first())
+        .is_some_and(|(last, first)| last >= first)
+    {
         return data.merge_samples(&part);
     }
 
-    data.histograms
-        .extend(part.histograms.into_iter().map(|(at, histogram)| (at + previous_len as u32, histogram)));
+    data.histograms.extend(
+        part.histograms
+            .into_iter()
+            .map(|(at, histogram)| (at + previous_len as u32, histogram)),
+    );
     data.timestamps.append(&mut part.timestamps);
     data.values.append(&mut part.values);
     if !data.starts.is_empty() || !part.starts.is_empty() {
@@ -60,8 +78,14 @@ fn merge_samples_into_series(data: &mut SeriesData, mut part: SeriesData) {
 ///
 /// # Errors
 /// The frame is corrupt or too long.
-pub fn decode_remote_read_frame(bytes: &[u8]) -> Result<Option<(Vec<ChunkedSeries>, usize)>, DecodeError> {
-    let corrupt = |problem| DecodeError::Wire { place: "frame", offset: 0, problem };
+pub fn decode_remote_read_frame(
+    bytes: &[u8],
+) -> Result<Option<(Vec<ChunkedSeries>, usize)>, DecodeError> {
+    let corrupt = |problem| DecodeError::Wire {
+        place: "frame",
+        offset: 0,
+        problem,
+    };
     let (length, header_len) = match varint::read_varint(bytes) {
         Ok((length, header_len)) => (usize::try_from(length).unwrap_or(usize::MAX), header_len),
         Err(VarintError::Truncated) => return Ok(None),
@@ -69,8 +93,9 @@ pub fn decode_remote_read_frame(bytes: &[u8]) -> Result<Option<(Vec<ChunkedSerie
     };
     fail_if_over_decode_limit("frame in bytes", length, MAX_FRAME_BYTES)?;
 
-    let Some((checksum, body)) =
-        bytes.get(header_len..header_len + 4 + length).map(|frame| frame.split_at(4))
+    let Some((checksum, body)) = bytes
+        .get(header_len..header_len + 4 + length)
+        .map(|frame| frame.split_at(4))
     else {
         return Ok(None);
     };
@@ -82,7 +107,9 @@ pub fn decode_remote_read_frame(bytes: &[u8]) -> Result<Option<(Vec<ChunkedSerie
     let mut series = Vec::new();
     while !wire.is_at_end() {
         match wire.read_tag()? {
-            (1, Kind::Bytes) => series.push(decode_chunked_series(wire.read_message("chunked_series")?)?),
+            (1, Kind::Bytes) => {
+                series.push(decode_chunked_series(wire.read_message("chunked_series")?)?)
+            }
             (_, kind) => wire.skip_value(kind)?,
         }
     }
@@ -99,16 +126,19 @@ fn decode_chunked_series(mut wire: WireReader<'_>) -> Result<ChunkedSeries, Deco
                 wire.read_byte_range()?;
                 label_fields.extend_from_slice(&wire.buf[start..wire.position]);
             }
-            (2, Kind::Bytes) => {
-                chunks.push(decode_chunk_message(wire.read_message("chunked_series.chunks")?)?)
-            }
+            (2, Kind::Bytes) => chunks.push(decode_chunk_message(
+                wire.read_message("chunked_series.chunks")?,
+            )?),
             (_, kind) => wire.skip_value(kind)?,
         }
     }
 
     let mut builder = LabelsBuilder::new();
     let labels = decode_labels_v1(&label_fields, &mut builder).and_then(|()| builder.build());
-    Ok(ChunkedSeries { labels: labels.map_err(|_| wire.error_at_position("invalid labels"))?, chunks })
+    Ok(ChunkedSeries {
+        labels: labels.map_err(|_| wire.error_at_position("invalid labels"))?,
+        chunks,
+    })
 }
 
 fn decode_chunk_message(mut wire: WireReader<'_>) -> Result<(u64, Vec<u8>), DecodeError> {

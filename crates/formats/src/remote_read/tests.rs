@@ -31,7 +31,11 @@ impl BitReader<'_> {
 
     fn read_signed_bits(&mut self, width: usize) -> i64 {
         let raw = self.read_bits(width);
-        if width < 64 && raw > 1 << (width - 1) { raw.wrapping_sub(1 << width) as i64 } else { raw as i64 }
+        if width < 64 && raw > 1 << (width - 1) {
+            raw.wrapping_sub(1 << width) as i64
+        } else {
+            raw as i64
+        }
     }
 
     fn count_ones(&mut self, limit: usize) -> usize {
@@ -78,7 +82,10 @@ impl BitReader<'_> {
 
 fn decode_xor_chunk(chunk: &Chunk) -> Vec<(i64, u64)> {
     let count = u16::from_be_bytes([chunk.bytes[0], chunk.bytes[1]]);
-    let mut bits = BitReader { bytes: &chunk.bytes, position: 16 };
+    let mut bits = BitReader {
+        bytes: &chunk.bytes,
+        position: 16,
+    };
     let mut time = 0i64;
     let mut delta = 0i64;
     let mut value = 0.0;
@@ -94,7 +101,11 @@ fn decode_xor_chunk(chunk: &Chunk) -> Vec<(i64, u64)> {
             1 => delta = bits.read_uvarint() as i64,
             _ => {
                 let width = [0, 14, 17, 20, 64][bits.count_ones(4)];
-                delta = delta.wrapping_add(if width == 0 { 0 } else { bits.read_signed_bits(width) });
+                delta = delta.wrapping_add(if width == 0 {
+                    0
+                } else {
+                    bits.read_signed_bits(width)
+                });
             }
         }
         if index > 0 {
@@ -104,17 +115,30 @@ fn decode_xor_chunk(chunk: &Chunk) -> Vec<(i64, u64)> {
         out.push((time, value.to_bits()));
     }
 
-    assert!(bits.position.div_ceil(8) == chunk.bytes.len(), "the chunk has trailing bytes");
+    assert!(
+        bits.position.div_ceil(8) == chunk.bytes.len(),
+        "the chunk has trailing bytes"
+    );
     out
 }
 
 fn decode_histogram_chunk(chunk: &Chunk) -> Vec<(i64, Histogram)> {
     let count = u16::from_be_bytes([chunk.bytes[0], chunk.bytes[1]]);
-    let hint = [ResetHint::Unknown, ResetHint::NotReset, ResetHint::Reset, ResetHint::Gauge]
-        [usize::from(chunk.bytes[2] >> 6)];
-    let mut bits = BitReader { bytes: &chunk.bytes, position: 24 };
+    let hint = [
+        ResetHint::Unknown,
+        ResetHint::NotReset,
+        ResetHint::Reset,
+        ResetHint::Gauge,
+    ][usize::from(chunk.bytes[2] >> 6)];
+    let mut bits = BitReader {
+        bytes: &chunk.bytes,
+        position: 24,
+    };
 
-    let mut layout = Histogram { integer: chunk.kind == ChunkKind::Histogram, ..Histogram::default() };
+    let mut layout = Histogram {
+        integer: chunk.kind == ChunkKind::Histogram,
+        ..Histogram::default()
+    };
     layout.zero_threshold = match bits.read_bits(8) {
         0 => 0.0,
         255 => f64::from_bits(bits.read_bits(64)),
@@ -125,10 +149,17 @@ fn decode_histogram_chunk(chunk: &Chunk) -> Vec<(i64, Histogram)> {
         let spans = (0..bits.read_varbit(false))
             .map(|_| {
                 let length = bits.read_varbit(false) as u32;
-                Span { offset: bits.read_varbit(true) as i32, length }
+                Span {
+                    offset: bits.read_varbit(true) as i32,
+                    length,
+                }
             })
             .collect();
-        if positive { layout.positive_spans = spans } else { layout.negative_spans = spans }
+        if positive {
+            layout.positive_spans = spans
+        } else {
+            layout.negative_spans = spans
+        }
     }
     if layout.schema == CUSTOM_BUCKETS_SCHEMA {
         let bounds = (0..bits.read_varbit(false)).map(|_| match bits.read_varbit(false) {
@@ -154,7 +185,11 @@ fn decode_histogram_chunk(chunk: &Chunk) -> Vec<(i64, Histogram)> {
 
     for index in 0..count {
         let delta_of_delta = bits.read_varbit(true);
-        delta = if index == 0 { 0 } else { delta + delta_of_delta };
+        delta = if index == 0 {
+            0
+        } else {
+            delta + delta_of_delta
+        };
         time += if index == 0 { delta_of_delta } else { delta };
         for column in 0..columns {
             if column == 2 && layout.integer {
@@ -194,8 +229,11 @@ fn decode_histogram_chunk(chunk: &Chunk) -> Vec<(i64, Histogram)> {
         }
 
         let mut histogram = layout.clone();
-        histogram.reset_hint =
-            if index == 0 || hint == ResetHint::Gauge { hint } else { ResetHint::NotReset };
+        histogram.reset_hint = if index == 0 || hint == ResetHint::Gauge {
+            hint
+        } else {
+            ResetHint::NotReset
+        };
         histogram.sum = sum.0;
         if layout.integer {
             histogram.count = integers[0].0 as f64;
@@ -224,13 +262,30 @@ fn decode_histogram_chunk(chunk: &Chunk) -> Vec<(i64, Histogram)> {
 
 fn test_series(timestamps: Vec<i64>, values: Vec<f64>) -> SeriesData {
     let labels = Labels::from_pairs([("__name__", "m"), ("a", "b")]).unwrap();
-    SeriesData { labels, timestamps, values, ..SeriesData::default() }
+    SeriesData {
+        labels,
+        timestamps,
+        values,
+        ..SeriesData::default()
+    }
 }
 
 fn test_histogram(counts: [u32; 3], hint: ResetHint, integer: bool, custom: bool) -> Histogram {
-    let buckets: Vec<f64> = counts.iter().map(|c| f64::from(*c) + if integer { 0.0 } else { 0.25 }).collect();
+    let buckets: Vec<f64> = counts
+        .iter()
+        .map(|c| f64::from(*c) + if integer { 0.0 } else { 0.25 })
+        .collect();
     let count = buckets.iter().sum::<f64>() + buckets[0];
-    let spans = vec![Span { offset: if custom { 0 } else { -2 }, length: 2 }, Span { offset: 3, length: 1 }];
+    let spans = vec![
+        Span {
+            offset: if custom { 0 } else { -2 },
+            length: 2,
+        },
+        Span {
+            offset: 3,
+            length: 1,
+        },
+    ];
     Histogram {
         integer,
         reset_hint: hint,
@@ -241,7 +296,14 @@ fn test_histogram(counts: [u32; 3], hint: ResetHint, integer: bool, custom: bool
         sum: 1.5 * count,
         positive_spans: spans,
         positive_buckets: buckets.clone(),
-        negative_spans: if custom { vec![] } else { vec![Span { offset: 1, length: 1 }] },
+        negative_spans: if custom {
+            vec![]
+        } else {
+            vec![Span {
+                offset: 1,
+                length: 1,
+            }]
+        },
         negative_buckets: if custom { vec![] } else { vec![buckets[0]] },
         custom_values: custom.then(|| [0.005, 1.0, 1e9, 2e9, 3e9, 4e9].as_slice().into()),
     }
@@ -341,7 +403,10 @@ fn xor_chunk_has_the_expected_bytes() {
     // Samples ten seconds apart: the second repeats the first value, and the third changes it.
     let data = test_series(vec![1_000, 11_000, 21_000], vec![1.0, 1.0, 2.0]);
     let chunk = &encode_samples_as_chunks(&data)[0];
-    assert_eq!((chunk.kind, chunk.min_time, chunk.max_time), (ChunkKind::Xor, 1_000, 21_000));
+    assert_eq!(
+        (chunk.kind, chunk.min_time, chunk.max_time),
+        (ChunkKind::Xor, 1_000, 21_000)
+    );
 
     let expected = [
         0,
@@ -397,10 +462,15 @@ fn remote_read_requests_are_decoded_or_rejected_with_a_reason() {
     .unwrap();
     assert_eq!(request.response, ResponseKind::Chunks);
     assert_eq!(request.queries.len(), 2);
-    assert_eq!(request.queries[0].range, model::TimeRange::from_inclusive_bounds(1_000, 2_000));
+    assert_eq!(
+        request.queries[0].range,
+        model::TimeRange::from_inclusive_bounds(1_000, 2_000)
+    );
     assert_eq!(request.queries[0].matchers[1].match_op(), MatchOp::NotRegex);
     assert_eq!(
-        decode_remote_read_request(&build_remote_read_request(&[], &[])).unwrap().response,
+        decode_remote_read_request(&build_remote_read_request(&[], &[]))
+            .unwrap()
+            .response,
         ResponseKind::Samples
     );
 
@@ -410,13 +480,16 @@ fn remote_read_requests_are_decoded_or_rejected_with_a_reason() {
             .contains("does not support any of the requested response types: [9]")
     );
     assert!(
-        decode_error(&build_remote_read_request(&[&[(4, "a", "b")]], &[])).contains("invalid matcher type")
+        decode_error(&build_remote_read_request(&[&[(4, "a", "b")]], &[]))
+            .contains("invalid matcher type")
     );
     assert!(
-        decode_error(&build_remote_read_request(&[&[(0, "", "b")]], &[])).contains("without a label name")
+        decode_error(&build_remote_read_request(&[&[(0, "", "b")]], &[]))
+            .contains("without a label name")
     );
     assert!(
-        decode_error(&build_remote_read_request(&[&[(2, "a", "(")]], &[])).contains("matcher of label \"a\"")
+        decode_error(&build_remote_read_request(&[&[(2, "a", "(")]], &[]))
+            .contains("matcher of label \"a\"")
     );
 
     let too_many_queries: Vec<&[(u64, &str, &str)]> = vec![&[]; 101];
@@ -429,13 +502,19 @@ fn remote_read_requests_are_decoded_or_rejected_with_a_reason() {
         decode_error(&build_remote_read_request(&[&too_many_matchers], &[]))
             .contains("1001 is over the limit of 1000")
     );
-    assert!(matches!(decode_remote_read_request(&[0x0a, 200]), Err(DecodeError::Wire { .. })));
+    assert!(matches!(
+        decode_remote_read_request(&[0x0a, 200]),
+        Err(DecodeError::Wire { .. })
+    ));
 }
 
 #[test]
 fn remote_read_responses_include_all_samples_and_external_labels() {
     let mut data = test_series(vec![5, 6], vec![-0.0, 1.0]);
-    data.histograms.push((1, Arc::new(test_histogram([1, 2, 3], ResetHint::Gauge, true, false))));
+    data.histograms.push((
+        1,
+        Arc::new(test_histogram([1, 2, 3], ResetHint::Gauge, true, false)),
+    ));
     let external = Labels::from_pairs([("a", "other"), ("region", "x")]).unwrap();
     let body = encode_remote_read_response(&[vec![encode_time_series(&data, &external)], vec![]]);
 
@@ -474,7 +553,13 @@ fn streamed_remote_read_frames_have_length_checksum_and_a_bounded_size() {
     );
     let chunks = encode_samples_as_chunks(&data);
     let mut out = Vec::new();
-    write_chunked_frames(&mut out, &merge_external_labels(&data.labels, &Labels::empty()), &chunks, 1, 2_000);
+    write_chunked_frames(
+        &mut out,
+        &merge_external_labels(&data.labels, &Labels::empty()),
+        &chunks,
+        1,
+        2_000,
+    );
 
     let mut wire = WireReader::new(&out, "frames");
     let mut frames = 0;

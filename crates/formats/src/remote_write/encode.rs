@@ -77,7 +77,10 @@ impl PreparedSeries {
         if version == Version::V1 {
             write_labels(&mut writer, &labels);
         }
-        Self { labels, label_fields: writer.out.into() }
+        Self {
+            labels,
+            label_fields: writer.out.into(),
+        }
     }
 
     /// Returns the labels of the series.
@@ -102,7 +105,10 @@ pub struct RequestBuilder {
 impl RequestBuilder {
     /// Creates a builder for an empty remote write request of `version`.
     pub fn new(version: Version) -> Self {
-        let mut builder = Self { version, ..Self::default() };
+        let mut builder = Self {
+            version,
+            ..Self::default()
+        };
         if version == Version::V2 {
             // Remote write 2.0 requires the first symbol to be the empty string.
             builder.symbol_table.write_bytes(4, b"");
@@ -217,7 +223,11 @@ impl RequestBuilder {
 
         let refs = self.intern_labels(&prepared.labels);
         let metadata = metadata.map(|metadata| {
-            (metadata.kind, self.intern_symbol(&metadata.help), self.intern_symbol(&metadata.unit))
+            (
+                metadata.kind,
+                self.intern_symbol(&metadata.help),
+                self.intern_symbol(&metadata.unit),
+            )
         });
         self.series.write_message(5, |series| {
             series.write_packed_varints(1, refs.iter().copied());
@@ -273,8 +283,12 @@ pub fn find_metric_family_metadata<'a>(
     find: impl Fn(&str) -> Option<&'a MetricMetadata>,
 ) -> Option<&'a MetricMetadata> {
     let name = labels.get(METRIC_NAME)?;
-    let suffixes = ["", "_bucket", "_sum", "_count", "_total", "_info", "_created"];
-    suffixes.iter().find_map(|suffix| find(name.strip_suffix(suffix)?))
+    let suffixes = [
+        "", "_bucket", "_sum", "_count", "_total", "_info", "_created",
+    ];
+    suffixes
+        .iter()
+        .find_map(|suffix| find(name.strip_suffix(suffix)?))
 }
 
 #[cfg(test)]
@@ -288,13 +302,16 @@ mod tests {
     use crate::remote_write::{decode_remote_write_v1, decode_remote_write_v2};
 
     fn series_labels_at_index(batch: &WriteBatch, index: usize) -> Labels {
-        batch.series_labels(&batch.series[index], &mut LabelsBuilder::new()).unwrap()
+        batch
+            .series_labels(&batch.series[index], &mut LabelsBuilder::new())
+            .unwrap()
     }
 
     /// Checks that a request of `version` decodes to the data that was added to it.
     #[track_caller]
     fn assert_remote_write_request_round_trips(version: Version) {
-        let labels = Labels::from_pairs([("__name__", "rpc_sum"), ("job", "a"), ("z", "ä")]).unwrap();
+        let labels =
+            Labels::from_pairs([("__name__", "rpc_sum"), ("job", "a"), ("z", "ä")]).unwrap();
         let series = PreparedSeries::new(labels.clone(), version);
         let metadata = MetricMetadata {
             family: "rpc".into(),
@@ -307,17 +324,31 @@ mod tests {
             count: 5.0,
             sum: 2.5,
             schema: 1,
-            positive_spans: vec![Span { offset: 2, length: 2 }],
+            positive_spans: vec![Span {
+                offset: 2,
+                length: 2,
+            }],
             positive_buckets: vec![2.0, 3.0],
             ..Histogram::default()
         };
-        let exemplar =
-            Exemplar { labels: Labels::from_pairs([("trace", "1")]).unwrap(), value: 0.5, timestamp: 7 };
+        let exemplar = Exemplar {
+            labels: Labels::from_pairs([("trace", "1")]).unwrap(),
+            value: 0.5,
+            timestamp: 7,
+        };
 
         let mut builder = RequestBuilder::new(version);
         assert!(builder.is_empty());
         for value in [0.0, f64::from_bits(model::STALE_NAN_BITS)] {
-            builder.add_sample(&series, Sample { timestamp: 1_700_000_000_000, value }, 9, Some(&metadata));
+            builder.add_sample(
+                &series,
+                Sample {
+                    timestamp: 1_700_000_000_000,
+                    value,
+                },
+                9,
+                Some(&metadata),
+            );
         }
         builder.add_histogram(&series, &encode_histogram(8, &native), 6, Some(&metadata));
         builder.add_exemplar(&series, &exemplar, None);
@@ -337,7 +368,10 @@ mod tests {
                 )
                 .unwrap();
                 assert_eq!(
-                    (&decoded.batch.starts[..], &decoded.batch.histogram_starts[..]),
+                    (
+                        &decoded.batch.starts[..],
+                        &decoded.batch.histogram_starts[..]
+                    ),
                     (&[9, 9][..], &[6][..])
                 );
                 decoded.batch
@@ -347,7 +381,10 @@ mod tests {
         assert_eq!(batch.series.len(), 4);
         assert!((0..4).all(|at| series_labels_at_index(&batch, at) == labels));
         assert_eq!(batch.samples[1].value.to_bits(), model::STALE_NAN_BITS);
-        assert!(batch.histograms[0].0 == 8 && batch.histograms[0].1.is_bitwise_equal(&native), "{version:?}");
+        assert!(
+            batch.histograms[0].0 == 8 && batch.histograms[0].1.is_bitwise_equal(&native),
+            "{version:?}"
+        );
         assert_eq!(batch.exemplars, [exemplar]);
         assert_eq!(batch.metadata, [metadata]);
         assert!(builder.is_empty());
@@ -361,9 +398,15 @@ mod tests {
 
     #[test]
     fn metadata_is_found_by_the_name_of_the_family() {
-        let metadata =
-            |family: &str, kind| MetricMetadata { family: family.into(), kind, ..MetricMetadata::default() };
-        let families = [metadata("a", MetricKind::Histogram), metadata("b_total", MetricKind::Counter)];
+        let metadata = |family: &str, kind| MetricMetadata {
+            family: family.into(),
+            kind,
+            ..MetricMetadata::default()
+        };
+        let families = [
+            metadata("a", MetricKind::Histogram),
+            metadata("b_total", MetricKind::Counter),
+        ];
         let find = |name: &str| {
             let labels = Labels::from_pairs([(METRIC_NAME, name)]).unwrap();
             find_metric_family_metadata(&labels, |family| {

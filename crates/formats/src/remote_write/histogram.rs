@@ -15,7 +15,10 @@ const MAX_BUCKETS: usize = 65_536;
 pub(crate) fn decode_native_histogram_protobuf(
     mut wire: WireReader<'_>,
 ) -> Result<(Histogram, i64, i64), DecodeError> {
-    let mut out = Histogram { integer: true, ..Histogram::default() };
+    let mut out = Histogram {
+        integer: true,
+        ..Histogram::default()
+    };
     let mut timestamp = 0;
     let mut start = 0;
     let mut positive = Buckets::default();
@@ -67,7 +70,12 @@ pub(crate) fn decode_native_histogram_protobuf(
                 }
             }
             16 => {
-                wire.read_doubles(kind, &mut custom, "custom bucket boundaries of a histogram", MAX_BUCKETS)?;
+                wire.read_doubles(
+                    kind,
+                    &mut custom,
+                    "custom bucket boundaries of a histogram",
+                    MAX_BUCKETS,
+                )?;
             }
             _ => wire.skip_value(kind)?,
         }
@@ -107,7 +115,10 @@ impl Buckets {
     fn read_span(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
         wire.expect_wire_type(kind, Kind::Bytes)?;
         let mut message = wire.read_message("histogram span")?;
-        let mut span = Span { offset: 0, length: 0 };
+        let mut span = Span {
+            offset: 0,
+            length: 0,
+        };
 
         while !message.is_at_end() {
             let (field, kind) = message.read_tag()?;
@@ -118,8 +129,9 @@ impl Buckets {
                     // Clamp the offset and length to 32 bits. A clamped span is still invalid, so
                     // validation later rejects only this histogram, not the request.
                     if field == 1 {
-                        span.offset =
-                            decode_zigzag(value).clamp(i64::from(i32::MIN), i64::from(i32::MAX)) as i32;
+                        span.offset = decode_zigzag(value)
+                            .clamp(i64::from(i32::MIN), i64::from(i32::MAX))
+                            as i32;
                     } else {
                         span.length = u32::try_from(value).unwrap_or(u32::MAX);
                     }
@@ -132,7 +144,11 @@ impl Buckets {
         fail_if_over_decode_limit("spans of a histogram", self.spans.len(), MAX_BUCKETS)
     }
 
-    fn read_bucket_deltas(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+    fn read_bucket_deltas(
+        &mut self,
+        wire: &mut WireReader<'_>,
+        kind: Kind,
+    ) -> Result<(), DecodeError> {
         wire.try_read_varints(kind, |delta| {
             fail_if_over_decode_limit(BUCKET_LIMIT_NAME, self.integers.len() + 1, MAX_BUCKETS)?;
             self.last_count = self.last_count.saturating_add(decode_zigzag(delta));
@@ -141,11 +157,18 @@ impl Buckets {
         })
     }
 
-    fn read_float_counts(&mut self, wire: &mut WireReader<'_>, kind: Kind) -> Result<(), DecodeError> {
+    fn read_float_counts(
+        &mut self,
+        wire: &mut WireReader<'_>,
+        kind: Kind,
+    ) -> Result<(), DecodeError> {
         wire.read_doubles(kind, &mut self.floats, BUCKET_LIMIT_NAME, MAX_BUCKETS)
     }
 
     fn into_spans_and_counts(self, integer: bool) -> (Vec<Span>, Vec<f64>) {
-        (self.spans, if integer { self.integers } else { self.floats })
+        (
+            self.spans,
+            if integer { self.integers } else { self.floats },
+        )
     }
 }

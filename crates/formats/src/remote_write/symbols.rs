@@ -21,8 +21,11 @@ const UNKNOWN_SYMBOL: &str = "label reference beyond the symbols";
 /// The error message for a reference to a symbol that is not valid UTF-8.
 const INVALID_UTF8: &str = "label that is not UTF-8";
 
-static HASH_SECRET: LazyLock<Vec<u8>> =
-    LazyLock::new(|| (0..24).flat_map(|at| RandomState::new().hash_one(at).to_le_bytes()).collect());
+static HASH_SECRET: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    (0..24)
+        .flat_map(|at| RandomState::new().hash_one(at).to_le_bytes())
+        .collect()
+});
 
 /// The symbol references of a label's name and value.
 pub(super) type LabelRefs = [u32; 2];
@@ -69,7 +72,11 @@ impl Symbols {
     /// Returns the reference of a static string, adding it if necessary. All symbols of the request
     /// must have been added first.
     pub(super) fn intern_static_symbol(&mut self, text: &'static str) -> u32 {
-        if let Some((_, reference)) = self.static_symbols.iter().find(|(existing, _)| *existing == text) {
+        if let Some((_, reference)) = self
+            .static_symbols
+            .iter()
+            .find(|(existing, _)| *existing == text)
+        {
             return *reference;
         }
         let reference = self.add_symbol(text);
@@ -81,7 +88,10 @@ impl Symbols {
         let start = self.text.len() as u32;
         self.text.push_str(text);
         let hash = xxh3_128_with_secret(text.as_bytes(), &HASH_SECRET);
-        self.entries.push(Symbol { range: start..self.text.len() as u32, hash });
+        self.entries.push(Symbol {
+            range: start..self.text.len() as u32,
+            hash,
+        });
         self.entries.len() as u32 - 1
     }
 
@@ -89,26 +99,34 @@ impl Symbols {
     #[inline]
     pub(super) fn resolve_symbol(&self, reference: u32) -> &str {
         let range = |symbol: &Symbol| symbol.range.start as usize..symbol.range.end as usize;
-        self.entries.get(reference as usize).map_or("", |symbol| &self.text[range(symbol)])
+        self.entries
+            .get(reference as usize)
+            .map_or("", |symbol| &self.text[range(symbol)])
     }
 
     /// Checks that label references come in pairs and refer to valid symbols of the request.
-    pub(super) fn validate_label_symbol_references(&self, references: &[u32]) -> Result<(), &'static str> {
+    pub(super) fn validate_label_symbol_references(
+        &self,
+        references: &[u32],
+    ) -> Result<(), &'static str> {
         if !references.len().is_multiple_of(2) {
             return Err("odd number of label references");
         }
-        references.iter().try_for_each(|reference| match *reference as usize >= self.request_count {
-            true => Err(UNKNOWN_SYMBOL),
-            false if self.invalid_utf8.binary_search(reference).is_ok() => Err(INVALID_UTF8),
-            false => Ok(()),
+        references.iter().try_for_each(|reference| {
+            match *reference as usize >= self.request_count {
+                true => Err(UNKNOWN_SYMBOL),
+                false if self.invalid_utf8.binary_search(reference).is_ok() => Err(INVALID_UTF8),
+                false => Ok(()),
+            }
         })
     }
 
     /// Adds a series with the validated label `pairs` and returns its digest, which does not depend
     /// on the order of the labels.
     pub(super) fn add_series(&mut self, pairs: &[LabelRefs]) -> [u8; DIGEST_BYTES] {
-        let encoded_len =
-            |symbol: &Symbol| symbol.range.len() + (symbol.range.len() | 1).ilog2() as usize / 7 + 1;
+        let encoded_len = |symbol: &Symbol| {
+            symbol.range.len() + (symbol.range.len() | 1).ilog2() as usize / 7 + 1
+        };
         let mut digest = 0u128;
         for pair in pairs {
             let [name, value] = pair.map(|at| &self.entries[at as usize]);
@@ -131,15 +149,30 @@ impl LabelResolver for Symbols {
     /// on them.
     fn resolve_labels(&self, region: &Range<u32>) -> Vec<u8> {
         let series = region.start as usize / DIGEST_BYTES;
-        let end =
-            |series: Option<usize>| series.and_then(|at| self.ends.get(at)).map_or(0, |end| *end as usize);
-        let pairs = self.pairs.get(end(series.checked_sub(1))..end(Some(series))).unwrap_or_default();
-        let mut pairs: Vec<_> = pairs.iter().map(|pair| pair.map(|at| self.resolve_symbol(at))).collect();
+        let end = |series: Option<usize>| {
+            series
+                .and_then(|at| self.ends.get(at))
+                .map_or(0, |end| *end as usize)
+        };
+        let pairs = self
+            .pairs
+            .get(end(series.checked_sub(1))..end(Some(series)))
+            .unwrap_or_default();
+        let mut pairs: Vec<_> = pairs
+            .iter()
+            .map(|pair| pair.map(|at| self.resolve_symbol(at)))
+            .collect();
         pairs.sort_by_key(|[name, _]| *name);
 
-        let mut bytes =
-            Vec::with_capacity(pairs.iter().map(|[name, value]| name.len() + value.len() + 2).sum());
-        pairs.iter().for_each(|[name, value]| push_label_pair(&mut bytes, name, value));
+        let mut bytes = Vec::with_capacity(
+            pairs
+                .iter()
+                .map(|[name, value]| name.len() + value.len() + 2)
+                .sum(),
+        );
+        pairs
+            .iter()
+            .for_each(|[name, value]| push_label_pair(&mut bytes, name, value));
         bytes
     }
 

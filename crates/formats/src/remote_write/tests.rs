@@ -54,11 +54,15 @@ fn new_protobuf_message() -> Message {
 }
 
 fn protobuf_label_message(name: &str, value: &str) -> Message {
-    new_protobuf_message().with_bytes(1, name).with_bytes(2, value)
+    new_protobuf_message()
+        .with_bytes(1, name)
+        .with_bytes(2, value)
 }
 
 fn protobuf_sample_message(timestamp: i64, value: f64) -> Message {
-    new_protobuf_message().with_double(1, value).with_varint(2, timestamp as u64)
+    new_protobuf_message()
+        .with_double(1, value)
+        .with_varint(2, timestamp as u64)
 }
 
 fn encode_zigzag(value: i64) -> u64 {
@@ -75,7 +79,12 @@ fn decode_remote_write_v2_batch(request: Message) -> Result<WriteBatch, DecodeEr
 }
 
 fn decode_remote_write_v2_with_default_limits(body: &[u8]) -> Result<DecodedRequest, DecodeError> {
-    decode_remote_write_v2(body, TenantId::anonymous(), &RequestLimits::default(), false)
+    decode_remote_write_v2(
+        body,
+        TenantId::anonymous(),
+        &RequestLimits::default(),
+        false,
+    )
 }
 
 /// Formats each series as a line with its labels, samples, histograms and exemplars.
@@ -96,7 +105,10 @@ fn format_write_batch_series(batch: &WriteBatch) -> Vec<String> {
         }
         for index in series.exemplars.clone() {
             let exemplar = &batch.exemplars[index as usize];
-            out += &format!(" # {:?} {}@{}", exemplar.labels, exemplar.value, exemplar.timestamp);
+            out += &format!(
+                " # {:?} {}@{}",
+                exemplar.labels, exemplar.value, exemplar.timestamp
+            );
         }
         out
     };
@@ -136,11 +148,18 @@ fn remote_write_v1_decodes_series_samples_and_metadata() {
     let batch = decode_remote_write_v1_batch(request).unwrap();
     assert_eq!(
         format_write_batch_series(&batch),
-        [r#"{"__name__": "up", "job": "a"} 1.5@1700000000000 inf@-5"#, r#"{"a": "1", "b": "2"} 0.0@0"#]
+        [
+            r#"{"__name__": "up", "job": "a"} 1.5@1700000000000 inf@-5"#,
+            r#"{"a": "1", "b": "2"} 0.0@0"#
+        ]
     );
     assert_eq!(format!("{:?}", batch.metadata[0].kind), "Counter");
     assert_eq!(
-        (&*batch.metadata[0].family, &*batch.metadata[0].help, &*batch.metadata[0].unit),
+        (
+            &*batch.metadata[0].family,
+            &*batch.metadata[0].help,
+            &*batch.metadata[0].unit
+        ),
         ("x_total", "Help.", "s")
     );
     assert!(batch.starts.is_empty());
@@ -148,7 +167,12 @@ fn remote_write_v1_decodes_series_samples_and_metadata() {
 
 #[test]
 fn remote_write_v1_preserves_sample_values_bit_for_bit() {
-    for bits in [0x7ff8_0000_dead_beef, stale_nan().to_bits(), (-0.0f64).to_bits(), 1] {
+    for bits in [
+        0x7ff8_0000_dead_beef,
+        stale_nan().to_bits(),
+        (-0.0f64).to_bits(),
+        1,
+    ] {
         let request = new_protobuf_message().with_message(
             1,
             new_protobuf_message()
@@ -156,7 +180,12 @@ fn remote_write_v1_preserves_sample_values_bit_for_bit() {
                 .with_message(2, protobuf_sample_message(2, 0.0)),
         );
         let padded = request.with_bytes(9, [0; 40]);
-        assert_eq!(decode_remote_write_v1_batch(padded).unwrap().samples[0].value.to_bits(), bits);
+        assert_eq!(
+            decode_remote_write_v1_batch(padded).unwrap().samples[0]
+                .value
+                .to_bits(),
+            bits
+        );
     }
 }
 
@@ -173,12 +202,19 @@ fn remote_write_v1_decodes_labels_interleaved_with_samples() {
         .with_message(2, protobuf_sample_message(3, 3.0));
 
     let batch = decode_remote_write_v1_batch(
-        new_protobuf_message().with_message(1, series.clone()).with_message(1, plain).with_message(1, series),
+        new_protobuf_message()
+            .with_message(1, series.clone())
+            .with_message(1, plain)
+            .with_message(1, series),
     )
     .unwrap();
     let scattered = r#"{"a": "1", "b": "2", "c": "3"} 1.0@1 2.0@2"#;
-    assert_eq!(format_write_batch_series(&batch), [scattered, r#"{"z": "9"} 3.0@3"#, scattered]);
-    let region = |at: usize| batch.series[at].labels.start as usize..batch.series[at].labels.end as usize;
+    assert_eq!(
+        format_write_batch_series(&batch),
+        [scattered, r#"{"z": "9"} 3.0@3"#, scattered]
+    );
+    let region =
+        |at: usize| batch.series[at].labels.start as usize..batch.series[at].labels.end as usize;
     assert_eq!(batch.buffer[region(0)], batch.buffer[region(2)]);
 }
 
@@ -195,7 +231,12 @@ fn invalid_remote_write_labels_affect_only_their_series() {
         .with_message(
             1,
             new_protobuf_message()
-                .with_message(1, new_protobuf_message().with_bytes(1, "n").with_bytes(2, [0xff]))
+                .with_message(
+                    1,
+                    new_protobuf_message()
+                        .with_bytes(1, "n")
+                        .with_bytes(2, [0xff]),
+                )
                 .with_message(2, protobuf_sample_message(1, 1.0)),
         )
         .with_message(
@@ -206,7 +247,9 @@ fn invalid_remote_write_labels_affect_only_their_series() {
         )
         .with_message(
             1,
-            new_protobuf_message().with_bytes(1, [0x0a, 9]).with_message(2, protobuf_sample_message(1, 1.0)),
+            new_protobuf_message()
+                .with_bytes(1, [0x0a, 9])
+                .with_message(2, protobuf_sample_message(1, 1.0)),
         )
         .with_message(
             1,
@@ -234,8 +277,16 @@ fn remote_write_decodes_all_native_histogram_fields() {
         .with_varint(4, encode_zigzag(-3))
         .with_double(5, 0.001)
         .with_varint(6, 2)
-        .with_message(11, new_protobuf_message().with_varint(1, encode_zigzag(-4)).with_varint(2, 2))
-        .with_message(11, new_protobuf_message().with_varint(1, 3).with_varint(2, 1))
+        .with_message(
+            11,
+            new_protobuf_message()
+                .with_varint(1, encode_zigzag(-4))
+                .with_varint(2, 2),
+        )
+        .with_message(
+            11,
+            new_protobuf_message().with_varint(1, 3).with_varint(2, 1),
+        )
         .with_packed_varints(12, &[encode_zigzag(3), encode_zigzag(-1), encode_zigzag(1)])
         .with_message(8, new_protobuf_message().with_varint(2, 1))
         .with_varint(9, encode_zigzag(1))
@@ -255,8 +306,12 @@ fn remote_write_decodes_all_native_histogram_fields() {
         .with_varint(15, 78);
 
     let batch = decode_remote_write_v1_batch(
-        new_protobuf_message()
-            .with_message(1, new_protobuf_message().with_message(4, integer).with_message(4, float)),
+        new_protobuf_message().with_message(
+            1,
+            new_protobuf_message()
+                .with_message(4, integer)
+                .with_message(4, float),
+        ),
     )
     .unwrap();
     assert_eq!(format_write_batch_series(&batch), ["{} h10@77 h4@78"]);
@@ -272,24 +327,33 @@ fn remote_write_v1_decodes_exemplars_and_skips_invalid_ones() {
         .with_message(1, protobuf_label_message("trace_id", "x"))
         .with_double(2, 0.5)
         .with_varint(3, 9);
-    let batch = decode_remote_write_v1_batch(new_protobuf_message().with_message(
-        1,
-        new_protobuf_message().with_message(1, protobuf_label_message("a", "b")).with_message(3, exemplar),
-    ))
+    let batch = decode_remote_write_v1_batch(
+        new_protobuf_message().with_message(
+            1,
+            new_protobuf_message()
+                .with_message(1, protobuf_label_message("a", "b"))
+                .with_message(3, exemplar),
+        ),
+    )
     .unwrap();
-    assert_eq!(format_write_batch_series(&batch), [r#"{"a": "b"} # {"trace_id": "x"} 0.5@9"#]);
+    assert_eq!(
+        format_write_batch_series(&batch),
+        [r#"{"a": "b"} # {"trace_id": "x"} 0.5@9"#]
+    );
 
     let duplicate_name = new_protobuf_message()
         .with_message(1, protobuf_label_message("a", "x"))
         .with_message(1, protobuf_label_message("a", "y"));
-    let long = new_protobuf_message().with_message(1, protobuf_label_message("a", &"x".repeat(5_000)));
+    let long =
+        new_protobuf_message().with_message(1, protobuf_label_message("a", &"x".repeat(5_000)));
     let series = new_protobuf_message()
         .with_message(2, protobuf_sample_message(1, 1.0))
         .with_message(3, duplicate_name)
         .with_message(3, long);
     let body = new_protobuf_message().with_message(1, series).0;
     let decoded =
-        decode_remote_write_v1_with_limits(body, TenantId::anonymous(), &RequestLimits::default()).unwrap();
+        decode_remote_write_v1_with_limits(body, TenantId::anonymous(), &RequestLimits::default())
+            .unwrap();
     assert_eq!(
         format_write_batch_series(&decoded.batch),
         ["{} 1.0@1"],
@@ -305,7 +369,12 @@ fn remote_write_v1_decodes_exemplars_and_skips_invalid_ones() {
 #[test]
 fn remote_write_decode_errors_report_field_and_offset() {
     let check = |request: Message, expected: &str| {
-        assert_eq!(decode_remote_write_v1_batch(request).unwrap_err().to_string(), expected)
+        assert_eq!(
+            decode_remote_write_v1_batch(request)
+                .unwrap_err()
+                .to_string(),
+            expected
+        )
     };
     check(
         new_protobuf_message().with_varint(1, 1),
@@ -315,10 +384,18 @@ fn remote_write_decode_errors_report_field_and_offset() {
         remote_write_v2_request_with_symbols(&["", "a"]),
         "protobuf: field of a 2.0 request in write request at offset 1",
     );
-    let error = decode_remote_write_v2_batch(new_protobuf_message().with_message(1, new_protobuf_message()))
-        .unwrap_err();
-    assert_eq!(error.to_string(), "protobuf: field of a 1.0 request in request at offset 1");
-    check(Message(vec![0x0a, 9]), "protobuf: length beyond the end in write request at offset 2");
+    let error = decode_remote_write_v2_batch(
+        new_protobuf_message().with_message(1, new_protobuf_message()),
+    )
+    .unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "protobuf: field of a 1.0 request in request at offset 1"
+    );
+    check(
+        Message(vec![0x0a, 9]),
+        "protobuf: length beyond the end in write request at offset 2",
+    );
     check(
         new_protobuf_message().with_message(
             1,
@@ -344,24 +421,49 @@ fn invalid_utf8_in_remote_write_affects_only_the_series_or_metadata_that_use_it(
             .with_message(2, protobuf_sample_message(1, 1.0)),
     );
     let batch = decode_remote_write_v1_batch(
-        bad.with_message(3, new_protobuf_message().with_bytes(2, "x").with_bytes(4, [b'h', 0xff])),
+        bad.with_message(
+            3,
+            new_protobuf_message()
+                .with_bytes(2, "x")
+                .with_bytes(4, [b'h', 0xff]),
+        ),
     )
     .unwrap();
-    assert_eq!((format_write_batch_series(&batch).len(), &*batch.metadata[0].help), (1, "h\u{fffd}"));
+    assert_eq!(
+        (
+            format_write_batch_series(&batch).len(),
+            &*batch.metadata[0].help
+        ),
+        (1, "h\u{fffd}")
+    );
 
     let series = |refs: &[u64]| {
-        new_protobuf_message().with_packed_varints(1, refs).with_message(2, protobuf_sample_message(1, 1.0))
+        new_protobuf_message()
+            .with_packed_varints(1, refs)
+            .with_message(2, protobuf_sample_message(1, 1.0))
     };
-    let table = remote_write_v2_request_with_symbols(&["", "__name__", "good"]).with_bytes(4, [0xff]);
+    let table =
+        remote_write_v2_request_with_symbols(&["", "__name__", "good"]).with_bytes(4, [0xff]);
     let request = table
         .with_message(5, series(&[1, 3]))
         .with_message(5, series(&[1, 2]))
         .with_message(5, series(&[3, 2]));
-    let decoded =
-        decode_remote_write_v2(&request.0, TenantId::anonymous(), &RequestLimits::default(), false).unwrap();
-    assert_eq!(format_write_batch_series(&decoded.batch), [r#"{"__name__": "good"} 1.0@1"#]);
+    let decoded = decode_remote_write_v2(
+        &request.0,
+        TenantId::anonymous(),
+        &RequestLimits::default(),
+        false,
+    )
+    .unwrap();
+    assert_eq!(
+        format_write_batch_series(&decoded.batch),
+        [r#"{"__name__": "good"} 1.0@1"#]
+    );
     assert_eq!(decoded.skipped.samples, 2);
-    assert_eq!(decoded.skipped.messages[0], "series 0 of the request: label that is not UTF-8");
+    assert_eq!(
+        decoded.skipped.messages[0],
+        "series 0 of the request: label that is not UTF-8"
+    );
 }
 
 #[test]
@@ -378,10 +480,16 @@ fn write_requests_are_limited_by_size_not_by_series_count() {
                 .with_message(3, exemplar()),
         )
         .with_message(3, new_protobuf_message().with_bytes(2, "m"));
-    let batch =
-        decode_remote_write_v1_with_limits(repeated(entry, 150_000), tenant(), &limits).unwrap().batch;
+    let batch = decode_remote_write_v1_with_limits(repeated(entry, 150_000), tenant(), &limits)
+        .unwrap()
+        .batch;
     assert_eq!(
-        [batch.series.len(), batch.samples.len(), batch.exemplars.len(), batch.metadata.len()],
+        [
+            batch.series.len(),
+            batch.samples.len(),
+            batch.exemplars.len(),
+            batch.metadata.len()
+        ],
         [150_000; 4]
     );
 
@@ -398,8 +506,17 @@ fn write_requests_are_limited_by_size_not_by_series_count() {
         repeated(entry, 150_000),
     ]
     .concat();
-    let batch = decode_remote_write_v2(&body, tenant(), &limits, false).unwrap().batch;
-    assert_eq!([batch.series.len(), batch.samples.len(), batch.exemplars.len()], [150_000; 3]);
+    let batch = decode_remote_write_v2(&body, tenant(), &limits, false)
+        .unwrap()
+        .batch;
+    assert_eq!(
+        [
+            batch.series.len(),
+            batch.samples.len(),
+            batch.exemplars.len()
+        ],
+        [150_000; 3]
+    );
 
     // Small bodies that expand beyond the limit on the decoded size are rejected.
     let small = RequestLimits { max_bytes: 2_500 };
@@ -407,24 +524,42 @@ fn write_requests_are_limited_by_size_not_by_series_count() {
     let series_with_many = |field| {
         new_protobuf_message().with_message(
             1,
-            Message(repeated(new_protobuf_message().with_message(field, new_protobuf_message()), 1_000)),
+            Message(repeated(
+                new_protobuf_message().with_message(field, new_protobuf_message()),
+                1_000,
+            )),
         )
     };
     let series = Message(repeated(
-        new_protobuf_message()
-            .with_message(1, new_protobuf_message().with_message(1, new_protobuf_message())),
+        new_protobuf_message().with_message(
+            1,
+            new_protobuf_message().with_message(1, new_protobuf_message()),
+        ),
         500,
     ));
-    let metadata = Message(repeated(new_protobuf_message().with_message(3, new_protobuf_message()), 1_000));
-    for body in [series_with_many(2), series_with_many(3), series_with_many(4), series, metadata] {
-        assert_eq!(decode_remote_write_v1_with_limits(body.0, tenant(), &small).unwrap_err(), too_large);
+    let metadata = Message(repeated(
+        new_protobuf_message().with_message(3, new_protobuf_message()),
+        1_000,
+    ));
+    for body in [
+        series_with_many(2),
+        series_with_many(3),
+        series_with_many(4),
+        series,
+        metadata,
+    ] {
+        assert_eq!(
+            decode_remote_write_v1_with_limits(body.0, tenant(), &small).unwrap_err(),
+            too_large
+        );
     }
 
     let long = remote_write_v2_request_with_symbols(&["", "name", &"v".repeat(1_000)]).0;
     let fan_out = [
         long,
         repeated(
-            new_protobuf_message().with_message(5, new_protobuf_message().with_packed_varints(1, &[1, 2])),
+            new_protobuf_message()
+                .with_message(5, new_protobuf_message().with_packed_varints(1, &[1, 2])),
             20,
         ),
     ]
@@ -432,14 +567,24 @@ fn write_requests_are_limited_by_size_not_by_series_count() {
     for body in [
         fan_out,
         repeated(remote_write_v2_request_with_symbols(&[""]), 1_000),
-        repeated(new_protobuf_message().with_message(5, new_protobuf_message()), 1_000),
+        repeated(
+            new_protobuf_message().with_message(5, new_protobuf_message()),
+            1_000,
+        ),
     ] {
-        assert_eq!(decode_remote_write_v2(&body, tenant(), &small, false).unwrap_err(), too_large);
+        assert_eq!(
+            decode_remote_write_v2(&body, tenant(), &small, false).unwrap_err(),
+            too_large
+        );
     }
 }
 
 fn remote_write_v2_request_with_symbols(symbols: &[&str]) -> Message {
-    symbols.iter().fold(new_protobuf_message(), |request, symbol| request.with_bytes(4, symbol))
+    symbols
+        .iter()
+        .fold(new_protobuf_message(), |request, symbol| {
+            request.with_bytes(4, symbol)
+        })
 }
 
 #[test]
@@ -456,7 +601,13 @@ fn remote_write_v2_resolves_symbol_references() {
                 protobuf_sample_message(1_700_000_000_000, 2.0).with_varint(3, 1_600_000_000_000),
             )
             .with_message(2, protobuf_sample_message(-1, 3.0))
-            .with_message(5, new_protobuf_message().with_varint(1, 3).with_varint(3, 5).with_varint(4, 6)),
+            .with_message(
+                5,
+                new_protobuf_message()
+                    .with_varint(1, 3)
+                    .with_varint(3, 5)
+                    .with_varint(4, 6),
+            ),
     )
     .with_message(
         5,
@@ -464,12 +615,27 @@ fn remote_write_v2_resolves_symbol_references() {
             .with_varint(1, 1)
             .with_varint(1, 2)
             .with_packed_varints(1, &[7, 8])
-            .with_message(3, new_protobuf_message().with_varint(1, 4).with_varint(15, 5).with_varint(17, 1))
+            .with_message(
+                3,
+                new_protobuf_message()
+                    .with_varint(1, 4)
+                    .with_varint(15, 5)
+                    .with_varint(17, 1),
+            )
             .with_message(
                 4,
-                new_protobuf_message().with_packed_varints(1, &[3, 4]).with_double(2, 0.5).with_varint(3, 6),
+                new_protobuf_message()
+                    .with_packed_varints(1, &[3, 4])
+                    .with_double(2, 0.5)
+                    .with_varint(3, 6),
             )
-            .with_message(5, new_protobuf_message().with_varint(1, 3).with_varint(3, 5).with_varint(4, 6)),
+            .with_message(
+                5,
+                new_protobuf_message()
+                    .with_varint(1, 3)
+                    .with_varint(3, 5)
+                    .with_varint(4, 6),
+            ),
     );
 
     let batch = decode_remote_write_v2_batch(request).unwrap();
@@ -481,7 +647,10 @@ fn remote_write_v2_resolves_symbol_references() {
         ]
     );
     assert_eq!(batch.metadata.len(), 1);
-    assert_eq!((&*batch.metadata[0].family, &*batch.metadata[0].help), ("h", "Help."));
+    assert_eq!(
+        (&*batch.metadata[0].family, &*batch.metadata[0].help),
+        ("h", "Help.")
+    );
 }
 
 #[test]
@@ -492,13 +661,22 @@ fn remote_write_v2_adds_type_and_unit_labels() {
             .with_message(2, protobuf_sample_message(1, 1.0))
             .with_message(5, metadata)
     };
-    let request =
-        remote_write_v2_request_with_symbols(&["", "__name__", "h_bucket", "__type__", "own", "seconds"])
-            .with_message(5, series(new_protobuf_message().with_varint(1, 3).with_varint(4, 5)))
-            .with_message(5, series(new_protobuf_message().with_varint(4, 5)))
-            .with_message(5, series(new_protobuf_message()));
-    let decoded =
-        decode_remote_write_v2(&request.0, TenantId::anonymous(), &RequestLimits::default(), true).unwrap();
+    let request = remote_write_v2_request_with_symbols(&[
+        "", "__name__", "h_bucket", "__type__", "own", "seconds",
+    ])
+    .with_message(
+        5,
+        series(new_protobuf_message().with_varint(1, 3).with_varint(4, 5)),
+    )
+    .with_message(5, series(new_protobuf_message().with_varint(4, 5)))
+    .with_message(5, series(new_protobuf_message()));
+    let decoded = decode_remote_write_v2(
+        &request.0,
+        TenantId::anonymous(),
+        &RequestLimits::default(),
+        true,
+    )
+    .unwrap();
     assert_eq!(
         format_write_batch_series(&decoded.batch),
         [
@@ -518,7 +696,13 @@ fn remote_write_v2_accepts_symbols_after_the_series_and_missing_start_timestamps
             .with_packed_varints(1, &[1, 2])
             .with_message(2, protobuf_sample_message(1, 1.0)),
     );
-    let request = Message([series.0, remote_write_v2_request_with_symbols(&["", "a", "b"]).0].concat());
+    let request = Message(
+        [
+            series.0,
+            remote_write_v2_request_with_symbols(&["", "a", "b"]).0,
+        ]
+        .concat(),
+    );
     let batch = decode_remote_write_v2_batch(request).unwrap();
     assert_eq!(format_write_batch_series(&batch), [r#"{"a": "b"} 1.0@1"#]);
     assert!(batch.starts.is_empty() && batch.metadata.is_empty());
@@ -533,14 +717,28 @@ fn remote_write_v2_skips_series_and_exemplars_with_invalid_symbol_references() {
             .with_message(2, protobuf_sample_message(1, 1.0))
     };
     let check = |series: Message, samples: u64, exemplars: u64, problem: &str| {
-        let request = base().with_message(5, good()).with_message(5, series).with_message(5, good());
+        let request = base()
+            .with_message(5, good())
+            .with_message(5, series)
+            .with_message(5, good());
         let DecodedRequest { batch, skipped, .. } =
             decode_remote_write_v2_with_default_limits(&request.0).unwrap();
         let kept = if samples > 0 { 2 } else { 3 };
         assert_eq!(batch.series.len(), kept, "{problem}");
-        assert_eq!((batch.samples.len(), batch.exemplars.len()), (kept, 0), "{problem}");
+        assert_eq!(
+            (batch.samples.len(), batch.exemplars.len()),
+            (kept, 0),
+            "{problem}"
+        );
         let messages = vec![format!("series 1 of the request: {problem}")];
-        assert_eq!(skipped, SkippedItems { samples, exemplars, messages });
+        assert_eq!(
+            skipped,
+            SkippedItems {
+                samples,
+                exemplars,
+                messages
+            }
+        );
     };
 
     let with_two_samples = || {
@@ -548,8 +746,18 @@ fn remote_write_v2_skips_series_and_exemplars_with_invalid_symbol_references() {
             .with_message(2, protobuf_sample_message(1, 1.0).with_varint(3, 5))
             .with_message(3, new_protobuf_message().with_varint(1, 4))
     };
-    check(with_two_samples().with_packed_varints(1, &[1]), 2, 0, "odd number of label references");
-    check(new_protobuf_message().with_packed_varints(1, &[1, 3]), 1, 0, "label reference beyond the symbols");
+    check(
+        with_two_samples().with_packed_varints(1, &[1]),
+        2,
+        0,
+        "odd number of label references",
+    );
+    check(
+        new_protobuf_message().with_packed_varints(1, &[1, 3]),
+        1,
+        0,
+        "label reference beyond the symbols",
+    );
     check(
         with_two_samples().with_packed_varints(1, &[1, 1 << 40]),
         2,
@@ -557,18 +765,35 @@ fn remote_write_v2_skips_series_and_exemplars_with_invalid_symbol_references() {
         "label reference beyond the symbols",
     );
     let metadata = new_protobuf_message().with_varint(1, 1).with_varint(4, 9);
-    check(good().with_message(5, metadata), 1, 0, "metadata reference beyond the symbols");
+    check(
+        good().with_message(5, metadata),
+        1,
+        0,
+        "metadata reference beyond the symbols",
+    );
 
     for (refs, problem) in [
         (&[1, 9][..], "label reference beyond the symbols"),
         (&[1], "odd number of label references"),
-        (&[1, 2, 1, 2], "exemplar labels that are not a valid label set"),
+        (
+            &[1, 2, 1, 2],
+            "exemplar labels that are not a valid label set",
+        ),
     ] {
-        check(good().with_message(4, new_protobuf_message().with_packed_varints(1, refs)), 0, 1, problem);
+        check(
+            good().with_message(4, new_protobuf_message().with_packed_varints(1, refs)),
+            0,
+            1,
+            problem,
+        );
     }
 
-    let error = decode_remote_write_v2_batch(remote_write_v2_request_with_symbols(&["a"])).unwrap_err();
-    assert_eq!(error.to_string(), "protobuf: first symbol that is not empty in request at offset 3");
+    let error =
+        decode_remote_write_v2_batch(remote_write_v2_request_with_symbols(&["a"])).unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "protobuf: first symbol that is not empty in request at offset 3"
+    );
     let repeated = base().with_message(
         5,
         new_protobuf_message()
@@ -587,8 +812,8 @@ fn remote_write_v2_uses_created_timestamp_as_default_start_timestamp() {
         .with_packed_varints(1, &[1, 2])
         .with_message(2, protobuf_sample_message(9, 1.0))
         .with_message(2, protobuf_sample_message(10, 1.0).with_varint(3, 7));
-    let request =
-        remote_write_v2_request_with_symbols(&["", "a", "b"]).with_message(5, series.with_varint(6, 5));
+    let request = remote_write_v2_request_with_symbols(&["", "a", "b"])
+        .with_message(5, series.with_varint(6, 5));
     assert_eq!(
         format_write_batch_series(&decode_remote_write_v2_batch(request).unwrap()),
         [r#"{"a": "b"} 1.0@9(from 5) 1.0@10(from 7)"#]
@@ -598,23 +823,45 @@ fn remote_write_v2_uses_created_timestamp_as_default_start_timestamp() {
 #[test]
 fn histogram_bucket_limit_is_enforced_while_decoding() {
     let check = |histogram: Message, expected: &str| {
-        let body =
-            new_protobuf_message().with_message(1, new_protobuf_message().with_message(4, histogram)).0;
-        assert_eq!(decode_remote_write_v1(body, TenantId::anonymous()).unwrap_err().to_string(), expected);
+        let body = new_protobuf_message()
+            .with_message(1, new_protobuf_message().with_message(4, histogram))
+            .0;
+        assert_eq!(
+            decode_remote_write_v1(body, TenantId::anonymous())
+                .unwrap_err()
+                .to_string(),
+            expected
+        );
     };
 
     let deltas = new_protobuf_message().with_packed_varints(12, &vec![2; 70_000]);
-    check(deltas, "buckets of a histogram: 65537 is over the limit of 65536");
+    check(
+        deltas,
+        "buckets of a histogram: 65537 is over the limit of 65536",
+    );
     let counts = new_protobuf_message().with_bytes(13, vec![0; 70_000 * 8]);
-    check(counts, "buckets of a histogram: 70000 is over the limit of 65536");
+    check(
+        counts,
+        "buckets of a histogram: 70000 is over the limit of 65536",
+    );
     let bounds = new_protobuf_message().with_bytes(16, vec![0; 70_000 * 8]);
-    check(bounds, "custom bucket boundaries of a histogram: 70000 is over the limit of 65536");
+    check(
+        bounds,
+        "custom bucket boundaries of a histogram: 70000 is over the limit of 65536",
+    );
 
     let large_histogram = new_protobuf_message().with_packed_varints(12, &vec![2; 60_000]);
-    let many =
-        (0..40).fold(new_protobuf_message(), |series, _| series.with_message(4, large_histogram.clone()));
+    let many = (0..40).fold(new_protobuf_message(), |series, _| {
+        series.with_message(4, large_histogram.clone())
+    });
     let body = new_protobuf_message().with_message(1, many).0;
-    assert_eq!(decode_remote_write_v1(body.clone(), TenantId::anonymous()).unwrap().histograms.len(), 40);
+    assert_eq!(
+        decode_remote_write_v1(body.clone(), TenantId::anonymous())
+            .unwrap()
+            .histograms
+            .len(),
+        40
+    );
     let error = decode_remote_write_v1_with_limits(
         body,
         TenantId::anonymous(),

@@ -7,7 +7,9 @@
 use std::sync::Arc;
 
 use model::seam::{BatchSeries, WriteBatch};
-use model::{Exemplar, LabelError, Labels, LabelsBuilder, MetricKind, MetricMetadata, Sample, TenantId};
+use model::{
+    Exemplar, LabelError, Labels, LabelsBuilder, MetricKind, MetricMetadata, Sample, TenantId,
+};
 
 use super::{DecodedRequest, SkippedItems, histogram};
 use crate::limits::DecodedSize;
@@ -42,18 +44,35 @@ pub(super) fn decode_remote_write_v1_request(
     };
     decoder.decode_write_request_body(&body)?;
 
-    let Decoder { spill, mut batch, series, skipped, size, .. } = decoder;
+    let Decoder {
+        spill,
+        mut batch,
+        series,
+        skipped,
+        size,
+        ..
+    } = decoder;
     body.extend_from_slice(&spill);
     (batch.buffer, batch.series) = (body.into(), series.into());
-    Ok(DecodedRequest { batch, skipped, bytes: size.bytes })
+    Ok(DecodedRequest {
+        batch,
+        skipped,
+        bytes: size.bytes,
+    })
 }
 
 fn empty_v1_write_batch(tenant: TenantId) -> WriteBatch {
-    WriteBatch { decode_labels: decode_remote_write_v1_labels, ..WriteBatch::new(tenant) }
+    WriteBatch {
+        decode_labels: decode_remote_write_v1_labels,
+        ..WriteBatch::new(tenant)
+    }
 }
 
 /// Decodes the label fields of a series (`labels = 1`, each with `name = 1` and `value = 2`).
-pub fn decode_remote_write_v1_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), LabelError> {
+pub fn decode_remote_write_v1_labels(
+    region: &[u8],
+    into: &mut LabelsBuilder,
+) -> Result<(), LabelError> {
     into.clear();
     let mut wire = WireReader::new(region, "labels");
     let truncated = |wire: &WireReader<'_>| LabelError::Truncated(wire.position);
@@ -72,7 +91,8 @@ pub fn decode_remote_write_v1_labels(region: &[u8], into: &mut LabelsBuilder) ->
                 (1 | 2, Kind::Bytes) => {
                     let range = label.read_byte_range().map_err(|_| truncated(&label))?;
                     let start = range.start;
-                    let text = std::str::from_utf8(&region[range]).map_err(|_| LabelError::NotUtf8(start))?;
+                    let text = std::str::from_utf8(&region[range])
+                        .map_err(|_| LabelError::NotUtf8(start))?;
                     if field == 1 {
                         name = text;
                     } else {
@@ -121,7 +141,9 @@ impl Decoder {
                 (1 | 3, _) => return Err(wire.error_at_position("wrong wire type for the field")),
                 // Protobuf fields 4 and 5 exist only in remote write 2.0. Reject them, so that a
                 // 2.0 request is not mistaken for an empty 1.0 request.
-                (4 | 5, Kind::Bytes) => return Err(wire.error_at_position("field of a 2.0 request")),
+                (4 | 5, Kind::Bytes) => {
+                    return Err(wire.error_at_position("field of a 2.0 request"));
+                }
                 (_, kind) => wire.skip_value(kind)?,
             }
         }
@@ -149,7 +171,8 @@ impl Decoder {
             match (field, kind) {
                 (1, Kind::Bytes) => {
                     wire.read_byte_range()?;
-                    wire.position = skip_label_fields_with_one_byte_length(wire.buf, wire.position, wire.end);
+                    wire.position =
+                        skip_label_fields_with_one_byte_length(wire.buf, wire.position, wire.end);
                     let fields = start..wire.position;
                     if labels.is_empty() {
                         labels = fields;
@@ -168,18 +191,22 @@ impl Decoder {
                 }
                 (2, Kind::Bytes) => {
                     self.size.count_decoded_bytes(DecodedSize::SAMPLE_BYTES)?;
-                    batch.samples.push(decode_sample(wire.read_message("timeseries.samples")?)?);
+                    batch
+                        .samples
+                        .push(decode_sample(wire.read_message("timeseries.samples")?)?);
                 }
-                (3, Kind::Bytes) => match decode_exemplar(wire.read_message("timeseries.exemplars")?)? {
-                    Ok(exemplar) => {
-                        self.size.add_exemplar(&exemplar)?;
-                        batch.exemplars.push(exemplar);
+                (3, Kind::Bytes) => {
+                    match decode_exemplar(wire.read_message("timeseries.exemplars")?)? {
+                        Ok(exemplar) => {
+                            self.size.add_exemplar(&exemplar)?;
+                            batch.exemplars.push(exemplar);
+                        }
+                        Err(problem) => {
+                            self.skipped.exemplars += 1;
+                            self.skipped.record_error(self.series.len(), problem);
+                        }
                     }
-                    Err(problem) => {
-                        self.skipped.exemplars += 1;
-                        self.skipped.record_error(self.series.len(), problem);
-                    }
-                },
+                }
                 (4, Kind::Bytes) => {
                     let (histogram, timestamp, _) = histogram::decode_native_histogram_protobuf(
                         wire.read_message("timeseries.histograms")?,
@@ -234,11 +261,20 @@ pub(super) fn decode_sample_fast(buf: &[u8], offset: usize, end: usize) -> Optio
     if usize::from(window[1]) != 10 + length || next > end {
         return None;
     }
-    Some((Sample { timestamp: timestamp as i64, value }, next))
+    Some((
+        Sample {
+            timestamp: timestamp as i64,
+            value,
+        },
+        next,
+    ))
 }
 
 fn decode_sample(mut wire: WireReader<'_>) -> Result<Sample, DecodeError> {
-    let mut sample = Sample { timestamp: 0, value: 0.0 };
+    let mut sample = Sample {
+        timestamp: 0,
+        value: 0.0,
+    };
     while !wire.is_at_end() {
         match wire.read_tag()? {
             (1, Kind::Fixed64) => sample.value = wire.read_double()?,
@@ -252,7 +288,9 @@ fn decode_sample(mut wire: WireReader<'_>) -> Result<Sample, DecodeError> {
 
 /// Decodes a remote write 1.0 exemplar. The inner error means that its labels are invalid or too
 /// long, so that only the exemplar is skipped.
-fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Result<Exemplar, &'static str>, DecodeError> {
+fn decode_exemplar(
+    mut wire: WireReader<'_>,
+) -> Result<Result<Exemplar, &'static str>, DecodeError> {
     let mut label_fields = Vec::new();
     let mut too_long = false;
     let mut value = 0.0;
@@ -280,7 +318,13 @@ fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Result<Exemplar, &'static
     let mut builder = LabelsBuilder::new();
     let labels: Result<Labels, LabelError> =
         decode_remote_write_v1_labels(&label_fields, &mut builder).and_then(|()| builder.build());
-    Ok(labels.map(|labels| Exemplar { labels, value, timestamp }).map_err(|_| INVALID_EXEMPLAR_LABELS))
+    Ok(labels
+        .map(|labels| Exemplar {
+            labels,
+            value,
+            timestamp,
+        })
+        .map_err(|_| INVALID_EXEMPLAR_LABELS))
 }
 
 /// Decodes metric metadata. Invalid UTF-8 is replaced, so that it does not fail the request's
@@ -296,7 +340,9 @@ fn decode_metadata(mut wire: WireReader<'_>) -> Result<MetricMetadata, DecodeErr
             (2, Kind::Bytes) => out.family = read_lossy_string(&mut wire)?,
             (4, Kind::Bytes) => out.help = read_lossy_string(&mut wire)?,
             (5, Kind::Bytes) => out.unit = read_lossy_string(&mut wire)?,
-            (1 | 2 | 4 | 5, _) => return Err(wire.error_at_position("wrong wire type for the field")),
+            (1 | 2 | 4 | 5, _) => {
+                return Err(wire.error_at_position("wrong wire type for the field"));
+            }
             (_, kind) => wire.skip_value(kind)?,
         }
     }

@@ -1,16 +1,19 @@
-//! Remote write 2.0: `io.prometheus.write.v2.Request`. Labels come as references into a table of symbols
-//! (`symbols.rs`); repeated symbols count at their expanded size.
+//! Remote write 2.0: `io.prometheus.write.v2.Request`. Labels come as references into a table of
+//! symbols (`symbols.rs`); repeated symbols count at their expanded size.
 
 use std::sync::Arc;
 
 use hashbrown::HashSet;
 use model::seam::{BatchSeries, LabelResolver as _, WriteBatch};
 use model::{
-    Exemplar, Labels, METRIC_NAME, MetricKind, MetricMetadata, Sample, TYPE_LABEL, TenantId, UNIT_LABEL,
+    Exemplar, Labels, METRIC_NAME, MetricKind, MetricMetadata, Sample, TYPE_LABEL, TenantId,
+    UNIT_LABEL,
 };
 
 use super::symbols::{DIGEST_BYTES, LabelRefs, Symbols};
-use super::v1::{EXEMPLAR_TOO_LONG, INVALID_EXEMPLAR_LABELS, MAX_EXEMPLAR_LABEL_BYTES, decode_sample_fast};
+use super::v1::{
+    EXEMPLAR_TOO_LONG, INVALID_EXEMPLAR_LABELS, MAX_EXEMPLAR_LABEL_BYTES, decode_sample_fast,
+};
 use super::{DecodedRequest, SkippedItems, histogram};
 use crate::limits::DecodedSize;
 use crate::wire::{Kind, WireReader, decode_short_varint};
@@ -48,11 +51,15 @@ pub(super) fn decode_remote_write_v2_request(
                 if decoder.symbols.request_symbol_count() == 0 && !symbol.is_empty() {
                     return Err(wire.error_at_position("first symbol that is not empty"));
                 }
-                decoder.size.count_decoded_bytes(SYMBOL_BYTES + symbol.len())?;
+                decoder
+                    .size
+                    .count_decoded_bytes(SYMBOL_BYTES + symbol.len())?;
                 decoder.symbols.add_request_symbol(symbol);
             }
             (5, Kind::Bytes) => {
-                decoder.size.count_decoded_bytes(DecodedSize::SERIES_BYTES)?;
+                decoder
+                    .size
+                    .count_decoded_bytes(DecodedSize::SERIES_BYTES)?;
                 series.push(wire.read_byte_range()?);
             }
             (4 | 5, _) => return Err(wire.error_at_position("wrong wire type for the field")),
@@ -113,7 +120,11 @@ struct Decoder {
 
 impl Decoder {
     fn read_series(&mut self, index: usize, mut wire: WireReader<'_>) -> Result<(), DecodeError> {
-        let first = (self.batch.samples.len(), self.batch.histograms.len(), self.batch.exemplars.len());
+        let first = (
+            self.batch.samples.len(),
+            self.batch.histograms.len(),
+            self.batch.exemplars.len(),
+        );
         self.refs.clear();
         let mut metadata = None;
         let mut created_timestamp = 0;
@@ -137,24 +148,27 @@ impl Decoder {
                     self.has_starts |= start != 0;
                 }
                 (3, Kind::Bytes) => {
-                    let (histogram, timestamp, start) = histogram::decode_native_histogram_protobuf(
-                        wire.read_message("timeseries.histograms")?,
-                    )?;
+                    let (histogram, timestamp, start) =
+                        histogram::decode_native_histogram_protobuf(
+                            wire.read_message("timeseries.histograms")?,
+                        )?;
                     self.size.add_histogram(&histogram)?;
                     self.batch.histograms.push((timestamp, Arc::new(histogram)));
                     self.batch.histogram_starts.push(start);
                     self.has_histogram_starts |= start != 0;
                 }
-                (4, Kind::Bytes) => match self.read_exemplar(wire.read_message("timeseries.exemplars")?)? {
-                    Ok(exemplar) => {
-                        self.size.add_exemplar(&exemplar)?;
-                        self.batch.exemplars.push(exemplar);
+                (4, Kind::Bytes) => {
+                    match self.read_exemplar(wire.read_message("timeseries.exemplars")?)? {
+                        Ok(exemplar) => {
+                            self.size.add_exemplar(&exemplar)?;
+                            self.batch.exemplars.push(exemplar);
+                        }
+                        Err(problem) => {
+                            self.skipped.exemplars += 1;
+                            self.skipped.record_error(index, problem);
+                        }
                     }
-                    Err(problem) => {
-                        self.skipped.exemplars += 1;
-                        self.skipped.record_error(index, problem);
-                    }
-                },
+                }
                 (5, Kind::Bytes) => metadata = Some(wire.read_message("timeseries.metadata")?),
                 // The release candidates of remote write 2.0 had one created timestamp for the
                 // whole series.
@@ -185,8 +199,10 @@ impl Decoder {
             self.fill_missing_start_timestamps(created_timestamp, first.0, first.1);
         }
         let previous_bytes = self.symbols.total_label_bytes();
-        self.buffer.extend(self.symbols.add_series(self.refs.as_chunks().0));
-        self.size.count_decoded_bytes(self.symbols.total_label_bytes() - previous_bytes)?;
+        self.buffer
+            .extend(self.symbols.add_series(self.refs.as_chunks().0));
+        self.size
+            .count_decoded_bytes(self.symbols.total_label_bytes() - previous_bytes)?;
 
         let range = |first: usize, end: usize| first as u32..end as u32;
         self.series.push(BatchSeries {
@@ -201,7 +217,12 @@ impl Decoder {
 
     /// Sets `start` as the start timestamp of the samples from `first_sample` and the histograms
     /// from `first_histogram` that have none.
-    fn fill_missing_start_timestamps(&mut self, start: i64, first_sample: usize, first_histogram: usize) {
+    fn fill_missing_start_timestamps(
+        &mut self,
+        start: i64,
+        first_sample: usize,
+        first_histogram: usize,
+    ) {
         for existing in &mut self.batch.starts[first_sample..] {
             self.has_starts = true;
             *existing = if *existing == 0 { start } else { *existing };
@@ -231,21 +252,38 @@ impl Decoder {
             }
         }
 
-        let labels = self.symbols.validate_label_symbol_references(&self.refs).and_then(|()| {
-            let text = |at: u32| self.symbols.resolve_symbol(at);
-            if self.refs.iter().map(|at| text(*at).len()).sum::<usize>() > MAX_EXEMPLAR_LABEL_BYTES {
-                return Err(EXEMPLAR_TOO_LONG);
-            }
-            let pairs = self.refs.as_chunks().0.iter().map(|[name, value]| (text(*name), text(*value)));
-            Labels::from_pairs(pairs).map_err(|_| INVALID_EXEMPLAR_LABELS)
-        });
+        let labels = self
+            .symbols
+            .validate_label_symbol_references(&self.refs)
+            .and_then(|()| {
+                let text = |at: u32| self.symbols.resolve_symbol(at);
+                if self.refs.iter().map(|at| text(*at).len()).sum::<usize>()
+                    > MAX_EXEMPLAR_LABEL_BYTES
+                {
+                    return Err(EXEMPLAR_TOO_LONG);
+                }
+                let pairs = self
+                    .refs
+                    .as_chunks()
+                    .0
+                    .iter()
+                    .map(|[name, value]| (text(*name), text(*value)));
+                Labels::from_pairs(pairs).map_err(|_| INVALID_EXEMPLAR_LABELS)
+            });
         self.refs = series_refs;
-        Ok(labels.map(|labels| Exemplar { labels, value, timestamp }))
+        Ok(labels.map(|labels| Exemplar {
+            labels,
+            value,
+            timestamp,
+        }))
     }
 
     /// Adds the metadata of the series being decoded to the write batch, unless it is a duplicate.
     /// The inner error describes an invalid reference into the request's symbol table.
-    fn read_metadata(&mut self, mut wire: WireReader<'_>) -> Result<Result<(), &'static str>, DecodeError> {
+    fn read_metadata(
+        &mut self,
+        mut wire: WireReader<'_>,
+    ) -> Result<Result<(), &'static str>, DecodeError> {
         let mut kind = MetricKind::Unknown;
         let mut help = 0;
         let mut unit = 0;
@@ -254,7 +292,9 @@ impl Decoder {
                 (1, Kind::Varint) => kind = MetricKind::from_number(wire.read_varint()?),
                 (3, Kind::Varint) => help = wire.read_varint()?,
                 (4, Kind::Varint) => unit = wire.read_varint()?,
-                (1 | 3 | 4, _) => return Err(wire.error_at_position("wrong wire type for the field")),
+                (1 | 3 | 4, _) => {
+                    return Err(wire.error_at_position("wrong wire type for the field"));
+                }
                 (_, kind) => wire.skip_value(kind)?,
             }
         }
@@ -268,7 +308,13 @@ impl Decoder {
         let unit = unit as u32;
 
         let is_name = |[name, _]: &&LabelRefs| self.symbols.resolve_symbol(*name) == METRIC_NAME;
-        let name = self.refs.as_chunks().0.iter().find(is_name).map(|[_, value]| *value);
+        let name = self
+            .refs
+            .as_chunks()
+            .0
+            .iter()
+            .find(is_name)
+            .map(|[_, value]| *value);
         if self.type_and_unit_labels {
             self.add_type_and_unit_labels(kind, unit);
         }
@@ -280,13 +326,19 @@ impl Decoder {
             return Ok(Ok(()));
         }
 
-        let [name, help_text, unit_text] = [name, help, unit].map(|at| self.symbols.resolve_symbol(at));
+        let [name, help_text, unit_text] =
+            [name, help, unit].map(|at| self.symbols.resolve_symbol(at));
         let family = metric_family_name(name, kind);
         if !family.is_empty() {
             let family = family.to_owned();
             let help = help_text.to_owned();
             let unit = unit_text.to_owned();
-            let entry = MetricMetadata { family, kind, help, unit };
+            let entry = MetricMetadata {
+                family,
+                kind,
+                help,
+                unit,
+            };
             self.size.count_metadata_bytes(&entry)?;
             self.batch.metadata.push(entry);
         }
@@ -302,14 +354,26 @@ impl Decoder {
             return;
         }
 
-        let is_kept =
-            |[name, _]: &&LabelRefs| ![TYPE_LABEL, UNIT_LABEL].contains(&self.symbols.resolve_symbol(*name));
-        self.refs = self.refs.as_chunks().0.iter().filter(is_kept).flatten().copied().collect();
+        let is_kept = |[name, _]: &&LabelRefs| {
+            ![TYPE_LABEL, UNIT_LABEL].contains(&self.symbols.resolve_symbol(*name))
+        };
+        self.refs = self
+            .refs
+            .as_chunks()
+            .0
+            .iter()
+            .filter(is_kept)
+            .flatten()
+            .copied()
+            .collect();
         if kind != MetricKind::Unknown {
-            self.refs.extend([TYPE_LABEL, kind.as_str()].map(|text| self.symbols.intern_static_symbol(text)));
+            self.refs.extend(
+                [TYPE_LABEL, kind.as_str()].map(|text| self.symbols.intern_static_symbol(text)),
+            );
         }
         if has_unit {
-            self.refs.extend([self.symbols.intern_static_symbol(UNIT_LABEL), unit]);
+            self.refs
+                .extend([self.symbols.intern_static_symbol(UNIT_LABEL), unit]);
         }
     }
 
@@ -322,7 +386,11 @@ impl Decoder {
         }
         (self.batch.buffer, self.batch.series) = (self.buffer.into(), self.series.into());
         self.batch.label_resolver = Some(Arc::new(self.symbols));
-        DecodedRequest { batch: self.batch, skipped: self.skipped, bytes: self.size.bytes }
+        DecodedRequest {
+            batch: self.batch,
+            skipped: self.skipped,
+            bytes: self.size.bytes,
+        }
     }
 }
 
@@ -332,7 +400,11 @@ fn read_label_references(
     refs: &mut Vec<u32>,
 ) -> Result<(), DecodeError> {
     wire.try_read_varints(kind, |value| {
-        fail_if_over_decode_limit("label references of a series", refs.len() + 1, MAX_REFERENCES)?;
+        fail_if_over_decode_limit(
+            "label references of a series",
+            refs.len() + 1,
+            MAX_REFERENCES,
+        )?;
         // Map an oversized symbol reference to `u32::MAX`, which is never valid, since no request
         // has that many symbols.
         refs.push(u32::try_from(value).unwrap_or(u32::MAX));
@@ -348,11 +420,17 @@ fn metric_family_name(name: &str, kind: MetricKind) -> &str {
         MetricKind::Summary => &["_sum", "_count"],
         _ => &[],
     };
-    suffixes.iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(name)
+    suffixes
+        .iter()
+        .find_map(|suffix| name.strip_suffix(suffix))
+        .unwrap_or(name)
 }
 
 fn decode_sample(mut wire: WireReader<'_>) -> Result<(Sample, i64), DecodeError> {
-    let mut sample = Sample { timestamp: 0, value: 0.0 };
+    let mut sample = Sample {
+        timestamp: 0,
+        value: 0.0,
+    };
     let mut start = 0;
     while !wire.is_at_end() {
         match wire.read_tag()? {
@@ -368,8 +446,9 @@ fn decode_sample(mut wire: WireReader<'_>) -> Result<(Sample, i64), DecodeError>
 
 #[inline]
 fn read_timestamp(wire: &mut WireReader<'_>) -> Result<i64, DecodeError> {
-    let window =
-        wire.buf[..wire.end].get(wire.position..wire.position + 8).and_then(|b| <[u8; 8]>::try_from(b).ok());
+    let window = wire.buf[..wire.end]
+        .get(wire.position..wire.position + 8)
+        .and_then(|b| <[u8; 8]>::try_from(b).ok());
     match window.and_then(decode_short_varint) {
         Some((value, length)) => {
             wire.position += length;

@@ -78,7 +78,10 @@ impl<'a> CustomBucketsParser<'a> {
 
     /// Returns the next entry or converted histogram, or `None` at the end. Fails if the underlying
     /// parser fails.
-    #[allow(clippy::should_implement_trait, reason = "a fallible pull, not an iterator")]
+    #[allow(
+        clippy::should_implement_trait,
+        reason = "a fallible pull, not an iterator"
+    )]
     pub fn next(&mut self) -> Result<Option<ConvertedEntry<'a>>, DecodeError> {
         loop {
             let entry = match self.pending_entry.take() {
@@ -105,7 +108,10 @@ impl<'a> CustomBucketsParser<'a> {
                 return Ok(Some(ConvertedEntry::Entry(entry)));
             };
 
-            if self.pending_histogram.as_ref().is_some_and(|group| group.series != key)
+            if self
+                .pending_histogram
+                .as_ref()
+                .is_some_and(|group| group.series != key)
                 && let Some(converted) = self.finish_pending_histogram()
             {
                 self.pending_entry = Some(entry);
@@ -124,10 +130,20 @@ impl<'a> CustomBucketsParser<'a> {
     /// Converts the classic series collected so far to a native histogram. Returns `None` if there
     /// are none or they are inconsistent.
     fn finish_pending_histogram(&mut self) -> Option<ConvertedEntry<'a>> {
-        let PendingHistogram { series, classic, timestamp, exemplars } = self.pending_histogram.take()?;
+        let PendingHistogram {
+            series,
+            classic,
+            timestamp,
+            exemplars,
+        } = self.pending_histogram.take()?;
         let mut histogram = classic.into_histogram()?;
         histogram.reset_hint = ResetHint::Unknown;
-        Some(ConvertedEntry::Histogram { series, histogram, timestamp, exemplars })
+        Some(ConvertedEntry::Histogram {
+            series,
+            histogram,
+            timestamp,
+            exemplars,
+        })
     }
 
     fn add_to_pending_histogram(
@@ -136,12 +152,14 @@ impl<'a> CustomBucketsParser<'a> {
         part: &ClassicSeriesRole,
         entry: &SeriesEntry<'a>,
     ) {
-        let group = self.pending_histogram.get_or_insert_with(|| PendingHistogram {
-            series,
-            classic: ClassicBuckets::default(),
-            timestamp: None,
-            exemplars: Vec::new(),
-        });
+        let group = self
+            .pending_histogram
+            .get_or_insert_with(|| PendingHistogram {
+                series,
+                classic: ClassicBuckets::default(),
+                timestamp: None,
+                exemplars: Vec::new(),
+            });
         group.timestamp = entry.timestamp;
         group.exemplars.extend(entry.exemplar);
         match part {
@@ -153,26 +171,39 @@ impl<'a> CustomBucketsParser<'a> {
 
     /// Returns the series text of the histogram that `entry` belongs to, and the entry's role in
     /// it. Returns `None` if it belongs to no histogram.
-    fn classify_histogram_series(&mut self, entry: &SeriesEntry<'_>) -> Option<(String, ClassicSeriesRole)> {
+    fn classify_histogram_series(
+        &mut self,
+        entry: &SeriesEntry<'_>,
+    ) -> Option<(String, ClassicSeriesRole)> {
         if self.kind != MetricKind::Histogram {
             return None;
         }
 
         // Invalid series text is reported later, when the series is stored.
         decode_series_labels(entry.series, entry.kind, &mut self.builder).ok()?;
-        let suffix = self.builder.get(METRIC_NAME)?.strip_prefix(self.family.as_str())?;
+        let suffix = self
+            .builder
+            .get(METRIC_NAME)?
+            .strip_prefix(self.family.as_str())?;
         let part = match suffix {
             "_count" => ClassicSeriesRole::Count,
             "_sum" => ClassicSeriesRole::Sum,
             "_bucket" => {
                 let boundary = crate::parse_float(self.builder.get("le")?.as_bytes())?;
-                ClassicSeriesRole::Bucket(if boundary.is_nan() { return None } else { boundary })
+                ClassicSeriesRole::Bucket(if boundary.is_nan() {
+                    return None;
+                } else {
+                    boundary
+                })
             }
             _ => return None,
         };
 
         let mut key = String::new();
-        let rest = self.builder.pairs().filter(|(name, _)| ![METRIC_NAME, "le"].contains(name));
+        let rest = self
+            .builder
+            .pairs()
+            .filter(|(name, _)| ![METRIC_NAME, "le"].contains(name));
         let mut rest: Vec<(&str, &str)> = rest.collect();
         rest.sort_unstable();
         push_series_text(&mut key, &self.family, rest.into_iter());
@@ -186,14 +217,23 @@ mod tests {
     use crate::text::TextFormat;
 
     fn assert_classic_histograms_convert_to(body: &str, keep_classic: bool, want: &[&str]) {
-        let mut parser =
-            CustomBucketsParser::new(Parser::new(body.as_bytes(), TextFormat::OpenMetrics), keep_classic);
+        let mut parser = CustomBucketsParser::new(
+            Parser::new(body.as_bytes(), TextFormat::OpenMetrics),
+            keep_classic,
+        );
         let mut got = Vec::new();
         while let Some(converted) = parser.next().unwrap() {
             got.push(match converted {
-                ConvertedEntry::Entry(Entry::Series(series)) => format!("{} {}", series.series, series.value),
+                ConvertedEntry::Entry(Entry::Series(series)) => {
+                    format!("{} {}", series.series, series.value)
+                }
                 ConvertedEntry::Entry(_) => continue,
-                ConvertedEntry::Histogram { series, histogram, timestamp, exemplars } => format!(
+                ConvertedEntry::Histogram {
+                    series,
+                    histogram,
+                    timestamp,
+                    exemplars,
+                } => format!(
                     "{series} {}/{} {:?} {:?} {timestamp:?} +{}",
                     histogram.count,
                     histogram.sum,
@@ -226,7 +266,11 @@ mod tests {
         assert_classic_histograms_convert_to(
             "# TYPE h histogram\nh_bucket{le=\"1\"} 2\nh_count 2\n# EOF\n",
             true,
-            &["h_bucket{le=\"1\"} 2", "h_count 2", "h 2/0 [1.0] [2.0] None +0"],
+            &[
+                "h_bucket{le=\"1\"} 2",
+                "h_count 2",
+                "h 2/0 [1.0] [2.0] None +0",
+            ],
         );
 
         // Two histograms whose count and buckets are inconsistent, followed by a valid one.

@@ -47,7 +47,10 @@ pub(super) fn decode_exemplar_labels(text: &str, into: &mut LabelsBuilder) {
         let added = decode_and_add_label(part, MetricKind::Unknown, into);
         debug_assert!(added.is_ok(), "the parser accepts only UTF-8");
     });
-    debug_assert!(parse_result.is_ok(), "the parser has already validated this list");
+    debug_assert!(
+        parse_result.is_ok(),
+        "the parser has already validated this list"
+    );
 }
 
 fn decode_and_add_label(
@@ -56,9 +59,10 @@ fn decode_and_add_label(
     into: &mut LabelsBuilder,
 ) -> Result<(), LabelError> {
     match part {
-        ListPart::MetricName(name) => {
-            into.push(METRIC_NAME, &unescape_exposition_text(decode_utf8(name)?, true))
-        }
+        ListPart::MetricName(name) => into.push(
+            METRIC_NAME,
+            &unescape_exposition_text(decode_utf8(name)?, true),
+        ),
         ListPart::Pair(name, value) => {
             let name = unescape_exposition_text(decode_utf8(name)?, true);
             let value = unescape_exposition_text(decode_utf8(value)?, true);
@@ -79,14 +83,17 @@ fn decode_utf8(text: &[u8]) -> Result<&str, LabelError> {
 
 /// Normalises a bucket boundary or quantile. Returns `text` unchanged if it is not a number.
 fn normalize_le_or_quantile(text: &str) -> Cow<'_, str> {
-    parse_float(text.as_bytes())
-        .map_or(Cow::Borrowed(text), |value| Cow::Owned(format_bucket_boundary(value)))
+    parse_float(text.as_bytes()).map_or(Cow::Borrowed(text), |value| {
+        Cow::Owned(format_bucket_boundary(value))
+    })
 }
 
 /// Returns `text` with the escape sequences for a backslash, a line feed and, if `escapes_quotes`,
 /// a double quote replaced by those characters. Any other backslash is kept.
 pub(super) fn unescape_exposition_text(text: &str, escapes_quotes: bool) -> Cow<'_, str> {
-    let Some(first) = text.find('\\') else { return Cow::Borrowed(text) };
+    let Some(first) = text.find('\\') else {
+        return Cow::Borrowed(text);
+    };
     let mut out = String::with_capacity(text.len());
     out.push_str(&text[..first]);
     let mut rest = text[first..].chars();

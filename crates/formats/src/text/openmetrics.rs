@@ -1,4 +1,5 @@
-//! The grammar of OpenMetrics text, line by line: single spaces, no blank lines, no free comments, `# EOF` at the end.
+//! The grammar of OpenMetrics text, line by line: single spaces, no blank lines, no free comments,
+//! `# EOF` at the end.
 
 use model::MetricKind;
 
@@ -33,8 +34,15 @@ fn parse_metadata_line<'a>(
         };
     }
 
-    let keywords = [("HELP", &b"# HELP "[..]), ("TYPE", b"# TYPE "), ("UNIT", b"# UNIT ")];
-    let Some((keyword, _)) = keywords.into_iter().find(|(_, prefix)| cursor.consume_prefix(prefix)) else {
+    let keywords = [
+        ("HELP", &b"# HELP "[..]),
+        ("TYPE", b"# TYPE "),
+        ("UNIT", b"# UNIT "),
+    ];
+    let Some((keyword, _)) = keywords
+        .into_iter()
+        .find(|(_, prefix)| cursor.consume_prefix(prefix))
+    else {
         return Err(cursor.syntax_error_at(line_start, "expected a valid start token"));
     };
     let family = cursor.parse_family_name(keyword)?;
@@ -51,12 +59,22 @@ fn parse_metadata_line<'a>(
     match keyword {
         "TYPE" => {
             let found = parse_metric_kind(text, b"unknown", true);
-            *kind = found.ok_or_else(|| cursor.syntax_error_at(text_start, "invalid metric type"))?;
-            Ok(Some(Entry::Type { family, kind: *kind }))
+            *kind =
+                found.ok_or_else(|| cursor.syntax_error_at(text_start, "invalid metric type"))?;
+            Ok(Some(Entry::Type {
+                family,
+                kind: *kind,
+            }))
         }
         "HELP" => {
             let raw = cursor.decode_utf8(text_start, text)?;
-            Ok(Some(Entry::Help { family, help: Escaped { raw, escapes_quotes: true } }))
+            Ok(Some(Entry::Help {
+                family,
+                help: Escaped {
+                    raw,
+                    escapes_quotes: true,
+                },
+            }))
         }
         _ => {
             let unit = cursor.decode_utf8(text_start, text)?;
@@ -72,7 +90,10 @@ fn parse_metadata_line<'a>(
     }
 }
 
-fn parse_sample_line<'a>(cursor: &mut Cursor<'a>, kind: MetricKind) -> Result<Entry<'a>, DecodeError> {
+fn parse_sample_line<'a>(
+    cursor: &mut Cursor<'a>,
+    kind: MetricKind,
+) -> Result<Entry<'a>, DecodeError> {
     let start = cursor.position;
     let has_name = cursor.take_metric_name().is_some();
     if cursor.consume_byte(b'{') {
@@ -85,7 +106,13 @@ fn parse_sample_line<'a>(cursor: &mut Cursor<'a>, kind: MetricKind) -> Result<En
     let series = cursor.decode_utf8(start, &cursor.buf[start..cursor.position])?;
 
     let value = parse_float_after_space(cursor, "expected value after metric")?;
-    let mut entry = SeriesEntry { series, kind, value, timestamp: None, exemplar: None };
+    let mut entry = SeriesEntry {
+        series,
+        kind,
+        value,
+        timestamp: None,
+        exemplar: None,
+    };
     if !is_cursor_at_exemplar(cursor) && cursor.peek() == Some(b' ') {
         entry.timestamp = Some(parse_openmetrics_timestamp(cursor)?);
     }
@@ -94,7 +121,11 @@ fn parse_sample_line<'a>(cursor: &mut Cursor<'a>, kind: MetricKind) -> Result<En
     }
 
     if !cursor.consume_byte(b'\n') {
-        let expected = if cursor.peek().is_none() { MISSING_EOF_MESSAGE } else { "expected next entry" };
+        let expected = if cursor.peek().is_none() {
+            MISSING_EOF_MESSAGE
+        } else {
+            "expected next entry"
+        };
         return Err(cursor.syntax_error(expected));
     }
     Ok(Entry::Series(entry))
@@ -110,9 +141,16 @@ fn parse_exemplar<'a>(cursor: &mut Cursor<'a>) -> Result<ExemplarEntry<'a>, Deco
     cursor.parse_label_list(ListKind::Exemplar, true, |_| {})?;
     let labels = cursor.decode_utf8(start, &cursor.buf[start..cursor.position])?;
     let value = parse_float_after_space(cursor, "expected value after exemplar labels")?;
-    let timestamp =
-        if cursor.peek() == Some(b' ') { Some(parse_openmetrics_timestamp(cursor)?) } else { None };
-    Ok(ExemplarEntry { labels, value, timestamp })
+    let timestamp = if cursor.peek() == Some(b' ') {
+        Some(parse_openmetrics_timestamp(cursor)?)
+    } else {
+        None
+    };
+    Ok(ExemplarEntry {
+        labels,
+        value,
+        timestamp,
+    })
 }
 
 /// Parses a space followed by a float that ends at the next space or newline.

@@ -56,13 +56,25 @@ fn parse_comment_line<'a>(
     if keyword == "TYPE" {
         *kind = parse_metric_kind(text, b"untyped", false)
             .ok_or_else(|| cursor.syntax_error_at(start + 1, "invalid metric type"))?;
-        return Ok(Some(Entry::Type { family, kind: *kind }));
+        return Ok(Some(Entry::Type {
+            family,
+            kind: *kind,
+        }));
     }
     let raw = cursor.decode_utf8(start, text)?;
-    Ok(Some(Entry::Help { family, help: Escaped { raw, escapes_quotes: false } }))
+    Ok(Some(Entry::Help {
+        family,
+        help: Escaped {
+            raw,
+            escapes_quotes: false,
+        },
+    }))
 }
 
-fn parse_sample_line<'a>(cursor: &mut Cursor<'a>, kind: MetricKind) -> Result<Entry<'a>, DecodeError> {
+fn parse_sample_line<'a>(
+    cursor: &mut Cursor<'a>,
+    kind: MetricKind,
+) -> Result<Entry<'a>, DecodeError> {
     let start = cursor.position;
     let has_name = cursor.take_metric_name().is_some();
     let mut end = cursor.position;
@@ -103,11 +115,18 @@ fn parse_sample_line<'a>(cursor: &mut Cursor<'a>, kind: MetricKind) -> Result<En
         };
         return Err(cursor.syntax_error(expected));
     }
-    Ok(Entry::Series(SeriesEntry { series, kind, value, timestamp, exemplar: None }))
+    Ok(Entry::Series(SeriesEntry {
+        series,
+        kind,
+        value,
+        timestamp,
+        exemplar: None,
+    }))
 }
 
 fn parse_timestamp(cursor: &Cursor<'_>, start: usize, digits: &[u8]) -> Result<i64, DecodeError> {
-    let append_digit = |value: i64, digit: &u8| value.checked_mul(10)?.checked_add(i64::from(digit - b'0'));
+    let append_digit =
+        |value: i64, digit: &u8| value.checked_mul(10)?.checked_add(i64::from(digit - b'0'));
     digits
         .iter()
         .try_fold(0, append_digit)

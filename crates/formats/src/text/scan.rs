@@ -101,8 +101,10 @@ impl<'a> Cursor<'a> {
             return None;
         }
         let tail = &self.buf[start + 1..];
-        let length =
-            tail.iter().position(|b| CHAR_CLASSES[usize::from(*b)] & rest_class == 0).unwrap_or(tail.len());
+        let length = tail
+            .iter()
+            .position(|b| CHAR_CLASSES[usize::from(*b)] & rest_class == 0)
+            .unwrap_or(tail.len());
         self.position = start + 1 + length;
         Some(&self.buf[start..self.position])
     }
@@ -126,7 +128,10 @@ impl<'a> Cursor<'a> {
     #[inline]
     pub(super) fn take_until(&mut self, is_delimiter: impl Fn(u8) -> bool) -> &'a [u8] {
         let rest = &self.buf[self.position..];
-        let length = rest.iter().position(|b| is_delimiter(*b)).unwrap_or(rest.len());
+        let length = rest
+            .iter()
+            .position(|b| is_delimiter(*b))
+            .unwrap_or(rest.len());
         self.position += length;
         &rest[..length]
     }
@@ -135,7 +140,11 @@ impl<'a> Cursor<'a> {
     /// without advancing if there is no such string, it is unterminated, or it contains a newline
     /// or NUL that is not allowed.
     #[inline]
-    pub(super) fn take_quoted_string(&mut self, allow_newlines: bool, allow_nuls: bool) -> Option<&'a [u8]> {
+    pub(super) fn take_quoted_string(
+        &mut self,
+        allow_newlines: bool,
+        allow_nuls: bool,
+    ) -> Option<&'a [u8]> {
         if self.peek() != Some(b'"') {
             return None;
         }
@@ -228,14 +237,21 @@ impl<'a> Cursor<'a> {
     /// Parses the metric family name, quoted or unquoted, on a metadata line such as `# TYPE`.
     pub(super) fn parse_family_name(&mut self, keyword: &str) -> Result<Escaped<'a>, DecodeError> {
         let start = self.position;
-        let name = self.take_metric_name().or_else(|| self.take_quoted_string(true, false));
-        let name = name.ok_or_else(|| self.syntax_error(&format!("expected metric name after {keyword}")))?;
+        let name = self
+            .take_metric_name()
+            .or_else(|| self.take_quoted_string(true, false));
+        let name = name
+            .ok_or_else(|| self.syntax_error(&format!("expected metric name after {keyword}")))?;
         let raw = self.decode_utf8(start, name)?;
-        Ok(Escaped { raw, escapes_quotes: true })
+        Ok(Escaped {
+            raw,
+            escapes_quotes: true,
+        })
     }
 
     pub(super) fn decode_utf8(&self, start: usize, text: &'a [u8]) -> Result<&'a str, DecodeError> {
-        std::str::from_utf8(text).map_err(|_| self.syntax_error_at(start, "text is not a valid utf8 string"))
+        std::str::from_utf8(text)
+            .map_err(|_| self.syntax_error_at(start, "text is not a valid utf8 string"))
     }
 
     /// Parses `text` as a float. `start` is its offset, for error messages.
@@ -265,7 +281,10 @@ impl<'a> Cursor<'a> {
         } else {
             format!("{excerpt:?}")
         };
-        DecodeError::Text { line, problem: format!("{problem}, got {got}") }
+        DecodeError::Text {
+            line,
+            problem: format!("{problem}, got {got}"),
+        }
     }
 }
 

@@ -43,19 +43,34 @@ impl Template {
 
         hasher.update(&body[gap_start..]);
         let trailer_length = u32::try_from(body.len() - gap_start).ok()?;
-        Some(Self { gap_lengths: gap_lengths.into(), trailer_length, hash: hasher.digest128(), seed })
+        Some(Self {
+            gap_lengths: gap_lengths.into(),
+            trailer_length,
+            hash: hasher.digest128(),
+            seed,
+        })
     }
 
     /// Passes the values of `body` to `on_value` in order. Returns `false` if `body` differs from
     /// the template in more than its values, in which case the caller must discard them.
-    pub fn read_sample_values_if_matching(&self, body: &[u8], mut on_value: impl FnMut(f64)) -> bool {
+    pub fn read_sample_values_if_matching(
+        &self,
+        body: &[u8],
+        mut on_value: impl FnMut(f64),
+    ) -> bool {
         let mut hasher = Xxh3::with_seed(self.seed);
         let mut remaining = body;
         for length in &self.gap_lengths {
-            let Some((text, tail)) = remaining.split_at_checked(*length as usize) else { return false };
+            let Some((text, tail)) = remaining.split_at_checked(*length as usize) else {
+                return false;
+            };
             hasher.update(text);
-            let Some(end) = memchr::memchr(b'\n', tail) else { return false };
-            let Some(value) = parse_float(&tail[..end]) else { return false };
+            let Some(end) = memchr::memchr(b'\n', tail) else {
+                return false;
+            };
+            let Some(value) = parse_float(&tail[..end]) else {
+                return false;
+            };
             on_value(value);
             remaining = &tail[end..];
         }
@@ -98,7 +113,11 @@ mod tests {
     fn exposition_fast_path_requires_sample_lines_to_end_with_their_value() {
         let template = |body: &str, ends: &[u32]| Template::new(body.as_bytes(), ends).is_some();
         assert!(template("a 1\n", &[4]) && template("", &[]) && template("# b\na\t1\n#", &[8]));
-        assert!(!template("a 1", &[3]) && !template("a 1 \n", &[5]) && !template("a{b=\"c d\"}1\n", &[12]));
+        assert!(
+            !template("a 1", &[3])
+                && !template("a 1 \n", &[5])
+                && !template("a{b=\"c d\"}1\n", &[12])
+        );
     }
 
     #[test]
@@ -112,7 +131,10 @@ mod tests {
                 .then_some(values)
         };
 
-        assert_eq!(read("a -5e3\nb{c=\"d\"} 7.25\n# EOF\n"), Some(vec![-5000.0, 7.25]));
+        assert_eq!(
+            read("a -5e3\nb{c=\"d\"} 7.25\n# EOF\n"),
+            Some(vec![-5000.0, 7.25])
+        );
         for other in [
             "a 1\nb{c=\"e\"} 2\n# EOF\n",
             "a 1\nb{c=\"d\"} 2 3\n# EOF\n",
@@ -128,11 +150,15 @@ mod tests {
     }
 
     fn arbitrary_exposition_line() -> impl Strategy<Value = String> {
-        let value =
-            prop_oneof!["[0-9]{1,3}", "-?[0-9]{1,2}\\.[0-9]{1,2}", "[1-9]e[+-]?[0-9]", "NaN|\\+Inf|-Inf|x"];
+        let value = prop_oneof![
+            "[0-9]{1,3}",
+            "-?[0-9]{1,2}\\.[0-9]{1,2}",
+            "[1-9]e[+-]?[0-9]",
+            "NaN|\\+Inf|-Inf|x"
+        ];
         let series = "[ab]|[ab]\\{x=\"[ab ]\"\\}|\\{\"a\",b=\"c\"\\}";
-        let sample =
-            (series, "[ \t]{0,2}", value, " || 5|").prop_map(|(a, b, c, d)| format!("{a}{b}{c}{d}\n"));
+        let sample = (series, "[ \t]{0,2}", value, " || 5|")
+            .prop_map(|(a, b, c, d)| format!("{a}{b}{c}{d}\n"));
         prop_oneof![8 => sample, 1 => "# (TYPE|HELP) [ab] (counter|gauge)\n", 1 => "#? ?\n"]
     }
 

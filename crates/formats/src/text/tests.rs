@@ -27,12 +27,14 @@ fn parse_exposition_to_debug_lines(format: TextFormat, body: &[u8]) -> String {
 fn format_exposition_entry(entry: &Entry<'_>) -> String {
     match entry {
         Entry::Type { family, kind } => format!("type {} {}", family.to_unescaped(), kind.as_str()),
-        Entry::Help { family, help } => format!("help {} {:?}", family.to_unescaped(), help.to_unescaped()),
+        Entry::Help { family, help } => {
+            format!("help {} {:?}", family.to_unescaped(), help.to_unescaped())
+        }
         Entry::Unit { family, unit } => format!("unit {} {unit:?}", family.to_unescaped()),
         Entry::Series(entry) => {
             let mut builder = LabelsBuilder::new();
-            let labels =
-                decode_series_labels(entry.series, entry.kind, &mut builder).and_then(|()| builder.build());
+            let labels = decode_series_labels(entry.series, entry.kind, &mut builder)
+                .and_then(|()| builder.build());
             let mut out = match labels {
                 Ok(labels) => format!("{labels:?} {:?}", entry.value),
                 Err(error) => error.to_string(),
@@ -42,7 +44,10 @@ fn format_exposition_entry(entry: &Entry<'_>) -> String {
             }
             if let Some(exemplar) = entry.exemplar {
                 let exemplar = exemplar.decode(-1).unwrap();
-                out += &format!(" # {:?} {:?} @{}", exemplar.labels, exemplar.value, exemplar.timestamp);
+                out += &format!(
+                    " # {:?} {:?} @{}",
+                    exemplar.labels, exemplar.value, exemplar.timestamp
+                );
             }
             out
         }
@@ -104,12 +109,18 @@ fn prometheus_text_parser_accepts_valid_input() {
         "a{l=\"two\nlines\"} 1",
         &["{\"__name__\": \"a\", \"l\": \"two\\nlines\"} 1.0"],
     );
-    assert_prometheus_text_parses_to("n{a=\"abc\0\"} 1", &["{\"__name__\": \"n\", \"a\": \"abc\\0\"} 1.0"]);
+    assert_prometheus_text_parses_to(
+        "n{a=\"abc\0\"} 1",
+        &["{\"__name__\": \"n\", \"a\": \"abc\\0\"} 1.0"],
+    );
     assert_prometheus_text_parses_to(
         r#"{"utf.8 \"n\"", "l a"="é"} 1"#,
         &["{\"__name__\": \"utf.8 \\\"n\\\"\", \"l a\": \"é\"} 1.0"],
     );
-    assert_prometheus_text_parses_to(r#"{b="c", "name",} 1"#, &[r#"{"__name__": "name", "b": "c"} 1.0"#]);
+    assert_prometheus_text_parses_to(
+        r#"{b="c", "name",} 1"#,
+        &[r#"{"__name__": "name", "b": "c"} 1.0"#],
+    );
     assert_prometheus_text_parses_to(r#"a{"b"="c"} 1"#, &[r#"{"__name__": "a", "b": "c"} 1.0"#]);
     assert_prometheus_text_parses_to(r#"a{b="1",b="2"} 1"#, &["label name \"b\" appears twice"]);
 }
@@ -154,11 +165,20 @@ fn prometheus_text_parser_rejects_invalid_input() {
     assert_prometheus_text_parses_to("a", &["line 1: expected value after metric, got the end"]);
     assert_prometheus_text_parses_to(
         "b 1\na\nc 2",
-        &[r#"{"__name__": "b"} 1.0"#, "line 2: expected value after metric, got the end of the line"],
+        &[
+            r#"{"__name__": "b"} 1.0"#,
+            "line 2: expected value after metric, got the end of the line",
+        ],
     );
 
-    assert_prometheus_text_parses_to("a{b='c'} 1\n", &["line 1: expected label value, got \"'c'} 1\""]);
-    assert_prometheus_text_parses_to("a{b=\n", &["line 1: expected label value, got the end of the line"]);
+    assert_prometheus_text_parses_to(
+        "a{b='c'} 1\n",
+        &["line 1: expected label value, got \"'c'} 1\""],
+    );
+    assert_prometheus_text_parses_to(
+        "a{b=\n",
+        &["line 1: expected label value, got the end of the line"],
+    );
     assert_prometheus_text_parses_to(
         b"a{\xff=\"foo\"} 1\n",
         &["line 1: expected label name, got \"\u{fffd}=\\\"foo\\\"} 1\""],
@@ -167,14 +187,23 @@ fn prometheus_text_parser_rejects_invalid_input() {
         b"a{b=\"\xff\"} 1\n",
         &["line 1: invalid UTF-8 label value, got \"\\\"\u{fffd}\\\"} 1\""],
     );
-    assert_prometheus_text_parses_to(r#"{"a", "b = "c"}"#, &[r#"line 1: expected equal, got "c\"}""#]);
+    assert_prometheus_text_parses_to(
+        r#"{"a", "b = "c"}"#,
+        &[r#"line 1: expected equal, got "c\"}""#],
+    );
     assert_prometheus_text_parses_to(
         r#"{"a",b\nc="d"} 1"#,
         &[r#"line 1: expected equal, got "\\nc=\"d\"} 1""#],
     );
     assert_prometheus_text_parses_to("a true\n", &["line 1: invalid number, got \"true\""]);
-    assert_prometheus_text_parses_to("w{problem=\"", &["line 1: expected label value, got \"\\\"\""]);
-    assert_prometheus_text_parses_to("e{=\"\"} 0", &["line 1: expected label name, got \"=\\\"\\\"} 0\""]);
+    assert_prometheus_text_parses_to(
+        "w{problem=\"",
+        &["line 1: expected label value, got \"\\\"\""],
+    );
+    assert_prometheus_text_parses_to(
+        "e{=\"\"} 0",
+        &["line 1: expected label name, got \"=\\\"\\\"} 0\""],
+    );
     assert_prometheus_text_parses_to("{A}0", &["line 1: expected equal, got \"}0\""]);
 
     assert_prometheus_text_parses_to("foo 1_2\n", &["line 1: invalid number, got \"1_2\""]);
@@ -183,7 +212,10 @@ fn prometheus_text_parser_rejects_invalid_input() {
         "foo 0 1_2\n",
         &["line 1: expected next entry after timestamp, got \"_2\""],
     );
-    assert_prometheus_text_parses_to("foo 0 -1\n", &["line 1: expected timestamp or new record, got \"-1\""]);
+    assert_prometheus_text_parses_to(
+        "foo 0 -1\n",
+        &["line 1: expected timestamp or new record, got \"-1\""],
+    );
     assert_prometheus_text_parses_to(
         "foo 0 99999999999999999999\n",
         &["line 1: timestamp out of range, got \"99999999999999999999\""],
@@ -198,7 +230,10 @@ fn prometheus_text_parser_rejects_invalid_input() {
         r#"{"a","b"} 1"#,
         &[r#"line 1: metric name already set, got "\"a\",\"b\"} 1""#],
     );
-    assert_prometheus_text_parses_to(r#"a{"b"} 1"#, &[r#"line 1: metric name already set, got "\"b\"} 1""#]);
+    assert_prometheus_text_parses_to(
+        r#"a{"b"} 1"#,
+        &[r#"line 1: metric name already set, got "\"b\"} 1""#],
+    );
 
     assert_prometheus_text_parses_to(
         "# TYPE #\n#EOF\n",
@@ -212,7 +247,10 @@ fn prometheus_text_parser_rejects_invalid_input() {
         "# TYPE a  counter\n",
         &["line 1: invalid metric type, got \" counter\""],
     );
-    assert_prometheus_text_parses_to("# TYPE a info\n", &["line 1: invalid metric type, got \"info\""]);
+    assert_prometheus_text_parses_to(
+        "# TYPE a info\n",
+        &["line 1: invalid metric type, got \"info\""],
+    );
     assert_prometheus_text_parses_to(
         b"# HELP a \xff\n",
         &["line 1: text is not a valid utf8 string, got \" \u{fffd}\""],
@@ -235,10 +273,22 @@ fn prometheus_text_parser_rejects_invalid_input() {
         &["line 1: expected next entry after timestamp, got \"\\0\""],
     );
 
-    assert_prometheus_text_parses_to("\0a 1", &["line 1: expected a valid start token, got \"\\0a 1\""]);
-    assert_prometheus_text_parses_to("9a 1", &["line 1: expected a valid start token, got \"9a 1\""]);
-    assert_prometheus_text_parses_to("<html>", &["line 1: expected a valid start token, got \"<html>\""]);
-    assert_prometheus_text_parses_to("a{b=\"c\",,} 1", &["line 1: expected label name, got \",} 1\""]);
+    assert_prometheus_text_parses_to(
+        "\0a 1",
+        &["line 1: expected a valid start token, got \"\\0a 1\""],
+    );
+    assert_prometheus_text_parses_to(
+        "9a 1",
+        &["line 1: expected a valid start token, got \"9a 1\""],
+    );
+    assert_prometheus_text_parses_to(
+        "<html>",
+        &["line 1: expected a valid start token, got \"<html>\""],
+    );
+    assert_prometheus_text_parses_to(
+        "a{b=\"c\",,} 1",
+        &["line 1: expected label name, got \",} 1\""],
+    );
     assert_prometheus_text_parses_to("a{,} 1", &["line 1: expected label name, got \",} 1\""]);
 }
 
@@ -272,44 +322,103 @@ fn openmetrics_accepts_valid_input() {
         ],
     );
 
-    for kind in ["gauge", "histogram", "gaugehistogram", "info", "stateset", "unknown"] {
-        assert_openmetrics_parses_to(format!("# TYPE x {kind}\n# EOF"), &[&format!("type x {kind}")]);
+    for kind in [
+        "gauge",
+        "histogram",
+        "gaugehistogram",
+        "info",
+        "stateset",
+        "unknown",
+    ] {
+        assert_openmetrics_parses_to(
+            format!("# TYPE x {kind}\n# EOF"),
+            &[&format!("type x {kind}")],
+        );
     }
     assert_openmetrics_parses_to(
         "{\"http.status\",q=\"0.9\",a=\"b\"} 8.3\n# TYPE \"a b\" gauge\n# EOF\n",
-        &[r#"{"__name__": "http.status", "a": "b", "q": "0.9"} 8.3"#, "type a b gauge"],
+        &[
+            r#"{"__name__": "http.status", "a": "b", "q": "0.9"} 8.3"#,
+            "type a b gauge",
+        ],
     );
-    assert_openmetrics_parses_to("a{b=\"\0ss\",} nan\n# EOF\n", &[r#"{"__name__": "a", "b": "\0ss"} NaN"#]);
+    assert_openmetrics_parses_to(
+        "a{b=\"\0ss\",} nan\n# EOF\n",
+        &[r#"{"__name__": "a", "b": "\0ss"} NaN"#],
+    );
 }
 
 #[test]
 fn openmetrics_rejects_invalid_input() {
-    let assert_rejected = |body: &str, expected: &str| assert_openmetrics_parses_to(body, &[expected]);
+    let assert_rejected =
+        |body: &str, expected: &str| assert_openmetrics_parses_to(body, &[expected]);
 
     assert_rejected("", "line 1: data does not end with # EOF, got the end");
-    assert_rejected("\n", "line 1: expected a valid start token, got the end of the line");
+    assert_rejected(
+        "\n",
+        "line 1: expected a valid start token, got the end of the line",
+    );
     assert_rejected("metric", "line 1: expected value after metric, got the end");
-    assert_rejected("metric 1", "line 1: data does not end with # EOF, got the end");
-    assert_rejected("m 1 # {aa=\"bb\"} 4", "line 1: data does not end with # EOF, got the end");
+    assert_rejected(
+        "metric 1",
+        "line 1: data does not end with # EOF, got the end",
+    );
+    assert_rejected(
+        "m 1 # {aa=\"bb\"} 4",
+        "line 1: data does not end with # EOF, got the end",
+    );
     assert_openmetrics_parses_to(
         "metric 1\n",
-        &[r#"{"__name__": "metric"} 1.0"#, "line 2: data does not end with # EOF, got the end"],
+        &[
+            r#"{"__name__": "metric"} 1.0"#,
+            "line 2: data does not end with # EOF, got the end",
+        ],
     );
-    assert_rejected("a\n#EOF\n", "line 1: expected value after metric, got the end of the line");
-    assert_rejected(" a 1\n# EOF\n", "line 1: expected a valid start token, got \" a 1\"");
-    assert_rejected("9\n# EOF\n", "line 1: expected a valid start token, got \"9\"");
+    assert_rejected(
+        "a\n#EOF\n",
+        "line 1: expected value after metric, got the end of the line",
+    );
+    assert_rejected(
+        " a 1\n# EOF\n",
+        "line 1: expected a valid start token, got \" a 1\"",
+    );
+    assert_rejected(
+        "9\n# EOF\n",
+        "line 1: expected a valid start token, got \"9\"",
+    );
 
-    assert_rejected("# TYPE u untyped\n# EOF\n", "line 1: invalid metric type, got \"untyped\"");
-    assert_rejected("# TYPE c counter \n# EOF\n", "line 1: invalid metric type, got \"counter \"");
+    assert_rejected(
+        "# TYPE u untyped\n# EOF\n",
+        "line 1: invalid metric type, got \"untyped\"",
+    );
+    assert_rejected(
+        "# TYPE c counter \n# EOF\n",
+        "line 1: invalid metric type, got \"counter \"",
+    );
     assert_rejected(
         "#  TYPE c counter\n# EOF\n",
         "line 1: expected a valid start token, got \"#  TYPE c counter\"",
     );
-    assert_rejected("# a comment\n# EOF\n", "line 1: expected a valid start token, got \"# a comment\"");
-    assert_rejected("# TYPE \n# EOF\n", "line 1: expected metric name after TYPE, got the end of the line");
-    assert_rejected("# TYPE m\n# EOF\n", "line 1: expected text in TYPE, got the end of the line");
-    assert_rejected("# HELP m\n# EOF\n", "line 1: expected text in HELP, got the end of the line");
-    assert_rejected("# HELP m x", "line 1: data does not end with # EOF, got the end");
+    assert_rejected(
+        "# a comment\n# EOF\n",
+        "line 1: expected a valid start token, got \"# a comment\"",
+    );
+    assert_rejected(
+        "# TYPE \n# EOF\n",
+        "line 1: expected metric name after TYPE, got the end of the line",
+    );
+    assert_rejected(
+        "# TYPE m\n# EOF\n",
+        "line 1: expected text in TYPE, got the end of the line",
+    );
+    assert_rejected(
+        "# HELP m\n# EOF\n",
+        "line 1: expected text in HELP, got the end of the line",
+    );
+    assert_rejected(
+        "# HELP m x",
+        "line 1: data does not end with # EOF, got the end",
+    );
     assert_rejected(
         "# UNIT metric suffix\n",
         "line 1: unit not a suffix of metric \"metric\", got \"suffix\"",
@@ -319,30 +428,63 @@ fn openmetrics_rejects_invalid_input() {
         "line 1: unit not a suffix of metric \"metricsuffix\", got \"suffix\"",
     );
 
-    assert_rejected("a\t1\n# EOF\n", "line 1: expected value after metric, got \"\\t1\"");
+    assert_rejected(
+        "a\t1\n# EOF\n",
+        "line 1: expected value after metric, got \"\\t1\"",
+    );
     assert_rejected("a 1\t2\n# EOF\n", "line 1: invalid number, got \"1\\t2\"");
     assert_rejected("a 1 2 \n# EOF\n", "line 1: expected next entry, got \" \"");
-    assert_rejected("a 1 2 #\n# EOF\n", "line 1: expected next entry, got \" #\"");
+    assert_rejected(
+        "a 1 2 #\n# EOF\n",
+        "line 1: expected next entry, got \" #\"",
+    );
     assert_rejected("a 1  2\n# EOF\n", "line 1: expected timestamp, got \"  2\"");
     assert_rejected("a 1 1z\n# EOF\n", "line 1: invalid number, got \"1z\"");
-    assert_rejected("a 1 1 1\n# EOF\n", "line 1: expected next entry, got \" 1\"");
+    assert_rejected(
+        "a 1 1 1\n# EOF\n",
+        "line 1: expected next entry, got \" 1\"",
+    );
     assert_rejected("a 1 NaN\n", "line 1: invalid timestamp, got \" NaN\"");
     assert_rejected("a 1 -Inf\n", "line 1: invalid timestamp, got \" -Inf\"");
 
-    assert_rejected("# EOF\na 1", "line 2: unexpected data after # EOF, got \"a 1\"");
-    assert_rejected("# EOF\n\n", "line 2: unexpected data after # EOF, got the end of the line");
-    assert_rejected("# EOFa 1", "line 1: unexpected data after # EOF, got \"a 1\"");
+    assert_rejected(
+        "# EOF\na 1",
+        "line 2: unexpected data after # EOF, got \"a 1\"",
+    );
+    assert_rejected(
+        "# EOF\n\n",
+        "line 2: unexpected data after # EOF, got the end of the line",
+    );
+    assert_rejected(
+        "# EOFa 1",
+        "line 1: unexpected data after # EOF, got \"a 1\"",
+    );
 
     assert_rejected(
         "a{b=\"c\"d=\"e\"} 1\n# EOF\n",
         "line 1: expected comma or brace close, got \"d=\\\"e\\\"} 1\"",
     );
-    assert_rejected("a{b=\"c\", d=\"e\"} 1\n# EOF\n", "line 1: expected label name, got \" d=\\\"e\\\"} 1\"");
-    assert_rejected("a{b=\"c\",,d=\"e\"} 1\n# EOF\n", "line 1: expected label name, got \",d=\\\"e\\\"} 1\"");
-    assert_rejected("a{b=\"c\nd\"} 1\n# EOF\n", "line 1: expected label value, got \"\\\"c\"");
-    assert_rejected("{b=\"c\",} 1", "line 1: metric name not set, got \"{b=\\\"c\\\",} 1\"");
+    assert_rejected(
+        "a{b=\"c\", d=\"e\"} 1\n# EOF\n",
+        "line 1: expected label name, got \" d=\\\"e\\\"} 1\"",
+    );
+    assert_rejected(
+        "a{b=\"c\",,d=\"e\"} 1\n# EOF\n",
+        "line 1: expected label name, got \",d=\\\"e\\\"} 1\"",
+    );
+    assert_rejected(
+        "a{b=\"c\nd\"} 1\n# EOF\n",
+        "line 1: expected label value, got \"\\\"c\"",
+    );
+    assert_rejected(
+        "{b=\"c\",} 1",
+        "line 1: metric name not set, got \"{b=\\\"c\\\",} 1\"",
+    );
 
-    assert_rejected("m 1 # {aa=bb}\n# EOF\n", "line 1: expected label value, got \"bb}\"");
+    assert_rejected(
+        "m 1 # {aa=bb}\n# EOF\n",
+        "line 1: expected label value, got \"bb}\"",
+    );
     assert_rejected(
         "m 1 # {aa=\"bb\"}\n# EOF\n",
         "line 1: expected value after exemplar labels, got the end of the line",
@@ -353,9 +495,18 @@ fn openmetrics_rejects_invalid_input() {
         "m 1 # {aa=\"bb\",,cc=\"dd\"} 1",
         "line 1: expected label name, got \",cc=\\\"dd\\\"} 1\"",
     );
-    assert_rejected("m 1 # {aa=\"bb\"} 1_2", "line 1: invalid number, got \"1_2\"");
-    assert_rejected("m 1 # {aa=\"bb\"} 4 NaN", "line 1: invalid timestamp, got \" NaN\"");
-    assert_rejected("m 1 # {b=\"\0ss\"} 1\n", "line 1: expected label value, got \"\\\"\\0ss\\\"} 1\"");
+    assert_rejected(
+        "m 1 # {aa=\"bb\"} 1_2",
+        "line 1: invalid number, got \"1_2\"",
+    );
+    assert_rejected(
+        "m 1 # {aa=\"bb\"} 4 NaN",
+        "line 1: invalid timestamp, got \" NaN\"",
+    );
+    assert_rejected(
+        "m 1 # {b=\"\0ss\"} 1\n",
+        "line 1: expected label value, got \"\\\"\\0ss\\\"} 1\"",
+    );
     assert_rejected("# H", "line 1: expected a valid start token, got \"# H\"");
 }
 

@@ -158,7 +158,9 @@ impl TextWriter {
 /// line, units and exemplars are dropped, and unsupported types are mapped to the closest supported
 /// one. Fails if `body` cannot be parsed.
 pub fn openmetrics_to_text(body: &[u8]) -> Result<String, DecodeError> {
-    let mut writer = TextWriter { out: String::with_capacity(body.len()) };
+    let mut writer = TextWriter {
+        out: String::with_capacity(body.len()),
+    };
     let mut parser = Parser::new(body, TextFormat::OpenMetrics);
     // `HELP` may come before or after `TYPE`. The family's name depends on its type, so the help
     // text is held back until then.
@@ -168,9 +170,10 @@ pub fn openmetrics_to_text(body: &[u8]) -> Result<String, DecodeError> {
     while let Some(entry) = parser.next()? {
         match entry {
             Entry::Help { family, help } => {
-                if let Some((family, help)) = pending_help
-                    .replace((family.to_unescaped().into_owned(), help.to_unescaped().into_owned()))
-                    && !typed_families.contains(&family)
+                if let Some((family, help)) = pending_help.replace((
+                    family.to_unescaped().into_owned(),
+                    help.to_unescaped().into_owned(),
+                )) && !typed_families.contains(&family)
                 {
                     writer.write_family(&family, MetricKind::Unknown, &help);
                 }
@@ -211,6 +214,8 @@ fn prometheus_type_name(kind: MetricKind) -> &'static str {
 
 fn is_legacy_name(name: &str) -> bool {
     let mut bytes = name.bytes();
-    bytes.next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_' || b == b':')
+    bytes
+        .next()
+        .is_some_and(|b| b.is_ascii_alphabetic() || b == b'_' || b == b':')
         && bytes.all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b':')
 }

@@ -25,7 +25,10 @@ pub(super) struct XorColumn {
 
 impl XorColumn {
     pub(super) fn new(bits: u64) -> Self {
-        Self { bits, ..Self::default() }
+        Self {
+            bits,
+            ..Self::default()
+        }
     }
 }
 
@@ -72,7 +75,8 @@ impl<'a> BitReader<'a> {
     #[inline]
     pub(super) fn read_unary_prefix(&mut self, limit: u32) -> Result<u32, Problem> {
         let count = self.peek_64_bits().leading_ones().min(limit);
-        self.skip_bits(count + u32::from(count < limit)).map(|()| count)
+        self.skip_bits(count + u32::from(count < limit))
+            .map(|()| count)
     }
 
     pub(super) fn read_uvarint(&mut self) -> Result<u64, Problem> {
@@ -94,9 +98,16 @@ impl<'a> BitReader<'a> {
     /// Reads a number in −(2^(width−1) − 1) ..= 2^(width−1), the two's complement range shifted up
     /// by one.
     #[inline]
-    pub(super) fn read_signed_bits_with_shifted_range(&mut self, width: u32) -> Result<i64, Problem> {
+    pub(super) fn read_signed_bits_with_shifted_range(
+        &mut self,
+        width: u32,
+    ) -> Result<i64, Problem> {
         let value = self.read_bits(width)? as i64;
-        Ok(if (1..64).contains(&width) && value > 1 << (width - 1) { value - (1 << width) } else { value })
+        Ok(if (1..64).contains(&width) && value > 1 << (width - 1) {
+            value - (1 << width)
+        } else {
+            value
+        })
     }
 
     /// Reads a signed number of `width` bits in two's complement. `width` must not be 0.
@@ -139,8 +150,9 @@ impl<'a> BitReader<'a> {
             // field and is encoded as 0.
             let significant = if window & 63 == 0 { 64 } else { window & 63 };
             column.leading = window >> 6;
-            column.trailing =
-                (64 - column.leading).checked_sub(significant).ok_or("a float has more than 64 bits")?;
+            column.trailing = (64 - column.leading)
+                .checked_sub(significant)
+                .ok_or("a float has more than 64 bits")?;
         }
         column.bits ^= self.read_bits(64 - column.leading - column.trailing)? << column.trailing;
         Ok(())

@@ -35,7 +35,12 @@ pub fn decode_tsdb_chunk(
             };
             histograms::decode_histogram_chunk(&mut bits, kind, limit, &mut out)
         }
-        number => return Err(BlockError::Unsupported { what: "chunk encoding", number }),
+        number => {
+            return Err(BlockError::Unsupported {
+                what: "chunk encoding",
+                number,
+            });
+        }
     }
     .map_err(corruption_error_at(0))
 }
@@ -54,7 +59,11 @@ impl SampleSink<'_> {
         bits: u64,
         start: i64,
     ) -> Result<(), Problem> {
-        if (self.keep)(timestamp) { self.push_sample(timestamp, bits, start) } else { Ok(()) }
+        if (self.keep)(timestamp) {
+            self.push_sample(timestamp, bits, start)
+        } else {
+            Ok(())
+        }
     }
 
     /// Appends a histogram sample to the series. The caller must already have checked its timestamp
@@ -66,14 +75,20 @@ impl SampleSink<'_> {
         start: i64,
     ) -> Result<(), Problem> {
         self.push_sample(timestamp, 0, start)?;
-        self.into.histograms.push((self.into.timestamps.len() as u32 - 1, Arc::new(histogram)));
+        self.into
+            .histograms
+            .push((self.into.timestamps.len() as u32 - 1, Arc::new(histogram)));
         Ok(())
     }
 
     #[inline]
     fn push_sample(&mut self, timestamp: i64, bits: u64, start: i64) -> Result<(), Problem> {
         let data = &mut *self.into;
-        if data.timestamps.last().is_some_and(|last| *last >= timestamp) {
+        if data
+            .timestamps
+            .last()
+            .is_some_and(|last| *last >= timestamp)
+        {
             return Err("the timestamps of a series do not ascend");
         }
         if start != 0 || !data.starts.is_empty() {
@@ -120,7 +135,11 @@ pub(super) struct StartTimestampDecoder {
 
 impl StartTimestampDecoder {
     pub(super) fn new(header: u64) -> Self {
-        Self { is_first_known: header & 0x80 != 0, first_change: header & 0x7f, ..Self::default() }
+        Self {
+            is_first_known: header & 0x80 != 0,
+            first_change: header & 0x7f,
+            ..Self::default()
+        }
     }
 
     /// Reads the start timestamp of sample `index`, whose other fields were just read. Returns 0 if
@@ -148,7 +167,10 @@ fn decode_xor_chunk(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Resul
     let mut value = XorColumn::default();
     for index in 0..bits.read_bits(16)? {
         if index == 0 {
-            (time, value) = (DeltaColumn::new(bits.read_varint()?), XorColumn::new(bits.read_bits(64)?));
+            (time, value) = (
+                DeltaColumn::new(bits.read_varint()?),
+                XorColumn::new(bits.read_bits(64)?),
+            );
         } else {
             time.apply_delta_of_delta(if index == 1 {
                 bits.read_uvarint()? as i64
@@ -181,7 +203,10 @@ fn decode_xor2_chunk(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Resu
             first
         } else {
             let (delta_of_delta, value) = if index == 1 {
-                (bits.read_uvarint()? as i64, read_xor2_value(bits, &mut column)?)
+                (
+                    bits.read_uvarint()? as i64,
+                    read_xor2_value(bits, &mut column)?,
+                )
             } else {
                 read_xor2_sample(bits, &mut column)?
             };
@@ -200,7 +225,10 @@ fn decode_xor2_chunk(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Resu
 /// Reads the timestamp's delta of delta and the value of an XOR2 sample. From the third sample on,
 /// one prefix code selects the encoding of both.
 #[inline]
-fn read_xor2_sample(bits: &mut BitReader<'_>, column: &mut XorColumn) -> Result<(i64, u64), Problem> {
+fn read_xor2_sample(
+    bits: &mut BitReader<'_>,
+    column: &mut XorColumn,
+) -> Result<(i64, u64), Problem> {
     Ok(match bits.read_unary_prefix(5)? {
         0 => (0, column.bits),
         1 => {
@@ -209,7 +237,10 @@ fn read_xor2_sample(bits: &mut BitReader<'_>, column: &mut XorColumn) -> Result<
             (0, column.bits)
         }
         5 => (0, STALE_NAN_BITS),
-        ones => (bits.read_signed_bits([13, 20, 64][ones as usize - 2])?, read_xor2_value(bits, column)?),
+        ones => (
+            bits.read_signed_bits([13, 20, 64][ones as usize - 2])?,
+            read_xor2_value(bits, column)?,
+        ),
     })
 }
 

@@ -39,7 +39,9 @@ impl ReadAt for &[u8] {
     }
 
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        let found = self.get(offset as usize..).and_then(|rest| rest.get(..into.len()));
+        let found = self
+            .get(offset as usize..)
+            .and_then(|rest| rest.get(..into.len()));
         into.copy_from_slice(found.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
@@ -58,7 +60,12 @@ pub(super) struct ReadBuffer {
 
 impl ReadBuffer {
     pub(super) fn new(file_size: u64, read_ahead: u64) -> Self {
-        Self { file_size, read_ahead, offset: 0, bytes: Vec::new() }
+        Self {
+            file_size,
+            read_ahead,
+            offset: 0,
+            bytes: Vec::new(),
+        }
     }
 
     /// Returns `length` bytes at `offset`, reading from `file` unless they are buffered.
@@ -77,14 +84,22 @@ impl ReadBuffer {
 
         if offset < self.offset || offset + length > self.offset + self.bytes.len() as u64 {
             self.offset = offset;
-            self.bytes.resize(length.max(self.read_ahead).min(self.file_size - offset) as usize, 0);
-            file.read_at(offset, &mut self.bytes).inspect_err(|_| self.bytes.clear())?;
+            self.bytes.resize(
+                length.max(self.read_ahead).min(self.file_size - offset) as usize,
+                0,
+            );
+            file.read_at(offset, &mut self.bytes)
+                .inspect_err(|_| self.bytes.clear())?;
         }
         Ok(&self.bytes[(offset - self.offset) as usize..][..length as usize])
     }
 
     /// Reads the varint at `offset`, and returns it with the offset after it.
-    pub(super) fn read_varint(&mut self, file: &impl ReadAt, offset: u64) -> Result<(u64, u64), BlockError> {
+    pub(super) fn read_varint(
+        &mut self,
+        file: &impl ReadAt,
+        offset: u64,
+    ) -> Result<(u64, u64), BlockError> {
         let max_length = self.file_size.saturating_sub(offset).clamp(1, VARINT_BYTES);
         let read = varint::read_varint(self.read_bytes_at(file, offset, max_length)?);
         let (value, length) = read.map_err(|_| corruption_error_at(offset)("invalid length"))?;
@@ -98,8 +113,9 @@ impl ReadBuffer {
         offset: u64,
         length: u64,
     ) -> Result<&[u8], BlockError> {
-        let (body, checksum) =
-            self.read_bytes_at(file, offset, length.saturating_add(4))?.split_at(length as usize);
+        let (body, checksum) = self
+            .read_bytes_at(file, offset, length.saturating_add(4))?
+            .split_at(length as usize);
         if crc32c::crc32c(body).to_be_bytes() != checksum {
             return Err(corruption_error_at(offset)("checksum mismatch"));
         }
@@ -107,7 +123,11 @@ impl ReadBuffer {
     }
 
     /// Checks the magic number at the start of the file, and returns the version that follows it.
-    pub(super) fn read_version(&mut self, file: &impl ReadAt, magic: u32) -> Result<u8, BlockError> {
+    pub(super) fn read_version(
+        &mut self,
+        file: &impl ReadAt,
+        magic: u32,
+    ) -> Result<u8, BlockError> {
         let header = self.read_bytes_at(file, 0, 5)?;
         if header[..4] != magic.to_be_bytes() {
             return Err(corruption_error_at(0)("wrong magic number"));

@@ -1,4 +1,5 @@
-//! Decodes the four encodings of native histograms: integer or float counts, with or without start timestamps.
+//! Decodes the four encodings of native histograms: integer or float counts, with or without start
+//! timestamps.
 
 use model::histogram::{ResetHint, Span};
 use model::{Histogram, STALE_NAN_BITS};
@@ -37,15 +38,26 @@ pub(super) fn decode_histogram_chunk(
     let count_field = bits.read_bits(16)?;
     let flags_byte = bits.read_bits(8)?;
     let (count, reset_header, mut starts) = if encoding.has_starts {
-        (count_field & 0x3fff, count_field >> 14, StartTimestampDecoder::new(flags_byte))
+        (
+            count_field & 0x3fff,
+            count_field >> 14,
+            StartTimestampDecoder::new(flags_byte),
+        )
     } else {
-        (count_field, flags_byte >> 6, StartTimestampDecoder::default())
+        (
+            count_field,
+            flags_byte >> 6,
+            StartTimestampDecoder::default(),
+        )
     };
     if count == 0 {
         return Ok(());
     }
 
-    let layout = Histogram { integer: encoding.has_integer_counts, ..read_bucket_layout(bits)? };
+    let layout = Histogram {
+        integer: encoding.has_integer_counts,
+        ..read_bucket_layout(bits)?
+    };
     let positive_count = count_buckets_in_histogram_spans(&layout.positive_spans)?;
     let negative_count = count_buckets_in_histogram_spans(&layout.negative_spans)?;
     let columns = 2 + positive_count + negative_count;
@@ -83,7 +95,10 @@ pub(super) fn decode_histogram_chunk(
         }
 
         let histogram = if sum.bits == STALE_NAN_BITS {
-            Histogram { integer: encoding.has_integer_counts, ..Histogram::stale_marker() }
+            Histogram {
+                integer: encoding.has_integer_counts,
+                ..Histogram::stale_marker()
+            }
         } else {
             Histogram {
                 // Like Prometheus, ignore the header's reset hint for the first sample. It refers
@@ -155,9 +170,10 @@ impl Counts {
                 };
                 values[columns].iter().map(absolute).collect()
             }
-            Self::Floats(values) => {
-                values[columns].iter().map(|column| f64::from_bits(column.bits)).collect()
-            }
+            Self::Floats(values) => values[columns]
+                .iter()
+                .map(|column| f64::from_bits(column.bits))
+                .collect(),
         }
     }
 }
@@ -170,14 +186,21 @@ fn read_bucket_layout(bits: &mut BitReader<'_>) -> Result<Histogram, Problem> {
         // Any other byte encodes the zero threshold 2^(byte − 244).
         byte => f64::from_bits((byte + 1023 - 244) << 52),
     };
-    let schema = i8::try_from(bits.read_varbit()?).map_err(|_| "a histogram has an unknown schema")?;
+    let schema =
+        i8::try_from(bits.read_varbit()?).map_err(|_| "a histogram has an unknown schema")?;
     let positive_spans = read_length_prefixed_list(bits, read_histogram_bucket_span)?;
     let negative_spans = read_length_prefixed_list(bits, read_histogram_bucket_span)?;
 
-    let mut layout =
-        Histogram { zero_threshold, schema, positive_spans, negative_spans, ..Histogram::default() };
+    let mut layout = Histogram {
+        zero_threshold,
+        schema,
+        positive_spans,
+        negative_spans,
+        ..Histogram::default()
+    };
     if layout.has_custom_buckets() {
-        layout.custom_values = Some(read_length_prefixed_list(bits, read_custom_bucket_boundary)?.into());
+        layout.custom_values =
+            Some(read_length_prefixed_list(bits, read_custom_bucket_boundary)?.into());
     }
     Ok(layout)
 }
@@ -193,7 +216,10 @@ fn read_length_prefixed_list<T>(
 }
 
 fn read_histogram_bucket_span(bits: &mut BitReader<'_>) -> Result<Span, Problem> {
-    match (u32::try_from(bits.read_varbit_unsigned()?), i32::try_from(bits.read_varbit()?)) {
+    match (
+        u32::try_from(bits.read_varbit_unsigned()?),
+        i32::try_from(bits.read_varbit()?),
+    ) {
         (Ok(length), Ok(offset)) => Ok(Span { offset, length }),
         _ => Err("a histogram has an invalid span"),
     }

@@ -1,5 +1,5 @@
-//! The file `index`: the labels of each series and the positions of its chunks. Postings are not read, since an import
-//! visits every series anyway.
+//! The file `index`: the labels of each series and the positions of its chunks. Postings are not
+//! read, since an import visits every series anyway.
 
 use model::Labels;
 
@@ -63,21 +63,44 @@ impl<F: ReadAt> Index<F> {
         let mut scan = ReadBuffer::new(size, SCAN_AHEAD);
         match scan.read_version(&file, MAGIC)? {
             2 | 3 => {}
-            other => return Err(BlockError::Unsupported { what: "index version", number: other.into() }),
+            other => {
+                return Err(BlockError::Unsupported {
+                    what: "index version",
+                    number: other.into(),
+                });
+            }
         }
 
         let toc_offset = size.saturating_sub(TOC_BYTES + 4);
         let toc = scan.read_checksummed_record(&file, toc_offset, TOC_BYTES)?;
-        let sections: Vec<u64> = toc.as_chunks().0.iter().map(|offset| u64::from_be_bytes(*offset)).collect();
+        let sections: Vec<u64> = toc
+            .as_chunks()
+            .0
+            .iter()
+            .map(|offset| u64::from_be_bytes(*offset))
+            .collect();
         let start = sections[1];
         if sections.iter().any(|offset| *offset > toc_offset) || start == 0 {
-            return Err(corruption_error_at(toc_offset)("a section is outside the file"));
+            return Err(corruption_error_at(toc_offset)(
+                "a section is outside the file",
+            ));
         }
 
         // The table of contents lists an absent section with the offset 0.
-        let end = sections[2..].iter().copied().filter(|offset| *offset >= start).fold(toc_offset, u64::min);
+        let end = sections[2..]
+            .iter()
+            .copied()
+            .filter(|offset| *offset >= start)
+            .fold(toc_offset, u64::min);
         let symbols = Symbols::open(&file, &mut scan, sections[0])?;
-        Ok(Self { file, scan, lookup: ReadBuffer::new(size, LOOKUP_AHEAD), symbols, start, end })
+        Ok(Self {
+            file,
+            scan,
+            lookup: ReadBuffer::new(size, LOOKUP_AHEAD),
+            symbols,
+            start,
+            end,
+        })
     }
 
     /// Empties the symbol cache and sets its size limit to `bytes`. The initial limit is 0.
@@ -87,7 +110,11 @@ impl<F: ReadAt> Index<F> {
 
     /// Reads the series at `position` (initially 0) and advances `position`. Returns `false` after
     /// the last series.
-    pub fn next_series(&mut self, position: &mut u64, into: &mut SeriesEntry) -> Result<bool, BlockError> {
+    pub fn next_series(
+        &mut self,
+        position: &mut u64,
+        into: &mut SeriesEntry,
+    ) -> Result<bool, BlockError> {
         let offset = self.start.max(*position).next_multiple_of(ALIGNMENT);
         if offset >= self.end {
             return Ok(false);
@@ -98,8 +125,13 @@ impl<F: ReadAt> Index<F> {
 
     /// Reads the series with an `id` that [`Index::next_series`] has returned.
     pub fn read_series(&mut self, id: u64, into: &mut SeriesEntry) -> Result<(), BlockError> {
-        read_tsdb_index_series_entry(&self.file, &mut self.lookup, id.saturating_mul(ALIGNMENT), into)
-            .map(drop)
+        read_tsdb_index_series_entry(
+            &self.file,
+            &mut self.lookup,
+            id.saturating_mul(ALIGNMENT),
+            into,
+        )
+        .map(drop)
     }
 
     /// Resolves the labels of a series of this index.
@@ -135,8 +167,11 @@ fn read_tsdb_index_series_entry(
 ) -> Result<u64, BlockError> {
     let (length, body) = buffer.read_varint(file, offset)?;
     into.id = offset / ALIGNMENT;
-    parse_tsdb_index_series_entry(RecordReader(buffer.read_checksummed_record(file, body, length)?), into)
-        .map_err(corruption_error_at(offset))?;
+    parse_tsdb_index_series_entry(
+        RecordReader(buffer.read_checksummed_record(file, body, length)?),
+        into,
+    )
+    .map_err(corruption_error_at(offset))?;
     Ok(body + length + 4)
 }
 
@@ -147,7 +182,8 @@ fn parse_tsdb_index_series_entry(
     into.symbols.clear();
     into.chunks.clear();
     for _ in 0..fields.read_uvarint()? {
-        into.symbols.push([fields.read_uvarint()?, fields.read_uvarint()?]);
+        into.symbols
+            .push([fields.read_uvarint()?, fields.read_uvarint()?]);
     }
 
     let mut max_time = 0i64;

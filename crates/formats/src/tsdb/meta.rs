@@ -61,16 +61,23 @@ struct Downsample {
 impl Meta {
     /// Parses and validates the contents of a block's `meta.json`.
     pub fn parse(json: &[u8]) -> Result<Self, BlockError> {
-        let file: File = serde_json::from_slice(json).map_err(|error| BlockError::Meta(error.to_string()))?;
+        let file: File =
+            serde_json::from_slice(json).map_err(|error| BlockError::Meta(error.to_string()))?;
         if file.version != 1 {
-            return Err(BlockError::Unsupported { what: "block version", number: file.version });
+            return Err(BlockError::Unsupported {
+                what: "block version",
+                number: file.version,
+            });
         }
         if file.max_time < file.min_time {
             return Err(BlockError::Meta("maxTime is before minTime".to_owned()));
         }
 
         let thanos = file.thanos.unwrap_or_default();
-        let sources = file.compaction.sources.filter(|sources| !sources.is_empty());
+        let sources = file
+            .compaction
+            .sources
+            .filter(|sources| !sources.is_empty());
         Ok(Self {
             sources: sources.unwrap_or_else(|| vec![file.ulid.clone()]),
             ulid: file.ulid,

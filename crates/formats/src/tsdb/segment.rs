@@ -23,7 +23,10 @@ impl<F: ReadAt> Segment<F> {
         let mut buffer = ReadBuffer::new(file.size()?, READ_AHEAD);
         match buffer.read_version(&file, MAGIC)? {
             1 => Ok(Self { file, buffer }),
-            other => Err(BlockError::Unsupported { what: "segment version", number: other.into() }),
+            other => Err(BlockError::Unsupported {
+                what: "segment version",
+                number: other.into(),
+            }),
         }
     }
 
@@ -37,10 +40,17 @@ impl<F: ReadAt> Segment<F> {
     ) -> Result<(), BlockError> {
         let (length, body) = self.buffer.read_varint(&self.file, offset.into())?;
         // The stored length of a chunk excludes its encoding byte.
-        let chunk = self.buffer.read_checksummed_record(&self.file, body, length.saturating_add(1))?;
-        decode_tsdb_chunk(chunk[0].into(), &chunk[1..], limit, keep, into).map_err(|error| match error {
-            BlockError::Corrupt { problem, .. } => BlockError::Corrupt { offset: offset.into(), problem },
-            other => other,
+        let chunk =
+            self.buffer
+                .read_checksummed_record(&self.file, body, length.saturating_add(1))?;
+        decode_tsdb_chunk(chunk[0].into(), &chunk[1..], limit, keep, into).map_err(|error| {
+            match error {
+                BlockError::Corrupt { problem, .. } => BlockError::Corrupt {
+                    offset: offset.into(),
+                    problem,
+                },
+                other => other,
+            }
         })
     }
 }

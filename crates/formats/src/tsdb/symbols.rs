@@ -34,8 +34,16 @@ struct Group {
 impl Symbols {
     /// Opens the symbol table at offset `start` and verifies its checksum, reading it once through
     /// `scan`.
-    pub(super) fn open(file: &impl ReadAt, scan: &mut ReadBuffer, start: u64) -> Result<Self, BlockError> {
-        let big_endian = |bytes: &[u8]| bytes.iter().fold(0u64, |sum, byte| sum << 8 | u64::from(*byte));
+    pub(super) fn open(
+        file: &impl ReadAt,
+        scan: &mut ReadBuffer,
+        start: u64,
+    ) -> Result<Self, BlockError> {
+        let big_endian = |bytes: &[u8]| {
+            bytes
+                .iter()
+                .fold(0u64, |sum, byte| sum << 8 | u64::from(*byte))
+        };
         let header = scan.read_bytes_at(file, start, 8)?;
         let end = start + 4 + big_endian(&header[..4]);
         let count = big_endian(&header[4..]);
@@ -50,18 +58,30 @@ impl Symbols {
             let (length, text_offset) = scan.read_varint(file, offset)?;
             let next = text_offset.saturating_add(length);
             if next > end {
-                return Err(corruption_error_at(offset)("a symbol ends after the symbol table"));
+                return Err(corruption_error_at(offset)(
+                    "a symbol ends after the symbol table",
+                ));
             }
-            checksum = crc32c::crc32c_append(checksum, scan.read_bytes_at(file, offset, next - offset)?);
+            checksum =
+                crc32c::crc32c_append(checksum, scan.read_bytes_at(file, offset, next - offset)?);
             offset = next;
         }
 
         if offset != end || scan.read_bytes_at(file, end, 4)? != checksum.to_be_bytes() {
-            return Err(corruption_error_at(start)("checksum mismatch in the symbol table"));
+            return Err(corruption_error_at(start)(
+                "checksum mismatch in the symbol table",
+            ));
         }
         offsets.push(end);
         let buffer = ReadBuffer::new(scan.file_size, 0);
-        Ok(Self { count, offsets, buffer, cache: HashMap::new(), cached_bytes: 0, cache_limit: 0 })
+        Ok(Self {
+            count,
+            offsets,
+            buffer,
+            cache: HashMap::new(),
+            cached_bytes: 0,
+            cache_limit: 0,
+        })
     }
 
     /// Empties the symbol cache and sets its size limit to `bytes`.
@@ -71,7 +91,11 @@ impl Symbols {
 
     /// Returns symbol `index` with its length prefix, which matches the encoding in a label set.
     /// Returns `None` if there is no such symbol.
-    pub(super) fn get_symbol(&mut self, file: &impl ReadAt, index: u64) -> Result<Option<&[u8]>, BlockError> {
+    pub(super) fn get_symbol(
+        &mut self,
+        file: &impl ReadAt,
+        index: u64,
+    ) -> Result<Option<&[u8]>, BlockError> {
         if index >= self.count {
             return Ok(None);
         }
@@ -87,7 +111,8 @@ impl Symbols {
             Entry::Vacant(vacant) => {
                 let start = self.offsets[group_index];
                 let end = self.offsets[group_index + 1];
-                let group = Group::from_bytes(self.buffer.read_bytes_at(file, start, end - start)?);
+                let group =
+                    Group::from_bytes(self.buffer.read_bytes_at(file, start, end - start)?);
                 self.cached_bytes += group.bytes.len() + GROUP_OVERHEAD;
                 vacant.insert(group)
             }
@@ -106,6 +131,9 @@ impl Group {
             offset = (offset + header).saturating_add(length as usize);
             offsets.push(offset as u32);
         }
-        Self { bytes: bytes.to_vec(), offsets }
+        Self {
+            bytes: bytes.to_vec(),
+            offsets,
+        }
     }
 }

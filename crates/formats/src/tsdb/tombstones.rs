@@ -18,7 +18,10 @@ impl Tombstones {
         match ReadBuffer::new(file.len() as u64, 0).read_version(&file, MAGIC)? {
             1 => {}
             other => {
-                return Err(BlockError::Unsupported { what: "tombstones version", number: other.into() });
+                return Err(BlockError::Unsupported {
+                    what: "tombstones version",
+                    number: other.into(),
+                });
             }
         }
         Self::verify_and_parse_tombstones(&file[HEADER_BYTES..])
@@ -33,7 +36,11 @@ impl Tombstones {
         let mut fields = RecordReader(body);
         let mut tombstones = Vec::new();
         while !fields.0.is_empty() {
-            tombstones.push((fields.read_uvarint()?, fields.read_varint()?, fields.read_varint()?));
+            tombstones.push((
+                fields.read_uvarint()?,
+                fields.read_varint()?,
+                fields.read_varint()?,
+            ));
         }
         tombstones.sort_unstable();
         Ok(Self(tombstones))
@@ -45,7 +52,9 @@ impl Tombstones {
         let series_tombstones = &rest[..rest.partition_point(|tombstone| tombstone.0 == id)];
         move |timestamp| {
             range.contains(timestamp)
-                && !series_tombstones.iter().any(|(_, first, last)| (*first..=*last).contains(&timestamp))
+                && !series_tombstones
+                    .iter()
+                    .any(|(_, first, last)| (*first..=*last).contains(&timestamp))
         }
     }
 }

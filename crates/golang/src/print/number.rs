@@ -31,17 +31,25 @@ pub(super) fn push_integer(out: &mut String, number: i64, verb: Verb) {
     let (digits, prefix) = match verb.letter {
         'c' => return verb.append_padded_to_width(out, &character()),
         'q' => {
-            return verb
-                .append_padded_to_width(out, &quote_go_string_with_delimiter(&character(), '\'', verb.plus));
+            return verb.append_padded_to_width(
+                out,
+                &quote_go_string_with_delimiter(&character(), '\'', verb.plus),
+            );
         }
         'U' => {
             let digits = format!("{number:04X}");
-            let shown = as_char.filter(|c| verb.sharp && is_printable(*c)).map(|c| format!(" '{c}'"));
+            let shown = as_char
+                .filter(|c| verb.sharp && is_printable(*c))
+                .map(|c| format!(" '{c}'"));
             let zeros = zero_padding(verb.precision.unwrap_or(0), digits.len());
-            return verb
-                .push_padded_with_spaces(out, &format!("U+{zeros}{digits}{}", shown.unwrap_or_default()));
+            return verb.push_padded_with_spaces(
+                out,
+                &format!("U+{zeros}{digits}{}", shown.unwrap_or_default()),
+            );
         }
-        _ if number == 0 && verb.precision == Some(0) => return verb.push_padded_with_spaces(out, ""),
+        _ if number == 0 && verb.precision == Some(0) => {
+            return verb.push_padded_with_spaces(out, "");
+        }
         'b' => (format!("{magnitude:b}"), "0b"),
         'o' | 'O' => (format!("{magnitude:o}"), "0"),
         'x' => (format!("{magnitude:x}"), "0x"),
@@ -50,9 +58,17 @@ pub(super) fn push_integer(out: &mut String, number: i64, verb: Verb) {
     };
 
     let sign = sign_prefix(number < 0, verb);
-    let filled = if verb.zero && !verb.minus { verb.width.saturating_sub(sign.len()) } else { 0 };
+    let filled = if verb.zero && !verb.minus {
+        verb.width.saturating_sub(sign.len())
+    } else {
+        0
+    };
     let digits = zero_padding(verb.precision.unwrap_or(filled), digits.len()) + &digits;
-    let prefix = if verb.sharp && !(prefix == "0" && digits.starts_with('0')) { prefix } else { "" };
+    let prefix = if verb.sharp && !(prefix == "0" && digits.starts_with('0')) {
+        prefix
+    } else {
+        ""
+    };
     let octal = if verb.letter == 'O' { "0o" } else { "" };
     verb.push_padded_with_spaces(out, &format!("{sign}{octal}{prefix}{digits}"));
 }
@@ -66,7 +82,13 @@ pub(super) fn push_float(out: &mut String, number: f64, verb: Verb) {
         return verb.push_padded_with_spaces(out, &format!("{}NaN", sign_prefix(false, verb)));
     }
     if number.is_infinite() {
-        let sign = sign_prefix(number < 0.0, Verb { plus: verb.plus || !verb.space, ..verb });
+        let sign = sign_prefix(
+            number < 0.0,
+            Verb {
+                plus: verb.plus || !verb.space,
+                ..verb
+            },
+        );
         return verb.push_padded_with_spaces(out, &format!("{sign}Inf"));
     }
 
@@ -74,7 +96,9 @@ pub(super) fn push_float(out: &mut String, number: f64, verb: Verb) {
     let decimals = verb.precision.unwrap_or(6);
     let padding = || zero_padding(decimals, MAX_DIGITS);
     let mut text = match (verb.letter, verb.precision) {
-        ('f' | 'F', _) => format_float_with_fixed_decimals(magnitude, decimals.min(MAX_DIGITS)) + &padding(),
+        ('f' | 'F', _) => {
+            format_float_with_fixed_decimals(magnitude, decimals.min(MAX_DIGITS)) + &padding()
+        }
         ('e' | 'E', _) => {
             let (digits, power) = scientific_digits_and_exponent(magnitude, decimals);
             format!("{digits}{}e{power:+03}", padding())
@@ -96,17 +120,33 @@ pub(super) fn push_float(out: &mut String, number: f64, verb: Verb) {
     }
 
     let sign = sign_prefix(number.is_sign_negative(), verb);
-    let zeros = zero_padding(if verb.zero && !verb.minus { verb.width } else { 0 }, sign.len() + text.len());
+    let zeros = zero_padding(
+        if verb.zero && !verb.minus {
+            verb.width
+        } else {
+            0
+        },
+        sign.len() + text.len(),
+    );
     verb.append_padded_to_width(out, &format!("{sign}{zeros}{text}"));
 }
 
 /// Applies the `#` flag to a formatted float: always adds a decimal point, and for `%g` and `%x`
 /// adds trailing zeros up to the precision.
 fn apply_go_alternate_format_flag(text: &str, verb: Verb) -> String {
-    let exponent = if matches!(verb.letter, 'x' | 'X') { 'p' } else { 'e' };
+    let exponent = if matches!(verb.letter, 'x' | 'X') {
+        'p'
+    } else {
+        'e'
+    };
     let (digits, exponent) = text.split_at(text.find(exponent).unwrap_or(text.len()));
-    let wanted = if "vgGx".contains(verb.letter) { verb.precision.unwrap_or(6) } else { 0 };
-    let present = digits.trim_start_matches(['0', '.']).replace('.', "").len() + usize::from(digits == "0");
+    let wanted = if "vgGx".contains(verb.letter) {
+        verb.precision.unwrap_or(6)
+    } else {
+        0
+    };
+    let present =
+        digits.trim_start_matches(['0', '.']).replace('.', "").len() + usize::from(digits == "0");
     let point = if digits.contains('.') { "" } else { "." };
     format!("{digits}{point}{}{exponent}", zero_padding(wanted, present))
 }
@@ -129,14 +169,21 @@ pub(crate) fn format_significant_digits(magnitude: f64, precision: usize) -> Str
     if power < -4 || power >= precision as i64 {
         return format!("{}e{power:+03}", trim(&digits));
     }
-    trim(&format_float_with_fixed_decimals(magnitude, (precision as i64 - 1 - power) as usize))
+    trim(&format_float_with_fixed_decimals(
+        magnitude,
+        (precision as i64 - 1 - power) as usize,
+    ))
 }
 
 /// Returns the 53-bit mantissa of a float, and the power of two of its highest bit.
 fn binary_mantissa_and_exponent(magnitude: f64) -> (u64, i64) {
     let exponent = (magnitude.to_bits() >> 52) as i64;
     let fraction = magnitude.to_bits() & ((1 << 52) - 1);
-    if exponent == 0 { (fraction, -1022) } else { (fraction | 1 << 52, exponent - 1023) }
+    if exponent == 0 {
+        (fraction, -1022)
+    } else {
+        (fraction | 1 << 52, exponent - 1023)
+    }
 }
 
 /// Formats a non-negative float in hexadecimal, such as `0x1.8p+01`.
@@ -152,7 +199,8 @@ fn format_hex_float(magnitude: f64, precision: Option<usize>) -> String {
     if let Some(digits @ 0..13) = precision {
         // Round the mantissa to the requested number of hexadecimal digits, with ties to even.
         let dropped = 52 - 4 * digits;
-        mantissa = (mantissa + (1 << (dropped - 1)) - 1 + (mantissa >> dropped & 1)) >> dropped << dropped;
+        mantissa =
+            (mantissa + (1 << (dropped - 1)) - 1 + (mantissa >> dropped & 1)) >> dropped << dropped;
         if mantissa >> 53 == 1 {
             (mantissa, power) = (mantissa >> 1, power + 1);
         }
@@ -160,6 +208,13 @@ fn format_hex_float(magnitude: f64, precision: Option<usize>) -> String {
 
     let digits = format!("{:013x}", mantissa & ((1 << 52) - 1));
     let digits = digits.trim_end_matches('0');
-    let digits = format!("{digits}{}", zero_padding(precision.unwrap_or(0), digits.len()));
-    format!("0x{}{}{digits}p{power:+03}", mantissa >> 52, if digits.is_empty() { "" } else { "." })
+    let digits = format!(
+        "{digits}{}",
+        zero_padding(precision.unwrap_or(0), digits.len())
+    );
+    format!(
+        "0x{}{}{digits}p{power:+03}",
+        mantissa >> 52,
+        if digits.is_empty() { "" } else { "." }
+    )
 }

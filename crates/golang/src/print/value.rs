@@ -11,7 +11,14 @@ pub(super) fn push_formatted_sprintf_argument(out: &mut String, value: &Value, v
         _ if out.len() > MAX_OUTPUT_BYTES => {}
         (Value::Nil, 'v' | 'T') => verb.append_padded_to_width(out, "<nil>"),
         (Value::Nil, letter) => out.push_str(&format!("%!{letter}(<nil>)")),
-        (_, 'T') => push_formatted_string(out, value.type_name(), Verb { letter: 's', ..verb }),
+        (_, 'T') => push_formatted_string(
+            out,
+            value.type_name(),
+            Verb {
+                letter: 's',
+                ..verb
+            },
+        ),
         // Template values have no memory address that `%p` could print.
         (_, 'p' | 'w') => push_bad_verb_error(out, value, verb),
         (Value::List(_), _) if verb.go_syntax && value.as_bytes().is_some() => {
@@ -47,7 +54,14 @@ fn push_value_ignoring_go_stringers(out: &mut String, value: &Value, verb: Verb)
 
 fn push_bad_verb_error(out: &mut String, value: &Value, verb: Verb) {
     out.push_str(&format!("%!{}({}=", verb.letter, value.type_name()));
-    push_value_ignoring_go_stringers(out, value, Verb { letter: 'v', ..verb });
+    push_value_ignoring_go_stringers(
+        out,
+        value,
+        Verb {
+            letter: 'v',
+            ..verb
+        },
+    );
     out.push(')');
 }
 
@@ -62,7 +76,11 @@ fn push_value_formatted_by_go_type(
     let is_string_verb = matches!(verb.letter, 's' | 'q' | 'x' | 'X');
     match value {
         _ if out.len() > MAX_OUTPUT_BYTES => {}
-        Value::Nil => out.push_str(if verb.go_syntax { "interface {}(nil)" } else { "<nil>" }),
+        Value::Nil => out.push_str(if verb.go_syntax {
+            "interface {}(nil)"
+        } else {
+            "<nil>"
+        }),
         Value::Bool(flag) if matches!(verb.letter, 'v' | 't') => {
             verb.append_padded_to_width(out, &flag.to_string())
         }
@@ -70,14 +88,24 @@ fn push_value_formatted_by_go_type(
             push_formatted_string(out, text, verb);
         }
         Value::Named(BYTE, byte) if verb.go_syntax => {
-            number::push_integer(out, *byte, Verb { letter: 'x', sharp: true, ..verb });
+            number::push_integer(
+                out,
+                *byte,
+                Verb {
+                    letter: 'x',
+                    sharp: true,
+                    ..verb
+                },
+            );
         }
         Value::Int(number) | Value::Named(_, number) | Value::Duration(number)
             if "vdboOxXcqU".contains(verb.letter) =>
         {
             number::push_integer(out, *number, verb);
         }
-        Value::Float(number) if number::is_float_verb(verb) => number::push_float(out, *number, verb),
+        Value::Float(number) if number::is_float_verb(verb) => {
+            number::push_float(out, *number, verb)
+        }
         Value::Complex(real, imaginary) if number::is_float_verb(verb) => {
             out.push('(');
             number::push_float(out, *real, verb);
@@ -87,11 +115,25 @@ fn push_value_formatted_by_go_type(
         // Go would print the private fields of a time or a location here; this prints a readable
         // form instead.
         Value::Time(time) if verb.letter == 'v' => {
-            let text = if verb.go_syntax { time.to_go_syntax() } else { time.to_go_string() };
-            push_formatted_string(out, &text, Verb { letter: 's', ..verb });
+            let text = if verb.go_syntax {
+                time.to_go_syntax()
+            } else {
+                time.to_go_string()
+            };
+            push_formatted_string(
+                out,
+                &text,
+                Verb {
+                    letter: 's',
+                    ..verb
+                },
+            );
         }
-        Value::Location(location) if verb.letter == 'v' => push_formatted_string(out, location.name(), verb),
-        Value::List(_) if is_string_verb && let Some(bytes) = value.as_bytes() => match verb.letter {
+        Value::Location(location) if verb.letter == 'v' => {
+            push_formatted_string(out, location.name(), verb)
+        }
+        Value::List(_) if is_string_verb && let Some(bytes) = value.as_bytes() => match verb.letter
+        {
             'x' | 'X' => push_hex(out, &bytes, verb),
             _ => push_formatted_string(out, &decode_utf8_lossy(&bytes), verb),
         },
@@ -100,21 +142,31 @@ fn push_value_formatted_by_go_type(
                 push_element(out, item, verb)
             });
         }
-        Value::Map(map) => {
-            push_formatted_collection(out, value, verb, ["map[", "]"], &map.entries, |out, (key, item)| {
+        Value::Map(map) => push_formatted_collection(
+            out,
+            value,
+            verb,
+            ["map[", "]"],
+            &map.entries,
+            |out, (key, item)| {
                 push_element(out, &Value::new_text(key), verb);
                 out.push(':');
                 push_element(out, item, verb);
-            })
-        }
-        Value::Struct(record) => {
-            push_formatted_collection(out, value, verb, ["{", "}"], &record.fields, |out, field| {
+            },
+        ),
+        Value::Struct(record) => push_formatted_collection(
+            out,
+            value,
+            verb,
+            ["{", "}"],
+            &record.fields,
+            |out, field| {
                 if verb.field_names || verb.go_syntax {
                     out.extend([field.name, ":"]);
                 }
                 push_element(out, &field.value, verb);
-            })
-        }
+            },
+        ),
         _ => push_bad_verb_error(out, value, verb),
     }
 }
@@ -127,7 +179,11 @@ fn push_formatted_collection<T>(
     parts: impl IntoIterator<Item = T>,
     push_part: impl Fn(&mut String, T),
 ) {
-    let (open, separator, close) = if verb.go_syntax { ("{", ", ", "}") } else { (open, " ", close) };
+    let (open, separator, close) = if verb.go_syntax {
+        ("{", ", ", "}")
+    } else {
+        (open, " ", close)
+    };
     if verb.go_syntax {
         out.push_str(collection.type_name().trim_start_matches('*'));
     }
@@ -145,9 +201,12 @@ fn push_formatted_string(out: &mut String, text: &str, verb: Verb) {
         return push_hex(out, text.as_bytes(), verb);
     }
 
-    let end = verb.precision.and_then(|precision| text.char_indices().nth(precision));
+    let end = verb
+        .precision
+        .and_then(|precision| text.char_indices().nth(precision));
     let text = end.map_or(text, |(end, _)| &text[..end]);
-    let needs_escapes = |c: char| c.is_ascii_control() && c != '\t' || matches!(c, '`' | '\u{feff}');
+    let needs_escapes =
+        |c: char| c.is_ascii_control() && c != '\t' || matches!(c, '`' | '\u{feff}');
     if verb.letter != 'q' && !(verb.letter == 'v' && verb.go_syntax) {
         verb.append_padded_to_width(out, text);
     } else if verb.sharp && !text.contains(needs_escapes) {
@@ -159,9 +218,17 @@ fn push_formatted_string(out: &mut String, text: &str, verb: Verb) {
 
 fn push_hex(out: &mut String, bytes: &[u8], verb: Verb) {
     let mut text = String::new();
-    for (index, byte) in bytes.iter().take(verb.precision.unwrap_or(usize::MAX)).enumerate() {
+    for (index, byte) in bytes
+        .iter()
+        .take(verb.precision.unwrap_or(usize::MAX))
+        .enumerate()
+    {
         text.push_str(if verb.space && index > 0 { " " } else { "" });
-        text.push_str(if verb.sharp && (verb.space || index == 0) { "0x" } else { "" });
+        text.push_str(if verb.sharp && (verb.space || index == 0) {
+            "0x"
+        } else {
+            ""
+        });
         text.push_str(&format!("{byte:02x}"));
     }
     if verb.letter == 'X' {

@@ -16,7 +16,9 @@ const TWO_ANY: &[Param] = &[Param::Any, Param::Any];
 /// Returns the signature of the built-in function `name`, if there is one.
 pub(super) fn builtin_signature(name: &str) -> Option<Signature> {
     Some(match name {
-        "and" | "or" | "call" | "eq" | "index" | "slice" => Signature::with_variadic_params(TWO_ANY),
+        "and" | "or" | "call" | "eq" | "index" | "slice" => {
+            Signature::with_variadic_params(TWO_ANY)
+        }
         "ne" | "lt" | "le" | "gt" | "ge" => Signature::with_fixed_params(TWO_ANY),
         "len" | "not" => Signature::with_fixed_params(ANY),
         "html" | "js" | "urlquery" | "print" | "println" => Signature::with_variadic_params(ANY),
@@ -39,31 +41,43 @@ pub(super) fn template_call_of_non_function_error(word: Option<&Word>, callee: &
 }
 
 /// Calls a built-in function other than `and`, `or` and `call`.
-pub(super) fn call_template_builtin_function(name: &str, arguments: &[Value]) -> Result<Value, String> {
+pub(super) fn call_template_builtin_function(
+    name: &str,
+    arguments: &[Value],
+) -> Result<Value, String> {
     let bool = |result: Result<bool, String>| result.map(Value::Bool);
     match (name, arguments) {
         ("eq", [first, others @ ..]) => bool(evaluate_template_eq_function(first, others)),
-        ("ne", [first, second]) => {
-            bool(evaluate_template_eq_function(first, std::slice::from_ref(second)).map(|result| !result))
-        }
+        ("ne", [first, second]) => bool(
+            evaluate_template_eq_function(first, std::slice::from_ref(second))
+                .map(|result| !result),
+        ),
         ("lt", [first, second]) => {
             bool(compare_template_values(first, second).map(|o| o == Some(Ordering::Less)))
         }
         ("ge", [first, second]) => {
             bool(compare_template_values(first, second).map(|o| o != Some(Ordering::Less)))
         }
-        ("le", [first, second]) => bool(compare_template_values(first, second).map(is_less_or_equal)),
-        ("gt", [first, second]) => bool(compare_template_values(first, second).map(|o| !is_less_or_equal(o))),
+        ("le", [first, second]) => {
+            bool(compare_template_values(first, second).map(is_less_or_equal))
+        }
+        ("gt", [first, second]) => {
+            bool(compare_template_values(first, second).map(|o| !is_less_or_equal(o)))
+        }
         ("index", [item, indexes @ ..]) => builtin_index(item, indexes),
         ("slice", [item, indexes @ ..]) => builtin_slice(item, indexes),
         ("len", [item]) => builtin_len(item),
         ("not", [value]) => Ok(Value::Bool(!value.is_truthy())),
         ("html", values) => Ok(escape_html(&join_template_args_for_escaping(values)).into()),
         ("js", values) => Ok(escape_js(&join_template_args_for_escaping(values)).into()),
-        ("urlquery", values) => Ok(crate::query_escape(&join_template_args_for_escaping(values)).into()),
+        ("urlquery", values) => {
+            Ok(crate::query_escape(&join_template_args_for_escaping(values)).into())
+        }
         ("print", values) => Ok(sprint(values).into()),
         ("println", values) => Ok(sprintln(values).into()),
-        ("printf", [layout, values @ ..]) => Ok(sprintf(layout.as_text().unwrap_or_default(), values).into()),
+        ("printf", [layout, values @ ..]) => {
+            Ok(sprintf(layout.as_text().unwrap_or_default(), values).into())
+        }
         _ => Err(format!("{name} does not accept these arguments")),
     }
 }
@@ -74,8 +88,13 @@ fn is_less_or_equal(order: Option<Ordering>) -> bool {
 
 /// Joins the arguments of `html`, `js` and `urlquery` into the string to escape.
 pub(super) fn join_template_args_for_escaping(values: &[Value]) -> String {
-    let printable =
-        |value: &Value| if matches!(value, Value::Nil) { "<no value>".into() } else { value.clone() };
+    let printable = |value: &Value| {
+        if matches!(value, Value::Nil) {
+            "<no value>".into()
+        } else {
+            value.clone()
+        }
+    };
     match values {
         [value] => format_value(&printable(value)),
         _ => sprint(&values.iter().map(printable).collect::<Vec<_>>()),
@@ -83,7 +102,11 @@ pub(super) fn join_template_args_for_escaping(values: &[Value]) -> String {
 }
 
 fn incompatible_comparison_types_error(first: &Value, second: &Value) -> String {
-    format!("incompatible types for comparison: {} and {}", first.type_name(), second.type_name())
+    format!(
+        "incompatible types for comparison: {} and {}",
+        first.type_name(),
+        second.type_name()
+    )
 }
 
 fn evaluate_template_eq_function(first: &Value, others: &[Value]) -> Result<bool, String> {
@@ -164,7 +187,9 @@ fn compare_template_values(first: &Value, second: &Value) -> Result<Option<Order
     }
     match (first, second) {
         (Float(a), Float(b)) => Ok(a.partial_cmp(b)),
-        (Bool(_), Bool(_)) | (Complex(..), Complex(..)) => Err("invalid type for comparison".into()),
+        (Bool(_), Bool(_)) | (Complex(..), Complex(..)) => {
+            Err("invalid type for comparison".into())
+        }
         _ if !is_bool_number_or_string(first) || !is_bool_number_or_string(second) => {
             Err("invalid type for comparison".into())
         }
@@ -174,12 +199,17 @@ fn compare_template_values(first: &Value, second: &Value) -> Result<Option<Order
 
 fn template_value_to_slice_index(index: &Value, max: usize) -> Result<usize, String> {
     match index {
-        Value::Int(number) | Value::Named(_, number) | Value::Duration(number) => usize::try_from(*number)
-            .ok()
-            .filter(|n| *n <= max)
-            .ok_or_else(|| format!("index out of range: {number}")),
+        Value::Int(number) | Value::Named(_, number) | Value::Duration(number) => {
+            usize::try_from(*number)
+                .ok()
+                .filter(|n| *n <= max)
+                .ok_or_else(|| format!("index out of range: {number}"))
+        }
         Value::Nil => Err("cannot index slice/array with nil".into()),
-        other => Err(format!("cannot index slice/array with type {}", other.type_name())),
+        other => Err(format!(
+            "cannot index slice/array with type {}",
+            other.type_name()
+        )),
     }
 }
 
@@ -193,13 +223,21 @@ fn builtin_index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
         item = match &item {
             Value::List(list) => {
                 let position = template_value_to_slice_index(index, list.items.len())?;
-                list.items.get(position).cloned().ok_or("reflect: slice index out of range")?
+                list.items
+                    .get(position)
+                    .cloned()
+                    .ok_or("reflect: slice index out of range")?
             }
             Value::Text(text) | Value::Markup(_, text) => {
                 let position = template_value_to_slice_index(index, text.len())?;
                 Value::Named(
                     BYTE,
-                    i64::from(*text.as_bytes().get(position).ok_or("reflect: string index out of range")?),
+                    i64::from(
+                        *text
+                            .as_bytes()
+                            .get(position)
+                            .ok_or("reflect: string index out of range")?,
+                    ),
                 )
             }
             Value::Map(map) => match index {
@@ -209,7 +247,12 @@ fn builtin_index(item: &Value, indexes: &[Value]) -> Result<Value, String> {
                     .cloned()
                     .unwrap_or_else(|| zero_value_for_missing_map_key(map.kind)),
                 Value::Nil => return Err("value is nil; should be of type string".into()),
-                other => return Err(format!("value has type {}; should be string", other.type_name())),
+                other => {
+                    return Err(format!(
+                        "value has type {}; should be string",
+                        other.type_name()
+                    ));
+                }
             },
             Value::Nil => return Err("index of nil pointer".into()),
             other => return Err(format!("can't index item of type {}", other.type_name())),
@@ -231,7 +274,9 @@ fn builtin_slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     };
 
     let bound = |number: usize, default: usize| {
-        indexes.get(number).map_or(Ok(default), |index| template_value_to_slice_index(index, len))
+        indexes.get(number).map_or(Ok(default), |index| {
+            template_value_to_slice_index(index, len)
+        })
     };
     let start = bound(0, 0)?;
     let end = bound(1, len)?;
@@ -245,7 +290,8 @@ fn builtin_slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     match item {
         Value::List(list) => Ok(Value::new_list(list.kind, list.items[start..end].to_vec())),
         other => {
-            let text = decode_utf8_lossy(&other.as_text().unwrap_or_default().as_bytes()[start..end]);
+            let text =
+                decode_utf8_lossy(&other.as_text().unwrap_or_default().as_bytes()[start..end]);
             Ok(if let Value::Markup(kind, _) = other {
                 Value::Markup(*kind, text.into())
             } else {
@@ -294,7 +340,9 @@ fn escape_js(text: &str) -> String {
             '\\' => out.write_str("\\\\"),
             '\'' => out.write_str("\\'"),
             '"' => out.write_str("\\\""),
-            '<' | '>' | '&' | '=' | '\0'..=' ' if c != ' ' => write!(out, "\\u{:04X}", u32::from(c)),
+            '<' | '>' | '&' | '=' | '\0'..=' ' if c != ' ' => {
+                write!(out, "\\u{:04X}", u32::from(c))
+            }
             _ if c.is_ascii() || model::regex::is_printable(c) => out.write_char(c),
             _ => write!(out, "\\u{:04X}", u32::from(c)),
         };

@@ -1,7 +1,8 @@
-//! For [`Mode::Escaped`](super::Mode::Escaped): tracks which `<` come from the template's own string constants, through
-//! variables, collections and functions.
+//! For [`Mode::Escaped`](super::Mode::Escaped): tracks which `<` come from the template's own
+//! string constants, through variables, collections and functions.
 //!
-//! Such a `<` is represented by a Unicode noncharacter, the mark. Functions always compute their result from the real strings.
+//! Such a `<` is represented by a Unicode noncharacter, the mark. Functions always compute their
+//! result from the real strings.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,18 +19,31 @@ pub(super) type Function<'a> = dyn Fn(&[Value]) -> Result<Value, String> + 'a;
 
 /// Returns the value of a string constant, with each `<` replaced by [`CONSTANT_BRACKET`].
 pub(super) fn mark_angle_brackets_in_template_constant(constant: &Arc<str>) -> Value {
-    if constant.contains('<') { constant.replace('<', MARK).into() } else { Value::Text(constant.clone()) }
+    if constant.contains('<') {
+        constant.replace('<', MARK).into()
+    } else {
+        Value::Text(constant.clone())
+    }
 }
 
 /// Applies `escape` to `text`, except for each [`CONSTANT_BRACKET`], which becomes an unescaped
 /// `<`.
-pub(super) fn escape_except_template_constant_brackets(text: &str, escape: fn(&str) -> String) -> String {
-    text.split(CONSTANT_BRACKET).map(escape).collect::<Vec<_>>().join("<")
+pub(super) fn escape_except_template_constant_brackets(
+    text: &str,
+    escape: fn(&str) -> String,
+) -> String {
+    text.split(CONSTANT_BRACKET)
+        .map(escape)
+        .collect::<Vec<_>>()
+        .join("<")
 }
 
 /// Replaces each [`CONSTANT_BRACKET`] in a value that does not come from the template with U+FFFD,
 /// so that the value cannot forge an unescaped `<`.
-pub(super) fn sanitize_forged_angle_bracket_marks(value: &Value, budget: &Budget) -> Result<Value, String> {
+pub(super) fn sanitize_forged_angle_bracket_marks(
+    value: &Value,
+    budget: &Budget,
+) -> Result<Value, String> {
     replace_template_constant_bracket_marks(value, "\u{fffd}", budget)
 }
 
@@ -79,23 +93,37 @@ fn replace_template_constant_bracket_marks(
     }
 
     budget.charge_template_execution_steps(1 + value.approximate_size() / 8)?;
-    let replace_in = |value: &Value| replace_template_constant_bracket_marks(value, replacement, budget);
+    let replace_in =
+        |value: &Value| replace_template_constant_bracket_marks(value, replacement, budget);
     Ok(match value {
         Value::Text(text) => text.replace(CONSTANT_BRACKET, replacement).into(),
-        Value::Markup(kind, text) => Value::Markup(*kind, text.replace(CONSTANT_BRACKET, replacement).into()),
-        Value::List(list) => {
-            Value::new_list(list.kind, list.items.iter().map(replace_in).collect::<Result<_, _>>()?)
+        Value::Markup(kind, text) => {
+            Value::Markup(*kind, text.replace(CONSTANT_BRACKET, replacement).into())
         }
-        Value::Map(map) => {
-            let entries = map
-                .entries
+        Value::List(list) => Value::new_list(
+            list.kind,
+            list.items
                 .iter()
-                .map(|(key, item)| Ok((key.replace(CONSTANT_BRACKET, replacement), replace_in(item)?)));
-            Value::new_map(map.kind, entries.collect::<Result<BTreeMap<_, _>, String>>()?)
+                .map(replace_in)
+                .collect::<Result<_, _>>()?,
+        ),
+        Value::Map(map) => {
+            let entries = map.entries.iter().map(|(key, item)| {
+                Ok((
+                    key.replace(CONSTANT_BRACKET, replacement),
+                    replace_in(item)?,
+                ))
+            });
+            Value::new_map(
+                map.kind,
+                entries.collect::<Result<BTreeMap<_, _>, String>>()?,
+            )
         }
         Value::Struct(record) => {
-            let fields =
-                record.fields.iter().map(|field| Ok((field.name, field.json, replace_in(&field.value)?)));
+            let fields = record
+                .fields
+                .iter()
+                .map(|field| Ok((field.name, field.json, replace_in(&field.value)?)));
             Value::new_struct(record.kind, fields.collect::<Result<_, String>>()?)
         }
         _ => value.clone(),

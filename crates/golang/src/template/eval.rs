@@ -54,21 +54,49 @@ impl<'a> Exec<'a> {
         match &word.kind {
             WordKind::Function(name) => {
                 frame.current_node = ErrorNode::Word(word);
-                return self.eval_function(frame, dot, name, ErrorNode::Command(command), arguments, piped);
+                return self.eval_function(
+                    frame,
+                    dot,
+                    name,
+                    ErrorNode::Command(command),
+                    arguments,
+                    piped,
+                );
             }
             WordKind::Field(names) => {
                 frame.current_node = ErrorNode::Word(word);
-                return self.eval_field_chain(frame, dot, dot.clone(), names, word, (arguments, piped));
+                return self.eval_field_chain(
+                    frame,
+                    dot,
+                    dot.clone(),
+                    names,
+                    word,
+                    (arguments, piped),
+                );
             }
             WordKind::Variable(names) if names.len() > 1 => {
                 frame.current_node = ErrorNode::Word(word);
                 let receiver = self.lookup_variable(frame, &names[0])?;
-                return self.eval_field_chain(frame, dot, receiver, &names[1..], word, (arguments, piped));
+                return self.eval_field_chain(
+                    frame,
+                    dot,
+                    receiver,
+                    &names[1..],
+                    word,
+                    (arguments, piped),
+                );
             }
             WordKind::Chain(inner, names) => {
                 frame.current_node = ErrorNode::Word(word);
                 let receiver = self.eval_operand(frame, dot, inner)?;
-                return self.eval_field_chain(frame, dot, receiver, names, word, (arguments, piped));
+                return self.eval_field_chain(
+                    frame,
+                    dot,
+                    receiver,
+                    names,
+                    word,
+                    (arguments, piped),
+                );
             }
             WordKind::Variable(names) => {
                 frame.current_node = ErrorNode::Word(word);
@@ -81,7 +109,8 @@ impl<'a> Exec<'a> {
             frame.current_node = ErrorNode::Word(word);
         }
         if !arguments.is_empty() || piped.is_some() {
-            return frame.error_at_current_node(format!("can't give argument to non-function {word}"));
+            return frame
+                .error_at_current_node(format!("can't give argument to non-function {word}"));
         }
         if matches!(word.kind, WordKind::Nil) {
             return frame.error_at_current_node("nil is not a command");
@@ -90,14 +119,24 @@ impl<'a> Exec<'a> {
     }
 
     fn lookup_variable(&self, frame: &Frame<'a>, name: &str) -> ExecResult<Value> {
-        match frame.variables.iter().rev().find(|(declared, _)| *declared == name) {
+        match frame
+            .variables
+            .iter()
+            .rev()
+            .find(|(declared, _)| *declared == name)
+        {
             Some((_, value)) => Ok(value.clone()),
             None => frame.error_at_current_node(format!("undefined variable: {name}")),
         }
     }
 
     /// Evaluates a single operand of a command. A function or method is called without arguments.
-    fn eval_operand(&mut self, frame: &mut Frame<'a>, dot: &Value, word: &'a Word) -> ExecResult<Value> {
+    fn eval_operand(
+        &mut self,
+        frame: &mut Frame<'a>,
+        dot: &Value,
+        word: &'a Word,
+    ) -> ExecResult<Value> {
         frame.current_node = ErrorNode::Word(word);
         match &word.kind {
             WordKind::Dot => Ok(dot.clone()),
@@ -149,13 +188,25 @@ impl<'a> Exec<'a> {
         let mut is_boxed = false;
         for (index, name) in names.iter().enumerate() {
             if is_boxed && matches!(receiver, Value::Nil) {
-                return frame.error_at_current_node(format!("nil pointer evaluating interface {{}}.{name}"));
+                return frame.error_at_current_node(format!(
+                    "nil pointer evaluating interface {{}}.{name}"
+                ));
             }
-            let field_arguments =
-                if index + 1 == names.len() { std::mem::take(&mut arguments) } else { (&[][..], None) };
-            let Some(field) = self.eval_field(frame, dot, &receiver, name, word, field_arguments)? else {
-                let kind = if is_boxed { "interface {}" } else { receiver.type_name() };
-                return frame.error_at_current_node(format!("can't evaluate field {name} in type {kind}"));
+            let field_arguments = if index + 1 == names.len() {
+                std::mem::take(&mut arguments)
+            } else {
+                (&[][..], None)
+            };
+            let Some(field) =
+                self.eval_field(frame, dot, &receiver, name, word, field_arguments)?
+            else {
+                let kind = if is_boxed {
+                    "interface {}"
+                } else {
+                    receiver.type_name()
+                };
+                return frame
+                    .error_at_current_node(format!("can't evaluate field {name} in type {kind}"));
             };
             is_boxed = matches!(&receiver, Value::Map(map) if !map.kind.has_string_elements);
             receiver = field;
@@ -185,13 +236,24 @@ impl<'a> Exec<'a> {
             )?;
             values.insert(0, receiver.clone());
             return self
-                .call_template_function_with_limits(frame, name, ErrorNode::Word(word), &values, &|args| {
-                    method(&args[0], &args[1..])
-                })
+                .call_template_function_with_limits(
+                    frame,
+                    name,
+                    ErrorNode::Word(word),
+                    &values,
+                    &|args| method(&args[0], &args[1..]),
+                )
                 .map(Some);
         }
         if let Some(message) = methods::uncallable_template_method_error(receiver, name) {
-            self.eval_arguments(frame, dot, name, Signature::with_fixed_params(&[]), arguments, piped)?;
+            self.eval_arguments(
+                frame,
+                dot,
+                name,
+                Signature::with_fixed_params(&[]),
+                arguments,
+                piped,
+            )?;
             return frame.error_at_current_node(message);
         }
 
@@ -201,12 +263,15 @@ impl<'a> Exec<'a> {
             Value::Map(_) if has_arguments => {
                 frame.error_at_current_node(format!("{name} is not a method but has arguments"))
             }
-            Value::Map(map) => Ok(Some(
-                map.entries.get(name).cloned().unwrap_or_else(|| zero_value_for_missing_map_key(map.kind)),
-            )),
+            Value::Map(map) => {
+                Ok(Some(map.entries.get(name).cloned().unwrap_or_else(|| {
+                    zero_value_for_missing_map_key(map.kind)
+                })))
+            }
             _ => match receiver.get_struct_field(name) {
-                Some(_) if has_arguments => frame
-                    .error_at_current_node(format!("{name} has arguments but cannot be invoked as function")),
+                Some(_) if has_arguments => frame.error_at_current_node(format!(
+                    "{name} has arguments but cannot be invoked as function"
+                )),
                 field => Ok(field.cloned()),
             },
         }
@@ -223,8 +288,10 @@ impl<'a> Exec<'a> {
     ) -> ExecResult<Value> {
         let custom_signature = self.functions.function_signature(name);
         let Some(signature) = custom_signature.or_else(|| builtins::builtin_signature(name)) else {
-            return frame
-                .error_at_current_node(format!("{} is not a defined function", quote_go_string(name)));
+            return frame.error_at_current_node(format!(
+                "{} is not a defined function",
+                quote_go_string(name)
+            ));
         };
         if custom_signature.is_none() && matches!(name, "and" | "or") {
             return self.eval_and_or(frame, dot, name == "or", arguments, piped);
@@ -237,19 +304,16 @@ impl<'a> Exec<'a> {
         )?;
         let functions = self.functions;
         let budget = self.budget;
-        self.call_template_function_with_limits(
-            frame,
-            name,
-            node,
-            &values,
-            &|values| match custom_signature {
+        self.call_template_function_with_limits(frame, name, node, &values, &|values| {
+            match custom_signature {
                 Some(_) => functions.call_function(name, values, budget),
-                None if name == "call" => {
-                    Err(builtins::template_call_of_non_function_error(arguments.first(), &values[0]))
-                }
+                None if name == "call" => Err(builtins::template_call_of_non_function_error(
+                    arguments.first(),
+                    &values[0],
+                )),
                 None => builtins::call_template_builtin_function(name, values),
-            },
-        )
+            }
+        })
     }
 
     /// Evaluates `and` or `or`, stopping at the first argument that decides the result.
@@ -263,8 +327,9 @@ impl<'a> Exec<'a> {
     ) -> ExecResult<Value> {
         if arguments.is_empty() && piped.is_none() {
             let name = if is_or { "or" } else { "and" };
-            return frame
-                .error_at_current_node(format!("wrong number of args for {name}: want at least 1 got 0"));
+            return frame.error_at_current_node(format!(
+                "wrong number of args for {name}: want at least 1 got 0"
+            ));
         }
 
         let mut value = Value::Nil;
@@ -288,9 +353,11 @@ impl<'a> Exec<'a> {
         function: &constants::Function<'_>,
     ) -> ExecResult<Value> {
         let result = match self.mode {
-            Mode::Escaped(_) => {
-                constants::call_template_function_keeping_bracket_marks(function, arguments, self.budget)
-            }
+            Mode::Escaped(_) => constants::call_template_function_keeping_bracket_marks(
+                function,
+                arguments,
+                self.budget,
+            ),
             Mode::Text | Mode::Html => function(arguments),
         };
 
@@ -342,7 +409,13 @@ impl<'a> Exec<'a> {
             ));
         }
 
-        let param = |index: usize| params.get(index).or(params.last()).copied().unwrap_or(Param::Any);
+        let param = |index: usize| {
+            params
+                .get(index)
+                .or(params.last())
+                .copied()
+                .unwrap_or(Param::Any)
+        };
         let mut values = Vec::with_capacity(count);
         for (index, word) in words.iter().enumerate() {
             values.push(self.eval_argument(frame, dot, param(index), word)?);
@@ -367,24 +440,27 @@ impl<'a> Exec<'a> {
             (WordKind::Nil, _) => {
                 frame.error_at_current_node(format!("cannot assign nil to {}", param.type_name()))
             }
-            (WordKind::Bool(_) | WordKind::Number(_) | WordKind::Text { .. }, _) => match (&word.kind, param)
-            {
-                (WordKind::Text { .. }, Param::Text) => self.eval_operand(frame, dot, word),
-                (WordKind::Number(number), Param::Int) if number.int.is_some() => {
-                    Ok(Value::Int(number.int.unwrap_or_default()))
+            (WordKind::Bool(_) | WordKind::Number(_) | WordKind::Text { .. }, _) => {
+                match (&word.kind, param) {
+                    (WordKind::Text { .. }, Param::Text) => self.eval_operand(frame, dot, word),
+                    (WordKind::Number(number), Param::Int) if number.int.is_some() => {
+                        Ok(Value::Int(number.int.unwrap_or_default()))
+                    }
+                    (WordKind::Number(number), Param::Duration) if number.int.is_some() => {
+                        Ok(Value::Duration(number.int.unwrap_or_default()))
+                    }
+                    (_, Param::Text) => {
+                        frame.error_at_current_node(format!("expected string; found {word}"))
+                    }
+                    (_, Param::Int | Param::Duration) => {
+                        frame.error_at_current_node(format!("expected integer; found {word}"))
+                    }
+                    _ => frame.error_at_current_node(format!(
+                        "can't handle {word} for arg of type {}",
+                        param.type_name()
+                    )),
                 }
-                (WordKind::Number(number), Param::Duration) if number.int.is_some() => {
-                    Ok(Value::Duration(number.int.unwrap_or_default()))
-                }
-                (_, Param::Text) => frame.error_at_current_node(format!("expected string; found {word}")),
-                (_, Param::Int | Param::Duration) => {
-                    frame.error_at_current_node(format!("expected integer; found {word}"))
-                }
-                _ => frame.error_at_current_node(format!(
-                    "can't handle {word} for arg of type {}",
-                    param.type_name()
-                )),
-            },
+            }
             _ => {
                 let value = self.eval_operand(frame, dot, word)?;
                 check_argument_type(frame, value, param)
@@ -413,5 +489,9 @@ fn check_argument_type(frame: &Frame<'_>, value: Value, param: Param) -> ExecRes
 
 /// Returns the value of a missing map key, as with Go's option `missingkey=zero`.
 pub(super) fn zero_value_for_missing_map_key(kind: &crate::Kind) -> Value {
-    if kind.has_string_elements { Value::new_text("") } else { Value::Nil }
+    if kind.has_string_elements {
+        Value::new_text("")
+    } else {
+        Value::Nil
+    }
 }

@@ -12,7 +12,11 @@ use crate::value::Value;
 pub(super) enum ErrorNode<'a> {
     Unknown,
     Action(&'a Pipe),
-    Template { offset: usize, name: &'a str, pipe: Option<&'a Pipe> },
+    Template {
+        offset: usize,
+        name: &'a str,
+        pipe: Option<&'a Pipe>,
+    },
     Pipe(&'a Pipe),
     Command(&'a Command),
     Word(&'a Word),
@@ -45,15 +49,24 @@ pub(super) struct Exec<'a> {
 pub(super) type ExecResult<T> = Result<T, Box<TemplateError>>;
 
 impl Frame<'_> {
-    pub(super) fn error_at_current_node<T>(&self, message: impl std::fmt::Display) -> ExecResult<T> {
+    pub(super) fn error_at_current_node<T>(
+        &self,
+        message: impl std::fmt::Display,
+    ) -> ExecResult<T> {
         let (offset, node) = match self.current_node {
             ErrorNode::Unknown => {
-                return Err(Box::new(TemplateError(format!("template: {}: {message}", self.tree.name))));
+                return Err(Box::new(TemplateError(format!(
+                    "template: {}: {message}",
+                    self.tree.name
+                ))));
             }
             ErrorNode::Action(pipe) => (pipe.offset, format!("{{{{{pipe}}}}}")),
             ErrorNode::Template { offset, name, pipe } => {
                 let pipe = pipe.map(|pipe| format!(" {pipe}")).unwrap_or_default();
-                (offset, format!("{{{{template {}{pipe}}}}}", quote_go_string(name)))
+                (
+                    offset,
+                    format!("{{{{template {}{pipe}}}}}", quote_go_string(name)),
+                )
             }
             ErrorNode::Pipe(pipe) => (pipe.offset, pipe.to_string()),
             ErrorNode::Command(command) => (command.0[0].offset, command.to_string()),
@@ -61,11 +74,18 @@ impl Frame<'_> {
         };
         let position = self.tree.source.format_position(offset);
         let name = quote_go_string(&self.tree.name);
-        Err(Box::new(TemplateError(format!("template: {position}: executing {name} at <{node}>: {message}"))))
+        Err(Box::new(TemplateError(format!(
+            "template: {position}: executing {name} at <{node}>: {message}"
+        ))))
     }
 
     pub(super) fn assign_variable(&mut self, name: &str, value: Value) -> ExecResult<()> {
-        let Some(variable) = self.variables.iter_mut().rev().find(|(declared, _)| *declared == name) else {
+        let Some(variable) = self
+            .variables
+            .iter_mut()
+            .rev()
+            .find(|(declared, _)| *declared == name)
+        else {
             return self.error_at_current_node(format!("undefined variable: {name}"));
         };
         variable.1 = value;
@@ -75,12 +95,20 @@ impl Frame<'_> {
 
 impl<'a> Exec<'a> {
     pub(super) fn execute_template_tree(&mut self, tree: &'a Tree, data: &Value) -> ExecResult<()> {
-        let mut frame =
-            Frame { tree, variables: vec![("$", data.clone())], current_node: ErrorNode::Unknown };
-        self.execute_template_nodes(&mut frame, data, &tree.root).map(drop)
+        let mut frame = Frame {
+            tree,
+            variables: vec![("$", data.clone())],
+            current_node: ErrorNode::Unknown,
+        };
+        self.execute_template_nodes(&mut frame, data, &tree.root)
+            .map(drop)
     }
 
-    pub(super) fn consume_template_step_budget(&self, frame: &Frame<'a>, steps: u64) -> ExecResult<()> {
+    pub(super) fn consume_template_step_budget(
+        &self,
+        frame: &Frame<'a>,
+        steps: u64,
+    ) -> ExecResult<()> {
         self.budget
             .charge_template_execution_steps(steps)
             .or_else(|message| frame.error_at_current_node(message))
@@ -89,7 +117,8 @@ impl<'a> Exec<'a> {
     pub(super) fn enter_nesting_level(&mut self, frame: &Frame<'a>) -> ExecResult<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return frame.error_at_current_node(format!("exceeded maximum template depth ({MAX_DEPTH})"));
+            return frame
+                .error_at_current_node(format!("exceeded maximum template depth ({MAX_DEPTH})"));
         }
         self.consume_template_step_budget(frame, 1)
     }
@@ -124,27 +153,41 @@ impl<'a> Exec<'a> {
         match node {
             Node::Text(text) => self.write_output(frame, text)?,
             Node::Action(pipe) => self.execute_template_action(frame, dot, pipe, &[])?,
-            Node::Escaped(pipe, escapers) => self.execute_template_action(frame, dot, pipe, escapers)?,
+            Node::Escaped(pipe, escapers) => {
+                self.execute_template_action(frame, dot, pipe, escapers)?
+            }
             Node::Break(_) => return Ok(ControlFlow::Break),
             Node::Continue(_) => return Ok(ControlFlow::Continue),
             Node::If(branch) | Node::With(branch) | Node::Range(branch) => {
                 let scope = frame.variables.len();
                 let flow = match node {
                     Node::Range(_) => self.execute_range_action(frame, dot, branch),
-                    _ => self.execute_if_or_with_action(frame, dot, branch, matches!(node, Node::With(_))),
+                    _ => self.execute_if_or_with_action(
+                        frame,
+                        dot,
+                        branch,
+                        matches!(node, Node::With(_)),
+                    ),
                 };
                 frame.variables.truncate(scope);
                 return flow;
             }
             Node::Template { offset, name, pipe } => {
-                frame.current_node = ErrorNode::Template { offset: *offset, name, pipe: pipe.as_ref() };
+                frame.current_node = ErrorNode::Template {
+                    offset: *offset,
+                    name,
+                    pipe: pipe.as_ref(),
+                };
                 let Some(tree) = self.library.find_template(name) else {
-                    return frame
-                        .error_at_current_node(format!("template {} not defined", quote_go_string(name)));
+                    return frame.error_at_current_node(format!(
+                        "template {} not defined",
+                        quote_go_string(name)
+                    ));
                 };
                 self.enter_nesting_level(frame)?;
-                let data =
-                    pipe.as_ref().map_or(Ok(Value::Nil), |pipe| self.eval_pipeline(frame, dot, pipe))?;
+                let data = pipe
+                    .as_ref()
+                    .map_or(Ok(Value::Nil), |pipe| self.eval_pipeline(frame, dot, pipe))?;
                 self.execute_template_tree(tree, &data)?;
                 self.depth -= 1;
             }
@@ -193,9 +236,10 @@ impl<'a> Exec<'a> {
         };
 
         match self.mode {
-            Mode::Escaped(escape) => {
-                self.write_output(frame, &constants::escape_except_template_constant_brackets(text, escape))
-            }
+            Mode::Escaped(escape) => self.write_output(
+                frame,
+                &constants::escape_except_template_constant_brackets(text, escape),
+            ),
             Mode::Text | Mode::Html => self.write_output(frame, text),
         }
     }
@@ -211,7 +255,11 @@ impl<'a> Exec<'a> {
         for (pipe, list) in &branch.arms {
             let value = self.eval_pipeline(frame, dot, pipe)?;
             if value.is_truthy() {
-                return self.execute_template_nodes(frame, if sets_dot { &value } else { dot }, list);
+                return self.execute_template_nodes(
+                    frame,
+                    if sets_dot { &value } else { dot },
+                    list,
+                );
             }
         }
         self.execute_template_nodes(frame, dot, &branch.otherwise)
@@ -234,8 +282,12 @@ impl<'a> Exec<'a> {
             is_empty = false;
             // The last variable of the `range` gets the element; the variable before it, if any,
             // gets the key.
-            for (from_end, (name, value)) in
-                pipe.declared.iter().rev().zip([element.clone(), key]).enumerate()
+            for (from_end, (name, value)) in pipe
+                .declared
+                .iter()
+                .rev()
+                .zip([element.clone(), key])
+                .enumerate()
             {
                 match pipe.is_assignment {
                     true => frame.assign_variable(name, value)?,
@@ -252,7 +304,9 @@ impl<'a> Exec<'a> {
         }
 
         // In Go, a `break` in the `else` of a range ends only that range.
-        if is_empty && self.execute_template_nodes(frame, dot, &branch.otherwise)? == ControlFlow::Continue {
+        if is_empty
+            && self.execute_template_nodes(frame, dot, &branch.otherwise)? == ControlFlow::Continue
+        {
             return Ok(ControlFlow::Continue);
         }
         Ok(ControlFlow::Next)
@@ -267,12 +321,17 @@ fn iterate_template_range_elements(
     Ok(match (value, value.as_integer()) {
         (Value::Nil, _) => Box::new(std::iter::empty()),
         (Value::List(list), _) => Box::new((0..).map(Value::Int).zip(list.items.iter().cloned())),
-        (Value::Map(map), _) => {
-            Box::new(map.entries.iter().map(|(key, item)| (Value::new_text(key), item.clone())))
-        }
+        (Value::Map(map), _) => Box::new(
+            map.entries
+                .iter()
+                .map(|(key, item)| (Value::new_text(key), item.clone())),
+        ),
         (_, None) => return Err(format!("range can't iterate over {}", format_value(value))),
         _ if variable_count > 1 => {
-            return Err(format!("can't use {} to iterate over more than one variable", format_value(value)));
+            return Err(format!(
+                "can't use {} to iterate over more than one variable",
+                format_value(value)
+            ));
         }
         (_, Some(count)) => Box::new((0..count).map(move |number| match value {
             Value::Named(kind, _) => (Value::Nil, Value::Named(kind, number)),

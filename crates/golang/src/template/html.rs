@@ -1,8 +1,9 @@
 //! The contextual escaping of `html/template`.
 //!
-//! Before execution, the text of the templates determines the context of every action: `context` defines the contexts, and
-//! `markup`, `script` and `style` move between them. `text` rewrites the literal text, and `escaper` escapes values. A template
-//! that is called in several contexts is rewritten once for each.
+//! Before execution, the text of the templates determines the context of every action: `context`
+//! defines the contexts, and `markup`, `script` and `style` move between them. `text` rewrites the
+//! literal text, and `escaper` escapes values. A template that is called in several contexts is
+//! rewritten once for each.
 
 mod context;
 mod escaper;
@@ -38,13 +39,20 @@ pub(super) fn escape_templates(
         depth: 0,
     };
 
-    let result =
-        rewriter.rewrite_template(root, &root.name, &Context::default()).and_then(|end| match end.state {
+    let result = rewriter
+        .rewrite_template(root, &root.name, &Context::default())
+        .and_then(|end| match end.state {
             State::Text => Ok(()),
-            _ => Err(EscapeError::new(format!("ends in a non-text context: {end}"))),
+            _ => Err(EscapeError::new(format!(
+                "ends in a non-text context: {end}"
+            ))),
         });
     result.map_err(|error| error.into_template_error(&root.name))?;
-    Ok(rewriter.trees.into_iter().map(|tree| (tree.name.clone(), Arc::new(tree))).collect())
+    Ok(rewriter
+        .trees
+        .into_iter()
+        .map(|tree| (tree.name.clone(), Arc::new(tree)))
+        .collect())
 }
 
 struct EscapeError {
@@ -57,7 +65,11 @@ struct EscapeError {
 
 impl EscapeError {
     fn new(message: String) -> Box<Self> {
-        Box::new(Self { position: None, line: None, message })
+        Box::new(Self {
+            position: None,
+            line: None,
+            message,
+        })
     }
 
     fn into_template_error(self, name: &str) -> TemplateError {
@@ -108,7 +120,12 @@ impl<'a> Rewriter<'a> {
 
     /// Adds escapers to a copy of `tree`, stores the copy as `name`, and returns the HTML context
     /// at its end.
-    fn rewrite_template(&mut self, tree: &'a Tree, name: &str, start: &Context) -> RewriteResult<Context> {
+    fn rewrite_template(
+        &mut self,
+        tree: &'a Tree,
+        name: &str,
+        start: &Context,
+    ) -> RewriteResult<Context> {
         let caller = std::mem::replace(&mut self.tree, tree);
         let count = self.trees.len();
         let mut assumed = start.clone();
@@ -116,17 +133,29 @@ impl<'a> Rewriter<'a> {
         // Assume that a recursive template call leaves the HTML context unchanged. If it does not,
         // retry once with the resulting context.
         for _ in 0..2 {
-            self.visited.insert(name.to_owned(), (assumed.clone(), false));
+            self.visited
+                .insert(name.to_owned(), (assumed.clone(), false));
             let (root, end) = self.escape_template_nodes(assumed.clone(), &tree.root)?;
-            if end == assumed || self.visited.get(name).is_some_and(|(_, is_recursive)| !is_recursive) {
-                self.trees.push(Tree { name: name.to_owned(), source: Arc::clone(&tree.source), root });
+            if end == assumed
+                || self
+                    .visited
+                    .get(name)
+                    .is_some_and(|(_, is_recursive)| !is_recursive)
+            {
+                self.trees.push(Tree {
+                    name: name.to_owned(),
+                    source: Arc::clone(&tree.source),
+                    root,
+                });
                 self.tree = caller;
                 return Ok(end);
             }
             self.truncate_rewritten_templates(count);
             assumed = end;
         }
-        Err(EscapeError::new(format!("cannot compute output context for template {name}")))
+        Err(EscapeError::new(format!(
+            "cannot compute output context for template {name}"
+        )))
     }
 
     /// Rewrites the template that is called at `offset` for the current HTML context, and returns
@@ -144,7 +173,10 @@ impl<'a> Rewriter<'a> {
             (*context, *called_again) = (start.clone(), true);
         } else {
             let tree = self.library.find_template(name).ok_or_else(|| {
-                self.escape_error_at_offset(offset, format!("no such template {}", quote_go_string(name)))
+                self.escape_error_at_offset(
+                    offset,
+                    format!("no such template {}", quote_go_string(name)),
+                )
             })?;
             self.depth += 1;
             *context = self.rewrite_template(tree, &mangled, context)?;
@@ -160,7 +192,9 @@ impl<'a> Rewriter<'a> {
     ) -> RewriteResult<(Vec<Node>, Context)> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(EscapeError::new(format!("exceeded maximum template depth ({MAX_DEPTH})")));
+            return Err(EscapeError::new(format!(
+                "exceeded maximum template depth ({MAX_DEPTH})"
+            )));
         }
 
         let mut rewritten = Vec::with_capacity(nodes.len());
@@ -175,32 +209,56 @@ impl<'a> Rewriter<'a> {
         Ok((rewritten, context))
     }
 
-    fn escape_template_node(&mut self, context: &mut Context, node: &'a Node) -> RewriteResult<Node> {
+    fn escape_template_node(
+        &mut self,
+        context: &mut Context,
+        node: &'a Node,
+    ) -> RewriteResult<Node> {
         // Charge the budget for every node: a `range` body is visited twice, so the work doubles
         // with each level of nesting.
-        let size = if let Node::Text(text) = node { text.len() / 4 } else { 0 };
+        let size = if let Node::Text(text) = node {
+            text.len() / 4
+        } else {
+            0
+        };
         self.budget
             .charge_template_execution_steps((10 + size + context.braces.len()) as u64)
             .map_err(EscapeError::new)?;
 
         match node {
-            Node::Text(text) => {
-                text::rewrite_text_node(context, text).map(Node::Text).map_err(EscapeError::new)
-            }
+            Node::Text(text) => text::rewrite_text_node(context, text)
+                .map(Node::Text)
+                .map_err(EscapeError::new),
             Node::Action(pipe) | Node::Escaped(pipe, _) => {
                 self.add_escapers_to_template_action(context, pipe)
             }
-            Node::If(branch) => self.escape_if_or_with_block(context, branch, "if").map(Node::If),
-            Node::With(branch) => self.escape_if_or_with_block(context, branch, "with").map(Node::With),
+            Node::If(branch) => self
+                .escape_if_or_with_block(context, branch, "if")
+                .map(Node::If),
+            Node::With(branch) => self
+                .escape_if_or_with_block(context, branch, "with")
+                .map(Node::With),
             Node::Range(branch) => self.escape_range_block(context, branch).map(Node::Range),
             Node::Template { offset, name, pipe } => self
                 .escape_called_template(context, name, *offset)
-                .map(|name| Node::Template { offset: *offset, name, pipe: pipe.clone() }),
+                .map(|name| Node::Template {
+                    offset: *offset,
+                    name,
+                    pipe: pipe.clone(),
+                }),
             Node::Break(offset) | Node::Continue(offset) => {
                 let is_break = matches!(node, Node::Break(_));
                 let before = std::mem::replace(context, Context::from_parser_state(State::Dead));
-                self.loop_exits.push((before, *offset, if is_break { "break" } else { "continue" }));
-                Ok(if is_break { Node::Break(*offset) } else { Node::Continue(*offset) })
+                self.loop_exits.push((
+                    before,
+                    *offset,
+                    if is_break { "break" } else { "continue" },
+                ));
+                Ok(if is_break {
+                    Node::Break(*offset)
+                } else {
+                    Node::Continue(*offset)
+                })
             }
         }
     }
@@ -242,7 +300,11 @@ impl<'a> Rewriter<'a> {
         Ok(Branch { arms, otherwise })
     }
 
-    fn escape_range_block(&mut self, context: &mut Context, branch: &'a Branch) -> RewriteResult<Branch> {
+    fn escape_range_block(
+        &mut self,
+        context: &mut Context,
+        branch: &'a Branch,
+    ) -> RewriteResult<Branch> {
         let (pipe, body) = &branch.arms[0];
         let outer_exits = self.loop_exits.len();
         let (list, end) = self.escape_template_nodes(context.clone(), body)?;
@@ -253,7 +315,9 @@ impl<'a> Rewriter<'a> {
         let count = self.trees.len();
         let reentry_end = self
             .escape_template_nodes(end.clone(), body)
-            .and_then(|(_, again)| self.merge_html_contexts_of_branches(&end, &again, pipe.offset, "range"));
+            .and_then(|(_, again)| {
+                self.merge_html_contexts_of_branches(&end, &again, pipe.offset, "range")
+            });
         let end = reentry_end.map_err(|mut error| {
             error.line = Some(self.tree.source.text[..pipe.offset].matches('\n').count() + 1);
             error.message.insert_str(0, "on range loop re-entry: ");
@@ -262,9 +326,13 @@ impl<'a> Rewriter<'a> {
 
         self.truncate_rewritten_templates(count);
         let end = self.merge_break_and_continue_contexts(end, outer_exits)?;
-        let (otherwise, skipped) = self.escape_template_nodes(context.clone(), &branch.otherwise)?;
+        let (otherwise, skipped) =
+            self.escape_template_nodes(context.clone(), &branch.otherwise)?;
         *context = self.merge_html_contexts_of_branches(&end, &skipped, pipe.offset, "range")?;
-        Ok(Branch { arms: vec![(pipe.clone(), list)], otherwise })
+        Ok(Branch {
+            arms: vec![(pipe.clone(), list)],
+            otherwise,
+        })
     }
 
     /// Merges the context at the end of a `range` body with the contexts of its `break` and
@@ -278,17 +346,23 @@ impl<'a> Rewriter<'a> {
         let mut exits = self.loop_exits.split_off(outer_exit_count);
         exits.sort_by_key(|(_, _, keyword)| *keyword);
         for (context, offset, keyword) in exits {
-            end = self.merge_html_contexts_of_branches(&end, &context, offset, "range").map_err(
-                |mut error| {
-                    error.message.insert_str(0, &format!("at range loop {keyword}: "));
+            end = self
+                .merge_html_contexts_of_branches(&end, &context, offset, "range")
+                .map_err(|mut error| {
                     error
-                },
-            )?;
+                        .message
+                        .insert_str(0, &format!("at range loop {keyword}: "));
+                    error
+                })?;
         }
         Ok(end)
     }
 
-    fn add_escapers_to_template_action(&self, context: &mut Context, pipe: &Pipe) -> RewriteResult<Node> {
+    fn add_escapers_to_template_action(
+        &self,
+        context: &mut Context,
+        pipe: &Pipe,
+    ) -> RewriteResult<Node> {
         let mut pipe = pipe.clone();
         if !pipe.declared.is_empty() {
             return Ok(Node::Action(pipe));
@@ -297,17 +371,23 @@ impl<'a> Rewriter<'a> {
         *context = context.html_context_for_action_output();
         let mut explicit_escaper = None;
         for (index, command) in pipe.commands.iter().enumerate() {
-            let WordKind::Function(name) = &command.0[0].kind else { continue };
+            let WordKind::Function(name) = &command.0[0].kind else {
+                continue;
+            };
             explicit_escaper = match name.as_str() {
                 "html" => Some(Escaper::BuiltinHtml),
                 "urlquery" => Some(Escaper::BuiltinUrlQuery),
                 _ => continue,
             };
-            let in_unquoted_attribute = context.state == State::Attr && context.delim == Delim::SpaceOrTagEnd;
+            let in_unquoted_attribute =
+                context.state == State::Attr && context.delim == Delim::SpaceOrTagEnd;
             if index + 1 < pipe.commands.len() || in_unquoted_attribute && name == "html" {
                 return Err(self.escape_error_at_offset(
                     pipe.offset,
-                    format!("predefined escaper {} disallowed in template", quote_go_string(name)),
+                    format!(
+                        "predefined escaper {} disallowed in template",
+                        quote_go_string(name)
+                    ),
                 ));
             }
         }
@@ -322,8 +402,9 @@ impl<'a> Rewriter<'a> {
         // If the pipeline ends with the `html` or `urlquery` function, that takes the place of the
         // equivalent automatic escaper, so that nothing is escaped twice.
         if let Some(explicit) = explicit_escaper.filter(|_| !escapers.is_empty()) {
-            let equivalent =
-                escapers.iter().position(|escaper| escaper.equivalent_builtin_escaper() == Some(explicit));
+            let equivalent = escapers
+                .iter()
+                .position(|escaper| escaper.equivalent_builtin_escaper() == Some(explicit));
             match pipe.commands.as_mut_slice() {
                 [only] => only.0[0].kind = WordKind::Function("print".into()),
                 _ if equivalent.is_some() => drop(pipe.commands.pop()),
@@ -344,7 +425,11 @@ fn select_escapers_for_html_context(context: &mut Context) -> Option<Vec<Escaper
     let mut escapers = match context.state {
         State::Url | State::CssString(_) | State::CssUrl(_) => {
             let in_string = matches!(context.state, State::CssString(_));
-            let before_query = if in_string { Escaper::CssString } else { Escaper::UrlNormalize };
+            let before_query = if in_string {
+                Escaper::CssString
+            } else {
+                Escaper::UrlNormalize
+            };
             match context.url_part {
                 UrlPart::None => vec![Escaper::UrlFilter, before_query],
                 UrlPart::PreQuery => vec![before_query],

@@ -47,15 +47,19 @@ impl Token {
             Kind::Error => self.text.clone(),
             Kind::Keyword | Kind::Dot | Kind::Nil => format!("<{}>", self.text),
             _ if self.text.len() > 10 => {
-                format!("{}...", crate::quote_go_string(&self.text.chars().take(10).collect::<String>()))
+                format!(
+                    "{}...",
+                    crate::quote_go_string(&self.text.chars().take(10).collect::<String>())
+                )
             }
             _ => crate::quote_go_string(&self.text),
         }
     }
 }
 
-const KEYWORDS: [&str; 10] =
-    ["block", "break", "continue", "define", "else", "end", "if", "range", "template", "with"];
+const KEYWORDS: [&str; 10] = [
+    "block", "break", "continue", "define", "else", "end", "if", "range", "template", "with",
+];
 
 struct Lexer<'a> {
     text: &'a str,
@@ -74,10 +78,20 @@ fn is_word_char(c: char) -> bool {
 
 /// Returns the tokens of `text`, the last of which is `Eof` or `Error`.
 pub(super) fn tokenize_template(text: &str) -> Vec<Token> {
-    let mut lexer = Lexer { text, offset: 0, line: 1, tokens: Vec::new() };
+    let mut lexer = Lexer {
+        text,
+        offset: 0,
+        line: 1,
+        tokens: Vec::new(),
+    };
     if let Err((message, offset)) = lexer.lex_template() {
         let line = lexer.line;
-        lexer.tokens.push(Token { kind: Kind::Error, offset, text: message, line });
+        lexer.tokens.push(Token {
+            kind: Kind::Error,
+            offset,
+            text: message,
+            line,
+        });
     }
     lexer.tokens
 }
@@ -91,12 +105,19 @@ impl<'a> Lexer<'a> {
 
     fn emit_token(&mut self, kind: Kind, len: usize) {
         let text = &self.text[self.offset..self.offset + len];
-        self.tokens.push(Token { kind, offset: self.offset, text: text.to_owned(), line: self.line });
+        self.tokens.push(Token {
+            kind,
+            offset: self.offset,
+            text: text.to_owned(),
+            line: self.line,
+        });
         self.skip_bytes(len);
     }
 
     fn skip_bytes(&mut self, len: usize) {
-        self.line += self.text[self.offset..self.offset + len].matches('\n').count();
+        self.line += self.text[self.offset..self.offset + len]
+            .matches('\n')
+            .count();
         self.offset += len;
     }
 
@@ -113,7 +134,11 @@ impl<'a> Lexer<'a> {
             let after = &self.remaining_text()[len + 2..];
             let trims = after.starts_with('-') && after[1..].starts_with(is_space);
             let text = &self.remaining_text()[..len];
-            let kept = if trims { text.trim_end_matches(is_space).len() } else { len };
+            let kept = if trims {
+                text.trim_end_matches(is_space).len()
+            } else {
+                len
+            };
             if kept > 0 {
                 self.emit_token(Kind::Text, kept);
             }
@@ -133,7 +158,9 @@ impl<'a> Lexer<'a> {
     fn skip_comment(&mut self, start: usize) -> LexResult {
         let offset = self.offset;
         let error = |message: &str| Err((message.to_owned(), offset));
-        let Some(end) = self.remaining_text()[start..].find("*/") else { return error("unclosed comment") };
+        let Some(end) = self.remaining_text()[start..].find("*/") else {
+            return error("unclosed comment");
+        };
         self.skip_bytes(start + end + 2);
         match self.right_delim_len() {
             Some(len) => {
@@ -184,7 +211,9 @@ impl<'a> Lexer<'a> {
             }
 
             let rest = self.remaining_text();
-            let Some(c) = rest.chars().next() else { return error("unclosed action".into()) };
+            let Some(c) = rest.chars().next() else {
+                return error("unclosed action".into());
+            };
             match c {
                 _ if is_space(c) => {
                     let mut len = rest.len() - rest.trim_start_matches(is_space).len();
@@ -203,7 +232,9 @@ impl<'a> Lexer<'a> {
                     Some(len) => self.emit_token(Kind::Quoted, len + 2),
                     None => return error("unterminated raw quoted string".into()),
                 },
-                '.' if !rest[1..].starts_with(|c: char| c.is_ascii_digit()) => self.lex_word(Kind::Field)?,
+                '.' if !rest[1..].starts_with(|c: char| c.is_ascii_digit()) => {
+                    self.lex_word(Kind::Field)?
+                }
                 '$' => self.lex_word(Kind::Variable)?,
                 '.' | '+' | '-' | '0'..='9' => self.lex_number()?,
                 _ if is_word_char(c) => self.lex_word(Kind::Identifier)?,
@@ -217,13 +248,22 @@ impl<'a> Lexer<'a> {
                     self.emit_token(Kind::RightParen, 1);
                 }
                 ' '..='~' => self.emit_token(Kind::Char, 1),
-                _ => return error(format!("unrecognized character in action: {}", format_code_point(c))),
+                _ => {
+                    return error(format!(
+                        "unrecognized character in action: {}",
+                        format_code_point(c)
+                    ));
+                }
             }
         }
     }
 
     fn lex_quoted_literal(&mut self, quote: char) -> LexResult {
-        let description = if quote == '"' { "quoted string" } else { "character constant" };
+        let description = if quote == '"' {
+            "quoted string"
+        } else {
+            "character constant"
+        };
         let mut escaped = false;
         for (offset, c) in self.remaining_text().char_indices().skip(1) {
             match c {
@@ -231,7 +271,14 @@ impl<'a> Lexer<'a> {
                 _ if escaped => escaped = false,
                 '\\' => escaped = true,
                 _ if c == quote => {
-                    self.emit_token(if quote == '"' { Kind::Quoted } else { Kind::CharConstant }, offset + 1);
+                    self.emit_token(
+                        if quote == '"' {
+                            Kind::Quoted
+                        } else {
+                            Kind::CharConstant
+                        },
+                        offset + 1,
+                    );
                     return Ok(());
                 }
                 _ => {}
@@ -244,7 +291,9 @@ impl<'a> Lexer<'a> {
     fn lex_word(&mut self, kind: Kind) -> LexResult {
         let rest = self.remaining_text();
         let first = usize::from(kind != Kind::Identifier);
-        let len = rest[first..].find(|c| !is_word_char(c)).map_or(rest.len(), |len| len + first);
+        let len = rest[first..]
+            .find(|c| !is_word_char(c))
+            .map_or(rest.len(), |len| len + first);
 
         let is_terminated = match rest[len..].chars().next() {
             None | Some('.' | ',' | '|' | ':' | ')' | '(') => true,
@@ -252,7 +301,10 @@ impl<'a> Lexer<'a> {
         };
         if !is_terminated {
             let c = rest[len..].chars().next().unwrap_or(' ');
-            return Err((format!("bad character {}", format_code_point(c)), self.offset));
+            return Err((
+                format!("bad character {}", format_code_point(c)),
+                self.offset,
+            ));
         }
 
         let kind = match (&rest[..len], kind) {
@@ -279,7 +331,10 @@ impl<'a> Lexer<'a> {
         let next = rest[len..].chars().next().filter(|c| is_word_char(*c));
         if next.is_some() || !is_valid {
             let text = &rest[..len + next.map_or(0, char::len_utf8)];
-            return Err((format!("bad number syntax: {}", crate::quote_go_string(text)), self.offset));
+            return Err((
+                format!("bad number syntax: {}", crate::quote_go_string(text)),
+                self.offset,
+            ));
         }
         self.emit_token(Kind::Number, len);
         Ok(())
@@ -313,5 +368,9 @@ fn number_literal_len(text: &str) -> usize {
 /// Formats a character like Go's `%#U`: `U+007B '{'`.
 fn format_code_point(c: char) -> String {
     let code = format!("U+{:04X}", u32::from(c));
-    if is_printable(c) { format!("{code} '{c}'") } else { code }
+    if is_printable(c) {
+        format!("{code} '{c}'")
+    } else {
+        code
+    }
 }

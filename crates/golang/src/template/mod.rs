@@ -1,7 +1,8 @@
 //! Go's `text/template` and `html/template` over [`Value`]s.
 //!
-//! `lex` → `parse` → `node` (the tree) → `exec` and `eval`, which call `builtins`, `methods` and the caller's [`Functions`].
-//! For HTML, `html` first rewrites the trees so that each action is escaped for its context.
+//! `lex` → `parse` → `node` (the tree) → `exec` and `eval`, which call `builtins`, `methods` and
+//! the caller's [`Functions`]. For HTML, `html` first rewrites the trees so that each action is
+//! escaped for its context.
 
 mod builtins;
 mod constants;
@@ -44,7 +45,10 @@ pub struct Limits {
 impl Default for Limits {
     /// Allows 5 million steps (about a second) and 1 MiB of output.
     fn default() -> Self {
-        Self { steps: 5_000_000, output: 1 << 20 }
+        Self {
+            steps: 5_000_000,
+            output: 1 << 20,
+        }
     }
 }
 
@@ -59,7 +63,10 @@ impl Budget {
     /// Creates the budget for a template execution, starting with the full number of steps in
     /// `limits`.
     pub fn new(limits: Limits) -> Self {
-        Self { remaining_steps: Cell::new(limits.steps), limits }
+        Self {
+            remaining_steps: Cell::new(limits.steps),
+            limits,
+        }
     }
 
     /// Subtracts `steps` from the template execution's budget. Fails if not enough steps remain.
@@ -71,7 +78,10 @@ impl Budget {
             }
             None => {
                 self.remaining_steps.set(0);
-                Err(format!("the template takes more than {} steps; it may not terminate", self.limits.steps))
+                Err(format!(
+                    "the template takes more than {} steps; it may not terminate",
+                    self.limits.steps
+                ))
             }
         }
     }
@@ -130,9 +140,9 @@ impl Param {
             Self::Time => matches!(value, Value::Time(_)),
             Self::Duration => matches!(value, Value::Duration(_)),
             Self::Location => matches!(value, Value::Location(_)),
-            Self::Of(kind) => {
-                value.go_type().is_some_and(|k| k.name == kind.name || k.underlying == kind.name)
-            }
+            Self::Of(kind) => value
+                .go_type()
+                .is_some_and(|k| k.name == kind.name || k.underlying == kind.name),
         }
     }
 }
@@ -149,12 +159,18 @@ pub struct Signature {
 impl Signature {
     /// Creates the signature of a template function that takes exactly the parameters `params`.
     pub const fn with_fixed_params(params: &'static [Param]) -> Self {
-        Self { params, variadic: false }
+        Self {
+            params,
+            variadic: false,
+        }
     }
 
     /// Creates a signature whose last parameter may occur any number of times, including zero.
     pub const fn with_variadic_params(params: &'static [Param]) -> Self {
-        Self { params, variadic: true }
+        Self {
+            params,
+            variadic: true,
+        }
     }
 }
 
@@ -165,7 +181,12 @@ pub trait Functions {
 
     /// Calls the function `name` with arguments that match its signature. The function must charge
     /// any work beyond copying its arguments to `budget`.
-    fn call_function(&self, name: &str, arguments: &[Value], budget: &Budget) -> Result<Value, String>;
+    fn call_function(
+        &self,
+        name: &str,
+        arguments: &[Value],
+        budget: &Budget,
+    ) -> Result<Value, String>;
 }
 
 /// A set of parsed templates, by name.
@@ -188,7 +209,11 @@ struct Library<'a> {
 impl<'a> Library<'a> {
     fn find_template(self, name: &str) -> Option<&'a node::Tree> {
         let local = self.local.get(name);
-        local.filter(|tree| !tree.is_empty()).or_else(|| self.shared.get(name)).or(local).map(|tree| &**tree)
+        local
+            .filter(|tree| !tree.is_empty())
+            .or_else(|| self.shared.get(name))
+            .or(local)
+            .map(|tree| &**tree)
     }
 
     fn execute_template(
@@ -201,7 +226,10 @@ impl<'a> Library<'a> {
         out: &mut String,
     ) -> Result<(), TemplateError> {
         let Some(root) = self.local.get(name) else {
-            return Err(TemplateError(format!("template: no template {}", crate::quote_go_string(name))));
+            return Err(TemplateError(format!(
+                "template: no template {}",
+                crate::quote_go_string(name)
+            )));
         };
 
         let (escaped, cleaned);
@@ -209,18 +237,32 @@ impl<'a> Library<'a> {
             Mode::Text => (self, root, data),
             Mode::Html => {
                 escaped = html::escape_templates(self, root, budget)?;
-                (Library { local: &escaped, shared: &escaped }, &escaped[name], data)
+                (
+                    Library {
+                        local: &escaped,
+                        shared: &escaped,
+                    },
+                    &escaped[name],
+                    data,
+                )
             }
             Mode::Escaped(_) => {
-                cleaned =
-                    constants::sanitize_forged_angle_bracket_marks(data, budget).map_err(TemplateError)?;
+                cleaned = constants::sanitize_forged_angle_bracket_marks(data, budget)
+                    .map_err(TemplateError)?;
                 (self, root, &cleaned)
             }
         };
 
-        exec::Exec { library, functions, budget, mode, out, depth: 0 }
-            .execute_template_tree(root, data)
-            .map_err(|error| *error)
+        exec::Exec {
+            library,
+            functions,
+            budget,
+            mode,
+            out,
+            depth: 0,
+        }
+        .execute_template_tree(root, data)
+        .map_err(|error| *error)
     }
 }
 
@@ -265,8 +307,11 @@ impl Templates {
         budget: &Budget,
     ) -> Result<String, TemplateError> {
         let mut out = String::new();
-        Library { local: &self.trees, shared: &self.trees }
-            .execute_template(name, data, functions, mode, budget, &mut out)?;
+        Library {
+            local: &self.trees,
+            shared: &self.trees,
+        }
+        .execute_template(name, data, functions, mode, budget, &mut out)?;
         Ok(out)
     }
 
@@ -282,10 +327,14 @@ impl Templates {
         budget: &Budget,
     ) -> (String, Result<(), TemplateError>) {
         let mut out = String::new();
-        let result = parse::parse_go_template_definitions(name, text, functions).and_then(|local| {
-            Library { local: &local, shared: &self.trees }
+        let result =
+            parse::parse_go_template_definitions(name, text, functions).and_then(|local| {
+                Library {
+                    local: &local,
+                    shared: &self.trees,
+                }
                 .execute_template(name, data, functions, mode, budget, &mut out)
-        });
+            });
         (out, result)
     }
 }

@@ -23,7 +23,11 @@ impl Source {
     pub(super) fn format_position(&self, offset: usize) -> String {
         let before = &self.text[..offset.min(self.text.len())];
         let column = before.len() - before.rfind('\n').map_or(0, |newline| newline + 1);
-        format!("{}:{}:{column}", self.name, before.matches('\n').count() + 1)
+        format!(
+            "{}:{}:{column}",
+            self.name,
+            before.matches('\n').count() + 1
+        )
     }
 }
 
@@ -116,16 +120,24 @@ pub(super) struct Number {
 
 impl Number {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let number = |int, value| Ok(Self { text: text.into(), int, value });
+        let number = |int, value| {
+            Ok(Self {
+                text: text.into(),
+                int,
+                value,
+            })
+        };
         let exact_integer =
             |float: f64| Some(float as i64).filter(|int| *int as f64 == float && *int != i64::MAX);
 
         if text.starts_with('\'') {
             let Some(code) = unquote_go_char_literal(text).map(i64::from) else {
                 let is_character = |end: usize| {
-                    text.get(..end).and_then(|start| unquote_go_char_literal(&format!("{start}'")))
+                    text.get(..end)
+                        .and_then(|start| unquote_go_char_literal(&format!("{start}'")))
                 };
-                let has_several_chars = (2..text.len().min(12)).any(|end| is_character(end).is_some());
+                let has_several_chars =
+                    (2..text.len().min(12)).any(|end| is_character(end).is_some());
                 return Err(if has_several_chars {
                     format!("malformed character constant: {text}")
                 } else {
@@ -135,7 +147,10 @@ impl Number {
             return number(Some(code), Some(Value::Int(code)));
         }
 
-        if let Some((real, imaginary)) = text.strip_suffix('i').and_then(parse_complex_number_literal) {
+        if let Some((real, imaginary)) = text
+            .strip_suffix('i')
+            .and_then(parse_complex_number_literal)
+        {
             return number(
                 exact_integer(real).filter(|_| imaginary == 0.0),
                 Some(Value::Complex(real, imaginary)),
@@ -164,8 +179,15 @@ impl Number {
 /// `1+2`.
 fn parse_complex_number_literal(text: &str) -> Option<(f64, f64)> {
     let is_split = |offset: &usize| *offset > 0 && !text[..*offset].ends_with(['e', 'E', 'p', 'P']);
-    match text.match_indices(['+', '-']).map(|(offset, _)| offset).find(is_split) {
-        Some(offset) => Some((parse_float(&text[..offset]).ok()?, parse_float(&text[offset..]).ok()?)),
+    match text
+        .match_indices(['+', '-'])
+        .map(|(offset, _)| offset)
+        .find(is_split)
+    {
+        Some(offset) => Some((
+            parse_float(&text[..offset]).ok()?,
+            parse_float(&text[offset..]).ok()?,
+        )),
         None => Some((0.0, parse_float(text).ok()?)),
     }
 }
@@ -213,7 +235,12 @@ impl fmt::Display for Command {
 impl fmt::Display for Pipe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.declared.is_empty() {
-            write!(f, "{} {} ", self.declared.join(", "), if self.is_assignment { "=" } else { ":=" })?;
+            write!(
+                f,
+                "{} {} ",
+                self.declared.join(", "),
+                if self.is_assignment { "=" } else { ":=" }
+            )?;
         }
         for (index, command) in self.commands.iter().enumerate() {
             write!(f, "{}{command}", if index > 0 { " | " } else { "" })?;
@@ -225,6 +252,8 @@ impl fmt::Display for Pipe {
 impl Tree {
     /// Whether the template consists only of white space.
     pub(super) fn is_empty(&self) -> bool {
-        self.root.iter().all(|node| matches!(node, Node::Text(text) if text.trim().is_empty()))
+        self.root
+            .iter()
+            .all(|node| matches!(node, Node::Text(text) if text.trim().is_empty()))
     }
 }

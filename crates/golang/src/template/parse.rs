@@ -18,7 +18,10 @@ pub(super) fn parse_go_template_definitions(
     text: &str,
     functions: &dyn Functions,
 ) -> Result<BTreeMap<String, Arc<Tree>>, TemplateError> {
-    let source = Arc::new(Source { name: name.into(), text: text.into() });
+    let source = Arc::new(Source {
+        name: name.into(),
+        text: text.into(),
+    });
     let mut parser = Parser {
         tokens: tokenize_template(text),
         next: 0,
@@ -33,7 +36,11 @@ pub(super) fn parse_go_template_definitions(
     };
 
     let root = parser.parse_top_level_template_nodes()?;
-    parser.register_template(Tree { name: name.into(), source, root })?;
+    parser.register_template(Tree {
+        name: name.into(),
+        source,
+        root,
+    })?;
     Ok(parser.trees)
 }
 
@@ -101,31 +108,50 @@ impl Parser<'_> {
 
     fn syntax_error<T>(&self, message: impl std::fmt::Display) -> ParseResult<T> {
         let line = self.tokens[self.furthest_peeked].line;
-        Err(TemplateError(format!("template: {}:{line}: {message}", self.source.name)))
+        Err(TemplateError(format!(
+            "template: {}:{line}: {message}",
+            self.source.name
+        )))
     }
 
     fn unexpected_token_error<T>(&self, token: &Token, context: &str) -> ParseResult<T> {
         if token.kind != Kind::Error {
-            return self.syntax_error(format!("unexpected {} in {context}", token.format_for_error()));
+            return self.syntax_error(format!(
+                "unexpected {} in {context}",
+                token.format_for_error()
+            ));
         }
         let mut extra = String::new();
         if self.action_line != 0 && self.action_line != token.line {
-            let skipped = if token.text.ends_with(" action") { "" } else { " in action" };
-            extra = format!("{skipped} started at {}:{}", self.source.name, self.action_line);
+            let skipped = if token.text.ends_with(" action") {
+                ""
+            } else {
+                " in action"
+            };
+            extra = format!(
+                "{skipped} started at {}:{}",
+                self.source.name, self.action_line
+            );
         }
         self.syntax_error(format!("{}{extra}", token.text))
     }
 
     fn expect_token(&mut self, kind: Kind, context: &str) -> ParseResult<Token> {
         let token = self.next_non_space_token();
-        if token.kind == kind { Ok(token) } else { self.unexpected_token_error(&token, context) }
+        if token.kind == kind {
+            Ok(token)
+        } else {
+            self.unexpected_token_error(&token, context)
+        }
     }
 
     /// Increments the nesting depth of blocks and parentheses. Fails if it exceeds [`MAX_DEPTH`].
     fn enter_nesting_level(&mut self) -> ParseResult<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return self.syntax_error(format!("blocks and parentheses nest deeper than {MAX_DEPTH}"));
+            return self.syntax_error(format!(
+                "blocks and parentheses nest deeper than {MAX_DEPTH}"
+            ));
         }
         Ok(())
     }
@@ -163,7 +189,9 @@ impl Parser<'_> {
             self.next = start;
             match self.parse_text_or_action()? {
                 Item::Node(node) => nodes.push(node),
-                Item::End(end) => return self.syntax_error(format!("unexpected {}", end.format_for_error())),
+                Item::End(end) => {
+                    return self.syntax_error(format!("unexpected {}", end.format_for_error()));
+                }
             }
         }
         Ok(nodes)
@@ -183,10 +211,17 @@ impl Parser<'_> {
         let range_depth = std::mem::take(&mut self.range_depth);
         let (root, end) = self.parse_node_list()?;
         if !matches!(end, ListEnd::End) {
-            return self.syntax_error(format!("unexpected {} in {context}", end.format_for_error()));
+            return self.syntax_error(format!(
+                "unexpected {} in {context}",
+                end.format_for_error()
+            ));
         }
         (self.variables, self.range_depth) = (variables, range_depth);
-        self.register_template(Tree { name, source: Arc::clone(&self.source), root })
+        self.register_template(Tree {
+            name,
+            source: Arc::clone(&self.source),
+            root,
+        })
     }
 
     fn parse_template_name(&mut self, context: &str) -> ParseResult<String> {
@@ -229,7 +264,9 @@ impl Parser<'_> {
     fn parse_action(&mut self) -> ParseResult<Item> {
         let token = self.skip_space().clone();
         if token.kind != Kind::Keyword {
-            return Ok(Item::Node(Node::Action(self.parse_pipeline("command", Kind::RightDelim)?)));
+            return Ok(Item::Node(Node::Action(
+                self.parse_pipeline("command", Kind::RightDelim)?,
+            )));
         }
 
         self.next += 1;
@@ -243,8 +280,9 @@ impl Parser<'_> {
             }
             "else" => {
                 let next = self.skip_space();
-                let chained_keyword =
-                    ["if", "with"].into_iter().find(|w| next.kind == Kind::Keyword && next.text == *w);
+                let chained_keyword = ["if", "with"]
+                    .into_iter()
+                    .find(|w| next.kind == Kind::Keyword && next.text == *w);
                 if chained_keyword.is_none() {
                     self.expect_token(Kind::RightDelim, "else")?;
                 }
@@ -259,7 +297,11 @@ impl Parser<'_> {
                 if self.range_depth == 0 {
                     return self.syntax_error(format!("{{{{{word}}}}} outside {{{{range}}}}"));
                 }
-                if word == "break" { Node::Break(offset) } else { Node::Continue(offset) }
+                if word == "break" {
+                    Node::Break(offset)
+                } else {
+                    Node::Continue(offset)
+                }
             }
             "template" => {
                 let offset = self.skip_space().offset;
@@ -278,7 +320,11 @@ impl Parser<'_> {
                 let name = self.parse_template_name("block clause")?;
                 let pipe = self.parse_pipeline("block clause", Kind::RightDelim)?;
                 self.parse_template_body(name.clone(), "block clause")?;
-                Node::Template { offset, name, pipe: Some(pipe) }
+                Node::Template {
+                    offset,
+                    name,
+                    pipe: Some(pipe),
+                }
             }
             _ => return self.unexpected_token_error(&token, "command"),
         };
@@ -307,7 +353,10 @@ impl Parser<'_> {
                 ListEnd::Else(None) => match self.parse_node_list()? {
                     (list, ListEnd::End) => break list,
                     (_, end) => {
-                        return self.syntax_error(format!("expected end; found {}", end.format_for_error()));
+                        return self.syntax_error(format!(
+                            "expected end; found {}",
+                            end.format_for_error()
+                        ));
                     }
                 },
             }
@@ -319,7 +368,12 @@ impl Parser<'_> {
 
     fn parse_pipeline(&mut self, context: &str, end: Kind) -> ParseResult<Pipe> {
         let offset = self.skip_space().offset;
-        let mut pipe = Pipe { offset, declared: Vec::new(), is_assignment: false, commands: Vec::new() };
+        let mut pipe = Pipe {
+            offset,
+            declared: Vec::new(),
+            is_assignment: false,
+            commands: Vec::new(),
+        };
 
         while self.skip_space().kind == Kind::Variable {
             let start = self.next;
@@ -340,8 +394,10 @@ impl Parser<'_> {
                     if context != "range" || pipe.declared.len() > 1 {
                         return self.syntax_error(format!("too many declarations in {context}"));
                     }
-                    if !matches!(self.skip_space().kind, Kind::Variable | Kind::RightDelim | Kind::RightParen)
-                    {
+                    if !matches!(
+                        self.skip_space().kind,
+                        Kind::Variable | Kind::RightDelim | Kind::RightParen
+                    ) {
                         return self.syntax_error("range can only initialize variables");
                     }
                 }
@@ -384,8 +440,14 @@ impl Parser<'_> {
         }
         for (stage, command) in pipe.commands.iter().enumerate().skip(1) {
             use WordKind::{Bool, Dot, Nil, Number, Text};
-            if matches!(command.0[0].kind, Bool(_) | Dot | Nil | Number(_) | Text { .. }) {
-                return self.syntax_error(format!("non executable command in pipeline stage {}", stage + 1));
+            if matches!(
+                command.0[0].kind,
+                Bool(_) | Dot | Nil | Number(_) | Text { .. }
+            ) {
+                return self.syntax_error(format!(
+                    "non executable command in pipeline stage {}",
+                    stage + 1
+                ));
             }
         }
         Ok(pipe)
@@ -420,7 +482,9 @@ impl Parser<'_> {
     }
 
     fn parse_operand(&mut self) -> ParseResult<Option<Word>> {
-        let Some(word) = self.parse_operand_term()? else { return Ok(None) };
+        let Some(word) = self.parse_operand_term()? else {
+            return Ok(None);
+        };
         if self.peek_token().kind != Kind::Field {
             return Ok(Some(word));
         }
@@ -457,7 +521,8 @@ impl Parser<'_> {
                 if self.functions.function_signature(&name).is_none()
                     && builtins::builtin_signature(&name).is_none()
                 {
-                    return self.syntax_error(format!("function {} not defined", quote_go_string(&name)));
+                    return self
+                        .syntax_error(format!("function {} not defined", quote_go_string(&name)));
                 }
                 WordKind::Function(name)
             }
@@ -465,7 +530,10 @@ impl Parser<'_> {
             Kind::Nil => WordKind::Nil,
             Kind::Variable => {
                 if !self.variables.contains(&token.text) {
-                    return self.syntax_error(format!("undefined variable {}", quote_go_string(&token.text)));
+                    return self.syntax_error(format!(
+                        "undefined variable {}",
+                        quote_go_string(&token.text)
+                    ));
                 }
                 WordKind::Variable(vec![token.text])
             }
@@ -476,7 +544,10 @@ impl Parser<'_> {
                 Err(message) => return self.syntax_error(message),
             },
             Kind::Quoted => match unquote_go_string_literal(&token.text) {
-                Some(value) => WordKind::Text { literal: token.text, value: value.into() },
+                Some(value) => WordKind::Text {
+                    literal: token.text,
+                    value: value.into(),
+                },
                 None => return self.syntax_error("invalid syntax"),
             },
             Kind::LeftParen => {
@@ -484,12 +555,18 @@ impl Parser<'_> {
                 self.enter_nesting_level()?;
                 let pipe = self.parse_pipeline("parenthesized pipeline", Kind::RightParen)?;
                 self.depth -= 1;
-                return Ok(Some(Word { offset: pipe.offset, kind: WordKind::Pipe(pipe) }));
+                return Ok(Some(Word {
+                    offset: pipe.offset,
+                    kind: WordKind::Pipe(pipe),
+                }));
             }
             _ => return Ok(None),
         };
 
         self.next += 1;
-        Ok(Some(Word { offset: token.offset, kind }))
+        Ok(Some(Word {
+            offset: token.offset,
+            kind,
+        }))
     }
 }

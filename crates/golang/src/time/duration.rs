@@ -53,12 +53,24 @@ pub fn parse_go_duration(text: &str) -> Option<i64> {
         if whole.is_empty() && fraction.is_empty() || fraction.contains('.') {
             return None;
         }
-        let digits = |text: &str| if text.is_empty() { Some(0) } else { text.parse::<u64>().ok() };
+        let digits = |text: &str| {
+            if text.is_empty() {
+                Some(0)
+            } else {
+                text.parse::<u64>().ok()
+            }
+        };
         let fraction = &fraction[..fraction.len().min(18)];
         let part = digits(fraction)? as f64 * (unit as f64 / 10f64.powi(fraction.len() as i32));
-        total = total.checked_add(digits(whole)?.checked_mul(unit)?)?.checked_add(part as u64)?;
+        total = total
+            .checked_add(digits(whole)?.checked_mul(unit)?)?
+            .checked_add(part as u64)?;
         rest = after;
     }
 
-    if text.starts_with('-') { 0i64.checked_sub_unsigned(total) } else { i64::try_from(total).ok() }
+    if text.starts_with('-') {
+        0i64.checked_sub_unsigned(total)
+    } else {
+        i64::try_from(total).ok()
+    }
 }

@@ -23,11 +23,20 @@ impl Time {
 
     fn write_layout_element(&self, out: &mut String, civil: &CivilTime, piece: LayoutElement) {
         let offset = self.utc_offset();
-        let hour12 = if civil.hour.is_multiple_of(12) { 12 } else { civil.hour % 12 };
+        let hour12 = if civil.hour.is_multiple_of(12) {
+            12
+        } else {
+            civil.hour % 12
+        };
         // Writing into a String cannot fail.
         let _ = match piece {
             LayoutElement::LongYear => {
-                write!(out, "{}{:04}", if civil.year < 0 { "-" } else { "" }, civil.year.abs())
+                write!(
+                    out,
+                    "{}{:04}",
+                    if civil.year < 0 { "-" } else { "" },
+                    civil.year.abs()
+                )
             }
             LayoutElement::Year => write!(out, "{:02}", civil.year.max(0) % 100),
             LayoutElement::LongMonth => out.write_str(MONTHS[usize::from(civil.month) - 1]),
@@ -79,11 +88,23 @@ impl Time {
                 }
                 Ok(())
             }
-            LayoutElement::Fraction { point, digits, trim } => {
+            LayoutElement::Fraction {
+                point,
+                digits,
+                trim,
+            } => {
                 let mut text = format!("{:09}", self.nanos);
                 text.truncate(digits.min(9));
-                let text = if trim { text.trim_end_matches('0') } else { &text };
-                if text.is_empty() { Ok(()) } else { write!(out, "{point}{text}") }
+                let text = if trim {
+                    text.trim_end_matches('0')
+                } else {
+                    &text
+                };
+                if text.is_empty() {
+                    Ok(())
+                } else {
+                    write!(out, "{point}{text}")
+                }
             }
         };
     }
@@ -149,8 +170,14 @@ const LAYOUT_ELEMENTS: &[(&str, LayoutElement)] = &[
     ("Monday", LayoutElement::LongWeekday),
     ("MST", LayoutElement::ZoneName),
     ("2006", LayoutElement::LongYear),
-    ("__2", LayoutElement::Number(NumericField::DayOfYear, Pad::Space)),
-    ("002", LayoutElement::Number(NumericField::DayOfYear, Pad::Zero)),
+    (
+        "__2",
+        LayoutElement::Number(NumericField::DayOfYear, Pad::Space),
+    ),
+    (
+        "002",
+        LayoutElement::Number(NumericField::DayOfYear, Pad::Zero),
+    ),
     ("_2", LayoutElement::Number(NumericField::Day, Pad::Space)),
     ("01", LayoutElement::Number(NumericField::Month, Pad::Zero)),
     ("02", LayoutElement::Number(NumericField::Day, Pad::Zero)),
@@ -166,16 +193,86 @@ const LAYOUT_ELEMENTS: &[(&str, LayoutElement)] = &[
     ("5", LayoutElement::Number(NumericField::Second, Pad::None)),
     ("PM", LayoutElement::AmPm(true)),
     ("pm", LayoutElement::AmPm(false)),
-    ("-070000", LayoutElement::Offset { z: false, colon: false, parts: 3 }),
-    ("-07:00:00", LayoutElement::Offset { z: false, colon: true, parts: 3 }),
-    ("-0700", LayoutElement::Offset { z: false, colon: false, parts: 2 }),
-    ("-07:00", LayoutElement::Offset { z: false, colon: true, parts: 2 }),
-    ("-07", LayoutElement::Offset { z: false, colon: false, parts: 1 }),
-    ("Z070000", LayoutElement::Offset { z: true, colon: false, parts: 3 }),
-    ("Z07:00:00", LayoutElement::Offset { z: true, colon: true, parts: 3 }),
-    ("Z0700", LayoutElement::Offset { z: true, colon: false, parts: 2 }),
-    ("Z07:00", LayoutElement::Offset { z: true, colon: true, parts: 2 }),
-    ("Z07", LayoutElement::Offset { z: true, colon: false, parts: 1 }),
+    (
+        "-070000",
+        LayoutElement::Offset {
+            z: false,
+            colon: false,
+            parts: 3,
+        },
+    ),
+    (
+        "-07:00:00",
+        LayoutElement::Offset {
+            z: false,
+            colon: true,
+            parts: 3,
+        },
+    ),
+    (
+        "-0700",
+        LayoutElement::Offset {
+            z: false,
+            colon: false,
+            parts: 2,
+        },
+    ),
+    (
+        "-07:00",
+        LayoutElement::Offset {
+            z: false,
+            colon: true,
+            parts: 2,
+        },
+    ),
+    (
+        "-07",
+        LayoutElement::Offset {
+            z: false,
+            colon: false,
+            parts: 1,
+        },
+    ),
+    (
+        "Z070000",
+        LayoutElement::Offset {
+            z: true,
+            colon: false,
+            parts: 3,
+        },
+    ),
+    (
+        "Z07:00:00",
+        LayoutElement::Offset {
+            z: true,
+            colon: true,
+            parts: 3,
+        },
+    ),
+    (
+        "Z0700",
+        LayoutElement::Offset {
+            z: true,
+            colon: false,
+            parts: 2,
+        },
+    ),
+    (
+        "Z07:00",
+        LayoutElement::Offset {
+            z: true,
+            colon: true,
+            parts: 2,
+        },
+    ),
+    (
+        "Z07",
+        LayoutElement::Offset {
+            z: true,
+            colon: false,
+            parts: 1,
+        },
+    ),
 ];
 
 /// Finds the next element of `layout`. Returns the text before it, the element, and the text after
@@ -191,16 +288,30 @@ pub(super) fn find_next_time_layout_element(layout: &str) -> Option<(&str, Layou
 fn parse_leading_time_layout_element(rest: &str) -> Option<(LayoutElement, usize)> {
     let lower_follows = |len: usize| rest[len..].starts_with(|c: char| c.is_ascii_lowercase());
     if let Some(point @ ('.' | ',')) = rest.chars().next() {
-        let digit = rest.as_bytes().get(1).copied().filter(|b| matches!(b, b'0' | b'9'))?;
+        let digit = rest
+            .as_bytes()
+            .get(1)
+            .copied()
+            .filter(|b| matches!(b, b'0' | b'9'))?;
         let digits = rest.bytes().skip(1).take_while(|b| *b == digit).count();
         let ends = !rest[1 + digits..].starts_with(|c: char| c.is_ascii_digit());
-        return ends.then_some((LayoutElement::Fraction { point, digits, trim: digit == b'9' }, 1 + digits));
+        return ends.then_some((
+            LayoutElement::Fraction {
+                point,
+                digits,
+                trim: digit == b'9',
+            },
+            1 + digits,
+        ));
     }
 
     if rest.starts_with("_2006") {
         return None;
     }
-    if let Some((text, piece)) = LAYOUT_ELEMENTS.iter().find(|(text, _)| rest.starts_with(text)) {
+    if let Some((text, piece)) = LAYOUT_ELEMENTS
+        .iter()
+        .find(|(text, _)| rest.starts_with(text))
+    {
         return Some((*piece, text.len()));
     }
 

@@ -15,7 +15,10 @@ static LOCAL: LazyLock<Location> = LazyLock::new(|| {
         tracing::warn!(%error, "failed to load the local time zone; using UTC");
         Zone::new("UTC", TimeZone::UTC)
     });
-    Location(Some(Arc::new(Zone { is_local: true, ..zone })))
+    Location(Some(Arc::new(Zone {
+        is_local: true,
+        ..zone
+    })))
 });
 
 /// A time zone, like Go's `*time.Location`.
@@ -33,18 +36,28 @@ struct Zone {
 
 impl Zone {
     fn new(name: &str, rules: TimeZone) -> Self {
-        Self { name: name.to_owned(), rules, is_fixed: false, is_local: false }
+        Self {
+            name: name.to_owned(),
+            rules,
+            is_fixed: false,
+            is_local: false,
+        }
     }
 
     fn from_tz_database(name: &str) -> Result<Self, String> {
         let rules = TimeZone::get(name).ok().filter(|rules| !rules.is_unknown());
-        rules.map(|rules| Self::new(name, rules)).ok_or_else(|| format!("unknown time zone {name}"))
+        rules
+            .map(|rules| Self::new(name, rules))
+            .ok_or_else(|| format!("unknown time zone {name}"))
     }
 
     fn from_file(name: &str, path: &Path) -> Result<Self, String> {
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
         let bytes = std::fs::read(path).map_err(|error| failed(&error))?;
-        Ok(Self::new(name, TimeZone::tzif(name, &bytes).map_err(|error| failed(&error))?))
+        Ok(Self::new(
+            name,
+            TimeZone::tzif(name, &bytes).map_err(|error| failed(&error))?,
+        ))
     }
 }
 
@@ -62,7 +75,11 @@ fn load_local_zone(tz: Option<&str>, localtime: &Path) -> Result<Zone, String> {
 
 /// Returns the nearest instant that the zone database can represent.
 fn clamped_timestamp(seconds: i64) -> Timestamp {
-    Timestamp::from_second(seconds).unwrap_or(if seconds < 0 { Timestamp::MIN } else { Timestamp::MAX })
+    Timestamp::from_second(seconds).unwrap_or(if seconds < 0 {
+        Timestamp::MIN
+    } else {
+        Timestamp::MAX
+    })
 }
 
 impl Location {
@@ -88,7 +105,10 @@ impl Location {
     /// offset must be less than 26 hours.
     pub(super) fn fixed_zone(name: &str, offset: i32) -> Self {
         let rules = TimeZone::fixed(Offset::from_seconds(offset).unwrap_or(Offset::UTC));
-        Self(Some(Arc::new(Zone { is_fixed: true, ..Zone::new(name, rules) })))
+        Self(Some(Arc::new(Zone {
+            is_fixed: true,
+            ..Zone::new(name, rules)
+        })))
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -105,23 +125,30 @@ impl Location {
 
     /// Returns the zone's offset, in seconds east of UTC, at the Unix time `seconds`.
     pub(super) fn utc_offset_at(&self, seconds: i64) -> i32 {
-        self.0.as_ref().map_or(0, |zone| zone.rules.to_offset(clamped_timestamp(seconds)).seconds())
+        self.0.as_ref().map_or(0, |zone| {
+            zone.rules.to_offset(clamped_timestamp(seconds)).seconds()
+        })
     }
 
     /// Returns the zone's abbreviation at an instant, such as `CEST`. It may be empty.
     pub(super) fn abbreviation_at(&self, seconds: i64) -> String {
         match &self.0 {
-            Some(zone) if !zone.is_fixed => {
-                zone.rules.to_offset_info(clamped_timestamp(seconds)).abbreviation().into()
-            }
+            Some(zone) if !zone.is_fixed => zone
+                .rules
+                .to_offset_info(clamped_timestamp(seconds))
+                .abbreviation()
+                .into(),
             _ => self.name().into(),
         }
     }
 
     pub(crate) fn is_dst(&self, seconds: i64) -> bool {
-        self.0
-            .as_ref()
-            .is_some_and(|zone| zone.rules.to_offset_info(clamped_timestamp(seconds)).dst().is_dst())
+        self.0.as_ref().is_some_and(|zone| {
+            zone.rules
+                .to_offset_info(clamped_timestamp(seconds))
+                .dst()
+                .is_dst()
+        })
     }
 }
 
@@ -136,13 +163,21 @@ mod tests {
         let missing = directory.path().join("missing");
         // Build a version 1 TZif time zone file with the single offset +09:00.
         let mut tzif = [b"TZif".as_slice(), &[0; 16]].concat();
-        tzif.extend([0u32, 0, 0, 0, 1, 4, 9 * 3600].into_iter().flat_map(u32::to_be_bytes));
+        tzif.extend(
+            [0u32, 0, 0, 0, 1, 4, 9 * 3600]
+                .into_iter()
+                .flat_map(u32::to_be_bytes),
+        );
         tzif.extend(b"\0\0KST\0");
         std::fs::write(&file, tzif).unwrap();
 
         let offset = |tz, localtime: &Path| {
-            load_local_zone(tz, localtime)
-                .map(|zone| zone.rules.to_offset(clamped_timestamp(1_767_576_600)).seconds() / 3600)
+            load_local_zone(tz, localtime).map(|zone| {
+                zone.rules
+                    .to_offset(clamped_timestamp(1_767_576_600))
+                    .seconds()
+                    / 3600
+            })
         };
 
         assert_eq!(offset(None, &file), Ok(9));
@@ -151,6 +186,9 @@ mod tests {
         assert_eq!(offset(Some(":Europe/Berlin"), &file), Ok(1));
         assert_eq!(offset(Some(":/etc/localtime"), &file), Ok(9));
         assert_eq!(offset(file.to_str(), &missing), Ok(9));
-        assert_eq!(offset(Some("KST-9"), &file).unwrap_err(), "unknown time zone KST-9");
+        assert_eq!(
+            offset(Some("KST-9"), &file).unwrap_err(),
+            "unknown time zone KST-9"
+        );
     }
 }

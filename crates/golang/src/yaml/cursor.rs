@@ -13,7 +13,11 @@ pub(super) struct Mark {
 
 impl Mark {
     pub(super) fn error_at_position(self, message: impl Into<String>) -> YamlError {
-        YamlError { line: self.line as u64 + 1, column: self.column as u64 + 1, message: message.into() }
+        YamlError {
+            line: self.line as u64 + 1,
+            column: self.column as u64 + 1,
+            message: message.into(),
+        }
     }
 }
 
@@ -27,7 +31,9 @@ pub(super) fn is_line_break(c: char) -> bool {
 
 /// Whether `text` is empty or starts with white space.
 pub(super) fn starts_with_separator(text: &str) -> bool {
-    text.chars().next().is_none_or(|c| is_blank(c) || is_line_break(c))
+    text.chars()
+        .next()
+        .is_none_or(|c| is_blank(c) || is_line_break(c))
 }
 
 pub(super) struct Cursor<'a> {
@@ -38,7 +44,13 @@ pub(super) struct Cursor<'a> {
 impl<'a> Cursor<'a> {
     pub(super) fn new(text: &'a str) -> Self {
         let offset = text.len() - text.trim_start_matches('\u{feff}').len();
-        Self { text, mark: Mark { offset, ..Mark::default() } }
+        Self {
+            text,
+            mark: Mark {
+                offset,
+                ..Mark::default()
+            },
+        }
     }
 
     pub(super) fn remaining_text(&self) -> &'a str {
@@ -60,7 +72,10 @@ impl<'a> Cursor<'a> {
     /// Consumes the characters of the current line that satisfy `predicate`.
     pub(super) fn take_while(&mut self, predicate: impl Fn(char) -> bool) -> &'a str {
         let rest = self.remaining_text();
-        self.take_bytes(rest.find(|c| !predicate(c) || is_line_break(c)).unwrap_or(rest.len()))
+        self.take_bytes(
+            rest.find(|c| !predicate(c) || is_line_break(c))
+                .unwrap_or(rest.len()),
+        )
     }
 
     /// Consumes the next character if it is `c`, and returns whether it was.
@@ -75,8 +90,16 @@ impl<'a> Cursor<'a> {
     /// Consumes a line break, and returns the character that represents it in a scalar.
     pub(super) fn take_line_break(&mut self) -> Option<char> {
         let c = self.peek().filter(|c| is_line_break(*c))?;
-        let len = if self.remaining_text().starts_with("\r\n") { 2 } else { c.len_utf8() };
-        self.mark = Mark { line: self.mark.line + 1, column: 0, offset: self.mark.offset + len };
+        let len = if self.remaining_text().starts_with("\r\n") {
+            2
+        } else {
+            c.len_utf8()
+        };
+        self.mark = Mark {
+            line: self.mark.line + 1,
+            column: 0,
+            offset: self.mark.offset + len,
+        };
         Some(if c < '\u{2028}' { '\n' } else { c })
     }
 
@@ -91,7 +114,10 @@ impl<'a> Cursor<'a> {
 
     /// Whether only blanks and a comment remain on the line.
     pub(super) fn is_rest_of_line_blank_or_comment(&self) -> bool {
-        self.remaining_text().chars().find(|c| !is_blank(*c)).is_none_or(|c| c == '#' || is_line_break(c))
+        self.remaining_text()
+            .chars()
+            .find(|c| !is_blank(*c))
+            .is_none_or(|c| c == '#' || is_line_break(c))
     }
 
     /// Whether the cursor is at a document marker: `---` or `...`.
@@ -105,7 +131,10 @@ impl<'a> Cursor<'a> {
     /// Rejects control characters in the text consumed so far.
     pub(super) fn reject_control_characters(&self) -> Result<(), YamlError> {
         let is_control = |byte: &u8| *byte < b' ' && !b"\t\n\r".contains(byte);
-        let Some(offset) = self.text.as_bytes()[..self.mark.offset].iter().position(is_control) else {
+        let Some(offset) = self.text.as_bytes()[..self.mark.offset]
+            .iter()
+            .position(is_control)
+        else {
             return Ok(());
         };
         let mut before = Self::new(&self.text[..offset]);
@@ -113,6 +142,8 @@ impl<'a> Cursor<'a> {
         while before.take_line_break().is_some() {
             before.take_while(|_| true);
         }
-        Err(before.mark.error_at_position("control characters are not allowed"))
+        Err(before
+            .mark
+            .error_at_position("control characters are not allowed"))
     }
 }

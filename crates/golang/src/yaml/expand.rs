@@ -1,10 +1,13 @@
-//! Builds the tree of a document: expands aliases within limits, applies merge keys and rejects duplicate keys.
+//! Builds the tree of a document: expands aliases within limits, applies merge keys and rejects
+//! duplicate keys.
 
 use std::collections::{HashMap, HashSet};
 
 use super::cursor::Mark;
 use super::syntax::{Document, Id, Syntax, Tag};
-use super::{Kind, MAX_DEPTH, MAX_NODES, Node, Version, YamlError, resolve, yaml_nesting_too_deep_error};
+use super::{
+    Kind, MAX_DEPTH, MAX_NODES, Node, Version, YamlError, resolve, yaml_nesting_too_deep_error,
+};
 
 /// The number of values that YAML aliases may expand to regardless of their share of the document.
 /// A tree of that size takes less than 100 MB.
@@ -41,9 +44,18 @@ const ACCUMULATING_KEYS: [&str; 23] = [
     "tls_config",
 ];
 
-pub(super) fn build_yaml_document_tree(document: &Document, version: Version) -> Result<Node, YamlError> {
-    Expander { nodes: &document.nodes, version, node_count: 0, aliased_node_count: 0, aliased_bytes: 0 }
-        .build_yaml_node_expanding_aliases(0, 0, None)
+pub(super) fn build_yaml_document_tree(
+    document: &Document,
+    version: Version,
+) -> Result<Node, YamlError> {
+    Expander {
+        nodes: &document.nodes,
+        version,
+        node_count: 0,
+        aliased_node_count: 0,
+        aliased_bytes: 0,
+    }
+    .build_yaml_node_expanding_aliases(0, 0, None)
 }
 
 struct Expander<'a> {
@@ -75,10 +87,13 @@ impl Expander<'_> {
 
         let kind = match syntax {
             Syntax::Alias(target) => {
-                self.build_yaml_node_expanding_aliases(*target, depth, alias.or(Some(*mark)))?.kind
+                self.build_yaml_node_expanding_aliases(*target, depth, alias.or(Some(*mark)))?
+                    .kind
             }
-            Syntax::Scalar { text, plain, tag } => resolve::resolve_scalar(text, *plain, *tag, self.version)
-                .map_err(|message| mark.error_at_position(message))?,
+            Syntax::Scalar { text, plain, tag } => {
+                resolve::resolve_scalar(text, *plain, *tag, self.version)
+                    .map_err(|message| mark.error_at_position(message))?
+            }
             Syntax::Sequence(items) => {
                 let mut list = Vec::with_capacity(items.len());
                 for item in items {
@@ -91,7 +106,11 @@ impl Expander<'_> {
             }
             Syntax::Open => Kind::Null,
         };
-        Ok(Node { kind, line: mark.line as u64 + 1, column: mark.column as u64 + 1 })
+        Ok(Node {
+            kind,
+            line: mark.line as u64 + 1,
+            column: mark.column as u64 + 1,
+        })
     }
 
     fn count_node_against_alias_limits(&mut self, syntax: &Syntax) -> Result<(), &'static str> {
@@ -139,15 +158,19 @@ impl Expander<'_> {
                 continue;
             }
             let node = self.build_yaml_node_expanding_aliases(value, depth, alias)?;
-            let sources = if let Kind::List(items) = node.kind { items } else { vec![node] };
+            let sources = if let Kind::List(items) = node.kind {
+                items
+            } else {
+                vec![node]
+            };
             for source in sources.into_iter().rev() {
                 match source.kind {
                     Kind::Map(entries) => merged.push((explicit.len(), entries)),
                     Kind::Null => {}
                     _ => {
-                        return Err(
-                            source.error_at_node("map merge requires map or sequence of maps as the value")
-                        );
+                        return Err(source.error_at_node(
+                            "map merge requires map or sequence of maps as the value",
+                        ));
                     }
                 }
             }
@@ -178,8 +201,9 @@ impl Expander<'_> {
 fn check_keys_are_unique_scalars(pairs: &[(Node, Node)]) -> Result<(), YamlError> {
     let mut seen = HashSet::with_capacity(pairs.len());
     for (key, _) in pairs {
-        let name =
-            key.scalar_text().ok_or_else(|| key.error_at_node("invalid map key: expected a scalar"))?;
+        let name = key
+            .scalar_text()
+            .ok_or_else(|| key.error_at_node("invalid map key: expected a scalar"))?;
         if key.kind != Kind::Null && !seen.insert(name) {
             return Err(key.error_at_node(format!(
                 "duplicate mapping key: {}",
@@ -203,7 +227,11 @@ struct MappingMerger {
 
 impl MappingMerger {
     fn new(version: Version) -> Self {
-        Self { version, pairs: Vec::new(), positions: HashMap::new() }
+        Self {
+            version,
+            pairs: Vec::new(),
+            positions: HashMap::new(),
+        }
     }
 
     fn extend(&mut self, pairs: impl IntoIterator<Item = (Node, Node)>) {

@@ -14,18 +14,24 @@ pub(super) fn resolve_scalar(
     tag: Option<Tag>,
     version: Version,
 ) -> Result<Kind, &'static str> {
-    let expect = |fits: fn(&Kind) -> bool, error| Some(resolve_plain_scalar(text)).filter(fits).ok_or(error);
+    let expect =
+        |fits: fn(&Kind) -> bool, error| Some(resolve_plain_scalar(text)).filter(fits).ok_or(error);
     match tag {
         None if plain => Ok(resolve_plain_scalar(text)),
         Some(Tag::NonSpecific) if plain && version == Version::V3 => Ok(resolve_plain_scalar(text)),
         None | Some(Tag::NonSpecific | Tag::Text | Tag::Merge) => Ok(Kind::Text(text.to_owned())),
-        Some(Tag::Null) => expect(|kind| *kind == Kind::Null, "cannot decode the value as a !!null"),
-        Some(Tag::Bool) => {
-            expect(|kind| matches!(kind, Kind::Bool(..)), "cannot decode the value as a !!bool")
-        }
-        Some(Tag::Int | Tag::Float) => {
-            expect(|kind| matches!(kind, Kind::Number(_)), "cannot decode the value as a number")
-        }
+        Some(Tag::Null) => expect(
+            |kind| *kind == Kind::Null,
+            "cannot decode the value as a !!null",
+        ),
+        Some(Tag::Bool) => expect(
+            |kind| matches!(kind, Kind::Bool(..)),
+            "cannot decode the value as a !!bool",
+        ),
+        Some(Tag::Int | Tag::Float) => expect(
+            |kind| matches!(kind, Kind::Number(_)),
+            "cannot decode the value as a number",
+        ),
         Some(Tag::Binary) => {
             let bytes = crate::strings::go_base64_engine(&base64::alphabet::STANDARD)
                 .decode(text.replace(['\r', '\n'], ""));
@@ -71,11 +77,16 @@ pub(super) fn parse_float_literal(text: &str) -> Option<f64> {
         "-.inf" | "-.Inf" | "-.INF" => Some(f64::NEG_INFINITY),
         _ if text.starts_with('.') => parse_float(text).ok(),
         _ if starts_like_a_number(text) => {
-            parse_integer_literal(text).map(|number| number as f64).or_else(|| {
-                // A commit hash such as 12e4567 overflows a float, and is therefore treated as a
-                // string.
-                text.replace('_', "").parse().ok().filter(|number: &f64| number.is_finite())
-            })
+            parse_integer_literal(text)
+                .map(|number| number as f64)
+                .or_else(|| {
+                    // A commit hash such as 12e4567 overflows a float, and is therefore treated as a
+                    // string.
+                    text.replace('_', "")
+                        .parse()
+                        .ok()
+                        .filter(|number: &f64| number.is_finite())
+                })
         }
         _ => None,
     }

@@ -1,4 +1,5 @@
-//! Reads the text of plain, quoted and block scalars. `indent` is the column of the enclosing block collection, if any.
+//! Reads the text of plain, quoted and block scalars. `indent` is the column of the enclosing block
+//! collection, if any.
 
 use super::YamlError;
 use super::cursor::{Cursor, is_blank, is_line_break, starts_with_separator};
@@ -14,10 +15,16 @@ impl Gap {
     /// Consumes the white space between two words of a scalar and folds it: a single line break
     /// becomes a space, and blanks around line breaks are dropped. A tab may not indent a line with
     /// content to less than `min_column`.
-    fn read_and_fold_whitespace(cursor: &mut Cursor<'_>, min_column: usize) -> Result<Self, YamlError> {
+    fn read_and_fold_whitespace(
+        cursor: &mut Cursor<'_>,
+        min_column: usize,
+    ) -> Result<Self, YamlError> {
         let blanks = cursor.take_while(is_blank);
         let Some(first) = cursor.take_line_break() else {
-            return Ok(Self { text: blanks.to_owned(), has_break: false });
+            return Ok(Self {
+                text: blanks.to_owned(),
+                has_break: false,
+            });
         };
 
         let empty_lines = read_empty_lines(cursor, min_column)?;
@@ -26,7 +33,10 @@ impl Gap {
             '\n' => empty_lines,
             other => format!("{other}{empty_lines}"),
         };
-        Ok(Self { text, has_break: true })
+        Ok(Self {
+            text,
+            has_break: true,
+        })
     }
 }
 
@@ -39,7 +49,9 @@ fn read_empty_lines(cursor: &mut Cursor<'_>, min_column: usize) -> Result<String
             && cursor.mark.column < min_column
             && !cursor.is_rest_of_line_blank_or_comment()
         {
-            return Err(cursor.mark.error_at_position("found a tab character that violates indentation"));
+            return Err(cursor
+                .mark
+                .error_at_position("found a tab character that violates indentation"));
         }
         cursor.take_while(is_blank);
         match cursor.take_line_break() {
@@ -65,7 +77,10 @@ pub(super) fn read_plain_scalar(
             ',' | '?' | '[' | ']' | '{' | '}' => in_flow,
             _ => is_blank(c) || is_line_break(c),
         };
-        let len = rest.char_indices().find(ends_word).map_or(rest.len(), |(offset, _)| offset);
+        let len = rest
+            .char_indices()
+            .find(ends_word)
+            .map_or(rest.len(), |(offset, _)| offset);
         if len == 0 {
             break;
         }
@@ -82,7 +97,10 @@ pub(super) fn read_plain_scalar(
 
 /// Reads a scalar enclosed in `quote`. Unlike in YAML 1.2, its continuation lines may have any
 /// indentation.
-pub(super) fn read_quoted_scalar(cursor: &mut Cursor<'_>, quote: char) -> Result<String, YamlError> {
+pub(super) fn read_quoted_scalar(
+    cursor: &mut Cursor<'_>,
+    quote: char,
+) -> Result<String, YamlError> {
     let start = cursor.mark;
     cursor.take_bytes(1);
     let mut text = String::new();
@@ -91,7 +109,9 @@ pub(super) fn read_quoted_scalar(cursor: &mut Cursor<'_>, quote: char) -> Result
             return Err(start.error_at_position("found unexpected document indicator"));
         }
 
-        text.push_str(cursor.take_while(|c| c != quote && !is_blank(c) && (c != '\\' || quote == '\'')));
+        text.push_str(
+            cursor.take_while(|c| c != quote && !is_blank(c) && (c != '\\' || quote == '\'')),
+        );
         if cursor.consume_char(quote) {
             if quote == '"' || !cursor.consume_char(quote) {
                 return Ok(text);
@@ -114,8 +134,10 @@ pub(super) fn read_quoted_scalar(cursor: &mut Cursor<'_>, quote: char) -> Result
 fn read_escape_sequence(cursor: &mut Cursor<'_>) -> Result<char, YamlError> {
     let start = cursor.mark;
     let hex = |cursor: &mut Cursor<'_>, len: usize| {
-        let digits =
-            cursor.remaining_text().get(..len).filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
+        let digits = cursor
+            .remaining_text()
+            .get(..len)
+            .filter(|digits| digits.bytes().all(|b| b.is_ascii_hexdigit()));
         let code = digits.and_then(|_| u32::from_str_radix(cursor.take_bytes(len), 16).ok());
         code.ok_or_else(|| start.error_at_position("did not find expected hexdecimal number"))
     };
@@ -149,11 +171,15 @@ fn read_escape_sequence(cursor: &mut Cursor<'_>) -> Result<char, YamlError> {
             code = 0x10000 + ((code - 0xd800) << 10) + (low - 0xdc00);
         }
     }
-    char::from_u32(code).ok_or_else(|| start.error_at_position("found invalid Unicode character escape code"))
+    char::from_u32(code)
+        .ok_or_else(|| start.error_at_position("found invalid Unicode character escape code"))
 }
 
 /// Reads a literal (`|`) or folded (`>`) block scalar.
-pub(super) fn read_block_scalar(cursor: &mut Cursor<'_>, indent: Option<usize>) -> Result<String, YamlError> {
+pub(super) fn read_block_scalar(
+    cursor: &mut Cursor<'_>,
+    indent: Option<usize>,
+) -> Result<String, YamlError> {
     let folds = cursor.take_bytes(1) == ">";
     let mut chomping = None;
     let mut column = None;
@@ -161,7 +187,9 @@ pub(super) fn read_block_scalar(cursor: &mut Cursor<'_>, indent: Option<usize>) 
         match cursor.peek() {
             Some(c @ ('+' | '-')) if chomping.is_none() => chomping = Some(c),
             Some('0') if column.is_none() => {
-                return Err(cursor.mark.error_at_position("found an indentation indicator equal to 0"));
+                return Err(cursor
+                    .mark
+                    .error_at_position("found an indentation indicator equal to 0"));
             }
             Some(c @ '1'..='9') if column.is_none() => {
                 column = Some(indent.unwrap_or(0) + (c as usize - '0' as usize));
@@ -171,7 +199,9 @@ pub(super) fn read_block_scalar(cursor: &mut Cursor<'_>, indent: Option<usize>) 
         cursor.take_bytes(1);
     }
     if !cursor.skip_blanks_and_comment() {
-        return Err(cursor.mark.error_at_position("did not find expected comment or line break"));
+        return Err(cursor
+            .mark
+            .error_at_position("did not find expected comment or line break"));
     }
     cursor.take_line_break();
 
@@ -202,7 +232,8 @@ pub(super) fn read_block_scalar(cursor: &mut Cursor<'_>, indent: Option<usize>) 
     Ok(text)
 }
 
-/// Consumes empty lines and indentation up to `column`. Returns the line breaks and the widest indentation.
+/// Consumes empty lines and indentation up to `column`. Returns the line breaks and the widest
+/// indentation.
 fn read_block_indentation(
     cursor: &mut Cursor<'_>,
     column: Option<usize>,
@@ -211,13 +242,19 @@ fn read_block_indentation(
     let mut breaks = String::new();
     let mut widest = 0;
     loop {
-        cursor
-            .take_bytes(cursor.remaining_text().bytes().take(limit).take_while(|byte| *byte == b' ').count());
+        cursor.take_bytes(
+            cursor
+                .remaining_text()
+                .bytes()
+                .take(limit)
+                .take_while(|byte| *byte == b' ')
+                .count(),
+        );
         widest = widest.max(cursor.mark.column);
         if cursor.mark.column < limit && cursor.peek() == Some('\t') {
-            return Err(cursor
-                .mark
-                .error_at_position("found a tab character where an indentation space is expected"));
+            return Err(cursor.mark.error_at_position(
+                "found a tab character where an indentation space is expected",
+            ));
         }
         match cursor.take_line_break() {
             Some(c) => breaks.push(c),

@@ -1,5 +1,5 @@
-//! Splits YAML into tokens by libyaml's rules. Indentation becomes start and end tokens, and a key is recognised when its
-//! colon is found.
+//! Splits YAML into tokens by libyaml's rules. Indentation becomes start and end tokens, and a key
+//! is recognised when its colon is found.
 
 use std::collections::VecDeque;
 
@@ -108,7 +108,10 @@ impl<'a> Scanner<'a> {
     pub(super) fn next_token(&mut self) -> ScanResult<Token<'a>> {
         self.peek()?;
         self.consumed_tokens += 1;
-        Ok(self.queue.pop_front().map_or(Token::StreamEnd, |(token, _)| token))
+        Ok(self
+            .queue
+            .pop_front()
+            .map_or(Token::StreamEnd, |(token, _)| token))
     }
 
     /// Whether the next token may still turn out to start a mapping key, in which case a `Key`
@@ -138,9 +141,9 @@ impl<'a> Scanner<'a> {
 
     fn discard_possible_mapping_key(&mut self, level: usize) -> ScanResult {
         match self.candidates[level].take() {
-            Some(candidate) if candidate.required => {
-                Err(candidate.mark.error_at_position("could not find expected ':'"))
-            }
+            Some(candidate) if candidate.required => Err(candidate
+                .mark
+                .error_at_position("could not find expected ':'")),
             _ => Ok(()),
         }
     }
@@ -164,8 +167,11 @@ impl<'a> Scanner<'a> {
             let mark = self.cursor.mark;
             let level = self.flow_nesting_depth();
             let required = level == 0 && self.indents.last() == Some(&mark.column);
-            self.candidates[level] =
-                Some(KeyCandidate { token_index: self.consumed_tokens + self.queue.len(), mark, required });
+            self.candidates[level] = Some(KeyCandidate {
+                token_index: self.consumed_tokens + self.queue.len(),
+                mark,
+                required,
+            });
         }
         Ok(())
     }
@@ -173,7 +179,12 @@ impl<'a> Scanner<'a> {
     /// Starts a YAML block mapping or sequence at the text position `mark`, if that is indented
     /// further than the enclosing one.
     fn open_block_collection(&mut self, token: Token<'a>, mark: Mark, position: usize) {
-        if self.flow_nesting_depth() == 0 && self.indents.last().is_none_or(|indent| *indent < mark.column) {
+        if self.flow_nesting_depth() == 0
+            && self
+                .indents
+                .last()
+                .is_none_or(|indent| *indent < mark.column)
+        {
             self.indents.push(mark.column);
             self.queue.insert(position, (token, mark));
         }
@@ -188,8 +199,13 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Handles `-`, `?` or a `:` without a key before it, each of which may start a block collection.
-    fn open_block_collection_at_indicator(&mut self, collection: Token<'a>, description: &str) -> ScanResult {
+    /// Handles `-`, `?` or a `:` without a key before it, each of which may start a block
+    /// collection.
+    fn open_block_collection_at_indicator(
+        &mut self,
+        collection: Token<'a>,
+        description: &str,
+    ) -> ScanResult {
         if self.flow_nesting_depth() == 0 && !self.key_allowed {
             return Err(self
                 .cursor
@@ -260,19 +276,30 @@ impl<'a> Scanner<'a> {
                 if self.flow_nesting_depth() > MAX_DEPTH {
                     return Err(yaml_nesting_too_deep_error(self.cursor.mark));
                 }
-                if c == '[' { Token::FlowSequence } else { Token::FlowMapping }
+                if c == '[' {
+                    Token::FlowSequence
+                } else {
+                    Token::FlowMapping
+                }
             }
             ']' | '}' => {
                 self.discard_innermost_possible_mapping_key(false)?;
                 self.candidates.truncate(self.flow_nesting_depth().max(1));
-                if c == ']' { Token::FlowSequenceEnd } else { Token::FlowMappingEnd }
+                if c == ']' {
+                    Token::FlowSequenceEnd
+                } else {
+                    Token::FlowMappingEnd
+                }
             }
             ',' => {
                 self.discard_innermost_possible_mapping_key(true)?;
                 Token::FlowEntry
             }
             '-' if is_standalone => {
-                self.open_block_collection_at_indicator(Token::BlockSequence, "block sequence entries")?;
+                self.open_block_collection_at_indicator(
+                    Token::BlockSequence,
+                    "block sequence entries",
+                )?;
                 self.discard_innermost_possible_mapping_key(true)?;
                 Token::BlockEntry
             }
@@ -287,12 +314,16 @@ impl<'a> Scanner<'a> {
             }
             '|' | '>' if !in_flow => {
                 self.discard_innermost_possible_mapping_key(true)?;
-                let text = scalar::read_block_scalar(&mut self.cursor, self.indents.last().copied())?;
+                let text =
+                    scalar::read_block_scalar(&mut self.cursor, self.indents.last().copied())?;
                 return Ok(Token::Scalar { text, plain: false });
             }
             '\t' => {
                 self.cursor.take_while(is_blank);
-                return Err(self.cursor.mark.error_at_position("tabs disallowed in indentation"));
+                return Err(self
+                    .cursor
+                    .mark
+                    .error_at_position("tabs disallowed in indentation"));
             }
             '|' | '>' | '%' | '@' | '`' => {
                 return Err(self
@@ -330,13 +361,15 @@ impl<'a> Scanner<'a> {
             '*' => Token::Alias(self.scan_anchor_name()?),
             '&' => Token::Anchor(self.scan_anchor_name()?),
             '!' => self.scan_tag()?,
-            '\'' | '"' => {
-                Token::Scalar { text: scalar::read_quoted_scalar(&mut self.cursor, c)?, plain: false }
-            }
+            '\'' | '"' => Token::Scalar {
+                text: scalar::read_quoted_scalar(&mut self.cursor, c)?,
+                plain: false,
+            },
             _ => {
                 let indent = self.indents.last().copied();
                 let in_flow = self.flow_nesting_depth() > 0;
-                let (text, on_new_line) = scalar::read_plain_scalar(&mut self.cursor, indent, in_flow)?;
+                let (text, on_new_line) =
+                    scalar::read_plain_scalar(&mut self.cursor, indent, in_flow)?;
                 self.key_allowed = on_new_line;
                 Token::Scalar { text, plain: true }
             }
@@ -348,7 +381,8 @@ impl<'a> Scanner<'a> {
         let name = self.cursor.take_while(is_alphanumeric_underscore_or_dash);
         let rest = self.cursor.remaining_text();
         if name.is_empty()
-            || !(starts_with_separator(rest) || rest.starts_with(['?', ':', ',', ']', '}', '%', '@', '`']))
+            || !(starts_with_separator(rest)
+                || rest.starts_with(['?', ':', ',', ']', '}', '%', '@', '`']))
         {
             return Err(self
                 .cursor
@@ -364,24 +398,43 @@ impl<'a> Scanner<'a> {
             self.cursor.take_bytes(2);
             let suffix = self.cursor.take_while(is_uri_char);
             if !self.cursor.consume_char('>') {
-                return Err(self.cursor.mark.error_at_position("did not find the expected '>'"));
+                return Err(self
+                    .cursor
+                    .mark
+                    .error_at_position("did not find the expected '>'"));
             }
             ("", suffix)
         } else {
             let after_name = rest[1..].trim_start_matches(is_alphanumeric_underscore_or_dash);
-            let len = if after_name.starts_with('!') { rest.len() - after_name.len() + 1 } else { 1 };
-            (self.cursor.take_bytes(len), self.cursor.take_while(is_uri_char))
+            let len = if after_name.starts_with('!') {
+                rest.len() - after_name.len() + 1
+            } else {
+                1
+            };
+            (
+                self.cursor.take_bytes(len),
+                self.cursor.take_while(is_uri_char),
+            )
         };
 
         if suffix.is_empty() && handle != "!" {
-            return Err(self.cursor.mark.error_at_position("did not find expected tag URI"));
+            return Err(self
+                .cursor
+                .mark
+                .error_at_position("did not find expected tag URI"));
         }
         if !starts_with_separator(self.cursor.remaining_text()) {
-            return Err(self.cursor.mark.error_at_position("did not find expected whitespace or line break"));
+            return Err(self
+                .cursor
+                .mark
+                .error_at_position("did not find expected whitespace or line break"));
         }
 
         Ok(if suffix.is_empty() {
-            Token::Tag { handle: "", suffix: "!" }
+            Token::Tag {
+                handle: "",
+                suffix: "!",
+            }
         } else {
             Token::Tag { handle, suffix }
         })
@@ -395,7 +448,9 @@ impl<'a> Scanner<'a> {
         };
 
         let token = match word(is_uri_char) {
-            "%YAML" if word(is_uri_char).trim_start_matches('0').starts_with("1.") => Token::VersionDirective,
+            "%YAML" if word(is_uri_char).trim_start_matches('0').starts_with("1.") => {
+                Token::VersionDirective
+            }
             "%YAML" => return Err(start.error_at_position("found incompatible YAML document")),
             "%TAG" => match (word(is_uri_char), word(is_uri_char)) {
                 (handle, prefix)
@@ -409,7 +464,10 @@ impl<'a> Scanner<'a> {
         };
 
         if !self.cursor.skip_blanks_and_comment() {
-            return Err(self.cursor.mark.error_at_position("did not find expected comment or line break"));
+            return Err(self
+                .cursor
+                .mark
+                .error_at_position("did not find expected comment or line break"));
         }
         self.cursor.take_line_break();
         Ok(token)

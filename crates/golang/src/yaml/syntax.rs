@@ -59,7 +59,11 @@ pub(super) fn parse_first_yaml_document(text: &str) -> Result<Document, YamlErro
     };
     let end = parser.parse_document();
     parser.scanner.cursor.reject_control_characters()?;
-    Ok(Document { end: end?.offset, ignored: parser.find_trailing_content(), nodes: parser.nodes })
+    Ok(Document {
+        end: end?.offset,
+        ignored: parser.find_trailing_content(),
+        nodes: parser.nodes,
+    })
 }
 
 struct Parser<'a> {
@@ -81,7 +85,11 @@ enum NodeContext {
     BlockMapping,
 }
 
-const EMPTY: Syntax = Syntax::Scalar { text: String::new(), plain: true, tag: None };
+const EMPTY: Syntax = Syntax::Scalar {
+    text: String::new(),
+    plain: true,
+    tag: None,
+};
 const BLOCK_MAPPING_TOKENS: [Token<'static>; 3] = [Token::Key, Token::Value, Token::BlockEnd];
 
 impl<'a> Parser<'a> {
@@ -110,7 +118,9 @@ impl<'a> Parser<'a> {
 
     fn add_yaml_node(&mut self, syntax: Syntax, mark: Mark) -> ParseResult<Id> {
         if self.nodes.len() == MAX_NODES {
-            return Err(mark.error_at_position(format!("document has more than {MAX_NODES} values")));
+            return Err(
+                mark.error_at_position(format!("document has more than {MAX_NODES} values"))
+            );
         }
         self.nodes.push((syntax, mark));
         Ok(self.nodes.len() - 1)
@@ -146,9 +156,16 @@ impl<'a> Parser<'a> {
         loop {
             match self.scanner.peek() {
                 Ok((Token::StreamEnd, _)) => return None,
-                Ok((token, _)) if is_yaml_document_boundary(token) => self.scanner.next_token().ok()?,
+                Ok((token, _)) if is_yaml_document_boundary(token) => {
+                    self.scanner.next_token().ok()?
+                }
                 Ok((_, mark)) => return Some(mark),
-                Err(error) => return Some(Mark { line: error.line as usize - 1, ..Mark::default() }),
+                Err(error) => {
+                    return Some(Mark {
+                        line: error.line as usize - 1,
+                        ..Mark::default()
+                    });
+                }
             };
         }
     }
@@ -218,7 +235,9 @@ impl<'a> Parser<'a> {
                 self.expect_token(&Token::BlockEnd, "'-' indicator")?;
                 sequence
             }
-            (Token::BlockMapping, _) if context != NodeContext::Flow => self.parse_block_mapping()?,
+            (Token::BlockMapping, _) if context != NodeContext::Flow => {
+                self.parse_block_mapping()?
+            }
             (Token::FlowSequence, mark) => self
                 .parse_flow_sequence()
                 .map_err(|error| self.map_to_unclosed_bracket_error(error, mark, '['))?,
@@ -229,7 +248,11 @@ impl<'a> Parser<'a> {
                 Token::Scalar { text, plain } => Syntax::Scalar { text, plain, tag },
                 _ => EMPTY,
             },
-            _ if anchored || tag.is_some() => Syntax::Scalar { text: String::new(), plain: true, tag },
+            _ if anchored || tag.is_some() => Syntax::Scalar {
+                text: String::new(),
+                plain: true,
+                tag,
+            },
             (_, mark) => return Err(mark.error_at_position("did not find expected node content")),
         };
 
@@ -239,10 +262,16 @@ impl<'a> Parser<'a> {
 
     /// Replaces an error at the end of the document with an "unclosed bracket" error at the opening
     /// bracket. Returns other errors unchanged.
-    fn map_to_unclosed_bracket_error(&self, error: YamlError, open: Mark, bracket: char) -> YamlError {
+    fn map_to_unclosed_bracket_error(
+        &self,
+        error: YamlError,
+        open: Mark,
+        bracket: char,
+    ) -> YamlError {
         match self.scanner.peek_queued_token() {
             Some((token, mark))
-                if is_yaml_document_boundary(token) && mark.error_at_position(&error.message) == error =>
+                if is_yaml_document_boundary(token)
+                    && mark.error_at_position(&error.message) == error =>
             {
                 open.error_at_position(format!("unclosed bracket '{bracket}'"))
             }
@@ -251,7 +280,11 @@ impl<'a> Parser<'a> {
     }
 
     fn resolve_tag(&self, handle: &str, suffix: &str) -> Option<Tag> {
-        let prefix = if handle.is_empty() { "" } else { self.handles.get(handle)? };
+        let prefix = if handle.is_empty() {
+            ""
+        } else {
+            self.handles.get(handle)?
+        };
         if (prefix, suffix) == ("", "!") {
             return Some(Tag::NonSpecific);
         }
@@ -264,9 +297,18 @@ impl<'a> Parser<'a> {
             ("binary", Tag::Binary),
             ("merge", Tag::Merge),
         ];
-        let is_named =
-            |name: &str| CORE_PREFIX.bytes().chain(name.bytes()).eq(prefix.bytes().chain(suffix.bytes()));
-        Some(core_tags.into_iter().find(|(name, _)| is_named(name)).map_or(Tag::Text, |(_, tag)| tag))
+        let is_named = |name: &str| {
+            CORE_PREFIX
+                .bytes()
+                .chain(name.bytes())
+                .eq(prefix.bytes().chain(suffix.bytes()))
+        };
+        Some(
+            core_tags
+                .into_iter()
+                .find(|(name, _)| is_named(name))
+                .map_or(Tag::Text, |(_, tag)| tag),
+        )
     }
 
     fn parse_block_entries(&mut self, in_mapping: bool) -> ParseResult<Syntax> {
@@ -277,7 +319,10 @@ impl<'a> Parser<'a> {
             items.push(self.parse_optional_yaml_node(
                 NodeContext::Block,
                 ends,
-                Mark { column: mark.column + 1, ..mark },
+                Mark {
+                    column: mark.column + 1,
+                    ..mark
+                },
             )?);
         }
         Ok(Syntax::Sequence(items))
@@ -288,8 +333,11 @@ impl<'a> Parser<'a> {
         let mut pairs = Vec::new();
         while self.consume_token_if_next(&Token::BlockEnd)?.is_none() {
             let mark = self.expect_token(&Token::Key, "key")?;
-            let key =
-                self.parse_optional_yaml_node(NodeContext::BlockMapping, &BLOCK_MAPPING_TOKENS, mark)?;
+            let key = self.parse_optional_yaml_node(
+                NodeContext::BlockMapping,
+                &BLOCK_MAPPING_TOKENS,
+                mark,
+            )?;
             pairs.push((
                 key,
                 self.parse_mapping_value(NodeContext::BlockMapping, &BLOCK_MAPPING_TOKENS, mark)?,
@@ -328,16 +376,25 @@ impl<'a> Parser<'a> {
     /// Parses a key and its value in a YAML flow collection. Returns `None` if the next token does
     /// not start a key.
     fn parse_flow_pair(&mut self, end: Token<'_>) -> ParseResult<Option<(Id, Id)>> {
-        let Some(mark) = self.consume_token_if_next(&Token::Key)? else { return Ok(None) };
+        let Some(mark) = self.consume_token_if_next(&Token::Key)? else {
+            return Ok(None);
+        };
         let ends = [end, Token::FlowEntry, Token::Value];
         let key = self.parse_optional_yaml_node(NodeContext::Flow, &ends, mark)?;
-        Ok(Some((key, self.parse_mapping_value(NodeContext::Flow, &ends[..2], mark)?)))
+        Ok(Some((
+            key,
+            self.parse_mapping_value(NodeContext::Flow, &ends[..2], mark)?,
+        )))
     }
 
     fn parse_flow_sequence(&mut self) -> ParseResult<Syntax> {
         self.scanner.next_token()?;
         let mut items = Vec::new();
-        while self.consume_yaml_flow_separator(items.is_empty(), &Token::FlowSequenceEnd, "',' or ']'")? {
+        while self.consume_yaml_flow_separator(
+            items.is_empty(),
+            &Token::FlowSequenceEnd,
+            "',' or ']'",
+        )? {
             let mark = self.next_token_position()?;
             items.push(match self.parse_flow_pair(Token::FlowSequenceEnd)? {
                 Some(pair) => self.add_yaml_node(Syntax::Mapping(vec![pair]), mark)?,
@@ -350,11 +407,18 @@ impl<'a> Parser<'a> {
     fn parse_flow_mapping(&mut self) -> ParseResult<Syntax> {
         self.scanner.next_token()?;
         let mut pairs = Vec::new();
-        while self.consume_yaml_flow_separator(pairs.is_empty(), &Token::FlowMappingEnd, "',' or '}'")? {
+        while self.consume_yaml_flow_separator(
+            pairs.is_empty(),
+            &Token::FlowMappingEnd,
+            "',' or '}'",
+        )? {
             let mark = self.next_token_position()?;
             pairs.push(match self.parse_flow_pair(Token::FlowMappingEnd)? {
                 Some(pair) => pair,
-                None => (self.parse_yaml_node(NodeContext::Flow)?, self.add_yaml_node(EMPTY, mark)?),
+                None => (
+                    self.parse_yaml_node(NodeContext::Flow)?,
+                    self.add_yaml_node(EMPTY, mark)?,
+                ),
             });
         }
         Ok(Syntax::Mapping(pairs))
@@ -363,5 +427,8 @@ impl<'a> Parser<'a> {
 
 fn is_yaml_document_boundary(token: &Token<'_>) -> bool {
     use Token::{DocumentEnd, DocumentStart, StreamEnd, TagDirective, VersionDirective};
-    matches!(token, StreamEnd | DocumentStart | DocumentEnd | VersionDirective | TagDirective { .. })
+    matches!(
+        token,
+        StreamEnd | DocumentStart | DocumentEnd | VersionDirective | TagDirective { .. }
+    )
 }

@@ -1,7 +1,7 @@
 //! AWS credentials, regions and endpoints, resolved as by the AWS SDK for Go.
 //!
-//! `profiles` reads the shared files, `settings` combines them with the environment, `chain` selects the source of the keys,
-//! and `sts`, `metadata` and `process` fetch them.
+//! `profiles` reads the shared files, `settings` combines them with the environment, `chain`
+//! selects the source of the keys, and `sts`, `metadata` and `process` fetch them.
 
 mod chain;
 mod metadata;
@@ -119,7 +119,12 @@ pub(super) struct Keys {
 
 impl Keys {
     pub(super) fn new(id: &str, secret: &str, token: &str) -> Self {
-        Self { id: id.to_owned(), secret: Secret::new(secret), token: Secret::new(token), expiry: None }
+        Self {
+            id: id.to_owned(),
+            secret: Secret::new(secret),
+            token: Secret::new(token),
+            expiry: None,
+        }
     }
 
     /// Parses the keys in a credentials response. `token` is the name of the session token field,
@@ -128,9 +133,14 @@ impl Keys {
         let [id, secret, token, expiry] = ["AccessKeyId", "SecretAccessKey", token, "Expiration"]
             .map(|name| json_scalar_to_string(&value[name]));
         if id.is_empty() || secret.is_empty() {
-            return Err(ApiError::from_message("the response contains no AccessKeyId and SecretAccessKey"));
+            return Err(ApiError::from_message(
+                "the response contains no AccessKeyId and SecretAccessKey",
+            ));
         }
-        Ok(Self { expiry: parse_rfc3339(&expiry), ..Self::new(&id, &secret, &token) })
+        Ok(Self {
+            expiry: parse_rfc3339(&expiry),
+            ..Self::new(&id, &secret, &token)
+        })
     }
 }
 
@@ -138,26 +148,41 @@ impl Account {
     /// Creates an account that is configured only by the environment.
     pub fn new(look_up: EnvLookup<'_>) -> Self {
         let environment = Environment::read(&LISTED_VARIABLES, &UNLISTED_VARIABLES, look_up);
-        Self { environment, ..Self::default() }
+        Self {
+            environment,
+            ..Self::default()
+        }
     }
 
     fn ca_bundle_path(&self) -> Option<PathBuf> {
-        Some(self.environment.get("AWS_CA_BUNDLE")).filter(|path| !path.is_empty()).map(PathBuf::from)
+        Some(self.environment.get("AWS_CA_BUNDLE"))
+            .filter(|path| !path.is_empty())
+            .map(PathBuf::from)
     }
 
     /// Returns the credentials for service discovery through the AWS service `service`, and caches
     /// them in `api`. If no region is configured, the region of the EC2 instance is used.
-    pub async fn discovery_credentials(&self, api: &Api, service: &str) -> Result<Credentials, ApiError> {
+    pub async fn discovery_credentials(
+        &self,
+        api: &Api,
+        service: &str,
+    ) -> Result<Credentials, ApiError> {
         let fetch = Box::pin(async {
             let settings = Settings::load(self).await?;
             let region = match settings.region() {
                 "" => metadata::fetch_instance_region(api, &settings).await,
                 region => Ok(region.to_owned()),
             };
-            let region =
-                region.map_err(|e| ApiError::from_message(format!("could not determine AWS region: {e}")))?;
+            let region = region.map_err(|e| {
+                ApiError::from_message(format!("could not determine AWS region: {e}"))
+            })?;
             resolve_aws_credentials(
-                &CredentialChain { api, settings: &settings, region: &region, fips_sts: None },
+                &CredentialChain {
+                    api,
+                    settings: &settings,
+                    region: &region,
+                    fips_sts: None,
+                },
                 service,
             )
             .await
@@ -185,7 +210,12 @@ impl Sigv4 {
                 ));
             }
             resolve_aws_credentials(
-                &CredentialChain { api, settings: &settings, region, fips_sts: self.fips_sts },
+                &CredentialChain {
+                    api,
+                    settings: &settings,
+                    region,
+                    fips_sts: self.fips_sts,
+                },
                 &self.service,
             )
             .await
@@ -205,5 +235,12 @@ async fn resolve_aws_credentials(
         configured => format!("https://{configured}"),
     };
     let lifetime = remaining_credential_lifetime(keys.expiry, chain.api.now_ms())?;
-    Ok((Credentials { region: chain.region.to_owned(), endpoint, keys }, lifetime))
+    Ok((
+        Credentials {
+            region: chain.region.to_owned(),
+            endpoint,
+            keys,
+        },
+        lifetime,
+    ))
 }

@@ -22,8 +22,10 @@ use crate::secret::Secret;
 /// The error message for a password-protected (PKCS#12) certificate.
 pub const NO_PKCS12: &str =
     "PKCS#12 certificates are not supported; convert the file to PEM with `openssl pkcs12 -nodes`";
-const ASSERTION_TYPE: (&str, &str) =
-    ("client_assertion_type", "urn:ietf:params:oauth:client-assertion-type:jwt-bearer");
+const ASSERTION_TYPE: (&str, &str) = (
+    "client_assertion_type",
+    "urn:ietf:params:oauth:client-assertion-type:jwt-bearer",
+);
 
 const LISTED_VARIABLES: [&str; 8] = [
     "AZURE_TENANT_ID",
@@ -68,16 +70,24 @@ impl Cloud {
     /// case.
     pub fn from_name(name: &str) -> Option<Self> {
         let (manager, login) = match name.to_ascii_uppercase().as_str() {
-            "AZURECLOUD" | "AZUREPUBLICCLOUD" | "AZUREGERMANCLOUD" => {
-                ("https://management.azure.com", "https://login.microsoftonline.com")
-            }
-            "AZURECHINACLOUD" => ("https://management.chinacloudapi.cn", "https://login.chinacloudapi.cn"),
-            "AZUREUSGOVERNMENT" | "AZUREUSGOVERNMENTCLOUD" => {
-                ("https://management.usgovcloudapi.net", "https://login.microsoftonline.us")
-            }
+            "AZURECLOUD" | "AZUREPUBLICCLOUD" | "AZUREGERMANCLOUD" => (
+                "https://management.azure.com",
+                "https://login.microsoftonline.com",
+            ),
+            "AZURECHINACLOUD" => (
+                "https://management.chinacloudapi.cn",
+                "https://login.chinacloudapi.cn",
+            ),
+            "AZUREUSGOVERNMENT" | "AZUREUSGOVERNMENTCLOUD" => (
+                "https://management.usgovcloudapi.net",
+                "https://login.microsoftonline.us",
+            ),
             _ => return None,
         };
-        Some(Self { manager: manager.into(), login: login.into() })
+        Some(Self {
+            manager: manager.into(),
+            login: login.into(),
+        })
     }
 }
 
@@ -95,7 +105,8 @@ pub struct AzureAd {
     pub client_id: String,
     /// The method by which the client authenticates with Azure.
     pub credential: Credential,
-    /// The environment variables that the Azure SDK uses, from [`read_azure_environment_variables`].
+    /// The environment variables that the Azure SDK uses, from
+    /// [`read_azure_environment_variables`].
     pub environment: Environment,
 }
 
@@ -133,9 +144,12 @@ impl AzureAd {
         let fetch = Box::pin(async {
             match &self.credential {
                 Credential::Secret(secret) => {
-                    self.request_token(api, &[("client_secret", secret.expose())]).await
+                    self.request_token(api, &[("client_secret", secret.expose())])
+                        .await
                 }
-                Credential::Certificate(certificate) => self.token_from_certificate(api, certificate).await,
+                Credential::Certificate(certificate) => {
+                    self.token_from_certificate(api, certificate).await
+                }
                 Credential::WorkloadIdentity(file) => {
                     self.token_from_federated_token(api, file.as_deref()).await
                 }
@@ -153,45 +167,76 @@ impl AzureAd {
     }
 
     fn token_url(&self) -> Result<String, ApiError> {
-        let tenant = first_non_empty_string([&self.tenant_id, self.environment.get("AZURE_TENANT_ID")]);
+        let tenant =
+            first_non_empty_string([&self.tenant_id, self.environment.get("AZURE_TENANT_ID")]);
         if tenant.is_empty() || self.effective_client_id().is_empty() {
             return Err(ApiError::from_message(
                 "no tenant or client ID: set AZURE_TENANT_ID and AZURE_CLIENT_ID",
             ));
         }
-        let login = first_non_empty_string([self.environment.get("AZURE_AUTHORITY_HOST"), &self.login])
-            .trim_end_matches('/');
-        Ok(format!("{login}/{}/oauth2/v2.0/token", percent_encode(tenant)))
+        let login =
+            first_non_empty_string([self.environment.get("AZURE_AUTHORITY_HOST"), &self.login])
+                .trim_end_matches('/');
+        Ok(format!(
+            "{login}/{}/oauth2/v2.0/token",
+            percent_encode(tenant)
+        ))
     }
 
     async fn request_token(&self, api: &Api, proof: &[(&str, &str)]) -> Result<Token, ApiError> {
         let is_user = proof.iter().any(|(name, _)| *name == "username");
-        let grant_type = if is_user { "password" } else { "client_credentials" };
-        let common =
-            [("grant_type", grant_type), ("client_id", self.effective_client_id()), ("scope", &self.scope)];
-        request_oauth_token(api, &self.token_url()?, &[&common[..], proof].concat(), None).await
+        let grant_type = if is_user {
+            "password"
+        } else {
+            "client_credentials"
+        };
+        let common = [
+            ("grant_type", grant_type),
+            ("client_id", self.effective_client_id()),
+            ("scope", &self.scope),
+        ];
+        request_oauth_token(
+            api,
+            &self.token_url()?,
+            &[&common[..], proof].concat(),
+            None,
+        )
+        .await
     }
 
     /// Requests an access token in exchange for a federated (workload identity) token. The token
     /// file is read each time, because Kubernetes rotates it.
-    async fn token_from_federated_token(&self, api: &Api, file: Option<&Path>) -> Result<Token, ApiError> {
+    async fn token_from_federated_token(
+        &self,
+        api: &Api,
+        file: Option<&Path>,
+    ) -> Result<Token, ApiError> {
         let default = "/var/run/secrets/azure/tokens/azure-identity-token";
-        let default =
-            Path::new(first_non_empty_string([self.environment.get("AZURE_FEDERATED_TOKEN_FILE"), default]));
+        let default = Path::new(first_non_empty_string([
+            self.environment.get("AZURE_FEDERATED_TOKEN_FILE"),
+            default,
+        ]));
         let token = read_credentials_file(file.unwrap_or(default)).await?;
-        self.request_token(api, &[ASSERTION_TYPE, ("client_assertion", token.trim())]).await
+        self.request_token(api, &[ASSERTION_TYPE, ("client_assertion", token.trim())])
+            .await
     }
 
-    async fn token_from_certificate(&self, api: &Api, certificate: &Certificate) -> Result<Token, ApiError> {
+    async fn token_from_certificate(
+        &self,
+        api: &Api,
+        certificate: &Certificate,
+    ) -> Result<Token, ApiError> {
         let mut pem = String::new();
         for file in &certificate.files {
             pem += &read_credentials_file(file).await?;
             pem.push('\n');
         }
-        let assertion = self.sign_assertion(certificate, &pem, &self.token_url()?, api.now_ms() / 1000);
         let assertion =
-            assertion.map_err(|e| ApiError::from_message(format!("{:?}: {e}", certificate.files)))?;
-        self.request_token(api, &[ASSERTION_TYPE, ("client_assertion", &assertion)]).await
+            self.sign_assertion(certificate, &pem, &self.token_url()?, api.now_ms() / 1000);
+        let assertion = assertion
+            .map_err(|e| ApiError::from_message(format!("{:?}: {e}", certificate.files)))?;
+        self.request_token(api, &[ASSERTION_TYPE, ("client_assertion", &assertion)])
+            .await
     }
 
     fn sign_assertion(
@@ -210,7 +255,9 @@ impl AzureAd {
         // Move the private key's certificate to the front of the chain: exported PEM files do not
         // always start with it.
         let key = jwt::public_key_from_pem(pem)?;
-        let leaf_index = chain.iter().position(|der| der.windows(key.len()).any(|bytes| bytes == key));
+        let leaf_index = chain
+            .iter()
+            .position(|der| der.windows(key.len()).any(|bytes| bytes == key));
         let leaf_index = leaf_index.ok_or("found no certificate for the private key")?;
         chain[..=leaf_index].rotate_right(1);
 
@@ -220,8 +267,7 @@ impl AzureAd {
         }
         let client = self.effective_client_id();
         let id = jwt::random_uuid()?;
-        let claims =
-            json!({ "aud": url, "iss": client, "sub": client, "jti": id, "nbf": now, "exp": now + 600 });
+        let claims = json!({ "aud": url, "iss": client, "sub": client, "jti": id, "nbf": now, "exp": now + 600 });
         jwt::sign_jwt("PS256", header, &claims, pem)
     }
 
@@ -230,10 +276,12 @@ impl AzureAd {
     async fn token_from_default_credential_chain(&self, api: &Api) -> Result<Token, ApiError> {
         let variable = |name: &str| self.environment.get(&format!("AZURE_{name}"));
         let selected = variable("TOKEN_CREDENTIALS");
-        let allows = |name: &str| ["", "prod"].contains(&selected) || selected.eq_ignore_ascii_case(name);
+        let allows =
+            |name: &str| ["", "prod"].contains(&selected) || selected.eq_ignore_ascii_case(name);
 
         if allows("EnvironmentCredential") {
-            let [secret, path, user] = ["CLIENT_SECRET", "CLIENT_CERTIFICATE_PATH", "USERNAME"].map(variable);
+            let [secret, path, user] =
+                ["CLIENT_SECRET", "CLIENT_CERTIFICATE_PATH", "USERNAME"].map(variable);
             if !secret.is_empty() {
                 return self.request_token(api, &[("client_secret", secret)]).await;
             }
@@ -248,7 +296,10 @@ impl AzureAd {
             }
             if !user.is_empty() && !variable("PASSWORD").is_empty() {
                 return self
-                    .request_token(api, &[("username", user), ("password", variable("PASSWORD"))])
+                    .request_token(
+                        api,
+                        &[("username", user), ("password", variable("PASSWORD"))],
+                    )
                     .await;
             }
         }
@@ -258,7 +309,9 @@ impl AzureAd {
         }
 
         let reason = if allows("ManagedIdentityCredential") {
-            match managed::request_managed_identity_token(self, api, self.effective_client_id()).await {
+            match managed::request_managed_identity_token(self, api, self.effective_client_id())
+                .await
+            {
                 Ok(token) => return Ok(token),
                 Err(error) => format!("managed identity failed: {error}"),
             }

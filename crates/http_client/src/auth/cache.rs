@@ -64,8 +64,14 @@ impl CredentialCache {
             if !should_renew {
                 return Ok(value);
             }
-            let timed_out = |_| Err(ApiError::from_message(format!("no response within {RENEW_TIMEOUT:?}")));
-            let renewed = tokio::time::timeout(RENEW_TIMEOUT, fetch).await.unwrap_or_else(timed_out);
+            let timed_out = |_| {
+                Err(ApiError::from_message(format!(
+                    "no response within {RENEW_TIMEOUT:?}"
+                )))
+            };
+            let renewed = tokio::time::timeout(RENEW_TIMEOUT, fetch)
+                .await
+                .unwrap_or_else(timed_out);
             return Ok(self.cache_fetched_credentials(now, renewed).unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to renew credentials; using the cached ones until they expire");
                 value
@@ -77,14 +83,18 @@ impl CredentialCache {
         if let Some((value, _)) = self.get_unexpired_credentials(now) {
             return Ok(value);
         }
-        if let Some((_, error)) =
-            failure.as_ref().filter(|(failed_at, _)| now < *failed_at + FAILURE_LIFETIME)
+        if let Some((_, error)) = failure
+            .as_ref()
+            .filter(|(failed_at, _)| now < *failed_at + FAILURE_LIFETIME)
         {
             return Err(ApiError::from_message(error));
         }
 
         let outcome = self.cache_fetched_credentials(now, fetch.await);
-        *failure = outcome.as_ref().err().map(|error| (clock.monotonic_time(), error.to_string()));
+        *failure = outcome
+            .as_ref()
+            .err()
+            .map(|error| (clock.monotonic_time(), error.to_string()));
         outcome
     }
 
@@ -137,23 +147,35 @@ mod tests {
         let clock = ManualClock::new(0);
         let get_after = async |seconds, next: Option<u8>| {
             clock.advance(Duration::from_secs(seconds));
-            let next =
-                next.map(|value| (value, Duration::from_secs(3600))).ok_or(ApiError::from_message("down"));
+            let next = next
+                .map(|value| (value, Duration::from_secs(3600)))
+                .ok_or(ApiError::from_message("down"));
             cache.get_or_fetch(&clock, async { next }).await.ok()
         };
 
         assert_eq!(get_after(0, Some(1)).await, Some(1));
         assert_eq!(get_after(3299, Some(2)).await, Some(1));
-        assert_eq!(get_after(1, Some(2)).await, Some(2), "renewed five minutes early");
+        assert_eq!(
+            get_after(1, Some(2)).await,
+            Some(2),
+            "renewed five minutes early"
+        );
 
         let failures = FAILURES.get();
         assert_eq!(get_after(3300, None).await, Some(2));
         assert!(FAILURES.get() > failures);
-        assert_eq!(get_after(1, Some(3)).await, Some(2), "no second attempt at once");
+        assert_eq!(
+            get_after(1, Some(3)).await,
+            Some(2),
+            "no second attempt at once"
+        );
 
         clock.advance(RENEW_INTERVAL);
         assert_eq!(
-            cache.get_or_fetch::<u8>(&clock, std::future::pending()).await.unwrap(),
+            cache
+                .get_or_fetch::<u8>(&clock, std::future::pending())
+                .await
+                .unwrap(),
             2,
             "the service hangs"
         );

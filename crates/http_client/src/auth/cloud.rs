@@ -51,11 +51,17 @@ impl Provider {
     /// Returns authentication settings that reach token servers through the environment's proxy, as
     /// the SDKs do.
     pub fn into_cloud_auth_with_env_proxy(self, look_up: EnvLookup<'_>) -> Auth {
-        let mut http = HttpConfig { proxy: ProxyConfig::from_environment(look_up), ..HttpConfig::default() };
+        let mut http = HttpConfig {
+            proxy: ProxyConfig::from_environment(look_up),
+            ..HttpConfig::default()
+        };
         if let Self::Aws(sigv4) = &self {
             http.tls.ca = sigv4.ca_bundle_path().map(Pem::File);
         }
-        Auth::Cloud(Box::new(CloudAuth { provider: self, http }))
+        Auth::Cloud(Box::new(CloudAuth {
+            provider: self,
+            http,
+        }))
     }
 }
 
@@ -67,16 +73,29 @@ pub(crate) struct CloudSession {
 
 /// Cloud credentials that are currently valid.
 pub(crate) enum Grant<'a> {
-    Signature { credentials: Credentials, service: &'a str },
-    Bearer { token: Secret, quota_project: String },
+    Signature {
+        credentials: Credentials,
+        service: &'a str,
+    },
+    Bearer {
+        token: Secret,
+        quota_project: String,
+    },
 }
 
 impl CloudSession {
     pub(crate) fn new(auth: &CloudAuth, context: &ConnectionContext) -> Self {
         // Redirects are disabled, because they would carry the secrets in a token request to
         // another host.
-        let http = HttpConfig { auth: Auth::None, follow_redirects: false, ..auth.http.clone() };
-        Self { provider: auth.provider.clone(), api: Box::new(Api::new(&http, context, TIMEOUT)) }
+        let http = HttpConfig {
+            auth: Auth::None,
+            follow_redirects: false,
+            ..auth.http.clone()
+        };
+        Self {
+            provider: auth.provider.clone(),
+            api: Box::new(Api::new(&http, context, TIMEOUT)),
+        }
     }
 
     /// Returns valid cloud credentials. The future is boxed because it is recursive: requests for
@@ -87,15 +106,33 @@ impl CloudSession {
                 Provider::Aws(sigv4) => {
                     let credentials = sigv4.signing_credentials(&self.api).await;
                     let service = &*sigv4.service;
-                    ("sigv4", credentials.map(|credentials| Grant::Signature { credentials, service }))
+                    (
+                        "sigv4",
+                        credentials.map(|credentials| Grant::Signature {
+                            credentials,
+                            service,
+                        }),
+                    )
                 }
                 Provider::Azure(azure) => {
                     let token = azure.access_token(&self.api).await;
-                    ("azuread", token.map(|token| Grant::Bearer { token, quota_project: String::new() }))
+                    (
+                        "azuread",
+                        token.map(|token| Grant::Bearer {
+                            token,
+                            quota_project: String::new(),
+                        }),
+                    )
                 }
                 Provider::Google(google) => {
                     let token = google.access_token(&self.api).await;
-                    ("google_iam", token.map(|(token, quota_project)| Grant::Bearer { token, quota_project }))
+                    (
+                        "google_iam",
+                        token.map(|(token, quota_project)| Grant::Bearer {
+                            token,
+                            quota_project,
+                        }),
+                    )
                 }
             };
             grant.map_err(|error| {
@@ -116,16 +153,26 @@ impl Grant<'_> {
         now: i64,
     ) -> Result<Option<(HeaderName, HeaderValue)>, ClientError> {
         let secret_header = match self {
-            Self::Signature { credentials, service } => {
+            Self::Signature {
+                credentials,
+                service,
+            } => {
                 let url = build_sigv4_canonical_url(url, &normalize_url_path(url.uri().path()))?;
-                let input =
-                    SigningInput { method: request.method(), url: &url, headers: request.headers(), body };
+                let input = SigningInput {
+                    method: request.method(),
+                    url: &url,
+                    headers: request.headers(),
+                    body,
+                };
                 let added = build_sigv4_signature_headers(&input, credentials, service, now)?;
                 request.headers_mut().extend(added);
                 *request.uri_mut() = url.uri();
                 SECURITY_TOKEN
             }
-            Self::Bearer { token, quota_project } => {
+            Self::Bearer {
+                token,
+                quota_project,
+            } => {
                 let headers = request.headers_mut();
                 headers.insert(
                     AUTHORIZATION,
@@ -138,7 +185,11 @@ impl Grant<'_> {
                 AUTHORIZATION
             }
         };
-        Ok(request.headers().get(&secret_header).cloned().map(|value| (secret_header, value)))
+        Ok(request
+            .headers()
+            .get(&secret_header)
+            .cloned()
+            .map(|value| (secret_header, value)))
     }
 
     pub(crate) fn aws_endpoint(self) -> Option<String> {

@@ -31,14 +31,19 @@ pub(super) fn sign_jwt(
     let encoded = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
     let text = format!("{}.{}", encoded(&header), encoded(claims));
     let mut signature = vec![0; pair.public_modulus_len()];
-    pair.sign(encoding, &SystemRandom::new(), text.as_bytes(), &mut signature)
-        .map_err(|_| "failed to sign with the private key")?;
+    pair.sign(
+        encoding,
+        &SystemRandom::new(),
+        text.as_bytes(),
+        &mut signature,
+    )
+    .map_err(|_| "failed to sign with the private key")?;
     Ok(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)))
 }
 
 fn parse_rsa_key_pair(pem: &str) -> Result<RsaKeyPair, String> {
-    let key =
-        PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| "found no unencrypted PEM private key")?;
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+        .map_err(|_| "found no unencrypted PEM private key")?;
     let pair = match &key {
         PrivateKeyDer::Pkcs8(key) => RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()),
         key => RsaKeyPair::from_der(key.secret_der()),
@@ -57,5 +62,12 @@ pub(super) fn random_uuid() -> Result<String, String> {
     rand::fill(&mut bytes).map_err(|_| "failed to generate random bytes")?;
     (bytes[6], bytes[8]) = ((bytes[6] & 0x0f) | 0x40, (bytes[8] & 0x3f) | 0x80);
     let hex = format!("{:032x}", u128::from_be_bytes(bytes));
-    Ok([&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-"))
+    Ok([
+        &hex[..8],
+        &hex[8..12],
+        &hex[12..16],
+        &hex[16..20],
+        &hex[20..],
+    ]
+    .join("-"))
 }

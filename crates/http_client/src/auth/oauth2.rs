@@ -1,7 +1,9 @@
-//! OAuth 2 access tokens by the client credentials or JWT bearer grant, requested when no valid token is cached.
+//! OAuth 2 access tokens by the client credentials or JWT bearer grant, requested when no valid
+//! token is cached.
 //!
-//! Source: `common/config/http_config.go` (`oauth2RoundTripper`) and Go's `oauth2/clientcredentials`: the client uses HTTP
-//! basic authentication, and falls back to form parameters if the server rejects that.
+//! Source: `common/config/http_config.go` (`oauth2RoundTripper`) and Go's
+//! `oauth2/clientcredentials`: the client uses HTTP basic authentication, and falls back to form
+//! parameters if the server rejects that.
 
 use std::time::Duration;
 
@@ -68,19 +70,33 @@ impl TokenSource {
     /// Creates an OAuth 2 token source with an empty cache. Reads the TLS files for the token
     /// server.
     pub(crate) fn new(config: &OAuth2, context: &ConnectionContext) -> Result<Self, ClientError> {
-        let url =
-            Url::parse(config.token_url.expose()).map_err(|e| oauth2_error(format!("token_url: {e}")))?;
-        let http =
-            HttpConfig { tls: config.tls.clone(), proxy: config.proxy.clone(), ..HttpConfig::default() };
+        let url = Url::parse(config.token_url.expose())
+            .map_err(|e| oauth2_error(format!("token_url: {e}")))?;
+        let http = HttpConfig {
+            tls: config.tls.clone(),
+            proxy: config.proxy.clone(),
+            ..HttpConfig::default()
+        };
         let transport = Transport::new(&http, context)?;
-        Ok(Self { config: config.clone(), url, transport, context: context.clone(), token: Mutex::default() })
+        Ok(Self {
+            config: config.clone(),
+            url,
+            transport,
+            context: context.clone(),
+            token: Mutex::default(),
+        })
     }
 
     /// Returns the value of the `Authorization` header, requesting a new token if necessary.
     pub(crate) async fn authorization_header(&self) -> Result<String, ClientError> {
         let client_secret = match &self.config.jwt {
-            Some(grant) => load_inline_or_file_setting(&grant.key, "oauth2 client certificate key").await?,
-            None => load_inline_or_file_setting(&self.config.client_secret, "oauth2 client secret").await?,
+            Some(grant) => {
+                load_inline_or_file_setting(&grant.key, "oauth2 client certificate key").await?
+            }
+            None => {
+                load_inline_or_file_setting(&self.config.client_secret, "oauth2 client secret")
+                    .await?
+            }
         };
 
         let mut token = self.token.lock().await;
@@ -98,13 +114,26 @@ impl TokenSource {
         Ok(authorization)
     }
 
-    async fn request_token(&self, client_secret: String, now: Duration) -> Result<Token, ClientError> {
+    async fn request_token(
+        &self,
+        client_secret: String,
+        now: Duration,
+    ) -> Result<Token, ClientError> {
         let response = match &self.config.jwt {
             Some(grant) => {
-                let assertion = self.sign_jwt_assertion(grant, &client_secret).map_err(oauth2_error)?;
-                self.post_form(&[("grant_type", JWT_BEARER), ("assertion", &assertion)], None).await
+                let assertion = self
+                    .sign_jwt_assertion(grant, &client_secret)
+                    .map_err(oauth2_error)?;
+                self.post_form(
+                    &[("grant_type", JWT_BEARER), ("assertion", &assertion)],
+                    None,
+                )
+                .await
             }
-            None => self.request_token_with_client_credentials(&client_secret).await,
+            None => {
+                self.request_token_with_client_credentials(&client_secret)
+                    .await
+            }
         };
         let response = response.map_err(TokenError::into_client_error)?;
 
@@ -114,11 +143,15 @@ impl TokenSource {
             "basic" => "Basic".into(),
             _ => response.token_type,
         };
-        let lifetime = parse_expires_in(&response.expires_in).map_or(MAX_TOKEN_LIFETIME, Duration::from_secs);
+        let lifetime =
+            parse_expires_in(&response.expires_in).map_or(MAX_TOKEN_LIFETIME, Duration::from_secs);
         Ok(Token {
             authorization: Secret::new(format!("{kind} {}", response.access_token)),
             client_secret,
-            valid_until: now + lifetime.min(MAX_TOKEN_LIFETIME).saturating_sub(EXPIRY_MARGIN),
+            valid_until: now
+                + lifetime
+                    .min(MAX_TOKEN_LIFETIME)
+                    .saturating_sub(EXPIRY_MARGIN),
         })
     }
 
@@ -129,13 +162,24 @@ impl TokenSource {
         let grant = ("grant_type", "client_credentials");
         let id = &self.config.client_id;
         match self
-            .post_form(&[grant], Some(format!("{}:{}", query_escape(id), query_escape(client_secret))))
+            .post_form(
+                &[grant],
+                Some(format!(
+                    "{}:{}",
+                    query_escape(id),
+                    query_escape(client_secret)
+                )),
+            )
             .await
         {
             // The token server may expect the client credentials in the form body instead of basic
             // authentication, so retry once that way.
             Err(TokenError::Rejected(_)) => {
-                self.post_form(&[grant, ("client_id", id), ("client_secret", client_secret)], None).await
+                self.post_form(
+                    &[grant, ("client_id", id), ("client_secret", client_secret)],
+                    None,
+                )
+                .await
             }
             outcome => outcome,
         }
@@ -156,13 +200,19 @@ impl TokenSource {
             claims["scope"] = config.scopes.join(" ").into();
         }
 
-        let custom_claims =
-            serde_json::from_str::<Map<String, Value>>(first_non_empty_string([grant.claims.expose(), "{}"]));
+        let custom_claims = serde_json::from_str::<Map<String, Value>>(first_non_empty_string([
+            grant.claims.expose(),
+            "{}",
+        ]));
         for (name, value) in custom_claims.map_err(|_| "claims is not a JSON object")? {
             claims[name] = value;
         }
 
-        let header = if grant.key_id.is_empty() { json!({}) } else { json!({ "kid": grant.key_id }) };
+        let header = if grant.key_id.is_empty() {
+            json!({})
+        } else {
+            json!({ "kid": grant.key_id })
+        };
         jwt::sign_jwt(&grant.algorithm, header, &claims, key)
             .map_err(|e| format!("client_certificate_key: {e}"))
     }
@@ -180,9 +230,14 @@ impl TokenSource {
         // token servers use a custom grant type.
         let form = fields.iter().copied().chain([("scope", &*scope)]);
         let form = form.filter(|(name, value)| !value.is_empty() && !params.contains_key(*name));
-        let form = form.chain(params.iter().map(|(name, value)| (name.as_str(), value.expose())));
-        let pairs: Vec<String> =
-            form.map(|(name, value)| format!("{}={}", query_escape(name), query_escape(value))).collect();
+        let form = form.chain(
+            params
+                .iter()
+                .map(|(name, value)| (name.as_str(), value.expose())),
+        );
+        let pairs: Vec<String> = form
+            .map(|(name, value)| format!("{}={}", query_escape(name), query_escape(value)))
+            .collect();
 
         let failed = |e: String| TokenError::Failed(oauth2_error(e));
         let mut request = Request::post(self.url.uri())
@@ -198,28 +253,41 @@ impl TokenSource {
             request.headers_mut().insert(AUTHORIZATION, value);
         }
 
-        let response = self.transport.send(&self.url, request).await.map_err(|failure| match failure {
-            SendError::Client(error) => TokenError::Failed(error),
-            SendError::Failed(reason) => failed(reason),
-        })?;
+        let response = self
+            .transport
+            .send(&self.url, request)
+            .await
+            .map_err(|failure| match failure {
+                SendError::Client(error) => TokenError::Failed(error),
+                SendError::Failed(reason) => failed(reason),
+            })?;
         let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
-        let body = body.map_err(|e| failed(format!("token server response: {e}")))?.to_bytes();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
+            .collect()
+            .await;
+        let body = body
+            .map_err(|e| failed(format!("token server response: {e}")))?
+            .to_bytes();
 
-        let parsed: Option<TokenResponse> =
-            serde_json::from_slice(&body).ok().or_else(|| parse_form_response(&body));
+        let parsed: Option<TokenResponse> = serde_json::from_slice(&body)
+            .ok()
+            .or_else(|| parse_form_response(&body));
         match parsed {
             Some(parsed) if status.is_success() && !parsed.access_token.is_empty() => Ok(parsed),
             // Show only the OAuth `error` code, because the rest of the response may repeat the
             // request's secrets.
             Some(parsed) if !parsed.error.is_empty() => {
                 let name: String = parsed.error.chars().take(100).collect();
-                Err(TokenError::Rejected(format!("token server returned HTTP status {status}: {name:?}")))
+                Err(TokenError::Rejected(format!(
+                    "token server returned HTTP status {status}: {name:?}"
+                )))
             }
             _ if status.is_success() => Err(TokenError::Failed(oauth2_error(
                 "the token server's response has no access_token".into(),
             ))),
-            _ => Err(TokenError::Rejected(format!("token server returned HTTP status {status}"))),
+            _ => Err(TokenError::Rejected(format!(
+                "token server returned HTTP status {status}"
+            ))),
         }
     }
 }
@@ -247,14 +315,20 @@ fn oauth2_error(reason: String) -> ClientError {
 
 /// Parses a form-encoded response, which some older servers send.
 fn parse_form_response(body: &[u8]) -> Option<TokenResponse> {
-    let pairs = std::str::from_utf8(body).ok()?.trim().split('&').filter_map(|pair| pair.split_once('='));
+    let pairs = std::str::from_utf8(body)
+        .ok()?
+        .trim()
+        .split('&')
+        .filter_map(|pair| pair.split_once('='));
     let fields = pairs.map(|(name, value)| (name, percent_decode(&value.replace('+', " "))));
     serde_json::from_value(fields.collect()).ok()
 }
 
 /// Parses `expires_in`, which some servers write as a string. Returns `None` unless it is positive.
 fn parse_expires_in(value: &Value) -> Option<u64> {
-    let number = value.as_u64().or_else(|| value.as_str().and_then(|text| text.parse().ok()));
+    let number = value
+        .as_u64()
+        .or_else(|| value.as_str().and_then(|text| text.parse().ok()));
     number.filter(|seconds| *seconds > 0)
 }
 

@@ -33,15 +33,27 @@ pub(crate) struct SigningInput<'a> {
 pub(crate) fn build_sigv4_canonical_url(url: &Url, path: &str) -> Result<Url, ClientError> {
     let uri = url.uri();
     let origin = url.origin();
-    let origin = origin.strip_suffix(if url.is_https() { ":443" } else { ":80" }).unwrap_or(&origin);
+    let origin = origin
+        .strip_suffix(if url.is_https() { ":443" } else { ":80" })
+        .unwrap_or(&origin);
     let escaped = |text: &str| percent_encode(&percent_decode(&text.replace('+', " ")));
-    let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+    let pairs = uri
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-    let mut pairs: Vec<_> = pairs.map(|(name, value)| (escaped(name), escaped(value))).collect();
+    let mut pairs: Vec<_> = pairs
+        .map(|(name, value)| (escaped(name), escaped(value)))
+        .collect();
     pairs.sort_unstable();
-    let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let pairs: Vec<String> = pairs
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
     let separator = if pairs.is_empty() { "" } else { "?" };
-    Url::parse(&format!("{origin}{path}{separator}{}", pairs.join("&"))).map_err(ClientError::Credentials)
+    Url::parse(&format!("{origin}{path}{separator}{}", pairs.join("&")))
+        .map_err(ClientError::Credentials)
 }
 
 /// Returns `path` without empty and dot segments, as Prometheus sends it. AWS removes them before
@@ -65,67 +77,124 @@ pub(crate) fn build_sigv4_signature_headers(
     service: &str,
     now: i64,
 ) -> Result<HeaderMap, ClientError> {
-    let time: String =
-        format_rfc3339(now).chars().take(19).filter(|c| !"-:".contains(*c)).chain(['Z']).collect();
+    let time: String = format_rfc3339(now)
+        .chars()
+        .take(19)
+        .filter(|c| !"-:".contains(*c))
+        .chain(['Z'])
+        .collect();
     let day = &time[..8];
     let uri = request.url.uri();
 
     let mut added = HeaderMap::new();
     added.insert("x-amz-date", sensitive_header_value("X-Amz-Date", &time)?);
     if !keys.token.is_empty() {
-        added.insert(SECURITY_TOKEN, sensitive_header_value("X-Amz-Security-Token", keys.token.expose())?);
+        added.insert(
+            SECURITY_TOKEN,
+            sensitive_header_value("X-Amz-Security-Token", keys.token.expose())?,
+        );
     }
 
     let is_s3 = matches!(service, "s3" | "s3express");
-    let is_body_unsigned =
-        is_s3 && request.headers.get(CONTENT_SHA256).is_some_and(|value| value == UNSIGNED_PAYLOAD);
-    let body_hash = if is_body_unsigned { UNSIGNED_PAYLOAD.to_owned() } else { sha256_hex(request.body) };
+    let is_body_unsigned = is_s3
+        && request
+            .headers
+            .get(CONTENT_SHA256)
+            .is_some_and(|value| value == UNSIGNED_PAYLOAD);
+    let body_hash = if is_body_unsigned {
+        UNSIGNED_PAYLOAD.to_owned()
+    } else {
+        sha256_hex(request.body)
+    };
     if is_s3 && !is_body_unsigned {
-        added.insert(CONTENT_SHA256, sensitive_header_value("X-Amz-Content-Sha256", &body_hash)?);
+        added.insert(
+            CONTENT_SHA256,
+            sensitive_header_value("X-Amz-Content-Sha256", &body_hash)?,
+        );
     }
 
     let is_signed = |name: &&HeaderName| {
-        **name == CONTENT_TYPE || name.as_str().starts_with("x-amz-") || is_s3 && *name == "content-md5"
+        **name == CONTENT_TYPE
+            || name.as_str().starts_with("x-amz-")
+            || is_s3 && *name == "content-md5"
     };
-    let mut headers = vec![("host", uri.authority().map(ToString::to_string).unwrap_or_default())];
+    let mut headers = vec![(
+        "host",
+        uri.authority().map(ToString::to_string).unwrap_or_default(),
+    )];
     for map in [request.headers, &added] {
         // Only `Host`, `Content-Type`, `x-amz-*` and, for S3, `Content-MD5` are signed, because
         // proxies may change other headers.
         for name in map.keys().filter(is_signed) {
-            let values: Vec<String> = map.get_all(name).iter().map(normalize_header_value).collect();
+            let values: Vec<String> = map
+                .get_all(name)
+                .iter()
+                .map(normalize_header_value)
+                .collect();
             headers.push((name.as_str(), values.join(",")));
         }
     }
     headers.sort_unstable();
 
-    let names = headers.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(";");
-    let lines: String = headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+    let names = headers
+        .iter()
+        .map(|(name, _)| *name)
+        .collect::<Vec<_>>()
+        .join(";");
+    let lines: String = headers
+        .iter()
+        .map(|(name, value)| format!("{name}:{value}\n"))
+        .collect();
     // For all AWS services except S3, the canonical request percent-encodes the already encoded
     // path a second time.
     let path = if is_s3 {
         uri.path().to_owned()
     } else {
-        uri.path().split('/').map(percent_encode).collect::<Vec<_>>().join("/")
+        uri.path()
+            .split('/')
+            .map(percent_encode)
+            .collect::<Vec<_>>()
+            .join("/")
     };
     let query = uri.query().unwrap_or_default();
-    let canonical = [request.method.as_str(), &path, query, &lines, &names, &body_hash].join("\n");
+    let canonical = [
+        request.method.as_str(),
+        &path,
+        query,
+        &lines,
+        &names,
+        &body_hash,
+    ]
+    .join("\n");
 
     let scope = format!("{day}/{region}/{service}/aws4_request");
-    let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", sha256_hex(canonical.as_bytes()));
+    let text = format!(
+        "AWS4-HMAC-SHA256\n{time}\n{scope}\n{}",
+        sha256_hex(canonical.as_bytes())
+    );
     let mut key = format!("AWS4{}", keys.secret.expose()).into_bytes();
     for part in [day, region, service, "aws4_request", &text] {
-        key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec();
+        key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes())
+            .as_ref()
+            .to_vec();
     }
     let id = &keys.id;
     let signature = to_hex(&key);
-    let value =
-        format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
-    added.insert(AUTHORIZATION, sensitive_header_value("Authorization", &value)?);
+    let value = format!(
+        "AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}"
+    );
+    added.insert(
+        AUTHORIZATION,
+        sensitive_header_value("Authorization", &value)?,
+    );
     Ok(added)
 }
 
 fn normalize_header_value(value: &HeaderValue) -> String {
-    String::from_utf8_lossy(value.as_bytes()).split_ascii_whitespace().collect::<Vec<_>>().join(" ")
+    String::from_utf8_lossy(value.as_bytes())
+        .split_ascii_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 fn sha256_hex(bytes: &[u8]) -> String {
@@ -144,15 +213,29 @@ mod tests {
     /// Signs a request as the examples in Amazon's documentation do, and returns its
     /// `Authorization` header. Nothing is sent.
     fn sign_with_aws_example_credentials(url: &str, service: &str) -> String {
-        let keys = Keys::new("AKIDEXAMPLE", "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY", "");
-        let credentials = Credentials { region: "us-east-1".into(), keys, endpoint: String::new() };
+        let keys = Keys::new(
+            "AKIDEXAMPLE",
+            "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY",
+            "",
+        );
+        let credentials = Credentials {
+            region: "us-east-1".into(),
+            keys,
+            endpoint: String::new(),
+        };
         let url = Url::parse(url).unwrap();
         let url = build_sigv4_canonical_url(&url, &normalize_url_path(url.uri().path())).unwrap();
         let form = HeaderValue::from_static("application/x-www-form-urlencoded;  charset=utf-8");
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, form)]);
-        let request = SigningInput { method: &Method::GET, url: &url, headers: &headers, body: b"" };
+        let request = SigningInput {
+            method: &Method::GET,
+            url: &url,
+            headers: &headers,
+            body: b"",
+        };
         let signed =
-            build_sigv4_signature_headers(&request, &credentials, service, 1_440_938_160_000).unwrap();
+            build_sigv4_signature_headers(&request, &credentials, service, 1_440_938_160_000)
+                .unwrap();
         assert_eq!(signed["x-amz-date"], "20150830T123600Z");
         signed[AUTHORIZATION].to_str().unwrap().to_owned()
     }
@@ -177,8 +260,10 @@ mod tests {
     /// computes.
     #[test]
     fn sigv4_escapes_url_paths_and_queries_like_the_aws_sdk() {
-        let signed =
-            sign_with_aws_example_credentials("https://h.example:8443/a%20b/c:d?b=x+y&a-b=1&a&b=%2F", "aps");
+        let signed = sign_with_aws_example_credentials(
+            "https://h.example:8443/a%20b/c:d?b=x+y&a-b=1&a&b=%2F",
+            "aps",
+        );
         assert!(
             signed.ends_with("d361911196b549d1473bab6395dfb9640dd1b20f2f41cd2db33f41c05a14b749"),
             "{signed}"

@@ -13,8 +13,14 @@ pub(super) const FORM_CONTENT_TYPE: &str = "application/x-www-form-urlencoded";
 /// case they were rotated.
 pub(super) const DEFAULT_LIFETIME: Duration = Duration::from_secs(600);
 /// The form fields of a token request whose values are secret.
-const SECRET_FIELDS: [&str; 6] =
-    ["assertion", "client_assertion", "client_secret", "password", "refresh_token", "subject_token"];
+const SECRET_FIELDS: [&str; 6] = [
+    "assertion",
+    "client_assertion",
+    "client_secret",
+    "password",
+    "refresh_token",
+    "subject_token",
+];
 
 /// An access token and its lifetime.
 pub(super) type Token = (Secret, Duration);
@@ -26,11 +32,18 @@ pub(super) async fn request_oauth_token(
     fields: &[(&str, &str)],
     basic: Option<&str>,
 ) -> Result<Token, ApiError> {
-    let mut request = Request::post(url, FORM_CONTENT_TYPE, encode_url_query_string(fields.iter().copied()));
+    let mut request = Request::post(
+        url,
+        FORM_CONTENT_TYPE,
+        encode_url_query_string(fields.iter().copied()),
+    );
     if let Some(basic) = basic {
         request = request.with_header("authorization", &format!("Basic {basic}"))?;
     }
-    let secrets = fields.iter().filter(|(name, _)| SECRET_FIELDS.contains(name)).map(|(_, value)| *value);
+    let secrets = fields
+        .iter()
+        .filter(|(name, _)| SECRET_FIELDS.contains(name))
+        .map(|(_, value)| *value);
     let secrets: Vec<&str> = secrets.chain(basic).collect();
     fetch_access_token(api, request, &secrets).await
 }
@@ -41,35 +54,51 @@ pub(super) async fn fetch_access_token(
     request: Request,
     secrets: &[&str],
 ) -> Result<Token, ApiError> {
-    let response: Value =
-        api.send_for_json(request).await.map_err(|error| redact_secrets_in_error(&error, secrets))?;
+    let response: Value = api
+        .send_for_json(request)
+        .await
+        .map_err(|error| redact_secrets_in_error(&error, secrets))?;
     let token = json_scalar_to_string(&response["access_token"]);
     if token.is_empty() {
         return Err(ApiError::from_message("the token server returned no token"));
     }
     // Some token servers send `expires_in` and `expires_on` as strings instead of numbers.
-    let seconds =
-        |key: &str| json_scalar_to_string(&response[key]).parse::<i64>().ok().map(|n| n.saturating_mul(1000));
+    let seconds = |key: &str| {
+        json_scalar_to_string(&response[key])
+            .parse::<i64>()
+            .ok()
+            .map(|n| n.saturating_mul(1000))
+    };
     let now = api.now_ms();
-    let expiry = seconds("expires_in").map(|ms| now.saturating_add(ms)).or_else(|| seconds("expires_on"));
-    Ok((Secret::new(token), remaining_credential_lifetime(expiry, now)?))
+    let expiry = seconds("expires_in")
+        .map(|ms| now.saturating_add(ms))
+        .or_else(|| seconds("expires_on"));
+    Ok((
+        Secret::new(token),
+        remaining_credential_lifetime(expiry, now)?,
+    ))
 }
 
 /// Returns the time from `now` until `expiry` (ms). Expired credentials are an error, because
 /// requests with them would be rejected permanently.
-pub(super) fn remaining_credential_lifetime(expiry: Option<i64>, now: i64) -> Result<Duration, ApiError> {
+pub(super) fn remaining_credential_lifetime(
+    expiry: Option<i64>,
+    now: i64,
+) -> Result<Duration, ApiError> {
     match expiry.map(|expiry| u64::try_from(expiry.saturating_sub(now))) {
         None => Ok(DEFAULT_LIFETIME),
         Some(Ok(ms @ 1..)) => Ok(Duration::from_millis(ms)),
-        Some(_) => {
-            Err(ApiError::from_message("the credentials have expired already; check this node's clock"))
-        }
+        Some(_) => Err(ApiError::from_message(
+            "the credentials have expired already; check this node's clock",
+        )),
     }
 }
 
 /// Redacts `secrets` from `error`, because error responses may repeat the request.
 pub(super) fn redact_secrets_in_error(error: &ApiError, secrets: &[&str]) -> ApiError {
     let mut redactor = Redactor::default();
-    secrets.iter().for_each(|secret| redactor.add_secret(secret));
+    secrets
+        .iter()
+        .for_each(|secret| redactor.add_secret(secret));
     ApiError::from_message(redactor.redact_secrets(&error.to_string()))
 }

@@ -39,7 +39,9 @@ pub struct BodyBudget {
 impl BodyBudget {
     /// Creates a budget of `bytes` for all bodies, not counting the first MiB of each.
     pub fn new(bytes: usize) -> Self {
-        Self { permits: Arc::new(Semaphore::new((bytes / BYTES_PER_PERMIT).max(64))) }
+        Self {
+            permits: Arc::new(Semaphore::new((bytes / BYTES_PER_PERMIT).max(64))),
+        }
     }
 }
 
@@ -57,18 +59,34 @@ pub(super) async fn read_limited_body(
 ) -> Result<(Vec<u8>, Vec<OwnedSemaphorePermit>), FetchError> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let next_pause_at = if paced { UNBUDGETED_BYTES } else { usize::MAX };
-    let mut reservation = Reservation { budget, held: Vec::new(), next_pause_at, progress };
+    let mut reservation = Reservation {
+        budget,
+        held: Vec::new(),
+        next_pause_at,
+        progress,
+    };
     let mut body = body;
 
     let declared = usize::try_from(body.size_hint().lower()).unwrap_or(UNBUDGETED_BYTES);
     let expected = declared.saturating_mul(if gzip { TYPICAL_GZIP_RATIO } else { 1 });
-    let out = LimitedBuffer { bytes: Vec::with_capacity(expected.min(UNBUDGETED_BYTES)), limit };
-    let mut sink = if gzip { Decoder::Gzip(Box::new(MultiGzDecoder::new(out))) } else { Decoder::Plain(out) };
+    let out = LimitedBuffer {
+        bytes: Vec::with_capacity(expected.min(UNBUDGETED_BYTES)),
+        limit,
+    };
+    let mut sink = if gzip {
+        Decoder::Gzip(Box::new(MultiGzDecoder::new(out)))
+    } else {
+        Decoder::Plain(out)
+    };
 
     while let Some(frame) = body.frame().await {
-        let frame =
-            frame.map_err(|e| FetchError::Transport { url: url(), reason: format_error_chain(&e) })?;
-        let Ok(data) = frame.into_data() else { continue };
+        let frame = frame.map_err(|e| FetchError::Transport {
+            url: url(),
+            reason: format_error_chain(&e),
+        })?;
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
         sink.decode_chunk(&data, &mut reservation).await?;
     }
     Ok((sink.into_decoded_body()?, reservation.held))
@@ -116,13 +134,19 @@ impl Decoder {
     ) -> Result<(), FetchError> {
         match self {
             Self::Plain(out) => {
-                reservation.reserve_memory_for_body(out.bytes.len() + data.len()).await;
+                reservation
+                    .reserve_memory_for_body(out.bytes.len() + data.len())
+                    .await;
                 out.write_all(data).map_err(|_| FetchError::TooLarge)
             }
             Self::Gzip(decoder) => {
                 for slice in data.chunks(GZIP_SLICE_BYTES) {
-                    decoder.write_all(slice).map_err(|error| gzip_error(decoder.get_ref(), &error))?;
-                    reservation.reserve_memory_for_body(decoder.get_ref().bytes.len()).await;
+                    decoder
+                        .write_all(slice)
+                        .map_err(|error| gzip_error(decoder.get_ref(), &error))?;
+                    reservation
+                        .reserve_memory_for_body(decoder.get_ref().bytes.len())
+                        .await;
                     tokio::task::consume_budget().await;
                 }
                 Ok(())

@@ -29,8 +29,13 @@ async fn start_hanging_server() -> HangingServer {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let cert = CertificateDer::from_pem_slice(include_bytes!("testdata/server.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("testdata/server.key")).unwrap();
-    let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let mut tls = builder.unwrap().with_no_client_auth().with_single_cert(vec![cert], key).unwrap();
+    let builder =
+        rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let mut tls = builder
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![cert], key)
+        .unwrap();
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
 
@@ -57,7 +62,11 @@ async fn start_hanging_server() -> HangingServer {
             }
         }
     });
-    HangingServer { url: format!("https://{}/", address.await), connections, hang }
+    HangingServer {
+        url: format!("https://{}/", address.await),
+        connections,
+        hang,
+    }
 }
 
 fn http2_config() -> HttpConfig {
@@ -82,8 +91,13 @@ async fn pings_close_an_unresponsive_http2_connection() {
     let server = start_hanging_server().await;
     let client = new_test_http_client(&http2_config());
     let url = Url::parse(&server.url).unwrap();
-    let fetch =
-        FetchRequest { url: &url, headers: &[], body_limit: 100, paced: false, timeout: LONG_TIMEOUT };
+    let fetch = FetchRequest {
+        url: &url,
+        headers: &[],
+        body_limit: 100,
+        paced: false,
+        timeout: LONG_TIMEOUT,
+    };
     assert_eq!(client.fetch(&fetch).await.unwrap().body, b"ok");
 
     server.hang.send_replace(());
@@ -101,10 +115,30 @@ async fn connection_of_a_timed_out_request_is_not_reused() {
     let server = start_hanging_server().await;
     let client = RequestClient::new(&http2_config(), "test", Arc::new(ManualClock::new(0)));
     let url = Secret::new(&server.url);
-    assert_eq!(client.send_request(new_post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
+    assert_eq!(
+        client
+            .send_request(new_post_request(&url, LONG_TIMEOUT))
+            .await
+            .unwrap()
+            .status,
+        200
+    );
     server.hang.send_replace(());
-    assert!(client.send_request(new_post_request(&url, Duration::from_millis(100))).await.unwrap_err().sent);
-    assert_eq!(client.send_request(new_post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
+    assert!(
+        client
+            .send_request(new_post_request(&url, Duration::from_millis(100)))
+            .await
+            .unwrap_err()
+            .sent
+    );
+    assert_eq!(
+        client
+            .send_request(new_post_request(&url, LONG_TIMEOUT))
+            .await
+            .unwrap()
+            .status,
+        200
+    );
     assert_eq!(server.connections.load(Ordering::Relaxed), 2);
 }
 
@@ -112,11 +146,22 @@ async fn connection_of_a_timed_out_request_is_not_reused() {
 async fn delivery_succeeds_if_the_response_body_stalls_after_the_status() {
     let server = Server::start(|_| response_whose_body_never_arrives()).await;
     let credentials = Source::Inline(Secret::new("t"));
-    let config = http_config_with(|c| c.auth = Auth::Header { kind: "Bearer".into(), credentials });
+    let config = http_config_with(|c| {
+        c.auth = Auth::Header {
+            kind: "Bearer".into(),
+            credentials,
+        }
+    });
     let client = RequestClient::new(&config, "test", Arc::new(ManualClock::new(0)));
     let (response, sent) = client
-        .send_request_ignoring_body_errors(new_post_request(&Secret::new(server.url("/")), LONG_TIMEOUT))
+        .send_request_ignoring_body_errors(new_post_request(
+            &Secret::new(server.url("/")),
+            LONG_TIMEOUT,
+        ))
         .await
         .unwrap();
-    assert_eq!((response.status, sent), (200, vec![Secret::new("Bearer t")]));
+    assert_eq!(
+        (response.status, sent),
+        (200, vec![Secret::new("Bearer t")])
+    );
 }

@@ -35,7 +35,10 @@ pub(super) fn http_config_with(change: impl FnOnce(&mut HttpConfig)) -> HttpConf
 }
 
 pub(super) fn new_test_http_client(config: &HttpConfig) -> HttpClient {
-    HttpClient::new(config, &test_http_client_context(&Arc::new(ManualClock::new(0))))
+    HttpClient::new(
+        config,
+        &test_http_client_context(&Arc::new(ManualClock::new(0))),
+    )
 }
 
 async fn fetch_text(client: &HttpClient, url: &str) -> Result<String, String> {
@@ -62,32 +65,56 @@ async fn credentials_and_headers_are_sent_and_their_files_reread_per_request() {
     let token = dir.path().join("token");
     std::fs::write(&token, " one\n").unwrap();
     let basic = new_test_http_client(&http_config_with(|c| {
-        c.auth = Auth::Basic { username: inline_secret("u"), password: inline_secret("p:w") };
-        c.headers.insert("X-Extra".into(), vec![inline_secret("a"), Source::File(token.clone())]);
+        c.auth = Auth::Basic {
+            username: inline_secret("u"),
+            password: inline_secret("p:w"),
+        };
+        c.headers.insert(
+            "X-Extra".into(),
+            vec![inline_secret("a"), Source::File(token.clone())],
+        );
     }));
     fetch_text(&basic, &server.url("/")).await.unwrap();
     let request = server.take_requests().remove(0);
     assert_eq!(request.header("authorization"), "Basic dTpwOnc=");
-    let extra: Vec<_> =
-        request.headers.get_all("x-extra").iter().map(|v| v.to_str().unwrap().to_owned()).collect();
+    let extra: Vec<_> = request
+        .headers
+        .get_all("x-extra")
+        .iter()
+        .map(|v| v.to_str().unwrap().to_owned())
+        .collect();
     assert_eq!(extra, ["a", "one"]);
     assert_eq!(request.header("user-agent"), "test");
 
     let bearer = new_test_http_client(&http_config_with(|c| {
-        c.auth = Auth::Header { kind: "Bearer".into(), credentials: Source::File(token.clone()) };
+        c.auth = Auth::Header {
+            kind: "Bearer".into(),
+            credentials: Source::File(token.clone()),
+        };
     }));
     for word in ["one", "two"] {
         std::fs::write(&token, word).unwrap();
         fetch_text(&bearer, &server.url("/")).await.unwrap();
-        assert_eq!(server.take_requests()[0].header("authorization"), format!("Bearer {word}"));
+        assert_eq!(
+            server.take_requests()[0].header("authorization"),
+            format!("Bearer {word}")
+        );
     }
     std::fs::remove_file(&token).unwrap();
     let error = fetch_text(&bearer, &server.url("/")).await.unwrap_err();
-    assert!(error.contains("unable to read authorization credentials file"), "{error}");
+    assert!(
+        error.contains("unable to read authorization credentials file"),
+        "{error}"
+    );
 
     let in_url = server.url("/").replacen("http://", "http://us:er@", 1);
-    fetch_text(&new_test_http_client(&HttpConfig::default()), &in_url).await.unwrap();
-    assert_eq!(server.take_requests()[0].header("authorization"), "Basic dXM6ZXI=");
+    fetch_text(&new_test_http_client(&HttpConfig::default()), &in_url)
+        .await
+        .unwrap();
+    assert_eq!(
+        server.take_requests()[0].header("authorization"),
+        "Basic dXM6ZXI="
+    );
 }
 
 #[tokio::test]
@@ -104,7 +131,11 @@ async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
         "/file" => redirect_response("file:///etc/passwd"),
         uri if uri.starts_with("/hop") => {
             let left: u32 = uri[4..].parse().unwrap();
-            redirect_response(&if left > 1 { format!("/hop{}", left - 1) } else { "/end".into() })
+            redirect_response(&if left > 1 {
+                format!("/hop{}", left - 1)
+            } else {
+                "/end".into()
+            })
         }
         "/again" => redirect_response(&bounce_location.lock()),
         _ => prometheus_text_format_response("end"),
@@ -112,16 +143,34 @@ async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
     .await;
 
     let follow = new_test_http_client(&http_config_with(|c| {
-        c.auth = Auth::Header { kind: "Bearer".into(), credentials: inline_secret("t") };
+        c.auth = Auth::Header {
+            kind: "Bearer".into(),
+            credentials: inline_secret("t"),
+        };
         c.headers.insert("X-Key".into(), vec![inline_secret("k")]);
     }));
 
-    assert_eq!(fetch_text(&follow, &server.url("/same")).await.unwrap(), "end");
-    assert!(server.take_requests().iter().all(|request| request.header("authorization") == "Bearer t"));
-    assert_eq!(fetch_text(&follow, &server.url("/other")).await.unwrap(), "there");
+    assert_eq!(
+        fetch_text(&follow, &server.url("/same")).await.unwrap(),
+        "end"
+    );
+    assert!(
+        server
+            .take_requests()
+            .iter()
+            .all(|request| request.header("authorization") == "Bearer t")
+    );
+    assert_eq!(
+        fetch_text(&follow, &server.url("/other")).await.unwrap(),
+        "there"
+    );
     let request = other.take_requests().remove(0);
     assert_eq!(
-        (request.header("authorization"), request.header("x-key"), request.header("user-agent")),
+        (
+            request.header("authorization"),
+            request.header("x-key"),
+            request.header("user-agent")
+        ),
         ("", "", "test")
     );
 
@@ -133,11 +182,16 @@ async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
         let error = fetch_text(&follow, &server.url(path)).await.unwrap_err();
         assert!(error.contains(want), "{error}");
     }
-    assert_eq!(fetch_text(&follow, &server.url("/hop9")).await.unwrap(), "end");
+    assert_eq!(
+        fetch_text(&follow, &server.url("/hop9")).await.unwrap(),
+        "end"
+    );
 
     let no_follow = new_test_http_client(&http_config_with(|c| c.follow_redirects = false));
     assert_eq!(
-        fetch_text(&no_follow, &server.url("/same")).await.unwrap_err(),
+        fetch_text(&no_follow, &server.url("/same"))
+            .await
+            .unwrap_err(),
         "server returned HTTP status 302 Found"
     );
 
@@ -146,9 +200,15 @@ async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
     let bouncer = Server::start(move |_| redirect_response(&home)).await;
     *bounce_url.lock() = format!("http://localhost:{}/", bouncer.address.port());
     server.take_requests();
-    assert_eq!(fetch_text(&follow, &server.url("/again")).await.unwrap(), "end");
-    let seen: Vec<String> =
-        server.take_requests().iter().map(|request| request.header("authorization").to_owned()).collect();
+    assert_eq!(
+        fetch_text(&follow, &server.url("/again")).await.unwrap(),
+        "end"
+    );
+    let seen: Vec<String> = server
+        .take_requests()
+        .iter()
+        .map(|request| request.header("authorization").to_owned())
+        .collect();
     assert_eq!(seen, ["Bearer t", ""]);
 }
 
@@ -163,9 +223,12 @@ async fn start_tls_server(requires_client_cert: bool) -> Server {
         .unwrap();
     let builder = if requires_client_cert {
         let mut roots = rustls::RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(CA.as_bytes()).unwrap()).unwrap();
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
+        roots
+            .add(CertificateDer::from_pem_slice(CA.as_bytes()).unwrap())
+            .unwrap();
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+            .build()
+            .unwrap();
         builder.with_client_cert_verifier(verifier)
     } else {
         builder.with_no_client_auth()
@@ -173,9 +236,10 @@ async fn start_tls_server(requires_client_cert: bool) -> Server {
 
     let cert = CertificateDer::from_pem_slice(include_bytes!("testdata/server.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_slice(include_bytes!("testdata/server.key")).unwrap();
-    Server::start_with_tls(Some(builder.with_single_cert(vec![cert], key).unwrap()), |_| {
-        prometheus_text_format_response("secure")
-    })
+    Server::start_with_tls(
+        Some(builder.with_single_cert(vec![cert], key).unwrap()),
+        |_| prometheus_text_format_response("secure"),
+    )
     .await
 }
 
@@ -186,53 +250,96 @@ async fn tls_settings_control_verification_versions_and_client_certificates() {
     let ca = || Some(Pem::Inline(CA.into()));
 
     let named = http_config_with(|c| (c.tls.ca, c.tls.server_name) = (ca(), "target.test".into()));
-    assert_eq!(fetch_text(&new_test_http_client(&named), &url).await.unwrap(), "secure");
+    assert_eq!(
+        fetch_text(&new_test_http_client(&named), &url)
+            .await
+            .unwrap(),
+        "secure"
+    );
     let unnamed = http_config_with(|c| c.tls.ca = ca());
     assert!(
-        fetch_text(&new_test_http_client(&unnamed), &url).await.unwrap_err().contains("certificate"),
+        fetch_text(&new_test_http_client(&unnamed), &url)
+            .await
+            .unwrap_err()
+            .contains("certificate"),
         "the name does not match"
     );
     let untrusted = http_config_with(|c| c.tls.server_name = "target.test".into());
-    assert!(fetch_text(&new_test_http_client(&untrusted), &url).await.unwrap_err().contains("certificate"));
+    assert!(
+        fetch_text(&new_test_http_client(&untrusted), &url)
+            .await
+            .unwrap_err()
+            .contains("certificate")
+    );
 
     let pinned = include_str!("testdata/server.pem");
     let pinned = http_config_with(|c| {
         (c.tls.ca, c.tls.server_name) = (Some(Pem::Inline(pinned.into())), "target.test".into())
     });
     assert_eq!(
-        fetch_text(&new_test_http_client(&pinned), &url).await.unwrap(),
+        fetch_text(&new_test_http_client(&pinned), &url)
+            .await
+            .unwrap(),
         "secure",
         "the certificate itself is trusted"
     );
     let insecure = http_config_with(|c| c.tls.insecure_skip_verify = true);
-    assert_eq!(fetch_text(&new_test_http_client(&insecure), &url).await.unwrap(), "secure");
+    assert_eq!(
+        fetch_text(&new_test_http_client(&insecure), &url)
+            .await
+            .unwrap(),
+        "secure"
+    );
 
-    for (min, max) in
-        [(Some(TlsVersion::Tls13), None), (None, Some(TlsVersion::Tls12)), (Some(TlsVersion::Tls10), None)]
-    {
+    for (min, max) in [
+        (Some(TlsVersion::Tls13), None),
+        (None, Some(TlsVersion::Tls12)),
+        (Some(TlsVersion::Tls10), None),
+    ] {
         let bounded = http_config_with(|c| {
-            (c.tls.insecure_skip_verify, c.tls.min_version, c.tls.max_version) = (true, min, max)
+            (
+                c.tls.insecure_skip_verify,
+                c.tls.min_version,
+                c.tls.max_version,
+            ) = (true, min, max)
         });
-        assert_eq!(fetch_text(&new_test_http_client(&bounded), &url).await.unwrap(), "secure");
+        assert_eq!(
+            fetch_text(&new_test_http_client(&bounded), &url)
+                .await
+                .unwrap(),
+            "secure"
+        );
     }
 
     let strict = start_tls_server(true).await;
     let url = strict.url("/").replacen("http:", "https:", 1);
-    assert!(fetch_text(&new_test_http_client(&named), &url).await.is_err(), "no client certificate");
+    assert!(
+        fetch_text(&new_test_http_client(&named), &url)
+            .await
+            .is_err(),
+        "no client certificate"
+    );
     let mut with_cert = named.clone();
-    (with_cert.tls.cert, with_cert.tls.key) = (Some(Pem::Inline(CERT.into())), Some(inline_secret(KEY)));
-    assert_eq!(fetch_text(&new_test_http_client(&with_cert), &url).await.unwrap(), "secure");
+    (with_cert.tls.cert, with_cert.tls.key) =
+        (Some(Pem::Inline(CERT.into())), Some(inline_secret(KEY)));
+    assert_eq!(
+        fetch_text(&new_test_http_client(&with_cert), &url)
+            .await
+            .unwrap(),
+        "secure"
+    );
 }
 
 #[tokio::test]
 async fn tls_files_are_reloaded_and_invalid_settings_fail_the_check() {
     let clock = Arc::new(ManualClock::new(0));
     let new = |config: &HttpConfig| HttpClient::new(config, &test_http_client_context(&clock));
-    let problem =
-        |change: &dyn Fn(&mut HttpConfig)| match new(&http_config_with(change)).check_config_is_usable() {
-            Err(error) => error.to_string(),
-            Ok(()) => String::new(),
-        };
+    let problem = |change: &dyn Fn(&mut HttpConfig)| match new(&http_config_with(change))
+        .check_config_is_usable()
+    {
+        Err(error) => error.to_string(),
+        Ok(()) => String::new(),
+    };
 
     assert!(
         problem(&|c| c.tls.ca = Some(Pem::File("/none/ca".into())))
@@ -241,7 +348,8 @@ async fn tls_files_are_reloaded_and_invalid_settings_fail_the_check() {
     assert!(problem(&|c| c.tls.ca = Some(Pem::Inline("x".into()))).contains("CA cert"));
     assert!(problem(&|c| c.tls.cert = Some(Pem::Inline(CERT.into()))).contains("together"));
     assert!(
-        problem(&|c| c.tls.max_version = Some(TlsVersion::Tls11)).contains("allow neither TLS 1.2 nor 1.3")
+        problem(&|c| c.tls.max_version = Some(TlsVersion::Tls11))
+            .contains("allow neither TLS 1.2 nor 1.3")
     );
     assert!(problem(&|c| c.tls.server_name = "not a name".into()).contains("server_name"));
     assert!(problem(&|c| drop(c.headers.insert("bad name".into(), vec![]))).contains("bad name"));
@@ -255,22 +363,39 @@ async fn tls_files_are_reloaded_and_invalid_settings_fail_the_check() {
     let late = new(&http_config_with(|c| {
         (c.tls.ca, c.tls.server_name) = (Some(Pem::File(path.clone())), "target.test".into())
     }));
-    assert!(fetch_text(&late, &url).await.unwrap_err().starts_with("unable to read CA cert file"));
+    assert!(
+        fetch_text(&late, &url)
+            .await
+            .unwrap_err()
+            .starts_with("unable to read CA cert file")
+    );
     write(&path, CA);
-    assert_eq!(fetch_text(&late, &url).await.unwrap(), "secure", "a missing file may be created later");
+    assert_eq!(
+        fetch_text(&late, &url).await.unwrap(),
+        "secure",
+        "a missing file may be created later"
+    );
 
     write(&path, CERT);
     let client = new(&http_config_with(|c| {
         (c.tls.ca, c.tls.server_name) = (Some(Pem::File(path.clone())), "target.test".into())
     }));
-    assert!(fetch_text(&client, &url).await.is_err(), "the file holds the wrong CA");
+    assert!(
+        fetch_text(&client, &url).await.is_err(),
+        "the file holds the wrong CA"
+    );
     write(&path, CA);
     clock.advance(Duration::from_secs(2));
     assert_eq!(fetch_text(&client, &url).await.unwrap(), "secure");
 
     std::fs::remove_file(&path).unwrap();
     clock.advance(Duration::from_secs(2));
-    assert!(fetch_text(&client, &url).await.unwrap_err().starts_with("unable to read CA cert file"));
+    assert!(
+        fetch_text(&client, &url)
+            .await
+            .unwrap_err()
+            .starts_with("unable to read CA cert file")
+    );
 }
 
 /// Returns settings that use the same proxy for HTTP and HTTPS.
@@ -290,17 +415,28 @@ async fn proxies_receive_absolute_urls_or_connect_requests() {
     let through = |no_proxy: &str| {
         new_test_http_client(&http_config_with(|c| {
             c.proxy = proxy_config(&format!("http://u:p@{}", proxy.host_and_port()), no_proxy);
-            c.auth = Auth::Header { kind: "Bearer".into(), credentials: inline_secret("t") };
+            c.auth = Auth::Header {
+                kind: "Bearer".into(),
+                credentials: inline_secret("t"),
+            };
         }))
     };
 
-    assert_eq!(fetch_text(&through(""), "http://target.test/m?x=1").await.unwrap(), "by proxy");
+    assert_eq!(
+        fetch_text(&through(""), "http://target.test/m?x=1")
+            .await
+            .unwrap(),
+        "by proxy"
+    );
     let request = proxy.take_requests().remove(0);
     assert_eq!(
         (request.uri.as_str(), request.header("proxy-authorization")),
         ("http://target.test/m?x=1", "Basic dTpw")
     );
-    assert_eq!((request.header("host"), request.header("authorization")), ("target.test", "Bearer t"));
+    assert_eq!(
+        (request.header("host"), request.header("authorization")),
+        ("target.test", "Bearer t")
+    );
 
     let direct = Server::start(|_| prometheus_text_format_response("direct")).await;
     assert_eq!(
@@ -309,7 +445,9 @@ async fn proxies_receive_absolute_urls_or_connect_requests() {
         "loopback is no exception"
     );
     assert_eq!(
-        fetch_text(&through("a.org"), &direct.url("/")).await.unwrap(),
+        fetch_text(&through("a.org"), &direct.url("/"))
+            .await
+            .unwrap(),
         "direct",
         "any no_proxy list exempts loopback"
     );
@@ -318,10 +456,15 @@ async fn proxies_receive_absolute_urls_or_connect_requests() {
 
     // The test server responds to CONNECT with a page instead of a tunnel, so TLS must fail and the
     // proxy must get no credentials.
-    let error = fetch_text(&through(""), "https://target.test/").await.unwrap_err();
+    let error = fetch_text(&through(""), "https://target.test/")
+        .await
+        .unwrap_err();
     assert!(!error.is_empty());
     let request = proxy.take_requests().remove(0);
-    assert_eq!((request.uri.as_str(), request.header("authorization")), ("target.test:443", ""));
+    assert_eq!(
+        (request.uri.as_str(), request.header("authorization")),
+        ("target.test:443", "")
+    );
 }
 
 #[tokio::test]
@@ -331,7 +474,10 @@ async fn requests_go_through_https_and_socks_proxies() {
         c.proxy = proxy_config(&format!("https://{}", secure.host_and_port()), "");
         c.tls.insecure_skip_verify = true;
     }));
-    assert_eq!(fetch_text(&through, "http://target.test/m").await.unwrap(), "secure");
+    assert_eq!(
+        fetch_text(&through, "http://target.test/m").await.unwrap(),
+        "secure"
+    );
     assert_eq!(secure.take_requests()[0].uri, "http://target.test/m");
 
     let target = Server::start(|_| prometheus_text_format_response("by socks")).await;
@@ -350,7 +496,10 @@ async fn requests_go_through_https_and_socks_proxies() {
         let mut request = [0; 18];
         stream.read_exact(&mut request).await.unwrap();
         assert_eq!(request[..], *b"\x05\x01\x00\x03\x0btarget.test\x00\x50");
-        stream.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.unwrap();
+        stream
+            .write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0])
+            .await
+            .unwrap();
 
         let mut onward = tokio::net::TcpStream::connect(to).await.unwrap();
         // Forward traffic to the target until either side closes the connection.
@@ -361,10 +510,15 @@ async fn requests_go_through_https_and_socks_proxies() {
     let through = new_test_http_client(&http_config_with(|c| {
         c.proxy = proxy_config(&format!("socks5://u:p@{socks}"), "")
     }));
-    assert_eq!(fetch_text(&through, "http://target.test/m").await.unwrap(), "by socks");
+    assert_eq!(
+        fetch_text(&through, "http://target.test/m").await.unwrap(),
+        "by socks"
+    );
     assert_eq!(target.take_requests()[0].uri, "/m");
 
-    let bad = new_test_http_client(&http_config_with(|c| c.proxy = proxy_config("ftp://u:geheim@h", "")));
+    let bad = new_test_http_client(&http_config_with(|c| {
+        c.proxy = proxy_config("ftp://u:geheim@h", "")
+    }));
     assert_eq!(
         fetch_text(&bad, "http://target.test/m").await.unwrap_err(),
         "proxy_url: its scheme must be one of http, https, socks5 and socks5h"
@@ -393,7 +547,10 @@ async fn request_on_a_closed_pooled_connection_is_retried_on_a_new_one() {
         count.fetch_add(1, Ordering::SeqCst);
         async move {
             if read_request_head(&mut stream).await {
-                stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await.unwrap();
+                stream
+                    .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+                    .await
+                    .unwrap();
                 read_request_head(&mut stream).await;
             }
         }
@@ -402,7 +559,13 @@ async fn request_on_a_closed_pooled_connection_is_retried_on_a_new_one() {
 
     let client = new_test_http_client(&HttpConfig::default());
     for i in 0..4 {
-        assert_eq!(fetch_text(&client, &format!("http://{server}/")).await.unwrap(), "ok", "{i}");
+        assert_eq!(
+            fetch_text(&client, &format!("http://{server}/"))
+                .await
+                .unwrap(),
+            "ok",
+            "{i}"
+        );
     }
     assert_eq!(connections.load(Ordering::SeqCst), 4);
 
@@ -411,7 +574,9 @@ async fn request_on_a_closed_pooled_connection_is_retried_on_a_new_one() {
     })
     .await;
     assert!(
-        fetch_text(&client, &format!("http://{unresponsive}/")).await.is_err(),
+        fetch_text(&client, &format!("http://{unresponsive}/"))
+            .await
+            .is_err(),
         "a failure on a new connection is not retried"
     );
 }
@@ -434,15 +599,21 @@ async fn irregular_response_headers_are_accepted_as_in_go() {
             }
         })
         .await;
-        let got =
-            fetch_text(&new_test_http_client(&HttpConfig::default()), &format!("http://{server}/")).await;
+        let got = fetch_text(
+            &new_test_http_client(&HttpConfig::default()),
+            &format!("http://{server}/"),
+        )
+        .await;
         assert_eq!(got.unwrap(), "ok", "{headers}");
     }
 }
 
 #[tokio::test]
 async fn tls_handshake_errors_list_the_supported_settings() {
-    for (alert, want) in [(40, "not with CBC or RSA key exchange"), (70, "TLS 1.2 and 1.3 are supported")] {
+    for (alert, want) in [
+        (40, "not with CBC or RSA key exchange"),
+        (70, "TLS 1.2 and 1.3 are supported"),
+    ] {
         let server = spawn_tcp_listener(move |mut stream| async move {
             let mut start = [0; 5];
             stream.read_exact(&mut start).await.unwrap();
@@ -451,9 +622,12 @@ async fn tls_handshake_errors_list_the_supported_settings() {
             stream.write_all(&[21, 3, 3, 0, 2, 2, alert]).await.unwrap();
         })
         .await;
-        let error = fetch_text(&new_test_http_client(&HttpConfig::default()), &format!("https://{server}/"))
-            .await
-            .unwrap_err();
+        let error = fetch_text(
+            &new_test_http_client(&HttpConfig::default()),
+            &format!("https://{server}/"),
+        )
+        .await
+        .unwrap_err();
         assert!(error.contains(want), "{error}");
     }
 }
@@ -490,16 +664,31 @@ async fn request_client_sends_bodies_and_returns_any_status() {
 
     for (path, body, kind) in [("/moved", "{}", "application/json"), ("/found", "", "")] {
         let response = call(&server.url(path)).await.unwrap();
-        assert_eq!((response.status, response.body.as_slice()), (404, &b"no such"[..]));
+        assert_eq!(
+            (response.status, response.body.as_slice()),
+            (404, &b"no such"[..])
+        );
         let last = server.take_requests().remove(1);
         assert_eq!(
-            (last.uri.as_str(), last.body.as_slice(), last.header("content-type"), last.header("user-agent")),
+            (
+                last.uri.as_str(),
+                last.body.as_slice(),
+                last.header("content-type"),
+                last.header("user-agent")
+            ),
             ("/hook", body.as_bytes(), kind, "me")
         );
     }
 
-    let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let error = call(&format!("http://u:geheim@{closed_address}/services/geheim?geheim")).await.unwrap_err();
+    let closed_address = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    let error = call(&format!(
+        "http://u:geheim@{closed_address}/services/geheim?geheim"
+    ))
+    .await
+    .unwrap_err();
     let message = error.to_string();
     assert!(
         message.starts_with(&format!("http://{closed_address}: ")) && !message.contains("geheim"),
@@ -511,7 +700,10 @@ async fn request_client_sends_bodies_and_returns_any_status() {
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let hang_up = async { drop(listener.accept().await) };
     let (failed, ()) = tokio::join!(call(&url), hang_up);
-    assert!(failed.unwrap_err().sent, "the server may have read the request");
+    assert!(
+        failed.unwrap_err().sent,
+        "the server may have read the request"
+    );
 }
 
 #[tokio::test]
@@ -536,14 +728,31 @@ async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
 async fn http_proxy_is_not_used_for_https() {
     let proxy = Server::start(|_| prometheus_text_format_response("by proxy")).await;
     let client = new_test_http_client(&http_config_with(|c| {
-        c.proxy = proxy_config(&format!("http://{}", proxy.host_and_port()), "")
-            .map(|both| ProxyConfig { https: None, ..both });
+        c.proxy = proxy_config(&format!("http://{}", proxy.host_and_port()), "").map(|both| {
+            ProxyConfig {
+                https: None,
+                ..both
+            }
+        });
     }));
-    assert_eq!(fetch_text(&client, "http://target.test/").await.unwrap(), "by proxy");
+    assert_eq!(
+        fetch_text(&client, "http://target.test/").await.unwrap(),
+        "by proxy"
+    );
     proxy.take_requests();
-    let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    assert!(fetch_text(&client, &format!("https://{closed_address}/")).await.is_err());
-    assert!(proxy.take_requests().is_empty(), "the proxy receives no request");
+    let closed_address = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    assert!(
+        fetch_text(&client, &format!("https://{closed_address}/"))
+            .await
+            .is_err()
+    );
+    assert!(
+        proxy.take_requests().is_empty(),
+        "the proxy receives no request"
+    );
 }
 
 fn oauth2_config(url: &str) -> OAuth2 {
@@ -568,9 +777,15 @@ fn json_response(status: u16, body: &str) -> crate::test_server::TestResponse {
 #[tokio::test]
 async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
     let tokens = Server::start(|request| {
-        let name =
-            if String::from_utf8_lossy(&request.body).contains("client_id") { "form" } else { "header" };
-        json_response(200, &format!(r#"{{"access_token":"{name}","token_type":"bearer","expires_in":"60"}}"#))
+        let name = if String::from_utf8_lossy(&request.body).contains("client_id") {
+            "form"
+        } else {
+            "header"
+        };
+        json_response(
+            200,
+            &format!(r#"{{"access_token":"{name}","token_type":"bearer","expires_in":"60"}}"#),
+        )
     })
     .await;
     let target = Server::start(|_| prometheus_text_format_response("ok")).await;
@@ -578,7 +793,10 @@ async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
     let file = dir.path().join("secret");
     std::fs::write(&file, "s/cret\n").unwrap();
     let clock = Arc::new(ManualClock::new(0));
-    let settings = OAuth2 { client_secret: Source::File(file.clone()), ..oauth2_config(&tokens.url("/t")) };
+    let settings = OAuth2 {
+        client_secret: Source::File(file.clone()),
+        ..oauth2_config(&tokens.url("/t"))
+    };
     let client = HttpClient::new(
         &http_config_with(|c| c.auth = Auth::OAuth2(Box::new(settings))),
         &test_http_client_context(&clock),
@@ -587,7 +805,12 @@ async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
     for _ in 0..3 {
         fetch_text(&client, &target.url("/")).await.unwrap();
     }
-    assert!(target.take_requests().iter().all(|request| request.header("authorization") == "Bearer header"));
+    assert!(
+        target
+            .take_requests()
+            .iter()
+            .all(|request| request.header("authorization") == "Bearer header")
+    );
     let requests = tokens.take_requests();
     assert_eq!(requests.len(), 1);
     assert_eq!(
@@ -595,7 +818,10 @@ async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
         "grant_type=client_credentials&scope=read+all&audience=x+y"
     );
     // The expected header value is the base64 encoding of `me+%26+you:s%2Fcret`.
-    assert_eq!(requests[0].header("authorization"), "Basic bWUrJTI2K3lvdTpzJTJGY3JldA==");
+    assert_eq!(
+        requests[0].header("authorization"),
+        "Basic bWUrJTI2K3lvdTpzJTJGY3JldA=="
+    );
 
     clock.advance(Duration::from_secs(49));
     fetch_text(&client, &target.url("/")).await.unwrap();
@@ -606,7 +832,11 @@ async fn oauth2_token_is_cached_until_it_expires_or_the_secret_changes() {
 
     std::fs::write(&file, "other").unwrap();
     fetch_text(&client, &target.url("/")).await.unwrap();
-    assert_eq!(tokens.take_requests().len(), 1, "a changed secret triggers a new token request");
+    assert_eq!(
+        tokens.take_requests().len(),
+        1,
+        "a changed secret triggers a new token request"
+    );
 }
 
 #[tokio::test]
@@ -620,29 +850,71 @@ async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
     .await;
     let target = Server::start(|_| prometheus_text_format_response("ok")).await;
     let client_with = |settings: OAuth2| {
-        new_test_http_client(&http_config_with(|c| c.auth = Auth::OAuth2(Box::new(settings))))
+        new_test_http_client(&http_config_with(|c| {
+            c.auth = Auth::OAuth2(Box::new(settings))
+        }))
     };
-    fetch_text(&client_with(oauth2_config(&by_form.url("/"))), &target.url("/")).await.unwrap();
-    assert_eq!(target.take_requests()[0].header("authorization"), "Bearer a");
+    fetch_text(
+        &client_with(oauth2_config(&by_form.url("/"))),
+        &target.url("/"),
+    )
+    .await
+    .unwrap();
+    assert_eq!(
+        target.take_requests()[0].header("authorization"),
+        "Bearer a"
+    );
 
-    let rejecting =
-        Server::start(|_| json_response(400, r#"{"error":"invalid_scope","error_description":"s/cret"}"#))
-            .await;
-    let error =
-        fetch_text(&client_with(oauth2_config(&rejecting.url("/"))), &target.url("/")).await.unwrap_err();
-    assert_eq!(error, "oauth2: token server returned HTTP status 400 Bad Request: \"invalid_scope\"");
+    let rejecting = Server::start(|_| {
+        json_response(
+            400,
+            r#"{"error":"invalid_scope","error_description":"s/cret"}"#,
+        )
+    })
+    .await;
+    let error = fetch_text(
+        &client_with(oauth2_config(&rejecting.url("/"))),
+        &target.url("/"),
+    )
+    .await
+    .unwrap_err();
+    assert_eq!(
+        error,
+        "oauth2: token server returned HTTP status 400 Bad Request: \"invalid_scope\""
+    );
     let empty = Server::start(|_| json_response(200, "{}")).await;
-    let error = fetch_text(&client_with(oauth2_config(&empty.url("/"))), &target.url("/")).await.unwrap_err();
-    assert_eq!(error, "oauth2: the token server's response has no access_token");
-    assert!(target.take_requests().is_empty(), "no request is sent to the target without a token");
+    let error = fetch_text(
+        &client_with(oauth2_config(&empty.url("/"))),
+        &target.url("/"),
+    )
+    .await
+    .unwrap_err();
+    assert_eq!(
+        error,
+        "oauth2: the token server's response has no access_token"
+    );
+    assert!(
+        target.take_requests().is_empty(),
+        "no request is sent to the target without a token"
+    );
 
-    let closed_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let error =
-        fetch_text(&client_with(oauth2_config(&format!("http://{closed_address}/"))), &target.url("/"))
-            .await
-            .unwrap_err();
-    assert!(error.starts_with("oauth2: ") && error.contains("refused"), "{error}");
-    let error = fetch_text(&client_with(oauth2_config("nonsense")), &target.url("/")).await.unwrap_err();
+    let closed_address = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    let error = fetch_text(
+        &client_with(oauth2_config(&format!("http://{closed_address}/"))),
+        &target.url("/"),
+    )
+    .await
+    .unwrap_err();
+    assert!(
+        error.starts_with("oauth2: ") && error.contains("refused"),
+        "{error}"
+    );
+    let error = fetch_text(&client_with(oauth2_config("nonsense")), &target.url("/"))
+        .await
+        .unwrap_err();
     assert_eq!(error, "oauth2: token_url: URL has no scheme");
 }
 
@@ -654,15 +926,28 @@ async fn authorization_header_is_dropped_on_redirect_to_another_host() {
     let request = OutboundRequest {
         method: Method::POST,
         url: &Secret::new(server.url("/")),
-        headers: vec![(http::header::AUTHORIZATION, HeaderValue::from_static("Bearer t"))],
+        headers: vec![(
+            http::header::AUTHORIZATION,
+            HeaderValue::from_static("Bearer t"),
+        )],
         body: "alert".into(),
         response_limit: 0,
         timeout: Duration::from_secs(60),
     };
 
-    let client = RequestClient::new(&HttpConfig::default(), "test", Arc::new(ManualClock::new(0)));
-    client.send_request_ignoring_body_errors(request).await.unwrap();
+    let client = RequestClient::new(
+        &HttpConfig::default(),
+        "test",
+        Arc::new(ManualClock::new(0)),
+    );
+    client
+        .send_request_ignoring_body_errors(request)
+        .await
+        .unwrap();
 
-    assert_eq!(server.take_requests()[0].header("authorization"), "Bearer t");
+    assert_eq!(
+        server.take_requests()[0].header("authorization"),
+        "Bearer t"
+    );
     assert_eq!(other.take_requests()[0].header("authorization"), "");
 }

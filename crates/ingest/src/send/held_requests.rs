@@ -39,12 +39,18 @@ impl HeldRequests {
     pub(super) fn try_acquire<'a>(&'a self, tenant: &'a TenantId) -> Option<HoldPermit<'a>> {
         let mut counts = self.0.lock();
         let tenant_count = counts.by_tenant.get(tenant).copied().unwrap_or(0);
-        if counts.limit.is_some_and(|limit| counts.total + tenant_count >= limit) {
+        if counts
+            .limit
+            .is_some_and(|limit| counts.total + tenant_count >= limit)
+        {
             return None;
         }
         counts.total += 1;
         counts.by_tenant.insert(tenant.clone(), tenant_count + 1);
-        Some(HoldPermit { requests: self, tenant })
+        Some(HoldPermit {
+            requests: self,
+            tenant,
+        })
     }
 }
 
@@ -67,11 +73,17 @@ mod tests {
     fn held_ha_standby_requests_are_limited_per_tenant_and_in_total() {
         let requests = HeldRequests::default();
         requests.set_max_connections(80);
-        let tenants: Vec<_> = (0..8).map(|number| TenantId::new(&format!("t{number}")).unwrap()).collect();
+        let tenants: Vec<_> = (0..8)
+            .map(|number| TenantId::new(&format!("t{number}")).unwrap())
+            .collect();
         for _after_release in 0..2 {
-            let take_all = |tenant| std::iter::from_fn(|| requests.try_acquire(tenant)).collect::<Vec<_>>();
+            let take_all =
+                |tenant| std::iter::from_fn(|| requests.try_acquire(tenant)).collect::<Vec<_>>();
             let permits: Vec<_> = tenants.iter().map(take_all).collect();
-            assert_eq!(permits.iter().map(Vec::len).collect::<Vec<_>>(), [30, 15, 8, 4, 2, 1, 0, 0]);
+            assert_eq!(
+                permits.iter().map(Vec::len).collect::<Vec<_>>(),
+                [30, 15, 8, 4, 2, 1, 0, 0]
+            );
         }
         assert!(requests.0.lock().by_tenant.is_empty());
     }

@@ -7,17 +7,31 @@ use super::*;
 
 /// Returns a batch with the series list of a target that exposes the metrics `names`.
 fn build_batch_for_scrape_target(host: usize, names: &[&str]) -> WriteBatch {
-    let labels: Vec<Labels> =
-        names.iter().map(|name| labels_with_name_and_instance(name, &format!("host-{host}:80"))).collect();
-    build_write_batch(&labels.into_iter().map(|labels| (labels, &[(0, 0.0)][..])).collect::<Vec<_>>())
+    let labels: Vec<Labels> = names
+        .iter()
+        .map(|name| labels_with_name_and_instance(name, &format!("host-{host}:80")))
+        .collect();
+    build_write_batch(
+        &labels
+            .into_iter()
+            .map(|labels| (labels, &[(0, 0.0)][..]))
+            .collect::<Vec<_>>(),
+    )
 }
 
 /// Returns a scrape of `target` that has the same series as the write batch `list`, each with one
 /// sample at `timestamp`.
 fn build_scrape_batch(list: &WriteBatch, target: u64, timestamp: i64) -> WriteBatch {
-    let value = |index: usize| Sample { timestamp, value: (index as i64 + timestamp) as f64 };
+    let value = |index: usize| Sample {
+        timestamp,
+        value: (index as i64 + timestamp) as f64,
+    };
     let samples = (0..list.series.len()).map(value).collect();
-    WriteBatch { samples, scrape: Some(ScrapeMark { target, timestamp }), ..list.clone() }
+    WriteBatch {
+        samples,
+        scrape: Some(ScrapeMark { target, timestamp }),
+        ..list.clone()
+    }
 }
 
 /// Deep-copies the write batch `scrape`. A cached plan for routing series to shards is reused only
@@ -25,7 +39,11 @@ fn build_scrape_batch(list: &WriteBatch, target: u64, timestamp: i64) -> WriteBa
 fn deep_copy_scrape_batch(scrape: &WriteBatch) -> WriteBatch {
     let buffer: Shared<u8> = scrape.buffer.to_vec().into();
     let series: Shared<BatchSeries> = scrape.series.to_vec().into();
-    WriteBatch { buffer, series, ..scrape.clone() }
+    WriteBatch {
+        buffer,
+        series,
+        ..scrape.clone()
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -33,12 +51,21 @@ async fn repeated_scrape_is_routed_to_shards_without_series_cache_lookups() {
     let fixture = Fixture::new(Limits::default());
     let list = build_batch_for_scrape_target(1, &["a", "b", "c"]);
     for (offset, entries) in [(0, 3), (1, 3), (2, 3)] {
-        let report = fixture.write_batch(build_scrape_batch(&list, 7, NOW + offset)).await.unwrap();
-        assert_eq!((report.written.samples, fixture.ingest.cache.lock().len()), (3, entries));
+        let report = fixture
+            .write_batch(build_scrape_batch(&list, 7, NOW + offset))
+            .await
+            .unwrap();
+        assert_eq!(
+            (report.written.samples, fixture.ingest.cache.lock().len()),
+            (3, entries)
+        );
     }
     assert_eq!(
         fixture.ingest.metrics.series_cache_lookup_count("found")
-            + fixture.ingest.metrics.series_cache_lookup_count("predicted"),
+            + fixture
+                .ingest
+                .metrics
+                .series_cache_lookup_count("predicted"),
         6
     );
 
@@ -46,8 +73,18 @@ async fn repeated_scrape_is_routed_to_shards_without_series_cache_lookups() {
     // plan cached for its target.
     fixture.take_received_batches();
     *fixture.ingest.cache.lock() = Cache::new(0);
-    fixture.write_batch(build_scrape_batch(&list, 7, NOW + 3)).await.unwrap();
-    assert_eq!(fixture.take_received_batches().iter().map(|write| write.1).sum::<usize>(), 0);
+    fixture
+        .write_batch(build_scrape_batch(&list, 7, NOW + 3))
+        .await
+        .unwrap();
+    assert_eq!(
+        fixture
+            .take_received_batches()
+            .iter()
+            .map(|write| write.1)
+            .sum::<usize>(),
+        0
+    );
     assert_eq!(fixture.stored_samples().len(), 12);
 }
 

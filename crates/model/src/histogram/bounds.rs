@@ -19,14 +19,22 @@ pub fn exponential_bucket_upper_bound(index: impl Into<i64>, schema: i8) -> f64 
     let index = index.into();
     if schema < 0 {
         let exponent = index << (-i32::from(schema)).min(10);
-        return if exponent == 1024 { f64::MAX } else { scale_by_power_of_two(1.0, exponent) };
+        return if exponent == 1024 {
+            f64::MAX
+        } else {
+            scale_by_power_of_two(1.0, exponent)
+        };
     }
     // Limit the shift to 8, the schema with the highest resolution.
     let shift = u32::from(schema.unsigned_abs()).min(8);
     let index_in_octave = (index & ((1 << shift) - 1)) as usize;
     let fraction = OCTAVE_BOUNDS[index_in_octave << (8 - shift)];
     let exponent = (index >> shift) + 1;
-    if fraction == 0.5 && exponent == 1025 { f64::MAX } else { scale_by_power_of_two(fraction, exponent) }
+    if fraction == 0.5 && exponent == 1025 {
+        f64::MAX
+    } else {
+        scale_by_power_of_two(fraction, exponent)
+    }
 }
 
 /// `2^(i / 256 - 1)`: the lower bounds of the buckets of schema 8 from one half to one. Schema `s`

@@ -21,7 +21,10 @@ static RECENT: Mutex<VecDeque<(Box<str>, Regex)>> = Mutex::new(VecDeque::new());
 
 pub(super) fn get_cached_regex(pattern: &str) -> Option<Regex> {
     let recent = RECENT.lock().unwrap_or_else(PoisonError::into_inner);
-    recent.iter().find(|(cached, _)| **cached == *pattern).map(|(_, regex)| regex.clone())
+    recent
+        .iter()
+        .find(|(cached, _)| **cached == *pattern)
+        .map(|(_, regex)| regex.clone())
 }
 
 pub(super) fn insert_regex_into_cache(pattern: &str, regex: &Regex) {

@@ -16,8 +16,9 @@ pub(super) fn case_folded_class(items: &[ClassItem]) -> ClassUnicode {
         let (mut class, negated) = match item {
             ClassItem::Range(low, high) => (class_of_code_point_range(*low, *high), false),
             ClassItem::Ascii { ranges, negated } => {
-                let ranges =
-                    ranges.iter().map(|(low, high)| ClassUnicodeRange::new((*low).into(), (*high).into()));
+                let ranges = ranges
+                    .iter()
+                    .map(|(low, high)| ClassUnicodeRange::new((*low).into(), (*high).into()));
                 (ClassUnicode::new(ranges), *negated)
             }
             ClassItem::Unicode { name, negated } => (unicode_class_by_name(name), *negated),
@@ -48,9 +49,15 @@ static FOLDABLE: LazyLock<ClassUnicode> = LazyLock::new(|| {
 fn class_of_code_point_range(low: u32, high: u32) -> ClassUnicode {
     let parts = [(low, high.min(0xd7ff)), (low.max(0xe000), high)];
     ClassUnicode::new(
-        parts.into_iter().filter(|(from, to)| from <= to).filter_map(|(from, to)| {
-            Some(ClassUnicodeRange::new(char::from_u32(from)?, char::from_u32(to)?))
-        }),
+        parts
+            .into_iter()
+            .filter(|(from, to)| from <= to)
+            .filter_map(|(from, to)| {
+                Some(ClassUnicodeRange::new(
+                    char::from_u32(from)?,
+                    char::from_u32(to)?,
+                ))
+            }),
     )
 }
 

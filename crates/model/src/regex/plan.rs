@@ -64,7 +64,9 @@ impl Plan {
     pub(super) fn try_match_without_regex_engine(&self, text: &str) -> Option<bool> {
         match self {
             Self::Set { texts, .. } if texts.len() <= 4 => Some(texts.iter().any(|t| t == text)),
-            Self::Set { texts, .. } => Some(texts.binary_search_by(|t| t.as_str().cmp(text)).is_ok()),
+            Self::Set { texts, .. } => {
+                Some(texts.binary_search_by(|t| t.as_str().cmp(text)).is_ok())
+            }
             Self::Gaps(gaps) => Some(gaps.matches(text)),
             Self::Engine { prefix } if text.starts_with(prefix.as_str()) => None,
             Self::Engine { .. } => Some(false),
@@ -96,7 +98,9 @@ impl Plan {
         let is_empty = |part: &Part| matches!(part, Part::Literal(text) if text.is_empty());
         match self {
             Self::Gaps(gaps) => {
-                is_empty(&gaps.first) && gaps.middle.is_empty() && gaps.last.as_ref().is_some_and(is_empty)
+                is_empty(&gaps.first)
+                    && gaps.middle.is_empty()
+                    && gaps.last.as_ref().is_some_and(is_empty)
             }
             _ => false,
         }
@@ -105,9 +109,15 @@ impl Plan {
 
 impl Gaps {
     fn matches(&self, text: &str) -> bool {
-        let Some(rest) = self.first.strip_matching_prefix(text) else { return false };
-        let Some(last) = &self.last else { return rest.is_empty() };
-        let Some(mut rest) = last.strip_matching_suffix(rest) else { return false };
+        let Some(rest) = self.first.strip_matching_prefix(text) else {
+            return false;
+        };
+        let Some(last) = &self.last else {
+            return rest.is_empty();
+        };
+        let Some(mut rest) = last.strip_matching_suffix(rest) else {
+            return false;
+        };
         for part in &self.middle {
             // Take the leftmost match, which leaves the most text for the remaining parts.
             match part.skip_past_first_match(rest) {
@@ -165,18 +175,27 @@ impl Part {
     /// Returns the rest of `text` after the first occurrence of this pattern part.
     fn skip_past_first_match<'t>(&self, text: &'t str) -> Option<&'t str> {
         match self {
-            Self::Literal(literal) => text.find(literal.as_str()).map(|at| &text[at + literal.len()..]),
-            Self::Dotted(_) => {
-                text.char_indices().find_map(|(at, _)| self.strip_matching_prefix(&text[at..]))
-            }
+            Self::Literal(literal) => text
+                .find(literal.as_str())
+                .map(|at| &text[at + literal.len()..]),
+            Self::Dotted(_) => text
+                .char_indices()
+                .find_map(|(at, _)| self.strip_matching_prefix(&text[at..])),
         }
     }
 }
 
 fn common_prefix(texts: &[String]) -> String {
-    let (Some(first), Some(last)) = (texts.first(), texts.last()) else { return String::new() };
+    let (Some(first), Some(last)) = (texts.first(), texts.last()) else {
+        return String::new();
+    };
     // The strings are sorted, so the common prefix of the first and the last is common to all.
-    first.chars().zip(last.chars()).take_while(|(a, b)| a == b).map(|(a, _)| a).collect()
+    first
+        .chars()
+        .zip(last.chars())
+        .take_while(|(a, b)| a == b)
+        .map(|(a, _)| a)
+        .collect()
 }
 
 /// Returns all strings that `node` matches, if they can be listed. `is_root` means that `node` is
@@ -185,10 +204,16 @@ fn enumerate_strings_matching_regex(node: &Node, is_root: bool) -> Option<Vec<St
     match node {
         Node::Empty => Some(vec![String::new()]),
         Node::Literal { c, fold: false } => Some(vec![c.to_string()]),
-        Node::Class { items, negated: false, fold: false } => {
+        Node::Class {
+            items,
+            negated: false,
+            fold: false,
+        } => {
             let mut texts = Vec::new();
             for item in items {
-                let super::syntax::ClassItem::Range(low, high) = item else { return None };
+                let super::syntax::ClassItem::Range(low, high) = item else {
+                    return None;
+                };
                 if (high - low) as usize + texts.len() >= MAX_PRODUCT {
                     return None;
                 }
@@ -198,13 +223,18 @@ fn enumerate_strings_matching_regex(node: &Node, is_root: bool) -> Option<Vec<St
         }
         Node::Capture { inner, .. } => enumerate_strings_matching_regex(inner, is_root),
         Node::Concat(nodes) => {
-            let nodes = if is_root { strip_regex_anchors(nodes) } else { nodes };
+            let nodes = if is_root {
+                strip_regex_anchors(nodes)
+            } else {
+                nodes
+            };
             let mut texts = vec![String::new()];
             for node in nodes {
                 let parts = enumerate_strings_matching_regex(node, false)?;
                 let count = texts.len().checked_mul(parts.len())?;
                 let bytes: usize = texts.iter().map(String::len).sum::<usize>() * parts.len();
-                if count > MAX_PRODUCT.max(texts.len()) && (texts.len() > 1 || parts.len() > MAX_ALTERNATIVES)
+                if count > MAX_PRODUCT.max(texts.len())
+                    && (texts.len() > 1 || parts.len() > MAX_ALTERNATIVES)
                     || bytes > MAX_PRODUCT_BYTES && parts.len() > 1
                 {
                     return None;
@@ -213,8 +243,10 @@ fn enumerate_strings_matching_regex(node: &Node, is_root: bool) -> Option<Vec<St
                 match parts.as_slice() {
                     [part] => texts.iter_mut().for_each(|text| text.push_str(part)),
                     _ => {
-                        texts =
-                            texts.iter().flat_map(|t| parts.iter().map(move |p| format!("{t}{p}"))).collect();
+                        texts = texts
+                            .iter()
+                            .flat_map(|t| parts.iter().map(move |p| format!("{t}{p}")))
+                            .collect();
                     }
                 }
             }
@@ -230,7 +262,12 @@ fn enumerate_strings_matching_regex(node: &Node, is_root: bool) -> Option<Vec<St
             }
             Some(texts)
         }
-        Node::Repeat { inner, min: 0, max: Some(1), .. } => {
+        Node::Repeat {
+            inner,
+            min: 0,
+            max: Some(1),
+            ..
+        } => {
             let mut texts = enumerate_strings_matching_regex(inner, false)?;
             texts.push(String::new());
             Some(texts)
@@ -273,10 +310,17 @@ fn split_regex_at_wildcards(node: &Node) -> Option<Gaps> {
     let last = middle.pop();
     // Drop empty parts, because `.*.*` is equivalent to `.*`.
     middle.retain(|part| !matches!(part, Part::Literal(text) if text.is_empty()));
-    Some(Gaps { first, middle, last })
+    Some(Gaps {
+        first,
+        middle,
+        last,
+    })
 }
 
-fn collect_regex_parts_between_wildcards(node: &Node, parts: &mut Vec<Vec<Option<char>>>) -> Option<()> {
+fn collect_regex_parts_between_wildcards(
+    node: &Node,
+    parts: &mut Vec<Vec<Option<char>>>,
+) -> Option<()> {
     let current = parts.last_mut()?;
     match node {
         Node::Empty => {}
@@ -288,7 +332,12 @@ fn collect_regex_parts_between_wildcards(node: &Node, parts: &mut Vec<Vec<Option
                 collect_regex_parts_between_wildcards(node, parts)?;
             }
         }
-        Node::Repeat { inner, min, max: None, .. } if matches!(**inner, Node::Any { newline: true }) => {
+        Node::Repeat {
+            inner,
+            min,
+            max: None,
+            ..
+        } if matches!(**inner, Node::Any { newline: true }) => {
             current.extend((0..*min).map(|_| None));
             parts.push(Vec::new());
         }
@@ -307,7 +356,9 @@ fn append_regex_literal_prefix(node: &Node, prefix: &mut String) -> bool {
             true
         }
         Node::Capture { inner, .. } => append_regex_literal_prefix(inner, prefix),
-        Node::Concat(nodes) => nodes.iter().all(|node| append_regex_literal_prefix(node, prefix)),
+        Node::Concat(nodes) => nodes
+            .iter()
+            .all(|node| append_regex_literal_prefix(node, prefix)),
         Node::Repeat { inner, min, .. } if *min > 0 => {
             append_regex_literal_prefix(inner, prefix);
             false

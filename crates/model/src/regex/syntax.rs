@@ -1,5 +1,5 @@
-//! A parser of Go's regular expressions (`regexp/syntax` with the flags Perl and DotNL): its syntax,
-//! semantics and error messages.
+//! A parser of Go's regular expressions (`regexp/syntax` with the flags Perl and DotNL): its
+//! syntax, semantics and error messages.
 
 use super::{RegexError, unicode};
 
@@ -20,19 +20,31 @@ pub(super) enum Node {
     /// One character, matched case-insensitively if `fold` is set.
     Literal { c: char, fold: bool },
     /// Matches one character of a character class.
-    Class { items: Vec<ClassItem>, negated: bool, fold: bool },
+    Class {
+        items: Vec<ClassItem>,
+        negated: bool,
+        fold: bool,
+    },
     /// `.`, which also matches a newline if `newline` is set.
     Any { newline: bool },
     /// A zero-width assertion.
     Assertion(Assertion),
     /// A capture group with an optional name.
-    Capture { inner: Box<Node>, name: Option<String> },
+    Capture {
+        inner: Box<Node>,
+        name: Option<String>,
+    },
     /// A concatenation of expressions.
     Concat(Vec<Node>),
     /// An alternation; the first matching branch wins.
     Alternate(Vec<Node>),
     /// A repetition of `inner`, from `min` to `max` times.
-    Repeat { inner: Box<Node>, min: u32, max: Option<u32>, greedy: bool },
+    Repeat {
+        inner: Box<Node>,
+        min: u32,
+        max: Option<u32>,
+        greedy: bool,
+    },
 }
 
 /// An item of a character class.
@@ -41,7 +53,10 @@ pub(super) enum ClassItem {
     /// An inclusive range of code points. It may include surrogates, which never occur in text.
     Range(u32, u32),
     /// A possibly negated class of ASCII ranges, such as `\d` or `[:alpha:]`.
-    Ascii { ranges: &'static [(u8, u8)], negated: bool },
+    Ascii {
+        ranges: &'static [(u8, u8)],
+        negated: bool,
+    },
     /// A named Unicode class, `\p{name}`.
     Unicode { name: String, negated: bool },
 }
@@ -81,7 +96,14 @@ struct OpenGroup {
 
 impl OpenGroup {
     fn new(flags: Flags, capture: Option<Option<String>>) -> Self {
-        Self { flags, capture, branches: Vec::new(), branch: Vec::new(), weight: 1, last_weight: 1 }
+        Self {
+            flags,
+            capture,
+            branches: Vec::new(),
+            branch: Vec::new(),
+            weight: 1,
+            last_weight: 1,
+        }
     }
 
     fn push(&mut self, node: Node, weight: u32) {
@@ -102,7 +124,10 @@ impl OpenGroup {
             _ => Node::Alternate(self.branches),
         };
         let node = match self.capture {
-            Some(name) => Node::Capture { inner: Box::new(inner), name },
+            Some(name) => Node::Capture {
+                inner: Box::new(inner),
+                name,
+            },
             None => inner,
         };
         (node, self.weight)
@@ -128,7 +153,12 @@ struct Parser<'a> {
 
 /// Parses `pattern` into a syntax tree.
 pub(super) fn parse_go_regex(pattern: &str) -> Result<Node, RegexError> {
-    let flags = Flags { fold: false, multi_line: false, dot_newline: true, ungreedy: false };
+    let flags = Flags {
+        fold: false,
+        multi_line: false,
+        dot_newline: true,
+        ungreedy: false,
+    };
     let mut parser = Parser {
         pattern,
         offset: 0,
@@ -194,7 +224,8 @@ pub(super) fn parse_go_regex(pattern: &str) -> Result<Node, RegexError> {
                     parser.push_literal('{');
                 }
                 Some((min, max)) => {
-                    let is_valid = min <= MAX_REPEAT && max.is_none_or(|max| max <= MAX_REPEAT && min <= max);
+                    let is_valid =
+                        min <= MAX_REPEAT && max.is_none_or(|max| max <= MAX_REPEAT && min <= max);
                     if !is_valid {
                         return Err(RegexError::new(
                             "invalid repeat count",
@@ -256,7 +287,14 @@ impl<'a> Parser<'a> {
             Some(c) => self.push_literal(c),
             None => {
                 let items = vec![ClassItem::Range(code, code)];
-                self.current.push(Node::Class { items, negated: false, fold: false }, 1);
+                self.current.push(
+                    Node::Class {
+                        items,
+                        negated: false,
+                        fold: false,
+                    },
+                    1,
+                );
             }
         }
     }
@@ -270,7 +308,8 @@ impl<'a> Parser<'a> {
             return Err(RegexError::new("expression nests too deeply", self.pattern));
         }
         let group = OpenGroup::new(self.flags, capture);
-        self.outer_groups.push(std::mem::replace(&mut self.current, group));
+        self.outer_groups
+            .push(std::mem::replace(&mut self.current, group));
         Ok(())
     }
 
@@ -296,7 +335,9 @@ impl<'a> Parser<'a> {
             _ => None,
         };
         if let Some(name_start) = name_start {
-            let end = text.find('>').ok_or_else(|| RegexError::new("invalid named capture", text))?;
+            let end = text
+                .find('>')
+                .ok_or_else(|| RegexError::new("invalid named capture", text))?;
             let name = text.get(name_start..end).unwrap_or("");
             if name.is_empty() || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') {
                 return Err(RegexError::new("invalid named capture", &text[..=end]));
@@ -330,7 +371,10 @@ impl<'a> Parser<'a> {
             }
             has_flag = true;
         }
-        Err(RegexError::new("invalid or unsupported Perl syntax", self.pattern_consumed_since(start)))
+        Err(RegexError::new(
+            "invalid or unsupported Perl syntax",
+            self.pattern_consumed_since(start),
+        ))
     }
 
     /// Applies a repetition operator such as `*` to the last parsed subexpression. The operator
@@ -350,8 +394,10 @@ impl<'a> Parser<'a> {
             ));
         }
 
-        let missing =
-            RegexError::new("missing argument to repetition operator", self.pattern_consumed_since(start));
+        let missing = RegexError::new(
+            "missing argument to repetition operator",
+            self.pattern_consumed_since(start),
+        );
         let inner = Box::new(self.current.branch.pop().ok_or(missing)?);
 
         let is_counted =
@@ -363,10 +409,21 @@ impl<'a> Parser<'a> {
         };
         let weight = self.current.last_weight.saturating_mul(factor);
         if is_counted && weight > MAX_REPEAT {
-            return Err(RegexError::new("invalid repeat count", self.pattern_consumed_since(start)));
+            return Err(RegexError::new(
+                "invalid repeat count",
+                self.pattern_consumed_since(start),
+            ));
         }
 
-        self.current.push(Node::Repeat { inner, min, max, greedy }, weight);
+        self.current.push(
+            Node::Repeat {
+                inner,
+                min,
+                max,
+                greedy,
+            },
+            weight,
+        );
         Ok(())
     }
 
@@ -391,7 +448,10 @@ impl<'a> Parser<'a> {
             Some(b'b') => Some(Assertion::WordBoundary),
             Some(b'B') => Some(Assertion::NoWordBoundary),
             Some(b'C') => {
-                return Err(RegexError::new("invalid escape sequence", &self.remaining_input()[..2]));
+                return Err(RegexError::new(
+                    "invalid escape sequence",
+                    &self.remaining_input()[..2],
+                ));
             }
             Some(b'Q') => {
                 let body = &self.remaining_input()[2..];
@@ -416,7 +476,11 @@ impl<'a> Parser<'a> {
             if self.flags.fold {
                 self.count_large_char_class()?;
             }
-            let node = Node::Class { items: vec![item], negated: false, fold: self.flags.fold };
+            let node = Node::Class {
+                items: vec![item],
+                negated: false,
+                fold: self.flags.fold,
+            };
             self.current.push(node, 1);
             return Ok(());
         }
@@ -428,10 +492,15 @@ impl<'a> Parser<'a> {
 
     /// Parses a class escape such as `\d` or `\p{…}`, inside or outside brackets.
     fn parse_class_escape(&mut self) -> Result<Option<ClassItem>, RegexError> {
-        let [b'\\', letter, ..] = self.remaining_input().as_bytes() else { return Ok(None) };
+        let [b'\\', letter, ..] = self.remaining_input().as_bytes() else {
+            return Ok(None);
+        };
         let (ranges, negated): (&[(u8, u8)], bool) = match letter {
             b'd' | b'D' => (&[(b'0', b'9')], *letter == b'D'),
-            b's' | b'S' => (&[(b'\t', b'\n'), (12, b'\r'), (b' ', b' ')], *letter == b'S'),
+            b's' | b'S' => (
+                &[(b'\t', b'\n'), (12, b'\r'), (b' ', b' ')],
+                *letter == b'S',
+            ),
             b'w' | b'W' => (WORD_RANGES, *letter == b'W'),
             b'p' | b'P' => return self.parse_unicode_class(*letter == b'P').map(Some),
             _ => return Ok(None),
@@ -457,7 +526,9 @@ impl<'a> Parser<'a> {
         let mut name = match self.next_char() {
             None => return fail(self.pattern_consumed_since(start)),
             Some('{') => {
-                let Some(end) = self.remaining_input().find('}') else { return fail(&self.pattern[start..]) };
+                let Some(end) = self.remaining_input().find('}') else {
+                    return fail(&self.pattern[start..]);
+                };
                 let name = &self.remaining_input()[..end];
                 self.offset += end + 1;
                 name
@@ -471,7 +542,10 @@ impl<'a> Parser<'a> {
         if !unicode::is_known_unicode_class(name) {
             return fail(self.pattern_consumed_since(start));
         }
-        Ok(ClassItem::Unicode { name: name.to_owned(), negated })
+        Ok(ClassItem::Unicode {
+            name: name.to_owned(),
+            negated,
+        })
     }
 
     /// Parses an escape sequence and returns its code point.
@@ -479,16 +553,24 @@ impl<'a> Parser<'a> {
         let start = self.offset;
         self.offset += 1;
         let Some(c) = self.next_char() else {
-            return Err(RegexError::new("trailing backslash at end of expression", ""));
+            return Err(RegexError::new(
+                "trailing backslash at end of expression",
+                "",
+            ));
         };
 
-        let octal =
-            |b: Option<&u8>| b.copied().filter(|b| (b'0'..=b'7').contains(b)).map(|b| u32::from(b - b'0'));
+        let octal = |b: Option<&u8>| {
+            b.copied()
+                .filter(|b| (b'0'..=b'7').contains(b))
+                .map(|b| u32::from(b - b'0'))
+        };
         let code = match c {
             '0'..='7' if c == '0' || octal(self.remaining_input().as_bytes().first()).is_some() => {
                 let mut code = u32::from(c) - u32::from('0');
                 for _ in 0..2 {
-                    let Some(digit) = octal(self.remaining_input().as_bytes().first()) else { break };
+                    let Some(digit) = octal(self.remaining_input().as_bytes().first()) else {
+                        break;
+                    };
                     code = code * 8 + digit;
                     self.offset += 1;
                 }
@@ -504,7 +586,12 @@ impl<'a> Parser<'a> {
             _ if c.is_ascii() && !c.is_ascii_alphanumeric() => Some(u32::from(c)),
             _ => None,
         };
-        code.ok_or_else(|| RegexError::new("invalid escape sequence", self.pattern_consumed_since(start)))
+        code.ok_or_else(|| {
+            RegexError::new(
+                "invalid escape sequence",
+                self.pattern_consumed_since(start),
+            )
+        })
     }
 
     /// Parses the digits after `\x`: two hexadecimal digits, or any number of them in braces.
@@ -567,13 +654,23 @@ impl<'a> Parser<'a> {
         if fold {
             self.count_large_char_class()?;
         }
-        self.current.push(Node::Class { items, negated, fold }, 1);
+        self.current.push(
+            Node::Class {
+                items,
+                negated,
+                fold,
+            },
+            1,
+        );
         Ok(())
     }
 
     fn parse_class_char(&mut self, class_start: usize) -> Result<u32, RegexError> {
         match self.peek() {
-            None => Err(RegexError::new("missing closing ]", &self.pattern[class_start..])),
+            None => Err(RegexError::new(
+                "missing closing ]",
+                &self.pattern[class_start..],
+            )),
             Some('\\') => self.parse_escape(),
             Some(c) => {
                 self.offset += c.len_utf8();
@@ -585,9 +682,13 @@ impl<'a> Parser<'a> {
     /// Parses a POSIX class, `[:name:]`.
     fn parse_posix_class(&mut self) -> Result<Option<ClassItem>, RegexError> {
         let rest = self.remaining_input();
-        let Some(end) = rest.strip_prefix("[:").and_then(|body| body.find(":]")) else { return Ok(None) };
+        let Some(end) = rest.strip_prefix("[:").and_then(|body| body.find(":]")) else {
+            return Ok(None);
+        };
         let name = &rest[2..2 + end];
-        let (name, negated) = name.strip_prefix('^').map_or((name, false), |name| (name, true));
+        let (name, negated) = name
+            .strip_prefix('^')
+            .map_or((name, false), |name| (name, true));
 
         let ranges: &[(u8, u8)] = match name {
             "alnum" => &[(b'0', b'9'), (b'A', b'Z'), (b'a', b'z')],
@@ -604,7 +705,12 @@ impl<'a> Parser<'a> {
             "upper" => &[(b'A', b'Z')],
             "word" => WORD_RANGES,
             "xdigit" => &[(b'0', b'9'), (b'A', b'F'), (b'a', b'f')],
-            _ => return Err(RegexError::new("invalid character class range", &rest[..end + 4])),
+            _ => {
+                return Err(RegexError::new(
+                    "invalid character class range",
+                    &rest[..end + 4],
+                ));
+            }
         };
 
         self.offset += end + 4;

@@ -7,13 +7,18 @@ use super::{Regex, is_letter, is_printable};
 
 /// Asserts that `pattern` matches all of `matching` and none of `others`, with both constructors.
 fn assert_regex_matches_only(pattern: &str, matching: &[&str], others: &[&str]) {
-    let fast = Regex::compile_without_captures(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
+    let fast =
+        Regex::compile_without_captures(pattern).unwrap_or_else(|e| panic!("{pattern}: {e}"));
     let full = Regex::compile_anchored(pattern).unwrap();
     for (texts, expected) in [(matching, true), (others, false)] {
         for text in texts {
             assert_eq!(fast.is_match(text), expected, "{pattern} on {text:?}");
             assert_eq!(full.is_match(text), expected, "{pattern} on {text:?}");
-            assert_eq!(full.captures(text).is_some(), expected, "{pattern} on {text:?}");
+            assert_eq!(
+                full.captures(text).is_some(),
+                expected,
+                "{pattern} on {text:?}"
+            );
         }
     }
 }
@@ -77,10 +82,17 @@ fn regex_error_messages_match_go() {
         ("[b-a]", "invalid character class range: `b-a`"),
         ("[[:foo:]]", "invalid character class range: `[:foo:]`"),
         (r"\p{Foo}", r"invalid character class range: `\p{Foo}`"),
-        (r"\p{Alphabetic}", r"invalid character class range: `\p{Alphabetic}`"),
+        (
+            r"\p{Alphabetic}",
+            r"invalid character class range: `\p{Alphabetic}`",
+        ),
     ] {
         let expected = format!("error parsing regexp: {message}");
-        assert_eq!(Regex::compile_without_captures(pattern).unwrap_err().0, expected, "{pattern}");
+        assert_eq!(
+            Regex::compile_without_captures(pattern).unwrap_err().0,
+            expected,
+            "{pattern}"
+        );
     }
 }
 
@@ -111,14 +123,23 @@ fn regex_size_and_nesting_depth_are_limited() {
 #[test]
 fn regex_matching_a_finite_set_of_literals_is_detected() {
     let set = |pattern: &str| {
-        Regex::compile_without_captures(pattern).unwrap().matching_literal_set().map(|s| s.join(" "))
+        Regex::compile_without_captures(pattern)
+            .unwrap()
+            .matching_literal_set()
+            .map(|s| s.join(" "))
     };
     for (pattern, expected) in [
         ("a", Some("a")),
         ("b|a|b", Some("a b")),
-        ("(?:api|web)-[12](?:0|)", Some("api-1 api-10 api-2 api-20 web-1 web-10 web-2 web-20")),
+        (
+            "(?:api|web)-[12](?:0|)",
+            Some("api-1 api-10 api-2 api-20 web-1 web-10 web-2 web-20"),
+        ),
         ("^(foo|bar)$", Some("bar foo")),
-        (r"10\.0\.0\.1:9090|localhost", Some("10.0.0.1:9090 localhost")),
+        (
+            r"10\.0\.0\.1:9090|localhost",
+            Some("10.0.0.1:9090 localhost"),
+        ),
         ("colou?r", Some("color colour")),
         ("a.*", None),
         ("a+", None),
@@ -167,11 +188,25 @@ fn prefix_suffix_and_substring_regexes_match_correctly() {
         ("(?i)foo.*", ""),
         (".*foo", ""),
     ] {
-        assert_eq!(Regex::compile_without_captures(pattern).unwrap().literal_prefix(), prefix, "{pattern}");
+        assert_eq!(
+            Regex::compile_without_captures(pattern)
+                .unwrap()
+                .literal_prefix(),
+            prefix,
+            "{pattern}"
+        );
     }
 
-    assert!(Regex::compile_without_captures(".*").unwrap().matches_any_string());
-    assert!(!Regex::compile_without_captures(".+").unwrap().matches_any_string());
+    assert!(
+        Regex::compile_without_captures(".*")
+            .unwrap()
+            .matches_any_string()
+    );
+    assert!(
+        !Regex::compile_without_captures(".+")
+            .unwrap()
+            .matches_any_string()
+    );
 }
 
 #[test]
@@ -180,7 +215,13 @@ fn capture_groups_are_returned_by_name_and_number() {
     let captures = regex.captures("xxy").unwrap();
     assert_eq!(captures.name("a").unwrap().as_str(), "xx");
     assert!(captures.get(2).is_none());
-    assert_eq!(Regex::compile_anchored("(a|b)(.*)").unwrap().captures("bcd").unwrap()[2], *"cd");
+    assert_eq!(
+        Regex::compile_anchored("(a|b)(.*)")
+            .unwrap()
+            .captures("bcd")
+            .unwrap()[2],
+        *"cd"
+    );
 }
 
 #[test]
@@ -205,20 +246,30 @@ fn unanchored_regex_search_behaves_as_in_go() {
         ("^b", "ab", None),
         ("a|b", "xb", Some("b")),
     ] {
-        assert_eq!(find(pattern, text).as_deref(), want, "{pattern} in {text:?}");
+        assert_eq!(
+            find(pattern, text).as_deref(),
+            want,
+            "{pattern} in {text:?}"
+        );
     }
 
-    assert_eq!(Regex::compile_unanchored("(a)(b)").unwrap().replace_all("xab", "$2$1"), "xba");
+    assert_eq!(
+        Regex::compile_unanchored("(a)(b)")
+            .unwrap()
+            .replace_all("xab", "$2$1"),
+        "xba"
+    );
     assert!(Regex::compile_unanchored("a)(b").is_err());
 }
 
 /// Generates patterns from fragments of regex syntax.
 fn arbitrary_regex_pattern() -> impl Strategy<Value = String> {
     let pieces = &[
-        "a", "b", "ab", ".", ".*", ".+", "|", "(", ")", "(?:", "[ab]", "[^a]", "a?", "b*", "^", "$", "\\b",
-        "(?i)", "é", "x{2}",
+        "a", "b", "ab", ".", ".*", ".+", "|", "(", ")", "(?:", "[ab]", "[^a]", "a?", "b*", "^",
+        "$", "\\b", "(?i)", "é", "x{2}",
     ][..];
-    proptest::collection::vec(proptest::sample::select(pieces), 0..8).prop_map(|pieces| pieces.concat())
+    proptest::collection::vec(proptest::sample::select(pieces), 0..8)
+        .prop_map(|pieces| pieces.concat())
 }
 
 proptest! {

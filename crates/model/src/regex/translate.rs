@@ -10,7 +10,11 @@ use super::syntax::{Assertion, ClassItem, Node};
 /// whose input must still be UTF-8: `.*` then repeats any byte, which matches the same texts and
 /// compiles to much less.
 pub(super) fn to_anchored_regex_pattern(node: &Node, for_bytes: bool) -> String {
-    let mut writer = Writer { out: String::from("\\A(?:"), names: Vec::new(), for_bytes };
+    let mut writer = Writer {
+        out: String::from("\\A(?:"),
+        names: Vec::new(),
+        for_bytes,
+    };
     writer.write_regex_node(node);
     writer.out.push_str(")\\z");
     writer.out
@@ -18,7 +22,11 @@ pub(super) fn to_anchored_regex_pattern(node: &Node, for_bytes: bool) -> String 
 
 /// Translates `node` without anchors, for searching within a text.
 pub(super) fn to_unanchored_regex_pattern(node: &Node) -> String {
-    let mut writer = Writer { out: String::new(), names: Vec::new(), for_bytes: false };
+    let mut writer = Writer {
+        out: String::new(),
+        names: Vec::new(),
+        for_bytes: false,
+    };
     writer.write_regex_node(node);
     writer.out
 }
@@ -40,7 +48,11 @@ impl Writer {
                 self.write_code_point(u32::from(*c));
                 self.out.push(')');
             }
-            Node::Class { items, negated, fold } => self.write_character_class(items, *negated, *fold),
+            Node::Class {
+                items,
+                negated,
+                fold,
+            } => self.write_character_class(items, *negated, *fold),
             Node::Any { newline: true } => self.out.push_str("(?s:.)"),
             Node::Any { newline: false } => self.out.push_str("[^\\n]"),
             Node::Assertion(assertion) => self.out.push_str(match assertion {
@@ -55,8 +67,9 @@ impl Writer {
                 self.out.push('(');
                 // Omit a capture name that starts with a digit: such a group can only be referenced
                 // by number anyway.
-                let is_usable =
-                    |n: &&String| !n.starts_with(|c: char| c.is_ascii_digit()) && !self.names.contains(n);
+                let is_usable = |n: &&String| {
+                    !n.starts_with(|c: char| c.is_ascii_digit()) && !self.names.contains(n)
+                };
                 if let Some(name) = name.as_ref().filter(is_usable) {
                     self.out.push_str("?P<");
                     self.out.push_str(name);
@@ -66,7 +79,9 @@ impl Writer {
                 self.write_regex_node(inner);
                 self.out.push(')');
             }
-            Node::Concat(nodes) => nodes.iter().for_each(|node| self.write_regex_concatenation_operand(node)),
+            Node::Concat(nodes) => nodes
+                .iter()
+                .for_each(|node| self.write_regex_concatenation_operand(node)),
             Node::Alternate(nodes) => {
                 for (index, node) in nodes.iter().enumerate() {
                     if index > 0 {
@@ -75,9 +90,12 @@ impl Writer {
                     self.write_regex_node(node);
                 }
             }
-            Node::Repeat { inner, min: min @ (0 | 1), max: None, .. }
-                if self.for_bytes && self.try_write_byte_class(inner) =>
-            {
+            Node::Repeat {
+                inner,
+                min: min @ (0 | 1),
+                max: None,
+                ..
+            } if self.for_bytes && self.try_write_byte_class(inner) => {
                 self.out.push('*');
                 if *min == 1 {
                     // Write `x+` as a byte-wise `x*` followed by one `x` that matches a whole
@@ -86,7 +104,12 @@ impl Writer {
                     self.write_regex_node(inner);
                 }
             }
-            Node::Repeat { inner, min, max, greedy } => {
+            Node::Repeat {
+                inner,
+                min,
+                max,
+                greedy,
+            } => {
                 self.out.push_str("(?:");
                 self.write_regex_node(inner);
                 self.out.push(')');
@@ -112,9 +135,11 @@ impl Writer {
         match node {
             Node::Any { newline: true } => self.out.push_str("(?s-u:.)"),
             Node::Any { newline: false } => self.out.push_str("(?-u:[^\\n])"),
-            Node::Class { items, negated: true, fold: false }
-                if items.iter().all(is_regex_class_item_ascii_only) =>
-            {
+            Node::Class {
+                items,
+                negated: true,
+                fold: false,
+            } if items.iter().all(is_regex_class_item_ascii_only) => {
                 self.out.push_str("(?-u:");
                 self.write_character_class(items, true, false);
                 self.out.push(')');
@@ -144,13 +169,19 @@ impl Writer {
     }
 
     fn write_character_class(&mut self, items: &[ClassItem], negated: bool, fold: bool) {
-        let mut body = Writer { out: String::new(), names: Vec::new(), for_bytes: self.for_bytes };
+        let mut body = Writer {
+            out: String::new(),
+            names: Vec::new(),
+            for_bytes: self.for_bytes,
+        };
         if fold {
             for range in fold::case_folded_class(items).ranges() {
                 body.write_code_point_range(u32::from(range.start()), u32::from(range.end()));
             }
         } else {
-            items.iter().for_each(|item| body.write_character_class_item(item));
+            items
+                .iter()
+                .for_each(|item| body.write_character_class_item(item));
         }
 
         match (body.out.is_empty(), negated) {
@@ -169,19 +200,26 @@ impl Writer {
             ClassItem::Range(low, high) => self.write_code_point_range(*low, *high),
             ClassItem::Ascii { ranges, negated } => {
                 self.out.push_str(if *negated { "[^" } else { "[" });
-                ranges
-                    .iter()
-                    .for_each(|(low, high)| self.write_code_point_range(u32::from(*low), u32::from(*high)));
+                ranges.iter().for_each(|(low, high)| {
+                    self.write_code_point_range(u32::from(*low), u32::from(*high))
+                });
                 self.out.push(']');
             }
             // `Cs` is the class of surrogates. They never occur in text, and the regex crate does
             // not support the class.
             ClassItem::Unicode { name, negated } if name == "Cs" => {
-                self.out.push_str(if *negated { "\\x{0}-\\x{10FFFF}" } else { "" });
+                self.out
+                    .push_str(if *negated { "\\x{0}-\\x{10FFFF}" } else { "" });
             }
             // Writing into a String cannot fail.
-            ClassItem::Unicode { name, negated: true } => drop(write!(self.out, "\\P{{{name}}}")),
-            ClassItem::Unicode { name, negated: false } => drop(write!(self.out, "\\p{{{name}}}")),
+            ClassItem::Unicode {
+                name,
+                negated: true,
+            } => drop(write!(self.out, "\\P{{{name}}}")),
+            ClassItem::Unicode {
+                name,
+                negated: false,
+            } => drop(write!(self.out, "\\p{{{name}}}")),
         }
     }
 

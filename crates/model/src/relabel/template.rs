@@ -1,7 +1,7 @@
 //! Replacement templates with Go's `Regexp.Expand` rules: `$1`, `$name`, `${name}`, `$$`.
 //!
-//! Used by relabelling and by PromQL's `label_replace`. The source of the rules is Go's `regexp` package
-//! (`extract` and `expand_captures`).
+//! Used by relabelling and by PromQL's `label_replace`. The source of the rules is Go's `regexp`
+//! package (`extract` and `expand_captures`).
 
 use regex::Captures;
 
@@ -44,7 +44,9 @@ impl Template {
             if !literal.is_empty() {
                 pieces.push(Piece::Text(std::mem::take(&mut literal)));
             }
-            pieces.push(parse_group_number(name).map_or_else(|| Piece::Name(name.to_owned()), Piece::Group));
+            pieces.push(
+                parse_group_number(name).map_or_else(|| Piece::Name(name.to_owned()), Piece::Group),
+            );
             rest = after;
         }
 

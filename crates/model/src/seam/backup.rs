@@ -1,4 +1,5 @@
-//! Exporting a cluster: used by `backup` and `api`, implemented by `replication` and by the CLI's HTTP client.
+//! Exporting a cluster: used by `backup` and `api`, implemented by `replication` and by the CLI's
+//! HTTP client.
 
 use super::BoxFuture;
 use crate::Failure;

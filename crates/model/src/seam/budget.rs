@@ -37,7 +37,12 @@ pub struct QueryLimits {
 impl QueryLimits {
     /// Returns the limits of an ad-hoc query that is bounded only by `--query.max-memory`.
     pub fn from_memory_limit(memory_bytes: u64) -> Self {
-        Self { memory_bytes, memory_setting: "--query.max-memory", samples: 0, is_rule: false }
+        Self {
+            memory_bytes,
+            memory_setting: "--query.max-memory",
+            samples: 0,
+            is_rule: false,
+        }
     }
 }
 
@@ -114,15 +119,23 @@ impl QueryBudget {
     /// that has just processed `series` series at once.
     pub fn check_cancellation_and_limits_after_series(&self, series: usize) -> Result<(), Failure> {
         if !self.stopped.load(Ordering::Relaxed) {
-            self.account.iter().try_for_each(|account| account.fail_if_preempted_for_memory())?;
+            self.account
+                .iter()
+                .try_for_each(|account| account.fail_if_preempted_for_memory())?;
             self.check_sample_limit()?;
             (self.yield_hook)(series);
             return Ok(());
         }
         if self.timed_out.load(Ordering::Relaxed) {
-            return Err(Failure::new(Code::Timeout, "query timed out in expression evaluation"));
+            return Err(Failure::new(
+                Code::Timeout,
+                "query timed out in expression evaluation",
+            ));
         }
-        Err(Failure::new(Code::Cancelled, "query was canceled in expression evaluation"))
+        Err(Failure::new(
+            Code::Cancelled,
+            "query was canceled in expression evaluation",
+        ))
     }
 
     /// Fails if the query has read more samples than its limit allows.
@@ -140,7 +153,11 @@ impl QueryBudget {
     /// Tries to run `work` inline, that is, on a shared thread where it must neither block nor
     /// [exceed](Self::charge_shared_thread_work) `allowance`. Returns `None` if it would; the work
     /// must then be restarted on another thread.
-    pub fn try_run_on_shared_thread<T>(&self, allowance: u64, work: impl FnOnce() -> T) -> Option<T> {
+    pub fn try_run_on_shared_thread<T>(
+        &self,
+        allowance: u64,
+        work: impl FnOnce() -> T,
+    ) -> Option<T> {
         let samples = self.samples_read();
         self.inline_allowance.store(allowance, Ordering::Relaxed);
         let result = work();
@@ -165,10 +182,16 @@ impl QueryBudget {
         if !self.is_on_shared_thread() {
             return Ok(());
         }
-        let remaining = self.inline_allowance.load(Ordering::Relaxed).saturating_sub(samples);
+        let remaining = self
+            .inline_allowance
+            .load(Ordering::Relaxed)
+            .saturating_sub(samples);
         self.inline_allowance.store(remaining, Ordering::Relaxed);
         if remaining == 0 {
-            Err(Failure::new(Code::Cancelled, "query is too large to run inline"))
+            Err(Failure::new(
+                Code::Cancelled,
+                "query is too large to run inline",
+            ))
         } else {
             Ok(())
         }
@@ -185,7 +208,11 @@ impl QueryBudget {
         let used = self.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.peak_bytes.fetch_max(used, Ordering::Relaxed);
 
-        let QueryLimits { memory_bytes: limit, memory_setting: setting, .. } = self.limits;
+        let QueryLimits {
+            memory_bytes: limit,
+            memory_setting: setting,
+            ..
+        } = self.limits;
         if limit != 0 && used > limit {
             return Err(Failure::new(
                 Code::TooMany,
@@ -194,12 +221,17 @@ impl QueryBudget {
                 ),
             ));
         }
-        self.account.iter().try_for_each(|account| account.grow_memory_usage_to(used))
+        self.account
+            .iter()
+            .try_for_each(|account| account.grow_memory_usage_to(used))
     }
 
     /// Releases `bytes` of memory charged earlier.
     pub fn release_memory(&self, bytes: u64) {
-        self.used_bytes.fetch_sub(bytes.min(self.used_bytes.load(Ordering::Relaxed)), Ordering::Relaxed);
+        self.used_bytes.fetch_sub(
+            bytes.min(self.used_bytes.load(Ordering::Relaxed)),
+            Ordering::Relaxed,
+        );
         if let Some(account) = &self.account {
             account.shrink_memory_usage_to(self.used_bytes());
         }
@@ -253,10 +285,19 @@ mod tests {
             budget.count_samples(samples);
             budget.charge_shared_thread_work(samples).is_ok()
         };
-        assert_eq!(budget.try_run_on_shared_thread(10, || read(4) && read(5)), Some(true));
-        assert_eq!(budget.try_run_on_shared_thread(10, || read(4) && read(6)), None);
         assert_eq!(
-            budget.try_run_on_shared_thread(10, || (budget.fail_if_blocking_is_forbidden().is_ok(), read(0))),
+            budget.try_run_on_shared_thread(10, || read(4) && read(5)),
+            Some(true)
+        );
+        assert_eq!(
+            budget.try_run_on_shared_thread(10, || read(4) && read(6)),
+            None
+        );
+        assert_eq!(
+            budget.try_run_on_shared_thread(10, || (
+                budget.fail_if_blocking_is_forbidden().is_ok(),
+                read(0)
+            )),
             None
         );
         assert_eq!(budget.samples_read(), 9);

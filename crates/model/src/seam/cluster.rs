@@ -92,7 +92,9 @@ pub struct ShardStatus {
 fn unsupported_feature_error_future<T: Send + 'static>(
     feature: &str,
 ) -> BoxFuture<'static, Result<T, Failure>> {
-    Box::pin(std::future::ready(Err(Failure::invalid(format!("this node has no {feature}")))))
+    Box::pin(std::future::ready(Err(Failure::invalid(format!(
+        "this node has no {feature}"
+    )))))
 }
 
 /// The progress of a replica move.
@@ -162,7 +164,10 @@ pub trait ClusterView: Send + Sync {
 
     /// Changes cluster-wide settings atomically. Returns `Ok` once the change is committed. Fails
     /// with [`crate::Code::Invalid`] on invalid keys or values.
-    fn change_cluster_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>>;
+    fn change_cluster_settings(
+        &self,
+        changes: Vec<(String, String)>,
+    ) -> BoxFuture<'_, Result<(), Failure>>;
 
     /// Transfers the leadership of a shard to `node` (a name or id). Returns `Ok` once another node
     /// leads.
@@ -201,7 +206,10 @@ pub trait ClusterView: Send + Sync {
     /// Rebalances shard replicas over the nodes. With `dry_run`, only returns all moves needed to
     /// balance the load, in order. Otherwise returns the moves that start now, which is empty if
     /// none is left to start.
-    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+    fn rebalance_replicas(
+        &self,
+        dry_run: bool,
+    ) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
         let _ = dry_run;
         unsupported_feature_error_future("shard replicas")
     }

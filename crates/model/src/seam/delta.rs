@@ -59,7 +59,10 @@ impl DeltaOrigin {
     /// of the sample's interval.
     pub fn from_start_timestamp(start: i64, timestamp: i64) -> Self {
         if start > MAX_PACKED_ORIGIN {
-            return Self { age_ms: delta_interval_ms(start, timestamp), ..Self::default() };
+            return Self {
+                age_ms: delta_interval_ms(start, timestamp),
+                ..Self::default()
+            };
         }
         let bits = MAX_PACKED_ORIGIN.abs_diff(start);
         Self {
@@ -71,7 +74,11 @@ impl DeltaOrigin {
 
 fn delta_interval_ms(start: i64, timestamp: i64) -> u32 {
     let age = timestamp.saturating_sub(start);
-    if start != 0 && (0..1 << AGE_BITS).contains(&age) { age as u32 } else { 0 }
+    if start != 0 && (0..1 << AGE_BITS).contains(&age) {
+        age as u32
+    } else {
+        0
+    }
 }
 
 fn extract_low_bits(value: u64, count: u32) -> u32 {
@@ -85,15 +92,28 @@ mod tests {
     #[test]
     fn otlp_delta_hash_and_interval_round_trip_in_a_start_timestamp_hidden_from_users() {
         let now = 1_700_000_000_000;
-        for (start, hash, age_ms) in [(now - 60_000, u64::MAX, 60_000), (0, 0, 0), (1, 7, 0), (now + 1, 7, 0)]
-        {
+        for (start, hash, age_ms) in [
+            (now - 60_000, u64::MAX, 60_000),
+            (0, 0, 0),
+            (1, 7, 0),
+            (now + 1, 7, 0),
+        ] {
             let origin = DeltaOrigin::new(start, now, hash);
             assert_eq!(
-                (origin.age_ms, user_visible_start_timestamp(origin.to_start_timestamp())),
+                (
+                    origin.age_ms,
+                    user_visible_start_timestamp(origin.to_start_timestamp())
+                ),
                 (age_ms, 0)
             );
-            assert_eq!(DeltaOrigin::from_start_timestamp(origin.to_start_timestamp(), now), origin);
-            assert_eq!(DeltaOrigin::from_start_timestamp(start, now), DeltaOrigin { age_ms, point: 0 });
+            assert_eq!(
+                DeltaOrigin::from_start_timestamp(origin.to_start_timestamp(), now),
+                origin
+            );
+            assert_eq!(
+                DeltaOrigin::from_start_timestamp(start, now),
+                DeltaOrigin { age_ms, point: 0 }
+            );
         }
     }
 }

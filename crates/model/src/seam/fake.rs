@@ -10,7 +10,9 @@ use super::{
     BoxFuture, Clock, Counts, SampleSink, SelectRequest, SeriesData, SeriesExemplars, SeriesIter,
     SeriesSource, WriteBatch, WriteReport,
 };
-use crate::{Exemplar, Failure, Histogram, Labels, LabelsBuilder, Matcher, MetricMetadata, TenantId};
+use crate::{
+    Exemplar, Failure, Histogram, Labels, LabelsBuilder, Matcher, MetricMetadata, TenantId,
+};
 
 /// An in-memory series source for a single tenant. The tenant of a request is ignored.
 #[derive(Clone, Debug, Default)]
@@ -50,13 +52,21 @@ impl MemorySource {
         let data = self
             .series
             .entry(labels.clone())
-            .or_insert_with(|| SeriesData { labels: labels.clone(), ..SeriesData::default() });
-        if data.timestamps.last().is_some_and(|last| *last >= timestamp) {
+            .or_insert_with(|| SeriesData {
+                labels: labels.clone(),
+                ..SeriesData::default()
+            });
+        if data
+            .timestamps
+            .last()
+            .is_some_and(|last| *last >= timestamp)
+        {
             return;
         }
 
         if let Some(histogram) = histogram {
-            data.histograms.push((data.timestamps.len() as u32, histogram));
+            data.histograms
+                .push((data.timestamps.len() as u32, histogram));
         }
         if start != 0 && data.starts.is_empty() {
             data.starts = vec![0; data.timestamps.len()];
@@ -70,7 +80,10 @@ impl MemorySource {
 
     /// Adds an exemplar to the series with `labels`. The timestamps of a series must not decrease.
     pub fn push_exemplar(&mut self, labels: &Labels, exemplar: Exemplar) {
-        self.exemplars.entry(labels.clone()).or_default().push(exemplar);
+        self.exemplars
+            .entry(labels.clone())
+            .or_default()
+            .push(exemplar);
     }
 
     /// Adds the metadata of a metric family.
@@ -78,10 +91,15 @@ impl MemorySource {
         self.metadata.push(metadata);
     }
 
-    fn matching_series<'a>(&'a self, matchers: &'a [Matcher]) -> impl Iterator<Item = &'a SeriesData> {
-        self.series
-            .values()
-            .filter(move |data| matchers.iter().all(|m| m.matches(data.labels.get(m.name()).unwrap_or(""))))
+    fn matching_series<'a>(
+        &'a self,
+        matchers: &'a [Matcher],
+    ) -> impl Iterator<Item = &'a SeriesData> {
+        self.series.values().filter(move |data| {
+            matchers
+                .iter()
+                .all(|m| m.matches(data.labels.get(m.name()).unwrap_or("")))
+        })
     }
 }
 
@@ -94,11 +112,18 @@ impl SeriesIter for MemoryIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         out.clear();
         self.request.budget.check_cancellation_and_limits()?;
-        let Some(data) = self.remaining.next() else { return Ok(false) };
+        let Some(data) = self.remaining.next() else {
+            return Ok(false);
+        };
         out.labels = data.labels.clone();
 
-        let from = data.timestamps.partition_point(|t| *t <= self.request.range.after);
-        let to = data.timestamps.partition_point(|t| *t <= self.request.range.until).max(from);
+        let from = data
+            .timestamps
+            .partition_point(|t| *t <= self.request.range.after);
+        let to = data
+            .timestamps
+            .partition_point(|t| *t <= self.request.range.until)
+            .max(from);
         out.timestamps.extend_from_slice(&data.timestamps[from..to]);
         out.values.extend_from_slice(&data.values[from..to]);
         if !data.starts.is_empty() {
@@ -106,7 +131,8 @@ impl SeriesIter for MemoryIter<'_> {
         }
         for (position, histogram) in &data.histograms {
             if (from..to).contains(&(*position as usize)) {
-                out.histograms.push((*position - from as u32, Arc::clone(histogram)));
+                out.histograms
+                    .push((*position - from as u32, Arc::clone(histogram)));
             }
         }
         Ok(true)
@@ -118,13 +144,22 @@ impl SeriesSource for MemorySource {
         let matching: Vec<&SeriesData> = self
             .series
             .values()
-            .filter(|d| request.matchers.iter().all(|m| m.matches(d.labels.get(m.name()).unwrap_or(""))))
+            .filter(|d| {
+                request
+                    .matchers
+                    .iter()
+                    .all(|m| m.matches(d.labels.get(m.name()).unwrap_or("")))
+            })
             .collect();
-        Ok(Box::new(MemoryIter { remaining: matching.into_iter(), request: request.clone() }))
+        Ok(Box::new(MemoryIter {
+            remaining: matching.into_iter(),
+            request: request.clone(),
+        }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let has_sample_in_range = |d: &&SeriesData| d.timestamps.iter().any(|t| request.range.contains(*t));
+        let has_sample_in_range =
+            |d: &&SeriesData| d.timestamps.iter().any(|t| request.range.contains(*t));
         let mut series: Vec<Labels> = self
             .matching_series(&request.matchers)
             .filter(has_sample_in_range)
@@ -156,8 +191,11 @@ impl SeriesSource for MemorySource {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        let mut values: Vec<String> =
-            self.series(request, 0)?.iter().filter_map(|l| l.get(name).map(str::to_owned)).collect();
+        let mut values: Vec<String> = self
+            .series(request, 0)?
+            .iter()
+            .filter_map(|l| l.get(name).map(str::to_owned))
+            .collect();
         values.sort();
         values.dedup();
         if limit > 0 {
@@ -169,20 +207,40 @@ impl SeriesSource for MemorySource {
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
         request.budget.check_cancellation_and_limits()?;
         let matching = self.exemplars.iter().filter(|(labels, _)| {
-            request.matchers.iter().all(|m| m.matches(labels.get(m.name()).unwrap_or("")))
+            request
+                .matchers
+                .iter()
+                .all(|m| m.matches(labels.get(m.name()).unwrap_or("")))
         });
         let in_range = |exemplars: &Vec<Exemplar>| -> Vec<Exemplar> {
-            exemplars.iter().filter(|e| request.range.contains(e.timestamp)).cloned().collect()
+            exemplars
+                .iter()
+                .filter(|e| request.range.contains(e.timestamp))
+                .cloned()
+                .collect()
         };
-        let to_series_exemplars = |(labels, exemplars): (&Labels, &Vec<Exemplar>)| SeriesExemplars {
-            labels: labels.clone(),
-            exemplars: in_range(exemplars),
-        };
-        Ok(matching.map(to_series_exemplars).filter(|series| !series.exemplars.is_empty()).collect())
+        let to_series_exemplars =
+            |(labels, exemplars): (&Labels, &Vec<Exemplar>)| SeriesExemplars {
+                labels: labels.clone(),
+                exemplars: in_range(exemplars),
+            };
+        Ok(matching
+            .map(to_series_exemplars)
+            .filter(|series| !series.exemplars.is_empty())
+            .collect())
     }
 
-    fn metadata(&self, _tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        Ok(self.metadata.iter().filter(|m| family.is_none_or(|f| f == m.family)).cloned().collect())
+    fn metadata(
+        &self,
+        _tenant: &TenantId,
+        family: Option<&str>,
+    ) -> Result<Vec<MetricMetadata>, Failure> {
+        Ok(self
+            .metadata
+            .iter()
+            .filter(|m| family.is_none_or(|f| f == m.family))
+            .cloned()
+            .collect())
     }
 }
 
@@ -196,7 +254,10 @@ pub struct RecordingSink {
 impl RecordingSink {
     /// Sets the result of the next write, instead of the default success.
     pub fn set_next_result(&self, result: Result<WriteReport, Failure>) {
-        *self.next_result.lock().expect("no holder of this lock panics") = Some(result);
+        *self
+            .next_result
+            .lock()
+            .expect("no holder of this lock panics") = Some(result);
     }
 
     /// Removes and returns the recorded batches, oldest first.
@@ -210,8 +271,11 @@ impl RecordingSink {
         let mut builder = LabelsBuilder::new();
         let mut out = Vec::new();
         for series in &batch.series {
-            let labels = batch.series_labels(series, &mut builder).expect("a test writes valid labels");
-            for sample in &batch.samples[series.samples.start as usize..series.samples.end as usize] {
+            let labels = batch
+                .series_labels(series, &mut builder)
+                .expect("a test writes valid labels");
+            for sample in &batch.samples[series.samples.start as usize..series.samples.end as usize]
+            {
                 out.push((labels.clone(), sample.timestamp, sample.value));
             }
         }
@@ -226,9 +290,21 @@ impl SampleSink for RecordingSink {
             histograms: batch.histograms.len() as u64,
             exemplars: batch.exemplars.len() as u64,
         };
-        self.batches.lock().expect("no holder of this lock panics").push(batch);
-        let next = self.next_result.lock().expect("no holder of this lock panics").take();
-        let result = next.unwrap_or_else(|| Ok(WriteReport { written, ..WriteReport::default() }));
+        self.batches
+            .lock()
+            .expect("no holder of this lock panics")
+            .push(batch);
+        let next = self
+            .next_result
+            .lock()
+            .expect("no holder of this lock panics")
+            .take();
+        let result = next.unwrap_or_else(|| {
+            Ok(WriteReport {
+                written,
+                ..WriteReport::default()
+            })
+        });
         Box::pin(async move { result })
     }
 }
@@ -242,12 +318,15 @@ pub struct ManualClock {
 impl ManualClock {
     /// Creates a clock set to `now_ms`.
     pub fn new(now_ms: i64) -> Self {
-        Self { now_ms: AtomicI64::new(now_ms) }
+        Self {
+            now_ms: AtomicI64::new(now_ms),
+        }
     }
 
     /// Moves the clock forward.
     pub fn advance(&self, by: Duration) {
-        self.now_ms.fetch_add(by.as_millis() as i64, Ordering::SeqCst);
+        self.now_ms
+            .fetch_add(by.as_millis() as i64, Ordering::SeqCst);
     }
 }
 

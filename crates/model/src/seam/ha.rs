@@ -33,8 +33,12 @@ impl HaConfig {
 
     /// Returns the replica that sent a series, if the series has a replica label.
     pub fn ha_replica_of_series(&self, labels: &Labels) -> Option<HaReplica> {
-        let name = self.replica_labels().find_map(|name| labels.get(name))?.to_owned();
-        let pair = labels.filter_labels_by_name(|name| self.cluster_labels().any(|cluster| cluster == name));
+        let name = self
+            .replica_labels()
+            .find_map(|name| labels.get(name))?
+            .to_owned();
+        let pair = labels
+            .filter_labels_by_name(|name| self.cluster_labels().any(|cluster| cluster == name));
         Some(HaReplica { pair, name })
     }
 
@@ -48,7 +52,12 @@ fn configured_or_default_ha_label_names<'a>(
     configured: Option<&'a str>,
     defaults: &'a [&'a str],
 ) -> impl Iterator<Item = &'a str> {
-    configured.into_iter().chain(defaults.iter().copied().filter(move |_| configured.is_none()))
+    configured.into_iter().chain(
+        defaults
+            .iter()
+            .copied()
+            .filter(move |_| configured.is_none()),
+    )
 }
 
 /// One Prometheus server of an HA pair.
@@ -64,9 +73,13 @@ impl HaReplica {
     /// Whether these HA replicas have different names, which means that a relay combined the series
     /// of several servers. Their cluster labels are not compared: those may differ for one server,
     /// because a target's own cluster label replaces the external one.
-    pub fn are_from_multiple_servers<'a>(replicas: impl IntoIterator<Item = &'a Option<Arc<Self>>>) -> bool {
+    pub fn are_from_multiple_servers<'a>(
+        replicas: impl IntoIterator<Item = &'a Option<Arc<Self>>>,
+    ) -> bool {
         let mut replicas = replicas.into_iter().flatten();
-        let Some(first) = replicas.next() else { return false };
+        let Some(first) = replicas.next() else {
+            return false;
+        };
         replicas.any(|other| !Arc::ptr_eq(first, other) && other.name != first.name)
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use super::{BoxFuture, QueryBudget, QueryLimits, Windows};
 use crate::digest::Digest;
 use crate::{
-    Code, Epoch, Exemplar, Failure, Histogram, Labels, Matcher, MetricMetadata, NodeId, ShardId, StringList,
-    StringSet, TenantId, TimeRange,
+    Code, Epoch, Exemplar, Failure, Histogram, Labels, Matcher, MetricMetadata, NodeId, ShardId,
+    StringList, StringSet, TenantId, TimeRange,
 };
 
 /// The series and time range that a selector reads.
@@ -104,7 +104,10 @@ impl SeriesData {
     /// Merges in the samples of `other`, which must be the same series. On equal timestamps, the
     /// sample of `self` is kept.
     pub fn merge_samples(&mut self, other: &Self) {
-        let mut out = Self { labels: self.labels.clone(), ..Self::default() };
+        let mut out = Self {
+            labels: self.labels.clone(),
+            ..Self::default()
+        };
         let has_starts = !self.starts.is_empty() || !other.starts.is_empty();
         let mut i = 0;
         let mut j = 0;
@@ -121,16 +124,25 @@ impl SeriesData {
                 (None, _) => false,
             };
 
-            let (source, position) = if take_from_self { (&*self, &mut i) } else { (other, &mut j) };
+            let (source, position) = if take_from_self {
+                (&*self, &mut i)
+            } else {
+                (other, &mut j)
+            };
             if let Ok(histogram_index) = source
                 .histograms
-                .binary_search_by_key(&(*position as u32), |(histogram_position, _)| *histogram_position)
+                .binary_search_by_key(&(*position as u32), |(histogram_position, _)| {
+                    *histogram_position
+                })
             {
-                out.histograms
-                    .push((out.timestamps.len() as u32, Arc::clone(&source.histograms[histogram_index].1)));
+                out.histograms.push((
+                    out.timestamps.len() as u32,
+                    Arc::clone(&source.histograms[histogram_index].1),
+                ));
             }
             if has_starts {
-                out.starts.push(source.starts.get(*position).copied().unwrap_or(0));
+                out.starts
+                    .push(source.starts.get(*position).copied().unwrap_or(0));
             }
             out.timestamps.push(source.timestamps[*position]);
             out.values.push(source.values[*position]);
@@ -201,8 +213,12 @@ pub trait SeriesSource: Send + Sync {
 
     /// Returns up to `limit` (0 = all) values of label `name`, sorted and deduplicated. Empty
     /// `matchers` means every series.
-    fn label_values(&self, request: &SelectRequest, name: &str, limit: usize)
-    -> Result<Vec<String>, Failure>;
+    fn label_values(
+        &self,
+        request: &SelectRequest,
+        name: &str,
+        limit: usize,
+    ) -> Result<Vec<String>, Failure>;
 
     /// [Charges](QueryBudget::charge_inline_work) the work of a label name or value lookup
     /// ([`SeriesSource::collect_label_names_or_values_into`]) to the budget of a query that runs on
@@ -237,7 +253,10 @@ pub trait SeriesSource: Send + Sync {
     /// range; matchers are ignored. Fails with [`Code::Unimplemented`] if the source has no index.
     fn compute_label_digest(&self, request: &SelectRequest) -> Result<Digest, Failure> {
         let _ = request;
-        Err(Failure::new(Code::Unimplemented, "label digests are not available here"))
+        Err(Failure::new(
+            Code::Unimplemented,
+            "label digests are not available here",
+        ))
     }
 
     /// Returns the exemplars in the range for each matching series that has any, sorted by series
@@ -246,7 +265,11 @@ pub trait SeriesSource: Send + Sync {
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure>;
 
     /// Returns the metadata of all metric families, or only of `family` if it is set.
-    fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure>;
+    fn metadata(
+        &self,
+        tenant: &TenantId,
+        family: Option<&str>,
+    ) -> Result<Vec<MetricMetadata>, Failure>;
 }
 
 /// The consistency level of a read: linearizable, or with bounded staleness.
@@ -261,7 +284,12 @@ pub enum ReadLevel {
 /// Provides snapshots of shards for reading.
 pub trait ShardReader: Send + Sync {
     /// Returns the shards that may hold matching series of `tenant` with samples in `range`.
-    fn shards_for_selector(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId>;
+    fn shards_for_selector(
+        &self,
+        tenant: &TenantId,
+        matchers: &[Matcher],
+        range: TimeRange,
+    ) -> Vec<ShardId>;
 
     /// Returns a consistent snapshot of one shard. Fails with [`Code::Unavailable`] if the shard
     /// cannot meet `level` in time.
@@ -297,7 +325,11 @@ pub trait ShardReader: Send + Sync {
     /// eu is".
     fn format_unavailable_shards(&self, shards: &[ShardId]) -> String {
         let names: Vec<String> = shards.iter().map(ToString::to_string).collect();
-        let (word, verb) = if shards.len() == 1 { ("shard", "is") } else { ("shards", "are") };
+        let (word, verb) = if shards.len() == 1 {
+            ("shard", "is")
+        } else {
+            ("shards", "are")
+        };
         format!("{word} {} {verb}", names.join(", "))
     }
 
@@ -337,7 +369,10 @@ pub trait ShardReader: Send + Sync {
     ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let _ = fragment;
         Box::pin(async move {
-            Err(Failure::new(Code::Unavailable, format!("node {node} is not known to this reader")))
+            Err(Failure::new(
+                Code::Unavailable,
+                format!("node {node} is not known to this reader"),
+            ))
         })
     }
 }

@@ -90,13 +90,17 @@ mod tests {
         );
         drop(copy);
         list.push(3);
-        assert!(!list.is_same_list(&weak), "a mutation is detected even without other owners");
+        assert!(
+            !list.is_same_list(&weak),
+            "a mutation is detected even without other owners"
+        );
         let weak = list.downgrade();
         assert!(!weak.is_dropped());
         drop(list);
         assert!(weak.is_dropped());
         assert!(
-            !Shared::<u8>::default().is_same_list(&weak) && !Shared::from(vec![1, 2, 3]).is_same_list(&weak)
+            !Shared::<u8>::default().is_same_list(&weak)
+                && !Shared::from(vec![1, 2, 3]).is_same_list(&weak)
         );
     }
 }

@@ -1,4 +1,5 @@
-//! The HTTP API's views of targets and storage: used by `api`, implemented by `scrape` and `replication`.
+//! The HTTP API's views of targets and storage: used by `api`, implemented by `scrape` and
+//! `replication`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +64,9 @@ pub trait TargetsView: Send + Sync {
     /// Returns the targets that relabelling dropped, and their number in each pool.
     fn dropped_targets(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>);
     /// Like [`Self::dropped_targets`], but also covers pools whose targets another node discovers.
-    fn dropped_targets_on_all_nodes(&self) -> BoxFuture<'_, (Vec<TargetStatus>, BTreeMap<String, usize>)> {
+    fn dropped_targets_on_all_nodes(
+        &self,
+    ) -> BoxFuture<'_, (Vec<TargetStatus>, BTreeMap<String, usize>)> {
         Box::pin(std::future::ready(self.dropped_targets()))
     }
     /// Returns the names of the scrape pools (jobs), sorted.
@@ -72,8 +75,11 @@ pub trait TargetsView: Send + Sync {
     fn target_metadata(&self) -> TargetMetadata;
     /// Returns the targets of all nodes, or of this node if it is the only one.
     fn targets_on_all_nodes(&self) -> BoxFuture<'_, ClusterTargets> {
-        let targets =
-            ClusterTargets { active: self.active_targets(), pools: self.scrape_pools(), notes: Vec::new() };
+        let targets = ClusterTargets {
+            active: self.active_targets(),
+            pools: self.scrape_pools(),
+            notes: Vec::new(),
+        };
         Box::pin(std::future::ready(targets))
     }
     /// Returns the metadata of the targets of all nodes, and warnings about missing data.

@@ -1,4 +1,5 @@
-//! Writing samples: used by `scrape`, `api` and `ingest`, implemented by `ingest` and `replication`.
+//! Writing samples: used by `scrape`, `api` and `ingest`, implemented by `ingest` and
+//! `replication`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -8,8 +9,8 @@ use std::sync::Arc;
 use super::shared::{Shared, WeakListRef};
 use super::{BoxFuture, FencingToken, HaReplica};
 use crate::{
-    Epoch, Exemplar, Failure, Histogram, LabelError, Labels, LabelsBuilder, MetricMetadata, NodeId, Sample,
-    SeriesRef, ShardId, TenantId,
+    Epoch, Exemplar, Failure, Histogram, LabelError, Labels, LabelsBuilder, MetricMetadata, NodeId,
+    Sample, SeriesRef, ShardId, TenantId,
 };
 
 /// The maximum size of one entry of a shard's log in bytes. Larger batches are split into several
@@ -146,7 +147,9 @@ impl WriteBatch {
     /// identify it. Empty if the range is out of bounds.
     #[inline]
     pub fn raw_label_bytes(&self, series: &BatchSeries) -> &[u8] {
-        self.buffer.get(series.labels.start as usize..series.labels.end as usize).unwrap_or_default()
+        self.buffer
+            .get(series.labels.start as usize..series.labels.end as usize)
+            .unwrap_or_default()
     }
 
     /// Returns the encoded labels of `series`, ready to be decoded by the batch's `decode_labels`
@@ -172,7 +175,10 @@ impl WriteBatch {
     /// Returns a weak reference with which later batches can be checked for sharing this batch's
     /// series list.
     pub fn weak_series_ref(&self) -> WeakSeriesRef {
-        WeakSeriesRef { buffer: self.buffer.downgrade(), series: self.series.downgrade() }
+        WeakSeriesRef {
+            buffer: self.buffer.downgrade(),
+            series: self.series.downgrade(),
+        }
     }
 
     /// Whether this batch shares its series, including their ranges and labels, with the batch that
@@ -188,7 +194,11 @@ impl WriteBatch {
         samples: impl IntoIterator<Item = Sample>,
         histograms: impl IntoIterator<Item = (i64, Arc<Histogram>)>,
     ) {
-        let starts = (self.buffer.len() as u32, self.samples.len() as u32, self.histograms.len() as u32);
+        let starts = (
+            self.buffer.len() as u32,
+            self.samples.len() as u32,
+            self.histograms.len() as u32,
+        );
         self.buffer.extend_from_slice(labels.as_bytes());
         self.samples.extend(samples);
         self.histograms.extend(histograms);
@@ -290,7 +300,10 @@ pub enum RejectReason {
 impl RejectReason {
     /// Whether the reason applies to exemplars rather than samples.
     pub fn is_exemplar_reason(self) -> bool {
-        matches!(self, Self::OutOfOrderExemplar | Self::ExemplarWithoutSeries | Self::ExemplarLabels)
+        matches!(
+            self,
+            Self::OutOfOrderExemplar | Self::ExemplarWithoutSeries | Self::ExemplarLabels
+        )
     }
 
     /// Returns the name used in messages and as a metric label value.
@@ -365,7 +378,9 @@ pub trait SampleSink: Send + Sync {
         _: WriteBatch,
         _: crate::TimeRange,
     ) -> BoxFuture<'_, Result<Vec<WriteReport>, Failure>> {
-        Box::pin(std::future::ready(Err(Failure::internal("this sink cannot replace samples"))))
+        Box::pin(std::future::ready(Err(Failure::internal(
+            "this sink cannot replace samples",
+        ))))
     }
 }
 

@@ -21,7 +21,11 @@ impl Wire for TargetStatus {
         texts.into_iter().for_each(|text| text.write_to(out));
         (self.last_scrape_ms, self.last_scrape_duration).write_to(out);
         (self.interval_ms, self.timeout_ms).write_to(out);
-        (HEALTH_NAMES.iter().position(|health| *health == self.health).unwrap_or(0) as u8).write_to(out);
+        (HEALTH_NAMES
+            .iter()
+            .position(|health| *health == self.health)
+            .unwrap_or(0) as u8)
+            .write_to(out);
     }
 
     fn read_from(input: &mut &[u8]) -> Option<Self> {
@@ -54,12 +58,19 @@ impl Wire for TargetStatus {
 impl Wire for MetricMetadata {
     fn write_to(&self, out: &mut Vec<u8>) {
         (self.kind as u8).write_to(out);
-        [&self.family, &self.help, &self.unit].into_iter().for_each(|text| text.write_to(out));
+        [&self.family, &self.help, &self.unit]
+            .into_iter()
+            .for_each(|text| text.write_to(out));
     }
 
     fn read_from(input: &mut &[u8]) -> Option<Self> {
         let kind = MetricKind::from_number(u64::from(u8::read_from(input)?));
         let (family, help, unit) = Wire::read_from(input)?;
-        Some(Self { family, kind, help, unit })
+        Some(Self {
+            family,
+            kind,
+            help,
+            unit,
+        })
     }
 }

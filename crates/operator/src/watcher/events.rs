@@ -71,7 +71,12 @@ async fn create_kubernetes_event(
     object: &ObjectRef,
     reason: &str,
 ) -> Result<bool, ApiError> {
-    let ObjectRef { kind, namespace, name, uid } = object;
+    let ObjectRef {
+        kind,
+        namespace,
+        name,
+        uid,
+    } = object;
     // Every node computes the same event name, so that only one Kubernetes event is created.
     let hash = kubernetes_event_name_hash(object, reason);
     let now = model::time::format_rfc3339(SystemClock::new().now_ms());
@@ -85,7 +90,10 @@ async fn create_kubernetes_event(
         "source": {"component": "isobar"}, "count": 1, "firstTimestamp": now, "lastTimestamp": now,
     });
     ApiClient::new(access)?
-        .create_kubernetes_object(&format!("/api/v1/namespaces/{}/events", percent_encode(namespace)), &event)
+        .create_kubernetes_object(
+            &format!("/api/v1/namespaces/{}/events", percent_encode(namespace)),
+            &event,
+        )
         .await
 }
 
@@ -95,8 +103,15 @@ mod tests {
 
     #[test]
     fn event_name_hash_is_stable() {
-        let object =
-            ObjectRef { kind: Kind::Probe, namespace: "a".into(), name: "b".into(), uid: "c".into() };
-        assert_eq!(kubernetes_event_name_hash(&object, "d"), 5_270_859_359_141_849_314);
+        let object = ObjectRef {
+            kind: Kind::Probe,
+            namespace: "a".into(),
+            name: "b".into(),
+            uid: "c".into(),
+        };
+        assert_eq!(
+            kubernetes_event_name_hash(&object, "d"),
+            5_270_859_359_141_849_314
+        );
     }
 }

@@ -15,7 +15,10 @@ const POWER_PRECEDENCE: u8 = 6;
 
 impl Parser<'_> {
     /// Parses the duration after `offset`.
-    pub(super) fn parse_offset_duration(&mut self, context: ErrorContext) -> ParseResult<DurationExpr> {
+    pub(super) fn parse_offset_duration(
+        &mut self,
+        context: ErrorContext,
+    ) -> ParseResult<DurationExpr> {
         let Some(minus) = self.peek_sign() else {
             if self.token.kind != Kind::LeftParen {
                 return self.parse_duration_primary(context);
@@ -39,8 +42,8 @@ impl Parser<'_> {
             }
             Kind::Operator(BinaryOp::Add | BinaryOp::Sub) => {
                 self.count_operator_against_limit(sign.span)?;
-                let operand =
-                    self.parse_with_depth_limit(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
+                let operand = self
+                    .parse_with_depth_limit(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
                 let signed = self.apply_unary_sign_to_duration(minus, sign.span, operand);
                 let duration = self.parse_duration_binary_operators(signed, 0, context)?;
                 self.fail_on_lex_error(duration)
@@ -53,8 +56,14 @@ impl Parser<'_> {
                 // A signed `step()`, `range()`, `min_of(…)` or `max_of(…)` after `offset` is the
                 // only case in which Prometheus keeps a unary plus in a duration expression.
                 let operand = self.parse_duration_primary(context)?;
-                let span = Span { start: sign.span.start, end: operand.span.end };
-                Ok(DurationExpr { kind: DurationKind::Unary(minus, Box::new(operand)), span })
+                let span = Span {
+                    start: sign.span.start,
+                    end: operand.span.end,
+                };
+                Ok(DurationExpr {
+                    kind: DurationKind::Unary(minus, Box::new(operand)),
+                    span,
+                })
             }
         }
     }
@@ -63,7 +72,11 @@ impl Parser<'_> {
     /// `offset` could have continued with an operator, that error takes priority over errors about
     /// the offset.
     fn fail_on_lex_error(&mut self, duration: DurationExpr) -> ParseResult<DurationExpr> {
-        if self.token.kind == Kind::Error { self.unexpected_token(None) } else { Ok(duration) }
+        if self.token.kind == Kind::Error {
+            self.unexpected_token(None)
+        } else {
+            Ok(duration)
+        }
     }
 
     /// Parses a number or duration literal without checking its range.
@@ -71,7 +84,10 @@ impl Parser<'_> {
         let token = self.token;
         let (seconds, is_duration) = self.parse_number_or_duration_token(token);
         self.consume_token()?;
-        Ok(DurationExpr { kind: DurationKind::Number(seconds, is_duration), span: token.span })
+        Ok(DurationExpr {
+            kind: DurationKind::Number(seconds, is_duration),
+            span: token.span,
+        })
     }
 
     /// Parses a duration expression whose operators outside of parentheses have at least
@@ -86,8 +102,8 @@ impl Parser<'_> {
             Some(minus) => {
                 self.count_operator_against_limit(self.token.span)?;
                 let sign = self.consume_token()?;
-                let operand =
-                    self.parse_with_depth_limit(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
+                let operand = self
+                    .parse_with_depth_limit(|p| p.parse_duration_expr(POWER_PRECEDENCE, context))?;
                 self.apply_unary_sign_to_duration(minus, sign.span, operand)
             }
         };
@@ -136,13 +152,21 @@ impl Parser<'_> {
             };
             if let Some(message) = error {
                 self.diagnostics.push(operator, message);
-                lhs = DurationExpr { kind: DurationKind::Number(0.0, false), span: Span::default() };
+                lhs = DurationExpr {
+                    kind: DurationKind::Number(0.0, false),
+                    span: Span::default(),
+                };
                 continue;
             }
 
-            let span = Span { start: lhs.span.start, end: rhs.span.end };
-            lhs =
-                DurationExpr { kind: DurationKind::Binary(duration_op, Box::new(lhs), Box::new(rhs)), span };
+            let span = Span {
+                start: lhs.span.start,
+                end: rhs.span.end,
+            };
+            lhs = DurationExpr {
+                kind: DurationKind::Binary(duration_op, Box::new(lhs), Box::new(rhs)),
+                span,
+            };
         }
         Ok(lhs)
     }
@@ -153,8 +177,10 @@ impl Parser<'_> {
             Kind::Number | Kind::Duration => {
                 let (seconds, is_duration) = self.parse_number_or_duration_token(first);
                 self.consume_token()?;
-                let literal =
-                    DurationExpr { kind: DurationKind::Number(seconds, is_duration), span: first.span };
+                let literal = DurationExpr {
+                    kind: DurationKind::Number(seconds, is_duration),
+                    span: first.span,
+                };
                 Ok(self.check_duration_in_range(literal, first.span))
             }
             Kind::LeftParen => {
@@ -166,8 +192,18 @@ impl Parser<'_> {
             Kind::Word(word @ (Word::Step | Word::Range)) => {
                 self.consume_token()?;
                 self.expect_empty_parens(context)?;
-                let kind = if word == Word::Step { DurationKind::Step } else { DurationKind::Range };
-                Ok(DurationExpr { kind, span: Span { start: first.span.start, end: self.last_end } })
+                let kind = if word == Word::Step {
+                    DurationKind::Step
+                } else {
+                    DurationKind::Range
+                };
+                Ok(DurationExpr {
+                    kind,
+                    span: Span {
+                        start: first.span.start,
+                        end: self.last_end,
+                    },
+                })
             }
             Kind::Word(word @ (Word::MinOf | Word::MaxOf)) => {
                 self.consume_token()?;
@@ -177,9 +213,19 @@ impl Parser<'_> {
                 self.expect_token(Kind::Comma, Some(context))?;
                 let rhs = self.parse_with_depth_limit(|p| p.parse_duration_expr(0, context))?;
                 self.expect_token(Kind::RightParen, Some(context))?;
-                let op = if word == Word::MinOf { DurationOp::MinOf } else { DurationOp::MaxOf };
-                let span = Span { start: first.span.start, end: self.last_end };
-                Ok(DurationExpr { kind: DurationKind::Binary(op, Box::new(lhs), Box::new(rhs)), span })
+                let op = if word == Word::MinOf {
+                    DurationOp::MinOf
+                } else {
+                    DurationOp::MaxOf
+                };
+                let span = Span {
+                    start: first.span.start,
+                    end: self.last_end,
+                };
+                Ok(DurationExpr {
+                    kind: DurationKind::Binary(op, Box::new(lhs), Box::new(rhs)),
+                    span,
+                })
             }
             _ => self.unexpected_token(Some(context)),
         }
@@ -201,16 +247,25 @@ impl Parser<'_> {
         sign: Span,
         operand: DurationExpr,
     ) -> DurationExpr {
-        let span = Span { start: sign.start, end: operand.span.end };
+        let span = Span {
+            start: sign.start,
+            end: operand.span.end,
+        };
         match operand.kind {
             DurationKind::Number(seconds, is_duration) => {
                 let seconds = if minus { -seconds } else { seconds };
                 self.check_duration_in_range(
-                    DurationExpr { kind: DurationKind::Number(seconds, is_duration), span },
+                    DurationExpr {
+                        kind: DurationKind::Number(seconds, is_duration),
+                        span,
+                    },
                     sign,
                 )
             }
-            _ if minus => DurationExpr { kind: DurationKind::Unary(true, Box::new(operand)), span },
+            _ if minus => DurationExpr {
+                kind: DurationKind::Unary(true, Box::new(operand)),
+                span,
+            },
             _ => operand,
         }
     }
@@ -223,7 +278,10 @@ impl Parser<'_> {
                 if seconds.is_nan() || seconds.abs() > crate::duration::MAX_SECONDS =>
             {
                 self.diagnostics.push(error_span, "duration out of range");
-                DurationExpr { kind: DurationKind::Number(0.0, false), span: Span::default() }
+                DurationExpr {
+                    kind: DurationKind::Number(0.0, false),
+                    span: Span::default(),
+                }
             }
             _ => literal,
         }
@@ -235,8 +293,14 @@ impl Parser<'_> {
 fn wrap_duration_expr_in_parens(inner: DurationExpr, start: u32) -> DurationExpr {
     let span = match inner.kind {
         DurationKind::Paren(_) => return inner,
-        DurationKind::Number(..) => Span { start, end: inner.span.end },
+        DurationKind::Number(..) => Span {
+            start,
+            end: inner.span.end,
+        },
         _ => inner.span,
     };
-    DurationExpr { kind: DurationKind::Paren(Box::new(inner)), span }
+    DurationExpr {
+        kind: DurationKind::Paren(Box::new(inner)),
+        span,
+    }
 }

@@ -2,7 +2,8 @@
 
 use super::{ErrorContext, ParseResult, Parser};
 use crate::ast::{
-    Aggregate, AggregateOp, Binary, BinaryOp, Call, Cardinality, Expr, ExprKind, Span, VectorMatching,
+    Aggregate, AggregateOp, Binary, BinaryOp, Call, Cardinality, Expr, ExprKind, Span,
+    VectorMatching,
 };
 use crate::functions;
 use crate::quote::quote_go_string;
@@ -49,13 +50,29 @@ impl Parser<'_> {
                 self.parse_expr(level + 1)?
             };
 
-            let span = Span { start: lhs.span.start, end: rhs.span.end };
-            if !self.options.fill_modifiers && (matching.fill_left.is_some() || matching.fill_right.is_some())
+            let span = Span {
+                start: lhs.span.start,
+                end: rhs.span.end,
+            };
+            if !self.options.fill_modifiers
+                && (matching.fill_left.is_some() || matching.fill_right.is_some())
             {
-                self.diagnostics.push(span, "binop fill modifiers are experimental and not enabled");
+                self.diagnostics.push(
+                    span,
+                    "binop fill modifiers are experimental and not enabled",
+                );
             }
-            let binary = Binary { op, lhs, rhs, matching: Some(matching), return_bool };
-            lhs = Expr { kind: ExprKind::Binary(Box::new(binary)), span };
+            let binary = Binary {
+                op,
+                lhs,
+                rhs,
+                matching: Some(matching),
+                return_bool,
+            };
+            lhs = Expr {
+                kind: ExprKind::Binary(Box::new(binary)),
+                span,
+            };
         }
         Ok(lhs)
     }
@@ -72,11 +89,15 @@ impl Parser<'_> {
 
         let sign = self.consume_token()?;
         let operand = self.parse_with_depth_limit(|p| p.parse_expr(POWER_PRECEDENCE))?;
-        let span = Span { start: sign.span.start, end: operand.span.end };
+        let span = Span {
+            start: sign.span.start,
+            end: operand.span.end,
+        };
         let kind = match operand.kind {
-            ExprKind::Number { value, is_duration } => {
-                ExprKind::Number { value: if minus { -value } else { value }, is_duration }
-            }
+            ExprKind::Number { value, is_duration } => ExprKind::Number {
+                value: if minus { -value } else { value },
+                is_duration,
+            },
             _ => ExprKind::Unary(minus, Box::new(operand)),
         };
         Ok(Expr { kind, span })
@@ -99,7 +120,9 @@ impl Parser<'_> {
             self.consume_token()?;
             matching.on = keyword == Keyword::On;
             matching.labels = self.parse_grouping_labels()?;
-            if let Kind::Keyword(keyword @ (Keyword::GroupLeft | Keyword::GroupRight)) = self.token.kind {
+            if let Kind::Keyword(keyword @ (Keyword::GroupLeft | Keyword::GroupRight)) =
+                self.token.kind
+            {
                 self.consume_token()?;
                 matching.cardinality = match keyword {
                     Keyword::GroupLeft => Cardinality::ManyToOne,
@@ -111,7 +134,9 @@ impl Parser<'_> {
                 );
                 // After `group_left` or `group_right`, the label list may be omitted only if the
                 // right operand or a `fill` modifier follows.
-                if self.token.kind == Kind::LeftParen || !at_fill && !self.token.kind.starts_expression() {
+                if self.token.kind == Kind::LeftParen
+                    || !at_fill && !self.token.kind.starts_expression()
+                {
                     matching.include = self.parse_grouping_labels()?;
                 }
             }
@@ -148,7 +173,10 @@ impl Parser<'_> {
     }
 
     /// Parses a number or duration with at most one sign.
-    pub(super) fn parse_signed_number(&mut self, context: Option<ErrorContext>) -> ParseResult<f64> {
+    pub(super) fn parse_signed_number(
+        &mut self,
+        context: Option<ErrorContext>,
+    ) -> ParseResult<f64> {
         let minus = match self.token.kind {
             Kind::Operator(BinaryOp::Sub) => true,
             Kind::Operator(BinaryOp::Add) => false,
@@ -177,7 +205,10 @@ impl Parser<'_> {
             Kind::Number | Kind::Duration => {
                 let (value, is_duration) = self.parse_number_or_duration_token(first);
                 self.consume_token()?;
-                Ok(Expr { kind: ExprKind::Number { value, is_duration }, span: first.span })
+                Ok(Expr {
+                    kind: ExprKind::Number { value, is_duration },
+                    span: first.span,
+                })
             }
             Kind::String => {
                 let kind = match String::from_utf8(crate::quote::unquote_promql_string_literal(
@@ -187,14 +218,23 @@ impl Parser<'_> {
                     Err(error) => ExprKind::Bytes(error.into_bytes()),
                 };
                 self.consume_token()?;
-                Ok(Expr { kind, span: first.span })
+                Ok(Expr {
+                    kind,
+                    span: first.span,
+                })
             }
             Kind::LeftParen => {
                 self.consume_token()?;
                 let inner = self.parse_with_depth_limit(|p| p.parse_expr(0))?;
                 let last = self.expect_token(Kind::RightParen, None)?;
-                let span = Span { start: first.span.start, end: last.span.end };
-                Ok(Expr { kind: ExprKind::Paren(Box::new(inner)), span })
+                let span = Span {
+                    start: first.span.start,
+                    end: last.span.end,
+                };
+                Ok(Expr {
+                    kind: ExprKind::Paren(Box::new(inner)),
+                    span,
+                })
             }
             Kind::LeftBrace => self.parse_selector_expr(None),
             kind if kind.is_metric_name() => {
@@ -216,18 +256,36 @@ impl Parser<'_> {
     /// Parses a function call after its `name`, at the opening parenthesis.
     fn parse_call(&mut self, name: Token) -> ParseResult<Expr> {
         let args = self.parse_arguments()?;
-        let span = Span { start: name.span.start, end: self.last_end };
+        let span = Span {
+            start: name.span.start,
+            end: self.last_end,
+        };
         let text = self.span_text(name.span);
         let Some(function) = functions::lookup_function(text) else {
-            self.diagnostics.push(name.span, format!("unknown function with name {}", quote_go_string(text)));
+            self.diagnostics.push(
+                name.span,
+                format!("unknown function with name {}", quote_go_string(text)),
+            );
             // The recorded error makes the parser discard the tree, so any well-formed placeholder
             // will do.
-            return Ok(Expr { kind: ExprKind::Number { value: 0.0, is_duration: false }, span });
+            return Ok(Expr {
+                kind: ExprKind::Number {
+                    value: 0.0,
+                    is_duration: false,
+                },
+                span,
+            });
         };
         if function.experimental && !self.options.experimental_functions {
-            self.diagnostics.push(name.span, format!("function {} is not enabled", quote_go_string(text)));
+            self.diagnostics.push(
+                name.span,
+                format!("function {} is not enabled", quote_go_string(text)),
+            );
         }
-        Ok(Expr { kind: ExprKind::Call(Box::new(Call { function, args })), span })
+        Ok(Expr {
+            kind: ExprKind::Call(Box::new(Call { function, args })),
+            span,
+        })
     }
 
     /// Parses an argument list with its parentheses.
@@ -245,7 +303,10 @@ impl Parser<'_> {
                 return self.unexpected_token(None);
             }
             if !self.token.kind.starts_expression() {
-                self.diagnostics.push(comma.span, "trailing commas not allowed in function call args");
+                self.diagnostics.push(
+                    comma.span,
+                    "trailing commas not allowed in function call args",
+                );
                 break;
             }
             args.push(self.parse_with_depth_limit(|p| p.parse_expr(0))?);
@@ -268,14 +329,18 @@ impl Parser<'_> {
         }
         self.open_aggregations -= 1;
 
-        let span = Span { start: first.span.start, end: self.last_end };
+        let span = Span {
+            start: first.span.start,
+            end: self.last_end,
+        };
         let (grouping, without) = grouping.unwrap_or_default();
         let with_param = op.has_param();
         let expected = if with_param { 2 } else { 1 };
         let count = args.len();
 
         if count == 0 {
-            self.diagnostics.push(span, "no arguments for aggregate expression provided");
+            self.diagnostics
+                .push(span, "no arguments for aggregate expression provided");
         } else if op.is_experimental() && !self.options.experimental_functions {
             let message = format!(
                 "{}() is experimental and must be enabled with --enable-feature=promql-experimental-functions",
@@ -292,10 +357,25 @@ impl Parser<'_> {
         let mut args = args.into_iter();
         let param = if with_param { args.next() } else { None };
         let Some(expr) = args.next() else {
-            return Ok(Expr { kind: ExprKind::Number { value: 0.0, is_duration: false }, span });
+            return Ok(Expr {
+                kind: ExprKind::Number {
+                    value: 0.0,
+                    is_duration: false,
+                },
+                span,
+            });
         };
-        let aggregate = Aggregate { op, expr, param, grouping, without };
-        Ok(Expr { kind: ExprKind::Aggregate(Box::new(aggregate)), span })
+        let aggregate = Aggregate {
+            op,
+            expr,
+            param,
+            grouping,
+            without,
+        };
+        Ok(Expr {
+            kind: ExprKind::Aggregate(Box::new(aggregate)),
+            span,
+        })
     }
 
     /// Parses an optional `by (…)` or `without (…)`. Returns the labels, and whether it is
@@ -305,7 +385,10 @@ impl Parser<'_> {
             return Ok(None);
         };
         self.consume_token()?;
-        Ok(Some((self.parse_grouping_labels()?, keyword == Keyword::Without)))
+        Ok(Some((
+            self.parse_grouping_labels()?,
+            keyword == Keyword::Without,
+        )))
     }
 
     /// Consumes the `()` after a word such as `step` or `start`.

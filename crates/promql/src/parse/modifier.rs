@@ -1,16 +1,22 @@
-//! Modifiers that may follow an expression: `[range]`, `[range:step]`, `offset`, `@`, `anchored`, `smoothed`.
+//! Modifiers that may follow an expression: `[range]`, `[range:step]`, `offset`, `@`, `anchored`,
+//! `smoothed`.
 
 use super::{ErrorContext, ParseResult, Parser};
 use crate::ast::{
-    At, DurationExpr, DurationKind, Expr, ExprKind, Extended, MatrixSelector, Modifiers, Span, Subquery,
+    At, DurationExpr, DurationKind, Expr, ExprKind, Extended, MatrixSelector, Modifiers, Span,
+    Subquery,
 };
 use crate::token::{Keyword, Kind, Word};
 
-const RANGE: ErrorContext =
-    ErrorContext::new("subquery or range selector", "number, duration, step(), or range()");
+const RANGE: ErrorContext = ErrorContext::new(
+    "subquery or range selector",
+    "number, duration, step(), or range()",
+);
 const AFTER_RANGE: ErrorContext = ErrorContext::new("subquery or range", "\":\" or \"]\"");
-const STEP: ErrorContext =
-    ErrorContext::new("subquery selector", "number, duration, step(), range(), or \"]\"");
+const STEP: ErrorContext = ErrorContext::new(
+    "subquery selector",
+    "number, duration, step(), range(), or \"]\"",
+);
 const AFTER_STEP: ErrorContext = ErrorContext::new("subquery selector", "\"]\"");
 const OFFSET: ErrorContext = ErrorContext::new("offset", "number, duration, step(), or range()");
 const AT: ErrorContext = ErrorContext::new("@", "timestamp");
@@ -52,23 +58,47 @@ impl Parser<'_> {
         }
 
         let close = self.expect_token(Kind::RightBracket, Some(AFTER_RANGE))?;
-        let span = Span { start: base.span.start, end: close.span.end };
-        let brackets = Span { start: open.span.start, end: close.span.end };
+        let span = Span {
+            start: base.span.start,
+            end: close.span.end,
+        };
+        let brackets = Span {
+            start: open.span.start,
+            end: close.span.end,
+        };
         let ExprKind::Selector(selector) = base.kind else {
-            self.diagnostics.push(brackets, "ranges only allowed for vector selectors");
-            return Ok(Expr { kind: base.kind, span });
+            self.diagnostics
+                .push(brackets, "ranges only allowed for vector selectors");
+            return Ok(Expr {
+                kind: base.kind,
+                span,
+            });
         };
 
-        let Modifiers { offset_ms, offset_expr, at } = &selector.modifiers;
+        let Modifiers {
+            offset_ms,
+            offset_expr,
+            at,
+        } = &selector.modifiers;
         if *offset_ms != 0 || offset_expr.is_some() {
-            self.diagnostics.push(brackets, "no offset modifiers allowed before range");
+            self.diagnostics
+                .push(brackets, "no offset modifiers allowed before range");
         } else if at.is_some() {
-            self.diagnostics.push(brackets, "no @ modifiers allowed before range");
+            self.diagnostics
+                .push(brackets, "no @ modifiers allowed before range");
         }
 
         let (range_ms, range_expr) = duration_into_ms_or_expr(range);
-        let matrix = MatrixSelector { selector: *selector, selector_span: base.span, range_ms, range_expr };
-        Ok(Expr { kind: ExprKind::Matrix(Box::new(matrix)), span })
+        let matrix = MatrixSelector {
+            selector: *selector,
+            selector_span: base.span,
+            range_ms,
+            range_expr,
+        };
+        Ok(Expr {
+            kind: ExprKind::Matrix(Box::new(matrix)),
+            span,
+        })
     }
 
     /// Parses the rest of a subquery after its colon.
@@ -83,12 +113,25 @@ impl Parser<'_> {
         };
 
         let close = self.expect_token(Kind::RightBracket, Some(AFTER_STEP))?;
-        let span = Span { start: expr.span.start, end: close.span.end };
+        let span = Span {
+            start: expr.span.start,
+            end: close.span.end,
+        };
         let (range_ms, range_expr) = duration_into_ms_or_expr(range);
         let (step_ms, step_expr) = step.map_or((0, None), duration_into_ms_or_expr);
         let modifiers = Modifiers::default();
-        let subquery = Subquery { expr, range_ms, range_expr, step_ms, step_expr, modifiers };
-        Ok(Expr { kind: ExprKind::Subquery(Box::new(subquery)), span })
+        let subquery = Subquery {
+            expr,
+            range_ms,
+            range_expr,
+            step_ms,
+            step_expr,
+            modifiers,
+        };
+        Ok(Expr {
+            kind: ExprKind::Subquery(Box::new(subquery)),
+            span,
+        })
     }
 
     fn check_duration_is_positive(&mut self, duration: &DurationExpr) -> ParseResult<()> {
@@ -96,7 +139,8 @@ impl Parser<'_> {
             return self.unexpected_token(None);
         }
         if matches!(duration.kind, DurationKind::Number(seconds, _) if seconds <= 0.0) {
-            self.diagnostics.push(duration.span, "duration must be greater than 0");
+            self.diagnostics
+                .push(duration.span, "duration must be greater than 0");
         }
         Ok(())
     }
@@ -111,7 +155,8 @@ impl Parser<'_> {
         };
 
         if modifiers.offset_ms != 0 || modifiers.offset_expr.is_some() {
-            self.diagnostics.push(span, "offset may not be set multiple times");
+            self.diagnostics
+                .push(span, "offset may not be set multiple times");
         } else if let DurationKind::Number(seconds, _) = offset.kind {
             modifiers.offset_ms = seconds_to_ms(seconds);
         } else {
@@ -126,14 +171,22 @@ impl Parser<'_> {
             Some(word @ (Word::Start | Word::End)) => {
                 self.consume_token()?;
                 self.expect_empty_parens(AT)?;
-                if word == Word::Start { At::Start } else { At::End }
+                if word == Word::Start {
+                    At::Start
+                } else {
+                    At::End
+                }
             }
             _ => {
                 let seconds = self.parse_signed_number(Some(AT))?;
-                if !(i64::MIN as f64..i64::MAX as f64).contains(&seconds) || seconds == i64::MIN as f64 {
+                if !(i64::MIN as f64..i64::MAX as f64).contains(&seconds)
+                    || seconds == i64::MIN as f64
+                {
                     let formatted = model::number::format_float_with_fixed_decimals(seconds, 6);
-                    self.diagnostics
-                        .push(expr.span, format!("timestamp out of bounds for @ modifier: {formatted}"));
+                    self.diagnostics.push(
+                        expr.span,
+                        format!("timestamp out of bounds for @ modifier: {formatted}"),
+                    );
                 }
                 At::Time((seconds * 1000.0).round() as i64)
             }
@@ -147,7 +200,8 @@ impl Parser<'_> {
                 self.diagnostics.push(span, message);
             }
             Some(modifiers) if modifiers.at.is_some() => {
-                self.diagnostics.push(span, "@ <timestamp> may not be set multiple times");
+                self.diagnostics
+                    .push(span, "@ <timestamp> may not be set multiple times");
             }
             Some(modifiers) => {
                 modifiers.at = Some(at);
@@ -162,17 +216,24 @@ impl Parser<'_> {
             ExprKind::Selector(selector) => &mut selector.extended,
             ExprKind::Matrix(matrix) => &mut matrix.selector.extended,
             ExprKind::Subquery(_) => {
-                self.diagnostics.push(expr.span, format!("{name} modifier is not supported for subqueries"));
+                self.diagnostics.push(
+                    expr.span,
+                    format!("{name} modifier is not supported for subqueries"),
+                );
                 return;
             }
             _ => {
-                self.diagnostics.push(expr.span, format!("{name} modifier not implemented"));
+                self.diagnostics
+                    .push(expr.span, format!("{name} modifier not implemented"));
                 return;
             }
         };
 
         if *slot != Extended::None && *slot != extended {
-            self.diagnostics.push(expr.span, "anchored and smoothed modifiers cannot be used together");
+            self.diagnostics.push(
+                expr.span,
+                "anchored and smoothed modifiers cannot be used together",
+            );
         }
         *slot = extended;
     }
@@ -191,7 +252,9 @@ fn selector_or_subquery_modifiers_mut(expr: &mut Expr) -> Option<&mut Modifiers>
 /// millisecond, stays an expression.
 fn duration_into_ms_or_expr(duration: DurationExpr) -> (i64, Option<DurationExpr>) {
     match duration.kind {
-        DurationKind::Number(seconds, _) if seconds_to_ms(seconds) != 0 => (seconds_to_ms(seconds), None),
+        DurationKind::Number(seconds, _) if seconds_to_ms(seconds) != 0 => {
+            (seconds_to_ms(seconds), None)
+        }
         _ => (0, Some(duration)),
     }
 }

@@ -25,7 +25,10 @@ impl Parser<'_> {
     /// Parses the rest of a selector after its optional `name`, as an expression.
     pub(super) fn parse_selector_expr(&mut self, name: Option<Token>) -> ParseResult<Expr> {
         let (selector, span) = self.parse_selector_body(name)?;
-        Ok(Expr { kind: ExprKind::Selector(Box::new(selector)), span })
+        Ok(Expr {
+            kind: ExprKind::Selector(Box::new(selector)),
+            span,
+        })
     }
 
     fn parse_selector_body(&mut self, name: Option<Token>) -> ParseResult<(Selector, Span)> {
@@ -34,12 +37,23 @@ impl Parser<'_> {
         if self.consume_token_if(Kind::LeftBrace)? {
             self.parse_matchers(&mut matchers)?;
         }
-        let span = Span { start, end: self.last_end };
+        let span = Span {
+            start,
+            end: self.last_end,
+        };
         let name = name.map_or(String::new(), |n| self.span_text(n.span).to_owned());
         if !name.is_empty() {
             matchers.push(Matcher::equal(METRIC_NAME, name.clone()));
         }
-        Ok((Selector { name, matchers, modifiers: Modifiers::default(), extended: Extended::None }, span))
+        Ok((
+            Selector {
+                name,
+                matchers,
+                modifiers: Modifiers::default(),
+                extended: Extended::None,
+            },
+            span,
+        ))
     }
 
     /// Parses the matchers after an opening brace, up to and including the closing one.
@@ -70,7 +84,12 @@ impl Parser<'_> {
                 matchers.push(Matcher::equal(METRIC_NAME, value));
                 return Ok(());
             }
-            _ => return self.unexpected_token(Some(ErrorContext::new(MATCHING, "label matching operator"))),
+            _ => {
+                return self.unexpected_token(Some(ErrorContext::new(
+                    MATCHING,
+                    "label matching operator",
+                )));
+            }
         };
         self.consume_token()?;
 
@@ -83,7 +102,10 @@ impl Parser<'_> {
         match Matcher::new(label, op, text) {
             Ok(matcher) => matchers.push(matcher),
             Err(error) => {
-                let span = Span { start: name.span.start, end: value.span.end };
+                let span = Span {
+                    start: name.span.start,
+                    end: value.span.end,
+                };
                 self.diagnostics.push(span, error.to_string());
             }
         }
@@ -133,8 +155,13 @@ impl Parser<'_> {
         };
 
         if !valid {
-            self.diagnostics
-                .push(token.span, format!("invalid label name for grouping: {}", quote_go_string(&label)));
+            self.diagnostics.push(
+                token.span,
+                format!(
+                    "invalid label name for grouping: {}",
+                    quote_go_string(&label)
+                ),
+            );
         }
         self.consume_token()?;
         Ok(label)
@@ -144,7 +171,11 @@ impl Parser<'_> {
     pub(crate) fn parse_metric_labels(&mut self) -> ParseResult<Labels> {
         let mut builder = LabelsBuilder::new();
         let start = self.token.span.start;
-        let name = if self.token.kind.is_metric_name() { Some(self.consume_token()?) } else { None };
+        let name = if self.token.kind.is_metric_name() {
+            Some(self.consume_token()?)
+        } else {
+            None
+        };
         if name.is_none() && !matches!(self.token.kind, Kind::LeftBrace | Kind::Eof) {
             return self.unexpected_token(None);
         }
@@ -158,7 +189,13 @@ impl Parser<'_> {
 
         match builder.build() {
             Ok(labels) => Ok(labels),
-            Err(error) => self.abort_with_error(Span { start, end: self.last_end }, error.to_string()),
+            Err(error) => self.abort_with_error(
+                Span {
+                    start,
+                    end: self.last_end,
+                },
+                error.to_string(),
+            ),
         }
     }
 
@@ -167,7 +204,8 @@ impl Parser<'_> {
         while !self.consume_token_if(Kind::RightBrace)? {
             let name = self.token;
             if !matches!(name.kind, Kind::Identifier | Kind::String) {
-                return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "identifier or \"}\"")));
+                return self
+                    .unexpected_token(Some(ErrorContext::new(LABEL_SET, "identifier or \"}\"")));
             }
             self.consume_token()?;
 

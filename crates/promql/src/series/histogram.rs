@@ -22,7 +22,9 @@ struct LiteralFields {
 
 /// Parses the histogram literal at the current position. Also returns whether it sets a counter
 /// reset hint.
-pub(super) fn parse_histogram(values: &mut ValueParser<'_>) -> Result<(Histogram, bool), ValueError> {
+pub(super) fn parse_histogram(
+    values: &mut ValueParser<'_>,
+) -> Result<(Histogram, bool), ValueError> {
     if !(values.consume_byte_if(b'{') && values.consume_byte_if(b'{')) {
         return Err(values.unexpected_char_error("series values", None));
     }
@@ -45,7 +47,10 @@ pub(super) fn parse_histogram(values: &mut ValueParser<'_>) -> Result<(Histogram
             return Err(values.unexpected_char_error(ERROR_CONTEXT, Some(EXPECTED_KEY)));
         }
         if seen.iter().any(|k| k.eq_ignore_ascii_case(key)) {
-            return Err((start, format!("duplicate key {} in histogram", quote_go_string(key))));
+            return Err((
+                start,
+                format!("duplicate key {} in histogram", quote_go_string(key)),
+            ));
         }
         seen.push(key);
         if !values.consume_byte_if(b':') {
@@ -66,8 +71,12 @@ impl LiteralFields {
         match key.to_ascii_lowercase().as_str() {
             "schema" => {
                 let schema = parse_histogram_literal_integer(values)?;
-                h.schema = i8::try_from(schema)
-                    .map_err(|_| (start, format!("error parsing schema number: {schema} is out of range")))?;
+                h.schema = i8::try_from(schema).map_err(|_| {
+                    (
+                        start,
+                        format!("error parsing schema number: {schema} is out of range"),
+                    )
+                })?;
             }
             "sum" => h.sum = values.parse_signed_number()?,
             "count" => h.count = values.parse_signed_number()?,
@@ -95,7 +104,12 @@ impl LiteralFields {
                     }
                 };
             }
-            _ => return Err((start, format!("bad histogram descriptor found: {}", quote_go_string(key)))),
+            _ => {
+                return Err((
+                    start,
+                    format!("bad histogram descriptor found: {}", quote_go_string(key)),
+                ));
+            }
         }
         Ok(())
     }
@@ -103,7 +117,10 @@ impl LiteralFields {
     fn into_histogram(self) -> (Histogram, bool) {
         let spans = |offset, buckets: &[f64]| match buckets.len() {
             0 => Vec::new(),
-            length => vec![Span { offset, length: length as u32 }],
+            length => vec![Span {
+                offset,
+                length: length as u32,
+            }],
         };
         let mut histogram = self.histogram;
         histogram.positive_spans = spans(self.offset, &histogram.positive_buckets);
@@ -115,9 +132,17 @@ impl LiteralFields {
 fn parse_histogram_literal_integer(values: &mut ValueParser<'_>) -> Result<i32, ValueError> {
     let start = values.position;
     values.consume_byte_if(b'-');
-    values.position += values.text[values.position..].bytes().take_while(u8::is_ascii_digit).count();
+    values.position += values.text[values.position..]
+        .bytes()
+        .take_while(u8::is_ascii_digit)
+        .count();
     let text = &values.text[start..values.position];
-    text.parse().map_err(|_| (start, format!("{} is not a 32-bit integer", quote_go_string(text))))
+    text.parse().map_err(|_| {
+        (
+            start,
+            format!("{} is not a 32-bit integer", quote_go_string(text)),
+        )
+    })
 }
 
 /// Parses a list of numbers such as `[1 2 3]`.

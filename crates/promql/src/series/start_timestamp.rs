@@ -7,7 +7,8 @@ use super::{MAX_VALUES, leading_metric_length};
 use crate::parse::{ParseOptions, parse_metric};
 use crate::quote::quote_go_string;
 
-/// The metric of a start-timestamp line, and an offset in ms (or none) for each value of the line after it.
+/// The metric of a start-timestamp line, and an offset in ms (or none) for each value of the line
+/// after it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StartTimestamps {
     /// The labels of the series; they must equal those of the series on the script's next line.
@@ -18,7 +19,10 @@ pub struct StartTimestamps {
 }
 
 /// Parses a start-timestamp line. Returns `None` if `line` is of another kind.
-pub fn parse_start_timestamps(line: &str, options: &ParseOptions) -> Option<Result<StartTimestamps, String>> {
+pub fn parse_start_timestamps(
+    line: &str,
+    options: &ParseOptions,
+) -> Option<Result<StartTimestamps, String>> {
     let line = line.trim();
     let metric_end = leading_metric_length(line);
     // If the line has no label braces, `leading_metric_length` counts the suffix `@st` as part of
@@ -30,7 +34,9 @@ pub fn parse_start_timestamps(line: &str, options: &ParseOptions) -> Option<Resu
     if !values.starts_with([' ', '\t']) {
         return None;
     }
-    Some(parse_metric_and_start_timestamp_offsets(metric, values, options))
+    Some(parse_metric_and_start_timestamp_offsets(
+        metric, values, options,
+    ))
 }
 
 fn parse_metric_and_start_timestamp_offsets(
@@ -38,7 +44,8 @@ fn parse_metric_and_start_timestamp_offsets(
     values: &str,
     options: &ParseOptions,
 ) -> Result<StartTimestamps, String> {
-    let labels = parse_metric(metric, options).map_err(|e| format!("invalid @st line metric: {e}"))?;
+    let labels =
+        parse_metric(metric, options).map_err(|e| format!("invalid @st line metric: {e}"))?;
     let mut offsets = Vec::new();
     for item in values.split_ascii_whitespace() {
         parse_start_timestamp_offset_token(item, &mut offsets)
@@ -47,13 +54,23 @@ fn parse_metric_and_start_timestamp_offsets(
     Ok(StartTimestamps { labels, offsets })
 }
 
-fn parse_start_timestamp_offset_token(item: &str, offsets: &mut Vec<Option<i64>>) -> Result<(), String> {
+fn parse_start_timestamp_offset_token(
+    item: &str,
+    offsets: &mut Vec<Option<i64>>,
+) -> Result<(), String> {
     let parse_count = |text: &str| {
-        text.parse::<u64>().ok().filter(|n| *n < MAX_VALUES).ok_or_else(|| "invalid repeat count".to_owned())
+        text.parse::<u64>()
+            .ok()
+            .filter(|n| *n < MAX_VALUES)
+            .ok_or_else(|| "invalid repeat count".to_owned())
     };
 
     if let Some(rest) = item.strip_prefix('_') {
-        let count = if rest.is_empty() { 1 } else { parse_count(rest.strip_prefix('x').unwrap_or(""))? };
+        let count = if rest.is_empty() {
+            1
+        } else {
+            parse_count(rest.strip_prefix('x').unwrap_or(""))?
+        };
         offsets.extend((0..count).map(|_| None));
         return Ok(());
     }
@@ -84,7 +101,11 @@ fn parse_start_timestamp_offset_token(item: &str, offsets: &mut Vec<Option<i64>>
 fn parse_leading_duration(text: &str) -> Result<(i64, &str), String> {
     let sign_length = usize::from(text.starts_with(['+', '-']));
     let is_part = |b: &u8| b.is_ascii_digit() || b"ywdhms".contains(b);
-    let end = sign_length + text.as_bytes()[sign_length..].iter().take_while(|b| is_part(b)).count();
+    let end = sign_length
+        + text.as_bytes()[sign_length..]
+            .iter()
+            .take_while(|b| is_part(b))
+            .count();
     let ms = time::parse_duration(&text[sign_length..end]).map_err(|e| e.to_string())?;
     Ok((if text.starts_with('-') { -ms } else { ms }, &text[end..]))
 }

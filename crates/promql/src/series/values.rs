@@ -49,14 +49,23 @@ impl<'a> ValueParser<'a> {
                         self.position += 1;
                         let (by, hint_set) = histogram::parse_histogram(self)?;
                         let by = Box::new(by);
-                        Some((SeriesChange::Histogram { subtract: sign == b'-', by }, hint_set))
+                        Some((
+                            SeriesChange::Histogram {
+                                subtract: sign == b'-',
+                                by,
+                            },
+                            hint_set,
+                        ))
                     }
                     _ => None,
                 };
                 // As in Prometheus, the last histogram literal of a repetition decides for the
                 // whole sequence whether the counter reset hint counts as explicitly set.
                 let hint_set = change.as_ref().map_or(hint_set, |(_, set)| *set);
-                let first = SeriesValue::Histogram { histogram: Box::new(histogram), hint_set };
+                let first = SeriesValue::Histogram {
+                    histogram: Box::new(histogram),
+                    hint_set,
+                };
                 (first, change.map(|(change, _)| change), 1)
             }
             _ => {
@@ -78,7 +87,11 @@ impl<'a> ValueParser<'a> {
         } else {
             1
         };
-        Ok(SeriesItem { first, change, count })
+        Ok(SeriesItem {
+            first,
+            change,
+            count,
+        })
     }
 
     /// Parses a number, `stale`, `inf` or `nan`.
@@ -96,7 +109,9 @@ impl<'a> ValueParser<'a> {
                 let found = quote_go_string(word);
                 Err((
                     start,
-                    format!("unexpected identifier {found} in series values, expected number or \"stale\""),
+                    format!(
+                        "unexpected identifier {found} in series values, expected number or \"stale\""
+                    ),
                 ))
             }
         }
@@ -126,8 +141,9 @@ impl<'a> ValueParser<'a> {
 
         let bytes = self.text.as_bytes();
         while let Some(byte) = bytes.get(self.position) {
-            let after_exponent = matches!(bytes.get(self.position.wrapping_sub(1)), Some(b'e' | b'E'))
-                && self.position > start;
+            let after_exponent =
+                matches!(bytes.get(self.position.wrapping_sub(1)), Some(b'e' | b'E'))
+                    && self.position > start;
             match byte {
                 b'0'..=b'9' | b'.' | b'_' | b'e' | b'E' => self.position += 1,
                 b'+' | b'-' if after_exponent => self.position += 1,
@@ -140,7 +156,10 @@ impl<'a> ValueParser<'a> {
             return Err(self.unexpected_char_error("series values", None));
         }
         parse_promql_number(text).map_err(|error| match error {
-            number::NumberError::Syntax => (start, format!("bad number syntax: {}", quote_go_string(text))),
+            number::NumberError::Syntax => (
+                start,
+                format!("bad number syntax: {}", quote_go_string(text)),
+            ),
             number::NumberError::Range(_) => (
                 start,
                 format!(
@@ -153,7 +172,10 @@ impl<'a> ValueParser<'a> {
 
     fn parse_repeat_count(&mut self) -> Result<u64, ValueError> {
         let start = self.position;
-        let digits = self.text[start..].bytes().take_while(u8::is_ascii_digit).count();
+        let digits = self.text[start..]
+            .bytes()
+            .take_while(u8::is_ascii_digit)
+            .count();
         self.position += digits;
         let text = &self.text[start..self.position];
         text.parse().map_err(|_| {
@@ -173,9 +195,10 @@ impl<'a> ValueParser<'a> {
         let rest = &self.text[self.position..];
         let is_start = |b: u8| b.is_ascii_alphabetic() || b == b'_';
         let length = match rest.bytes().next() {
-            Some(first) if is_start(first) => {
-                rest.bytes().take_while(|b| is_start(*b) || b.is_ascii_digit()).count()
-            }
+            Some(first) if is_start(first) => rest
+                .bytes()
+                .take_while(|b| is_start(*b) || b.is_ascii_digit())
+                .count(),
             _ => 0,
         };
         self.position += length;
@@ -200,12 +223,21 @@ impl<'a> ValueParser<'a> {
         self.position > start
     }
 
-    pub(super) fn unexpected_char_error(&self, context: &str, expected: Option<&str>) -> ValueError {
+    pub(super) fn unexpected_char_error(
+        &self,
+        context: &str,
+        expected: Option<&str>,
+    ) -> ValueError {
         let found = match self.text[self.position..].chars().next() {
             Some(c) => quote_go_string(c.encode_utf8(&mut [0; 4])),
             None => "end of input".to_owned(),
         };
-        let expected = expected.map(|e| format!(", expected {e}")).unwrap_or_default();
-        (self.position, format!("unexpected {found} in {context}{expected}"))
+        let expected = expected
+            .map(|e| format!(", expected {e}"))
+            .unwrap_or_default();
+        (
+            self.position,
+            format!("unexpected {found} in {context}{expected}"),
+        )
     }
 }

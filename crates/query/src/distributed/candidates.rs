@@ -39,10 +39,19 @@ pub(crate) fn selector_matchers_and_time_ranges(
     lookback_ms: i64,
     subquery_step_ms: i64,
 ) -> Vec<SelectorScope<'_>> {
-    let mut collector = ScopeCollector { grid, end_ms, lookback_ms, subquery_step_ms, scopes: Vec::new() };
+    let mut collector = ScopeCollector {
+        grid,
+        end_ms,
+        lookback_ms,
+        subquery_step_ms,
+        scopes: Vec::new(),
+    };
     collector.collect_selectors_in_expr(
         expr,
-        Some(EvalWindow { start: grid.start, end: end_ms.max(grid.last_step_time()) }),
+        Some(EvalWindow {
+            start: grid.start,
+            end: end_ms.max(grid.last_step_time()),
+        }),
     );
     collector.scopes
 }
@@ -64,8 +73,16 @@ pub(crate) fn candidate_shards_for_selectors(
 
 /// Returns the smallest time range that covers all `scopes`.
 pub(crate) fn time_range_covering_selectors(scopes: &[SelectorScope<'_>]) -> TimeRange {
-    let after = scopes.iter().map(|scope| scope.range.after).min().unwrap_or(0);
-    let until = scopes.iter().map(|scope| scope.range.until).max().unwrap_or(0);
+    let after = scopes
+        .iter()
+        .map(|scope| scope.range.after)
+        .min()
+        .unwrap_or(0);
+    let until = scopes
+        .iter()
+        .map(|scope| scope.range.until)
+        .max()
+        .unwrap_or(0);
     TimeRange { after, until }
 }
 
@@ -75,19 +92,29 @@ impl<'a> ScopeCollector<'a> {
     fn collect_selectors_in_expr(&mut self, expr: &'a Expr, window: Option<EvalWindow>) {
         match &expr.kind {
             ExprKind::Number { .. } | ExprKind::String(_) | ExprKind::Bytes(_) => {}
-            ExprKind::Selector(selector) => self.record_selector_time_range(selector, window, Some(0)),
+            ExprKind::Selector(selector) => {
+                self.record_selector_time_range(selector, window, Some(0))
+            }
             ExprKind::Matrix(matrix) => {
                 let range = matrix.range_expr.is_none().then_some(matrix.range_ms);
                 self.record_selector_time_range(&matrix.selector, window, range);
             }
             ExprKind::Subquery(subquery) => {
-                let step = if subquery.step_ms == 0 { self.subquery_step_ms } else { subquery.step_ms };
-                let has_fixed_durations = subquery.range_expr.is_none() && subquery.step_expr.is_none();
+                let step = if subquery.step_ms == 0 {
+                    self.subquery_step_ms
+                } else {
+                    subquery.step_ms
+                };
+                let has_fixed_durations =
+                    subquery.range_expr.is_none() && subquery.step_expr.is_none();
                 let inner = self
                     .apply_offset_and_at_modifiers(window, &subquery.modifiers)
                     .filter(|_| has_fixed_durations)
                     .map(|shifted| EvalWindow {
-                        start: shifted.start.saturating_sub(subquery.range_ms).saturating_sub(step),
+                        start: shifted
+                            .start
+                            .saturating_sub(subquery.range_ms)
+                            .saturating_sub(step),
                         end: shifted.end,
                     });
                 self.collect_selectors_in_expr(&subquery.expr, inner);
@@ -98,7 +125,10 @@ impl<'a> ScopeCollector<'a> {
                 }
                 if call.function.action == Action::Info {
                     // `info()` reads series that no selector of the query names.
-                    self.scopes.push(SelectorScope { matchers: &[], range: TimeRange::ALL });
+                    self.scopes.push(SelectorScope {
+                        matchers: &[],
+                        range: TimeRange::ALL,
+                    });
                 }
             }
             ExprKind::Aggregate(aggregate) => {
@@ -123,18 +153,31 @@ impl<'a> ScopeCollector<'a> {
         window: Option<EvalWindow>,
         range_ms: Option<i64>,
     ) {
-        let range = match (self.apply_offset_and_at_modifiers(window, &selector.modifiers), range_ms) {
+        let range = match (
+            self.apply_offset_and_at_modifiers(window, &selector.modifiers),
+            range_ms,
+        ) {
             (Some(shifted), Some(range_ms)) => {
                 let lookback_span_ms = range_ms.saturating_add(self.lookback_ms);
-                let lookahead_ms = if selector.extended == Extended::None { 0 } else { self.lookback_ms };
+                let lookahead_ms = if selector.extended == Extended::None {
+                    0
+                } else {
+                    self.lookback_ms
+                };
                 TimeRange {
-                    after: shifted.start.saturating_sub(lookback_span_ms).saturating_sub(1),
+                    after: shifted
+                        .start
+                        .saturating_sub(lookback_span_ms)
+                        .saturating_sub(1),
                     until: shifted.end.saturating_add(lookahead_ms),
                 }
             }
             _ => TimeRange::ALL,
         };
-        self.scopes.push(SelectorScope { matchers: &selector.matchers, range });
+        self.scopes.push(SelectorScope {
+            matchers: &selector.matchers,
+            range,
+        });
     }
 
     fn apply_offset_and_at_modifiers(
@@ -147,12 +190,24 @@ impl<'a> ScopeCollector<'a> {
         }
         let base = match modifiers.at {
             None => window?,
-            Some(At::Time(time)) => EvalWindow { start: time, end: time },
-            Some(At::Start) => EvalWindow { start: self.grid.start, end: self.grid.start },
-            Some(At::End) => EvalWindow { start: self.end_ms, end: self.end_ms },
+            Some(At::Time(time)) => EvalWindow {
+                start: time,
+                end: time,
+            },
+            Some(At::Start) => EvalWindow {
+                start: self.grid.start,
+                end: self.grid.start,
+            },
+            Some(At::End) => EvalWindow {
+                start: self.end_ms,
+                end: self.end_ms,
+            },
         };
         let offset = modifiers.offset_ms;
-        Some(EvalWindow { start: base.start.saturating_sub(offset), end: base.end.saturating_sub(offset) })
+        Some(EvalWindow {
+            start: base.start.saturating_sub(offset),
+            end: base.end.saturating_sub(offset),
+        })
     }
 }
 
@@ -164,18 +219,26 @@ mod tests {
         let expr = promql::parse(text, &promql::ParseOptions::default()).unwrap();
         let grid = StepGrid::for_range_query(1_000_000, 2_000_000, 10_000);
         let scopes = selector_matchers_and_time_ranges(&expr, grid, 2_000_000, 300_000, 60_000);
-        let actual: Vec<(i64, i64)> =
-            scopes.iter().map(|scope| (scope.range.after + 1, scope.range.until)).collect();
+        let actual: Vec<(i64, i64)> = scopes
+            .iter()
+            .map(|scope| (scope.range.after + 1, scope.range.until))
+            .collect();
         assert_eq!(actual, expected, "{text}");
     }
 
     #[test]
     fn selector_time_ranges_cover_all_samples_that_a_query_reads() {
         assert_selector_ranges("up", &[(700_000, 2_000_000)]);
-        assert_selector_ranges("rate(x[1m]) + up offset 1m", &[(640_000, 2_000_000), (640_000, 1_940_000)]);
+        assert_selector_ranges(
+            "rate(x[1m]) + up offset 1m",
+            &[(640_000, 2_000_000), (640_000, 1_940_000)],
+        );
         assert_selector_ranges("x @ 500", &[(200_000, 500_000)]);
         assert_selector_ranges("x @ end() offset -1m", &[(1_760_000, 2_060_000)]);
-        assert_selector_ranges("max_over_time(x[10m:1m] offset 1m)", &[(-20_000, 1_940_000)]);
+        assert_selector_ranges(
+            "max_over_time(x[10m:1m] offset 1m)",
+            &[(-20_000, 1_940_000)],
+        );
         assert_selector_ranges("1 + 2", &[]);
     }
 }

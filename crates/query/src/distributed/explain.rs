@@ -68,5 +68,9 @@ fn pushed_down_subexpressions_to_json(plan: &Plan) -> Vec<Value> {
         }
         description
     };
-    plan.pushed_down_subexpressions().iter().enumerate().map(describe_part).collect()
+    plan.pushed_down_subexpressions()
+        .iter()
+        .enumerate()
+        .map(describe_part)
+        .collect()
 }

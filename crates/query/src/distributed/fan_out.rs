@@ -1,5 +1,5 @@
-//! Distributed queries: sends fragments to the nodes that hold the series, merges their results, and evaluates the rest
-//! locally. The local shards are treated like any other node's.
+//! Distributed queries: sends fragments to the nodes that hold the series, merges their results,
+//! and evaluates the rest locally. The local shards are treated like any other node's.
 //!
 //! If a node cannot respond (no leader, a different shard map), its shards are reassigned and
 //! retried within the deadline. Shards that are still missing cause an error that names them, never
@@ -86,13 +86,21 @@ pub(crate) fn failed_due_to_shard_move<T>(
         && !are_all_shards_local(&reader.group_shards_by_node(shards))
 }
 
-fn region_may_duplicate_other_regions_series(reader: &dyn ShardReader, (_, shards): &NodeShards) -> bool {
-    shards.iter().any(|shard| reader.may_share_series_with_other_shards(*shard))
+fn region_may_duplicate_other_regions_series(
+    reader: &dyn ShardReader,
+    (_, shards): &NodeShards,
+) -> bool {
+    shards
+        .iter()
+        .any(|shard| reader.may_share_series_with_other_shards(*shard))
 }
 
 /// Returns the name of the region that `shards` stand for in a query across regions, or `None` for
 /// ordinary shards.
-pub(crate) fn region_name_of_shards(reader: &dyn ShardReader, shards: &[ShardId]) -> Option<String> {
+pub(crate) fn region_name_of_shards(
+    reader: &dyn ShardReader,
+    shards: &[ShardId],
+) -> Option<String> {
     reader.region_of_shard(*shards.first()?)
 }
 
@@ -119,8 +127,16 @@ pub(crate) fn choose_initial_query_pushdown(
 /// The request that a fan-out sends to each node or region.
 #[derive(Clone)]
 pub(crate) enum FanOutRequest {
-    Parts { parts: Arc<[Part]>, context: EvalContext },
-    Lookup { request: LookupRequest, selectors: Vec<Vec<Matcher>>, range: TimeRange, limit: usize },
+    Parts {
+        parts: Arc<[Part]>,
+        context: EvalContext,
+    },
+    Lookup {
+        request: LookupRequest,
+        selectors: Vec<Vec<Matcher>>,
+        range: TimeRange,
+        limit: usize,
+    },
 }
 
 /// The response of one node or region.
@@ -141,7 +157,10 @@ enum RequestOutcome {
         store_bytes: u64,
     },
     /// The nodes that serve `shards` must be looked up again, and the request retried.
-    Retry { shards: Vec<ShardId>, reason: String },
+    Retry {
+        shards: Vec<ShardId>,
+        reason: String,
+    },
     /// The region is left out of a partial response.
     Omitted,
 }
@@ -153,9 +172,9 @@ pub(crate) struct FanOutResult {
 }
 
 impl FanOut<'_> {
-    /// Evaluates `expr` over the shards of `groups`. With `overlapping`, a series may have samples in several shards.
-    /// Returns `None` if the shard map has changed, in which case the caller must choose the shards
-    /// again.
+    /// Evaluates `expr` over the shards of `groups`. With `overlapping`, a series may have samples
+    /// in several shards. Returns `None` if the shard map has changed, in which case the caller
+    /// must choose the shards again.
     pub(crate) async fn evaluate_query(
         &self,
         expr: &Expr,
@@ -166,8 +185,15 @@ impl FanOut<'_> {
         permit: Permit,
     ) -> Result<Option<FanOutResult>, QueryError> {
         let mut pushdown = choose_initial_query_pushdown(self.reader, &groups, overlapping);
-        let network = NetworkStats { nodes: groups.len() as u64, ..NetworkStats::default() };
-        let groups = if overlapping { split_into_one_request_per_shard(&groups) } else { groups };
+        let network = NetworkStats {
+            nodes: groups.len() as u64,
+            ..NetworkStats::default()
+        };
+        let groups = if overlapping {
+            split_into_one_request_per_shard(&groups)
+        } else {
+            groups
+        };
         let regions = region_join::RegionMerger::new(self, &groups, expr, grid);
         let (replicated, groups) = groups
             .into_iter()
@@ -191,9 +217,16 @@ impl FanOut<'_> {
         loop {
             match (rounds.run_query_with_pushdown(pushdown).await?, pushdown) {
                 (None, _) => return Ok(None),
-                (Some(Ok(result)), _) => return Ok(Some(FanOutResult { result, network: rounds.network })),
-                (Some(Err(error)), _) if rounds.global_metrics.add_metric_names_from_region_error(&error) => {
+                (Some(Ok(result)), _) => {
+                    return Ok(Some(FanOutResult {
+                        result,
+                        network: rounds.network,
+                    }));
                 }
+                (Some(Err(error)), _)
+                    if rounds
+                        .global_metrics
+                        .add_metric_names_from_region_error(&error) => {}
                 (Some(Err(_)), Pushdown::Joins) => pushdown = Pushdown::Everything,
                 // The distributed evaluation failed. Fetch the raw series and evaluate them
                 // locally, so that the reported error is the one that a single evaluation over all
@@ -216,10 +249,19 @@ impl FanOut<'_> {
         groups: Vec<NodeShards>,
     ) -> Result<Option<LookupResponse>, QueryError> {
         let mut merged = lookup_request.empty_response();
-        let request = FanOutRequest::Lookup { request: lookup_request, selectors, range, limit };
+        let request = FanOutRequest::Lookup {
+            request: lookup_request,
+            selectors,
+            range,
+            limit,
+        };
         let mut network = NetworkStats::default();
         let Some(responses) = self
-            .await_with_stall_tracking(self.fan_out_and_collect_responses(&request, groups, &mut network))
+            .await_with_stall_tracking(self.fan_out_and_collect_responses(
+                &request,
+                groups,
+                &mut network,
+            ))
             .await?
         else {
             return Ok(None);
@@ -244,14 +286,19 @@ impl FanOut<'_> {
         groups: Vec<NodeShards>,
         network: &mut NetworkStats,
     ) -> Result<Option<Vec<FanOutResponse>>, QueryError> {
-        let retry_deadline = self.deadline.min(Instant::now() + self.reader.retry_timeout());
+        let retry_deadline = self
+            .deadline
+            .min(Instant::now() + self.reader.retry_timeout());
         let mut backoff = Duration::from_millis(20);
 
         // A region that this query has already omitted is not waited for again.
-        let omitted_regions =
-            self.missing_regions.map(MissingRegions::missing_region_names).unwrap_or_default();
+        let omitted_regions = self
+            .missing_regions
+            .map(MissingRegions::missing_region_names)
+            .unwrap_or_default();
         let is_included = |group: &NodeShards| {
-            region_name_of_shards(self.reader, &group.1).is_none_or(|name| !omitted_regions.contains(&name))
+            region_name_of_shards(self.reader, &group.1)
+                .is_none_or(|name| !omitted_regions.contains(&name))
         };
         let mut pending: FuturesUnordered<_> = groups
             .into_iter()
@@ -265,14 +312,20 @@ impl FanOut<'_> {
             network.fragments += u64::from(sent > 0);
             network.fragment_bytes += sent;
             match outcome? {
-                RequestOutcome::Responded { response, store_bytes } => {
+                RequestOutcome::Responded {
+                    response,
+                    store_bytes,
+                } => {
                     if let FanOutResponse::Encoded(bytes, shard) = &response {
                         network.partial_bytes += bytes.len() as u64;
                         if let Some(region) = self.reader.region_of_shard(*shard) {
                             let cost = network.regions.entry(region).or_default();
                             cost.fragment_bytes += sent;
-                            cost.partial_bytes +=
-                                if store_bytes > 0 { store_bytes } else { bytes.len() as u64 };
+                            cost.partial_bytes += if store_bytes > 0 {
+                                store_bytes
+                            } else {
+                                bytes.len() as u64
+                            };
                             cost.waited += started.elapsed();
                         }
                         self.budget.charge_memory(bytes.len() as u64)?;
@@ -283,10 +336,15 @@ impl FanOut<'_> {
                 RequestOutcome::Retry { .. } if self.reader.shard_map_epoch() != self.epoch => {
                     return Ok(None);
                 }
-                RequestOutcome::Retry { shards, reason } if Instant::now() + backoff >= retry_deadline => {
+                RequestOutcome::Retry { shards, reason }
+                    if Instant::now() + backoff >= retry_deadline =>
+                {
                     let missing = snapshot::shards_unavailable_error(self.reader, &shards, &reason);
                     match self.missing_regions.filter(|missing_regions| {
-                        self.reader.may_omit_shards(&shards, missing_regions.is_partial_response_requested())
+                        self.reader.may_omit_shards(
+                            &shards,
+                            missing_regions.is_partial_response_requested(),
+                        )
                     }) {
                         Some(missing_regions) => missing_regions.record_missing_region(
                             region_name_of_shards(self.reader, &shards).unwrap_or_default(),
@@ -303,7 +361,9 @@ impl FanOut<'_> {
                     // several shard map versions sends one request per shard.
                     let groups = self.reader.group_shards_by_node(&shards);
                     pending.extend(
-                        groups.into_iter().map(|group| self.send_request_to_node(request, group, backoff)),
+                        groups
+                            .into_iter()
+                            .map(|group| self.send_request_to_node(request, group, backoff)),
                     );
                     backoff = (backoff * 2).min(Duration::from_millis(500));
                 }
@@ -325,7 +385,10 @@ impl FanOut<'_> {
             tokio::time::sleep(delay).await;
         }
         let Some(node) = node else {
-            return (0, self.execute_request_on_local_shards(request, &shards).await);
+            return (
+                0,
+                self.execute_request_on_local_shards(request, &shards).await,
+            );
         };
 
         let started = Instant::now();
@@ -337,25 +400,35 @@ impl FanOut<'_> {
         };
 
         let sent = bytes.len() as u64;
-        let outcome = match tokio::time::timeout_at(deadline, self.reader.run_remote_fragment(node, bytes))
-            .await
-        {
-            Ok(Ok(mut bytes)) => {
-                let store_bytes =
-                    self.extract_region_timeout_and_warnings(&shards, &mut bytes, started.elapsed());
-                let response = FanOutResponse::Encoded(bytes, shards.first().copied().unwrap_or(ShardId(0)));
-                Ok(RequestOutcome::Responded { response, store_bytes })
-            }
-            Ok(Err(failure)) if snapshot::is_shard_read_failure_retryable(&failure) => {
-                let reason = match region_name_of_shards(self.reader, &shards) {
-                    Some(_) => failure.message,
-                    None => format!("node {node}: {}", failure.message),
-                };
-                Ok(RequestOutcome::Retry { shards, reason })
-            }
-            Ok(Err(failure)) => self.handle_request_failure(&shards, failure),
-            Err(_) => self.handle_request_timeout(shards),
-        };
+        let outcome =
+            match tokio::time::timeout_at(deadline, self.reader.run_remote_fragment(node, bytes))
+                .await
+            {
+                Ok(Ok(mut bytes)) => {
+                    let store_bytes = self.extract_region_timeout_and_warnings(
+                        &shards,
+                        &mut bytes,
+                        started.elapsed(),
+                    );
+                    let response = FanOutResponse::Encoded(
+                        bytes,
+                        shards.first().copied().unwrap_or(ShardId(0)),
+                    );
+                    Ok(RequestOutcome::Responded {
+                        response,
+                        store_bytes,
+                    })
+                }
+                Ok(Err(failure)) if snapshot::is_shard_read_failure_retryable(&failure) => {
+                    let reason = match region_name_of_shards(self.reader, &shards) {
+                        Some(_) => failure.message,
+                        None => format!("node {node}: {}", failure.message),
+                    };
+                    Ok(RequestOutcome::Retry { shards, reason })
+                }
+                Ok(Err(failure)) => self.handle_request_failure(&shards, failure),
+                Err(_) => self.handle_request_timeout(shards),
+            };
         (sent, outcome)
     }
 
@@ -384,7 +457,12 @@ impl FanOut<'_> {
                 extra_label: self.label.clone(),
             }
             .encode()),
-            FanOutRequest::Lookup { request: lookup_request, selectors, range, limit } => Lookup {
+            FanOutRequest::Lookup {
+                request: lookup_request,
+                selectors,
+                range,
+                limit,
+            } => Lookup {
                 request: lookup_request.clone(),
                 tenant,
                 shards,
@@ -405,7 +483,10 @@ impl FanOut<'_> {
         request: &FanOutRequest,
         shards: &[ShardId],
     ) -> Result<RequestOutcome, QueryError> {
-        let permit = self.leaf_pool.acquire_permit(self.tenant, self.deadline).await?;
+        let permit = self
+            .leaf_pool
+            .acquire_permit(self.tenant, self.deadline)
+            .await?;
         let snapshots = match snapshot::take_shard_read_snapshots_without_retry(
             self.reader,
             shards,
@@ -416,13 +497,18 @@ impl FanOut<'_> {
         {
             Ok(snapshots) => snapshots,
             Err(failure) if snapshot::is_shard_read_failure_retryable(&failure) => {
-                return Ok(RequestOutcome::Retry { shards: shards.to_vec(), reason: failure.message });
+                return Ok(RequestOutcome::Retry {
+                    shards: shards.to_vec(),
+                    reason: failure.message,
+                });
             }
             Err(failure) => return Err(failure.into()),
         };
 
-        let source =
-            RegionLabelledSource::new(Box::new(ShardUnion::new(snapshots, false)), self.label.clone());
+        let source = RegionLabelledSource::new(
+            Box::new(ShardUnion::new(snapshots, false)),
+            self.label.clone(),
+        );
         let order = shards.first().map_or(0, |shard| shard.0);
         let request = request.clone();
         let tenant = self.tenant.clone();
@@ -431,36 +517,56 @@ impl FanOut<'_> {
 
         let work = move || match request {
             FanOutRequest::Parts { parts, context } => Ok(FanOutResponse::Partial(
-                source.evaluate_pushed_down_subexpressions(&parts, &context, order, store.as_deref())?,
+                source.evaluate_pushed_down_subexpressions(
+                    &parts,
+                    &context,
+                    order,
+                    store.as_deref(),
+                )?,
             )),
-            FanOutRequest::Lookup { request: lookup_request, selectors, range, limit } => {
+            FanOutRequest::Lookup {
+                request: lookup_request,
+                selectors,
+                range,
+                limit,
+            } => {
                 let select_request = |matchers| SelectRequest {
                     tenant: tenant.clone(),
                     matchers,
                     range,
                     budget: Arc::clone(&budget),
                 };
-                let requests: Vec<SelectRequest> = selectors.into_iter().map(select_request).collect();
+                let requests: Vec<SelectRequest> =
+                    selectors.into_iter().map(select_request).collect();
                 Ok(FanOutResponse::Lookup(
                     lookup_request.look_up_labels_or_metadata(&source, &requests, limit)?,
                 ))
             }
         };
 
-        let result = self.leaf_pool.run_on_compute_thread(permit, self.deadline, self.budget, work).await;
+        let result = self
+            .leaf_pool
+            .run_on_compute_thread(permit, self.deadline, self.budget, work)
+            .await;
         if failed_due_to_shard_move(self.reader, shards, &result) {
             return Ok(RequestOutcome::Retry {
                 shards: shards.to_vec(),
                 reason: "a shard has left this node".into(),
             });
         }
-        result.map(|response| RequestOutcome::Responded { response, store_bytes: 0 })
+        result.map(|response| RequestOutcome::Responded {
+            response,
+            store_bytes: 0,
+        })
     }
 }
 
 /// Splits the shard list of each node in `groups` into one entry per shard.
 fn split_into_one_request_per_shard(groups: &[NodeShards]) -> Vec<NodeShards> {
-    groups.iter().flat_map(|(node, shards)| shards.iter().map(|shard| (*node, vec![*shard]))).collect()
+    groups
+        .iter()
+        .flat_map(|(node, shards)| shards.iter().map(|shard| (*node, vec![*shard])))
+        .collect()
 }
 
 /// Merges the nodes' `responses` for the subexpressions `parts` into one partial result, and adds

@@ -5,8 +5,8 @@
 use model::digest::{Digest, Values};
 use model::seam::{QueryBudget, ReadLevel, SelectRequest, SeriesSource, Terms};
 use model::{
-    Code, Epoch, Failure, Labels, Matcher, MetricKind, MetricMetadata, ShardId, StringList, TenantId,
-    TimeRange,
+    Code, Epoch, Failure, Labels, Matcher, MetricKind, MetricMetadata, ShardId, StringList,
+    TenantId, TimeRange,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -61,7 +61,8 @@ impl LookupRequest {
                     Terms::Names.collect_sorted_label_names_or_values(source, request, limit)?,
                 ),
                 Self::Values(name) => LookupResponse::Strings(
-                    Terms::ValuesOf(name).collect_sorted_label_names_or_values(source, request, limit)?,
+                    Terms::ValuesOf(name)
+                        .collect_sorted_label_names_or_values(source, request, limit)?,
                 ),
                 Self::Digest(_) => LookupResponse::Digest(source.compute_label_digest(request)?),
                 Self::Metadata(family) => {
@@ -90,18 +91,23 @@ impl LookupRequest {
 
 /// Estimates the memory of label sets in bytes.
 pub(super) fn estimate_label_sets_bytes(series: &[Labels]) -> u64 {
-    series.iter().map(|labels| (2 * size_of::<Labels>() + labels.as_bytes().len()) as u64).sum()
+    series
+        .iter()
+        .map(|labels| (2 * size_of::<Labels>() + labels.as_bytes().len()) as u64)
+        .sum()
 }
 
 impl LookupResponse {
     /// Estimates the memory of the response in bytes. A label digest is negligible and counts as 0.
     fn memory_bytes(&self) -> u64 {
-        let metadata = |entry: &MetricMetadata| size_of_val(entry) + entry.family.len() + entry.help.len();
+        let metadata =
+            |entry: &MetricMetadata| size_of_val(entry) + entry.family.len() + entry.help.len();
         match self {
             Self::Series(series) => estimate_label_sets_bytes(series),
-            Self::Strings(strings) => {
-                strings.iter().map(|text| (size_of::<&str>() + text.len()) as u64).sum()
-            }
+            Self::Strings(strings) => strings
+                .iter()
+                .map(|text| (size_of::<&str>() + text.len()) as u64)
+                .sum(),
             Self::Metadata(entries) => entries.iter().map(metadata).sum::<usize>() as u64,
             Self::Digest(_) => 0,
         }
@@ -147,24 +153,38 @@ impl LookupResponse {
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, Failure> {
         let json = match self {
-            Self::Series(series) => ResponseJson::Series(series.iter().cloned().map(LabelsJson).collect()),
+            Self::Series(series) => {
+                ResponseJson::Series(series.iter().cloned().map(LabelsJson).collect())
+            }
             Self::Strings(strings) => ResponseJson::Strings(strings.into()),
             Self::Digest(digest) => ResponseJson::Digest(digest.0.clone()),
             Self::Metadata(entries) => ResponseJson::Metadata(
                 entries
                     .iter()
-                    .map(|m| (m.family.clone(), m.kind as u8, m.help.clone(), m.unit.clone()))
+                    .map(|m| {
+                        (
+                            m.family.clone(),
+                            m.kind as u8,
+                            m.help.clone(),
+                            m.unit.clone(),
+                        )
+                    })
                     .collect(),
             ),
         };
-        serde_json::to_vec(&json).map_err(|e| Failure::internal(format!("encoding a lookup response: {e}")))
+        serde_json::to_vec(&json)
+            .map_err(|e| Failure::internal(format!("encoding a lookup response: {e}")))
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let invalid = |e: String| Failure::new(Code::Invalid, format!("corrupt lookup response: {e}"));
-        let json: ResponseJson = serde_json::from_slice(bytes).map_err(|e| invalid(e.to_string()))?;
+        let invalid =
+            |e: String| Failure::new(Code::Invalid, format!("corrupt lookup response: {e}"));
+        let json: ResponseJson =
+            serde_json::from_slice(bytes).map_err(|e| invalid(e.to_string()))?;
         Ok(match json {
-            ResponseJson::Series(series) => Self::Series(series.into_iter().map(|json| json.0).collect()),
+            ResponseJson::Series(series) => {
+                Self::Series(series.into_iter().map(|json| json.0).collect())
+            }
             ResponseJson::Strings(strings) => Self::Strings(strings.iter().collect()),
             ResponseJson::Digest(labels) => Self::Digest(Digest(labels)),
             ResponseJson::Metadata(entries) => Self::Metadata(
@@ -195,7 +215,9 @@ impl Serialize for LabelsJson {
 impl<'de> Deserialize<'de> for LabelsJson {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let pairs = BTreeMap::<String, String>::deserialize(deserializer)?;
-        Labels::from_pairs(pairs).map(Self).map_err(serde::de::Error::custom)
+        Labels::from_pairs(pairs)
+            .map(Self)
+            .map_err(serde::de::Error::custom)
     }
 }
 
@@ -254,8 +276,13 @@ impl Lookup {
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, Failure> {
-        let matcher =
-            |m: &Matcher| (m.name().to_owned(), m.match_op().as_str().to_owned(), m.value().to_owned());
+        let matcher = |m: &Matcher| {
+            (
+                m.name().to_owned(),
+                m.match_op().as_str().to_owned(),
+                m.value().to_owned(),
+            )
+        };
         let millis = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let json = LookupJson {
             request: self.request.clone(),
@@ -267,7 +294,11 @@ impl Lookup {
                 ReadLevel::MaxStaleness(staleness) => Some(millis(staleness)),
             },
             deadline_ms: millis(self.deadline),
-            selectors: self.selectors.iter().map(|matchers| matchers.iter().map(matcher).collect()).collect(),
+            selectors: self
+                .selectors
+                .iter()
+                .map(|matchers| matchers.iter().map(matcher).collect())
+                .collect(),
             after: self.range.after,
             until: self.range.until,
             limit: self.limit,
@@ -282,17 +313,20 @@ impl Lookup {
 
     /// Decodes a lookup from `bytes`, without the leading [`LOOKUP_TAG`].
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let invalid = |e: String| Failure::new(Code::Invalid, format!("corrupt lookup request: {e}"));
+        let invalid =
+            |e: String| Failure::new(Code::Invalid, format!("corrupt lookup request: {e}"));
         let json: LookupJson = serde_json::from_slice(bytes).map_err(|e| invalid(e.to_string()))?;
 
         let matcher = |(name, op, value): (String, String, String)| {
             use model::MatchOp::{Equal, NotEqual, NotRegex, Regex};
-            let op =
-                [Equal, NotEqual, Regex, NotRegex].into_iter().find(|candidate| candidate.as_str() == op);
+            let op = [Equal, NotEqual, Regex, NotRegex]
+                .into_iter()
+                .find(|candidate| candidate.as_str() == op);
             let op = op.ok_or_else(|| invalid("an unknown operator".into()))?;
             Matcher::new(name, op, value).map_err(|e| invalid(e.to_string()))
         };
-        let selector = |matchers: Vec<(String, String, String)>| matchers.into_iter().map(matcher).collect();
+        let selector =
+            |matchers: Vec<(String, String, String)>| matchers.into_iter().map(matcher).collect();
 
         Ok(Self {
             request: json.request,
@@ -304,8 +338,15 @@ impl Lookup {
                 Some(staleness_ms) => ReadLevel::MaxStaleness(Duration::from_millis(staleness_ms)),
             },
             deadline: Duration::from_millis(json.deadline_ms),
-            selectors: json.selectors.into_iter().map(selector).collect::<Result<_, _>>()?,
-            range: TimeRange { after: json.after, until: json.until },
+            selectors: json
+                .selectors
+                .into_iter()
+                .map(selector)
+                .collect::<Result<_, _>>()?,
+            range: TimeRange {
+                after: json.after,
+                until: json.until,
+            },
             limit: json.limit,
             label: json.label,
         })
@@ -326,7 +367,10 @@ mod tests {
             read_level: ReadLevel::MaxStaleness(Duration::from_millis(70)),
             deadline: Duration::from_millis(1200),
             selectors: vec![
-                vec![Matcher::equal("job", "x"), Matcher::new("z", model::MatchOp::NotRegex, "a|b").unwrap()],
+                vec![
+                    Matcher::equal("job", "x"),
+                    Matcher::new("z", model::MatchOp::NotRegex, "a|b").unwrap(),
+                ],
                 Vec::new(),
             ],
             range: TimeRange::ALL,
@@ -336,7 +380,10 @@ mod tests {
 
         let bytes = lookup.encode().unwrap();
         assert_eq!(bytes[0], LOOKUP_TAG);
-        assert_eq!(format!("{:?}", Lookup::decode(&bytes[1..]).unwrap()), format!("{lookup:?}"));
+        assert_eq!(
+            format!("{:?}", Lookup::decode(&bytes[1..]).unwrap()),
+            format!("{lookup:?}")
+        );
         assert_eq!(Lookup::decode(&bytes[2..]).unwrap_err().code, Code::Invalid);
 
         let responses = [
@@ -353,7 +400,10 @@ mod tests {
             }]),
         ];
         for response in responses {
-            assert_eq!(LookupResponse::decode(&response.encode().unwrap()).unwrap(), response);
+            assert_eq!(
+                LookupResponse::decode(&response.encode().unwrap()).unwrap(),
+                response
+            );
         }
         assert!(LookupResponse::decode(b"{}").is_err());
     }
@@ -361,6 +411,9 @@ mod tests {
     #[test]
     fn merged_label_lookup_responses_are_sorted_and_truncated() {
         let strings = |items: &[&str]| LookupResponse::Strings(items.iter().collect());
-        assert_eq!(strings(&["b", "c"]).merge(strings(&["a", "b"]), 2), strings(&["a", "b"]));
+        assert_eq!(
+            strings(&["b", "c"]).merge(strings(&["a", "b"]), 2),
+            strings(&["a", "b"])
+        );
     }
 }

@@ -32,18 +32,29 @@ impl Leaf {
     async fn run_fragment_or_label_lookup(&self, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
         match bytes.split_first() {
             Some((&LOOKUP_TAG, rest)) => self.run_label_lookup(Lookup::decode(rest)?).await,
-            _ => self.evaluate_query_fragment(Fragment::decode(&bytes)?).await,
+            _ => {
+                self.evaluate_query_fragment(Fragment::decode(&bytes)?)
+                    .await
+            }
         }
     }
 
     async fn evaluate_query_fragment(&self, fragment: Fragment) -> Result<Vec<u8>, Failure> {
         self.check_shard_map_epoch(fragment.epoch)?;
         let frontend = self.frontend.frontend_for_peer_query(fragment.is_rule);
-        let options =
-            Options { timeout: Some(fragment.deadline), ..Options::for_tenant(fragment.tenant.clone()) };
-        let limits = frontend.tenant_limits(&fragment.tenant).cap_memory_limit(fragment.memory_bytes);
-        let text =
-            fragment.parts.iter().map(engine::distribute::Part::promql_text).collect::<Vec<_>>().join("; ");
+        let options = Options {
+            timeout: Some(fragment.deadline),
+            ..Options::for_tenant(fragment.tenant.clone())
+        };
+        let limits = frontend
+            .tenant_limits(&fragment.tenant)
+            .cap_memory_limit(fragment.memory_bytes);
+        let text = fragment
+            .parts
+            .iter()
+            .map(engine::distribute::Part::promql_text)
+            .collect::<Vec<_>>()
+            .join("; ");
         let mut call = frontend
             .begin_query_tracking_with_limits("fragment", text, &options, limits)
             .mark_as_remote_query_fragment();
@@ -53,18 +64,29 @@ impl Leaf {
         let fragment = Arc::new(fragment);
         loop {
             let run = async {
-                let permit =
-                    frontend.query_fragment_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
-                let source = self
-                    .take_union_of_shard_snapshots(&fragment.shards, fragment.read_level, call.deadline)
+                let permit = frontend
+                    .query_fragment_permit_pool()
+                    .acquire_permit(&call.tenant, call.deadline)
                     .await?;
-                let source = RegionLabelledSource::new(Box::new(source), fragment.extra_label.clone());
+                let source = self
+                    .take_union_of_shard_snapshots(
+                        &fragment.shards,
+                        fragment.read_level,
+                        call.deadline,
+                    )
+                    .await?;
+                let source =
+                    RegionLabelledSource::new(Box::new(source), fragment.extra_label.clone());
                 let context = fragment.eval_context(Arc::clone(&call.budget));
                 let fragment = Arc::clone(&fragment);
                 let account = Arc::clone(&call.account);
                 let work = move || {
-                    let partial =
-                        source.evaluate_pushed_down_subexpressions(&fragment.parts, &context, order, None)?;
+                    let partial = source.evaluate_pushed_down_subexpressions(
+                        &fragment.parts,
+                        &context,
+                        order,
+                        None,
+                    )?;
                     account.reserve_memory_for_result_encoding(context.budget.used_bytes())?;
                     Ok(partial.encode())
                 };
@@ -83,8 +105,10 @@ impl Leaf {
     async fn run_label_lookup(&self, lookup: Lookup) -> Result<Vec<u8>, Failure> {
         self.check_shard_map_epoch(lookup.epoch)?;
         let frontend = &self.frontend;
-        let options =
-            Options { timeout: Some(lookup.deadline), ..Options::for_tenant(lookup.tenant.clone()) };
+        let options = Options {
+            timeout: Some(lookup.deadline),
+            ..Options::for_tenant(lookup.tenant.clone())
+        };
         let text = format_selectors(&lookup.selectors);
         let limits = frontend.tenant_limits(&lookup.tenant);
         let mut call = frontend
@@ -93,8 +117,10 @@ impl Leaf {
 
         loop {
             let run = async {
-                let permit =
-                    frontend.query_fragment_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
+                let permit = frontend
+                    .query_fragment_permit_pool()
+                    .acquire_permit(&call.tenant, call.deadline)
+                    .await?;
                 let source = self
                     .take_union_of_shard_snapshots(&lookup.shards, lookup.read_level, call.deadline)
                     .await?;
@@ -105,7 +131,8 @@ impl Leaf {
                 let budget = Arc::clone(&call.budget);
                 let account = Arc::clone(&call.account);
                 let work = move || {
-                    let response = lookup_request.look_up_labels_or_metadata(&source, &requests, limit)?;
+                    let response =
+                        lookup_request.look_up_labels_or_metadata(&source, &requests, limit)?;
                     account.reserve_memory_for_result_encoding(budget.used_bytes())?;
                     Ok(response.encode()?)
                 };
@@ -128,7 +155,9 @@ impl Leaf {
         }
         Err(Failure::new(
             Code::WrongOwner,
-            format!("the query was planned with shard map {requested}, this node has shard map {local}"),
+            format!(
+                "the query was planned with shard map {requested}, this node has shard map {local}"
+            ),
         ))
     }
 

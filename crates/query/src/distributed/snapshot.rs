@@ -1,4 +1,5 @@
-//! Takes snapshots of all candidate shards concurrently, and retries an unavailable shard within the deadline.
+//! Takes snapshots of all candidate shards concurrently, and retries an unavailable shard within
+//! the deadline.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +22,9 @@ pub(crate) async fn take_all_shard_read_snapshots_with_retries(
     metrics: &Metrics,
 ) -> Result<Vec<Arc<dyn SeriesSource>>, QueryError> {
     let retry_deadline = deadline.min(Instant::now() + reader.retry_timeout());
-    try_join_all(
-        shards.iter().map(|shard| {
-            take_shard_read_snapshot_with_retries(reader, *shard, level, retry_deadline, metrics)
-        }),
-    )
+    try_join_all(shards.iter().map(|shard| {
+        take_shard_read_snapshot_with_retries(reader, *shard, level, retry_deadline, metrics)
+    }))
     .await
 }
 
@@ -36,14 +35,22 @@ pub(crate) async fn take_shard_read_snapshots_without_retry(
     level: ReadLevel,
     deadline: Instant,
 ) -> Result<Vec<Arc<dyn SeriesSource>>, Failure> {
-    let take_snapshot =
-        async |shard: ShardId| match tokio::time::timeout_at(deadline, reader.snapshot(shard, level)).await {
-            Ok(Ok(source)) => Ok(source),
-            Ok(Err(failure)) => {
-                Err(Failure { message: format!("shard {shard}: {}", failure.message), ..failure })
-            }
-            Err(_) => Err(Failure::new(Code::Unavailable, format!("shard {shard}: no response in time"))),
-        };
+    let take_snapshot = async |shard: ShardId| match tokio::time::timeout_at(
+        deadline,
+        reader.snapshot(shard, level),
+    )
+    .await
+    {
+        Ok(Ok(source)) => Ok(source),
+        Ok(Err(failure)) => Err(Failure {
+            message: format!("shard {shard}: {}", failure.message),
+            ..failure
+        }),
+        Err(_) => Err(Failure::new(
+            Code::Unavailable,
+            format!("shard {shard}: no response in time"),
+        )),
+    };
     try_join_all(shards.iter().map(|shard| take_snapshot(*shard))).await
 }
 
@@ -91,8 +98,14 @@ pub(crate) fn shards_unavailable_error(
     shards: &[ShardId],
     reason: &str,
 ) -> QueryError {
-    let message = format!("{} not available: {reason}", reader.format_unavailable_shards(shards));
-    QueryError::Unavailable { message, retry_after: Duration::from_secs(1) }
+    let message = format!(
+        "{} not available: {reason}",
+        reader.format_unavailable_shards(shards)
+    );
+    QueryError::Unavailable {
+        message,
+        retry_after: Duration::from_secs(1),
+    }
 }
 
 #[cfg(test)]
@@ -120,8 +133,9 @@ mod tests {
             _: ShardId,
             _: ReadLevel,
         ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
-            let remaining =
-                self.failures.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
+            let remaining = self
+                .failures
+                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1));
             let code = self.code;
             Box::pin(async move {
                 match remaining {
@@ -138,7 +152,10 @@ mod tests {
         timeout_ms: u64,
     ) -> Result<usize, String> {
         let metrics = Metrics::register(&mut Registry::default(), 1);
-        let reader = FlakyReader { failures: AtomicU32::new(failures), code };
+        let reader = FlakyReader {
+            failures: AtomicU32::new(failures),
+            code,
+        };
         let deadline = Instant::now() + Duration::from_millis(timeout_ms);
         let result = take_all_shard_read_snapshots_with_retries(
             &reader,
@@ -148,16 +165,24 @@ mod tests {
             &metrics,
         )
         .await;
-        result.map(|snapshots| snapshots.len()).map_err(|e| e.to_string())
+        result
+            .map(|snapshots| snapshots.len())
+            .map_err(|e| e.to_string())
     }
 
     #[tokio::test]
     async fn unavailable_shard_is_retried_until_deadline_and_named_in_error() {
-        assert_eq!(try_reading_from_flaky_shard(3, Code::Unavailable, 5_000).await, Ok(1));
+        assert_eq!(
+            try_reading_from_flaky_shard(3, Code::Unavailable, 5_000).await,
+            Ok(1)
+        );
         assert_eq!(
             try_reading_from_flaky_shard(1_000, Code::Unavailable, 60).await,
             Err("shard 3 is not available: no leader".into())
         );
-        assert_eq!(try_reading_from_flaky_shard(1, Code::Corrupt, 5_000).await, Err("no leader".into()));
+        assert_eq!(
+            try_reading_from_flaky_shard(1, Code::Corrupt, 5_000).await,
+            Err("no leader".into())
+        );
     }
 }

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use model::seam::{
-    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork, Terms,
+    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, ShardWork,
+    Terms,
 };
 use model::{Exemplar, Failure, Labels, MetricKind, MetricMetadata, StringSet, TenantId};
 
@@ -34,11 +35,18 @@ impl ShardUnion {
     /// them.
     pub(crate) fn new(shards: Vec<Arc<dyn SeriesSource>>, overlapping: bool) -> Self {
         let overlapping = overlapping && shards.len() > 1;
-        Self { shards, overlapping, spans_regions: false }
+        Self {
+            shards,
+            overlapping,
+            spans_regions: false,
+        }
     }
 
     /// Returns the label sets that occur in more than one shard.
-    fn find_series_in_multiple_shards(&self, request: &SelectRequest) -> Result<HashSet<Labels>, Failure> {
+    fn find_series_in_multiple_shards(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<HashSet<Labels>, Failure> {
         let mut seen = HashSet::new();
         let mut shared = HashSet::new();
         for shard in &self.shards {
@@ -61,7 +69,11 @@ impl SeriesSource for ShardUnion {
     }
 
     fn supports_inline_reads(&self) -> bool {
-        !self.overlapping && self.shards.iter().all(|shard| shard.supports_inline_reads())
+        !self.overlapping
+            && self
+                .shards
+                .iter()
+                .all(|shard| shard.supports_inline_reads())
     }
 
     fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
@@ -86,7 +98,8 @@ impl SeriesSource for ShardUnion {
         let shared = if self.overlapping {
             self.find_series_in_multiple_shards(request)?
         } else if self.spans_regions
-            && let Some(global) = crate::federation::global_series::restrict_to_global_rule_series(request)
+            && let Some(global) =
+                crate::federation::global_series::restrict_to_global_rule_series(request)
         {
             self.find_series_in_multiple_shards(&global)?
         } else {
@@ -98,7 +111,11 @@ impl SeriesSource for ShardUnion {
             request: request.clone(),
             // Series that occur in several shards are merged by their full label sets, so if there
             // are any, every shard must return all labels.
-            projection: if shared.is_empty() { projection.clone() } else { Projection::default() },
+            projection: if shared.is_empty() {
+                projection.clone()
+            } else {
+                Projection::default()
+            },
             current: None,
             shared,
             are_replicas: self.overlapping && self.spans_regions,
@@ -107,16 +124,24 @@ impl SeriesSource for ShardUnion {
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let results: Vec<_> = self.shards.iter().map(|shard| (shard, OnceLock::new())).collect();
+        let results: Vec<_> = self
+            .shards
+            .iter()
+            .map(|shard| (shard, OnceLock::new()))
+            .collect();
         let count = AtomicUsize::new(0);
         let read = |shard: &dyn SeriesSource| {
             let series = shard.series(request, limit)?;
-            request.budget.charge_memory(estimate_label_sets_bytes(&series))?;
+            request
+                .budget
+                .charge_memory(estimate_label_sets_bytes(&series))?;
             Ok::<_, Failure>(series)
         };
 
         crate::scheduler::threads::for_each_parallel(&results, |(shard, result), more_threads| {
-            let Ok(series) = result.get_or_init(|| read(shard.as_ref())) else { return false };
+            let Ok(series) = result.get_or_init(|| read(shard.as_ref())) else {
+                return false;
+            };
             let total = count.fetch_add(series.len(), Ordering::Relaxed) + series.len();
             if total >= MIN_SERIES_FOR_THREADS {
                 more_threads();
@@ -125,12 +150,17 @@ impl SeriesSource for ShardUnion {
         });
 
         let mut merged: Vec<Labels> = Vec::with_capacity(count.into_inner());
-        for result in results.into_iter().filter_map(|(_, result)| result.into_inner()) {
+        for result in results
+            .into_iter()
+            .filter_map(|(_, result)| result.into_inner())
+        {
             merged.append(&mut result?);
         }
         // Release the label sets' memory from the query's budget here, because the caller charges
         // the budget again for those that it keeps.
-        request.budget.release_memory(estimate_label_sets_bytes(&merged));
+        request
+            .budget
+            .release_memory(estimate_label_sets_bytes(&merged));
         if self.overlapping {
             merged.sort_unstable();
             merged.dedup();
@@ -140,7 +170,9 @@ impl SeriesSource for ShardUnion {
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Terms::Names.collect_sorted_label_names_or_values(self, request, limit).map(|names| Vec::from(&names))
+        Terms::Names
+            .collect_sorted_label_names_or_values(self, request, limit)
+            .map(|names| Vec::from(&names))
     }
 
     fn label_values(
@@ -159,7 +191,9 @@ impl SeriesSource for ShardUnion {
         request: &SelectRequest,
         terms: Terms<'_>,
     ) -> Result<(), Failure> {
-        self.shards.iter().try_for_each(|shard| shard.charge_label_lookup_to_budget(request, terms))
+        self.shards
+            .iter()
+            .try_for_each(|shard| shard.charge_label_lookup_to_budget(request, terms))
     }
 
     fn collect_label_names_or_values_into(
@@ -169,12 +203,15 @@ impl SeriesSource for ShardUnion {
         limit: usize,
         found: &mut StringSet,
     ) -> Result<(), Failure> {
-        self.shards
-            .iter()
-            .try_for_each(|shard| shard.collect_label_names_or_values_into(request, terms, limit, found))
+        self.shards.iter().try_for_each(|shard| {
+            shard.collect_label_names_or_values_into(request, terms, limit, found)
+        })
     }
 
-    fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
+    fn compute_label_digest(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<model::digest::Digest, Failure> {
         let mut digest = model::digest::Digest::default();
         for shard in &self.shards {
             digest.merge(shard.compute_label_digest(request)?);
@@ -186,7 +223,10 @@ impl SeriesSource for ShardUnion {
         let mut by_series: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
         for shard in &self.shards {
             for series in shard.exemplars(request)? {
-                by_series.entry(series.labels).or_default().extend(series.exemplars);
+                by_series
+                    .entry(series.labels)
+                    .or_default()
+                    .extend(series.exemplars);
             }
             request.budget.check_cancellation_and_limits()?;
         }
@@ -197,7 +237,11 @@ impl SeriesSource for ShardUnion {
         Ok(by_series.into_iter().map(sorted).collect())
     }
 
-    fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
+    fn metadata(
+        &self,
+        tenant: &TenantId,
+        family: Option<&str>,
+    ) -> Result<Vec<MetricMetadata>, Failure> {
         let mut entries = Vec::new();
         for shard in &self.shards {
             entries.append(&mut shard.metadata(tenant, family)?);
@@ -212,7 +256,13 @@ impl SeriesSource for ShardUnion {
 pub(crate) fn distinct_metadata(mut entries: Vec<MetricMetadata>) -> Vec<MetricMetadata> {
     let mut seen = HashSet::new();
     entries.retain(|m| seen.insert((m.family.clone(), m.kind, m.help.clone(), m.unit.clone())));
-    entries.sort_by_cached_key(|m| (m.family.clone(), m.kind == MetricKind::Unknown, m.help.is_empty()));
+    entries.sort_by_cached_key(|m| {
+        (
+            m.family.clone(),
+            m.kind == MetricKind::Unknown,
+            m.help.is_empty(),
+        )
+    });
     entries
 }
 
@@ -239,7 +289,9 @@ impl SeriesIter for UnionIter<'_> {
     fn next_series(&mut self, out: &mut SeriesData) -> Result<bool, Failure> {
         loop {
             let Some(current) = &mut self.current else {
-                let Some(shard) = self.remaining_shards.next() else { break };
+                let Some(shard) = self.remaining_shards.next() else {
+                    break;
+                };
                 self.current = Some(shard.select_with_projection(&self.request, &self.projection)?);
                 continue;
             };
@@ -251,22 +303,29 @@ impl SeriesIter for UnionIter<'_> {
                 return Ok(true);
             }
 
-            self.request.budget.charge_memory(16 * out.timestamps.len() as u64)?;
+            self.request
+                .budget
+                .charge_memory(16 * out.timestamps.len() as u64)?;
             match self.buffered.get_mut(&out.labels) {
                 Some(buffered) if self.are_replicas => {
                     replicas::merge_replica_samples(buffered, std::mem::take(out))
                 }
                 Some(buffered) => buffered.merge_samples(out),
                 None => {
-                    self.buffered.insert(out.labels.clone(), std::mem::take(out));
+                    self.buffered
+                        .insert(out.labels.clone(), std::mem::take(out));
                 }
             }
         }
 
         out.clear();
-        let Some(labels) = self.buffered.keys().next().cloned() else { return Ok(false) };
+        let Some(labels) = self.buffered.keys().next().cloned() else {
+            return Ok(false);
+        };
         if let Some(data) = self.buffered.remove(&labels) {
-            self.request.budget.release_memory(16 * data.timestamps.len() as u64);
+            self.request
+                .budget
+                .release_memory(16 * data.timestamps.len() as u64);
             *out = data;
         }
         Ok(true)
@@ -297,7 +356,11 @@ mod tests {
         let mut first = MemorySource::new();
         first.push(&labels_with_only_metric_name("a"), 1, 10.0);
         first.push(&labels_with_only_metric_name("a"), 3, 30.0);
-        first.push_histogram(&labels_with_only_metric_name("a"), 4, Arc::new(Histogram::default()));
+        first.push_histogram(
+            &labels_with_only_metric_name("a"),
+            4,
+            Arc::new(Histogram::default()),
+        );
         let mut second = MemorySource::new();
         second.push_with_start(&labels_with_only_metric_name("a"), 2, 20.0, None, 7);
         second.push(&labels_with_only_metric_name("a"), 3, 99.0);
@@ -325,17 +388,48 @@ mod tests {
     fn union_of_disjoint_shards_returns_the_series_of_all_shards() {
         let union = build_union_of_two_test_shards(false);
         let series = collect_sorted_series_of_shard_union(&union);
-        assert_eq!(series.iter().map(|d| d.labels.metric_name().to_owned()).collect::<Vec<_>>(), ["a", "b"]);
-        assert_eq!(union.series(&request_selecting_all_series(), 0).unwrap().len(), 2);
-        assert_eq!(union.series(&request_selecting_all_series(), 1).unwrap().len(), 1);
-        assert_eq!(union.label_values(&request_selecting_all_series(), "__name__", 0).unwrap(), ["a", "b"]);
-        assert_eq!(union.label_names(&request_selecting_all_series(), 0).unwrap(), ["__name__"]);
+        assert_eq!(
+            series
+                .iter()
+                .map(|d| d.labels.metric_name().to_owned())
+                .collect::<Vec<_>>(),
+            ["a", "b"]
+        );
+        assert_eq!(
+            union
+                .series(&request_selecting_all_series(), 0)
+                .unwrap()
+                .len(),
+            2
+        );
+        assert_eq!(
+            union
+                .series(&request_selecting_all_series(), 1)
+                .unwrap()
+                .len(),
+            1
+        );
+        assert_eq!(
+            union
+                .label_values(&request_selecting_all_series(), "__name__", 0)
+                .unwrap(),
+            ["a", "b"]
+        );
+        assert_eq!(
+            union
+                .label_names(&request_selecting_all_series(), 0)
+                .unwrap(),
+            ["__name__"]
+        );
     }
 
     #[test]
     fn exemplars_of_all_shards_are_sorted_by_labels_and_time() {
-        let exemplar =
-            |timestamp, value| Exemplar { labels: labels_with_only_metric_name("trace"), value, timestamp };
+        let exemplar = |timestamp, value| Exemplar {
+            labels: labels_with_only_metric_name("trace"),
+            value,
+            timestamp,
+        };
         let mut first = MemorySource::new();
         let mut second = MemorySource::new();
         first.push_exemplar(&labels_with_only_metric_name("b"), exemplar(1, 1.0));
@@ -346,7 +440,12 @@ mod tests {
         let found = union.exemplars(&request_selecting_all_series()).unwrap();
         let values: Vec<(&str, Vec<f64>)> = found
             .iter()
-            .map(|s| (s.labels.metric_name(), s.exemplars.iter().map(|e| e.value).collect()))
+            .map(|s| {
+                (
+                    s.labels.metric_name(),
+                    s.exemplars.iter().map(|e| e.value).collect(),
+                )
+            })
             .collect();
         assert_eq!(values, [("a", vec![3.0]), ("b", vec![2.0, 1.0])]);
     }
@@ -358,8 +457,21 @@ mod tests {
         assert_eq!(series.len(), 2);
         assert_eq!(series[0].timestamps, [1, 2, 3, 4]);
         assert_eq!(series[0].values[..3], [10.0, 20.0, 30.0]);
-        assert_eq!(series[0].histograms.iter().map(|(index, _)| *index).collect::<Vec<_>>(), [3]);
+        assert_eq!(
+            series[0]
+                .histograms
+                .iter()
+                .map(|(index, _)| *index)
+                .collect::<Vec<_>>(),
+            [3]
+        );
         assert_eq!(series[0].starts, [0, 7, 0, 0]);
-        assert_eq!(union.series(&request_selecting_all_series(), 0).unwrap().len(), 2);
+        assert_eq!(
+            union
+                .series(&request_selecting_all_series(), 0)
+                .unwrap()
+                .len(),
+            2
+        );
     }
 }

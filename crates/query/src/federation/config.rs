@@ -34,7 +34,10 @@ impl StoreKind {
 
     /// Returns the name of this store kind in the configuration file.
     pub fn config_name(self) -> &'static str {
-        Self::NAMES.iter().find(|(_, kind)| *kind == self).map_or("", |(name, _)| name)
+        Self::NAMES
+            .iter()
+            .find(|(_, kind)| *kind == self)
+            .map_or("", |(name, _)| name)
     }
 
     /// Whether the remote store runs Isobar, and so can evaluate query fragments (pushed-down parts
@@ -94,7 +97,9 @@ pub struct RegionConfig {
 impl RegionConfig {
     /// Whether requests to the region authenticate in any way.
     pub(super) fn has_credentials(&self) -> bool {
-        let HttpConfig { auth, tls, headers, .. } = &self.http;
+        let HttpConfig {
+            auth, tls, headers, ..
+        } = &self.http;
         let is_in_url = self.endpoints.iter().any(|url| url.expose().contains('@'));
         *auth != http_client::Auth::None || tls.cert.is_some() || !headers.is_empty() || is_in_url
     }

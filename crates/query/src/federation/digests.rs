@@ -1,7 +1,8 @@
-//! Label digests of regions, which let a frontend skip a region that cannot have the selected series.
+//! Label digests of regions, which let a frontend skip a region that cannot have the selected
+//! series.
 //!
-//! A digest covers every series acknowledged before it was requested, and is used only up to its maximum age from that time.
-//! It is refreshed for a tenant while that tenant sends queries.
+//! A digest covers every series acknowledged before it was requested, and is used only up to its
+//! maximum age from that time. It is refreshed for a tenant while that tenant sends queries.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -50,13 +51,30 @@ pub struct Digests {
 impl Digests {
     /// Creates an empty set of label digests, each of which is used for up to `max_age`. `max_age`
     /// must be positive.
-    pub fn new(max_age: Duration, transport: Arc<dyn RegionTransport>, clock: Arc<dyn Clock>) -> Arc<Self> {
-        Arc::new(Self { max_age, transport, clock, tenants: Mutex::default() })
+    pub fn new(
+        max_age: Duration,
+        transport: Arc<dyn RegionTransport>,
+        clock: Arc<dyn Clock>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            max_age,
+            transport,
+            clock,
+            tenants: Mutex::default(),
+        })
     }
 
     /// Returns the age of the label digest of `tenant`, or `None` if there is none.
     pub fn digest_age(&self, tenant: &TenantId) -> Option<Duration> {
-        Some(self.tenants.lock().get(tenant)?.fetched.as_ref()?.as_of.elapsed())
+        Some(
+            self.tenants
+                .lock()
+                .get(tenant)?
+                .fetched
+                .as_ref()?
+                .as_of
+                .elapsed(),
+        )
     }
 
     /// Whether the label digest proves that the region has no series that match `matchers` in
@@ -67,22 +85,38 @@ impl Digests {
         matchers: &[Matcher],
         range: TimeRange,
     ) -> bool {
-        self.get_digest_or_start_refresh(tenant).is_some_and(|fetched| {
-            fetched.as_of.elapsed() <= self.max_age
-                && range.after >= fetched.after
-                && matchers.iter().any(|m| m.name() != REGION_LABEL && !fetched.digest.may_match(m))
-        })
+        self.get_digest_or_start_refresh(tenant)
+            .is_some_and(|fetched| {
+                fetched.as_of.elapsed() <= self.max_age
+                    && range.after >= fetched.after
+                    && matchers
+                        .iter()
+                        .any(|m| m.name() != REGION_LABEL && !fetched.digest.may_match(m))
+            })
     }
 
-    fn get_digest_or_start_refresh(self: &Arc<Self>, tenant: &TenantId) -> Option<Arc<FetchedDigest>> {
+    fn get_digest_or_start_refresh(
+        self: &Arc<Self>,
+        tenant: &TenantId,
+    ) -> Option<Arc<FetchedDigest>> {
         let mut tenants = self.tenants.lock();
         if let Some(entry) = tenants.get_mut(tenant) {
             entry.last_used = Instant::now();
             return entry.fetched.clone();
         }
         if tenants.len() < MAX_TENANTS {
-            tenants.insert(tenant.clone(), TenantDigest { last_used: Instant::now(), fetched: None });
-            tokio::spawn(Self::refresh_loop(Arc::downgrade(self), tenant.clone(), self.max_age / 3));
+            tenants.insert(
+                tenant.clone(),
+                TenantDigest {
+                    last_used: Instant::now(),
+                    fetched: None,
+                },
+            );
+            tokio::spawn(Self::refresh_loop(
+                Arc::downgrade(self),
+                tenant.clone(),
+                self.max_age / 3,
+            ));
         }
         None
     }
@@ -91,7 +125,10 @@ impl Digests {
         let mut last = None::<Arc<FetchedDigest>>;
         let mut has_failed = false;
         while let Some(this) = this.upgrade() {
-            let previous = last.as_ref().map(|last| last.digest.clone()).unwrap_or_default();
+            let previous = last
+                .as_ref()
+                .map(|last| last.digest.clone())
+                .unwrap_or_default();
             let outcome = this.fetch_digest(&tenant, previous).await;
             if !std::mem::replace(&mut has_failed, outcome.is_err())
                 && let Err(error) = &outcome
@@ -102,8 +139,9 @@ impl Digests {
             last = outcome.ok().map(Arc::new).or(last);
             {
                 let mut tenants = this.tenants.lock();
-                let Some(entry) =
-                    tenants.get_mut(&tenant).filter(|entry| entry.last_used.elapsed() < IDLE_TIMEOUT)
+                let Some(entry) = tenants
+                    .get_mut(&tenant)
+                    .filter(|entry| entry.last_used.elapsed() < IDLE_TIMEOUT)
                 else {
                     tenants.remove(&tenant);
                     return;
@@ -116,7 +154,11 @@ impl Digests {
         }
     }
 
-    async fn fetch_digest(&self, tenant: &TenantId, mut digest: Digest) -> Result<FetchedDigest, Failure> {
+    async fn fetch_digest(
+        &self,
+        tenant: &TenantId,
+        mut digest: Digest,
+    ) -> Result<FetchedDigest, Failure> {
         let as_of = Instant::now();
         let after = self.clock.now_ms().saturating_sub(DIGEST_WINDOW_MS);
         let lookup = Lookup {
@@ -127,17 +169,27 @@ impl Digests {
             read_level: ReadLevel::Linearizable,
             deadline: self.max_age,
             selectors: vec![Vec::new()],
-            range: TimeRange { after, until: i64::MAX },
+            range: TimeRange {
+                after,
+                until: i64::MAX,
+            },
             limit: 0,
             label: None,
         };
 
-        let response = self.transport.send_request(tenant, lookup.encode()?, &Warnings::default()).await?;
+        let response = self
+            .transport
+            .send_request(tenant, lookup.encode()?, &Warnings::default())
+            .await?;
         let LookupResponse::Digest(changes) = LookupResponse::decode(&response)? else {
             return Err(Failure::internal("the response is not a digest"));
         };
         digest.apply_label_value_changes(changes);
-        Ok(FetchedDigest { digest, as_of, after })
+        Ok(FetchedDigest {
+            digest,
+            as_of,
+            after,
+        })
     }
 }
 
@@ -176,18 +228,31 @@ mod tests {
     async fn region_label_digest_never_hides_series_created_before_its_max_age() {
         let region = Arc::new(GrowingRegion(Mutex::new(0)));
         let clock = Arc::new(SystemClock::new());
-        let recent = TimeRange { after: clock.now_ms() - 1_000, until: i64::MAX };
+        let recent = TimeRange {
+            after: clock.now_ms() - 1_000,
+            until: i64::MAX,
+        };
         let digests = Digests::new(Duration::from_secs(9), Arc::clone(&region) as _, clock);
         let tenant = TenantId::anonymous();
         let is_excluded = |job: u32, range| {
-            digests.proves_no_series_match(&tenant, &[Matcher::equal("job", job.to_string())], range)
+            digests.proves_no_series_match(
+                &tenant,
+                &[Matcher::equal("job", job.to_string())],
+                range,
+            )
         };
 
         let mut skipped = 0;
         for second in 0..150_u32 {
             *region.0.lock() = second + 1;
-            assert!((0..second.saturating_sub(9)).all(|job| !is_excluded(job, recent)), "after {second} s");
-            assert!(!is_excluded(999, TimeRange::ALL), "the digest does not cover older samples");
+            assert!(
+                (0..second.saturating_sub(9)).all(|job| !is_excluded(job, recent)),
+                "after {second} s"
+            );
+            assert!(
+                !is_excluded(999, TimeRange::ALL),
+                "the digest does not cover older samples"
+            );
             skipped += u32::from(is_excluded(999, recent));
             tokio::time::sleep(Duration::from_secs(1)).await;
         }

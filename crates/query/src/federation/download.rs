@@ -21,7 +21,10 @@ pub(super) struct MemoryCharge {
 
 impl MemoryCharge {
     pub(super) fn new(budget: &Arc<QueryBudget>) -> Self {
-        Self { budget: Arc::clone(budget), bytes: 0 }
+        Self {
+            budget: Arc::clone(budget),
+            bytes: 0,
+        }
     }
 
     /// Charges `bytes` more to the query's memory budget. Fails if the query exceeds its limit or
@@ -73,7 +76,10 @@ impl<R: Read> Read for ChargingReader<'_, R> {
 }
 
 pub(super) fn is_gzipped(response: &OutboundResponse) -> bool {
-    response.headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding == "gzip")
+    response
+        .headers
+        .get(CONTENT_ENCODING)
+        .is_some_and(|encoding| encoding == "gzip")
 }
 
 /// Sends `request`, charging the body to `budget` while it arrives. The body of a successful
@@ -93,13 +99,19 @@ pub(super) async fn download_within_query_memory_budget(
     let mut charge = MemoryCharge::new(budget);
     let mut body = Vec::new();
     while body.len() < limit {
-        let Some(chunk) = stream.next_chunk().await.map_err(truncated)? else { break };
+        let Some(chunk) = stream.next_chunk().await.map_err(truncated)? else {
+            break;
+        };
         budget.count_received_bytes(chunk.len() as u64);
         charge.charge_bytes_to_query_budget(chunk.len())?;
         body.extend_from_slice(&chunk);
     }
 
-    let mut response = OutboundResponse { status: stream.status, headers: stream.headers, body };
+    let mut response = OutboundResponse {
+        status: stream.status,
+        headers: stream.headers,
+        body,
+    };
     if response.status != 200 && is_gzipped(&response) {
         response.body = formats::gzip::decompress_gzip_with_limit(&response.body, MAX_ERROR_BYTES)
             .unwrap_or_else(|error| error.to_string().into_bytes());

@@ -1,8 +1,8 @@
-//! Reads regions through Prometheus's own APIs. Series from stores other than Isobar are evaluated here too, so every query
-//! returns the same result as over Isobar regions.
+//! Reads regions through Prometheus's own APIs. Series from stores other than Isobar are evaluated
+//! here too, so every query returns the same result as over Isobar regions.
 //!
-//! A [`Store`] has one [`Server`], or one for each replica of a Prometheus pair. Each read goes to all of them ([`pair`]),
-//! through a [`Session`], and their results are merged.
+//! A [`Store`] has one [`Server`], or one for each replica of a Prometheus pair. Each read goes to
+//! all of them ([`pair`]), through a [`Session`], and their results are merged.
 
 mod json;
 mod lookups;
@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::seam::{
-    BoxFuture, QueryBudget, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardReader,
+    BoxFuture, QueryBudget, ReadLevel, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource,
+    ShardReader,
 };
 use model::{Code, Failure, Labels, Matcher, MetricMetadata, ShardId, TenantId, TimeRange};
 use parking_lot::Mutex;
@@ -53,13 +54,22 @@ impl RegionTransport for ForeignRegion {
         request: Vec<u8>,
         warnings: &'a Warnings,
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
-        let store = Arc::new(Store { warnings: Some(warnings.clone()), ..Store::clone(&self.store) });
-        let mut frontend =
-            self.frontend.with_shard_reader(Arc::new(StoreReader { store: Arc::clone(&store) }));
+        let store = Arc::new(Store {
+            warnings: Some(warnings.clone()),
+            ..Store::clone(&self.store)
+        });
+        let mut frontend = self.frontend.with_shard_reader(Arc::new(StoreReader {
+            store: Arc::clone(&store),
+        }));
         frontend.store = Some(store);
         Box::pin(async move {
             frontend
-                .serve_federated_query_request(tenant.clone(), &request, warnings, Default::default())
+                .serve_federated_query_request(
+                    tenant.clone(),
+                    &request,
+                    warnings,
+                    Default::default(),
+                )
                 .await
                 .map_err(Failure::from)
         })
@@ -76,7 +86,11 @@ impl ShardReader for StoreReader {
         vec![ShardId(0)]
     }
 
-    fn snapshot(&self, _: ShardId, _: ReadLevel) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
+    fn snapshot(
+        &self,
+        _: ShardId,
+        _: ReadLevel,
+    ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
         Box::pin(std::future::ready(Ok(Arc::clone(&self.store) as _)))
     }
 
@@ -116,10 +130,16 @@ impl Store {
     /// Prometheus HA pair, and is empty for other stores. Must be called inside a Tokio runtime.
     pub(super) fn new(link: Arc<Link>, replicas: Vec<Arc<Link>>) -> Self {
         let identity = Arc::clone(&link.identity);
-        let links = if replicas.is_empty() { vec![Arc::clone(&link)] } else { replicas };
+        let links = if replicas.is_empty() {
+            vec![Arc::clone(&link)]
+        } else {
+            replicas
+        };
         let servers = links.into_iter().enumerate();
         Self {
-            servers: servers.map(|(position, link)| Server::new(link, position, &identity)).collect(),
+            servers: servers
+                .map(|(position, link)| Server::new(link, position, &identity))
+                .collect(),
             link,
             identity,
             runtime: Handle::current(),
@@ -139,8 +159,10 @@ impl Store {
     /// Describes the store's settings that make results through this frontend differ from the
     /// store's own. See [`crate::Region::find_third_party_config_differences`].
     pub(super) async fn inspect_config(&self, tenant: &TenantId, lookback_ms: i64) -> Vec<String> {
-        let inspections =
-            self.servers.iter().map(|server| server.collect_server_config_warnings(tenant, lookback_ms));
+        let inspections = self
+            .servers
+            .iter()
+            .map(|server| server.collect_server_config_warnings(tenant, lookback_ms));
         merge_sorted_distinct(futures::future::join_all(inspections).await, 0)
     }
 
@@ -181,15 +203,23 @@ impl Store {
     ) -> Result<Vec<T>, Failure> {
         budget.check_cancellation_and_limits()?;
         let received_before = budget.received_bytes();
-        let outcomes = self.runtime.block_on(pair::read_from_all_prometheus_replicas(
-            &self.servers,
-            tenant,
-            async move |server| {
-                let profile = server.get_or_fetch_server_config(tenant).await?;
-                let session = Session { store: self, server, profile, tenant, budget };
-                Ok((read(&session).await?, session.profile.external.0.is_some()))
-            },
-        ));
+        let outcomes = self
+            .runtime
+            .block_on(pair::read_from_all_prometheus_replicas(
+                &self.servers,
+                tenant,
+                async move |server| {
+                    let profile = server.get_or_fetch_server_config(tenant).await?;
+                    let session = Session {
+                        store: self,
+                        server,
+                        profile,
+                        tenant,
+                        budget,
+                    };
+                    Ok((read(&session).await?, session.profile.external.0.is_some()))
+                },
+            ));
         if let Some(warnings) = &self.warnings {
             warnings.add_third_party_store_bytes_read(budget.received_bytes() - received_before);
         }
@@ -199,7 +229,11 @@ impl Store {
             .map_err(|error| Failure::new(Code::Unavailable, error))?;
 
         let mut results = self.collect_results_of_available_replicas(outcomes)?;
-        if results.len() > 1 && results.iter().any(|(_, has_known_labels)| !has_known_labels) {
+        if results.len() > 1
+            && results
+                .iter()
+                .any(|(_, has_known_labels)| !has_known_labels)
+        {
             // Use only one replica of the Prometheus HA pair: without knowing the label that tells
             // the replicas apart, their series cannot be deduplicated and would count twice.
             results.truncate(1);
@@ -242,33 +276,38 @@ impl Store {
 /// Merges `lists`, sorted and deduplicated, keeping the first `limit` items (0 = all).
 fn merge_sorted_distinct<T: Ord>(lists: Vec<Vec<T>>, limit: usize) -> Vec<T> {
     let items: BTreeSet<T> = lists.into_iter().flatten().collect();
-    items.into_iter().take(if limit == 0 { usize::MAX } else { limit }).collect()
+    items
+        .into_iter()
+        .take(if limit == 0 { usize::MAX } else { limit })
+        .collect()
 }
 
 impl SeriesSource for Store {
     fn select<'a>(&'a self, request: &SelectRequest) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let replicas =
-            self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| match self
-                .store_kind()
-            {
-                StoreKind::Thanos => session.select_from_thanos(request).await,
-                StoreKind::VictoriaMetrics => session.select_by_range_selector(request).await,
-                _ => session.select_by_remote_read(request).await,
+            self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
+                match self.store_kind() {
+                    StoreKind::Thanos => session.select_from_thanos(request).await,
+                    StoreKind::VictoriaMetrics => session.select_by_range_selector(request).await,
+                    _ => session.select_by_remote_read(request).await,
+                }
             })?;
         Ok(Box::new(MergedSeries::new(replicas, request.range)))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let lists = self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
-            session.fetch_series(&request.matchers, request.range).await
-        })?;
+        let lists =
+            self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
+                session.fetch_series(&request.matchers, request.range).await
+            })?;
         Ok(merge_sorted_distinct(lists, limit))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        let lists = self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
-            session.fetch_label_names(request).await
-        })?;
+        let lists =
+            self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
+                session.fetch_label_names(request).await
+            })?;
         Ok(merge_sorted_distinct(lists, limit))
     }
 
@@ -278,16 +317,18 @@ impl SeriesSource for Store {
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        let lists = self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
-            session.fetch_label_values(request, name).await
-        })?;
+        let lists =
+            self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
+                session.fetch_label_values(request, name).await
+            })?;
         Ok(merge_sorted_distinct(lists, limit))
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let lists = self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
-            session.fetch_exemplars(request).await
-        })?;
+        let lists =
+            self.read_from_all_store_replicas(&request.tenant, &request.budget, async |session| {
+                session.fetch_exemplars(request).await
+            })?;
 
         // Replicas scrape mostly the same exemplars, so for each series those of the first replica
         // that has any are enough.
@@ -298,11 +339,16 @@ impl SeriesSource for Store {
         Ok(by_series.into_values().collect())
     }
 
-    fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
-        let lists =
-            self.read_from_all_store_replicas(tenant, &QueryBudget::unlimited(), async |session| {
-                session.fetch_metadata(family).await
-            })?;
+    fn metadata(
+        &self,
+        tenant: &TenantId,
+        family: Option<&str>,
+    ) -> Result<Vec<MetricMetadata>, Failure> {
+        let lists = self.read_from_all_store_replicas(
+            tenant,
+            &QueryBudget::unlimited(),
+            async |session| session.fetch_metadata(family).await,
+        )?;
         Ok(distinct_metadata(lists.into_iter().flatten().collect()))
     }
 }

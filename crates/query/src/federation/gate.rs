@@ -77,7 +77,14 @@ impl RegionGate {
         failures: Counter,
     ) -> Arc<Self> {
         let permits = std::array::from_fn(|_| FairSemaphore::new(limits.max_concurrency));
-        Arc::new(Self { region, transport, limits, permits, breakers: Mutex::default(), failures })
+        Arc::new(Self {
+            region,
+            transport,
+            limits,
+            permits,
+            breakers: Mutex::default(),
+            failures,
+        })
     }
 
     pub(super) fn timeout(&self) -> Duration {
@@ -94,15 +101,16 @@ impl RegionGate {
     ) -> Result<Vec<u8>, Failure> {
         let key = (tenant, class);
         let admission = self.admit_through_circuit_breaker(&key);
-        let exchange = Arc::clone(self).send_and_update_circuit_breaker(key, admission, request, warnings);
+        let exchange =
+            Arc::clone(self).send_and_update_circuit_breaker(key, admission, request, warnings);
 
         let limit = self.limits.short_timeout;
         let response = match admission {
             Admission::Closed => return exchange.await,
             Admission::Open => timeout(limit, exchange).await,
-            Admission::Trial => timeout(limit, tokio::spawn(exchange))
-                .await
-                .map(|joined| joined.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))),
+            Admission::Trial => timeout(limit, tokio::spawn(exchange)).await.map(|joined| {
+                joined.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
+            }),
         };
         response.unwrap_or_else(|_| {
             Err(self.count_and_build_unavailable_error(format!(
@@ -120,7 +128,10 @@ impl RegionGate {
             breaker.has_trial_request || breaker.last_failure.elapsed() < 2 * self.limits.timeout
         });
 
-        match breakers.get_mut(key).filter(|breaker| breaker.slow_failures >= MAX_SLOW_FAILURES) {
+        match breakers
+            .get_mut(key)
+            .filter(|breaker| breaker.slow_failures >= MAX_SLOW_FAILURES)
+        {
             None => Admission::Closed,
             Some(breaker) if breaker.has_trial_request => Admission::Open,
             Some(breaker) => {
@@ -139,11 +150,14 @@ impl RegionGate {
     ) -> Result<Vec<u8>, Failure> {
         let started = Instant::now();
         let limit = self.limits.timeout;
-        let response = timeout(limit, self.send_within_concurrency_limit(&key, request, &warnings))
-            .await
-            .unwrap_or_else(|_| {
-                Err(self.count_and_build_unavailable_error(format_no_response_timeout_message(limit)))
-            });
+        let response = timeout(
+            limit,
+            self.send_within_concurrency_limit(&key, request, &warnings),
+        )
+        .await
+        .unwrap_or_else(|_| {
+            Err(self.count_and_build_unavailable_error(format_no_response_timeout_message(limit)))
+        });
 
         match &response {
             Ok(_) => self.close_circuit_breaker(&key),
@@ -164,9 +178,12 @@ impl RegionGate {
         let permit = self.permits[*class as usize].request_permit(tenant);
         // Reject the request only if the region's queue is full and this tenant holds more than a
         // tenth of it, so that other tenants cannot lock this one out.
-        if permit.tenant_and_total_waiter_counts().is_some_and(|(tenant_queued, total_queued)| {
-            total_queued > max_queued && tenant_queued > max_queued / 10
-        }) {
+        if permit
+            .tenant_and_total_waiter_counts()
+            .is_some_and(|(tenant_queued, total_queued)| {
+                total_queued > max_queued && tenant_queued > max_queued / 10
+            })
+        {
             return Err(self.count_and_build_unavailable_error(format!(
                 "too many queries are waiting for it: limit {max_queued}"
             )));
@@ -176,7 +193,10 @@ impl RegionGate {
         let response = self.transport.send_request(tenant, request, warnings).await;
         // The connection to the region (`Link`) has already counted failures with the code
         // `Unavailable` in the failure metric, so only the others are counted here.
-        if response.as_ref().is_err_and(|failure| failure.code != Code::Unavailable) {
+        if response
+            .as_ref()
+            .is_err_and(|failure| failure.code != Code::Unavailable)
+        {
             self.failures.inc();
         }
         response
@@ -202,15 +222,24 @@ impl RegionGate {
         elapsed: Duration,
     ) {
         let mut breakers = self.breakers.lock();
-        if let Some(breaker) = breakers.get_mut(key).filter(|_| admission == Admission::Trial) {
+        if let Some(breaker) = breakers
+            .get_mut(key)
+            .filter(|_| admission == Admission::Trial)
+        {
             breaker.has_trial_request = false;
         }
-        if elapsed < self.limits.short_timeout || !matches!(failure.code, Code::Unavailable | Code::Timeout) {
+        if elapsed < self.limits.short_timeout
+            || !matches!(failure.code, Code::Unavailable | Code::Timeout)
+        {
             return;
         }
 
         let now = Instant::now();
-        let new_breaker = Breaker { slow_failures: 0, last_failure: now, has_trial_request: false };
+        let new_breaker = Breaker {
+            slow_failures: 0,
+            last_failure: now,
+            has_trial_request: false,
+        };
         let breaker = breakers.entry(key.clone()).or_insert(new_breaker);
         breaker.slow_failures = breaker.slow_failures.saturating_add(1);
         breaker.last_failure = now;

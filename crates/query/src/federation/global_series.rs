@@ -23,7 +23,9 @@ const RECORDED_ERROR_PREFIX: &str = "recorded by global rules: ";
 
 /// Whether a selector has `__region__=""`, which selects the series of global rules and no others.
 pub(crate) fn selects_only_global_rule_series(matchers: &[Matcher]) -> bool {
-    let mut region_matchers = matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL);
+    let mut region_matchers = matchers
+        .iter()
+        .filter(|matcher| matcher.name() == REGION_LABEL);
     region_matchers.clone().all(Matcher::matches_empty)
         && region_matchers.any(|matcher| matcher.match_op() == MatchOp::Equal)
 }
@@ -34,7 +36,10 @@ pub(crate) fn selected_metric_name(matchers: &[Matcher]) -> Option<&str> {
     let name = matchers
         .iter()
         .find(|matcher| matcher.name() == METRIC_NAME && matcher.match_op() == MatchOp::Equal)?;
-    matchers.iter().all(|matcher| matcher.name() != REGION_LABEL).then(|| name.value())
+    matchers
+        .iter()
+        .all(|matcher| matcher.name() != REGION_LABEL)
+        .then(|| name.value())
 }
 
 /// Whether a selector appears to be for recorded series (its metric name has a colon) and accepts
@@ -42,10 +47,15 @@ pub(crate) fn selected_metric_name(matchers: &[Matcher]) -> Option<&str> {
 fn selector_unexpectedly_omits_global_rule_series(matchers: &[Matcher]) -> bool {
     let has_recorded_name = |matcher: &Matcher| {
         let is_positive = matches!(matcher.match_op(), MatchOp::Equal | MatchOp::Regex);
-        matcher.name() == METRIC_NAME && is_positive && matcher.value().replace("(?:", "").contains(':')
+        matcher.name() == METRIC_NAME
+            && is_positive
+            && matcher.value().replace("(?:", "").contains(':')
     };
     matchers.iter().any(has_recorded_name)
-        && matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL).all(Matcher::matches_empty)
+        && matchers
+            .iter()
+            .filter(|matcher| matcher.name() == REGION_LABEL)
+            .all(Matcher::matches_empty)
         && !selects_only_global_rule_series(matchers)
         && selected_metric_name(matchers).is_none()
 }
@@ -54,7 +64,13 @@ impl Federation {
     /// Returns an info annotation for an empty result of `query`, if the cause may be that it omits
     /// the series of global rules.
     pub fn info_annotation_for_empty_query_result(&self, query: &str) -> Option<String> {
-        if !self.regions.load().1.iter().any(|region| region.label.is_some()) {
+        if !self
+            .regions
+            .load()
+            .1
+            .iter()
+            .any(|region| region.label.is_some())
+        {
             return None;
         }
         let expr = promql::parse(query, &promql::ParseOptions::ALL).ok()?;
@@ -70,8 +86,12 @@ impl Federation {
 /// Restricts `request` to the series of global rules. Returns `None` if it cannot select any.
 pub(crate) fn restrict_to_global_rule_series(request: &SelectRequest) -> Option<SelectRequest> {
     let matchers = [&request.matchers[..], &[Matcher::equal(REGION_LABEL, "")]].concat();
-    (selects_only_global_rule_series(&request.matchers) || selected_metric_name(&request.matchers).is_some())
-        .then(|| SelectRequest { matchers, ..request.clone() })
+    (selects_only_global_rule_series(&request.matchers)
+        || selected_metric_name(&request.matchers).is_some())
+    .then(|| SelectRequest {
+        matchers,
+        ..request.clone()
+    })
 }
 
 /// If the pushed-down subexpressions `parts` select metrics that global (multi-region) rules have
@@ -85,7 +105,9 @@ pub(super) fn reject_pushdown_over_global_rule_series(
     for part in parts.iter().filter(|part| part.kind() != PartKind::Series) {
         // A subexpression that does not parse is skipped here, because its evaluation reports the
         // error.
-        let Ok(expr) = promql::parse(part.promql_text(), &promql::ParseOptions::ALL) else { continue };
+        let Ok(expr) = promql::parse(part.promql_text(), &promql::ParseOptions::ALL) else {
+            continue;
+        };
         for scope in candidates::selector_matchers_and_time_ranges(
             &expr,
             part.step_grid(),
@@ -93,18 +115,37 @@ pub(super) fn reject_pushdown_over_global_rule_series(
             context.lookback_ms,
             1,
         ) {
-            let Some(name) = selected_metric_name(scope.matchers) else { continue };
-            let matchers = vec![Matcher::equal(SCOPE_LABEL, GLOBAL), Matcher::equal(METRIC_NAME, name)];
+            let Some(name) = selected_metric_name(scope.matchers) else {
+                continue;
+            };
+            let matchers = vec![
+                Matcher::equal(SCOPE_LABEL, GLOBAL),
+                Matcher::equal(METRIC_NAME, name),
+            ];
             let tenant = context.tenant.clone();
             let budget = context.budget.clone();
-            if !stored.series(&SelectRequest { tenant, matchers, range: scope.range, budget }, 1)?.is_empty()
+            if !stored
+                .series(
+                    &SelectRequest {
+                        tenant,
+                        matchers,
+                        range: scope.range,
+                        budget,
+                    },
+                    1,
+                )?
+                .is_empty()
             {
                 names.insert(name.to_owned());
             }
         }
     }
-    Ok((!names.is_empty())
-        .then(|| Partial::from_error(format!("{RECORDED_ERROR_PREFIX}{}", serde_json::json!(names)))))
+    Ok((!names.is_empty()).then(|| {
+        Partial::from_error(format!(
+            "{RECORDED_ERROR_PREFIX}{}",
+            serde_json::json!(names)
+        ))
+    }))
 }
 
 /// The metrics of a query that regions have reported as recorded by global rules.
@@ -117,8 +158,10 @@ impl GlobalMetrics {
     pub(crate) fn add_metric_names_from_region_error(&mut self, error: &str) -> bool {
         let previous_len = self.0.len();
         let list = error.strip_prefix(RECORDED_ERROR_PREFIX);
-        self.0
-            .extend(list.and_then(|list| serde_json::from_str::<Vec<String>>(list).ok()).unwrap_or_default());
+        self.0.extend(
+            list.and_then(|list| serde_json::from_str::<Vec<String>>(list).ok())
+                .unwrap_or_default(),
+        );
         self.0.len() > previous_len
     }
 

@@ -71,12 +71,18 @@ impl RegionIdentity {
 
     /// Removes the region `name` from `identities` when it is no longer configured.
     pub(super) fn unregister_region(identities: &Identities, name: &str) {
-        identities.lock().retain(|other| other.upgrade().is_some_and(|other| other.config.name != name));
+        identities.lock().retain(|other| {
+            other
+                .upgrade()
+                .is_some_and(|other| other.config.name != name)
+        });
     }
 
     /// Records the cluster identity in the headers of a successful response from `endpoint`.
     pub(super) fn record_response_headers(&self, endpoint: usize, headers: &HeaderMap) {
-        let cluster = headers.get(CLUSTER).and_then(|id| id.to_str().ok()?.parse().ok());
+        let cluster = headers
+            .get(CLUSTER)
+            .and_then(|id| id.to_str().ok()?.parse().ok());
         let mut endpoints = self.endpoints.lock();
         let identity = endpoints.entry(endpoint).or_insert(EndpointIdentity {
             cluster,
@@ -104,14 +110,21 @@ impl RegionIdentity {
         labels: Labels,
         process: Option<String>,
     ) {
-        self.servers
-            .lock()
-            .insert(endpoint, PrometheusIdentity { labels, process, observed_at: Instant::now() });
+        self.servers.lock().insert(
+            endpoint,
+            PrometheusIdentity {
+                labels,
+                process,
+                observed_at: Instant::now(),
+            },
+        );
     }
 
     fn recent_process_ids(&self) -> Vec<String> {
         let servers = self.servers.lock();
-        let recent = servers.values().filter(|server| server.observed_at.elapsed() < PROCESS_IDENTITY_TTL);
+        let recent = servers
+            .values()
+            .filter(|server| server.observed_at.elapsed() < PROCESS_IDENTITY_TTL);
         recent.filter_map(|server| server.process.clone()).collect()
     }
 
@@ -119,8 +132,12 @@ impl RegionIdentity {
     /// replicas of each other.
     fn check_servers_are_replicas(&self) -> Result<(), String> {
         let servers = self.servers.lock();
-        let Some((first, expected)) = servers.first_key_value() else { return Ok(()) };
-        let Some((endpoint, other)) = servers.iter().find(|(_, other)| other.labels != expected.labels)
+        let Some((first, expected)) = servers.first_key_value() else {
+            return Ok(());
+        };
+        let Some((endpoint, other)) = servers
+            .iter()
+            .find(|(_, other)| other.labels != expected.labels)
         else {
             return Ok(());
         };
@@ -141,13 +158,18 @@ impl RegionIdentity {
     /// Returns the indexes of the endpoints that have not responded yet.
     pub(super) fn endpoints_with_unknown_cluster(&self) -> Vec<usize> {
         let seen = self.endpoints.lock();
-        (0..self.config.endpoints.len()).filter(|endpoint| !seen.contains_key(endpoint)).collect()
+        (0..self.config.endpoints.len())
+            .filter(|endpoint| !seen.contains_key(endpoint))
+            .collect()
     }
 
     /// Returns the region's cluster ID and whether that cluster has verified the region name, or
     /// `None` until an endpoint has reported them.
     pub(super) fn reported_cluster_identity(&self) -> Option<(u64, bool)> {
-        self.endpoints.lock().values().find_map(|seen| Some((seen.cluster?, seen.has_verified_name)))
+        self.endpoints
+            .lock()
+            .values()
+            .find_map(|seen| Some((seen.cluster?, seen.has_verified_name)))
     }
 
     pub(super) fn redacted_url(&self, endpoint: usize) -> String {
@@ -161,24 +183,39 @@ impl RegionIdentity {
 
         let mut first = None;
         for (endpoint, seen) in &*self.endpoints.lock() {
-            if seen.alternated_at.is_some_and(|when| when.elapsed() < ALTERNATION_TTL) {
+            if seen
+                .alternated_at
+                .is_some_and(|when| when.elapsed() < ALTERNATION_TTL)
+            {
                 return Err(format!(
                     "its endpoint {} alternates between different clusters",
                     self.redacted_url(*endpoint)
                 ));
             }
-            let Some(cluster) = seen.cluster else { continue };
+            let Some(cluster) = seen.cluster else {
+                continue;
+            };
             let (other, expected) = *first.get_or_insert((*endpoint, cluster));
             if cluster != expected {
                 let first_url = self.redacted_url(other);
                 let other = self.redacted_url(*endpoint);
-                return Err(format!("its endpoints {first_url} and {other} belong to different clusters"));
+                return Err(format!(
+                    "its endpoints {first_url} and {other} belong to different clusters"
+                ));
             }
         }
 
-        let identities: Vec<Arc<Self>> = self.all_regions.lock().iter().filter_map(Weak::upgrade).collect();
+        let identities: Vec<Arc<Self>> = self
+            .all_regions
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect();
         match identities.iter().find(|other| self.is_duplicate_of(other)) {
-            Some(other) => Err(format!("it is the same cluster as region {}", other.config.name)),
+            Some(other) => Err(format!(
+                "it is the same cluster as region {}",
+                other.config.name
+            )),
             None => Ok(()),
         }
     }
@@ -189,14 +226,17 @@ impl RegionIdentity {
     fn is_duplicate_of(&self, other: &Self) -> bool {
         let a = &self.config;
         let b = &other.config;
-        let same_access = a.kind == b.kind && a.http.auth == b.http.auth && a.http.headers == b.http.headers;
+        let same_access =
+            a.kind == b.kind && a.http.auth == b.http.auth && a.http.headers == b.http.headers;
         // A cluster that was restored from another cluster's snapshot may have the same cluster ID.
         // So two regions with equal IDs count as different clusters if each has confirmed that the
         // configured region name is its own.
         let same_cluster = || matches!((self.reported_cluster_identity(), other.reported_cluster_identity()), (Some(a), Some(b)) if a.0 == b.0 && !(a.1 && b.1));
         let same_process = || {
             let others = other.recent_process_ids();
-            self.recent_process_ids().iter().any(|process| others.contains(process))
+            self.recent_process_ids()
+                .iter()
+                .any(|process| others.contains(process))
         };
 
         a.name != b.name && a.label != b.label && same_access && (same_cluster() || same_process())

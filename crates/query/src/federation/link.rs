@@ -1,8 +1,8 @@
 //! The connection to one region, with a deadline across its endpoints, hedged requests and a
 //! circuit breaker.
 //!
-//! A slow request may simply be large, so neither hedging nor the breaker relies on request latency. Both send the endpoint
-//! a cheap probe and act only if that gets no response either.
+//! A slow request may simply be large, so neither hedging nor the breaker relies on request
+//! latency. Both send the endpoint a cheap probe and act only if that gets no response either.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -32,7 +32,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between health probes while the circuit breaker is open.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The initial and the maximum interval between checks of which cluster the endpoints belong to.
-const IDENTIFY_INTERVAL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
+const IDENTIFY_INTERVAL: (Duration, Duration) =
+    (Duration::from_millis(500), Duration::from_secs(15));
 
 /// The state that a frontend's connections to all its regions share.
 #[derive(Clone)]
@@ -97,10 +98,20 @@ fn region_unavailable_error(reason: impl Into<String>) -> Failure {
 /// Merges the failures of all endpoints into one. Its HTTP status is that of a rejected request, if
 /// there was one.
 fn merge_endpoint_failures(failures: &[Failure]) -> Failure {
-    let messages: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
-    let rejections = failures.iter().filter(|failure| failure.is_http_rejection());
-    let http_status = rejections.chain(failures).find_map(|failure| failure.http_status);
-    Failure { http_status, ..region_unavailable_error(messages.join("; ")) }
+    let messages: Vec<&str> = failures
+        .iter()
+        .map(|failure| failure.message.as_str())
+        .collect();
+    let rejections = failures
+        .iter()
+        .filter(|failure| failure.is_http_rejection());
+    let http_status = rejections
+        .chain(failures)
+        .find_map(|failure| failure.http_status);
+    Failure {
+        http_status,
+        ..region_unavailable_error(messages.join("; "))
+    }
 }
 
 pub(super) fn format_no_response_timeout_message(duration: Duration) -> String {
@@ -113,8 +124,16 @@ pub(super) fn format_no_response_timeout_message(duration: Duration) -> String {
 impl Link {
     /// Creates the connection to a region and, for an Isobar region, starts checking which cluster
     /// its endpoints belong to. Must be called inside a Tokio runtime.
-    pub(super) fn new(config: &RegionConfig, context: &LinkContext, counters: RegionCounters) -> Arc<Self> {
-        let client = RequestClient::new(&config.http, http_client::USER_AGENT, Arc::clone(&context.clock));
+    pub(super) fn new(
+        config: &RegionConfig,
+        context: &LinkContext,
+        counters: RegionCounters,
+    ) -> Arc<Self> {
+        let client = RequestClient::new(
+            &config.http,
+            http_client::USER_AGENT,
+            Arc::clone(&context.clock),
+        );
         if let Err(error) = client.check_config() {
             tracing::error!(region = %config.name, %error, "this region cannot be queried until this is fixed");
         }
@@ -144,9 +163,14 @@ impl Link {
     }
 
     /// Converts an unsuccessful HTTP response into a failure.
-    fn failure_from_response(&self, OutboundResponse { status, body, .. }: &OutboundResponse) -> Failure {
+    fn failure_from_response(
+        &self,
+        OutboundResponse { status, body, .. }: &OutboundResponse,
+    ) -> Failure {
         let text = String::from_utf8_lossy(body);
-        let text = self.redactor.redact_secrets(model::text::first_chars(text.trim(), 500));
+        let text = self
+            .redactor
+            .redact_secrets(model::text::first_chars(text.trim(), 500));
         match status {
             400 => Failure::new(Code::Invalid, text),
             422 => Failure::new(Code::Execution, text),
@@ -174,7 +198,8 @@ impl Link {
         let mut interval = IDENTIFY_INTERVAL.0;
         let mut logged_error = None;
         while let Some(link) = this.upgrade() {
-            link.probe_endpoint_cluster_ids(0..link.config.endpoints.len()).await;
+            link.probe_endpoint_cluster_ids(0..link.config.endpoints.len())
+                .await;
             let error = link.identity.ensure_region_maps_to_one_cluster().err();
             if let Some(error) = error.as_ref().filter(|_| error != logged_error) {
                 tracing::error!(region = %link.config.name, %error, "a region is misconfigured; queries that need it fail");
@@ -206,9 +231,13 @@ impl Link {
             }
         });
 
-        let (response, &()) =
-            tokio::join!(self.send_hedged_request_to_region(tenant, request), initial_check);
-        self.identity.ensure_region_maps_to_one_cluster().map_err(region_unavailable_error)?;
+        let (response, &()) = tokio::join!(
+            self.send_hedged_request_to_region(tenant, request),
+            initial_check
+        );
+        self.identity
+            .ensure_region_maps_to_one_cluster()
+            .map_err(region_unavailable_error)?;
         response
     }
 
@@ -236,15 +265,26 @@ impl Link {
 
         let breaker_error = self.breaker_error.lock().clone();
         let response = match breaker_error {
-            Some(error) => {
-                Err(Failure { http_status: error.http_status, ..region_unavailable_error(error.message) })
-            }
-            None => timeout(limit, self.send_request_and_verify_endpoint_cluster_ids(tenant, request))
-                .await
-                .unwrap_or_else(|_| Err(region_unavailable_error(format_no_response_timeout_message(limit)))),
+            Some(error) => Err(Failure {
+                http_status: error.http_status,
+                ..region_unavailable_error(error.message)
+            }),
+            None => timeout(
+                limit,
+                self.send_request_and_verify_endpoint_cluster_ids(tenant, request),
+            )
+            .await
+            .unwrap_or_else(|_| {
+                Err(region_unavailable_error(
+                    format_no_response_timeout_message(limit),
+                ))
+            }),
         };
 
-        if response.as_ref().is_err_and(|failure| failure.code == Code::Unavailable) {
+        if response
+            .as_ref()
+            .is_err_and(|failure| failure.code == Code::Unavailable)
+        {
             self.counters.failures.inc_by(count);
             self.start_health_probes();
         }
@@ -267,7 +307,11 @@ impl Link {
         loop {
             let newest = untried.next();
             calls.extend(newest.map(|endpoint| async move {
-                (endpoint, self.send_to_endpoint_and_check_status(endpoint, tenant, request).await)
+                (
+                    endpoint,
+                    self.send_to_endpoint_and_check_status(endpoint, tenant, request)
+                        .await,
+                )
             }));
             tokio::select! {
                 finished = calls.next() => match finished {
@@ -290,7 +334,9 @@ impl Link {
 
     async fn wait_until_unresponsive(&self, endpoint: usize) {
         sleep(self.config.hedge_after).await;
-        while let Ok(Ok(())) = timeout(self.config.hedge_after, self.check_endpoint_alive(endpoint)).await {
+        while let Ok(Ok(())) =
+            timeout(self.config.hedge_after, self.check_endpoint_alive(endpoint)).await
+        {
             sleep(self.config.hedge_after).await;
         }
     }
@@ -309,7 +355,10 @@ impl Link {
                     .map(|endpoint| Box::pin(link.check_endpoint_alive(endpoint)));
                 let error = futures::future::select_ok(probes).await.err();
                 let region = &link.config.name;
-                match (std::mem::replace(&mut *link.breaker_error.lock(), error.clone()), &error) {
+                match (
+                    std::mem::replace(&mut *link.breaker_error.lock(), error.clone()),
+                    &error,
+                ) {
                     (None, Some(error)) => {
                         tracing::warn!(%region, error = %error, "a region is unreachable; requests to it fail immediately")
                     }
@@ -329,17 +378,31 @@ impl Link {
     /// Checks that an endpoint responds at all. An endpoint that rejects the probe counts as alive,
     /// because the rejection may apply to only one tenant.
     async fn check_endpoint_alive(&self, endpoint: usize) -> Result<(), Failure> {
-        match self.probe_endpoint(endpoint, &self.context.tenancy.default).await? {
-            response @ OutboundResponse { status: 502..=504, .. } => {
-                Err(self.failure_from_response(&response))
-            }
+        match self
+            .probe_endpoint(endpoint, &self.context.tenancy.default)
+            .await?
+        {
+            response @ OutboundResponse {
+                status: 502..=504, ..
+            } => Err(self.failure_from_response(&response)),
             _ => Ok(()),
         }
     }
 
-    async fn probe_endpoint(&self, endpoint: usize, tenant: &TenantId) -> Result<OutboundResponse, Failure> {
-        let path = if self.config.kind.is_isobar() { REGION_API_PATH } else { "/api/v1/status/buildinfo" };
-        let request = RegionRequest { path, ..RegionRequest::default() };
+    async fn probe_endpoint(
+        &self,
+        endpoint: usize,
+        tenant: &TenantId,
+    ) -> Result<OutboundResponse, Failure> {
+        let path = if self.config.kind.is_isobar() {
+            REGION_API_PATH
+        } else {
+            "/api/v1/status/buildinfo"
+        };
+        let request = RegionRequest {
+            path,
+            ..RegionRequest::default()
+        };
         let limit = self.config.timeout.min(PROBE_TIMEOUT);
         timeout(limit, self.send_http_request(endpoint, tenant, &request))
             .await
@@ -361,18 +424,28 @@ impl Link {
             200 if response.body.len() < limit => {
                 if let Some(warnings) = request.warnings {
                     let values = response.headers.get_all(headers::WARNING);
-                    values
-                        .iter()
-                        .for_each(|text| warnings.add_warning(&String::from_utf8_lossy(text.as_bytes())));
+                    values.iter().for_each(|text| {
+                        warnings.add_warning(&String::from_utf8_lossy(text.as_bytes()))
+                    });
                 }
                 Ok(response)
             }
             400 | 404 | 422 if request.passes_rejections => Ok(response),
-            200 => Err(Failure::new(Code::TooMany, format!("the response exceeds {limit} bytes"))),
+            200 => Err(Failure::new(
+                Code::TooMany,
+                format!("the response exceeds {limit} bytes"),
+            )),
             404 => {
-                let code = if request.is_path_optional { Code::NotFound } else { Code::Unavailable };
+                let code = if request.is_path_optional {
+                    Code::NotFound
+                } else {
+                    Code::Unavailable
+                };
                 let message = format!("no API found at {}: HTTP status 404", request.path);
-                Err(Failure { http_status: Some(404), ..Failure::new(code, message) })
+                Err(Failure {
+                    http_status: Some(404),
+                    ..Failure::new(code, message)
+                })
             }
             _ => Err(self.failure_from_response(&response)),
         }
@@ -388,7 +461,10 @@ impl Link {
         headers.extend(self.context.tenancy.tenant_headers(&self.config, tenant));
         if request.all_tenants {
             headers.retain(|(name, _)| name != "x-scope-orgid");
-            headers.push((HeaderName::from_static(headers::ALL_TENANTS), HeaderValue::from_static("true")));
+            headers.push((
+                HeaderName::from_static(headers::ALL_TENANTS),
+                HeaderValue::from_static("true"),
+            ));
         }
         headers.push((
             HeaderName::from_static(headers::FRONTEND),
@@ -398,20 +474,29 @@ impl Link {
         // An Isobar node may itself be a frontend over several regions, so the request specifies
         // whether it is for the node's own cluster or for all its regions.
         let scope = match self.config.kind {
-            StoreKind::Isobar => format!("own=true&region={}", golang::query_escape(&self.config.name)),
+            StoreKind::Isobar => format!(
+                "own=true&region={}",
+                golang::query_escape(&self.config.name)
+            ),
             StoreKind::Federation => "nested=true".to_owned(),
             _ => String::new(),
         };
         let [(base, endpoint_query), (path, request_query)] =
             [self.config.endpoints[endpoint].expose(), request.path]
                 .map(|url| url.split_once('?').unwrap_or((url, "")));
-        let query: Vec<&str> =
-            [endpoint_query, request_query, &scope].into_iter().filter(|part| !part.is_empty()).collect();
+        let query: Vec<&str> = [endpoint_query, request_query, &scope]
+            .into_iter()
+            .filter(|part| !part.is_empty())
+            .collect();
         let separator = if query.is_empty() { "" } else { "?" };
 
         let outbound = OutboundRequest {
             method: request.method.clone(),
-            url: &Secret::new(format!("{}{path}{separator}{}", base.trim_end_matches('/'), query.join("&"))),
+            url: &Secret::new(format!(
+                "{}{path}{separator}{}",
+                base.trim_end_matches('/'),
+                query.join("&")
+            )),
             headers,
             body: request.body.clone(),
             response_limit: self.context.max_response_bytes,
@@ -421,7 +506,9 @@ impl Link {
         };
 
         let response = match request.budget {
-            Some(budget) => download_within_query_memory_budget(&self.client, outbound, budget).await,
+            Some(budget) => {
+                download_within_query_memory_budget(&self.client, outbound, budget).await
+            }
             None => self
                 .client
                 .send_request(outbound)
@@ -433,7 +520,8 @@ impl Link {
             ..failure
         })?;
         if response.status == 200 && self.config.kind.is_isobar() {
-            self.identity.record_response_headers(endpoint, &response.headers);
+            self.identity
+                .record_response_headers(endpoint, &response.headers);
         }
         Ok(response)
     }
@@ -460,7 +548,9 @@ impl RegionTransport for Link {
             // Reject responses of another content type, such as the login page of a proxy.
             let media = response.headers.get(http::header::CONTENT_TYPE);
             match media.filter(|media| *media != "application/octet-stream") {
-                Some(media) => Err(Failure::internal(format!("unexpected response of the type {media:?}"))),
+                Some(media) => Err(Failure::internal(format!(
+                    "unexpected response of the type {media:?}"
+                ))),
                 None => Ok(response.body),
             }
         })
@@ -478,13 +568,19 @@ impl RegionLink for Link {
             match self
                 .fetch_response_body_from_region(
                     tenant,
-                    &RegionRequest { path, is_path_optional: optional, ..RegionRequest::default() },
+                    &RegionRequest {
+                        path,
+                        is_path_optional: optional,
+                        ..RegionRequest::default()
+                    },
                 )
                 .await
             {
                 Err(failure) if failure.code == Code::NotFound => Ok(None),
                 // VictoriaMetrics returns "unsupported path requested" instead of 404.
-                Err(failure) if optional && failure.message.contains("unsupported path requested") => {
+                Err(failure)
+                    if optional && failure.message.contains("unsupported path requested") =>
+                {
                     Ok(None)
                 }
                 result => result.map(Some),
@@ -506,7 +602,10 @@ impl RegionLink for Link {
             is_uncounted: path.starts_with("/api/v1/region/silences"),
             method,
             path,
-            headers: vec![(http::header::CONTENT_TYPE, HeaderValue::from_static("application/json"))],
+            headers: vec![(
+                http::header::CONTENT_TYPE,
+                HeaderValue::from_static("application/json"),
+            )],
             body: body.into(),
             passes_rejections: true,
             all_tenants: tenancy.is_enabled && tenant.is_none(),
@@ -514,9 +613,14 @@ impl RegionLink for Link {
         };
 
         Box::pin(async move {
-            let outbound = self.send_to_region(tenant.unwrap_or(&tenancy.default), &request).await?;
+            let outbound = self
+                .send_to_region(tenant.unwrap_or(&tenancy.default), &request)
+                .await?;
             let mut response = http::Response::new(outbound.body);
-            *response.status_mut() = outbound.status.try_into().unwrap_or(http::StatusCode::BAD_GATEWAY);
+            *response.status_mut() = outbound
+                .status
+                .try_into()
+                .unwrap_or(http::StatusCode::BAD_GATEWAY);
             *response.headers_mut() = outbound.headers;
             Ok(response)
         })
@@ -537,12 +641,17 @@ impl RegionLink for Link {
                 Ok(response) => Err(self.failure_from_response(&response).message),
                 Err(failure) => Err(failure.message),
             };
-            (http_client::redact_url(self.config.endpoints[endpoint].expose()), outcome)
+            (
+                http_client::redact_url(self.config.endpoints[endpoint].expose()),
+                outcome,
+            )
         };
 
         Box::pin(async move {
-            let mut endpoints =
-                futures::future::join_all((0..self.config.endpoints.len()).map(probe_endpoint_status)).await;
+            let mut endpoints = futures::future::join_all(
+                (0..self.config.endpoints.len()).map(probe_endpoint_status),
+            )
+            .await;
             if let Err(error) = self.identity.ensure_region_maps_to_one_cluster() {
                 for (_, outcome) in endpoints.iter_mut().filter(|(_, outcome)| outcome.is_ok()) {
                     *outcome = Err(error.clone());
@@ -568,8 +677,10 @@ mod tests {
     #[test]
     fn merged_failures_keep_the_status_of_a_rejection() {
         let merge = |statuses: &[Option<u16>]| {
-            let failures =
-                statuses.iter().map(|&http_status| Failure { http_status, ..region_unavailable_error("x") });
+            let failures = statuses.iter().map(|&http_status| Failure {
+                http_status,
+                ..region_unavailable_error("x")
+            });
             merge_endpoint_failures(&Vec::from_iter(failures))
         };
         assert_eq!(merge(&[None, None]), region_unavailable_error("x; x"));

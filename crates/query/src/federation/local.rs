@@ -1,8 +1,8 @@
 //! Resolves region matchers in the selectors of operations that affect only the local cluster:
 //! deletions, rules and rule backfill.
 //!
-//! Stored series have no [`REGION_LABEL`], so storage would consider `__region__!="eu"` true in eu. Such matchers are
-//! resolved here.
+//! Stored series have no [`REGION_LABEL`], so storage would consider `__region__!="eu"` true in eu.
+//! Such matchers are resolved here.
 
 use model::{MatchOp, Matcher};
 use promql::ast::{Expr, ExprKind};
@@ -25,7 +25,10 @@ pub enum LocalRegion {
 impl LocalRegion {
     /// Removes the region matchers from a selector. Fails unless they select this cluster.
     pub fn strip_region_matchers(&self, matchers: &mut Vec<Matcher>) -> Result<(), QueryError> {
-        for matcher in matchers.iter().filter(|matcher| matcher.name() == REGION_LABEL) {
+        for matcher in matchers
+            .iter()
+            .filter(|matcher| matcher.name() == REGION_LABEL)
+        {
             let description = match self {
                 Self::Named(name) if matcher.matches(name) => continue,
                 Self::Unnamed if matcher.matches_empty() => continue,
@@ -50,8 +53,12 @@ impl LocalRegion {
         let mut pending = vec![expr];
         while let Some(expr) = pending.pop() {
             match &mut expr.kind {
-                ExprKind::Selector(selector) => self.strip_region_matchers(&mut selector.matchers)?,
-                ExprKind::Matrix(matrix) => self.strip_region_matchers(&mut matrix.selector.matchers)?,
+                ExprKind::Selector(selector) => {
+                    self.strip_region_matchers(&mut selector.matchers)?
+                }
+                ExprKind::Matrix(matrix) => {
+                    self.strip_region_matchers(&mut matrix.selector.matchers)?
+                }
                 ExprKind::Subquery(subquery) => pending.push(&mut subquery.expr),
                 ExprKind::Call(call) => pending.extend(&mut call.args),
                 ExprKind::Aggregate(aggregate) => {
@@ -72,7 +79,10 @@ mod tests {
 
     fn format_query_without_region_matchers(region: &LocalRegion, text: &str) -> Option<String> {
         let mut expr = promql::parse(text, &promql::ParseOptions::default()).unwrap();
-        region.strip_region_matchers_in_expr(&mut expr).ok().map(|()| promql::prettify(&expr))
+        region
+            .strip_region_matchers_in_expr(&mut expr)
+            .ok()
+            .map(|()| promql::prettify(&expr))
     }
 
     #[test]
@@ -89,15 +99,29 @@ mod tests {
             ("up{__region__=''}", None),
             ("up or max_over_time((up{__region__='us'})[5m:])", None),
         ] {
-            assert_eq!(format_query_without_region_matchers(&eu, text).as_deref(), expected, "{text}");
+            assert_eq!(
+                format_query_without_region_matchers(&eu, text).as_deref(),
+                expected,
+                "{text}"
+            );
         }
 
         assert_eq!(
-            format_query_without_region_matchers(&LocalRegion::Unnamed, "up{__region__!='us'}").as_deref(),
+            format_query_without_region_matchers(&LocalRegion::Unnamed, "up{__region__!='us'}")
+                .as_deref(),
             Some("up")
         );
-        assert_eq!(format_query_without_region_matchers(&LocalRegion::Unnamed, "up{__region__='us'}"), None);
-        assert_eq!(format_query_without_region_matchers(&LocalRegion::Unknown, "up{__region__!='us'}"), None);
-        assert_eq!(format_query_without_region_matchers(&LocalRegion::Unknown, "up").as_deref(), Some("up"));
+        assert_eq!(
+            format_query_without_region_matchers(&LocalRegion::Unnamed, "up{__region__='us'}"),
+            None
+        );
+        assert_eq!(
+            format_query_without_region_matchers(&LocalRegion::Unknown, "up{__region__!='us'}"),
+            None
+        );
+        assert_eq!(
+            format_query_without_region_matchers(&LocalRegion::Unknown, "up").as_deref(),
+            Some("up")
+        );
     }
 }

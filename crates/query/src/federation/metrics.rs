@@ -8,18 +8,30 @@ type Label = [(&'static str, String); 1];
 
 const COUNTERS: [(&str, &str); 7] = [
     ("isobar_region_requests", "Requests to a region"),
-    ("isobar_region_failures", "Requests for which a region was not available or returned an error"),
+    (
+        "isobar_region_failures",
+        "Requests for which a region was not available or returned an error",
+    ),
     (
         "isobar_region_hedges",
         "Requests that were hedged to another endpoint of a region because one did not respond",
     ),
-    ("isobar_region_sent_bytes", "Bytes of request bodies sent to a region"),
-    ("isobar_region_received_bytes", "Bytes of response bodies received from a region"),
+    (
+        "isobar_region_sent_bytes",
+        "Bytes of request bodies sent to a region",
+    ),
+    (
+        "isobar_region_received_bytes",
+        "Bytes of response bodies received from a region",
+    ),
     (
         "isobar_region_pushdown_fallbacks",
         "Query parts that a region could not evaluate, so that its raw series were fetched",
     ),
-    ("isobar_region_replica_failures", "Reads of a Prometheus pair that went on without one of its replicas"),
+    (
+        "isobar_region_replica_failures",
+        "Reads of a Prometheus pair that went on without one of its replicas",
+    ),
 ];
 
 /// The request, failure and traffic counters of one region.
@@ -51,9 +63,27 @@ impl Metrics {
     }
 
     pub(super) fn counters_for_region(&self, region: &str) -> RegionCounters {
-        let [requests, failures, hedges, sent, received, fallbacks, replica_failures] =
-            self.0.each_ref().map(|family| family.get_or_create(&region_label_set(region)).clone());
-        RegionCounters { requests, failures, hedges, sent, received, fallbacks, replica_failures }
+        let [
+            requests,
+            failures,
+            hedges,
+            sent,
+            received,
+            fallbacks,
+            replica_failures,
+        ] = self
+            .0
+            .each_ref()
+            .map(|family| family.get_or_create(&region_label_set(region)).clone());
+        RegionCounters {
+            requests,
+            failures,
+            hedges,
+            sent,
+            received,
+            fallbacks,
+            replica_failures,
+        }
     }
 
     pub(super) fn remove_region_counters(&self, region: &str) {

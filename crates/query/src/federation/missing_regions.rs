@@ -15,13 +15,16 @@ const MAX_WARNINGS: (usize, usize) = (20, 500);
 pub(super) const PROMQL_INFO: &str = "PromQL info:";
 pub(super) const PROMQL_WARNING: &str = "PromQL warning:";
 /// The prefix of the warning that not all replicas of a Prometheus HA pair could be read.
-pub(super) const REPLICA_NOT_READ: &str = "a replica was not read, so gaps in the others are not filled";
+pub(super) const REPLICA_NOT_READ: &str =
+    "a replica was not read, so gaps in the others are not filled";
 
 /// Whether a region's `warning` may mean that its result lacks data. PromQL annotations do not, nor
 /// does a missing replica, because one replica of an HA pair has all current data. A nested
 /// frontend prepends a region name, so the prefixes are matched anywhere in the text.
 fn indicates_partial_result(warning: &str) -> bool {
-    ![PROMQL_INFO, PROMQL_WARNING, REPLICA_NOT_READ].iter().any(|harmless| warning.contains(harmless))
+    ![PROMQL_INFO, PROMQL_WARNING, REPLICA_NOT_READ]
+        .iter()
+        .any(|harmless| warning.contains(harmless))
 }
 
 /// The deduplicated warnings of regions, and the number of bytes read from third-party stores.
@@ -37,7 +40,9 @@ impl Warnings {
     pub fn add_warning(&self, text: &str) {
         let mut texts = self.texts.lock();
         if texts.len() < MAX_WARNINGS.0 {
-            texts.insert(model::text::first_chars(text, MAX_WARNINGS.1).replace(char::is_control, " "));
+            texts.insert(
+                model::text::first_chars(text, MAX_WARNINGS.1).replace(char::is_control, " "),
+            );
         }
     }
 
@@ -60,8 +65,8 @@ impl Warnings {
         response.extend_from_slice(&self.store_bytes.load(Ordering::Relaxed).to_le_bytes());
     }
 
-    /// Removes the trailer written by [`Self::append_warnings_trailer`]. Returns the warnings, one per
-    /// line, and the number of bytes read from third-party stores.
+    /// Removes the trailer written by [`Self::append_warnings_trailer`]. Returns the warnings, one
+    /// per line, and the number of bytes read from third-party stores.
     pub(crate) fn split_off_warnings_trailer(response: &mut Vec<u8>) -> Option<(String, u64)> {
         let (rest, store_bytes) = response.split_last_chunk()?;
         let store_bytes = u64::from_le_bytes(*store_bytes);
@@ -92,7 +97,10 @@ impl MissingRegions {
     /// Creates an empty record of missing regions. With `is_partial_response_requested`, the
     /// response may lack any region, even a required one.
     pub fn new(is_partial_response_requested: bool) -> Self {
-        Self { is_partial_response_requested, ..Self::default() }
+        Self {
+            is_partial_response_requested,
+            ..Self::default()
+        }
     }
 
     /// Makes the query also record in `provenance` which regions its data comes from.
@@ -105,7 +113,10 @@ impl MissingRegions {
     /// waits only briefly for them.
     #[must_use]
     pub fn with_regions_not_needed_for_result(self, dispensable: BTreeSet<String>) -> Self {
-        Self { dispensable, ..self }
+        Self {
+            dispensable,
+            ..self
+        }
     }
 
     /// Whether the query's result is complete without `region`, so that it is waited for only
@@ -147,7 +158,12 @@ impl MissingRegions {
 
     /// Returns a message for each missing region, followed by the warnings of the other regions.
     pub fn warning_messages(&self) -> Vec<String> {
-        self.reasons.lock().values().cloned().chain(self.warnings.sorted_warnings()).collect()
+        self.reasons
+            .lock()
+            .values()
+            .cloned()
+            .chain(self.warnings.sorted_warnings())
+            .collect()
     }
 }
 
@@ -160,7 +176,10 @@ mod tests {
         let missing = MissingRegions::default();
         missing.record_region_warnings("healthy", "");
         missing.record_region_warnings("pair", &format!("{REPLICA_NOT_READ}: connection refused"));
-        missing.record_region_warnings("nested", "region eu: PromQL info: metric might not be a counter");
+        missing.record_region_warnings(
+            "nested",
+            "region eu: PromQL info: metric might not be a counter",
+        );
         missing.record_region_warnings(
             "thanos",
             "PromQL info: metric might not be a counter\nreceive series from store: EOF",

@@ -28,7 +28,10 @@ impl Provenance {
     /// Creates an empty record of the regions that contribute data to a rule evaluated in
     /// `own_region`.
     pub fn new(own_region: Option<String>) -> Self {
-        Self { own_region, ..Self::default() }
+        Self {
+            own_region,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn is_own_region(&self, region: &str) -> bool {
@@ -49,8 +52,16 @@ impl Provenance {
         let sources = self.sources.lock();
         let mut regions = sources.with_data.clone();
         if let Some(gaps) = sources.recorded {
-            let unseen: Vec<&String> = gaps.in_all_newest.filter_region_names(all_regions).collect();
-            regions.extend(all_regions.iter().filter(|name| !unseen.contains(name)).cloned());
+            let unseen: Vec<&String> = gaps
+                .in_all_newest
+                .filter_region_names(all_regions)
+                .collect();
+            regions.extend(
+                all_regions
+                    .iter()
+                    .filter(|name| !unseen.contains(name))
+                    .cloned(),
+            );
         }
         regions
     }
@@ -58,9 +69,14 @@ impl Provenance {
     /// Returns two subsets of `all_regions`, based on the samples of global recording rules that
     /// the query read: the regions whose data was missing from the newest of those samples, and the
     /// regions whose data was missing from the newest or from many older ones.
-    pub fn regions_missing_from_rule_samples(&self, all_regions: &[String]) -> [BTreeSet<String>; 2] {
+    pub fn regions_missing_from_rule_samples(
+        &self,
+        all_regions: &[String],
+    ) -> [BTreeSet<String>; 2] {
         let recorded = self.sources.lock().recorded;
-        let masks = recorded.map(|gaps| [gaps.in_some_newest, gaps.in_many]).unwrap_or_default();
+        let masks = recorded
+            .map(|gaps| [gaps.in_some_newest, gaps.in_many])
+            .unwrap_or_default();
         masks.map(|mask| mask.filter_region_names(all_regions).cloned().collect())
     }
 }

@@ -31,9 +31,14 @@ impl<S> RegionLabelledSource<S> {
         &self,
         request: &SelectRequest,
     ) -> Result<Option<SelectRequest>, Failure> {
-        let Some((name, value)) = &self.label else { return Ok(Some(request.clone())) };
-        let (label_matchers, mut matchers): (Vec<Matcher>, Vec<Matcher>) =
-            request.matchers.iter().cloned().partition(|matcher| matcher.name() == name);
+        let Some((name, value)) = &self.label else {
+            return Ok(Some(request.clone()));
+        };
+        let (label_matchers, mut matchers): (Vec<Matcher>, Vec<Matcher>) = request
+            .matchers
+            .iter()
+            .cloned()
+            .partition(|matcher| matcher.name() == name);
         if global_series::selects_only_global_rule_series(&label_matchers) {
             matchers.push(Matcher::equal(SCOPE_LABEL, GLOBAL));
         } else if !label_matchers.iter().all(|matcher| matcher.matches(value)) {
@@ -44,10 +49,15 @@ impl<S> RegionLabelledSource<S> {
             let match_all = Matcher::new(model::METRIC_NAME, MatchOp::NotEqual, "");
             matchers.push(match_all.map_err(|error| Failure::internal(error.to_string()))?);
         }
-        if !label_matchers.is_empty() && !global_series::selects_only_global_rule_series(&label_matchers) {
+        if !label_matchers.is_empty()
+            && !global_series::selects_only_global_rule_series(&label_matchers)
+        {
             matchers.extend(matcher_excluding_global_rule_series());
         }
-        Ok(Some(SelectRequest { matchers, ..request.clone() }))
+        Ok(Some(SelectRequest {
+            matchers,
+            ..request.clone()
+        }))
     }
 
     fn apply_region_label(&self, labels: &Labels) -> Labels {
@@ -75,13 +85,18 @@ impl<T: SeriesSource> RegionLabelledSource<Box<T>> {
     ) -> Result<Partial, Failure> {
         if self.label.is_some()
             && store.is_none_or(Store::is_isobar)
-            && let Some(rejection) =
-                global_series::reject_pushdown_over_global_rule_series(parts, &*self.source, context)?
+            && let Some(rejection) = global_series::reject_pushdown_over_global_rule_series(
+                parts,
+                &*self.source,
+                context,
+            )?
         {
             return Ok(rejection);
         }
         let delegate = |part: &Part| {
-            store.map_or(Ok(None), |store| store.push_down_aggregation(part, self.label.as_ref(), context))
+            store.map_or(Ok(None), |store| {
+                store.push_down_aggregation(part, self.label.as_ref(), context)
+            })
         };
         evaluate_subexpressions_with_external_aggregation(parts, self, context, order, &delegate)
     }
@@ -115,7 +130,10 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
 
     fn try_for_each_shard(&self, work: &ShardWork<'_>) -> bool {
         self.source.try_for_each_shard(&|shard, more_threads| {
-            work(&RegionLabelledSource::new(shard, self.label.clone()), more_threads)
+            work(
+                &RegionLabelledSource::new(shard, self.label.clone()),
+                more_threads,
+            )
         })
     }
 
@@ -139,14 +157,19 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         let series = inner_request
             .map(|request| self.source.select_with_projection(&request, projection))
             .transpose()?;
-        Ok(Box::new(LabelledIter { source: self, series }))
+        Ok(Box::new(LabelledIter {
+            source: self,
+            series,
+        }))
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
         if self.label.is_none() {
             return self.source.series(request, limit);
         }
-        let Some(request) = self.without_region_label_matchers(request)? else { return Ok(Vec::new()) };
+        let Some(request) = self.without_region_label_matchers(request)? else {
+            return Ok(Vec::new());
+        };
         Ok(self
             .source
             .series(&request, limit)?
@@ -156,7 +179,9 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        let Some(request) = self.without_region_label_matchers(request)? else { return Ok(Vec::new()) };
+        let Some(request) = self.without_region_label_matchers(request)? else {
+            return Ok(Vec::new());
+        };
         let mut names = self.source.label_names(&request, limit)?;
         if let Some((name, _)) = &self.label
             && !names.is_empty()
@@ -175,7 +200,9 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         name: &str,
         limit: usize,
     ) -> Result<Vec<String>, Failure> {
-        let Some(inner_request) = self.without_region_label_matchers(request)? else { return Ok(Vec::new()) };
+        let Some(inner_request) = self.without_region_label_matchers(request)? else {
+            return Ok(Vec::new());
+        };
         match &self.label {
             Some((added_name, value)) if added_name == name => {
                 let has_series = !global_series::selects_only_global_rule_series(&request.matchers)
@@ -186,20 +213,32 @@ impl<S: Deref<Target: SeriesSource> + Send + Sync> SeriesSource for RegionLabell
         }
     }
 
-    fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
+    fn compute_label_digest(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<model::digest::Digest, Failure> {
         self.source.compute_label_digest(request)
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let Some(request) = self.without_region_label_matchers(request)? else { return Ok(Vec::new()) };
+        let Some(request) = self.without_region_label_matchers(request)? else {
+            return Ok(Vec::new());
+        };
         let exemplars = self.source.exemplars(&request)?;
         Ok(exemplars
             .into_iter()
-            .map(|series| SeriesExemplars { labels: self.apply_region_label(&series.labels), ..series })
+            .map(|series| SeriesExemplars {
+                labels: self.apply_region_label(&series.labels),
+                ..series
+            })
             .collect())
     }
 
-    fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
+    fn metadata(
+        &self,
+        tenant: &TenantId,
+        family: Option<&str>,
+    ) -> Result<Vec<MetricMetadata>, Failure> {
         self.source.metadata(tenant, family)
     }
 }
@@ -215,12 +254,18 @@ mod tests {
     fn region_label_appears_in_selects_and_lookups() {
         let mut memory = MemorySource::new();
         for job in ["a", "b"] {
-            memory.push(&Labels::from_pairs([("__name__", "x"), ("job", job)]).unwrap(), 5, 1.0);
+            memory.push(
+                &Labels::from_pairs([("__name__", "x"), ("job", job)]).unwrap(),
+                5,
+                1.0,
+            );
         }
         let source = RegionLabelledSource::new(&memory, Some(("__region__".into(), "eu".into())));
 
         let assert_selected_jobs = |selector: &[(&str, MatchOp, &str)], jobs: &[&str]| {
-            let matchers = selector.iter().map(|(name, op, value)| Matcher::new(*name, *op, *value).unwrap());
+            let matchers = selector
+                .iter()
+                .map(|(name, op, value)| Matcher::new(*name, *op, *value).unwrap());
             let request = SelectRequest {
                 tenant: TenantId::anonymous(),
                 matchers: matchers.collect(),
@@ -242,19 +287,34 @@ mod tests {
             let regions = source.label_values(&request, "__region__", 0).unwrap();
             assert_eq!(regions.len(), usize::from(!jobs.is_empty()), "{selector:?}");
             let names = source.label_names(&request, 0).unwrap();
-            assert_eq!(names.first().map(String::as_str), (!jobs.is_empty()).then_some("__name__"));
+            assert_eq!(
+                names.first().map(String::as_str),
+                (!jobs.is_empty()).then_some("__name__")
+            );
         };
 
         assert_selected_jobs(&[("__name__", MatchOp::Equal, "x")], &["a", "b"]);
         assert_selected_jobs(&[("__region__", MatchOp::Equal, "eu")], &["a", "b"]);
         assert_selected_jobs(
-            &[("__region__", MatchOp::Regex, "e.|us"), ("job", MatchOp::Equal, "b")],
+            &[
+                ("__region__", MatchOp::Regex, "e.|us"),
+                ("job", MatchOp::Equal, "b"),
+            ],
             &["b"],
         );
         assert_selected_jobs(
-            &[("__name__", MatchOp::Equal, "x"), ("__region__", MatchOp::NotEqual, "eu")],
+            &[
+                ("__name__", MatchOp::Equal, "x"),
+                ("__region__", MatchOp::NotEqual, "eu"),
+            ],
             &[],
         );
-        assert_selected_jobs(&[("__name__", MatchOp::Equal, "x"), ("__region__", MatchOp::Equal, "")], &[]);
+        assert_selected_jobs(
+            &[
+                ("__name__", MatchOp::Equal, "x"),
+                ("__region__", MatchOp::Equal, ""),
+            ],
+            &[],
+        );
     }
 }

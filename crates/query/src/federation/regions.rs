@@ -63,7 +63,10 @@ impl Regions {
             },
             // Disable the active query log here: only the frontend that received the query writes
             // that file.
-            query_config: crate::Config { active_file: None, ..query_config.clone() },
+            query_config: crate::Config {
+                active_file: None,
+                ..query_config.clone()
+            },
             metrics: Metrics::register(registry),
         }
     }
@@ -76,37 +79,58 @@ impl Regions {
     /// Replaces the configured regions, reusing those whose configuration is unchanged.
     pub fn apply_region_configs(&self, configs: &[RegionConfig]) {
         let mut configured = self.configured.lock();
-        if configs.iter().eq(configured.iter().map(|(config, _)| config)) {
+        if configs
+            .iter()
+            .eq(configured.iter().map(|(config, _)| config))
+        {
             return;
         }
 
-        for (removed, _) in configured.iter().filter(|(config, _)| !configs.contains(config)) {
+        for (removed, _) in configured
+            .iter()
+            .filter(|(config, _)| !configs.contains(config))
+        {
             self.metrics.remove_region_counters(&removed.name);
             RegionIdentity::unregister_region(&self.link_context.identities, &removed.name);
         }
 
         let get_or_build = |config: &RegionConfig| {
             let existing = configured.iter().find(|(existing, _)| existing == config);
-            let region = existing.map_or_else(|| self.build_region(config), |(_, region)| region.clone());
+            let region =
+                existing.map_or_else(|| self.build_region(config), |(_, region)| region.clone());
             let same_label = configs
                 .iter()
                 .filter(|other| other.kind != StoreKind::Federation && other.label == config.label);
             (
                 config.clone(),
-                Region { has_replicas: !region.is_federation && same_label.count() > 1, ..region },
+                Region {
+                    has_replicas: !region.is_federation && same_label.count() > 1,
+                    ..region
+                },
             )
         };
         *configured = configs.iter().map(get_or_build).collect();
-        self.reader.set_regions(configured.iter().map(|(_, region)| region.clone()).collect());
+        self.reader.set_regions(
+            configured
+                .iter()
+                .map(|(_, region)| region.clone())
+                .collect(),
+        );
     }
 
     fn build_region(&self, config: &RegionConfig) -> Region {
         let counters = self.metrics.counters_for_region(&config.name);
         let link = Link::new(config, &self.link_context, counters);
-        let store = Arc::new(Store::new(Arc::clone(&link), self.build_ha_replica_connections(&link)));
+        let store = Arc::new(Store::new(
+            Arc::clone(&link),
+            self.build_ha_replica_connections(&link),
+        ));
         let raw = self.build_third_party_region(Arc::clone(&store));
         let transport: Arc<dyn RegionTransport> = match config.kind.is_isobar() {
-            true => Arc::new(VersionFallback { link: Arc::clone(&link), raw }),
+            true => Arc::new(VersionFallback {
+                link: Arc::clone(&link),
+                raw,
+            }),
             false => Arc::new(raw),
         };
 
@@ -123,15 +147,21 @@ impl Regions {
             link.counters.failures.clone(),
         );
 
-        let digest_max_age = Some(config.digest_max_age).filter(|digest_max_age| !digest_max_age.is_zero());
+        let digest_max_age =
+            Some(config.digest_max_age).filter(|digest_max_age| !digest_max_age.is_zero());
         Region {
             name: config.name.clone(),
             label: config.label.clone(),
             has_replicas: false,
             is_federation: config.kind == StoreKind::Federation,
             is_isobar: config.kind.is_isobar(),
-            digests: digest_max_age
-                .map(|age| Digests::new(age, Arc::clone(&transport), Arc::clone(&self.link_context.clock))),
+            digests: digest_max_age.map(|age| {
+                Digests::new(
+                    age,
+                    Arc::clone(&transport),
+                    Arc::clone(&self.link_context.clock),
+                )
+            }),
             required: config.required,
             has_credentials: config.has_credentials(),
             trust_silences: config.trust_silences,
@@ -151,24 +181,44 @@ impl Regions {
         // The connections to the two Prometheus replicas get their own, throwaway identity records
         // and failure counters. The region's `Store` already checks the identity of the HA pair as
         // a whole, and counts a failure only if no replica responds.
-        let context = LinkContext { identities: Identities::default(), ..self.link_context.clone() };
-        let counters = RegionCounters { failures: Counter::default(), ..region.counters.clone() };
+        let context = LinkContext {
+            identities: Identities::default(),
+            ..self.link_context.clone()
+        };
+        let counters = RegionCounters {
+            failures: Counter::default(),
+            ..region.counters.clone()
+        };
 
-        let replicas = region.config.endpoints.iter().zip(1..).map(|(endpoint, number)| RegionConfig {
-            name: format!("{} (replica {number})", region.region_name()),
-            endpoints: vec![endpoint.clone()],
-            ..region.config.clone()
-        });
-        replicas.map(|config| Link::new(&config, &context, counters.clone())).collect()
+        let replicas = region
+            .config
+            .endpoints
+            .iter()
+            .zip(1..)
+            .map(|(endpoint, number)| RegionConfig {
+                name: format!("{} (replica {number})", region.region_name()),
+                endpoints: vec![endpoint.clone()],
+                ..region.config.clone()
+            });
+        replicas
+            .map(|config| Link::new(&config, &context, counters.clone()))
+            .collect()
     }
 
     fn build_third_party_region(&self, store: Arc<Store>) -> ForeignRegion {
-        let reader = Arc::new(super::foreign::StoreReader { store: Arc::clone(&store) });
+        let reader = Arc::new(super::foreign::StoreReader {
+            store: Arc::clone(&store),
+        });
         // This inner query frontend, which evaluates the third-party store's raw series, gets a
         // throwaway metrics registry, because the outer frontend already counts the query.
         let clock = Arc::clone(&self.link_context.clock);
         ForeignRegion {
-            frontend: Frontend::new(reader, self.query_config.clone(), clock, &mut Registry::default()),
+            frontend: Frontend::new(
+                reader,
+                self.query_config.clone(),
+                clock,
+                &mut Registry::default(),
+            ),
             store,
         }
     }

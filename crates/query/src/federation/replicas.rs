@@ -1,4 +1,5 @@
-//! Merges the samples that two replicas have of one series: the servers of an HA pair, or a region and its `copies_of`.
+//! Merges the samples that two replicas have of one series: the servers of an HA pair, or a region
+//! and its `copies_of`.
 //!
 //! Replicas scrape at different times and by different clocks, so interleaving their samples would
 //! double them and make counters fall. The preferred replica's samples are kept, and the other
@@ -22,7 +23,8 @@ const ROUNDING_TOLERANCE: f64 = 1e-11;
 
 /// Adds the samples of the replica `other` where the series `preferred` has gaps.
 pub(crate) fn merge_replica_samples(preferred: &mut SeriesData, mut other: SeriesData) {
-    let lacks_regions = RecordedGaps::from_series(preferred).is_some_and(|gaps| !gaps.in_any.is_empty());
+    let lacks_regions =
+        RecordedGaps::from_series(preferred).is_some_and(|gaps| !gaps.in_any.is_empty());
     if lacks_regions || model::scope::has_global_rule_scope_label(&preferred.labels) {
         // Each region evaluates a global rule at the same times, so for each time the sample that
         // was computed from more regions is kept.
@@ -42,17 +44,26 @@ pub(crate) fn merge_replica_samples(preferred: &mut SeriesData, mut other: Serie
     // edge of a short range does not look like a gap.
     let other_has_rate =
         count_non_stale_samples(&other) == other.timestamps.len() && other.timestamps.len() > 1;
-    *preferred = if other_has_rate && count_non_stale_samples(&merged) < 2 { other } else { merged };
+    *preferred = if other_has_rate && count_non_stale_samples(&merged) < 2 {
+        other
+    } else {
+        merged
+    };
 }
 
 /// Returns the number of samples in `data` that are not staleness markers.
 fn count_non_stale_samples(data: &SeriesData) -> usize {
-    (0..data.timestamps.len()).filter(|index| !is_staleness_marker_at_position(data, *index)).count()
+    (0..data.timestamps.len())
+        .filter(|index| !is_staleness_marker_at_position(data, *index))
+        .count()
 }
 
 /// Fills the gaps of `preferred` with samples of `other`. If the series is a counter, samples that
 /// would be out of order by value are left out.
-fn fill_gaps_without_false_counter_resets(preferred: &SeriesData, other: &SeriesData) -> SeriesData {
+fn fill_gaps_without_false_counter_resets(
+    preferred: &SeriesData,
+    other: &SeriesData,
+) -> SeriesData {
     let merged = fill_gaps_from_replica_without_counter_reset_check(preferred, other);
     if merged.timestamps == preferred.timestamps && merged.values == preferred.values {
         return merged;
@@ -66,15 +77,17 @@ fn fill_gaps_without_false_counter_resets(preferred: &SeriesData, other: &Series
         CounterMatch::Different => {
             // The replicas scraped different counters, so values of `other` inside a gap would show
             // as a jump and a reset. Use only those outside the time span of `preferred`.
-            let span = preferred.timestamps[0]..=preferred.timestamps[preferred.timestamps.len() - 1];
-            let outside =
-                (0..other.timestamps.len()).filter(|index| !span.contains(&other.timestamps[*index]));
+            let span =
+                preferred.timestamps[0]..=preferred.timestamps[preferred.timestamps.len() - 1];
+            let outside = (0..other.timestamps.len())
+                .filter(|index| !span.contains(&other.timestamps[*index]));
             fill_gaps_from_other_replica(preferred, &copy_samples_at_positions(other, outside))
         }
     };
 
     let is_in_order = |index: &usize| {
-        !preferred_counter.is_out_of_order_by_counter_value(&other_counter, merged.timestamps[*index])
+        !preferred_counter
+            .is_out_of_order_by_counter_value(&other_counter, merged.timestamps[*index])
     };
     copy_samples_at_positions(&merged, (0..merged.timestamps.len()).filter(is_in_order))
 }
@@ -83,10 +96,14 @@ fn fill_gaps_without_false_counter_resets(preferred: &SeriesData, other: &Series
 /// rounding. An idle counter would otherwise decrease where the two replicas meet.
 fn remove_rounding_differences_between_replicas(preferred: &SeriesData, other: &mut SeriesData) {
     for (timestamp, value) in other.timestamps.iter().zip(&mut other.values) {
-        let next = preferred.timestamps.partition_point(|candidate| candidate < timestamp);
-        let neighbours = &preferred.values[next.saturating_sub(1)..preferred.values.len().min(next + 1)];
+        let next = preferred
+            .timestamps
+            .partition_point(|candidate| candidate < timestamp);
+        let neighbours =
+            &preferred.values[next.saturating_sub(1)..preferred.values.len().min(next + 1)];
         let is_close = |candidate: &&f64| {
-            candidate.is_finite() && (**candidate - *value).abs() <= candidate.abs() * ROUNDING_TOLERANCE
+            candidate.is_finite()
+                && (**candidate - *value).abs() <= candidate.abs() * ROUNDING_TOLERANCE
         };
         if !neighbours.contains(value)
             && let Some(candidate) = neighbours.iter().find(is_close)
@@ -109,12 +126,21 @@ mod tests {
 
     /// Returns scrapes 0 to 99 except those in `gap`, with timestamps `offset` ms after each full
     /// interval.
-    fn build_scraped_series_with_gap(offset: i64, gap: Range<i64>, value: impl Fn(i64) -> f64) -> SeriesData {
-        let timestamps: Vec<i64> =
-            (0..100).filter(|n| !gap.contains(n)).map(|n| n * INTERVAL + offset).collect();
+    fn build_scraped_series_with_gap(
+        offset: i64,
+        gap: Range<i64>,
+        value: impl Fn(i64) -> f64,
+    ) -> SeriesData {
+        let timestamps: Vec<i64> = (0..100)
+            .filter(|n| !gap.contains(n))
+            .map(|n| n * INTERVAL + offset)
+            .collect();
         SeriesData {
             labels: Labels::from_pairs([("__name__", "orders_total")]).unwrap(),
-            values: timestamps.iter().map(|timestamp| value(*timestamp)).collect(),
+            values: timestamps
+                .iter()
+                .map(|timestamp| value(*timestamp))
+                .collect(),
             timestamps,
             ..SeriesData::default()
         }
@@ -130,8 +156,9 @@ mod tests {
         for offset in (0..INTERVAL).step_by(1_000) {
             for skew in [-20_000, -7_000, -2_000, 0, 2_000, 7_000, 20_000] {
                 for gap in [0..0, 0..30, 40..60, 70..100] {
-                    let preferred =
-                        build_scraped_series_with_gap(0, gap.clone(), |timestamp| 1e6 + timestamp as f64);
+                    let preferred = build_scraped_series_with_gap(0, gap.clone(), |timestamp| {
+                        1e6 + timestamp as f64
+                    });
                     let other = build_scraped_series_with_gap(offset, 32..38, |timestamp| {
                         1e6 + (timestamp + skew) as f64
                     });
@@ -165,8 +192,9 @@ mod tests {
 
     #[test]
     fn gap_is_not_filled_from_a_replica_that_scraped_a_different_counter() {
-        let restarted =
-            build_scraped_series_with_gap(0, 40..60, |timestamp| (timestamp % (60 * INTERVAL)) as f64);
+        let restarted = build_scraped_series_with_gap(0, 40..60, |timestamp| {
+            (timestamp % (60 * INTERVAL)) as f64
+        });
         let merged = merge_series_of_two_replicas(
             restarted.clone(),
             build_scraped_series_with_gap(1_000, 0..0, |timestamp| 1e9 + timestamp as f64),
@@ -207,7 +235,9 @@ mod tests {
             data
         };
         let count_stale_markers = |data: SeriesData| {
-            (0..data.timestamps.len()).filter(|index| is_staleness_marker_at_position(&data, *index)).count()
+            (0..data.timestamps.len())
+                .filter(|index| is_staleness_marker_at_position(&data, *index))
+                .count()
         };
 
         assert_eq!(
@@ -224,6 +254,9 @@ mod tests {
             )),
             0
         );
-        assert_eq!(count_stale_markers(merge_series_of_two_replicas(ending(0), ending(1_000))), 1);
+        assert_eq!(
+            count_stale_markers(merge_series_of_two_replicas(ending(0), ending(1_000))),
+            1
+        );
     }
 }

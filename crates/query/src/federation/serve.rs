@@ -1,6 +1,8 @@
-//! The region's side of a multi-region query: evaluates fragments and lookups over all shards of this cluster.
+//! The region's side of a multi-region query: evaluates fragments and lookups over all shards of
+//! this cluster.
 //!
-//! The results of the nodes are merged here, so a region's response is as large as that of one node.
+//! The results of the nodes are merged here, so a region's response is as large as that of one
+//! node.
 
 use std::sync::Arc;
 
@@ -28,10 +30,15 @@ impl Frontend {
         warnings: &Warnings,
         memory: ResultMemory,
     ) -> Result<Vec<u8>, QueryError> {
-        let options = Options { memory, ..Options::for_tenant(tenant) };
+        let options = Options {
+            memory,
+            ..Options::for_tenant(tenant)
+        };
         let run = async {
             if let Some((&LOOKUP_TAG, rest)) = request.split_first() {
-                return self.serve_federated_metadata_lookup(options, Lookup::decode(rest)?, warnings).await;
+                return self
+                    .serve_federated_metadata_lookup(options, Lookup::decode(rest)?, warnings)
+                    .await;
             }
             let fragment = Fragment::decode(request)?;
             self.frontend_for_peer_query(fragment.is_rule)
@@ -47,15 +54,28 @@ impl Frontend {
         fragment: Fragment,
         warnings: &Warnings,
     ) -> Result<Vec<u8>, QueryError> {
-        let options =
-            Options { timeout: Some(fragment.deadline), read_level: fragment.read_level, ..options };
-        let text =
-            fragment.parts.iter().map(engine::distribute::Part::promql_text).collect::<Vec<_>>().join("; ");
-        for expr in fragment.parts.iter().filter_map(|part| self.parse_expr(part.promql_text()).ok()) {
+        let options = Options {
+            timeout: Some(fragment.deadline),
+            read_level: fragment.read_level,
+            ..options
+        };
+        let text = fragment
+            .parts
+            .iter()
+            .map(engine::distribute::Part::promql_text)
+            .collect::<Vec<_>>()
+            .join("; ");
+        for expr in fragment
+            .parts
+            .iter()
+            .filter_map(|part| self.parse_expr(part.promql_text()).ok())
+        {
             self.record_metrics_read_by_expr(&options.tenant, &expr);
         }
 
-        let mut call = self.begin_query_tracking("region", text, &options).mark_as_remote_query_fragment();
+        let mut call = self
+            .begin_query_tracking("region", text, &options)
+            .mark_as_remote_query_fragment();
         loop {
             let result = call
                 .run_cancellable_query_attempt(
@@ -77,12 +97,17 @@ impl Frontend {
         let mut context = fragment.eval_context(Arc::clone(&call.budget));
         context.tenant = call.tenant.clone();
         let parts: Arc<[_]> = fragment.parts.as_slice().into();
-        let request = FanOutRequest::Parts { parts: Arc::clone(&parts), context: context.clone() };
+        let request = FanOutRequest::Parts {
+            parts: Arc::clone(&parts),
+            context: context.clone(),
+        };
 
         let responses = loop {
-            let (groups, fan_out) = self.fan_out_to_all_shards(call, &fragment.extra_label, warnings)?;
-            if let Some(responses) =
-                fan_out.fan_out_and_collect_responses(&request, groups, &mut Default::default()).await?
+            let (groups, fan_out) =
+                self.fan_out_to_all_shards(call, &fragment.extra_label, warnings)?;
+            if let Some(responses) = fan_out
+                .fan_out_and_collect_responses(&request, groups, &mut Default::default())
+                .await?
             {
                 break responses;
             }
@@ -91,12 +116,20 @@ impl Frontend {
         // Take a concurrency permit from the separate pool for query fragments, because the
         // requesting frontend's queries may hold all query permits while they wait for this
         // response.
-        let permit = self.query_fragment_permit_pool().acquire_permit(&call.tenant, call.deadline).await?;
+        let permit = self
+            .query_fragment_permit_pool()
+            .acquire_permit(&call.tenant, call.deadline)
+            .await?;
         let account = Arc::clone(&call.account);
         let work = move || {
-            let mut merged = merge_partial_query_results(&parts, responses, &context, &context.budget)?;
+            let mut merged =
+                merge_partial_query_results(&parts, responses, &context, &context.budget)?;
             merged.set_samples_per_step(
-                context.step_counts.as_deref().map(StepCounts::sample_counts_by_step).unwrap_or_default(),
+                context
+                    .step_counts
+                    .as_deref()
+                    .map(StepCounts::sample_counts_by_step)
+                    .unwrap_or_default(),
             );
             account.reserve_memory_for_result_encoding(context.budget.used_bytes())?;
             Ok(merged.encode())
@@ -112,11 +145,27 @@ impl Frontend {
         lookup: Lookup,
         warnings: &Warnings,
     ) -> Result<Vec<u8>, QueryError> {
-        let Lookup { request: lookup_request, read_level, deadline, selectors, range, limit, label, .. } =
-            lookup;
-        let options = Options { timeout: Some(deadline), read_level, ..options };
+        let Lookup {
+            request: lookup_request,
+            read_level,
+            deadline,
+            selectors,
+            range,
+            limit,
+            label,
+            ..
+        } = lookup;
+        let options = Options {
+            timeout: Some(deadline),
+            read_level,
+            ..options
+        };
         let mut call = self
-            .begin_query_tracking("region", crate::frontend::format_selectors(&selectors), &options)
+            .begin_query_tracking(
+                "region",
+                crate::frontend::format_selectors(&selectors),
+                &options,
+            )
             .mark_as_remote_query_fragment();
 
         loop {
@@ -133,7 +182,10 @@ impl Frontend {
                         )
                         .await?;
                     match (found, &lookup_request) {
-                        (Some(LookupResponse::Digest(digest)), LookupRequest::Digest(known_hashes)) => {
+                        (
+                            Some(LookupResponse::Digest(digest)),
+                            LookupRequest::Digest(known_hashes),
+                        ) => {
                             return Ok(LookupResponse::Digest(
                                 digest.label_value_changes_since(known_hashes),
                             )
@@ -160,7 +212,8 @@ impl Frontend {
     ) -> Result<(Vec<NodeShards>, FanOut<'f>), QueryError> {
         let reader = self.shard_reader();
         if reader.series_may_span_shards(TimeRange::ALL) {
-            let message = "this region was resharded and cannot yet serve a query across all its shards";
+            let message =
+                "this region was resharded and cannot yet serve a query across all its shards";
             return Err(Failure::new(model::Code::Unimplemented, message).into());
         }
 
@@ -169,8 +222,11 @@ impl Frontend {
             warnings: Some(warnings),
             ..self.new_query_fan_out(call, reader.shard_map_epoch())
         };
-        let groups =
-            reader.group_shards_by_node(&reader.shards_for_selector(&call.tenant, &[], TimeRange::ALL));
+        let groups = reader.group_shards_by_node(&reader.shards_for_selector(
+            &call.tenant,
+            &[],
+            TimeRange::ALL,
+        ));
         Ok((groups, fan_out))
     }
 }

@@ -20,7 +20,11 @@ pub struct Tenancy {
 
 /// Returns the values of the tenant header in the region's `http_headers`, if it is set.
 fn configured_tenant_header(region: &RegionConfig) -> Option<&Vec<Source>> {
-    let is_tenant = |name: &str| TENANT_HEADERS.iter().any(|header| name.eq_ignore_ascii_case(header));
+    let is_tenant = |name: &str| {
+        TENANT_HEADERS
+            .iter()
+            .any(|header| name.eq_ignore_ascii_case(header))
+    };
     region
         .http
         .headers
@@ -44,7 +48,9 @@ impl Tenancy {
                 "its http_headers name a tenant, and {tenant} is neither that nor the default tenant"
             )),
             None if region.kind.is_isobar() || region.kind == StoreKind::Mimir => Ok(()),
-            None => Err(format!("its store has no tenants, and {tenant} is not the default tenant")),
+            None => Err(format!(
+                "its store has no tenants, and {tenant} is not the default tenant"
+            )),
         }
     }
 

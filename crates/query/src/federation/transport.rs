@@ -1,5 +1,5 @@
-//! The transport from a frontend to a region, and the label of the region's series. The HTTP client is provided by the
-//! caller.
+//! The transport from a frontend to a region, and the label of the region's series. The HTTP client
+//! is provided by the caller.
 
 use std::time::Duration;
 
@@ -30,8 +30,8 @@ pub mod headers {
 /// Sends query fragments and label or metadata lookups to a region.
 pub trait RegionTransport: Send + Sync {
     /// Sends `request` for `tenant` to the region, which serves it with
-    /// [`crate::Frontend::serve_federated_query_request`]. Fails with [`model::Code::Unavailable`] if no
-    /// endpoint responds. The region's warnings are added to `warnings`.
+    /// [`crate::Frontend::serve_federated_query_request`]. Fails with [`model::Code::Unavailable`]
+    /// if no endpoint responds. The region's warnings are added to `warnings`.
     fn send_request<'a>(
         &'a self,
         tenant: &'a TenantId,

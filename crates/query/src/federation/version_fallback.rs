@@ -35,7 +35,9 @@ impl RegionTransport for VersionFallback {
         warnings: &'a Warnings,
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            match RegionTransport::send_request(&*self.link, tenant, request.clone(), warnings).await {
+            match RegionTransport::send_request(&*self.link, tenant, request.clone(), warnings)
+                .await
+            {
                 Err(failure) if is_region_version_mismatch_error(&failure) => {
                     self.raw.store.record_raw_series_fallback(&failure.message);
                     self.raw.send_request(tenant, request, warnings).await

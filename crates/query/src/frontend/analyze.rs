@@ -1,6 +1,8 @@
-//! Measures where a query spends its time, by running it whole, then each subexpression, then each shard or region alone.
+//! Measures where a query spends its time, by running it whole, then each subexpression, then each
+//! shard or region alone.
 //!
-//! The engine fuses operators and the work is spread over nodes, so one evaluation has no cost per operator to report.
+//! The engine fuses operators and the work is spread over nodes, so one evaluation has no cost per
+//! operator to report.
 
 use engine::{SampleValue, Value};
 use promql::{Expr, ExprKind, ValueType};
@@ -33,8 +35,13 @@ struct Cost {
 /// Collects the instant-vector subexpressions of `expr` with their depths. The inside of a subquery
 /// has other evaluation times and is left out.
 fn collect_subexpressions<'e>(expr: &'e Expr, depth: usize, steps: &mut Vec<(usize, &'e Expr)>) {
-    for child in expr.children().into_iter().filter(|_| !matches!(expr.kind, ExprKind::Subquery(_))) {
-        let is_step = child.value_type() == ValueType::Vector && !matches!(child.kind, ExprKind::Paren(_));
+    for child in expr
+        .children()
+        .into_iter()
+        .filter(|_| !matches!(expr.kind, ExprKind::Subquery(_)))
+    {
+        let is_step =
+            child.value_type() == ValueType::Vector && !matches!(child.kind, ExprKind::Paren(_));
         steps.extend(is_step.then_some((depth, child)));
         collect_subexpressions(child, depth + usize::from(is_step), steps);
     }
@@ -66,31 +73,55 @@ impl Frontend {
             // series, which it does not do as part of the full query either.
             let counted = format!("count({expr})");
             let cost = self
-                .measure_query_cost(if index == 0 { text } else { &counted }, index > 0, range, &options())
+                .measure_query_cost(
+                    if index == 0 { text } else { &counted },
+                    index > 0,
+                    range,
+                    &options(),
+                )
                 .await;
             steps.push(json!({"depth": depth, "query": expr.to_string(), "cost": cost}));
-            let is_leaf = subexpressions.get(index + 1).is_none_or(|(next, _)| next <= depth);
-            if is_leaf && expr.value_type() == ValueType::Vector && !expr.all_selectors().is_empty() {
+            let is_leaf = subexpressions
+                .get(index + 1)
+                .is_none_or(|(next, _)| next <= depth);
+            if is_leaf && expr.value_type() == ValueType::Vector && !expr.all_selectors().is_empty()
+            {
                 leaves.push(format!("(count({expr}) or vector(0))"));
             }
         }
 
-        let context =
-            self.new_eval_context(&options(), range.1, false, model::seam::QueryBudget::unlimited());
+        let context = self.new_eval_context(
+            &options(),
+            range.1,
+            false,
+            model::seam::QueryBudget::unlimited(),
+        );
         let (groups, _) = self.locate_query_shards(
             &root,
             model::StepGrid::for_range_query(range.0, range.1, range.2),
             &context,
         );
         let mut shards = Vec::new();
-        for shard in
-            groups.into_iter().flat_map(|(_, shards)| shards).collect::<std::collections::BTreeSet<_>>()
+        for shard in groups
+            .into_iter()
+            .flat_map(|(_, shards)| shards)
+            .collect::<std::collections::BTreeSet<_>>()
         {
-            let single_shard = Self { only_shard: Some(shard), ..self.clone() };
-            let mut cost = single_shard.measure_query_cost(text, false, range, &options()).await;
+            let single_shard = Self {
+                only_shard: Some(shard),
+                ..self.clone()
+            };
+            let mut cost = single_shard
+                .measure_query_cost(text, false, range, &options())
+                .await;
             if !leaves.is_empty() && cost.error.is_none() {
-                Cost { series: cost.series, error: cost.error, .. } =
-                    single_shard.measure_query_cost(&leaves.join(" + "), true, range, &options()).await;
+                Cost {
+                    series: cost.series,
+                    error: cost.error,
+                    ..
+                } = single_shard
+                    .measure_query_cost(&leaves.join(" + "), true, range, &options())
+                    .await;
             }
             shards.push(match region_name_of_shards(self.shard_reader(), &[shard]) {
                 Some(region) => json!({"region": region, "cost": cost}),
@@ -98,7 +129,9 @@ impl Frontend {
             });
         }
 
-        Ok(json!({"steps": steps, "omittedSteps": subexpressions.len() - steps.len(), "shards": shards}))
+        Ok(
+            json!({"steps": steps, "omittedSteps": subexpressions.len() - steps.len(), "shards": shards}),
+        )
     }
 
     /// Runs the query `text` and measures its cost. If `is_count` is set, the largest value of the
@@ -113,7 +146,10 @@ impl Frontend {
         // If a region is unavailable, this cost measurement reports an error instead of measuring a
         // partial response.
         let started = Instant::now();
-        let options = &Options { missing_regions: None, ..options.clone() };
+        let options = &Options {
+            missing_regions: None,
+            ..options.clone()
+        };
         let outcome = if start == end {
             self.instant_query(text, end, options).await
         } else {
@@ -123,7 +159,13 @@ impl Frontend {
         let seconds = started.elapsed().as_secs_f64();
         let (value, stats) = match outcome {
             Ok(outcome) => (outcome.value, outcome.stats),
-            Err(error) => return Cost { seconds, error: Some(error.to_string()), ..Cost::default() },
+            Err(error) => {
+                return Cost {
+                    seconds,
+                    error: Some(error.to_string()),
+                    ..Cost::default()
+                };
+            }
         };
 
         let series = match value {

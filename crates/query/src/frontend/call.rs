@@ -95,8 +95,10 @@ impl CallContext {
         }
         let value = result?;
         self.budget.check_sample_limit()?;
-        self.account.reserve_memory_for_query_result(self.budget.used_bytes())?;
-        self.result_memory.set_query_memory_account(Some(Arc::clone(&self.account)));
+        self.account
+            .reserve_memory_for_query_result(self.budget.used_bytes())?;
+        self.result_memory
+            .set_query_memory_account(Some(Arc::clone(&self.account)));
         Ok(value)
     }
 
@@ -115,8 +117,10 @@ impl CallContext {
         // attempt is freed only once that attempt's threads have also dropped their references to
         // the old budget.
         self.account = self.account.open_account_for_query_retry();
-        self.budget = threads::new_cpu_yielding_query_budget(self.limits.query, Arc::clone(&self.account));
-        self.active.replace_query_resource_budget(Arc::clone(&self.budget));
+        self.budget =
+            threads::new_cpu_yielding_query_budget(self.limits.query, Arc::clone(&self.account));
+        self.active
+            .replace_query_resource_budget(Arc::clone(&self.budget));
 
         tokio::select! {
             () = self.account.wait_for_memory_to_restart_query() => None,
@@ -137,15 +141,20 @@ impl Frontend {
     pub(crate) fn tenant_limits(&self, tenant: &TenantId) -> CallLimits {
         let table = self.inner.limits.load();
         let mut limits = self.node_limits();
-        let TenantLimits { query_timeout_ms, max_query_samples, max_query_memory, .. } =
-            *table.for_tenant(tenant.as_str());
+        let TenantLimits {
+            query_timeout_ms,
+            max_query_samples,
+            max_query_memory,
+            ..
+        } = *table.for_tenant(tenant.as_str());
 
         if query_timeout_ms > 0 {
             limits.timeout = Duration::from_millis(query_timeout_ms.unsigned_abs());
             limits.timeout_setting = "query_timeout";
         }
         if max_query_memory > 0 {
-            (limits.query.memory_bytes, limits.query.memory_setting) = (max_query_memory, "max_query_memory");
+            (limits.query.memory_bytes, limits.query.memory_setting) =
+                (max_query_memory, "max_query_memory");
         }
         limits.query.samples = max_query_samples;
         limits
@@ -155,8 +164,15 @@ impl Frontend {
     pub(crate) fn node_limits(&self) -> CallLimits {
         let config = &self.inner.config;
         let is_rule = self.priority == Priority::Normal;
-        let query = QueryLimits { is_rule, ..QueryLimits::from_memory_limit(config.max_memory_bytes) };
-        CallLimits { timeout: config.timeout, timeout_setting: "--query.timeout", query }
+        let query = QueryLimits {
+            is_rule,
+            ..QueryLimits::from_memory_limit(config.max_memory_bytes)
+        };
+        CallLimits {
+            timeout: config.timeout,
+            timeout_setting: "--query.timeout",
+            query,
+        }
     }
 
     /// Creates the budget of a query, and its account in the node's memory budget.
@@ -165,8 +181,15 @@ impl Frontend {
         tenant: &TenantId,
         limits: QueryLimits,
     ) -> (Arc<QueryBudget>, Arc<Account>) {
-        let account = self.inner.config.memory.open_query_memory_account(tenant, limits.is_rule);
-        (threads::new_cpu_yielding_query_budget(limits, Arc::clone(&account)), account)
+        let account = self
+            .inner
+            .config
+            .memory
+            .open_query_memory_account(tenant, limits.is_rule);
+        (
+            threads::new_cpu_yielding_query_budget(limits, Arc::clone(&account)),
+            account,
+        )
     }
 
     /// Starts tracking a request under the limits of its tenant, and records it in the active query
@@ -177,8 +200,12 @@ impl Frontend {
         text: String,
         options: &Options,
     ) -> CallContext {
-        let call =
-            self.begin_query_tracking_with_limits(kind, text, options, self.tenant_limits(&options.tenant));
+        let call = self.begin_query_tracking_with_limits(
+            kind,
+            text,
+            options,
+            self.tenant_limits(&options.tenant),
+        );
         call.active.record_in_active_query_file();
         call
     }
@@ -205,8 +232,10 @@ impl Frontend {
             inner.clock.now_ms(),
             Arc::clone(&budget),
         );
-        let deadline =
-            started + options.timeout.map_or(limits.timeout, |requested| requested.min(limits.timeout));
+        let deadline = started
+            + options
+                .timeout
+                .map_or(limits.timeout, |requested| requested.min(limits.timeout));
 
         CallContext {
             tenant: options.tenant.clone(),

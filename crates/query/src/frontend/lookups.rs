@@ -9,7 +9,9 @@ use model::{Exemplar, Labels, Matcher, MetricMetadata, ShardId, StringList, Time
 
 use super::{CallContext, Frontend, Options, format_selectors};
 use crate::distributed::candidates::SelectorScope;
-use crate::distributed::fan_out::{are_all_shards_local, failed_due_to_shard_move, is_cross_region_reader};
+use crate::distributed::fan_out::{
+    are_all_shards_local, failed_due_to_shard_move, is_cross_region_reader,
+};
 use crate::distributed::lookup::{LookupRequest, LookupResponse};
 use crate::distributed::union::distinct_metadata;
 use crate::error::QueryError;
@@ -96,9 +98,14 @@ impl Frontend {
         options: &Options,
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
         let run = async {
-            let mut call = self.begin_query_tracking("exemplars", format_selectors(&selectors), options);
+            let mut call =
+                self.begin_query_tracking("exemplars", format_selectors(&selectors), options);
             let inner = &self.inner;
-            let pool = if options.for_frontend { &inner.leaf_pool } else { &inner.lookup_pool };
+            let pool = if options.for_frontend {
+                &inner.leaf_pool
+            } else {
+                &inner.lookup_pool
+            };
             loop {
                 let result = call
                     .run_cancellable_query_attempt(self.run_exemplars_attempt(
@@ -153,7 +160,14 @@ impl Frontend {
         options: &Options,
     ) -> Result<StringList, QueryError> {
         match self
-            .execute_label_or_metadata_lookup(kind, lookup_request, selectors, range, limit, options)
+            .execute_label_or_metadata_lookup(
+                kind,
+                lookup_request,
+                selectors,
+                range,
+                limit,
+                options,
+            )
             .await?
         {
             LookupResponse::Strings(strings) => Ok(strings),
@@ -207,15 +221,24 @@ impl Frontend {
     ) -> Result<LookupResponse, QueryError> {
         let inner = &self.inner;
         loop {
-            let permit = inner.lookup_pool.acquire_permit(&call.tenant, call.deadline).await?;
+            let permit = inner
+                .lookup_pool
+                .acquire_permit(&call.tenant, call.deadline)
+                .await?;
             let epoch = self.shard_reader.shard_map_epoch();
-            let scopes: Vec<SelectorScope<'_>> =
-                selectors.iter().map(|matchers| SelectorScope { matchers, range }).collect();
-            let (groups, overlapping) = self.locate_shards(self.shard_reader(), &call.tenant, &scopes);
+            let scopes: Vec<SelectorScope<'_>> = selectors
+                .iter()
+                .map(|matchers| SelectorScope { matchers, range })
+                .collect();
+            let (groups, overlapping) =
+                self.locate_shards(self.shard_reader(), &call.tenant, &scopes);
 
             if are_all_shards_local(&groups) {
-                let local_shards: Vec<ShardId> = groups.into_iter().flat_map(|(_, shards)| shards).collect();
-                let source = self.take_shard_snapshots(&local_shards, overlapping, call).await?;
+                let local_shards: Vec<ShardId> =
+                    groups.into_iter().flat_map(|(_, shards)| shards).collect();
+                let source = self
+                    .take_shard_snapshots(&local_shards, overlapping, call)
+                    .await?;
                 let request = |matchers| SelectRequest {
                     tenant: call.tenant.clone(),
                     matchers,
@@ -224,11 +247,14 @@ impl Frontend {
                 };
                 let requests: Vec<SelectRequest> = selectors.iter().cloned().map(request).collect();
 
-                let may_be_small =
-                    source.supports_inline_reads() && matches!(lookup_request, LookupRequest::Values(_));
+                let may_be_small = source.supports_inline_reads()
+                    && matches!(lookup_request, LookupRequest::Values(_));
                 let lookup_request = lookup_request.clone();
-                let work = move || Ok(lookup_request.look_up_labels_or_metadata(&source, &requests, limit)?);
-                let found = match may_be_small.then(|| inner.lookup_pool.try_run_inline(&call.budget, &work))
+                let work = move || {
+                    Ok(lookup_request.look_up_labels_or_metadata(&source, &requests, limit)?)
+                };
+                let found = match may_be_small
+                    .then(|| inner.lookup_pool.try_run_inline(&call.budget, &work))
                 {
                     Some(Some(found)) => found,
                     _ => {
@@ -272,8 +298,10 @@ impl Frontend {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> Result<Vec<SeriesExemplars>, QueryError> {
-        let scopes: Vec<SelectorScope<'_>> =
-            selectors.iter().map(|matchers| SelectorScope { matchers, range }).collect();
+        let scopes: Vec<SelectorScope<'_>> = selectors
+            .iter()
+            .map(|matchers| SelectorScope { matchers, range })
+            .collect();
         let region_pool = self.region_read_permit_pool(&call.tenant, &scopes);
         let pool = region_pool.as_deref().unwrap_or(pool);
         let permit = pool.acquire_permit(&call.tenant, call.deadline).await?;
@@ -284,20 +312,26 @@ impl Frontend {
         let work = move || {
             let mut by_series: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
             for matchers in selectors {
-                let request =
-                    SelectRequest { tenant: tenant.clone(), matchers, range, budget: Arc::clone(&budget) };
+                let request = SelectRequest {
+                    tenant: tenant.clone(),
+                    matchers,
+                    range,
+                    budget: Arc::clone(&budget),
+                };
                 for SeriesExemplars { labels, exemplars } in source.exemplars(&request)? {
                     let sizes = exemplars
                         .iter()
                         .map(|exemplar| size_of::<Exemplar>() + exemplar.labels.as_bytes().len());
-                    budget.charge_memory((labels.as_bytes().len() + sizes.sum::<usize>()) as u64)?;
+                    budget
+                        .charge_memory((labels.as_bytes().len() + sizes.sum::<usize>()) as u64)?;
                     by_series.insert(labels, exemplars);
                 }
             }
             let series = |(labels, exemplars)| SeriesExemplars { labels, exemplars };
             Ok(by_series.into_iter().map(series).collect())
         };
-        pool.run_on_compute_thread(permit, call.deadline, &call.budget, work).await
+        pool.run_on_compute_thread(permit, call.deadline, &call.budget, work)
+            .await
     }
 }
 

@@ -1,4 +1,5 @@
-//! One query's part of the node's memory budget, from its evaluation until its result has been sent.
+//! One query's part of the node's memory budget, from its evaluation until its result has been
+//! sent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -44,7 +45,8 @@ pub(super) struct PreemptionSignal {
 
 impl PreemptionSignal {
     pub(super) fn signal_preemption(&self, reached_bytes: u64) {
-        self.reached_bytes.fetch_max(reached_bytes, Ordering::Relaxed);
+        self.reached_bytes
+            .fetch_max(reached_bytes, Ordering::Relaxed);
         self.is_raised.store(true, Ordering::Release);
         self.token.cancel();
     }
@@ -62,7 +64,8 @@ pub(crate) struct Account {
     /// A copy of the number of bytes that this query has reserved in the node's memory budget,
     /// readable without the lock.
     granted: AtomicU64,
-    /// The bytes set aside for encoding the result, see [`Account::reserve_memory_for_result_encoding`].
+    /// The bytes set aside for encoding the result, see
+    /// [`Account::reserve_memory_for_result_encoding`].
     encoding_bytes: AtomicU64,
     is_in_ledger: AtomicBool,
 }
@@ -90,18 +93,26 @@ impl Account {
 
     fn get_or_create_memory_ledger_entry<'s>(&self, state: &'s mut State) -> &'s mut Holder {
         self.is_in_ledger.store(true, Ordering::Relaxed);
-        state.ledger.holders.entry(self.id).or_insert_with(|| Holder {
-            tenant: self.tenant.clone(),
-            is_rule: self.is_rule,
-            arrival: self.arrival.load(Ordering::Relaxed),
-            bytes: 0,
-            phase: Phase::Running,
-            signal: Arc::clone(&self.signal),
-        })
+        state
+            .ledger
+            .holders
+            .entry(self.id)
+            .or_insert_with(|| Holder {
+                tenant: self.tenant.clone(),
+                is_rule: self.is_rule,
+                arrival: self.arrival.load(Ordering::Relaxed),
+                bytes: 0,
+                phase: Phase::Running,
+                signal: Arc::clone(&self.signal),
+            })
     }
 
     fn set_reserved_memory_bytes(&self, state: &mut State, bytes: u64) {
-        if std::mem::replace(&mut self.get_or_create_memory_ledger_entry(state).bytes, bytes) > bytes {
+        if std::mem::replace(
+            &mut self.get_or_create_memory_ledger_entry(state).bytes,
+            bytes,
+        ) > bytes
+        {
             self.shared.changed.notify_all();
         }
         self.granted.store(bytes, Ordering::Relaxed);
@@ -125,12 +136,18 @@ impl Account {
             return Ok(());
         }
 
-        let Some(victims) = state.ledger.select_queries_to_preempt(self.id, bytes, Instant::now()) else {
+        let Some(victims) = state
+            .ledger
+            .select_queries_to_preempt(self.id, bytes, Instant::now())
+        else {
             self.signal.signal_preemption(bytes);
-            self.shared.preempt_query_to_free_memory(&mut state, self.id);
+            self.shared
+                .preempt_query_to_free_memory(&mut state, self.id);
             return self.fail_if_preempted_for_memory();
         };
-        victims.into_iter().for_each(|victim| self.shared.preempt_query_to_free_memory(&mut state, victim));
+        victims
+            .into_iter()
+            .for_each(|victim| self.shared.preempt_query_to_free_memory(&mut state, victim));
         self.set_reserved_memory_bytes(&mut state, bytes);
 
         // Wait for the preempted queries to free their memory, but only on a query compute thread.
@@ -142,7 +159,9 @@ impl Account {
         {
             match until.saturating_duration_since(Instant::now()) {
                 Duration::ZERO if self.is_rule => break,
-                Duration::ZERO => self.shared.preempt_query_to_free_memory(&mut state, self.id),
+                Duration::ZERO => self
+                    .shared
+                    .preempt_query_to_free_memory(&mut state, self.id),
                 remaining => _ = self.shared.changed.wait_for(&mut state, remaining),
             }
         }
@@ -158,7 +177,11 @@ impl Account {
     pub(crate) fn reserve_memory_for_result_encoding(&self, bytes: u64) -> Result<(), Failure> {
         self.encoding_bytes.fetch_add(bytes, Ordering::Relaxed);
         let needed = self.granted.load(Ordering::Relaxed) + bytes;
-        if needed <= GRANT_BYTES { Ok(()) } else { self.acquire_memory(needed) }
+        if needed <= GRANT_BYTES {
+            Ok(())
+        } else {
+            self.acquire_memory(needed)
+        }
     }
 
     /// Records that the query's evaluation has ended, and resizes its memory reservation to the
@@ -169,8 +192,9 @@ impl Account {
         }
         let mut state = self.shared.state.lock();
         self.fail_if_preempted_for_memory()?;
-        self.get_or_create_memory_ledger_entry(&mut state).phase =
-            Phase::Delivering { since: Instant::now() };
+        self.get_or_create_memory_ledger_entry(&mut state).phase = Phase::Delivering {
+            since: Instant::now(),
+        };
         self.set_reserved_memory_bytes(&mut state, bytes);
         Ok(())
     }
@@ -179,10 +203,15 @@ impl Account {
     /// preempt such a query, also after it has restarted.
     pub(crate) fn set_waiting_for_slow_region(&self, is_stalled: bool) {
         let before = self.arrival.load(Ordering::Relaxed);
-        let arrival = if is_stalled { before | STALLED } else { before & !STALLED };
+        let arrival = if is_stalled {
+            before | STALLED
+        } else {
+            before & !STALLED
+        };
         if arrival != before {
             self.arrival.store(arrival, Ordering::Relaxed);
-            self.get_or_create_memory_ledger_entry(&mut self.shared.state.lock()).arrival = arrival;
+            self.get_or_create_memory_ledger_entry(&mut self.shared.state.lock())
+                .arrival = arrival;
         }
     }
 
@@ -206,11 +235,19 @@ impl Account {
     /// [`Account::wait_for_memory_to_restart_query`].
     pub(crate) fn open_account_for_query_retry(&self) -> Arc<Self> {
         let arrival = self.arrival.load(Ordering::Relaxed);
-        let next = Self::new(Arc::clone(&self.shared), self.tenant.clone(), self.is_rule, Some(arrival));
+        let next = Self::new(
+            Arc::clone(&self.shared),
+            self.tenant.clone(),
+            self.is_rule,
+            Some(arrival),
+        );
         let reached = self.signal.reached_bytes.load(Ordering::Relaxed);
         next.signal.reached_bytes.store(reached, Ordering::Relaxed);
-        next.get_or_create_memory_ledger_entry(&mut self.shared.state.lock()).phase =
-            Phase::Waiting { reached, since: Instant::now() };
+        next.get_or_create_memory_ledger_entry(&mut self.shared.state.lock())
+            .phase = Phase::Waiting {
+            reached,
+            since: Instant::now(),
+        };
         next
     }
 
@@ -226,7 +263,9 @@ impl Account {
 
     pub(super) fn try_restart_preempted_query(&self) -> bool {
         let mut state = self.shared.lock_and_update_memory_capacity();
-        let may_restart = state.ledger.may_restart_preempted_query(self.id, Instant::now());
+        let may_restart = state
+            .ledger
+            .may_restart_preempted_query(self.id, Instant::now());
         if may_restart {
             self.get_or_create_memory_ledger_entry(&mut state).phase = Phase::Restarted;
         }
@@ -258,7 +297,11 @@ impl MemoryAccount for Account {
     }
 
     fn fail_if_preempted_for_memory(&self) -> Result<(), Failure> {
-        if self.is_preempted() { Err(self.out_of_memory_error()) } else { Ok(()) }
+        if self.is_preempted() {
+            Err(self.out_of_memory_error())
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -295,7 +338,9 @@ impl ResultMemory {
         encoded_bytes: Option<u64>,
         buffer_bytes: u64,
     ) -> Result<Option<HeldResult>, QueryError> {
-        let Some(account) = self.0.lock().take() else { return Ok(None) };
+        let Some(account) = self.0.lock().take() else {
+            return Ok(None);
+        };
         let bytes = encoded_bytes.unwrap_or_else(|| account.granted.load(Ordering::Relaxed));
         account.reserve_memory_for_query_result(bytes + buffer_bytes)?;
         Ok(Some(HeldResult(account)))

@@ -83,7 +83,9 @@ fn sum_query_memory_bytes<'l>(entries: impl IntoIterator<Item = &'l Entry<'l>>) 
     entries.into_iter().map(|(_, holder)| holder.bytes).sum()
 }
 
-fn memory_by_tenant_and_query_kind<'l>(entries: &[Entry<'l>]) -> HashMap<(bool, &'l TenantId), u64> {
+fn memory_by_tenant_and_query_kind<'l>(
+    entries: &[Entry<'l>],
+) -> HashMap<(bool, &'l TenantId), u64> {
     let mut held = HashMap::new();
     for (_, holder) in entries {
         *held.entry(holder.memory_fair_share_key()).or_default() += holder.bytes;
@@ -108,7 +110,11 @@ pub(super) struct Ledger {
 
 impl Ledger {
     pub(super) fn new(budget: u64) -> Self {
-        Self { budget, capacity: budget, holders: BTreeMap::new() }
+        Self {
+            budget,
+            capacity: budget,
+            holders: BTreeMap::new(),
+        }
     }
 
     /// Returns the bytes held by all queries, including memory that is about to be freed.
@@ -123,20 +129,30 @@ impl Ledger {
     /// Returns the queries that hold memory and have not been preempted.
     fn unpreempted_queries(&self) -> impl Iterator<Item = Entry<'_>> {
         let entries = self.holders.iter().map(|(id, holder)| (*id, holder));
-        entries.filter(|(_, holder)| holder.bytes > 0 && !matches!(holder.phase, Phase::Preempted { .. }))
+        entries.filter(|(_, holder)| {
+            holder.bytes > 0 && !matches!(holder.phase, Phase::Preempted { .. })
+        })
     }
 
     /// Selects the queries to preempt so that query `id` can hold `bytes`. Returns `None` if query
     /// `id` has to be preempted itself.
-    pub(super) fn select_queries_to_preempt(&self, id: u64, bytes: u64, now: Instant) -> Option<Vec<u64>> {
+    pub(super) fn select_queries_to_preempt(
+        &self,
+        id: u64,
+        bytes: u64,
+        now: Instant,
+    ) -> Option<Vec<u64>> {
         let requester = self.holders.get(&id)?;
-        let mut others: Vec<Entry<'_>> =
-            self.unpreempted_queries().filter(|(other, _)| *other != id).collect();
+        let mut others: Vec<Entry<'_>> = self
+            .unpreempted_queries()
+            .filter(|(other, _)| *other != id)
+            .collect();
         let mut victims = Vec::new();
 
         while !self.query_fits_in_memory_capacity(requester, bytes, &others) {
             let held = memory_by_tenant_and_query_kind(&others);
-            let requester_share = held.get(&requester.memory_fair_share_key()).unwrap_or(&0) + bytes;
+            let requester_share =
+                held.get(&requester.memory_fair_share_key()).unwrap_or(&0) + bytes;
             let may_take = |other: &Holder| match other.phase {
                 _ if requester.is_rule != other.is_rule => requester.is_rule,
                 // A finished rule query is not preempted, because its result is being stored.
@@ -153,19 +169,34 @@ impl Ledger {
         Some(victims)
     }
 
-    fn query_fits_in_memory_capacity(&self, requester: &Holder, bytes: u64, others: &[Entry<'_>]) -> bool {
+    fn query_fits_in_memory_capacity(
+        &self,
+        requester: &Holder,
+        bytes: u64,
+        others: &[Entry<'_>],
+    ) -> bool {
         let total = bytes + sum_query_memory_bytes(others);
         if requester.is_rule {
             // If only rule queries hold memory, they may use the whole memory budget. The current
             // capacity can be too low, because it may not yet reflect memory that ad-hoc queries
             // have just freed.
             let has_only_rules = others.iter().all(|(_, other)| other.is_rule);
-            return total <= if has_only_rules { self.budget } else { self.capacity };
+            return total
+                <= if has_only_rules {
+                    self.budget
+                } else {
+                    self.capacity
+                };
         }
         let large = bytes
-            + sum_query_memory_bytes(others.iter().filter(|(_, other)| self.is_large_query(other.bytes)));
+            + sum_query_memory_bytes(
+                others
+                    .iter()
+                    .filter(|(_, other)| self.is_large_query(other.bytes)),
+            );
         total <= self.capacity
-            && (!self.is_large_query(bytes) || large <= memory_capacity_for_large_queries(self.capacity))
+            && (!self.is_large_query(bytes)
+                || large <= memory_capacity_for_large_queries(self.capacity))
     }
 
     /// Returns the index in `entries` of the next query to preempt. A running evaluation is
@@ -176,16 +207,18 @@ impl Ledger {
         is_eligible: impl Fn(&Holder) -> bool,
     ) -> Option<usize> {
         let held = memory_by_tenant_and_query_kind(entries);
-        (0..entries.len()).filter(|index| is_eligible(entries[*index].1)).max_by_key(|index| {
-            let holder = entries[*index].1;
-            (
-                !holder.is_rule,
-                held[&holder.memory_fair_share_key()],
-                self.is_large_query(holder.bytes),
-                !holder.is_sending_result(),
-                holder.arrival,
-            )
-        })
+        (0..entries.len())
+            .filter(|index| is_eligible(entries[*index].1))
+            .max_by_key(|index| {
+                let holder = entries[*index].1;
+                (
+                    !holder.is_rule,
+                    held[&holder.memory_fair_share_key()],
+                    self.is_large_query(holder.bytes),
+                    !holder.is_sending_result(),
+                    holder.arrival,
+                )
+            })
     }
 
     /// Selects the ad-hoc queries to preempt because the memory available to queries has shrunk.
@@ -204,38 +237,55 @@ impl Ledger {
     /// Returns the deadline for preempted queries to free their memory. Returns `None` if no
     /// preempted query holds memory, or if `extra_bytes` more already fit in the memory capacity.
     pub(super) fn memory_release_deadline(&self, extra_bytes: u64) -> Option<Instant> {
-        let deadlines = self.holders.values().filter_map(|holder| match holder.phase {
-            Phase::Preempted { since } if holder.bytes > 0 => Some(since + STOP_TIMEOUT),
-            _ => None,
-        });
-        deadlines.max().filter(|_| self.total_query_memory_bytes() + extra_bytes > self.capacity)
+        let deadlines = self
+            .holders
+            .values()
+            .filter_map(|holder| match holder.phase {
+                Phase::Preempted { since } if holder.bytes > 0 => Some(since + STOP_TIMEOUT),
+                _ => None,
+            });
+        deadlines
+            .max()
+            .filter(|_| self.total_query_memory_bytes() + extra_bytes > self.capacity)
     }
 
     /// Whether the preempted query `id` can get the memory that it needs to restart, and no other
     /// query of its tenant has precedence. Small queries go first, then old ones.
     pub(super) fn may_restart_preempted_query(&self, id: u64, now: Instant) -> bool {
-        let Some(requester @ Holder { phase: Phase::Waiting { reached, .. }, .. }) = self.holders.get(&id)
+        let Some(
+            requester @ Holder {
+                phase: Phase::Waiting { reached, .. },
+                ..
+            },
+        ) = self.holders.get(&id)
         else {
             return false;
         };
         let group = || {
-            self.holders
-                .iter()
-                .filter(|(_, other)| other.memory_fair_share_key() == requester.memory_fair_share_key())
+            self.holders.iter().filter(|(_, other)| {
+                other.memory_fair_share_key() == requester.memory_fair_share_key()
+            })
         };
         let order = |reached: u64, holder: &Holder| (self.is_large_query(reached), holder.arrival);
         let is_ahead = |other: &Holder| matches!(other.phase, Phase::Waiting { reached: theirs, .. } if order(theirs, other) < order(*reached, requester));
 
         group().all(|(_, other)| other.phase != Phase::Restarted)
             && self.has_memory_to_restart_query(id, now)
-            && !group().any(|(id, other)| is_ahead(other) && self.has_memory_to_restart_query(*id, now))
+            && !group()
+                .any(|(id, other)| is_ahead(other) && self.has_memory_to_restart_query(*id, now))
     }
 
     fn has_memory_to_restart_query(&self, id: u64, now: Instant) -> bool {
-        let Some(Phase::Waiting { reached, since }) = self.holders.get(&id).map(|holder| holder.phase) else {
+        let Some(Phase::Waiting { reached, since }) =
+            self.holders.get(&id).map(|holder| holder.phase)
+        else {
             return false;
         };
-        let wanted = if now - since < MARGIN_WAIT { reached + reached / 4 } else { reached };
+        let wanted = if now - since < MARGIN_WAIT {
+            reached + reached / 4
+        } else {
+            reached
+        };
         // Require no more memory than large queries may currently hold. That limit can be too low,
         // because it may not yet reflect the memory that this query has just freed.
         let bytes = wanted.min(memory_capacity_for_large_queries(self.capacity));

@@ -14,8 +14,8 @@ fn new_test_memory_budget() -> QueryMemory {
 }
 
 fn open_memory_account_with_mib(memory: &QueryMemory, tenant: &str, mib: u64) -> Arc<Account> {
-    let account =
-        memory.open_query_memory_account(&TenantId::new(tenant).unwrap(), tenant.starts_with("rule"));
+    let account = memory
+        .open_query_memory_account(&TenantId::new(tenant).unwrap(), tenant.starts_with("rule"));
     account.grow_memory_usage_to(mib * MIB).unwrap();
     account
 }
@@ -28,7 +28,10 @@ fn total_reserved_query_bytes(memory: &QueryMemory) -> u64 {
 fn single_query_gets_all_memory_except_the_reserve_for_small_queries() {
     let memory = new_test_memory_budget();
     let large = open_memory_account_with_mib(&memory, "a", 70);
-    assert_eq!(large.grow_memory_usage_to(71 * MIB).unwrap_err().code, Code::TooMany);
+    assert_eq!(
+        large.grow_memory_usage_to(71 * MIB).unwrap_err().code,
+        Code::TooMany
+    );
 
     let small = [
         open_memory_account_with_mib(&memory, "a", 2),
@@ -40,20 +43,32 @@ fn single_query_gets_all_memory_except_the_reserve_for_small_queries() {
     large.shrink_memory_usage_to(MIB);
     assert_eq!(total_reserved_query_bytes(&memory), 7 * MIB);
     drop((large, small));
-    assert_eq!((total_reserved_query_bytes(&memory), memory.resident_bytes_estimate()), (0, 2 * 76 * MIB));
+    assert_eq!(
+        (
+            total_reserved_query_bytes(&memory),
+            memory.resident_bytes_estimate()
+        ),
+        (0, 2 * 76 * MIB)
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn query_response_loses_its_memory_to_a_lighter_tenant_but_to_its_own_tenant_only_when_slow() {
+async fn query_response_loses_its_memory_to_a_lighter_tenant_but_to_its_own_tenant_only_when_slow()
+{
     let memory = new_test_memory_budget();
     let response = open_memory_account_with_mib(&memory, "a", 60);
     response.reserve_memory_for_query_result(60 * MIB).unwrap();
     assert_eq!(
-        open_memory_account_with_mib(&memory, "a", 1).grow_memory_usage_to(20 * MIB).unwrap_err().code,
+        open_memory_account_with_mib(&memory, "a", 1)
+            .grow_memory_usage_to(20 * MIB)
+            .unwrap_err()
+            .code,
         Code::Unavailable
     );
     assert!(
-        open_memory_account_with_mib(&memory, "b", 1).grow_memory_usage_to(61 * MIB).is_err()
+        open_memory_account_with_mib(&memory, "b", 1)
+            .grow_memory_usage_to(61 * MIB)
+            .is_err()
             && !response.is_preempted()
     );
     drop(open_memory_account_with_mib(&memory, "b", 20));
@@ -78,7 +93,12 @@ async fn younger_query_is_preempted_and_restarts_when_memory_is_free() {
     let next = younger.open_account_for_query_retry();
     drop(younger);
     assert!(
-        tokio::time::timeout(Duration::from_secs(10), next.wait_for_memory_to_restart_query()).await.is_err()
+        tokio::time::timeout(
+            Duration::from_secs(10),
+            next.wait_for_memory_to_restart_query()
+        )
+        .await
+        .is_err()
     );
     drop(older);
     next.wait_for_memory_to_restart_query().await;
@@ -99,7 +119,12 @@ async fn preempted_query_that_fits_in_free_memory_restarts_before_one_that_does_
     let [too_large, almost_done] =
         [too_large, almost_done].map(|account| account.open_account_for_query_retry());
     assert!(
-        tokio::time::timeout(SLOW_RESPONSE / 2, almost_done.wait_for_memory_to_restart_query()).await.is_ok()
+        tokio::time::timeout(
+            SLOW_RESPONSE / 2,
+            almost_done.wait_for_memory_to_restart_query()
+        )
+        .await
+        .is_ok()
     );
     drop(almost_done);
     assert!(!too_large.try_restart_preempted_query() && !response.is_preempted());
@@ -108,8 +133,12 @@ async fn preempted_query_that_fits_in_free_memory_restarts_before_one_that_does_
 #[test]
 fn process_memory_pressure_preempts_ad_hoc_queries_but_not_rules() {
     static RESIDENT: AtomicU64 = AtomicU64::new(0);
-    let memory =
-        QueryMemory::with_memory_probe(80 * MIB, 200 * MIB, || Some(RESIDENT.load(Ordering::Relaxed)), || ());
+    let memory = QueryMemory::with_memory_probe(
+        80 * MIB,
+        200 * MIB,
+        || Some(RESIDENT.load(Ordering::Relaxed)),
+        || (),
+    );
     let query = open_memory_account_with_mib(&memory, "a", 40);
     let rule = open_memory_account_with_mib(&memory, "rule", 20);
     for (resident, is_preempted) in [(200, false), (260, true)] {
@@ -132,7 +161,12 @@ async fn freed_query_memory_is_returned_to_the_os_before_the_next_query_reserves
             PURGES.load(Ordering::Relaxed)
         })
     };
-    assert_eq!(crate::scheduler::threads::spawn_compute_task(take_turns).await.unwrap(), [0, 0, 1, 2, 3, 3]);
+    assert_eq!(
+        crate::scheduler::threads::spawn_compute_task(take_turns)
+            .await
+            .unwrap(),
+        [0, 0, 1, 2, 3, 3]
+    );
 }
 
 /// The state of one query in the randomized test of the memory budget.
@@ -149,7 +183,9 @@ async fn random_queries_finish_within_budget_and_rules_are_never_preempted() {
     for seed in 1..=50u64 {
         let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut random = move |limit: u64| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1);
             (state >> 33) % limit
         };
 
@@ -191,14 +227,24 @@ async fn random_queries_finish_within_budget_and_rules_are_never_preempted() {
             if query.account.grow_memory_usage_to(query.used).is_ok() && query.used == query.size {
                 queries.swap_remove(index);
             }
-            for query in queries.iter_mut().filter(|query| query.account.is_preempted()) {
+            for query in queries
+                .iter_mut()
+                .filter(|query| query.account.is_preempted())
+            {
                 assert!(!query.is_rule, "seed {seed}");
                 (query.account, query.used, query.is_waiting) =
                     (query.account.open_account_for_query_retry(), 0, true);
             }
-            assert!(total_reserved_query_bytes(&memory) <= 80 * MIB, "seed {seed}");
+            assert!(
+                total_reserved_query_bytes(&memory) <= 80 * MIB,
+                "seed {seed}"
+            );
         }
-        assert_eq!((queries.len(), total_reserved_query_bytes(&memory)), (0, 0), "seed {seed}");
+        assert_eq!(
+            (queries.len(), total_reserved_query_bytes(&memory)),
+            (0, 0),
+            "seed {seed}"
+        );
     }
 }
 
@@ -211,7 +257,9 @@ fn query_waiting_for_slow_region_is_preempted_by_younger_query() {
         older.set_waiting_for_slow_region(!has_responded);
 
         assert_eq!(
-            open_memory_account_with_mib(&memory, "a", 1).grow_memory_usage_to(20 * MIB).is_err(),
+            open_memory_account_with_mib(&memory, "a", 1)
+                .grow_memory_usage_to(20 * MIB)
+                .is_err(),
             has_responded
         );
         assert_eq!(older.is_preempted(), !has_responded);

@@ -1,8 +1,9 @@
 //! The table of active queries, with the tenant, text, start time and a cancellation handle of
 //! each.
 //!
-//! The table is mirrored in a file of fixed slots, so that the next start after a crash can log which queries were running
-//! (upstream: `promql/query_logger.go`). The file is never fsynced: it survives a crash of the process, not of the machine.
+//! The table is mirrored in a file of fixed slots, so that the next start after a crash can log
+//! which queries were running (upstream: `promql/query_logger.go`). The file is never fsynced: it
+//! survives a crash of the process, not of the machine.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -76,21 +77,38 @@ impl ActiveQueryFile {
     /// Opens and truncates `path`, which then grows to at most `slots` slots. Also returns its
     /// previous entries as lines of JSON.
     fn open(path: &Path, slots: usize) -> io::Result<(Self, Vec<String>)> {
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path)?;
         let length = usize::try_from(file.metadata()?.len()).unwrap_or(usize::MAX);
         // Limit how much is read, because a file written by another program may be of any size.
         let mut previous = vec![0; length.min(SLOT_BYTES * MAX_SLOTS)];
         let read = file.read_at(&mut previous, 0)?;
 
         let text = |slot: &[u8]| {
-            let end = slot.iter().position(|byte| *byte == 0).unwrap_or(slot.len());
+            let end = slot
+                .iter()
+                .position(|byte| *byte == 0)
+                .unwrap_or(slot.len());
             let text = String::from_utf8_lossy(&slot[..end]).trim().to_owned();
             (!text.is_empty()).then_some(text)
         };
-        let unfinished = previous[..read].chunks(SLOT_BYTES).filter_map(text).collect();
+        let unfinished = previous[..read]
+            .chunks(SLOT_BYTES)
+            .filter_map(text)
+            .collect();
 
         file.set_len(0)?;
-        Ok((Self { file, free_slots: Mutex::new((0..slots).rev().collect()) }, unfinished))
+        Ok((
+            Self {
+                file,
+                free_slots: Mutex::new((0..slots).rev().collect()),
+            },
+            unfinished,
+        ))
     }
 
     fn write_active_query_file_slot(&self, slot: usize, text: &[u8]) {
@@ -125,7 +143,9 @@ impl ActiveQueryTable {
     /// not finish in the previous run. Queries are still served if the file is unusable, for
     /// example on a full disk.
     pub(crate) fn from_config(config: &Config) -> Self {
-        let Some(path) = &config.active_file else { return Self::default() };
+        let Some(path) = &config.active_file else {
+            return Self::default();
+        };
         match Self::with_active_query_file(path, MAX_SLOTS) {
             Ok((table, unfinished)) => {
                 if !unfinished.is_empty() {
@@ -145,7 +165,13 @@ impl ActiveQueryTable {
     /// queries that were active when the previous process ended, as lines of JSON.
     fn with_active_query_file(path: &Path, slots: usize) -> io::Result<(Self, Vec<String>)> {
         let (file, unfinished) = ActiveQueryFile::open(path, slots)?;
-        Ok((Self { file: Some(file), ..Self::default() }, unfinished))
+        Ok((
+            Self {
+                file: Some(file),
+                ..Self::default()
+            },
+            unfinished,
+        ))
     }
 
     /// Registers a query. Dropping the returned guard removes and cancels it.
@@ -165,7 +191,18 @@ impl ActiveQueryTable {
             budget: Arc::clone(&budget),
             stopped: stopped.clone(),
         };
-        self.entries.lock().insert(id, Entry { tenant, kind, text, started_ms, budget, stopped, slot: None });
+        self.entries.lock().insert(
+            id,
+            Entry {
+                tenant,
+                kind,
+                text,
+                started_ms,
+                budget,
+                stopped,
+                slot: None,
+            },
+        );
         guard
     }
 
@@ -187,7 +224,9 @@ impl ActiveQueryTable {
     /// Cancels the active query `id`. Returns false if there is no such query.
     pub(crate) fn cancel_query(&self, id: u64) -> bool {
         let entries = self.entries.lock();
-        let Some(entry) = entries.get(&id) else { return false };
+        let Some(entry) = entries.get(&id) else {
+            return false;
+        };
         entry.budget.cancel();
         entry.stopped.cancel();
         true
@@ -221,8 +260,15 @@ impl ActiveQueryGuard {
     pub(crate) fn record_in_active_query_file(&self) {
         let Some(file) = &self.table.file else { return };
         let mut entries = self.table.entries.lock();
-        let Some(entry) = entries.get_mut(&self.id).filter(|entry| entry.slot.is_none()) else { return };
-        let Some(slot) = file.free_slots.lock().pop() else { return };
+        let Some(entry) = entries
+            .get_mut(&self.id)
+            .filter(|entry| entry.slot.is_none())
+        else {
+            return;
+        };
+        let Some(slot) = file.free_slots.lock().pop() else {
+            return;
+        };
 
         entry.slot = Some(slot);
         let text = encode_active_query_entry(&entry.text, &entry.tenant, entry.started_ms);
@@ -250,10 +296,18 @@ mod tests {
     fn a_query_is_listed_until_its_guard_drops_and_can_be_cancelled() {
         let table = Arc::new(ActiveQueryTable::default());
         let budget = QueryBudget::unlimited();
-        let guard =
-            table.register_query(TenantId::anonymous(), "instant", "up".into(), 5, Arc::clone(&budget));
+        let guard = table.register_query(
+            TenantId::anonymous(),
+            "instant",
+            "up".into(),
+            5,
+            Arc::clone(&budget),
+        );
         let listed = table.list_queries();
-        assert_eq!((listed.len(), listed[0].text.as_str(), listed[0].started_ms), (1, "up", 5));
+        assert_eq!(
+            (listed.len(), listed[0].text.as_str(), listed[0].started_ms),
+            (1, "up", 5)
+        );
 
         assert!(!table.cancel_query(listed[0].id + 1));
         assert!(budget.check_cancellation_and_limits().is_ok());
@@ -269,13 +323,25 @@ mod tests {
     fn active_query_file_records_more_queries_than_max_concurrency() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("queries.active");
-        let config = Config { active_file: Some(path.clone()), max_concurrency: 1, ..Config::default() };
+        let config = Config {
+            active_file: Some(path.clone()),
+            max_concurrency: 1,
+            ..Config::default()
+        };
         let table = Arc::new(ActiveQueryTable::from_config(&config));
         let register = |kind| {
-            table.register_query(TenantId::anonymous(), kind, "up".into(), 0, QueryBudget::unlimited())
+            table.register_query(
+                TenantId::anonymous(),
+                kind,
+                "up".into(),
+                0,
+                QueryBudget::unlimited(),
+            )
         };
         let guards = ["instant", "series", "fragment"].map(register);
-        guards.iter().for_each(ActiveQueryGuard::record_in_active_query_file);
+        guards
+            .iter()
+            .for_each(ActiveQueryGuard::record_in_active_query_file);
         assert_eq!(ActiveQueryFile::open(&path, 0).unwrap().1.len(), 3);
     }
 
@@ -291,8 +357,13 @@ mod tests {
         assert!(unfinished.is_empty());
 
         let register = |table: &Arc<ActiveQueryTable>, text: String| {
-            let guard =
-                table.register_query(TenantId::anonymous(), "instant", text, 7_000, QueryBudget::unlimited());
+            let guard = table.register_query(
+                TenantId::anonymous(),
+                "instant",
+                text,
+                7_000,
+                QueryBudget::unlimited(),
+            );
             guard.record_in_active_query_file();
             guard
         };
@@ -304,9 +375,14 @@ mod tests {
         // Reopening without dropping the guards simulates a crash.
         let (_, unfinished) = open();
         assert_eq!(unfinished.len(), 2);
-        let read: Vec<serde_json::Value> =
-            unfinished.iter().map(|line| serde_json::from_str(line).unwrap()).collect();
-        assert_eq!((&read[0]["query"], &read[0]["timestamp_sec"]), (&json!("up"), &json!(7)));
+        let read: Vec<serde_json::Value> = unfinished
+            .iter()
+            .map(|line| serde_json::from_str(line).unwrap())
+            .collect();
+        assert_eq!(
+            (&read[0]["query"], &read[0]["timestamp_sec"]),
+            (&json!("up"), &json!(7))
+        );
         let shown = read[1]["query"].as_str().unwrap();
         assert!(long.starts_with(shown) && shown.len() > 100, "{shown}");
         drop((short, truncated, without_slot));
@@ -317,6 +393,10 @@ mod tests {
         assert!(unfinished.is_empty(), "{unfinished:?}");
 
         std::fs::write(&path, [0xff; 3_333]).unwrap();
-        assert_eq!(open().1.len(), 4, "a corrupt file is reported and does not prevent opening");
+        assert_eq!(
+            open().1.len(),
+            4,
+            "a corrupt file is reported and does not prevent opening"
+        );
     }
 }

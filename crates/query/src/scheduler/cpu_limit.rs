@@ -1,4 +1,5 @@
-//! The CPU limit of this process: the quota of its control group, as containers and systemd's `CPUQuota` set it.
+//! The CPU limit of this process: the quota of its control group, as containers and systemd's
+//! `CPUQuota` set it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +18,9 @@ impl CpuLimit {
     /// the process has too few processors to reach it.
     pub(crate) fn read_for_process() -> Option<Self> {
         let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-        let processors = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())).ok()?.count();
+        let processors = rustix::thread::sched_getaffinity(Some(rustix::process::getpid()))
+            .ok()?
+            .count();
         lowest_cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
             .filter(|limit| limit.cores < f64::from(processors))
     }
@@ -25,7 +28,9 @@ impl CpuLimit {
     /// Parses the CPU quota and period of a cgroup, both in µs. A quota of `max` or -1 means no
     /// limit.
     fn parse(text: &str) -> Option<Self> {
-        let mut numbers = text.split_whitespace().map(|word| word.parse::<u32>().ok().filter(|us| *us > 0));
+        let mut numbers = text
+            .split_whitespace()
+            .map(|word| word.parse::<u32>().ok().filter(|us| *us > 0));
         let quota = numbers.next()??;
         let period = numbers.next()??;
         Some(Self {
@@ -43,20 +48,32 @@ fn lowest_cgroup_limit(groups: &str, root: &Path) -> Option<CpuLimit> {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
         let (root, files) = match controllers {
             "" => (root.to_owned(), &["cpu.max"][..]),
-            _ if controllers.split(',').any(|name| name == "cpu") => {
-                (root.join("cpu"), &["cpu.cfs_quota_us", "cpu.cfs_period_us"][..])
-            }
+            _ if controllers.split(',').any(|name| name == "cpu") => (
+                root.join("cpu"),
+                &["cpu.cfs_quota_us", "cpu.cfs_period_us"][..],
+            ),
             _ => return None,
         };
 
         let read = |group: &Path| {
-            let texts = files.iter().map(|file| std::fs::read_to_string(root.join(group).join(file)).ok());
+            let texts = files
+                .iter()
+                .map(|file| std::fs::read_to_string(root.join(group).join(file)).ok());
             CpuLimit::parse(&texts.collect::<Option<Vec<_>>>()?.join(" "))
         };
-        Some(Path::new(group.trim_start_matches('/')).ancestors().filter_map(read).collect::<Vec<_>>())
+        Some(
+            Path::new(group.trim_start_matches('/'))
+                .ancestors()
+                .filter_map(read)
+                .collect::<Vec<_>>(),
+        )
     };
 
-    groups.lines().filter_map(limits_of_group).flatten().min_by(|a, b| a.cores.total_cmp(&b.cores))
+    groups
+        .lines()
+        .filter_map(limits_of_group)
+        .flatten()
+        .min_by(|a, b| a.cores.total_cmp(&b.cores))
 }
 
 #[cfg(test)]
@@ -71,29 +88,47 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, format!("{text}\n")).unwrap();
         }
-        lowest_cgroup_limit(groups, root.path()).map(|limit| (limit.cores, limit.period.as_millis()))
+        lowest_cgroup_limit(groups, root.path())
+            .map(|limit| (limit.cores, limit.period.as_millis()))
     }
 
     #[test]
     fn lowest_limit_among_ancestor_cgroups_applies() {
-        let files =
-            [("a/cpu.max", "75000 50000"), ("a/b/cpu.max", "400000 100000"), ("a/b/c/cpu.max", "max 100000")];
+        let files = [
+            ("a/cpu.max", "75000 50000"),
+            ("a/b/cpu.max", "400000 100000"),
+            ("a/b/c/cpu.max", "max 100000"),
+        ];
         assert_eq!(cpu_limit_from_files("0::/a/b/c\n", &files), Some((1.5, 50)));
         assert_eq!(cpu_limit_from_files("0::/other\n", &files), None);
-        assert_eq!(cpu_limit_from_files("0::/\n", &[("cpu.max", "25000 100000")]), Some((0.25, 100)));
+        assert_eq!(
+            cpu_limit_from_files("0::/\n", &[("cpu.max", "25000 100000")]),
+            Some((0.25, 100))
+        );
     }
 
     #[test]
     fn cgroup_v1_container_finds_its_limit_at_the_root() {
-        let files = |quota| [("cpu/cpu.cfs_quota_us", quota), ("cpu/cpu.cfs_period_us", "100000")];
+        let files = |quota| {
+            [
+                ("cpu/cpu.cfs_quota_us", quota),
+                ("cpu/cpu.cfs_period_us", "100000"),
+            ]
+        };
         let groups = "4:cpuset:/x\n3:cpu,cpuacct:/kubepods/a:b\n0::/\n";
-        assert_eq!(cpu_limit_from_files(groups, &files("50000")), Some((0.5, 100)));
+        assert_eq!(
+            cpu_limit_from_files(groups, &files("50000")),
+            Some((0.5, 100))
+        );
         assert_eq!(cpu_limit_from_files(groups, &files("-1")), None);
         assert_eq!(cpu_limit_from_files("4:cpuset:/x\n", &files("50000")), None);
     }
 
     #[test]
     fn malformed_cpu_quota_means_no_limit() {
-        assert_eq!(["", "5", "0 100", "5 0", "x y"].map(CpuLimit::parse), [None; 5]);
+        assert_eq!(
+            ["", "5", "0 100", "5 0", "x y"].map(CpuLimit::parse),
+            [None; 5]
+        );
     }
 }

@@ -28,7 +28,11 @@ fn is_cheap_to_evaluate(expr: &Expr, height: usize) -> bool {
         // sample.
         ExprKind::Aggregate(aggregate) if aggregate.op == AggregateOp::CountValues => false,
         ExprKind::Aggregate(_) | ExprKind::Binary(_) | ExprKind::Unary(..) | ExprKind::Paren(_) => {
-            height > 1 && expr.children().into_iter().all(|child| is_cheap_to_evaluate(child, height - 1))
+            height > 1
+                && expr
+                    .children()
+                    .into_iter()
+                    .all(|child| is_cheap_to_evaluate(child, height - 1))
         }
         _ => false,
     }
@@ -41,10 +45,19 @@ mod tests {
     #[test]
     fn only_short_promql_expressions_over_instant_selectors_count_as_cheap() {
         let is_simple = |text| {
-            is_cheap_to_evaluate(&promql::parse(text, &promql::ParseOptions::default()).unwrap(), MAX_HEIGHT)
+            is_cheap_to_evaluate(
+                &promql::parse(text, &promql::ParseOptions::default()).unwrap(),
+                MAX_HEIGHT,
+            )
         };
-        assert_eq!(["up", "up == 0", "sum(a) / sum(-b)"].map(is_simple), [true; 3]);
-        assert_eq!(["up[1d]", "up[1d:1s]", "1 + abs(up)", "a + b + c + d + e"].map(is_simple), [false; 4]);
+        assert_eq!(
+            ["up", "up == 0", "sum(a) / sum(-b)"].map(is_simple),
+            [true; 3]
+        );
+        assert_eq!(
+            ["up[1d]", "up[1d:1s]", "1 + abs(up)", "a + b + c + d + e"].map(is_simple),
+            [false; 4]
+        );
         assert!(!is_simple("count_values('value', up)"));
     }
 }

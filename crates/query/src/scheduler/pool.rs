@@ -1,8 +1,9 @@
 //! The boundary between async code and computation: [`PermitPool::run_on_compute_thread`] is the
 //! only point at which evaluation leaves the async runtime's threads.
 //!
-//! A permit is taken before the work starts and released when the work really ends, even if its caller has left. Deadlines
-//! therefore free callers immediately, and running work never exceeds the number of permits.
+//! A permit is taken before the work starts and released when the work really ends, even if its
+//! caller has left. Deadlines therefore free callers immediately, and running work never exceeds
+//! the number of permits.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -43,8 +44,18 @@ impl Drop for WaitingGuard<'_> {
 
 impl PermitPool {
     /// Creates a pool with `permits` permits (at least 1) and a queue of `max_waiting`.
-    pub(crate) fn new(permits: usize, max_waiting: usize, priority: Priority, metrics: Metrics) -> Self {
-        Self { semaphore: FairSemaphore::new(permits), max_waiting, priority, metrics }
+    pub(crate) fn new(
+        permits: usize,
+        max_waiting: usize,
+        priority: Priority,
+        metrics: Metrics,
+    ) -> Self {
+        Self {
+            semaphore: FairSemaphore::new(permits),
+            max_waiting,
+            priority,
+            metrics,
+        }
     }
 
     /// Waits for a permit until `deadline`.
@@ -60,18 +71,27 @@ impl PermitPool {
 
         let request = self.semaphore.request_permit(tenant);
         let Some((tenant_queued, total_queued)) = request.tenant_and_total_waiter_counts() else {
-            return Ok(Permit { _permit: request, wait_time: Duration::ZERO });
+            return Ok(Permit {
+                _permit: request,
+                wait_time: Duration::ZERO,
+            });
         };
         // Even if other tenants have filled the queue, this tenant may use a tenth of its capacity.
         if total_queued > self.max_waiting && tenant_queued > self.max_waiting / 10 {
             let message = format!("too many queries are waiting: limit {}", self.max_waiting);
-            return Err(QueryError::Unavailable { message, retry_after: Duration::from_secs(1) });
+            return Err(QueryError::Unavailable {
+                message,
+                retry_after: Duration::from_secs(1),
+            });
         }
 
         self.metrics.waiting.inc();
         let _waiting = WaitingGuard(self);
         match tokio::time::timeout_at(deadline, request.wait_until_granted()).await {
-            Ok(permit) => Ok(Permit { _permit: permit, wait_time: started.elapsed() }),
+            Ok(permit) => Ok(Permit {
+                _permit: permit,
+                wait_time: started.elapsed(),
+            }),
             Err(_) => Err(QueryError::Timeout("query timed out in query queue".into())),
         }
     }
@@ -94,11 +114,15 @@ impl PermitPool {
             Ok(Ok(result)) => result,
             Ok(Err(join_error)) => Err(match join_error.try_into_panic() {
                 Ok(payload) => self.report_panic(payload.as_ref()),
-                Err(_) => QueryError::Internal("unexpected error: the runtime is shutting down".into()),
+                Err(_) => {
+                    QueryError::Internal("unexpected error: the runtime is shutting down".into())
+                }
             }),
             Err(_) => {
                 budget.mark_timed_out();
-                Err(QueryError::Timeout("query timed out in expression evaluation".into()))
+                Err(QueryError::Timeout(
+                    "query timed out in expression evaluation".into(),
+                ))
             }
         }
     }
@@ -117,8 +141,10 @@ impl PermitPool {
     }
 
     fn report_panic(&self, payload: &(dyn std::any::Any + Send)) -> QueryError {
-        let text =
-            payload.downcast_ref::<&str>().copied().or(payload.downcast_ref::<String>().map(String::as_str));
+        let text = payload
+            .downcast_ref::<&str>()
+            .copied()
+            .or(payload.downcast_ref::<String>().map(String::as_str));
         let message = text.unwrap_or("panic without a message");
         self.metrics.panics.inc();
         tracing::error!(%message, "panic in a query");
@@ -134,7 +160,12 @@ mod tests {
     static TENANT: std::sync::LazyLock<TenantId> = std::sync::LazyLock::new(TenantId::anonymous);
 
     fn new_permit_pool(permits: usize, waiting: usize) -> PermitPool {
-        PermitPool::new(permits, waiting, Priority::Low, Metrics::register(&mut Registry::default(), permits))
+        PermitPool::new(
+            permits,
+            waiting,
+            Priority::Low,
+            Metrics::register(&mut Registry::default(), permits),
+        )
     }
 
     fn generous_deadline() -> Instant {
@@ -144,45 +175,79 @@ mod tests {
     #[tokio::test]
     async fn full_query_queue_rejects_new_queries_and_a_queued_query_times_out() {
         let pool = new_permit_pool(1, 1);
-        let held = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
+        let held = pool
+            .acquire_permit(&TENANT, generous_deadline())
+            .await
+            .unwrap();
         let now = Instant::now();
         let (first, second) = tokio::join!(
             pool.acquire_permit(&TENANT, now + Duration::from_millis(5)),
             pool.acquire_permit(&TENANT, generous_deadline())
         );
         assert!(matches!(first, Err(QueryError::Timeout(_))), "{first:?}");
-        assert!(matches!(second, Err(QueryError::Unavailable { .. })), "{second:?}");
+        assert!(
+            matches!(second, Err(QueryError::Unavailable { .. })),
+            "{second:?}"
+        );
         drop(held);
-        assert!(pool.acquire_permit(&TENANT, generous_deadline()).await.is_ok());
+        assert!(
+            pool.acquire_permit(&TENANT, generous_deadline())
+                .await
+                .is_ok()
+        );
     }
 
     #[tokio::test]
     async fn query_panic_is_an_internal_error_and_releases_its_concurrency_permit() {
         let pool = new_permit_pool(1, 0);
         let budget = QueryBudget::unlimited();
-        let permit = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
-        let result: Result<(), _> =
-            pool.run_on_compute_thread(permit, generous_deadline(), &budget, || panic!("boom")).await;
+        let permit = pool
+            .acquire_permit(&TENANT, generous_deadline())
+            .await
+            .unwrap();
+        let result: Result<(), _> = pool
+            .run_on_compute_thread(permit, generous_deadline(), &budget, || panic!("boom"))
+            .await;
         assert_eq!(result.unwrap_err().to_string(), "unexpected error: boom");
-        let inline_result = pool.try_run_inline::<()>(&budget, || panic!("here")).unwrap();
-        assert_eq!(inline_result.unwrap_err().to_string(), "unexpected error: here");
-        assert!(pool.acquire_permit(&TENANT, generous_deadline()).await.is_ok());
+        let inline_result = pool
+            .try_run_inline::<()>(&budget, || panic!("here"))
+            .unwrap();
+        assert_eq!(
+            inline_result.unwrap_err().to_string(),
+            "unexpected error: here"
+        );
+        assert!(
+            pool.acquire_permit(&TENANT, generous_deadline())
+                .await
+                .is_ok()
+        );
     }
 
     #[tokio::test]
-    async fn query_past_its_deadline_returns_immediately_but_holds_its_permit_until_its_work_ends() {
+    async fn query_past_its_deadline_returns_immediately_but_holds_its_permit_until_its_work_ends()
+    {
         let pool = new_permit_pool(1, 0);
         let budget = QueryBudget::unlimited();
-        let permit = pool.acquire_permit(&TENANT, generous_deadline()).await.unwrap();
+        let permit = pool
+            .acquire_permit(&TENANT, generous_deadline())
+            .await
+            .unwrap();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let inner = Arc::clone(&budget);
         let work = move || {
             ended.recv().ok();
-            inner.check_cancellation_and_limits().map_err(QueryError::from)
+            inner
+                .check_cancellation_and_limits()
+                .map_err(QueryError::from)
         };
 
         let result = pool
-            .run_on_compute_thread(permit, Instant::now() + Duration::from_millis(5), &budget, work)
+            .run_on_compute_thread(
+                permit,
+                Instant::now() + Duration::from_millis(5),
+                &budget,
+                work,
+            )
             .await;
         assert!(matches!(result, Err(QueryError::Timeout(_))), "{result:?}");
         assert!(matches!(
@@ -203,14 +268,20 @@ mod tests {
     async fn tenant_that_fills_pool_and_queue_does_not_block_other_tenants() {
         let pool = new_permit_pool(1, 10);
         let other = TenantId::new("other").unwrap();
-        let _busy: Vec<_> = (0..11).map(|_| pool.semaphore.request_permit(&TENANT)).collect();
+        let _busy: Vec<_> = (0..11)
+            .map(|_| pool.semaphore.request_permit(&TENANT))
+            .collect();
         assert!(matches!(
             pool.acquire_permit(&TENANT, generous_deadline()).await,
             Err(QueryError::Unavailable { .. })
         ));
-        let first = pool.acquire_permit(&other, generous_deadline()).await.unwrap();
-        let (second, ()) =
-            tokio::join!(pool.acquire_permit(&other, generous_deadline()), async { drop(first) });
+        let first = pool
+            .acquire_permit(&other, generous_deadline())
+            .await
+            .unwrap();
+        let (second, ()) = tokio::join!(pool.acquire_permit(&other, generous_deadline()), async {
+            drop(first)
+        });
         assert!(second.is_ok());
     }
 }

@@ -1,7 +1,8 @@
-//! Compute threads for queries: they yield to writes, and a query gets more of them while cores are free.
+//! Compute threads for queries: they yield to writes, and a query gets more of them while cores are
+//! free.
 //!
-//! Helper threads are started for one piece of work and end with it. No query queues behind the parts of another, and when
-//! every core has a query, each query has one thread.
+//! Helper threads are started for one piece of work and end with it. No query queues behind the
+//! parts of another, and when every core has a query, each query has one thread.
 
 use std::cell::Cell;
 use std::num::NonZero;
@@ -61,7 +62,9 @@ fn build_thread_pool(name: &str, on_start: fn()) -> std::io::Result<Runtime> {
 }
 
 /// Runs `work` on a low-priority compute thread, with access to the caller's async runtime.
-pub fn spawn_compute_task<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+pub fn spawn_compute_task<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
     spawn_compute_task_with_priority(Priority::Low, work)
 }
 
@@ -134,7 +137,10 @@ thread_local! {
 }
 
 /// Creates a query budget whose checks make compute threads yield at the end of their time slice.
-pub(crate) fn new_cpu_yielding_query_budget(limits: QueryLimits, account: Arc<Account>) -> Arc<QueryBudget> {
+pub(crate) fn new_cpu_yielding_query_budget(
+    limits: QueryLimits,
+    account: Arc<Account>,
+) -> Arc<QueryBudget> {
     QueryBudget::new_with_yield_hook(limits, Some(account), count_series_and_yield_cpu_if_due)
 }
 
@@ -186,8 +192,9 @@ impl<'c> CoreClaim<'c> {
     }
 
     fn try_claim_free_core(free: &'c AtomicIsize) -> Option<Self> {
-        let taken =
-            free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| (free > 0).then(|| free - 1));
+        let taken = free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| {
+            (free > 0).then(|| free - 1)
+        });
         taken.ok().map(|_| Self(free))
     }
 }
@@ -252,10 +259,14 @@ fn for_each_on_free_cores<T: Sync>(
             }
 
             let remaining = items.len().saturating_sub(next.load(Ordering::Relaxed));
-            for core in std::iter::from_fn(|| CoreClaim::try_claim_free_core(free_cores)).take(remaining) {
+            for core in
+                std::iter::from_fn(|| CoreClaim::try_claim_free_core(free_cores)).take(remaining)
+            {
                 let helper = std::thread::Builder::new().name("query-helper".into());
                 let current_cpu = rustix::thread::sched_getcpu();
-                if let Err(error) = helper.spawn_scoped(scope, move || run_helper(core, current_cpu)) {
+                if let Err(error) =
+                    helper.spawn_scoped(scope, move || run_helper(core, current_cpu))
+                {
                     tracing::debug!(%error, "failed to start a helper thread for a query");
                     break;
                 }
@@ -279,7 +290,11 @@ mod tests {
 
     /// Processes eight items, of which the first `together` wait for each other, and returns the
     /// number of threads used.
-    fn count_threads_used_for_parallel_work(cores: isize, is_large: bool, together: usize) -> usize {
+    fn count_threads_used_for_parallel_work(
+        cores: isize,
+        is_large: bool,
+        together: usize,
+    ) -> usize {
         let free = AtomicIsize::new(cores);
         let barrier = Barrier::new(together);
         let done = Mutex::new(Vec::new());
@@ -327,7 +342,10 @@ mod tests {
     fn cpu_affinity_is_restored_after_moving_off_a_cpu() {
         let allowed = rustix::thread::sched_getaffinity(None).unwrap();
         // Moving the thread fails if the process may use only one CPU.
-        assert_eq!(move_thread_off_busy_cpu(rustix::thread::sched_getcpu()).is_ok(), allowed.count() > 1);
+        assert_eq!(
+            move_thread_off_busy_cpu(rustix::thread::sched_getcpu()).is_ok(),
+            allowed.count() > 1
+        );
         assert_eq!(rustix::thread::sched_getaffinity(None).unwrap(), allowed);
     }
 

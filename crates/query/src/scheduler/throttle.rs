@@ -1,7 +1,8 @@
 //! Keeps long queries below the [CPU limit](CpuLimit) of the process.
 //!
-//! A process that has used its quota is stopped for the rest of the period, including its writes and regardless of thread
-//! priorities. Queries therefore wait earlier, on a token bucket that is charged with all CPU time of the process.
+//! A process that has used its quota is stopped for the rest of the period, including its writes
+//! and regardless of thread priorities. Queries therefore wait earlier, on a token bucket that is
+//! charged with all CPU time of the process.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +25,10 @@ const MIN_QUERY_CPU_SHARE: f64 = 0.1;
 /// How often the CPU limit is read again, since it can change for a running container.
 const LIMIT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-#[allow(clippy::disallowed_methods, reason = "the CPU quota refills in real time")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the CPU quota refills in real time"
+)]
 static THROTTLE: LazyLock<Throttle> = LazyLock::new(|| Throttle {
     origin: Instant::now(),
     unlimited_until_ms: AtomicU64::new(0),
@@ -51,9 +55,17 @@ pub(crate) fn query_throttled_seconds_counter() -> Counter<f64, AtomicU64> {
 
 /// Blocks until the CPU throttle lets this thread compute for another `slice`. The wait is at most
 /// half a cgroup period, plus as much for each thread ahead of this one.
-#[allow(clippy::disallowed_methods, reason = "the CPU quota refills in real time")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the CPU quota refills in real time"
+)]
 pub(crate) fn wait_for_cpu_quota(slice: Duration) {
-    let Throttle { origin, unlimited_until_ms, bucket, waited } = &*THROTTLE;
+    let Throttle {
+        origin,
+        unlimited_until_ms,
+        bucket,
+        waited,
+    } = &*THROTTLE;
     if origin.elapsed() < Duration::from_millis(unlimited_until_ms.load(Ordering::Relaxed)) {
         return;
     }
@@ -65,19 +77,28 @@ pub(crate) fn wait_for_cpu_quota(slice: Duration) {
         if limit != bucket.as_ref().map(|bucket| bucket.limit) {
             match limit {
                 Some(CpuLimit { cores, .. }) => {
-                    tracing::info!(cores, "long queries are throttled to stay below the CPU limit")
+                    tracing::info!(
+                        cores,
+                        "long queries are throttled to stay below the CPU limit"
+                    )
                 }
                 None => tracing::info!("the process no longer has a CPU limit"),
             }
-            *bucket = limit
-                .map(|limit| TokenBucket::new_with_full_tokens(limit, origin.elapsed(), process_cpu_time()));
+            *bucket = limit.map(|limit| {
+                TokenBucket::new_with_full_tokens(limit, origin.elapsed(), process_cpu_time())
+            });
         }
     }
 
     let Some(bucket) = bucket else {
-        return unlimited_until_ms.store(reread_at.as_millis().try_into().unwrap_or(0), Ordering::Relaxed);
+        return unlimited_until_ms.store(
+            reread_at.as_millis().try_into().unwrap_or(0),
+            Ordering::Relaxed,
+        );
     };
-    while let Some(wait) = bucket.delay_before_cpu_slice(slice, origin.elapsed(), process_cpu_time()) {
+    while let Some(wait) =
+        bucket.delay_before_cpu_slice(slice, origin.elapsed(), process_cpu_time())
+    {
         std::thread::sleep(wait);
         waited.inc_by(wait.as_secs_f64());
     }
@@ -85,7 +106,9 @@ pub(crate) fn wait_for_cpu_quota(slice: Duration) {
 
 /// Returns the CPU time of all threads since the process started.
 fn process_cpu_time() -> Duration {
-    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+    clock_gettime(ClockId::ProcessCPUTime)
+        .try_into()
+        .unwrap_or_default()
 }
 
 struct TokenBucket {
@@ -116,7 +139,12 @@ impl TokenBucket {
 
     /// Returns how long a throttled thread must wait before trying again, or `None` if it may
     /// compute for `slice` now.
-    fn delay_before_cpu_slice(&mut self, slice: Duration, now: Duration, cpu: Duration) -> Option<Duration> {
+    fn delay_before_cpu_slice(
+        &mut self,
+        slice: Duration,
+        now: Duration,
+        cpu: Duration,
+    ) -> Option<Duration> {
         let CpuLimit { cores, period } = self.limit;
         let (then, cpu_then) = std::mem::replace(&mut self.last_update, (now, cpu));
         let gained = now.saturating_sub(then).as_secs_f64() * TARGET_CPU_SHARE * cores;
@@ -126,7 +154,11 @@ impl TokenBucket {
         // overuse that is older than a period.
         self.tokens = (self.tokens + gained - used).clamp(-quota, BURST_CPU_SHARE * quota);
 
-        let deficit = if self.is_refilling { BURST_CPU_SHARE * quota / 2.0 } else { 0.0 } - self.tokens;
+        let deficit = if self.is_refilling {
+            BURST_CPU_SHARE * quota / 2.0
+        } else {
+            0.0
+        } - self.tokens;
         self.is_refilling = deficit > 0.0;
         if self.is_refilling && now < self.guaranteed_slice_at {
             let refilled = Duration::from_secs_f64(deficit / (TARGET_CPU_SHARE * cores)).max(slice);
@@ -153,7 +185,10 @@ mod tests {
     /// periods, and the peak share of the process within any one period.
     fn simulate_query_cpu_throttling(cores: f64, threads: usize, others: f64) -> (f64, f64) {
         let mut bucket = TokenBucket::new_with_full_tokens(
-            CpuLimit { cores, period: PERIOD },
+            CpuLimit {
+                cores,
+                period: PERIOD,
+            },
             Duration::ZERO,
             Duration::ZERO,
         );
@@ -166,7 +201,8 @@ mod tests {
         for _ in 0..10 * SLICES_PER_PERIOD {
             let mut begun = 0;
             for _ in 0..threads {
-                match (asleep_until <= now).then(|| bucket.delay_before_cpu_slice(SLICE, now, cpu)) {
+                match (asleep_until <= now).then(|| bucket.delay_before_cpu_slice(SLICE, now, cpu))
+                {
                     Some(None) => begun += 1,
                     Some(Some(wait)) => asleep_until = now + wait,
                     None => {}
@@ -177,15 +213,22 @@ mod tests {
             history.push(cpu);
         }
 
-        let usage_per_period =
-            history.iter().zip(&history[SLICES_PER_PERIOD..]).map(|(from, to)| to.saturating_sub(*from));
+        let usage_per_period = history
+            .iter()
+            .zip(&history[SLICES_PER_PERIOD..])
+            .map(|(from, to)| to.saturating_sub(*from));
         let share = |cpu: Duration| cpu.div_duration_f64(PERIOD) / cores;
-        (share(SLICE * slices) / 10.0, share(usage_per_period.max().unwrap()))
+        (
+            share(SLICE * slices) / 10.0,
+            share(usage_per_period.max().unwrap()),
+        )
     }
 
     #[test]
     fn queries_get_the_spare_cpu_and_never_exhaust_the_quota() {
-        for (cores, threads, others) in [(0.5, 1, 0.0), (1.0, 20, 0.3), (4.0, 20, 0.0), (1.5, 4, 0.6)] {
+        for (cores, threads, others) in
+            [(0.5, 1, 0.0), (1.0, 20, 0.3), (4.0, 20, 0.0), (1.5, 4, 0.6)]
+        {
             let (queries, peak) = simulate_query_cpu_throttling(cores, threads, others);
             assert!(
                 (queries + others - TARGET_CPU_SHARE).abs() < 0.02 && peak < 1.0,
@@ -198,7 +241,10 @@ mod tests {
     fn queries_get_minimum_cpu_share_when_other_work_saturates_the_limit() {
         for threads in [1, 20] {
             let (queries, _) = simulate_query_cpu_throttling(1.0, threads, 1.0);
-            assert!((queries - MIN_QUERY_CPU_SHARE).abs() < 0.02, "{threads}: {queries}");
+            assert!(
+                (queries - MIN_QUERY_CPU_SHARE).abs() < 0.02,
+                "{threads}: {queries}"
+            );
         }
     }
 

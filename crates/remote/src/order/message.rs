@@ -60,43 +60,82 @@ impl StatusRequest {
         let mut out = Vec::new();
         write_u64_words(
             &mut out,
-            &[VERSION, self.session, self.after.segment, self.after.offset, self.is_urgent.into()],
+            &[
+                VERSION,
+                self.session,
+                self.after.segment,
+                self.after.offset,
+                self.is_urgent.into(),
+            ],
         );
         out.extend_from_slice(self.endpoint.as_bytes());
         out
     }
 
     pub(crate) fn decode(mut input: &[u8]) -> Option<Self> {
-        let [VERSION, session, segment, offset, is_urgent] = read_u64_words(&mut input)? else { return None };
+        let [VERSION, session, segment, offset, is_urgent] = read_u64_words(&mut input)? else {
+            return None;
+        };
         let endpoint = String::from_utf8(input.to_vec()).ok()?;
-        Some(Self { session, after: Position { segment, offset }, is_urgent: is_urgent != 0, endpoint })
+        Some(Self {
+            session,
+            after: Position { segment, offset },
+            is_urgent: is_urgent != 0,
+            endpoint,
+        })
     }
 }
 
 impl Status {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
-        write_u64_words(&mut out, &[VERSION, self.session, self.confirmed.segment, self.confirmed.offset]);
-        write_u64_words(&mut out, &[self.has_more, self.has_backlog, self.cannot_connect].map(u64::from));
-        for RecordSummary { position, received_at: received, keys } in self.records.iter().map(Arc::as_ref) {
+        write_u64_words(
+            &mut out,
+            &[
+                VERSION,
+                self.session,
+                self.confirmed.segment,
+                self.confirmed.offset,
+            ],
+        );
+        write_u64_words(
+            &mut out,
+            &[self.has_more, self.has_backlog, self.cannot_connect].map(u64::from),
+        );
+        for RecordSummary {
+            position,
+            received_at: received,
+            keys,
+        } in self.records.iter().map(Arc::as_ref)
+        {
             write_u64_words(
                 &mut out,
-                &[position.segment, position.offset, *received as u64, keys.len() as u64],
+                &[
+                    position.segment,
+                    position.offset,
+                    *received as u64,
+                    keys.len() as u64,
+                ],
             );
-            keys.iter().for_each(|(key, timestamp)| write_u64_words(&mut out, &[*key, *timestamp as u64]));
+            keys.iter()
+                .for_each(|(key, timestamp)| write_u64_words(&mut out, &[*key, *timestamp as u64]));
         }
         out
     }
 
     pub(super) fn decode(mut input: &[u8]) -> Option<Self> {
-        let [VERSION, session, segment, offset] = read_u64_words(&mut input)? else { return None };
+        let [VERSION, session, segment, offset] = read_u64_words(&mut input)? else {
+            return None;
+        };
         let confirmed = Position { segment, offset };
-        let [has_more, has_backlog, cannot_connect] = read_u64_words(&mut input)?.map(|flag| flag != 0);
+        let [has_more, has_backlog, cannot_connect] =
+            read_u64_words(&mut input)?.map(|flag| flag != 0);
 
         let mut records = Vec::new();
         while !input.is_empty() {
             let [segment, offset, received, count] = read_u64_words(&mut input)?;
-            let key = |_| read_u64_words(&mut input).map(|[key, timestamp]| (key, timestamp as i64));
+            let key =
+                |_| read_u64_words(&mut input).map(|[key, timestamp]| (key, timestamp as i64));
             let keys = (0..count).map(key).collect::<Option<_>>()?;
             records.push(Arc::new(RecordSummary {
                 position: Position { segment, offset },
@@ -104,7 +143,14 @@ impl Status {
                 keys,
             }));
         }
-        Some(Self { session, confirmed, has_more, has_backlog, cannot_connect, records })
+        Some(Self {
+            session,
+            confirmed,
+            has_more,
+            has_backlog,
+            cannot_connect,
+            records,
+        })
     }
 }
 
@@ -128,11 +174,27 @@ mod tests {
 
     #[test]
     fn remote_write_queue_status_messages_round_trip_and_corrupt_ones_do_not_panic() {
-        let position = Position { segment: 3, offset: 16 };
-        let record =
-            Arc::new(RecordSummary { position, received_at: -1, keys: vec![(u64::MAX, i64::MIN), (2, 3)] });
-        let status = Status { session: 9, has_more: true, records: vec![record; 2], ..Status::default() };
-        let request = StatusRequest { session: 9, after: position, is_urgent: true, endpoint: "ä".into() };
+        let position = Position {
+            segment: 3,
+            offset: 16,
+        };
+        let record = Arc::new(RecordSummary {
+            position,
+            received_at: -1,
+            keys: vec![(u64::MAX, i64::MIN), (2, 3)],
+        });
+        let status = Status {
+            session: 9,
+            has_more: true,
+            records: vec![record; 2],
+            ..Status::default()
+        };
+        let request = StatusRequest {
+            session: 9,
+            after: position,
+            is_urgent: true,
+            endpoint: "ä".into(),
+        };
 
         assert_eq!(StatusRequest::decode(&request.encode()), Some(request));
         let bytes = status.encode();

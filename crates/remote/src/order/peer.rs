@@ -73,7 +73,12 @@ impl Peer {
         self.reconnecting.try_join_next();
         let request = StatusRequest {
             session: self.status.session,
-            after: self.window.records.back().map(|last| last.position).unwrap_or_default(),
+            after: self
+                .window
+                .records
+                .back()
+                .map(|last| last.position)
+                .unwrap_or_default(),
             is_urgent: self.is_awaited,
             endpoint: endpoint.to_owned(),
         };
@@ -87,11 +92,13 @@ impl Peer {
             )
             .await
             {
-                Ok(Ok(Some(bytes))) => Status::decode(&bytes).map_or(Response::Unsupported, Response::Status),
-                Ok(Ok(None)) => Response::Unsupported,
-                Ok(Err(_)) | Err(_) => {
-                    Response::Failed { is_slow: started_at.elapsed() > SLOW_FAILURE_THRESHOLD }
+                Ok(Ok(Some(bytes))) => {
+                    Status::decode(&bytes).map_or(Response::Unsupported, Response::Status)
                 }
+                Ok(Ok(None)) => Response::Unsupported,
+                Ok(Err(_)) | Err(_) => Response::Failed {
+                    is_slow: started_at.elapsed() > SLOW_FAILURE_THRESHOLD,
+                },
             };
             (node, response)
         })
@@ -109,7 +116,9 @@ impl Peer {
         let mut status = match response {
             Response::Status(status) => status,
             Response::Unsupported if since.elapsed() >= STARTUP_GRACE => Status::default(),
-            Response::Unsupported | Response::Failed { is_slow: false } => return self.is_down = true,
+            Response::Unsupported | Response::Failed { is_slow: false } => {
+                return self.is_down = true;
+            }
             Response::Failed { is_slow: true } => {
                 let peers = Arc::clone(peers);
                 self.reconnecting.spawn(async move {
@@ -129,12 +138,17 @@ impl Peer {
         if is_restarted {
             self.window = Window::default();
         }
-        if std::mem::take(&mut self.is_down) || is_restarted || status.confirmed != self.status.confirmed {
+        if std::mem::take(&mut self.is_down)
+            || is_restarted
+            || status.confirmed != self.status.confirmed
+        {
             (self.is_skipped, self.stuck_since) = (false, None);
         }
 
         self.window.remove_queue_records_before(status.confirmed);
-        std::mem::take(&mut status.records).into_iter().for_each(|record| self.window.push(record));
+        std::mem::take(&mut status.records)
+            .into_iter()
+            .for_each(|record| self.window.push(record));
         self.status = status;
     }
 }

@@ -55,14 +55,22 @@ struct State {
 impl UnconfirmedRecords {
     /// Creates the state of a queue that has not been read yet. `deadline` is the endpoint's
     /// `batch_send_deadline`.
-    pub(crate) fn new(end: watch::Receiver<QueueEnd>, clock: Arc<dyn Clock>, deadline: Duration) -> Self {
+    pub(crate) fn new(
+        end: watch::Receiver<QueueEnd>,
+        clock: Arc<dyn Clock>,
+        deadline: Duration,
+    ) -> Self {
         Self {
             progress: Arc::default(),
             end,
             urgency_signal: Notify::new(),
             session: RandomState::new().hash_one(0) | 1,
-            backlog_age_ms: i64::try_from((deadline + BACKLOG_GRACE).as_millis()).unwrap_or(i64::MAX),
-            state: Mutex::new(State { interrupted_at: clock.now_ms(), ..State::default() }),
+            backlog_age_ms: i64::try_from((deadline + BACKLOG_GRACE).as_millis())
+                .unwrap_or(i64::MAX),
+            state: Mutex::new(State {
+                interrupted_at: clock.now_ms(),
+                ..State::default()
+            }),
             clock,
         }
     }
@@ -107,18 +115,30 @@ impl UnconfirmedRecords {
     }
 
     pub(crate) fn is_batching_suspended(&self) -> bool {
-        self.state.lock().urgent_until.is_some_and(|until| Instant::now() < until)
+        self.state
+            .lock()
+            .urgent_until
+            .is_some_and(|until| Instant::now() < until)
     }
 
     pub(super) fn has_backlog(&self) -> bool {
         let state = self.state.lock();
-        let limit = state.interrupted_at.max(self.clock.now_ms().saturating_sub(self.backlog_age_ms));
-        state.window.records.front().is_some_and(|first| first.received_at < limit)
+        let limit = state
+            .interrupted_at
+            .max(self.clock.now_ms().saturating_sub(self.backlog_age_ms));
+        state
+            .window
+            .records
+            .front()
+            .is_some_and(|first| first.received_at < limit)
     }
 
     /// Calls `read` with the remote write queue's unconfirmed records that have been read so far,
     /// and with whether more records follow them.
-    pub(super) fn with_unconfirmed_records_locked<T>(&self, read: impl FnOnce(&Window, bool) -> T) -> T {
+    pub(super) fn with_unconfirmed_records_locked<T>(
+        &self,
+        read: impl FnOnce(&Window, bool) -> T,
+    ) -> T {
         let end = self.end.borrow().position;
         let state = self.state.lock();
         read(&state.window, state.scanned_up_to < end)
@@ -134,8 +154,9 @@ impl UnconfirmedRecords {
         let has_backlog = self.has_backlog();
         let state = self.state.lock();
         let window_records = &state.window.records;
-        let known_count = window_records
-            .partition_point(|record| request.session == self.session && record.position <= request.after);
+        let known_count = window_records.partition_point(|record| {
+            request.session == self.session && record.position <= request.after
+        });
 
         let mut keys = 0;
         let fits = |record: &&Arc<RecordSummary>| {
@@ -143,12 +164,17 @@ impl UnconfirmedRecords {
             keys += record.keys.len() + 2;
             has_room
         };
-        let records: Vec<_> = window_records.range(known_count..).take_while(fits).cloned().collect();
+        let records: Vec<_> = window_records
+            .range(known_count..)
+            .take_while(fits)
+            .cloned()
+            .collect();
 
         Status {
             session: self.session,
             confirmed: state.confirmed_up_to,
-            has_more: state.scanned_up_to < end || known_count + records.len() < window_records.len(),
+            has_more: state.scanned_up_to < end
+                || known_count + records.len() < window_records.len(),
             has_backlog,
             cannot_connect: state.cannot_connect,
             records,

@@ -33,7 +33,10 @@ pub(super) struct Window {
 impl Window {
     pub(super) fn push(&mut self, record: Arc<RecordSummary>) {
         for (key, timestamp) in &record.keys {
-            self.timestamps_by_key.entry(*key).or_default().push_back(*timestamp);
+            self.timestamps_by_key
+                .entry(*key)
+                .or_default()
+                .push_back(*timestamp);
         }
         self.records.push_back(record);
     }
@@ -55,7 +58,10 @@ impl Window {
     /// Whether these unconfirmed records include an older sample of one of the series in `record`.
     pub(super) fn has_older_unconfirmed_sample(&self, record: &RecordSummary) -> bool {
         let first = |key| self.timestamps_by_key.get(key).and_then(VecDeque::front);
-        record.keys.iter().any(|(key, timestamp)| first(key).is_some_and(|first| first < timestamp))
+        record
+            .keys
+            .iter()
+            .any(|(key, timestamp)| first(key).is_some_and(|first| first < timestamp))
     }
 
     /// Whether these unconfirmed records of a remote write queue reach up to the time at which

@@ -63,14 +63,16 @@ impl Queue {
     /// Completes when the shutdown timeout expires and in-flight requests must be abandoned.
     pub(super) async fn wait_for_shutdown_timeout(&self) {
         self.sender.stop.cancelled().await;
-        tokio::time::sleep_until(*self.stopped_at.get_or_init(Instant::now) + SHUTDOWN_TIMEOUTS.1).await;
+        tokio::time::sleep_until(*self.stopped_at.get_or_init(Instant::now) + SHUTDOWN_TIMEOUTS.1)
+            .await;
     }
 
     /// Sends records until the queue is stopped. Returns `Ok` if it stopped between two records.
     async fn send_until_stopped(&mut self) -> Result<(), Stopped> {
         let stop = self.sender.stop.clone();
         let outstanding = Arc::clone(&self.sender.outstanding);
-        let mut reshard = tokio::time::interval_at(Instant::now() + RESHARD_INTERVAL, RESHARD_INTERVAL);
+        let mut reshard =
+            tokio::time::interval_at(Instant::now() + RESHARD_INTERVAL, RESHARD_INTERVAL);
         reshard.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         let metadata = self
@@ -145,7 +147,9 @@ impl Queue {
     }
 
     fn has_peers(&self) -> bool {
-        self.order.as_ref().is_some_and(|order| !order.is_only_node())
+        self.order
+            .as_ref()
+            .is_some_and(|order| !order.is_only_node())
     }
 
     fn has_space_in_read_ahead_buffer(&self) -> bool {
@@ -171,30 +175,48 @@ impl Queue {
             };
 
             let previous_position = self.scanned.0;
-            self.scanned.0 =
-                records.last().map_or(end.position, |last| last.record.end_position()).max(previous_position);
+            self.scanned.0 = records
+                .last()
+                .map_or(end.position, |last| last.record.end_position())
+                .max(previous_position);
             records.retain(|pending| pending.record.position >= previous_position);
 
-            let unsent = records.iter().filter(|pending| pending.record.position >= self.start_mark.position);
-            self.sender
-                .outstanding
-                .add_unconfirmed_records(unsent.map(|pending| Arc::clone(&pending.summary)), self.scanned.0);
-            self.pending_bytes += records.iter().map(|pending| pending.record.payload.len()).sum::<usize>();
+            let unsent = records
+                .iter()
+                .filter(|pending| pending.record.position >= self.start_mark.position);
+            self.sender.outstanding.add_unconfirmed_records(
+                unsent.map(|pending| Arc::clone(&pending.summary)),
+                self.scanned.0,
+            );
+            self.pending_bytes += records
+                .iter()
+                .map(|pending| pending.record.payload.len())
+                .sum::<usize>();
             self.pending_records.extend(records);
         }
 
-        self.scanned.1 = Some(QueueMark { position: end.position, samples: end.samples });
+        self.scanned.1 = Some(QueueMark {
+            position: end.position,
+            samples: end.samples,
+        });
         self.advance_read_position_if_idle();
         None
     }
 
     async fn read_next_queued_records(&mut self, end: Position) -> io::Result<Vec<PendingRecord>> {
         // The reader is created on the first read, and again after a panic.
-        let new_lookahead = || Lookahead::new(self.dir.clone(), self.scanned.0.segment, self.order.is_some());
+        let new_lookahead = || {
+            Lookahead::new(
+                self.dir.clone(),
+                self.scanned.0.segment,
+                self.order.is_some(),
+            )
+        };
         let mut lookahead = self.lookahead.take().unwrap_or_else(new_lookahead);
         let with_keys = self.has_peers();
-        let read =
-            tokio::task::spawn_blocking(move || (lookahead.read_next_records(end, with_keys), lookahead));
+        let read = tokio::task::spawn_blocking(move || {
+            (lookahead.read_next_records(end, with_keys), lookahead)
+        });
         let (records, lookahead) = read.await?;
         self.lookahead = Some(lookahead);
         records
@@ -205,7 +227,10 @@ impl Queue {
     fn advance_read_position_if_idle(&mut self) {
         if let Some(end) = self.scanned.1.filter(|_| self.pending_records.is_empty()) {
             self.read_mark = end;
-            self.sender.outstanding.progress.set_queue_read_position(end);
+            self.sender
+                .outstanding
+                .progress
+                .set_queue_read_position(end);
         }
     }
 
@@ -227,7 +252,9 @@ impl Queue {
         for _ in 0..count {
             // Stop only between two records, so that no sample is sent twice.
             let may_send = !self.is_past_drain_deadline();
-            let Some(pending) = self.pending_records.pop_front_if(|_| may_send) else { break };
+            let Some(pending) = self.pending_records.pop_front_if(|_| may_send) else {
+                break;
+            };
             self.pending_bytes -= pending.record.payload.len();
             self.batch_queue_record_for_sending(&pending).await?;
         }

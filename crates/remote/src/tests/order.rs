@@ -23,7 +23,12 @@ impl Peers for MockPeers {
     }
 
     fn other_members(&self) -> Option<Vec<(NodeId, String)>> {
-        Some((0..3).filter(|node| *node != self.0).map(|node| (NodeId(node), node.to_string())).collect())
+        Some(
+            (0..3)
+                .filter(|node| *node != self.0)
+                .map(|node| (NodeId(node), node.to_string()))
+                .collect(),
+        )
     }
 
     fn request_peer_queue_status(
@@ -52,9 +57,15 @@ struct Cluster {
 impl Cluster {
     async fn new() -> Self {
         let nodes = (0..3).map(|_| TestNode::new(LARGE_QUEUE_BYTES)).collect();
-        let mut cluster = Self { nodes, network: Network::default(), endpoint: Arc::default() };
+        let mut cluster = Self {
+            nodes,
+            network: Network::default(),
+            endpoint: Arc::default(),
+        };
         for node in 0..3 {
-            cluster.start_node(node, &Arc::clone(&cluster.endpoint)).await;
+            cluster
+                .start_node(node, &Arc::clone(&cluster.endpoint))
+                .await;
         }
         cluster
     }
@@ -63,8 +74,12 @@ impl Cluster {
         let test_node = &mut self.nodes[node];
         test_node.peers = Some(Arc::new(MockPeers(node as u64, Arc::clone(&self.network))));
         test_node.restart_remote_writer();
-        test_node.configure_endpoints(&[(endpoint, remote_write_endpoint_settings("one"))]).await;
-        self.network.lock().insert(node as u64, Link::Up(Arc::clone(&test_node.remote)));
+        test_node
+            .configure_endpoints(&[(endpoint, remote_write_endpoint_settings("one"))])
+            .await;
+        self.network
+            .lock()
+            .insert(node as u64, Link::Up(Arc::clone(&test_node.remote)));
     }
 
     async fn stop_node(&self, node: usize, link: Link) {
@@ -74,7 +89,9 @@ impl Cluster {
 
     async fn write_samples(&self, node: i64, names: &[&str], offset: i64) {
         self.nodes[node as usize].write_samples(names, offset).await;
-        self.nodes.iter().for_each(|test_node| test_node.clock.advance(Duration::from_millis(1)));
+        self.nodes
+            .iter()
+            .for_each(|test_node| test_node.clock.advance(Duration::from_millis(1)));
     }
 
     /// Writes 60 samples of series `a` round-robin to the nodes while the endpoint fails every
@@ -85,7 +102,9 @@ impl Cluster {
             self.write_samples(offset % 3, &["a"], offset).await;
         }
         tokio::time::sleep(Duration::from_secs(10)).await;
-        assert!(self.endpoint.attempts.lock().len() > 1 && self.endpoint.accepted.lock().is_empty());
+        assert!(
+            self.endpoint.attempts.lock().len() > 1 && self.endpoint.accepted.lock().is_empty()
+        );
     }
 
     #[track_caller]
@@ -103,7 +122,10 @@ async fn remote_write_backlog_on_three_nodes_arrives_in_order_after_a_long_outag
     tokio::time::sleep(Duration::from_secs(300)).await;
     *cluster.endpoint.forced_status.lock() = None;
     cluster.endpoint.wait_for_samples(60).await;
-    assert_eq!(cluster.endpoint.accepted_timestamps("a"), (0..60).collect::<Vec<_>>());
+    assert_eq!(
+        cluster.endpoint.accepted_timestamps("a"),
+        (0..60).collect::<Vec<_>>()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -124,7 +146,10 @@ async fn remote_write_backlog_larger_than_the_read_ahead_buffer_arrives_in_order
 
     *cluster.endpoint.forced_status.lock() = None;
     cluster.endpoint.wait_for_samples(150_009).await;
-    assert_eq!(cluster.endpoint.accepted_timestamps("a"), (0..9).collect::<Vec<_>>());
+    assert_eq!(
+        cluster.endpoint.accepted_timestamps("a"),
+        (0..9).collect::<Vec<_>>()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -133,15 +158,31 @@ async fn remote_write_samples_of_a_target_that_moved_between_nodes_arrive_in_ord
     *cluster.endpoint.forced_status.lock() = Some(503);
     for offset in 0..90 {
         let mut batch = WriteBatch::new(TenantId::anonymous());
-        batch.scrape = Some(ScrapeMark { target: 7, timestamp: NOW + offset });
+        batch.scrape = Some(ScrapeMark {
+            target: 7,
+            timestamp: NOW + offset,
+        });
         let up = Labels::from_pairs([("__name__", "up")]).unwrap();
-        batch.push(&up, [Sample { timestamp: NOW + offset, value: 1.0 }], []);
-        Forwarder(Arc::clone(&cluster.nodes[2 - offset as usize / 30].remote)).write(batch).await.unwrap();
+        batch.push(
+            &up,
+            [Sample {
+                timestamp: NOW + offset,
+                value: 1.0,
+            }],
+            [],
+        );
+        Forwarder(Arc::clone(&cluster.nodes[2 - offset as usize / 30].remote))
+            .write(batch)
+            .await
+            .unwrap();
     }
 
     *cluster.endpoint.forced_status.lock() = None;
     cluster.endpoint.wait_for_samples(90).await;
-    assert_eq!(cluster.endpoint.accepted_timestamps("up"), (0..90).collect::<Vec<_>>());
+    assert_eq!(
+        cluster.endpoint.accepted_timestamps("up"),
+        (0..90).collect::<Vec<_>>()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,7 +197,10 @@ async fn remote_write_queues_wait_for_older_samples_of_a_restarting_node() {
     tokio::time::sleep(Duration::from_secs(40)).await;
     cluster.start_node(1, &Arc::clone(&cluster.endpoint)).await;
     cluster.endpoint.wait_for_samples(60).await;
-    assert_eq!(cluster.endpoint.accepted_timestamps("a"), (0..60).collect::<Vec<_>>());
+    assert_eq!(
+        cluster.endpoint.accepted_timestamps("a"),
+        (0..60).collect::<Vec<_>>()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -164,12 +208,17 @@ async fn remote_write_queues_stop_waiting_for_a_node_that_stays_down_or_cannot_c
     for link in [Some(Link::Down), Some(Link::Frozen), None] {
         let mut cluster = Cluster::new().await;
         cluster.fill_queues_during_outage().await;
-        cluster.stop_node(1, link.clone().unwrap_or(Link::Down)).await;
+        cluster
+            .stop_node(1, link.clone().unwrap_or(Link::Down))
+            .await;
         if link.is_none() {
             cluster
                 .start_node(
                     1,
-                    &Arc::new(MockEndpoint { forced_status: Some(0).into(), ..MockEndpoint::default() }),
+                    &Arc::new(MockEndpoint {
+                        forced_status: Some(0).into(),
+                        ..MockEndpoint::default()
+                    }),
                 )
                 .await;
         }
@@ -192,7 +241,10 @@ async fn remote_write_queues_without_a_backlog_do_not_wait_for_unavailable_nodes
             cluster.write_samples(offset % 2 * 2, &["a"], offset).await;
         }
         tokio::time::sleep(Duration::from_secs(4)).await;
-        assert_eq!(cluster.endpoint.accepted_timestamps("a"), (0..6).collect::<Vec<_>>());
+        assert_eq!(
+            cluster.endpoint.accepted_timestamps("a"),
+            (0..6).collect::<Vec<_>>()
+        );
         cluster.assert_ordering_lost_metric_value(0, "node_unavailable", 0);
     }
 }
@@ -209,7 +261,10 @@ async fn ordering_deadlock_between_remote_write_queues_is_broken() {
     *cluster.endpoint.forced_status.lock() = None;
     cluster.endpoint.wait_for_samples(64).await;
     assert_eq!(
-        (cluster.endpoint.accepted_timestamps("x"), cluster.endpoint.accepted_timestamps("y")),
+        (
+            cluster.endpoint.accepted_timestamps("x"),
+            cluster.endpoint.accepted_timestamps("y")
+        ),
         (vec![2, 1], vec![1, 2])
     );
     cluster.assert_ordering_lost_metric_value(0, "conflict", 1);

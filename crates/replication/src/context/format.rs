@@ -23,7 +23,9 @@ impl Context {
     /// Returns the names of the members that do not accept the newest data format, and so keep the
     /// cluster on the previous one.
     pub(crate) fn members_on_old_data_format(&self) -> Vec<String> {
-        let Some(cluster) = self.cluster.load_full() else { return Vec::new() };
+        let Some(cluster) = self.cluster.load_full() else {
+            return Vec::new();
+        };
         cluster
             .members
             .values()
@@ -35,20 +37,32 @@ impl Context {
     /// Commits the upgrade to the newest data format if this node leads the meta group and all
     /// members accept that format. Once the upgrade is committed, switches the local storage to it.
     /// The node must belong to a cluster.
-    pub(crate) async fn upgrade_data_format_if_all_members_support_it(&self) -> Result<(), Failure> {
+    pub(crate) async fn upgrade_data_format_if_all_members_support_it(
+        &self,
+    ) -> Result<(), Failure> {
         // Check the local configuration too, because this node's member record may date from its
         // previous run.
-        let is_agreed = || self.config.format >= DATA_FORMAT && self.members_on_old_data_format().is_empty();
-        if !self.uses_newest_data_format() && self.meta_group()?.leader_term().is_some() && is_agreed() {
+        let is_agreed =
+            || self.config.format >= DATA_FORMAT && self.members_on_old_data_format().is_empty();
+        if !self.uses_newest_data_format()
+            && self.meta_group()?.leader_term().is_some()
+            && is_agreed()
+        {
             let writes = vec![MetaWrite::Put {
                 key: FORMAT_KEY.to_vec(),
                 value: DATA_FORMAT.to_string().into_bytes(),
             }];
             if self
-                .commit_meta_command(&Command { conditions: vec![(FORMAT_KEY.to_vec(), None)], writes })
+                .commit_meta_command(&Command {
+                    conditions: vec![(FORMAT_KEY.to_vec(), None)],
+                    writes,
+                })
                 .await?
             {
-                tracing::info!(format = DATA_FORMAT, "all nodes support the newest data format; using it");
+                tracing::info!(
+                    format = DATA_FORMAT,
+                    "all nodes support the newest data format; using it"
+                );
             }
         }
 

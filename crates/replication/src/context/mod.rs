@@ -23,7 +23,8 @@ use crate::error::RETRY_AFTER;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
 use crate::meta::members::{
-    Candidate, Member, NodeFacts, build_node_config_for_member_record, retention_rules_fingerprint_setting,
+    Candidate, Member, NodeFacts, build_node_config_for_member_record,
+    retention_rules_fingerprint_setting,
 };
 use crate::metrics::Metrics;
 use crate::peer_calls::PeerCalls;
@@ -118,20 +119,37 @@ pub(crate) struct Context {
 impl Context {
     /// Creates the context of a node on which no group runs yet.
     pub(crate) fn new(setup: ContextSetup) -> Result<Arc<Self>, ReplicationError> {
-        let ContextSetup { mut config, data_dir, store, clock, raft, identity, address } = setup;
+        let ContextSetup {
+            mut config,
+            data_dir,
+            store,
+            clock,
+            raft,
+            identity,
+            address,
+        } = setup;
 
         // Scale the wait for a leader, because elections slow down in proportion to the round-trip
         // time.
-        let default_heartbeat = Timeouts::from_round_trip(ReplicationConfig::default().round_trip).heartbeat;
-        let slowdown = raft.timeouts.heartbeat.div_duration_f64(default_heartbeat).max(1.0);
+        let default_heartbeat =
+            Timeouts::from_round_trip(ReplicationConfig::default().round_trip).heartbeat;
+        let slowdown = raft
+            .timeouts
+            .heartbeat
+            .div_duration_f64(default_heartbeat)
+            .max(1.0);
         config.leader_wait = config.leader_wait.mul_f64(slowdown);
 
         let node = data_dir.identity().node;
-        let mut published_settings = build_node_config_for_member_record(&config, config.settings.clone());
+        let mut published_settings =
+            build_node_config_for_member_record(&config, config.settings.clone());
         published_settings.extend(retention_rules_fingerprint_setting(&config.retention_rules));
         #[cfg(test)]
-        let published_settings =
-            if config.is_previous_version { config.settings.clone() } else { published_settings };
+        let published_settings = if config.is_previous_version {
+            config.settings.clone()
+        } else {
+            published_settings
+        };
 
         let name = match &config.node_name {
             name if name.is_empty() => format!("{:016x}", node.0),
@@ -152,9 +170,12 @@ impl Context {
         let placeholder_map = ShardMap::new(
             Epoch(0),
             topology::shard_map::SCHEME,
-            ShardMap::new_with_equal_key_ranges(config.shards).versions().to_vec(),
+            ShardMap::new_with_equal_key_ranges(config.shards)
+                .versions()
+                .to_vec(),
         );
-        let placeholder_map = placeholder_map.map_err(|error| ReplicationError::Meta(error.to_string()))?;
+        let placeholder_map =
+            placeholder_map.map_err(|error| ReplicationError::Meta(error.to_string()))?;
 
         Ok(Arc::new(Self {
             node,
@@ -191,13 +212,17 @@ impl Context {
     /// Returns the fatal error of the WAL or the database, if any. Nothing can be stored then until
     /// the process restarts.
     pub(crate) fn fatal_storage_error(&self) -> Option<String> {
-        self.log.fatal_error().map(|error| error.to_string()).or_else(|| self.store.fatal_error())
+        self.log
+            .fatal_error()
+            .map(|error| error.to_string())
+            .or_else(|| self.store.fatal_error())
     }
 
     /// Replaces `error` with the fatal storage error if there is one. That error is retryable,
     /// because another node, or this one after a restart, may serve the request.
     pub(crate) fn replace_with_fatal_storage_error(&self, error: Failure) -> Failure {
-        self.fatal_storage_error().map_or(error, |reason| Failure::unavailable(reason, RETRY_AFTER))
+        self.fatal_storage_error()
+            .map_or(error, |reason| Failure::unavailable(reason, RETRY_AFTER))
     }
 
     /// Returns whether a replica is the leader, or has caught up with a leader that contacted it
@@ -214,13 +239,17 @@ impl Context {
 
     /// Returns the meta group. Fails until this node has a replica of it.
     pub(crate) fn meta_group(&self) -> Result<Arc<Group>, Failure> {
-        let not_a_member = || Failure::unavailable("this node does not belong to a cluster yet", RETRY_AFTER);
+        let not_a_member =
+            || Failure::unavailable("this node does not belong to a cluster yet", RETRY_AFTER);
         self.meta.load_full().ok_or_else(not_a_member)
     }
 
     /// Proposes a meta command as the meta group's leader. Returns whether the command's
     /// preconditions held, so that it was applied.
-    pub(crate) async fn propose_meta_command_as_leader(&self, command: Vec<u8>) -> Result<bool, LeaderError> {
+    pub(crate) async fn propose_meta_command_as_leader(
+        &self,
+        command: Vec<u8>,
+    ) -> Result<bool, LeaderError> {
         let meta = self.meta_group().map_err(LeaderError::Failed)?;
         let term = meta.wait_for_leadership(self.config.leader_wait).await?;
         match meta.propose_entry(command.into(), term).await? {
@@ -241,14 +270,25 @@ impl Context {
         settings: &BTreeMap<String, String>,
     ) -> Vec<(String, String, String)> {
         let mut drift = cluster.settings.find_settings_drift(settings);
-        drift.extend(self.config_mismatches.lock().drift.get(&node).into_iter().flatten().cloned());
+        drift.extend(
+            self.config_mismatches
+                .lock()
+                .drift
+                .get(&node)
+                .into_iter()
+                .flatten()
+                .cloned(),
+        );
         drift
     }
 
     /// Returns this node's id, name, zone, address and current settings, as sent in hello and join
     /// requests.
     pub(crate) fn local_node_join_info(&self) -> Candidate {
-        Candidate { node_config: self.published_settings.lock().clone(), ..self.local_node.clone() }
+        Candidate {
+            node_config: self.published_settings.lock().clone(),
+            ..self.local_node.clone()
+        }
     }
 
     /// Returns the runtime facts that this node publishes in its member record: the age of its data
@@ -268,9 +308,15 @@ impl Context {
         request: &Request,
         timeout: Duration,
     ) -> Result<Response, Failure> {
-        let response = self.peers.send_meta_request(node, request.encode().into(), timeout).await?;
+        let response = self
+            .peers
+            .send_meta_request(node, request.encode().into(), timeout)
+            .await?;
         Response::decode(&response).ok_or_else(|| {
-            Failure::internal(format!("failed to decode the response of node {}", self.node_name(node)))
+            Failure::internal(format!(
+                "failed to decode the response of node {}",
+                self.node_name(node)
+            ))
         })
     }
 
@@ -281,9 +327,12 @@ impl Context {
         request: &Request,
         timeout: Duration,
     ) -> Result<Response, PeerError> {
-        let response =
-            self.peers.send_meta_request_to_address(address, request.encode().into(), timeout).await?;
-        let decode_error = || Failure::internal(format!("failed to decode the response of {address}"));
+        let response = self
+            .peers
+            .send_meta_request_to_address(address, request.encode().into(), timeout)
+            .await?;
+        let decode_error =
+            || Failure::internal(format!("failed to decode the response of {address}"));
         Response::decode(&response).ok_or_else(|| PeerError::Failed(decode_error()))
     }
 
@@ -295,19 +344,28 @@ impl Context {
         let deadline = tokio::time::Instant::now() + self.config.leader_wait * 2;
 
         loop {
-            let proposed =
-                tokio::time::timeout_at(deadline, self.propose_meta_command_as_leader(bytes.clone())).await;
-            let no_quorum = || Failure::unavailable("no quorum of the meta group is reachable", RETRY_AFTER);
+            let proposed = tokio::time::timeout_at(
+                deadline,
+                self.propose_meta_command_as_leader(bytes.clone()),
+            )
+            .await;
+            let no_quorum =
+                || Failure::unavailable("no quorum of the meta group is reachable", RETRY_AFTER);
             let failure = match proposed.unwrap_or_else(|_| Err(LeaderError::Failed(no_quorum()))) {
                 Ok(held) => return Ok(held),
                 Err(LeaderError::NotLeader(Some(node))) if node != self.node => {
-                    match self.send_request(node, &Request::Command(bytes.clone()), COMMIT_RPC_TIMEOUT).await
+                    match self
+                        .send_request(node, &Request::Command(bytes.clone()), COMMIT_RPC_TIMEOUT)
+                        .await
                     {
                         Ok(Response::CommandResult(held)) => return Ok(held),
                         Ok(Response::Rejected(reason)) => {
                             return Err(Failure::unavailable(reason, RETRY_AFTER));
                         }
-                        Ok(_) => Failure::unavailable("the meta group currently has no leader", RETRY_AFTER),
+                        Ok(_) => Failure::unavailable(
+                            "the meta group currently has no leader",
+                            RETRY_AFTER,
+                        ),
                         Err(failure) => failure,
                     }
                 }
@@ -325,7 +383,10 @@ impl Context {
     pub(crate) fn cluster_state(&self) -> Result<Arc<Cluster>, Failure> {
         let not_a_member = || {
             let reason = self.waiting_reason.lock();
-            Failure::unavailable(format!("this node does not belong to a cluster yet: {reason}"), RETRY_AFTER)
+            Failure::unavailable(
+                format!("this node does not belong to a cluster yet: {reason}"),
+                RETRY_AFTER,
+            )
         };
         self.cluster.load_full().ok_or_else(not_a_member)
     }
@@ -333,7 +394,9 @@ impl Context {
     /// Returns the name of a node, or its hexadecimal id if it is not a member.
     pub(crate) fn node_name(&self, node: NodeId) -> String {
         let cluster = self.cluster.load();
-        let member = cluster.as_ref().and_then(|cluster| cluster.members.get(&node));
+        let member = cluster
+            .as_ref()
+            .and_then(|cluster| cluster.members.get(&node));
         member.map_or_else(|| format!("{:016x}", node.0), |member| member.name.clone())
     }
 
@@ -349,14 +412,19 @@ impl Context {
 
     /// Returns whether this node is the leader of any Raft group.
     pub(crate) fn leads_any_group(&self) -> bool {
-        self.groups.read().values().any(|group| group.leader_term().is_some())
+        self.groups
+            .read()
+            .values()
+            .any(|group| group.leader_term().is_some())
     }
 
     /// Returns the shards whose local replica is running, whether or not it is ready.
     pub(crate) fn running_shards(&self) -> Vec<(ShardId, Arc<Group>)> {
         let cluster = self.cluster.load();
-        let local_replicas =
-            cluster.as_ref().map(|cluster| cluster.replicas_on(self.node)).unwrap_or_default();
+        let local_replicas = cluster
+            .as_ref()
+            .map(|cluster| cluster.replicas_on(self.node))
+            .unwrap_or_default();
         let groups = self.groups.read();
         local_replicas
             .into_iter()
@@ -367,22 +435,31 @@ impl Context {
     /// Returns the nodes that have a replica of the shard.
     pub(crate) fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
         let cluster = self.cluster.load();
-        let replicas = cluster.as_ref().and_then(|cluster| cluster.replicas.get(&shard));
-        replicas.map(|replicas| replicas.values().map(|placed| placed.node).collect()).unwrap_or_default()
+        let replicas = cluster
+            .as_ref()
+            .and_then(|cluster| cluster.replicas.get(&shard));
+        replicas
+            .map(|replicas| replicas.values().map(|placed| placed.node).collect())
+            .unwrap_or_default()
     }
 
     /// Returns whether any replica of the shard is marked as leaving, that is, is being moved off
     /// its node.
     fn has_leaving_replica(&self, shard: ShardId) -> bool {
         let cluster = self.cluster.load();
-        let replicas = cluster.as_ref().and_then(|cluster| cluster.replicas.get(&shard));
+        let replicas = cluster
+            .as_ref()
+            .and_then(|cluster| cluster.replicas.get(&shard));
         replicas.is_some_and(|replicas| replicas.values().any(|placed| placed.leaving))
     }
 
     /// Returns whether a replica was permanently removed, so that it must neither start nor keep
     /// running.
     pub(crate) fn is_replica_removed(&self, replica: ReplicaId) -> bool {
-        self.cluster.load().as_ref().is_some_and(|cluster| cluster.is_replica_removed(replica))
+        self.cluster
+            .load()
+            .as_ref()
+            .is_some_and(|cluster| cluster.is_replica_removed(replica))
     }
 
     /// Returns the group of the shard's local replica, whether or not it is ready. Returns `None`
@@ -394,25 +471,42 @@ impl Context {
         }
         let cluster = self.cluster.load();
         let replicas = cluster.as_ref()?.replicas.get(&shard)?;
-        let (replica, _) = replicas.iter().find(|(_, placed)| placed.node == self.node)?;
-        self.groups.read().get(&replica.0).filter(|group| !group.has_stopped()).cloned()
+        let (replica, _) = replicas
+            .iter()
+            .find(|(_, placed)| placed.node == self.node)?;
+        self.groups
+            .read()
+            .get(&replica.0)
+            .filter(|group| !group.has_stopped())
+            .cloned()
     }
 
     /// Returns the local Raft group of a shard or of the meta state.
-    pub(crate) fn raft_group_for_shard_or_meta(&self, subject: Subject) -> Result<Arc<Group>, Failure> {
+    pub(crate) fn raft_group_for_shard_or_meta(
+        &self,
+        subject: Subject,
+    ) -> Result<Arc<Group>, Failure> {
         let groups = self.groups.read();
         let found = groups
             .values()
             .find(|group| group.state_machine().raft_group_id_for_snapshot_transfer() == subject);
-        let missing = || Failure::unavailable(format!("{subject:?} is not on this node"), RETRY_AFTER);
+        let missing =
+            || Failure::unavailable(format!("{subject:?} is not on this node"), RETRY_AFTER);
         found.map(Arc::clone).ok_or_else(missing)
     }
 
     /// Fails if calls from the node `from` must be rejected. Raft messages from an unknown node are
     /// accepted: it may be new, and may even lead the group from which this node would learn of it.
-    pub(crate) fn check_peer_admission(&self, from: NodeId, kind: AdmissionKind) -> Result<(), Failure> {
+    pub(crate) fn check_peer_admission(
+        &self,
+        from: NodeId,
+        kind: AdmissionKind,
+    ) -> Result<(), Failure> {
         let cluster = self.cluster.load();
-        let Some(cluster) = cluster.as_ref().filter(|cluster| !cluster.members.contains_key(&from)) else {
+        let Some(cluster) = cluster
+            .as_ref()
+            .filter(|cluster| !cluster.members.contains_key(&from))
+        else {
             return Ok(());
         };
 
@@ -432,7 +526,10 @@ impl Context {
     pub(crate) fn raft_group_for_replica(&self, replica: u64) -> Result<Arc<Group>, Failure> {
         let group = self.groups.read().get(&replica).cloned();
         group.ok_or_else(|| {
-            Failure::unavailable(format!("replica {replica} is not on this node"), RETRY_AFTER)
+            Failure::unavailable(
+                format!("replica {replica} is not on this node"),
+                RETRY_AFTER,
+            )
         })
     }
 
@@ -440,8 +537,11 @@ impl Context {
     /// rejected from now on.
     pub(crate) fn set_cluster_id(&self, cluster_id: u64) {
         let identity = self.data_dir.identity();
-        let peer_identity =
-            PeerIdentity { cluster_name: identity.cluster_name, cluster_id, node: identity.node };
+        let peer_identity = PeerIdentity {
+            cluster_name: identity.cluster_name,
+            cluster_id,
+            node: identity.node,
+        };
         if **self.identity.load() != peer_identity {
             self.identity.store(Arc::new(peer_identity));
         }

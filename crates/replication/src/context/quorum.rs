@@ -1,8 +1,10 @@
-//! Whether a quorum of a shard's voters can commit: they must be reachable from this node and have disk space.
+//! Whether a quorum of a shard's voters can commit: they must be reachable from this node and have
+//! disk space.
 //!
-//! A node that has reached no quorum for more than a second can neither commit writes nor win an election, so requests for
-//! the shard are rejected immediately. While a quorum responds, requests wait for a leader up to their timeout, because
-//! elections take two seconds or more on busy machines. Without disk space on a quorum, no leader can commit either (I15).
+//! A node that has reached no quorum for more than a second can neither commit writes nor win an
+//! election, so requests for the shard are rejected immediately. While a quorum responds, requests
+//! wait for a leader up to their timeout, because elections take two seconds or more on busy
+//! machines. Without disk space on a quorum, no leader can commit either (I15).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,7 +26,9 @@ impl Context {
     /// Returns the other members that have responded to this node recently.
     pub(crate) fn reachable_members(&self) -> BTreeSet<NodeId> {
         let cluster = self.cluster.load();
-        let members = cluster.iter().flat_map(|cluster| cluster.members.keys().copied());
+        let members = cluster
+            .iter()
+            .flat_map(|cluster| cluster.members.keys().copied());
         let unreachable_after = self.raft.timeouts.unreachable_after;
         members
             .filter(|node| {
@@ -36,7 +40,10 @@ impl Context {
     /// Returns the reachable members, except those to which the latest attempt to open a connection
     /// failed.
     pub(crate) fn reachable_members_without_connect_failures(&self) -> BTreeSet<NodeId> {
-        self.reachable_members().into_iter().filter(|node| !self.peers.last_connect_failed(*node)).collect()
+        self.reachable_members()
+            .into_iter()
+            .filter(|node| !self.peers.last_connect_failed(*node))
+            .collect()
     }
 
     /// Waits until several consecutive checks find no reachable quorum of the shard's voters, and
@@ -63,10 +70,14 @@ impl Context {
     /// Returns the reachable and total number of a shard's voters if this node, counting itself,
     /// reaches no quorum of them. During a membership change both the old and the new voters need a
     /// quorum.
-    pub(crate) fn voter_counts_if_quorum_unreachable(&self, shard: ShardId) -> Option<(usize, usize)> {
+    pub(crate) fn voter_counts_if_quorum_unreachable(
+        &self,
+        shard: ShardId,
+    ) -> Option<(usize, usize)> {
         let unreachable_after = self.raft.timeouts.unreachable_after;
-        let is_reachable =
-            |node: NodeId| node == self.node || self.peers.time_since_last_response(node) < unreachable_after;
+        let is_reachable = |node: NodeId| {
+            node == self.node || self.peers.time_since_last_response(node) < unreachable_after
+        };
 
         let voter_sets: Vec<BTreeSet<NodeId>> = match self.local_raft_group_of_shard(shard) {
             Some(group) => {
@@ -84,7 +95,8 @@ impl Context {
             None => vec![self.replica_nodes(shard).into_iter().collect()],
         };
 
-        let count_reachable = |set: &BTreeSet<NodeId>| set.iter().filter(|node| is_reachable(**node)).count();
+        let count_reachable =
+            |set: &BTreeSet<NodeId>| set.iter().filter(|node| is_reachable(**node)).count();
         voter_sets
             .iter()
             .map(|set| (count_reachable(set), set.len()))
@@ -101,11 +113,19 @@ impl Context {
         }
 
         let membership = group.membership();
-        let (full, total) = membership.get_joint_config().iter().find_map(|voters: &BTreeSet<u64>| {
-            let full: Vec<u64> =
-                voters.iter().copied().filter(|id| full_disks.has_recent_full_disk_report(*id)).collect();
-            ((voters.len() - full.len()) * 2 <= voters.len()).then_some((full, voters.len()))
-        })?;
+        let (full, total) =
+            membership
+                .get_joint_config()
+                .iter()
+                .find_map(|voters: &BTreeSet<u64>| {
+                    let full: Vec<u64> = voters
+                        .iter()
+                        .copied()
+                        .filter(|id| full_disks.has_recent_full_disk_report(*id))
+                        .collect();
+                    ((voters.len() - full.len()) * 2 <= voters.len())
+                        .then_some((full, voters.len()))
+                })?;
 
         let name = |id: &u64| Some(self.node_name(NodeId(membership.get_node(id)?.node)));
         let names: Vec<String> = full.iter().filter_map(name).collect();

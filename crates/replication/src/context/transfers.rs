@@ -23,7 +23,16 @@ pub(crate) struct SnapshotTransfers(Mutex<BTreeMap<ShardId, (Duration, IncomingS
 impl SnapshotTransfers {
     /// Records that a snapshot of about `total` bytes starts to arrive at `now`.
     pub(crate) fn record_transfer_start(&self, shard: ShardId, total: u64, now: Duration) {
-        self.0.lock().insert(shard, (now, IncomingSnapshot { total, ..IncomingSnapshot::default() }));
+        self.0.lock().insert(
+            shard,
+            (
+                now,
+                IncomingSnapshot {
+                    total,
+                    ..IncomingSnapshot::default()
+                },
+            ),
+        );
     }
 
     /// Records that `bytes` more bytes of the shard's snapshot have arrived, and updates the
@@ -32,7 +41,8 @@ impl SnapshotTransfers {
         if let Some((started, snapshot)) = self.0.lock().get_mut(&shard) {
             snapshot.bytes += bytes;
             snapshot.total = snapshot.total.max(snapshot.bytes);
-            let rate = snapshot.bytes as f64 / now.saturating_sub(*started).as_secs_f64().max(0.001);
+            let rate =
+                snapshot.bytes as f64 / now.saturating_sub(*started).as_secs_f64().max(0.001);
             let seconds_left = (snapshot.total - snapshot.bytes) as f64 / rate.max(1.0);
             snapshot.seconds_left = (seconds_left.ceil() as u64).max(1);
         }
@@ -44,7 +54,11 @@ impl SnapshotTransfers {
     }
 
     pub(crate) fn progress_by_shard(&self) -> BTreeMap<ShardId, IncomingSnapshot> {
-        self.0.lock().iter().map(|(shard, (_, snapshot))| (*shard, *snapshot)).collect()
+        self.0
+            .lock()
+            .iter()
+            .map(|(shard, (_, snapshot))| (*shard, *snapshot))
+            .collect()
     }
 }
 
@@ -59,12 +73,26 @@ mod tests {
         transfers.record_transfer_start(ShardId(1), 1000, second(10));
         transfers.record_progress(ShardId(1), 250, second(15));
         let progress = transfers.progress_by_shard()[&ShardId(1)];
-        assert_eq!(progress, IncomingSnapshot { bytes: 250, total: 1000, seconds_left: 15 });
+        assert_eq!(
+            progress,
+            IncomingSnapshot {
+                bytes: 250,
+                total: 1000,
+                seconds_left: 15
+            }
+        );
 
         // More bytes than estimated have arrived, so the transfer is about to end.
         transfers.record_progress(ShardId(1), 1000, second(20));
         let progress = transfers.progress_by_shard()[&ShardId(1)];
-        assert_eq!(progress, IncomingSnapshot { bytes: 1250, total: 1250, seconds_left: 1 });
+        assert_eq!(
+            progress,
+            IncomingSnapshot {
+                bytes: 1250,
+                total: 1250,
+                seconds_left: 1
+            }
+        );
 
         transfers.record_transfer_end(ShardId(1));
         assert!(transfers.progress_by_shard().is_empty());

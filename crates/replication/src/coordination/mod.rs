@@ -1,9 +1,11 @@
-//! Leases for tasks that one node performs for the whole cluster, and the small state that these tasks keep.
+//! Leases for tasks that one node performs for the whole cluster, and the small state that these
+//! tasks keep.
 //!
-//! Each node publishes its capabilities. The meta group's leader records which nodes respond and grants each lease to one of
-//! them, which keeps it until it is gone or releases it. The grant is a log entry, and the holder makes every write
-//! conditional on it. Nothing therefore depends on clocks: a replaced holder that does not know it yet cannot store
-//! anything. Nothing is written while nothing changes.
+//! Each node publishes its capabilities. The meta group's leader records which nodes respond and
+//! grants each lease to one of them, which keeps it until it is gone or releases it. The grant is a
+//! log entry, and the holder makes every write conditional on it. Nothing therefore depends on
+//! clocks: a replaced holder that does not know it yet cannot store anything. Nothing is written
+//! while nothing changes.
 //!
 //! | key of the meta state | value |
 //! |---|---|
@@ -96,7 +98,8 @@ pub enum LeaseWriteError {
     Failed(Failure),
 }
 
-/// Handles requests to a lease holder or participant; see [`Coordinator::send_request_to_lease_holder`].
+/// Handles requests to a lease holder or participant; see
+/// [`Coordinator::send_request_to_lease_holder`].
 pub trait Responder: Send + Sync {
     /// Returns the response to a request from a node of this cluster.
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
@@ -155,16 +158,22 @@ impl CoordinatorInner {
     ) {
         let mut has_changed = self.published_index.swap(index, Ordering::Relaxed) != index;
         for (name, sender) in &*self.offers.lock() {
-            let holder =
-                stored.leases.get(*name).filter(|held| (held.node, held.incarnation) == (node, incarnation));
-            let lease = holder.map(|holder| Lease { name: (*name).to_owned(), holder: *holder });
-            has_changed |=
-                sender.send_if_modified(|current| std::mem::replace(current, lease.clone()) != lease);
+            let holder = stored
+                .leases
+                .get(*name)
+                .filter(|held| (held.node, held.incarnation) == (node, incarnation));
+            let lease = holder.map(|holder| Lease {
+                name: (*name).to_owned(),
+                holder: *holder,
+            });
+            has_changed |= sender
+                .send_if_modified(|current| std::mem::replace(current, lease.clone()) != lease);
         }
         for (name, sender) in &*self.participants.lock() {
             let participants = stored.lease_candidates(name);
-            has_changed |= sender
-                .send_if_modified(|current| std::mem::replace(current, participants.clone()) != participants);
+            has_changed |= sender.send_if_modified(|current| {
+                std::mem::replace(current, participants.clone()) != participants
+            });
         }
         if has_changed {
             self.changes.send_modify(|count| *count += 1);
@@ -184,7 +193,12 @@ pub(crate) fn start_coordination_task(state: &Arc<CoordinatorInner>) {
         let mut has_failed = false;
 
         while !state.context.stopping.load(Ordering::Relaxed) {
-            let Some(mut applied) = state.context.meta.load().as_ref().map(|meta| meta.watch_applied())
+            let Some(mut applied) = state
+                .context
+                .meta
+                .load()
+                .as_ref()
+                .map(|meta| meta.watch_applied())
             else {
                 return;
             };
@@ -224,11 +238,17 @@ fn count_consecutive_unreachable_checks(
     context: &Context,
     previous: &BTreeMap<NodeId, u32>,
 ) -> BTreeMap<NodeId, u32> {
-    let nodes = context.peers.peer_ids().into_iter().filter(|node| *node != context.node);
+    let nodes = context
+        .peers
+        .peer_ids()
+        .into_iter()
+        .filter(|node| *node != context.node);
     let unreachable = nodes.filter(|node| {
         context.peers.time_since_last_response(*node) >= context.raft.timeouts.unreachable_after
     });
-    unreachable.map(|node| (node, previous.get(&node).map_or(1, |count| count + 1))).collect()
+    unreachable
+        .map(|node| (node, previous.get(&node).map_or(1, |count| count + 1)))
+        .collect()
 }
 
 /// Notifies local lease subscribers, updates this node's record of the leases that it offers to
@@ -238,19 +258,38 @@ async fn reconcile_leases(
     incarnation: u64,
     unreachable_counts: &BTreeMap<NodeId, u32>,
 ) -> Result<(), Failure> {
-    let Some(cluster) = state.context.cluster.load_full() else { return Ok(()) };
-    let index = state.context.store.meta_table().applied_index_and_raft_state().0;
+    let Some(cluster) = state.context.cluster.load_full() else {
+        return Ok(());
+    };
+    let index = state
+        .context
+        .store
+        .meta_table()
+        .applied_index_and_raft_state()
+        .0;
     let mut stored = CoordinationState::read_from_table(state.context.store.meta_table())?;
     state.notify_lease_subscribers(&stored, index.0, state.context.node, incarnation);
 
-    let names: Vec<String> = state.offers.lock().keys().map(|name| (*name).to_owned()).collect();
+    let names: Vec<String> = state
+        .offers
+        .lock()
+        .keys()
+        .map(|name| (*name).to_owned())
+        .collect();
     let recorded = stored.presence.get(&state.context.node);
-    if recorded
-        .map_or(!names.is_empty(), |recorded| recorded.incarnation != incarnation || recorded.offers != names)
-    {
-        let presence = NodePresence { incarnation, since: *state.started_at_ms.lock(), offers: names };
+    if recorded.map_or(!names.is_empty(), |recorded| {
+        recorded.incarnation != incarnation || recorded.offers != names
+    }) {
+        let presence = NodePresence {
+            incarnation,
+            since: *state.started_at_ms.lock(),
+            offers: names,
+        };
         let command = Command {
-            conditions: vec![(node_presence_key(state.context.node), recorded.map(NodePresence::encode))],
+            conditions: vec![(
+                node_presence_key(state.context.node),
+                recorded.map(NodePresence::encode),
+            )],
             writes: vec![MetaWrite::Put {
                 key: node_presence_key(state.context.node),
                 value: presence.encode(),
@@ -261,11 +300,20 @@ async fn reconcile_leases(
         }
     }
 
-    let is_leader = state.context.meta.load().as_ref().is_some_and(|meta| meta.leader_term().is_some());
-    let is_reachable =
-        |node: NodeId| unreachable_counts.get(&node).is_none_or(|count| *count < UNREACHABLE_CHECKS);
+    let is_leader = state
+        .context
+        .meta
+        .load()
+        .as_ref()
+        .is_some_and(|meta| meta.leader_term().is_some());
+    let is_reachable = |node: NodeId| {
+        unreachable_counts
+            .get(&node)
+            .is_none_or(|count| *count < UNREACHABLE_CHECKS)
+    };
     if is_leader
-        && let Some(new) = stored.reassign_leases(is_reachable, |node| cluster.members.contains_key(&node))
+        && let Some(new) =
+            stored.reassign_leases(is_reachable, |node| cluster.members.contains_key(&node))
     {
         let mut command = new.build_conditional_update(&stored);
         let removed_ids: Vec<String> = stored
@@ -275,11 +323,17 @@ async fn reconcile_leases(
             .map(|node| format!("{:016x}", node.0))
             .collect();
         if !removed_ids.is_empty() {
-            let pairs = state.context.store.meta_table().scan_by_prefix(DATA_PREFIX)?;
+            let pairs = state
+                .context
+                .store
+                .meta_table()
+                .scan_by_prefix(DATA_PREFIX)?;
             let orphaned = pairs
                 .into_iter()
                 .filter(|(key, _)| removed_ids.iter().any(|id| key.ends_with(id.as_bytes())));
-            command.writes.extend(orphaned.map(|(key, _)| MetaWrite::Delete { key }));
+            command
+                .writes
+                .extend(orphaned.map(|(key, _)| MetaWrite::Delete { key }));
         }
 
         // If a concurrent change makes the command's preconditions fail, the next reconciliation
@@ -301,7 +355,9 @@ impl std::fmt::Debug for Coordinator {
 
 impl Coordinator {
     fn upgrade_weak_handle(&self) -> Result<Arc<CoordinatorInner>, Failure> {
-        self.0.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
+        self.0
+            .upgrade()
+            .ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
     }
 
     /// Returns the [`Participant`] record of this node, with its current incarnation and start
@@ -309,24 +365,45 @@ impl Coordinator {
     pub fn local_lease_participant(&self) -> Result<Participant, Failure> {
         let state = self.upgrade_weak_handle()?;
         let since = *state.started_at_ms.lock();
-        Ok(Participant { node: state.context.node, incarnation: state.context.incarnation, since })
+        Ok(Participant {
+            node: state.context.node,
+            incarnation: state.context.incarnation,
+            since,
+        })
     }
 
     /// Offers to hold the lease `name`, which must be a single word. The returned channel contains
-    /// the lease while this node holds it. [`Coordinator::list_entries_with_key_prefix`] is certain to return
-    /// everything that earlier holders wrote only after the lease has appeared in that channel.
+    /// the lease while this node holds it. [`Coordinator::list_entries_with_key_prefix`] is certain
+    /// to return everything that earlier holders wrote only after the lease has appeared in that
+    /// channel.
     pub fn offer_to_hold_lease(&self, name: &'static str) -> watch::Receiver<Option<Lease>> {
-        let Ok(state) = self.upgrade_weak_handle() else { return watch::channel(None).1 };
-        let receiver = state.offers.lock().entry(name).or_insert_with(|| watch::channel(None).0).subscribe();
+        let Ok(state) = self.upgrade_weak_handle() else {
+            return watch::channel(None).1;
+        };
+        let receiver = state
+            .offers
+            .lock()
+            .entry(name)
+            .or_insert_with(|| watch::channel(None).0)
+            .subscribe();
         state.reconcile_now.notify_one();
         receiver
     }
 
     /// Watches the reachable nodes that offer to hold the lease `name`, sorted by id.
-    pub fn watch_lease_participants(&self, name: &'static str) -> watch::Receiver<Vec<Participant>> {
-        let Ok(state) = self.upgrade_weak_handle() else { return watch::channel(Vec::new()).1 };
-        let participants =
-            state.participants.lock().entry(name).or_insert_with(|| watch::channel(Vec::new()).0).subscribe();
+    pub fn watch_lease_participants(
+        &self,
+        name: &'static str,
+    ) -> watch::Receiver<Vec<Participant>> {
+        let Ok(state) = self.upgrade_weak_handle() else {
+            return watch::channel(Vec::new()).1;
+        };
+        let participants = state
+            .participants
+            .lock()
+            .entry(name)
+            .or_insert_with(|| watch::channel(Vec::new()).0)
+            .subscribe();
         state.reconcile_now.notify_one();
         participants
     }
@@ -335,7 +412,12 @@ impl Coordinator {
     /// promptly. Waits only briefly: the caller is usually stopping, which the other nodes soon
     /// detect anyway.
     pub async fn withdraw_lease_offer(&self, name: &'static str) -> Result<(), Failure> {
-        let timed_out = |_| Err(Failure::unavailable("no quorum of the cluster is reachable", RETRY_AFTER));
+        let timed_out = |_| {
+            Err(Failure::unavailable(
+                "no quorum of the cluster is reachable",
+                RETRY_AFTER,
+            ))
+        };
         tokio::time::timeout(WITHDRAW_TIMEOUT, self.commit_lease_offer_withdrawal(name))
             .await
             .unwrap_or_else(timed_out)
@@ -348,12 +430,17 @@ impl Coordinator {
         }
 
         let stored = CoordinationState::read_from_table(state.context.store.meta_table())?;
-        let Some(presence) = stored.presence.get(&state.context.node) else { return Ok(()) };
+        let Some(presence) = stored.presence.get(&state.context.node) else {
+            return Ok(());
+        };
         let mut updated = presence.clone();
         updated.offers.retain(|offered| offered != name);
 
         let command = Command {
-            conditions: vec![(node_presence_key(state.context.node), Some(presence.encode()))],
+            conditions: vec![(
+                node_presence_key(state.context.node),
+                Some(presence.encode()),
+            )],
             writes: vec![MetaWrite::Put {
                 key: node_presence_key(state.context.node),
                 value: updated.encode(),
@@ -361,7 +448,11 @@ impl Coordinator {
         };
         // If the precondition fails, this node's record of offered leases has just changed, and the
         // next `reconcile_leases` updates it.
-        state.context.commit_meta_command(&command).await.map(|_| ())
+        state
+            .context
+            .commit_meta_command(&command)
+            .await
+            .map(|_| ())
     }
 
     /// Commits `writes` atomically if `lease` is still in force. They are durable on a quorum when
@@ -371,7 +462,9 @@ impl Coordinator {
         lease: &Lease,
         writes: Vec<CoordinationWrite>,
     ) -> Result<(), LeaseWriteError> {
-        let state = self.upgrade_weak_handle().map_err(LeaseWriteError::Failed)?;
+        let state = self
+            .upgrade_weak_handle()
+            .map_err(LeaseWriteError::Failed)?;
         let expect = vec![(lease_key(&lease.name), Some(lease.holder.encode()))];
         match state
             .context
@@ -395,8 +488,10 @@ impl Coordinator {
         expect: Vec<CoordinationWrite>,
         writes: Vec<CoordinationWrite>,
     ) -> Result<bool, Failure> {
-        let expect =
-            expect.into_iter().map(|(key, value)| (prefixed_coordination_store_key(&key), value)).collect();
+        let expect = expect
+            .into_iter()
+            .map(|(key, value)| (prefixed_coordination_store_key(&key), value))
+            .collect();
         self.upgrade_weak_handle()?
             .context
             .commit_meta_command(&Command {
@@ -415,7 +510,10 @@ impl Coordinator {
             .store
             .meta_table()
             .scan_by_prefix(&prefixed_coordination_store_key(prefix))?;
-        Ok(pairs.into_iter().map(|(key, value)| (key[DATA_PREFIX.len()..].to_vec(), value)).collect())
+        Ok(pairs
+            .into_iter()
+            .map(|(key, value)| (key[DATA_PREFIX.len()..].to_vec(), value))
+            .collect())
     }
 
     /// Returns the value of `key` in the coordination store, read from the local replica.
@@ -428,10 +526,11 @@ impl Coordinator {
             .get(&prefixed_coordination_store_key(key))?)
     }
 
-    /// Watches a counter that is incremented whenever the result of [`Coordinator::list_entries_with_key_prefix`]
-    /// may have changed.
+    /// Watches a counter that is incremented whenever the result of
+    /// [`Coordinator::list_entries_with_key_prefix`] may have changed.
     pub fn watch_coordination_store_changes(&self) -> watch::Receiver<u64> {
-        self.upgrade_weak_handle().map_or_else(|_| watch::channel(0).1, |state| state.changes.subscribe())
+        self.upgrade_weak_handle()
+            .map_or_else(|_| watch::channel(0).1, |state| state.changes.subscribe())
     }
 
     /// Registers `handler` for the requests about `name` that this node receives.
@@ -443,8 +542,14 @@ impl Coordinator {
 
     /// Returns the holder of the lease `name` according to the local replica.
     pub fn lease_holder(&self, name: &str) -> Option<NodeId> {
-        let text =
-            self.upgrade_weak_handle().ok()?.context.store.meta_table().get(&lease_key(name)).ok()??;
+        let text = self
+            .upgrade_weak_handle()
+            .ok()?
+            .context
+            .store
+            .meta_table()
+            .get(&lease_key(name))
+            .ok()??;
         Some(LeaseHolder::decode(std::str::from_utf8(&text).ok()?)?.node)
     }
 
@@ -454,9 +559,18 @@ impl Coordinator {
         name: &str,
         request: Vec<u8>,
     ) -> Result<Vec<u8>, Failure> {
-        let no_holder =
-            || Failure::unavailable(format!("no node currently holds the lease {name:?}"), RETRY_AFTER);
-        self.send_request_to_node(self.lease_holder(name).ok_or_else(no_holder)?, name, request).await
+        let no_holder = || {
+            Failure::unavailable(
+                format!("no node currently holds the lease {name:?}"),
+                RETRY_AFTER,
+            )
+        };
+        self.send_request_to_node(
+            self.lease_holder(name).ok_or_else(no_holder)?,
+            name,
+            request,
+        )
+        .await
     }
 
     /// Sends a request to the handler for `name` on `node`, which may be this node.
@@ -474,7 +588,11 @@ impl Coordinator {
         let mut message = vec![REQUEST_TAG, name.len() as u8];
         message.extend_from_slice(name.as_bytes());
         message.extend_from_slice(&request);
-        Ok(state.context.peers.evaluate_fragment(node, message.into(), RPC_IDLE_TIMEOUT).await?)
+        Ok(state
+            .context
+            .peers
+            .evaluate_fragment(node, message.into(), RPC_IDLE_TIMEOUT)
+            .await?)
     }
 }
 
@@ -496,8 +614,12 @@ async fn dispatch_request_to_named_handler(
     request: Vec<u8>,
 ) -> Result<Vec<u8>, Failure> {
     let handler = state.handlers.read().get(name).cloned();
-    let no_handler =
-        || Failure::unavailable(format!("this node {NO_RESPONDER} {name:?} just now"), RETRY_AFTER);
+    let no_handler = || {
+        Failure::unavailable(
+            format!("this node {NO_RESPONDER} {name:?} just now"),
+            RETRY_AFTER,
+        )
+    };
     handler.ok_or_else(no_handler)?.respond(request).await
 }
 
@@ -506,10 +628,15 @@ pub(crate) async fn handle_peer_request(
     state: &CoordinatorInner,
     message: &Bytes,
 ) -> Option<Result<Vec<u8>, Failure>> {
-    let (&REQUEST_TAG, rest) = message.split_first()? else { return None };
+    let (&REQUEST_TAG, rest) = message.split_first()? else {
+        return None;
+    };
     let (length, rest) = rest.split_first()?;
     let (name, request) = rest.split_at_checked(usize::from(*length))?;
-    Some(dispatch_request_to_named_handler(state, std::str::from_utf8(name).ok()?, request.to_vec()).await)
+    Some(
+        dispatch_request_to_named_handler(state, std::str::from_utf8(name).ok()?, request.to_vec())
+            .await,
+    )
 }
 
 #[cfg(test)]

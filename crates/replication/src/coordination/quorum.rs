@@ -1,4 +1,5 @@
-//! This node's view of whether the meta group and the shards have quorums, obtained without requests or writes.
+//! This node's view of whether the meta group and the shards have quorums, obtained without
+//! requests or writes.
 
 use std::collections::BTreeSet;
 
@@ -42,12 +43,17 @@ impl Coordinator {
             nodes.filter(|peer| is_reachable(NodeId(peer.node))).count() * 2 > voters.len()
         });
 
-        let last_contact = context.last_contact.leader_contact_time_and_commit_index(meta.id.0);
+        let last_contact = context
+            .last_contact
+            .leader_contact_time_and_commit_index(meta.id.0);
         let has_leader = meta.leader_term().is_some()
-            || last_contact.is_some_and(|(at, _)| at.elapsed() < context.raft.timeouts.leaderless_after);
+            || last_contact
+                .is_some_and(|(at, _)| at.elapsed() < context.raft.timeouts.leaderless_after);
 
         let shards = cluster.replicas.keys().copied();
-        let unreachable = cluster.storage_members().filter(|(node, _)| !is_reachable(*node));
+        let unreachable = cluster
+            .storage_members()
+            .filter(|(node, _)| !is_reachable(*node));
         Some(Quorum {
             has_meta_quorum: has_quorum && has_leader,
             lost_shards: shards
@@ -64,26 +70,34 @@ impl Coordinator {
 /// have confirmed that its data directory is not outdated. Reports a lost quorum if most of the
 /// members that it remembers are unreachable, and returns `None` otherwise.
 fn quorum_status_before_raft_groups_start(context: &Context) -> Option<Quorum> {
-    let is_member = matches!(context.data_dir.identity().membership, MembershipState::Member { .. });
-    let peers = context.peers.peer_ids().into_iter().filter(|node| *node != context.node);
+    let is_member = matches!(
+        context.data_dir.identity().membership,
+        MembershipState::Member { .. }
+    );
+    let peers = context
+        .peers
+        .peer_ids()
+        .into_iter()
+        .filter(|node| *node != context.node);
     let (reachable, unreachable): (BTreeSet<NodeId>, BTreeSet<NodeId>) = peers.partition(|node| {
         context.peers.time_since_last_response(*node) < context.raft.timeouts.unreachable_after
     });
 
-    (is_member && unreachable.len() > reachable.len() && context.membership_failure.lock().is_none()).then(
-        || {
-            Quorum {
-                has_meta_quorum: false,
-                lost_shards: Vec::new(),
-                reachable,
-                // Report the unreachable peers by address, because their names may be in Raft log
-                // entries of the cluster metadata that this node has not applied yet.
-                unreachable: unreachable
-                    .into_iter()
-                    .filter_map(|node| Some(context.peers.peer_address(node)?.to_string()))
-                    .collect(),
-                node: context.local_node.name.clone(),
-            }
-        },
-    )
+    (is_member
+        && unreachable.len() > reachable.len()
+        && context.membership_failure.lock().is_none())
+    .then(|| {
+        Quorum {
+            has_meta_quorum: false,
+            lost_shards: Vec::new(),
+            reachable,
+            // Report the unreachable peers by address, because their names may be in Raft log
+            // entries of the cluster metadata that this node has not applied yet.
+            unreachable: unreachable
+                .into_iter()
+                .filter_map(|node| Some(context.peers.peer_address(node)?.to_string()))
+                .collect(),
+            node: context.local_node.name.clone(),
+        }
+    })
 }

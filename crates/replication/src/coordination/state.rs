@@ -1,4 +1,5 @@
-//! Coordination state in the meta group: each node's capabilities, the live nodes and the lease holders.
+//! Coordination state in the meta group: each node's capabilities, the live nodes and the lease
+//! holders.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -24,7 +25,11 @@ pub(super) struct LeaseHolder {
 
 impl LeaseHolder {
     pub(super) fn encode(self) -> Vec<u8> {
-        format!("{:016x} {:016x} {}", self.node.0, self.incarnation, self.handover_count).into_bytes()
+        format!(
+            "{:016x} {:016x} {}",
+            self.node.0, self.incarnation, self.handover_count
+        )
+        .into_bytes()
     }
 
     pub(super) fn decode(text: &str) -> Option<Self> {
@@ -32,7 +37,11 @@ impl LeaseHolder {
         let mut hex = || u64::from_str_radix(words.next()?, 16).ok();
         let node = NodeId(hex()?);
         let incarnation = hex()?;
-        Some(Self { node, incarnation, handover_count: words.next()?.parse().ok()? })
+        Some(Self {
+            node,
+            incarnation,
+            handover_count: words.next()?.parse().ok()?,
+        })
     }
 }
 
@@ -47,7 +56,13 @@ pub(super) struct NodePresence {
 
 impl NodePresence {
     pub(super) fn encode(&self) -> Vec<u8> {
-        format!("{:016x} {} {}", self.incarnation, self.since, self.offers.join(" ")).into_bytes()
+        format!(
+            "{:016x} {} {}",
+            self.incarnation,
+            self.since,
+            self.offers.join(" ")
+        )
+        .into_bytes()
     }
 
     pub(super) fn decode(text: &str) -> Option<Self> {
@@ -57,7 +72,10 @@ impl NodePresence {
         Some(Self {
             incarnation,
             since,
-            offers: words.filter(|name| !name.is_empty()).map(str::to_owned).collect(),
+            offers: words
+                .filter(|name| !name.is_empty())
+                .map(str::to_owned)
+                .collect(),
         })
     }
 }
@@ -74,7 +92,10 @@ pub(super) struct CoordinationState {
 impl CoordinationState {
     pub(super) fn read_from_table(table: &MetaTable) -> Result<Self, ReplicationError> {
         let corrupt = |key: &[u8]| {
-            ReplicationError::Meta(format!("record {:?} is corrupt", String::from_utf8_lossy(key)))
+            ReplicationError::Meta(format!(
+                "record {:?} is corrupt",
+                String::from_utf8_lossy(key)
+            ))
         };
         let mut state = Self::default();
 
@@ -82,15 +103,21 @@ impl CoordinationState {
             let node = std::str::from_utf8(&key[PRESENCE_PREFIX.len()..])
                 .ok()
                 .and_then(|id| u64::from_str_radix(id, 16).ok());
-            let presence = std::str::from_utf8(&value).ok().and_then(NodePresence::decode);
+            let presence = std::str::from_utf8(&value)
+                .ok()
+                .and_then(NodePresence::decode);
             let (node, presence) = node.zip(presence).ok_or_else(|| corrupt(&key))?;
             state.presence.insert(NodeId(node), presence);
         }
 
         for (key, value) in table.scan_by_prefix(LEASE_PREFIX.as_bytes())? {
-            let holder = std::str::from_utf8(&value).ok().and_then(LeaseHolder::decode);
+            let holder = std::str::from_utf8(&value)
+                .ok()
+                .and_then(LeaseHolder::decode);
             let name = String::from_utf8_lossy(&key[LEASE_PREFIX.len()..]).into_owned();
-            state.leases.insert(name, holder.ok_or_else(|| corrupt(&key))?);
+            state
+                .leases
+                .insert(name, holder.ok_or_else(|| corrupt(&key))?);
         }
 
         let live = table.get(LIVE_KEY.as_bytes())?.unwrap_or_default();
@@ -103,11 +130,13 @@ impl CoordinationState {
     pub(super) fn lease_candidates(&self, name: &str) -> Vec<Participant> {
         let participant = |(node, presence): (&NodeId, &NodePresence)| {
             let is_offered = presence.offers.iter().any(|offered| offered == name);
-            (is_offered && self.live.get(node) == Some(&presence.incarnation)).then_some(Participant {
-                node: *node,
-                incarnation: presence.incarnation,
-                since: presence.since,
-            })
+            (is_offered && self.live.get(node) == Some(&presence.incarnation)).then_some(
+                Participant {
+                    node: *node,
+                    incarnation: presence.incarnation,
+                    since: presence.since,
+                },
+            )
         };
         self.presence.iter().filter_map(participant).collect()
     }
@@ -128,8 +157,11 @@ impl CoordinationState {
             .map(|(node, presence)| (*node, presence.incarnation))
             .collect();
 
-        let names: std::collections::BTreeSet<String> =
-            new.presence.values().flat_map(|presence| presence.offers.iter().cloned()).collect();
+        let names: std::collections::BTreeSet<String> = new
+            .presence
+            .values()
+            .flat_map(|presence| presence.offers.iter().cloned())
+            .collect();
         new.leases.retain(|name, _| names.contains(name));
         for name in names {
             let participants = new.lease_candidates(&name);
@@ -143,16 +175,26 @@ impl CoordinationState {
             }
 
             // Give the lease to the candidate node that holds the fewest leases.
-            let lease_count = |node: NodeId| new.leases.values().filter(|holder| holder.node == node).count();
-            let next =
-                participants.iter().min_by_key(|candidate| (lease_count(candidate.node), candidate.node));
+            let lease_count = |node: NodeId| {
+                new.leases
+                    .values()
+                    .filter(|holder| holder.node == node)
+                    .count()
+            };
+            let next = participants
+                .iter()
+                .min_by_key(|candidate| (lease_count(candidate.node), candidate.node));
             // If no node can take the lease, the old holder is kept, to preserve the count of lease
             // handovers.
             if let Some(next) = next {
                 let handover_count = current.map_or(0, |current| current.handover_count) + 1;
                 new.leases.insert(
                     name,
-                    LeaseHolder { node: next.node, incarnation: next.incarnation, handover_count },
+                    LeaseHolder {
+                        node: next.node,
+                        incarnation: next.incarnation,
+                        handover_count,
+                    },
                 );
             }
         }
@@ -167,22 +209,37 @@ impl CoordinationState {
         let mut change = |key: Vec<u8>, before: Option<Vec<u8>>, after: Option<Vec<u8>>| {
             if before != after {
                 command.writes.push(match after {
-                    Some(value) => MetaWrite::Put { key: key.clone(), value },
+                    Some(value) => MetaWrite::Put {
+                        key: key.clone(),
+                        value,
+                    },
                     None => MetaWrite::Delete { key: key.clone() },
                 });
                 command.conditions.push((key, before));
             }
         };
 
-        let live =
-            |live: &BTreeMap<NodeId, u64>| Some(encode_live_nodes(live)).filter(|text| !text.is_empty());
-        change(LIVE_KEY.as_bytes().to_vec(), live(&old.live), live(&self.live));
-        for (node, presence) in old.presence.iter().filter(|(node, _)| !self.presence.contains_key(node)) {
+        let live = |live: &BTreeMap<NodeId, u64>| {
+            Some(encode_live_nodes(live)).filter(|text| !text.is_empty())
+        };
+        change(
+            LIVE_KEY.as_bytes().to_vec(),
+            live(&old.live),
+            live(&self.live),
+        );
+        for (node, presence) in old
+            .presence
+            .iter()
+            .filter(|(node, _)| !self.presence.contains_key(node))
+        {
             change(node_presence_key(*node), Some(presence.encode()), None);
         }
 
-        let names =
-            old.leases.keys().chain(self.leases.keys().filter(|name| !old.leases.contains_key(*name)));
+        let names = old.leases.keys().chain(
+            self.leases
+                .keys()
+                .filter(|name| !old.leases.contains_key(*name)),
+        );
         for name in names {
             let value = |state: &Self| state.leases.get(name).map(|holder| holder.encode());
             change(lease_key(name), value(old), value(self));
@@ -211,7 +268,14 @@ pub(super) fn encode_live_nodes(live: &BTreeMap<NodeId, u64>) -> Vec<u8> {
 pub(super) fn decode_live_nodes(bytes: &[u8]) -> Option<BTreeMap<NodeId, u64>> {
     let pair = |word: &str| {
         let (node, incarnation) = word.split_once(':')?;
-        Some((NodeId(u64::from_str_radix(node, 16).ok()?), u64::from_str_radix(incarnation, 16).ok()?))
+        Some((
+            NodeId(u64::from_str_radix(node, 16).ok()?),
+            u64::from_str_radix(incarnation, 16).ok()?,
+        ))
     };
-    std::str::from_utf8(bytes).ok()?.split_ascii_whitespace().map(pair).collect()
+    std::str::from_utf8(bytes)
+        .ok()?
+        .split_ascii_whitespace()
+        .map(pair)
+        .collect()
 }

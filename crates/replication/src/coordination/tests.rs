@@ -11,14 +11,22 @@ const SENDER: &str = "sender";
 async fn start_loopback_replication_node(config: &ReplicationConfig) -> Arc<Replication> {
     let clock = Arc::new(model::seam::SystemClock::new());
     let mut registry = prometheus_client::registry::Registry::default();
-    Replication::open(config.clone(), bind_loopback_peer_listener().await, clock, &mut registry)
-        .await
-        .unwrap()
+    Replication::open(
+        config.clone(),
+        bind_loopback_peer_listener().await,
+        clock,
+        &mut registry,
+    )
+    .await
+    .unwrap()
 }
 
 async fn wait_for_lease(offered: &mut watch::Receiver<Option<Lease>>) -> Lease {
-    let lease =
-        tokio::time::timeout(TIMEOUT, offered.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
+    let lease = tokio::time::timeout(TIMEOUT, offered.wait_for(Option::is_some))
+        .await
+        .unwrap()
+        .unwrap()
+        .clone();
     lease.unwrap()
 }
 
@@ -54,7 +62,10 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
             )
             .await
             .unwrap();
-        coordinator.write_if_lease_is_held(&first, vec![(b"a/2".to_vec(), None)]).await.unwrap();
+        coordinator
+            .write_if_lease_is_held(&first, vec![(b"a/2".to_vec(), None)])
+            .await
+            .unwrap();
         assert_eq!(
             coordinator.list_entries_with_key_prefix(b"a/").unwrap(),
             [(b"a/1".to_vec(), b"x".to_vec())]
@@ -95,7 +106,10 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
 
         coordinator.withdraw_lease_offer(SENDER).await.unwrap();
         wait_until("the lease is gone", async || {
-            coordinator.send_request_to_lease_holder(SENDER, Vec::new()).await.is_err()
+            coordinator
+                .send_request_to_lease_holder(SENDER, Vec::new())
+                .await
+                .is_err()
         })
         .await;
         node.shutdown().await.unwrap();
@@ -106,27 +120,42 @@ fn single_node_gets_every_lease_and_keeps_its_writes_across_a_restart() {
 fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
     run_async_test(async {
         let (_sites, _, mut nodes) = start_three_nodes(3).await;
-        let mut offers: Vec<_> =
-            nodes.iter().map(|node| node.coordinator().offer_to_hold_lease(SENDER)).collect();
+        let mut offers: Vec<_> = nodes
+            .iter()
+            .map(|node| node.coordinator().offer_to_hold_lease(SENDER))
+            .collect();
         for (index, node) in nodes.iter().enumerate() {
-            node.coordinator().register_peer_request_handler(SENDER, Arc::new(Echo(index as u64)));
+            node.coordinator()
+                .register_peer_request_handler(SENDER, Arc::new(Echo(index as u64)));
         }
 
-        let mut participants: Vec<_> =
-            nodes.iter().map(|node| node.coordinator().watch_lease_participants(SENDER)).collect();
+        let mut participants: Vec<_> = nodes
+            .iter()
+            .map(|node| node.coordinator().watch_lease_participants(SENDER))
+            .collect();
         for participants in &mut participants {
-            tokio::time::timeout(TIMEOUT, participants.wait_for(|participants| participants.len() == 3))
-                .await
-                .unwrap()
-                .unwrap();
+            tokio::time::timeout(
+                TIMEOUT,
+                participants.wait_for(|participants| participants.len() == 3),
+            )
+            .await
+            .unwrap()
+            .unwrap();
         }
 
-        let holder =
-            |offers: &[watch::Receiver<Option<Lease>>]| offers.iter().position(|o| o.borrow().is_some());
+        let holder = |offers: &[watch::Receiver<Option<Lease>>]| {
+            offers.iter().position(|o| o.borrow().is_some())
+        };
         wait_until("a node holds the lease", async || holder(&offers).is_some()).await;
         let index = holder(&offers).unwrap();
         let lease = wait_for_lease(&mut offers[index]).await;
-        assert_eq!(offers.iter().filter(|offer| offer.borrow().is_some()).count(), 1);
+        assert_eq!(
+            offers
+                .iter()
+                .filter(|offer| offer.borrow().is_some())
+                .count(),
+            1
+        );
 
         nodes[index]
             .coordinator()
@@ -135,7 +164,9 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
             .unwrap();
         for node in &nodes {
             wait_until("every node can reach the holder", async || {
-                node.coordinator().send_request_to_lease_holder(SENDER, b"who ".to_vec()).await
+                node.coordinator()
+                    .send_request_to_lease_holder(SENDER, b"who ".to_vec())
+                    .await
                     == Ok(format!("who {index}").into_bytes())
             })
             .await;
@@ -146,12 +177,18 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
         offers.remove(index);
         participants.remove(index);
         old_holder.simulate_kill().await;
-        wait_until("another node holds the lease", async || holder(&offers).is_some()).await;
+        wait_until("another node holds the lease", async || {
+            holder(&offers).is_some()
+        })
+        .await;
         let next = holder(&offers).unwrap();
         let new_lease = wait_for_lease(&mut offers[next]).await;
 
         assert!(new_lease.lease_handover_count() > lease.lease_handover_count());
-        assert_eq!(nodes[next].coordinator().get(b"k").unwrap(), Some(b"first".to_vec()));
+        assert_eq!(
+            nodes[next].coordinator().get(b"k").unwrap(),
+            Some(b"first".to_vec())
+        );
         assert_eq!(
             nodes[next]
                 .coordinator()
@@ -163,7 +200,11 @@ fn lease_has_one_holder_and_fails_over_when_the_holder_dies() {
 
         // When the holder stops being a candidate for the lease, the lease passes to the only
         // remaining candidate immediately.
-        nodes[next].coordinator().withdraw_lease_offer(SENDER).await.unwrap();
+        nodes[next]
+            .coordinator()
+            .withdraw_lease_offer(SENDER)
+            .await
+            .unwrap();
         wait_for_lease(&mut offers[1 - next]).await;
         for node in nodes {
             node.shutdown().await.unwrap();
@@ -179,33 +220,62 @@ fn holder_keeps_its_lease_while_it_is_live() {
         offers: names.iter().map(|n| (*n).to_owned()).collect(),
     };
     let node = NodeId;
-    let both = BTreeMap::from([(node(1), presence(10, &["a", "b"])), (node(2), presence(20, &["a", "b"]))]);
-    let state = CoordinationState { presence: both, ..CoordinationState::default() };
+    let both = BTreeMap::from([
+        (node(1), presence(10, &["a", "b"])),
+        (node(2), presence(20, &["a", "b"])),
+    ]);
+    let state = CoordinationState {
+        presence: both,
+        ..CoordinationState::default()
+    };
     let always = |_| true;
 
     let first = state.reassign_leases(always, always).unwrap();
-    assert_eq!((first.leases["a"].node, first.leases["b"].node), (node(1), node(2)));
+    assert_eq!(
+        (first.leases["a"].node, first.leases["b"].node),
+        (node(1), node(2))
+    );
     assert_eq!(first.reassign_leases(always, always), None);
 
     // A restarted holder is granted a new lease, because the new incarnation has lost the in-memory
     // state of the old one.
     let mut restarted = first.clone();
-    restarted.presence.insert(node(1), presence(11, &["a", "b"]));
+    restarted
+        .presence
+        .insert(node(1), presence(11, &["a", "b"]));
     assert_eq!(
         restarted.reassign_leases(always, always).unwrap().leases["a"],
-        LeaseHolder { node: node(1), incarnation: 11, handover_count: 2 }
+        LeaseHolder {
+            node: node(1),
+            incarnation: 11,
+            handover_count: 2
+        }
     );
 
     let after_failure = first.reassign_leases(|id| id != node(1), always).unwrap();
-    assert_eq!(after_failure.leases["a"], LeaseHolder { node: node(2), incarnation: 20, handover_count: 2 });
+    assert_eq!(
+        after_failure.leases["a"],
+        LeaseHolder {
+            node: node(2),
+            incarnation: 20,
+            handover_count: 2
+        }
+    );
     assert_eq!(
         after_failure.lease_candidates("a"),
-        [Participant { node: node(2), incarnation: 20, since: 5 }]
+        [Participant {
+            node: node(2),
+            incarnation: 20,
+            since: 5
+        }]
     );
 
     // With no live node, the lease keeps its old holder, so that its count of handovers is
     // preserved.
-    assert_eq!(first.reassign_leases(|_| false, always).unwrap().leases, first.leases);
+    assert_eq!(
+        first.reassign_leases(|_| false, always).unwrap().leases,
+        first.leases
+    );
 
     let removed = first.reassign_leases(always, |id| id != node(1)).unwrap();
     assert_eq!(removed.presence.len(), 1);
@@ -213,9 +283,15 @@ fn holder_keeps_its_lease_while_it_is_live() {
     assert_eq!((command.conditions.len(), command.writes.len()), (3, 3));
 
     for holder in first.leases.values() {
-        assert_eq!(LeaseHolder::decode(std::str::from_utf8(&holder.encode()).unwrap()), Some(*holder));
+        assert_eq!(
+            LeaseHolder::decode(std::str::from_utf8(&holder.encode()).unwrap()),
+            Some(*holder)
+        );
     }
-    assert_eq!(decode_live_nodes(&encode_live_nodes(&first.live)), Some(first.live.clone()));
+    assert_eq!(
+        decode_live_nodes(&encode_live_nodes(&first.live)),
+        Some(first.live.clone())
+    );
     assert_eq!(
         NodePresence::decode(std::str::from_utf8(&presence(3, &["x"]).encode()).unwrap()),
         Some(presence(3, &["x"]))

@@ -1,4 +1,5 @@
-//! Records of corrupt parts of the data directory, and of whether other nodes hold replicas of their contents.
+//! Records of corrupt parts of the data directory, and of whether other nodes hold replicas of
+//! their contents.
 //!
 //! ```text
 //! data/OTHERS      whether peers have replicas of everything here, and their addresses, as last known
@@ -6,8 +7,8 @@
 //!      damaged/    the corrupt files, until the new replicas are complete
 //! ```
 //!
-//! These are separate files because the WAL and the database are opened before any peer can be contacted, and a database
-//! with inconsistent files cannot be read at all.
+//! These are separate files because the WAL and the database are opened before any peer can be
+//! contacted, and a database with inconsistent files cannot be read at all.
 
 use std::path::PathBuf;
 
@@ -51,9 +52,14 @@ impl DataDir {
         if self.known_peers() == *peers {
             return Ok(());
         }
-        let first = if peers.have_all_data { "have all" } else { "lack some" };
-        let lines: Vec<&str> =
-            std::iter::once(first).chain(peers.addresses.iter().map(String::as_str)).collect();
+        let first = if peers.have_all_data {
+            "have all"
+        } else {
+            "lack some"
+        };
+        let lines: Vec<&str> = std::iter::once(first)
+            .chain(peers.addresses.iter().map(String::as_str))
+            .collect();
         let path = self.dir.join("OTHERS");
         replace_file_durably(&self.dir, &path, (lines.join("\n") + "\n").as_bytes())
             .map_err(ReplicationError::io(path.display().to_string(), "write"))
@@ -65,7 +71,10 @@ impl DataDir {
         let text = std::fs::read_to_string(self.dir.join("OTHERS")).unwrap_or_default();
         let mut lines = text.strip_suffix('\n').unwrap_or_default().lines();
         let have_all_data = lines.next() == Some("have all");
-        KnownPeers { have_all_data, addresses: lines.map(str::to_owned).collect() }
+        KnownPeers {
+            have_all_data,
+            addresses: lines.map(str::to_owned).collect(),
+        }
     }
 
     /// Returns whether this node can recover from `error`, raised by opening a part of the
@@ -78,7 +87,11 @@ impl DataDir {
 
     /// Records that the WAL or the database is corrupt, so that the next start continues without
     /// it.
-    pub(crate) fn record_corruption(&self, part: DataDirPart, reason: &str) -> Result<(), ReplicationError> {
+    pub(crate) fn record_corruption(
+        &self,
+        part: DataDirPart,
+        reason: &str,
+    ) -> Result<(), ReplicationError> {
         let mut lines = self.read_corruption_records()?;
         lines.retain(|(name, ..)| name != part.dir_name());
         lines.push((part.dir_name().to_owned(), false, reason.replace('\n', " ")));
@@ -104,20 +117,30 @@ impl DataDir {
                     std::fs::rename(&from, &to)
                 }
             });
-            result.map_err(ReplicationError::io(from.display().to_string(), "move corrupt data"))?;
+            result.map_err(ReplicationError::io(
+                from.display().to_string(),
+                "move corrupt data",
+            ))?;
             tracing::error!(%part, %reason, "part of the data directory is corrupt and was moved to `damaged/`; rebuilding this node's replicas from other \
                  nodes");
             *moved = true;
         }
 
-        if lines.is_empty() { Ok(()) } else { self.write_corruption_records(&lines) }
+        if lines.is_empty() {
+            Ok(())
+        } else {
+            self.write_corruption_records(&lines)
+        }
     }
 
     /// Describes the recorded corruption for operators. Returns `None` after
     /// [`DataDir::clear_corruption`].
     pub(crate) fn corruption_reason(&self) -> Result<Option<String>, ReplicationError> {
-        let reasons: Vec<String> =
-            self.read_corruption_records()?.into_iter().map(|(.., reason)| reason).collect();
+        let reasons: Vec<String> = self
+            .read_corruption_records()?
+            .into_iter()
+            .map(|(.., reason)| reason)
+            .collect();
         Ok((!reasons.is_empty()).then(|| reasons.join("; ")))
     }
 
@@ -151,7 +174,10 @@ impl DataDir {
     fn write_corruption_records(&self, lines: &[CorruptPart]) -> Result<(), ReplicationError> {
         let path = self.dir.join("DAMAGED");
         let format_line = |(part, moved, reason): &CorruptPart| {
-            format!("{part} {} {reason}\n", if *moved { "moved" } else { "here" })
+            format!(
+                "{part} {} {reason}\n",
+                if *moved { "moved" } else { "here" }
+            )
         };
         let text: String = lines.iter().map(format_line).collect();
         replace_file_durably(&self.dir, &path, text.as_bytes())
@@ -161,7 +187,11 @@ impl DataDir {
 
 /// Removes a file or directory if it exists.
 fn remove_if_exists(path: &PathBuf) -> std::io::Result<()> {
-    let removed = if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) };
+    let removed = if path.is_dir() {
+        std::fs::remove_dir_all(path)
+    } else {
+        std::fs::remove_file(path)
+    };
     match removed {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         removed => removed,
@@ -176,11 +206,25 @@ mod tests {
     fn corrupt_database_is_quarantined_once_and_the_first_quarantined_copy_is_kept() {
         let temp = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(temp.path(), None).unwrap();
-        let corrupt = ReplicationError::Corrupt { group: "g".into(), reason: "gone".into() };
-        data_dir.set_membership_state(MembershipState::Member { cluster_id: 1, meta_replica: 2 }).unwrap();
-        assert!(!data_dir.can_rebuild_from_peers(&corrupt), "no peers are recorded");
+        let corrupt = ReplicationError::Corrupt {
+            group: "g".into(),
+            reason: "gone".into(),
+        };
+        data_dir
+            .set_membership_state(MembershipState::Member {
+                cluster_id: 1,
+                meta_replica: 2,
+            })
+            .unwrap();
+        assert!(
+            !data_dir.can_rebuild_from_peers(&corrupt),
+            "no peers are recorded"
+        );
 
-        let peers = KnownPeers { have_all_data: true, addresses: vec!["h:1".into(), "h:2".into()] };
+        let peers = KnownPeers {
+            have_all_data: true,
+            addresses: vec!["h:1".into(), "h:2".into()],
+        };
         data_dir.record_known_peers(&peers).unwrap();
         assert_eq!(data_dir.known_peers(), peers);
         assert!(
@@ -194,10 +238,13 @@ mod tests {
             std::fs::create_dir_all(data_dir.database_dir()).unwrap();
             std::fs::write(data_dir.database_dir().join("file"), text).unwrap();
         };
-        let read_moved_file = || std::fs::read_to_string(temp.path().join("damaged/db/file")).unwrap();
+        let read_moved_file =
+            || std::fs::read_to_string(temp.path().join("damaged/db/file")).unwrap();
         for (text, reason) in [("first", "a bit\nflipped"), ("second", "another one")] {
             write_db_file(text);
-            data_dir.record_corruption(DataDirPart::Database, reason).unwrap();
+            data_dir
+                .record_corruption(DataDirPart::Database, reason)
+                .unwrap();
             data_dir.quarantine_corrupt_directories().unwrap();
             assert!(!data_dir.database_dir().try_exists().unwrap());
             assert_eq!(read_moved_file(), "first");
@@ -208,8 +255,13 @@ mod tests {
             assert!(data_dir.database_dir().try_exists().unwrap());
         }
 
-        data_dir.record_corruption(DataDirPart::Log, "torn").unwrap();
-        assert_eq!(data_dir.corruption_reason().unwrap().as_deref(), Some("another one; torn"));
+        data_dir
+            .record_corruption(DataDirPart::Log, "torn")
+            .unwrap();
+        assert_eq!(
+            data_dir.corruption_reason().unwrap().as_deref(),
+            Some("another one; torn")
+        );
         data_dir.clear_corruption().unwrap();
         assert_eq!(data_dir.corruption_reason().unwrap(), None);
         data_dir.delete_quarantined_directories().unwrap();

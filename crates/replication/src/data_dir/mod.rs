@@ -134,8 +134,7 @@ impl DataDir {
             ));
         }
         if has_recovery_marker_file(dir)? {
-            let reason =
-                "its conversion to a separate cluster was interrupted; run `isobar cluster recover` again";
+            let reason = "its conversion to a separate cluster was interrupted; run `isobar cluster recover` again";
             return Err(data_dir_rejected_error(dir, reason));
         }
         Self::lock_and_load(dir, cluster_name)
@@ -143,7 +142,10 @@ impl DataDir {
 
     /// Like [`DataDir::open`], but first deletes the contents of `dir`, which belonged to a
     /// stateless node.
-    pub(crate) fn wipe_and_open(dir: &Path, cluster_name: Option<&str>) -> Result<Self, ReplicationError> {
+    pub(crate) fn wipe_and_open(
+        dir: &Path,
+        cluster_name: Option<&str>,
+    ) -> Result<Self, ReplicationError> {
         let io_error = || ReplicationError::io(dir.display().to_string(), "empty");
         std::fs::create_dir_all(dir).map_err(io_error())?;
         let lock = lock_data_dir(dir)?;
@@ -164,7 +166,10 @@ impl DataDir {
     /// Opens an existing directory in order to recover it as a separate cluster.
     pub(crate) fn open_to_recover(dir: &Path) -> Result<Self, ReplicationError> {
         let node = dir.join("NODE");
-        if !node.try_exists().map_err(ReplicationError::io(node.display().to_string(), "check existence"))? {
+        if !node.try_exists().map_err(ReplicationError::io(
+            node.display().to_string(),
+            "check existence",
+        ))? {
             return Err(data_dir_rejected_error(dir, "no node has ever run on it"));
         }
         Self::lock_and_load(dir, None)
@@ -184,13 +189,19 @@ impl DataDir {
                 // cache. A power cut could then lose parts of it after this node has cast votes or
                 // acknowledged entries that rely on them.
                 if history.is_copy
-                    || creation_time_ns(&lock.0).map_err(ReplicationError::io(dir_name(), "read metadata"))?
+                    || creation_time_ns(&lock.0)
+                        .map_err(ReplicationError::io(dir_name(), "read metadata"))?
                         == 0
                 {
-                    rustix::fs::syncfs(&lock.0)
-                        .map_err(|error| ReplicationError::io(dir_name(), "sync to disk")(error.into()))?;
+                    rustix::fs::syncfs(&lock.0).map_err(|error| {
+                        ReplicationError::io(dir_name(), "sync to disk")(error.into())
+                    })?;
                 }
-                (reconcile_cluster_name(dir, stored, cluster_name)?, history, format)
+                (
+                    reconcile_cluster_name(dir, stored, cluster_name)?,
+                    history,
+                    format,
+                )
             }
             None => {
                 reject_data_without_node_file(dir)?;
@@ -204,10 +215,16 @@ impl DataDir {
             }
         };
 
-        let history = DataDirHistory { age: history.age + 1, ..history };
+        let history = DataDirHistory {
+            age: history.age + 1,
+            ..history
+        };
         write_node_file(dir, &identity, history, format)?;
-        let data_dir =
-            Self { dir: dir.to_path_buf(), node_file: Mutex::new((identity, history, format)), _lock: lock };
+        let data_dir = Self {
+            dir: dir.to_path_buf(),
+            node_file: Mutex::new((identity, history, format)),
+            _lock: lock,
+        };
         remove_partial_snapshots(&data_dir.snapshots_dir())?;
         Ok(data_dir)
     }
@@ -224,7 +241,10 @@ impl DataDir {
     }
 
     /// Durably records this node's membership state.
-    pub(crate) fn set_membership_state(&self, state: MembershipState) -> Result<(), ReplicationError> {
+    pub(crate) fn set_membership_state(
+        &self,
+        state: MembershipState,
+    ) -> Result<(), ReplicationError> {
         self.update_node_file(|(identity, history, _)| {
             // A copied data directory is normally suspected of being stale. Clear that suspicion if
             // the node belonged to no cluster yet, because it has then acknowledged no writes that
@@ -361,7 +381,10 @@ pub(crate) fn remove_partial_snapshots(dir: &Path) -> Result<(), ReplicationErro
     };
     for entry in entries {
         let path = entry.map_err(io_error())?.path();
-        if path.extension().is_some_and(|extension| extension == "part") {
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "part")
+        {
             std::fs::remove_dir_all(path).map_err(io_error())?;
         }
     }
@@ -377,17 +400,26 @@ pub(crate) fn delete_reserve_file_if_disk_full(dir: &Path) -> Result<(), Replica
         return Ok(());
     }
     match std::fs::remove_file(dir.join("RESERVE")) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(ReplicationError::io(dir_name(), "release reserved space")(error))
-        }
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(ReplicationError::io(
+            dir_name(),
+            "release reserved space",
+        )(error)),
         _ => Ok(()),
     }
 }
 
 /// Creates the reserve file, which holds space for a start on a full disk, if it is missing and the
 /// `free` bytes of the disk are enough for it.
-pub(crate) fn ensure_disk_reserve_file(dir: &Path, free: u64, is_small_disk: bool) -> std::io::Result<()> {
-    let bytes = if is_small_disk { OPENING_BYTES } else { RESERVE_BYTES };
+pub(crate) fn ensure_disk_reserve_file(
+    dir: &Path,
+    free: u64,
+    is_small_disk: bool,
+) -> std::io::Result<()> {
+    let bytes = if is_small_disk {
+        OPENING_BYTES
+    } else {
+        RESERVE_BYTES
+    };
     if free < 2 * RESERVE_BYTES {
         return Ok(());
     }
@@ -409,11 +441,17 @@ pub(crate) fn ensure_disk_reserve_file(dir: &Path, free: u64, is_small_disk: boo
 
 fn has_recovery_marker_file(dir: &Path) -> Result<bool, ReplicationError> {
     let path = dir.join(RECOVERING);
-    path.try_exists().map_err(ReplicationError::io(path.display().to_string(), "check existence"))
+    path.try_exists().map_err(ReplicationError::io(
+        path.display().to_string(),
+        "check existence",
+    ))
 }
 
 pub(crate) fn data_dir_rejected_error(dir: &Path, reason: impl Into<String>) -> ReplicationError {
-    ReplicationError::Rejected { dir: dir.display().to_string(), reason: reason.into() }
+    ReplicationError::Rejected {
+        dir: dir.display().to_string(),
+        reason: reason.into(),
+    }
 }
 
 /// Returns a random nonzero id. The standard library's hash keys are seeded by the operating
@@ -439,7 +477,11 @@ impl Drop for DirectoryLock {
 pub(crate) fn lock_data_dir(dir: &Path) -> Result<DirectoryLock, ReplicationError> {
     let path = dir.join("LOCK");
     let file_name = || path.display().to_string();
-    let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&path);
     let file = file.map_err(ReplicationError::io(file_name(), "open"))?;
     match file.try_lock() {
         Ok(()) => Ok(DirectoryLock(file)),
@@ -447,7 +489,9 @@ pub(crate) fn lock_data_dir(dir: &Path) -> Result<DirectoryLock, ReplicationErro
             dir,
             "another process uses it; stop that process, or give each its own --storage.tsdb.path",
         )),
-        Err(std::fs::TryLockError::Error(error)) => Err(ReplicationError::io(file_name(), "lock")(error)),
+        Err(std::fs::TryLockError::Error(error)) => {
+            Err(ReplicationError::io(file_name(), "lock")(error))
+        }
     }
 }
 
@@ -468,7 +512,10 @@ pub fn reject_prometheus_dir(dir: &Path) -> Result<(), ReplicationError> {
         let name = name.to_string_lossy();
         has_node_file |= name == "NODE";
         has_wal |= matches!(&*name, "wal" | "wbl" | "chunks_head");
-        let is_ulid = name.len() == 26 && name.bytes().all(|b| b.is_ascii_digit() || b.is_ascii_uppercase());
+        let is_ulid = name.len() == 26
+            && name
+                .bytes()
+                .all(|b| b.is_ascii_digit() || b.is_ascii_uppercase());
         if is_ulid && entry.path().join("meta.json").try_exists().unwrap_or(false) {
             blocks += 1;
         }
@@ -496,8 +543,14 @@ pub fn reject_prometheus_dir(dir: &Path) -> Result<(), ReplicationError> {
 
 /// Formats `dir` as an argument that can be pasted into a shell in any working directory.
 fn shell_quote_path(dir: &Path) -> String {
-    let path = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string();
-    if path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
+    let path = std::path::absolute(dir)
+        .unwrap_or_else(|_| dir.to_owned())
+        .display()
+        .to_string();
+    if path
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c))
+    {
         return path;
     }
     format!("'{}'", path.replace('\'', r"'\''"))
@@ -508,7 +561,8 @@ fn shell_quote_path(dir: &Path) -> String {
 fn reject_data_without_node_file(dir: &Path) -> Result<(), ReplicationError> {
     for part in ["log", "db"] {
         let path = dir.join(part);
-        let has_entries = std::fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
+        let has_entries =
+            std::fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
         if has_entries {
             return Err(data_dir_rejected_error(
                 dir,
@@ -524,7 +578,9 @@ fn reconcile_cluster_name(
     mut stored: Identity,
     configured: Option<&str>,
 ) -> Result<Identity, ReplicationError> {
-    let Some(configured) = configured else { return Ok(stored) };
+    let Some(configured) = configured else {
+        return Ok(stored);
+    };
     if stored.cluster_name == configured {
         return Ok(stored);
     }
@@ -545,7 +601,9 @@ mod tests {
     use super::*;
 
     fn open_data_dir_expecting_error(dir: &Path, name: Option<&str>) -> String {
-        DataDir::open(dir, name).expect_err("the directory is rejected").to_string()
+        DataDir::open(dir, name)
+            .expect_err("the directory is rejected")
+            .to_string()
     }
 
     #[test]
@@ -553,13 +611,23 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a/b");
         let first = DataDir::open(&dir, None).unwrap().identity();
-        assert_eq!((first.cluster_name.as_str(), first.has_configured_name), ("isobar", false));
+        assert_eq!(
+            (first.cluster_name.as_str(), first.has_configured_name),
+            ("isobar", false)
+        );
         assert_eq!(DataDir::open(&dir, None).unwrap().identity(), first);
         let named = DataDir::open(&dir, Some("eu")).unwrap().identity();
-        assert_eq!((named.cluster_name.as_str(), named.node), ("eu", first.node));
-        assert_eq!(DataDir::open(&dir, None).unwrap().identity().cluster_name, "eu");
+        assert_eq!(
+            (named.cluster_name.as_str(), named.node),
+            ("eu", first.node)
+        );
+        assert_eq!(
+            DataDir::open(&dir, None).unwrap().identity().cluster_name,
+            "eu"
+        );
         assert!(
-            open_data_dir_expecting_error(&dir, Some("us")).contains(r#"belongs to cluster "eu", not "us""#)
+            open_data_dir_expecting_error(&dir, Some("us"))
+                .contains(r#"belongs to cluster "eu", not "us""#)
         );
     }
 
@@ -581,12 +649,24 @@ mod tests {
         };
         let steps = [
             MembershipState::Bootstrapping(agreement),
-            MembershipState::Member { cluster_id: 77, meta_replica: 2 },
+            MembershipState::Member {
+                cluster_id: 77,
+                meta_replica: 2,
+            },
         ];
 
         for state in steps {
-            DataDir::open(temp.path(), None).unwrap().set_membership_state(state.clone()).unwrap();
-            assert_eq!(DataDir::open(temp.path(), None).unwrap().identity().membership, state);
+            DataDir::open(temp.path(), None)
+                .unwrap()
+                .set_membership_state(state.clone())
+                .unwrap();
+            assert_eq!(
+                DataDir::open(temp.path(), None)
+                    .unwrap()
+                    .identity()
+                    .membership,
+                state
+            );
         }
     }
 
@@ -595,31 +675,79 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("a");
         let copy = temp.path().join("b");
-        let history = |dir: &Path| DataDir::open(dir, None).unwrap().logical_age_and_was_copied();
-        assert_eq!(history(&dir), DataDirHistory { age: 1, is_copy: false });
-        assert_eq!(history(&dir), DataDirHistory { age: 2, is_copy: false });
+        let history = |dir: &Path| {
+            DataDir::open(dir, None)
+                .unwrap()
+                .logical_age_and_was_copied()
+        };
+        assert_eq!(
+            history(&dir),
+            DataDirHistory {
+                age: 1,
+                is_copy: false
+            }
+        );
+        assert_eq!(
+            history(&dir),
+            DataDirHistory {
+                age: 2,
+                is_copy: false
+            }
+        );
 
         std::fs::create_dir(&copy).unwrap();
         std::fs::copy(dir.join("NODE"), copy.join("NODE")).unwrap();
-        assert_eq!(history(&dir), DataDirHistory { age: 3, is_copy: false });
-        let has_creation_time =
-            File::open(copy.join("NODE")).and_then(|file| creation_time_ns(&file)).unwrap() != 0;
-        assert_eq!(history(&copy), DataDirHistory { age: 3, is_copy: has_creation_time });
+        assert_eq!(
+            history(&dir),
+            DataDirHistory {
+                age: 3,
+                is_copy: false
+            }
+        );
+        let has_creation_time = File::open(copy.join("NODE"))
+            .and_then(|file| creation_time_ns(&file))
+            .unwrap()
+            != 0;
         assert_eq!(
             history(&copy),
-            DataDirHistory { age: 4, is_copy: has_creation_time },
+            DataDirHistory {
+                age: 3,
+                is_copy: has_creation_time
+            }
+        );
+        assert_eq!(
+            history(&copy),
+            DataDirHistory {
+                age: 4,
+                is_copy: has_creation_time
+            },
             "a restart does not clear the flag"
         );
 
         DataDir::open(&copy, None)
             .unwrap()
-            .set_logical_age_and_was_copied(DataDirHistory { age: 9, is_copy: false })
+            .set_logical_age_and_was_copied(DataDirHistory {
+                age: 9,
+                is_copy: false,
+            })
             .unwrap();
-        assert_eq!(history(&copy), DataDirHistory { age: 10, is_copy: false });
+        assert_eq!(
+            history(&copy),
+            DataDirHistory {
+                age: 10,
+                is_copy: false
+            }
+        );
 
         // A renamed directory is not a copy.
         std::fs::rename(&dir, temp.path().join("c")).unwrap();
-        assert_eq!(history(&temp.path().join("c")), DataDirHistory { age: 4, is_copy: false });
+        assert_eq!(
+            history(&temp.path().join("c")),
+            DataDirHistory {
+                age: 4,
+                is_copy: false
+            }
+        );
     }
 
     #[test]
@@ -640,7 +768,9 @@ mod tests {
     fn data_dir_is_locked_while_open() {
         let temp = tempfile::tempdir().unwrap();
         let first = DataDir::open(temp.path(), None).unwrap();
-        assert!(open_data_dir_expecting_error(temp.path(), None).contains("another process uses it"));
+        assert!(
+            open_data_dir_expecting_error(temp.path(), None).contains("another process uses it")
+        );
         drop(first);
         DataDir::open(temp.path(), None).unwrap();
     }
@@ -662,10 +792,14 @@ mod tests {
         std::fs::write(block.join("meta.json"), "{}").unwrap();
         let text = open_data_dir_expecting_error(temp.path(), None);
         assert!(
-            text.contains("holds 1 Prometheus blocks") && text.contains("--storage.tsdb.path=OTHER"),
+            text.contains("holds 1 Prometheus blocks")
+                && text.contains("--storage.tsdb.path=OTHER"),
             "{text}"
         );
-        assert!(!temp.path().join("LOCK").try_exists().unwrap(), "nothing is written to the directory");
+        assert!(
+            !temp.path().join("LOCK").try_exists().unwrap(),
+            "nothing is written to the directory"
+        );
     }
 
     #[test]
@@ -681,7 +815,9 @@ mod tests {
             std::fs::write(&path, &bytes).unwrap();
             let message = open_data_dir_expecting_error(temp.path(), None);
             assert!(
-                ["NODE file is corrupt", "newer binary", "first release"].iter().any(|t| message.contains(t)),
+                ["NODE file is corrupt", "newer binary", "first release"]
+                    .iter()
+                    .any(|t| message.contains(t)),
                 "byte {offset}: {message}"
             );
         }

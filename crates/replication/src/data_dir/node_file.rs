@@ -8,7 +8,9 @@ use std::time::UNIX_EPOCH;
 
 use model::NodeId;
 
-use super::{BootstrapAgreement, DataDirHistory, Identity, MembershipState, data_dir_rejected_error};
+use super::{
+    BootstrapAgreement, DataDirHistory, Identity, MembershipState, data_dir_rejected_error,
+};
 use crate::ReplicationError;
 use crate::config::DATA_FORMAT;
 use crate::meta::members::Member;
@@ -51,7 +53,10 @@ pub(super) fn write_node_file(
 /// record it.
 pub(super) fn creation_time_ns(file: &File) -> std::io::Result<u128> {
     let created = file.metadata()?.created();
-    Ok(created.ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok()).map_or(0, |age| age.as_nanos()))
+    Ok(created
+        .ok()
+        .and_then(|at| at.duration_since(UNIX_EPOCH).ok())
+        .map_or(0, |age| age.as_nanos()))
 }
 
 fn encode_node_identity_file(
@@ -60,8 +65,12 @@ fn encode_node_identity_file(
     created_ns: u128,
     format: u32,
 ) -> String {
-    let Identity { cluster_name, has_configured_name: name_chosen, node, membership: membership_state } =
-        identity;
+    let Identity {
+        cluster_name,
+        has_configured_name: name_chosen,
+        node,
+        membership: membership_state,
+    } = identity;
     let mut text = format!(
         "isobar-data {format}\nnode-id {:016x}\nname-chosen {name_chosen}\ncluster-name {cluster_name}\nage {}\n\
          born {created_ns}\ncopied {}\n",
@@ -70,9 +79,15 @@ fn encode_node_identity_file(
 
     match membership_state {
         MembershipState::Empty => text += "standing empty\n",
-        MembershipState::Bootstrapping(BootstrapAgreement { cluster_id, initiator, founders }) => {
-            text +=
-                &format!("standing forming\ncluster-id {cluster_id:016x}\ninitiator {:016x}\n", initiator.0);
+        MembershipState::Bootstrapping(BootstrapAgreement {
+            cluster_id,
+            initiator,
+            founders,
+        }) => {
+            text += &format!(
+                "standing forming\ncluster-id {cluster_id:016x}\ninitiator {:016x}\n",
+                initiator.0
+            );
             for (node, member) in founders {
                 // Each founding member must fit on one line of the NODE file. Its encoded lines
                 // contain no control characters, so tabs can replace the newlines.
@@ -80,8 +95,13 @@ fn encode_node_identity_file(
                 text += &format!("founder {:016x} {record}\n", node.0);
             }
         }
-        MembershipState::Member { cluster_id, meta_replica } => {
-            text += &format!("standing member\ncluster-id {cluster_id:016x}\nmeta-replica {meta_replica}\n");
+        MembershipState::Member {
+            cluster_id,
+            meta_replica,
+        } => {
+            text += &format!(
+                "standing member\ncluster-id {cluster_id:016x}\nmeta-replica {meta_replica}\n"
+            );
         }
     }
 
@@ -121,18 +141,31 @@ pub(super) fn read_node_file(
     let created_ns = match read {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-            return Err(data_dir_rejected_error(dir, "its NODE file is corrupt; restore it from a backup"));
+            return Err(data_dir_rejected_error(
+                dir,
+                "its NODE file is corrupt; restore it from a backup",
+            ));
         }
-        Err(error) => return Err(ReplicationError::io(path.display().to_string(), "read")(error)),
+        Err(error) => {
+            return Err(ReplicationError::io(path.display().to_string(), "read")(
+                error,
+            ));
+        }
         Ok(created_ns) => created_ns,
     };
 
-    let identity = decode_node_identity_file(&text).map_err(|reason| data_dir_rejected_error(dir, reason))?;
+    let identity =
+        decode_node_identity_file(&text).map_err(|reason| data_dir_rejected_error(dir, reason))?;
 
     // The NODE file's lines `born` (its creation time), `age` and `copied` are optional, because
     // earlier versions did not write them.
-    let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
-    let recorded_ns: u128 = value("born").and_then(|text| text.parse().ok()).unwrap_or(0);
+    let value = |key: &str| {
+        text.lines()
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
+    };
+    let recorded_ns: u128 = value("born")
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(0);
     let history = DataDirHistory {
         age: value("age").and_then(|text| text.parse().ok()).unwrap_or(0),
         is_copy: value("copied") == Some("true")
@@ -141,7 +174,9 @@ pub(super) fn read_node_file(
     Ok(Some((
         identity,
         history,
-        value("isobar-data").and_then(|text| text.parse().ok()).unwrap_or(OLD_FORMAT),
+        value("isobar-data")
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(OLD_FORMAT),
     )))
 }
 
@@ -166,7 +201,10 @@ fn decode_node_identity_file(text: &str) -> Result<Identity, String> {
         ));
     }
 
-    let body = text.rfind("checksum ").map(|at| &text[..at]).ok_or_else(corrupt)?;
+    let body = text
+        .rfind("checksum ")
+        .map(|at| &text[..at])
+        .ok_or_else(corrupt)?;
     if fnv1a_checksum(body) != value("checksum")? {
         return Err(corrupt());
     }
@@ -176,9 +214,13 @@ fn decode_node_identity_file(text: &str) -> Result<Identity, String> {
         "empty" => MembershipState::Empty,
         "forming" => {
             let mut founders = BTreeMap::new();
-            for line in text.lines().filter_map(|line| line.strip_prefix("founder ")) {
+            for line in text
+                .lines()
+                .filter_map(|line| line.strip_prefix("founder "))
+            {
                 let (node, record) = line.split_once(' ').ok_or_else(corrupt)?;
-                let member = Member::decode(record.replace('\t', "\n").as_bytes()).ok_or_else(corrupt)?;
+                let member =
+                    Member::decode(record.replace('\t', "\n").as_bytes()).ok_or_else(corrupt)?;
                 founders.insert(NodeId(hex(node)?), member);
             }
             let initiator = NodeId(hex(&value("initiator")?)?);

@@ -33,8 +33,11 @@ pub(crate) fn load_peer_security(
         }
     };
 
-    let tls = tls
-        .cloned()
-        .map(|PeerTls { cert, key, ca }| rpc::Tls::from_files(rpc::TlsFiles { cert, key, ca }, cluster_name));
-    Ok(rpc::Security { secret, tls: tls.transpose()? })
+    let tls = tls.cloned().map(|PeerTls { cert, key, ca }| {
+        rpc::Tls::from_files(rpc::TlsFiles { cert, key, ca }, cluster_name)
+    });
+    Ok(rpc::Security {
+        secret,
+        tls: tls.transpose()?,
+    })
 }

@@ -41,9 +41,18 @@ pub(super) async fn new_size_limit_deletes_no_data(
         return true;
     }
 
-    let Some(space) = placement::collect_replica_layout(local, cluster).await.0.space else { return false };
+    let Some(space) = placement::collect_replica_layout(local, cluster)
+        .await
+        .0
+        .space
+    else {
+        return false;
+    };
     cluster.storage_members().all(|(node, _)| {
-        space.nodes.get(&node).is_some_and(|node| node.limit.is_none_or(|limit| node.used <= limit))
+        space
+            .nodes
+            .get(&node)
+            .is_some_and(|node| node.limit.is_none_or(|limit| node.used <= limit))
     })
 }
 
@@ -71,7 +80,9 @@ impl ImportBudget {
             return Ok(None);
         }
         if limit == SizeLimit::None {
-            return mark_import_running_in_retention_state(context).await.map(|()| None);
+            return mark_import_running_in_retention_state(context)
+                .await
+                .map(|()| None);
         }
 
         if bytes > self.bytes || context.clock.monotonic_time() >= self.valid_until {
@@ -110,9 +121,11 @@ impl ImportBudget {
 /// make the size limit delete anything.
 async fn mark_import_running_in_retention_state(context: &Context) -> Result<(), Failure> {
     let unavailable = || Failure::unavailable("the retention record is being updated", RETRY_AFTER);
-    let (record, mut state) = retention_record::load_retention_record(context).ok_or_else(unavailable)?;
+    let (record, mut state) =
+        retention_record::load_retention_record(context).ok_or_else(unavailable)?;
     if state.record_last_import_time()
-        && !retention_record::compare_and_swap_retention_record(context, Some(record), &state).await?
+        && !retention_record::compare_and_swap_retention_record(context, Some(record), &state)
+            .await?
     {
         return Err(unavailable());
     }
@@ -125,17 +138,37 @@ async fn import_capacity_of_fullest_node(
     local: &LocalShards,
     cluster: &Cluster,
 ) -> Result<(u64, NodeId), Failure> {
-    let unknown =
-        || Failure::unavailable("the sizes of some shards or disks are not known at the moment", RETRY_AFTER);
-    let space = placement::collect_replica_layout(local, cluster).await.0.space.ok_or_else(unknown)?;
+    let unknown = || {
+        Failure::unavailable(
+            "the sizes of some shards or disks are not known at the moment",
+            RETRY_AFTER,
+        )
+    };
+    let space = placement::collect_replica_layout(local, cluster)
+        .await
+        .0
+        .space
+        .ok_or_else(unknown)?;
     let lowest_limit = space.nodes.values().filter_map(|node| node.limit).min();
 
     let available_on = |node: NodeId| {
-        let limit = space.nodes.get(&node).and_then(|node| node.limit).or(lowest_limit)?;
-        let used: u64 =
-            cluster.replicas_on(node).iter().map(|(shard, ..)| space.shards.get(shard)).sum::<Option<_>>()?;
+        let limit = space
+            .nodes
+            .get(&node)
+            .and_then(|node| node.limit)
+            .or(lowest_limit)?;
+        let used: u64 = cluster
+            .replicas_on(node)
+            .iter()
+            .map(|(shard, ..)| space.shards.get(shard))
+            .sum::<Option<_>>()?;
         Some(((limit / 100 * IMPORT_PERCENT).saturating_sub(used), node))
     };
-    let available: Option<Vec<_>> = cluster.storage_members().map(|(node, _)| available_on(node)).collect();
-    available.and_then(|rooms| rooms.into_iter().min()).ok_or_else(unknown)
+    let available: Option<Vec<_>> = cluster
+        .storage_members()
+        .map(|(node, _)| available_on(node))
+        .collect();
+    available
+        .and_then(|rooms| rooms.into_iter().min())
+        .ok_or_else(unknown)
 }

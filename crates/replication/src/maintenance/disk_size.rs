@@ -64,7 +64,9 @@ impl DiskSize {
 
         let key = format!("disk-size/{}", context.node).into_bytes();
         let stored = context.store.meta_table().get(&key)?;
-        let previous_bytes = stored.and_then(|stored| stored.try_into().ok()).map_or(0, u64::from_le_bytes);
+        let previous_bytes = stored
+            .and_then(|stored| stored.try_into().ok())
+            .map_or(0, u64::from_le_bytes);
         let has_changed = bytes.abs_diff(previous_bytes) > previous_bytes / TOLERANCE_DIVISOR;
 
         if has_changed && bytes < previous_bytes {
@@ -79,17 +81,31 @@ impl DiskSize {
             let since = self
                 .pending_disk_shrink()
                 .map_or_else(|| context.clock.monotonic_time(), |shrunk| shrunk.since);
-            let shrunk = ShrunkDisk { previous_bytes, bytes, since };
+            let shrunk = ShrunkDisk {
+                previous_bytes,
+                bytes,
+                since,
+            };
             let would_delete = limit.to_bytes(bytes).is_some_and(|limit| used > limit);
-            if would_delete && shrunk.ms_since_disk_shrank(context) < cluster.settings.retention_delay_ms() {
+            if would_delete
+                && shrunk.ms_since_disk_shrank(context) < cluster.settings.retention_delay_ms()
+            {
                 *self.0.lock() = Some(shrunk);
                 return Ok(limit.to_bytes(previous_bytes));
             }
         }
 
         if has_changed {
-            let writes = vec![MetaWrite::Put { key, value: bytes.to_le_bytes().to_vec() }];
-            context.commit_meta_command(&Command { conditions: Vec::new(), writes }).await?;
+            let writes = vec![MetaWrite::Put {
+                key,
+                value: bytes.to_le_bytes().to_vec(),
+            }];
+            context
+                .commit_meta_command(&Command {
+                    conditions: Vec::new(),
+                    writes,
+                })
+                .await?;
         }
         *self.0.lock() = None;
         Ok(limit.to_bytes(bytes))

@@ -113,7 +113,10 @@ impl StopSignal {
 }
 
 impl MaintenanceTasks {
-    pub(crate) fn start(local: &Arc<LocalShards>, runtime: &Handle) -> Result<Self, ReplicationError> {
+    pub(crate) fn start(
+        local: &Arc<LocalShards>,
+        runtime: &Handle,
+    ) -> Result<Self, ReplicationError> {
         let stop = Arc::new(StopSignal::default());
         let mut threads = Vec::new();
         let mut spawn = |name: &'static str,
@@ -122,8 +125,9 @@ impl MaintenanceTasks {
             let local = Arc::clone(local);
             let stop = Arc::clone(&stop);
             let runtime = runtime.clone();
-            let thread =
-                std::thread::Builder::new().name(name.to_owned()).spawn(move || run(&local, &stop, &runtime));
+            let thread = std::thread::Builder::new()
+                .name(name.to_owned())
+                .spawn(move || run(&local, &stop, &runtime));
             threads.push(thread.map_err(ReplicationError::io(name, "start thread"))?);
             Ok(())
         };
@@ -132,7 +136,10 @@ impl MaintenanceTasks {
         spawn("seal", run_chunk_sealing_loop)?;
         spawn("flush", run_shard_flush_loop)?;
         spawn("background", run_retention_eviction_compaction_loop)?;
-        Ok(Self { stop, threads: Mutex::new(threads) })
+        Ok(Self {
+            stop,
+            threads: Mutex::new(threads),
+        })
     }
 
     /// Stops the maintenance threads at their next step and waits for them to exit.
@@ -165,15 +172,23 @@ fn run_disk_and_status_monitor_loop(local: &LocalShards, stop: &StopSignal, _run
         if context.store.take_disk_space_exhausted_flag() {
             context.disk_guard.release_reserved_disk_space();
         }
-        context.disk_guard.refresh_disk_usage(context.log.available_bytes());
-        context.store.set_disk_space(context.disk_guard.usable_bytes(), context.disk_guard.free_bytes());
+        context
+            .disk_guard
+            .refresh_disk_usage(context.log.available_bytes());
+        context.store.set_disk_space(
+            context.disk_guard.usable_bytes(),
+            context.disk_guard.free_bytes(),
+        );
 
         context
             .metrics
             .waiting_bytes
             .set(i64::try_from(local.pending_bytes.used_bytes()).unwrap_or(i64::MAX));
         let entries_left = local.startup_progress().entries_left;
-        context.metrics.replay_entries_left.set(i64::try_from(entries_left).unwrap_or(i64::MAX));
+        context
+            .metrics
+            .replay_entries_left
+            .set(i64::try_from(entries_left).unwrap_or(i64::MAX));
         crate::shard::status::update_cluster_metrics(local);
         crate::shard::readiness::update_replica_lag_and_readiness_metric(local);
 
@@ -188,7 +203,9 @@ fn run_disk_and_status_monitor_loop(local: &LocalShards, stop: &StopSignal, _run
 fn run_shard_flush_loop(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
     let mut scheduler = FlushScheduler::default();
     while !stop.wait_for_stop(CHECK_INTERVAL) {
-        scheduler.flush_due_groups(&local.context, runtime, &|| stop.wait_for_stop(Duration::ZERO));
+        scheduler.flush_due_groups(&local.context, runtime, &|| {
+            stop.wait_for_stop(Duration::ZERO)
+        });
     }
 }
 
@@ -223,7 +240,9 @@ impl FlushScheduler {
         let mut total = 0;
         let mut series = 0;
         for (id, group) in shards {
-            let Target::Shard(shard) = group.state_machine() else { continue };
+            let Target::Shard(shard) = group.state_machine() else {
+                continue;
+            };
             let stats = shard.unflushed_data_stats();
             if stats.entries == 0 {
                 self.shards_dirty_since.remove(&id);
@@ -244,8 +263,9 @@ impl FlushScheduler {
         // threshold remains.
         not_due.sort_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
         let mut not_due = not_due.into_iter();
-        let threshold =
-            (series * FLUSH_BYTES_PER_SERIES).max(MIN_FLUSH_BYTES).min(context.config.flush_bytes);
+        let threshold = (series * FLUSH_BYTES_PER_SERIES)
+            .max(MIN_FLUSH_BYTES)
+            .min(context.config.flush_bytes);
         if total > threshold {
             while total > threshold / 2
                 && let Some((bytes, id, group)) = not_due.next()
@@ -279,7 +299,9 @@ impl FlushScheduler {
                 .filter(|h| h.retained_bytes > keep && !catching_up.contains(&h.group.0))
                 .map(|h| h.group.0)
                 .collect();
-            meta_due = meta.as_ref().is_some_and(|meta| pinning_groups.contains(&meta.id.0));
+            meta_due = meta
+                .as_ref()
+                .is_some_and(|meta| pinning_groups.contains(&meta.id.0));
             due.extend(
                 not_due
                     .filter(|(_, _, group)| pinning_groups.contains(&group.id.0))
@@ -287,10 +309,16 @@ impl FlushScheduler {
             );
         }
 
-        self.shards_dirty_since.retain(|id, _| due.iter().all(|(flushed, _)| flushed != id));
+        self.shards_dirty_since
+            .retain(|id, _| due.iter().all(|(flushed, _)| flushed != id));
         for_each_on_compaction_threads(context, &due, |(_, group)| {
             if !should_stop() {
-                flush_shard(context, group, pinning_groups.contains(&group.id.0), runtime);
+                flush_shard(
+                    context,
+                    group,
+                    pinning_groups.contains(&group.id.0),
+                    runtime,
+                );
             }
         });
         if should_stop() {
@@ -322,9 +350,14 @@ impl FlushScheduler {
 
 /// Runs `work` for each of the `items`, on up to `--storage.compaction-threads` threads with the
 /// caller's priority.
-fn for_each_on_compaction_threads<T: Sync>(context: &Context, items: &[T], work: impl Fn(&T) + Sync) {
+fn for_each_on_compaction_threads<T: Sync>(
+    context: &Context,
+    items: &[T],
+    work: impl Fn(&T) + Sync,
+) {
     let next = AtomicUsize::new(0);
-    let run = || std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed))).for_each(&work);
+    let run =
+        || std::iter::from_fn(|| items.get(next.fetch_add(1, Ordering::Relaxed))).for_each(&work);
     std::thread::scope(|scope| {
         for _ in 1..context.config.store.compaction_threads.min(items.len()) {
             if let Err(error) = std::thread::Builder::new().spawn_scoped(scope, run) {
@@ -336,7 +369,9 @@ fn for_each_on_compaction_threads<T: Sync>(context: &Context, items: &[T], work:
 }
 
 fn flush_shard(context: &Context, group: &Arc<Group>, is_wal_too_large: bool, runtime: &Handle) {
-    let Target::Shard(shard) = group.state_machine() else { return };
+    let Target::Shard(shard) = group.state_machine() else {
+        return;
+    };
     let started = context.clock.monotonic_time();
     match shard.flush() {
         Ok(_) => {
@@ -379,7 +414,11 @@ impl JumpResistantClock {
 }
 
 /// Runs retention, series eviction and compaction at low priority, in small steps.
-fn run_retention_eviction_compaction_loop(local: &LocalShards, stop: &StopSignal, runtime: &Handle) {
+fn run_retention_eviction_compaction_loop(
+    local: &LocalShards,
+    stop: &StopSignal,
+    runtime: &Handle,
+) {
     let context = &local.context;
     // Best effort: without permission, the thread keeps its normal priority.
     let _ = rustix::process::setpriority_process(None, 10);
@@ -420,7 +459,10 @@ fn run_retention_eviction_compaction_loop(local: &LocalShards, stop: &StopSignal
             if last_eviction == started {
                 // If a day ended while the node was down, close its tiles (recent samples in the
                 // head) right away, instead of waiting for the first series eviction.
-                stop.block_on_until_stopped(runtime, remove_targets_without_series_from_head(local));
+                stop.block_on_until_stopped(
+                    runtime,
+                    remove_targets_without_series_from_head(local),
+                );
             }
         }
 
@@ -441,17 +483,27 @@ fn run_retention_eviction_compaction_loop(local: &LocalShards, stop: &StopSignal
             if !stop.wait_for_stop(Duration::ZERO)
                 && retention::may_delete_shard_files_past_retention(context, &handle.shard)
             {
-                has_more.fetch_or(run_compaction_step(&handle.shard, is_cleanup_due), Ordering::Relaxed);
+                has_more.fetch_or(
+                    run_compaction_step(&handle.shard, is_cleanup_due),
+                    Ordering::Relaxed,
+                );
             }
         });
         let has_more = has_more.into_inner();
 
         if !stop.wait_for_stop(Duration::ZERO)
-            && let Err(error) = context.store.reclaim_disk_space(if has_more { RECLAIM_BYTES } else { 0 })
+            && let Err(error) =
+                context
+                    .store
+                    .reclaim_disk_space(if has_more { RECLAIM_BYTES } else { 0 })
         {
             tracing::error!(%error, "failed to free the disk space of sealed pages; will retry");
         }
-        delay = if has_more { Duration::from_millis(20) } else { CHECK_INTERVAL * 5 };
+        delay = if has_more {
+            Duration::from_millis(20)
+        } else {
+            CHECK_INTERVAL * 5
+        };
     }
 }
 
@@ -459,9 +511,9 @@ fn run_retention_eviction_compaction_loop(local: &LocalShards, stop: &StopSignal
 /// whether more work is waiting.
 fn run_compaction_step(shard: &storage::Shard, is_cleanup_due: bool) -> bool {
     let id = shard.id().0;
-    let stepped = shard
-        .run_maintenance_step(STEP_BYTES)
-        .inspect_err(|error| tracing::error!(shard = id, %error, "background work failed; will retry"));
+    let stepped = shard.run_maintenance_step(STEP_BYTES).inspect_err(
+        |error| tracing::error!(shard = id, %error, "background work failed; will retry"),
+    );
     let has_more = stepped.is_ok_and(|progress| progress.has_more);
 
     // Remove deleted samples only once compaction has no work left, because it rewrites the per-day
@@ -486,8 +538,11 @@ fn run_compaction_step(shard: &storage::Shard, is_cleanup_due: bool) -> bool {
 /// targets that have no series left.
 async fn evict_ended_and_idle_series_from_head(local: &LocalShards, now_ms: i64, evict_idle: bool) {
     let context = &local.context;
-    let idle_before =
-        if evict_idle { now_ms.saturating_sub(context.config.idle_series_ms) } else { i64::MIN };
+    let idle_before = if evict_idle {
+        now_ms.saturating_sub(context.config.idle_series_ms)
+    } else {
+        i64::MIN
+    };
     for (id, handle) in local.ready_shards() {
         if handle.group.leader_term().is_none() {
             continue;
@@ -495,8 +550,11 @@ async fn evict_ended_and_idle_series_from_head(local: &LocalShards, now_ms: i64,
 
         let early_cutoff = now_ms.saturating_sub(EVICT_MANY_ENDED_AFTER_MS);
         let has_many_ended = handle.shard.count_ended_series(early_cutoff) >= MANY_ENDED_SERIES;
-        let ended_before =
-            if has_many_ended { early_cutoff } else { now_ms.saturating_sub(EVICT_ENDED_AFTER_MS) };
+        let ended_before = if has_many_ended {
+            early_cutoff
+        } else {
+            now_ms.saturating_sub(EVICT_ENDED_AFTER_MS)
+        };
 
         while let Some(term) = handle.group.leader_term() {
             let now = context.clock.now_ms();
@@ -525,8 +583,14 @@ async fn evict_ended_and_idle_series_from_head(local: &LocalShards, now_ms: i64,
 async fn remove_targets_without_series_from_head(local: &LocalShards) {
     let context = &local.context;
     for (id, handle) in local.ready_shards() {
-        if let Some(term) = handle.group.leader_term().filter(|_| context.uses_newest_data_format()) {
-            let entry = handle.shard.build_retire_unused_targets_entry(EVICT_LIMIT, context.clock.now_ms());
+        if let Some(term) = handle
+            .group
+            .leader_term()
+            .filter(|_| context.uses_newest_data_format())
+        {
+            let entry = handle
+                .shard
+                .build_retire_unused_targets_entry(EVICT_LIMIT, context.clock.now_ms());
             if !entry.is_empty()
                 && let Err(failure) = handle.propose_maintenance_entry(term, entry).await
             {
@@ -540,7 +604,9 @@ async fn remove_targets_without_series_from_head(local: &LocalShards) {
 /// periodically.
 #[cfg(test)]
 pub(crate) async fn run_retention_and_series_eviction(local: &LocalShards) {
-    retention::RetentionTracker::default().apply_retention(local).await;
+    retention::RetentionTracker::default()
+        .apply_retention(local)
+        .await;
     evict_ended_and_idle_series_from_head(local, local.context.clock.now_ms(), true).await;
 }
 
@@ -577,14 +643,21 @@ mod tests {
             resistant_clock.now_ms(&clock)
         };
         assert_eq!(
-            [read_at(9_000, 1), read_at(1_002, 2), read_at(9_003, 3), read_at(1_004, 4)],
+            [
+                read_at(9_000, 1),
+                read_at(1_002, 2),
+                read_at(9_003, 3),
+                read_at(1_004, 4)
+            ],
             [9_000, 1_002, 1_003, 1_004]
         );
     }
 
     #[test]
     fn stop_signal_cancels_maintenance_work_that_would_wait_forever() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
         let stop = StopSignal::default();
         stop.block_on_until_stopped(runtime.handle(), async {
             stop.signal_stop();

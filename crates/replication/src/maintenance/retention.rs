@@ -1,5 +1,5 @@
-//! Applies retention: the meta group's leader sets the floor (`retention_state`), each node watches its own size
-//! (`size_limit`), and shard leaders advance their shard's floor.
+//! Applies retention: the meta group's leader sets the floor (`retention_state`), each node watches
+//! its own size (`size_limit`), and shard leaders advance their shard's floor.
 //!
 //! The floor is the timestamp before which samples have expired. All nodes reject samples older
 //! than the floor in the retention record. A shard's own floor hides samples and releases files. It
@@ -13,7 +13,9 @@ use model::{Failure, ShardId, time};
 use storage::{SelectorTable, Shard};
 
 use super::retention_record::{self, RETENTION_KEY, load_retention_record};
-use super::retention_state::{self, DAY_MS, JITTER_MS, RequestedRetention, RetentionState, day_number};
+use super::retention_state::{
+    self, DAY_MS, JITTER_MS, RequestedRetention, RetentionState, day_number,
+};
 use super::size_limit::SizeLimiter;
 use super::{cluster_size, retention_report};
 use crate::cluster_time;
@@ -47,16 +49,27 @@ impl RetentionTracker {
     /// updates the retention floors (the times before which samples expire) and reports pending
     /// deletions.
     pub(super) async fn apply_retention(&mut self, local: &LocalShards) {
-        let Some(cluster) = local.context.cluster.load_full() else { return };
-        if let Err(failure) = local.context.upgrade_data_format_if_all_members_support_it().await {
+        let Some(cluster) = local.context.cluster.load_full() else {
+            return;
+        };
+        if let Err(failure) = local
+            .context
+            .upgrade_data_format_if_all_members_support_it()
+            .await
+        {
             tracing::warn!(error = %failure, "failed to switch to the newest data format; will retry");
         }
         if let Err(failure) = self.update_cluster_retention_state(local, &cluster).await {
             tracing::debug!(error = %failure, "failed to determine the retention floor; no more data is deleted until it succeeds");
         }
 
-        let Some((record, state)) = load_retention_record(&local.context) else { return };
-        let size = self.size_limiter.enforce_retention_size_limit(local, record, &state).await;
+        let Some((record, state)) = load_retention_record(&local.context) else {
+            return;
+        };
+        let size = self
+            .size_limiter
+            .enforce_retention_size_limit(local, record, &state)
+            .await;
         self.update_shard_retention_floors(local, &state).await;
         update_series_retention_floors(local, &state).await;
         retention_report::publish_retention_status(local, &cluster.settings, &state, size);
@@ -79,10 +92,14 @@ impl RetentionTracker {
         let stored = context.store.meta_table().get(RETENTION_KEY)?;
         let mut clocks = cluster_time::fetch_peer_times(context, cluster).await;
         clocks.push(context.clock.now_ms());
-        let Some(time) =
-            retention_state::time_reached_by_quorum_of_clocks(clocks, cluster.storage_members().count())
-        else {
-            return Err(Failure::unavailable("too few members report their time", CLOCK_RPC_TIMEOUT));
+        let Some(time) = retention_state::time_reached_by_quorum_of_clocks(
+            clocks,
+            cluster.storage_members().count(),
+        ) else {
+            return Err(Failure::unavailable(
+                "too few members report their time",
+                CLOCK_RPC_TIMEOUT,
+            ));
         };
 
         let newest = days_with_data(local).last().copied();
@@ -98,7 +115,8 @@ impl RetentionTracker {
         let rules = retention_rules_agreed_by_quorum(context, cluster);
         let mut retention = cluster.settings.retention_or_default();
         if let Some(previous) = previous.as_ref().filter(|previous| {
-            rules.is_none() && retention_state::is_longer_retention(previous.retention.value, retention)
+            rules.is_none()
+                && retention_state::is_longer_retention(previous.retention.value, retention)
         }) {
             // Keep the previous, longer default retention until the nodes agree on the retention
             // rules: those rules may be meant to keep samples that the shorter default would
@@ -114,18 +132,26 @@ impl RetentionTracker {
             // Cap the time from which retention is counted back at the newest day with data, so
             // that samples stop expiring when ingestion stops. Allow one extra day, because the
             // newest samples may not be flushed yet.
-            now: newest.map_or(time, |day| time.min((day + 2).saturating_mul(DAY_MS).max(previous_now))),
+            now: newest.map_or(time, |day| {
+                time.min((day + 2).saturating_mul(DAY_MS).max(previous_now))
+            }),
             retention,
             limit,
             is_within_limit: is_new
-                || cluster_size::new_size_limit_deletes_no_data(local, cluster, in_force.unwrap_or_default())
-                    .await,
+                || cluster_size::new_size_limit_deletes_no_data(
+                    local,
+                    cluster,
+                    in_force.unwrap_or_default(),
+                )
+                .await,
             delay: cluster.settings.retention_delay_ms(),
         };
 
         let mut elapsed = 0;
         let mut state = match (cached, &previous) {
-            (Some((cached_record, mut state)), Some(_)) if Some(&cached_record) == stored.as_ref() => {
+            (Some((cached_record, mut state)), Some(_))
+                if Some(&cached_record) == stored.as_ref() =>
+            {
                 elapsed = duration_to_saturating_ms(now.saturating_sub(self.last_update));
                 state.update_retention_time_and_settings(&requested, elapsed);
                 state
@@ -141,7 +167,10 @@ impl RetentionTracker {
             }
             // No retention state is stored yet. Existing samples prove that the current time has
             // reached the newest day with data.
-            (_, None) => RetentionState::new(&requested, newest.map(|day| (day + 1).saturating_mul(DAY_MS))),
+            (_, None) => RetentionState::new(
+                &requested,
+                newest.map(|day| (day + 1).saturating_mul(DAY_MS)),
+            ),
         };
 
         // Retention rules apply without delay in a new cluster, which has no data to lose.
@@ -167,8 +196,11 @@ impl RetentionTracker {
     /// node leads, to match the cluster's retention state.
     async fn update_shard_retention_floors(&mut self, local: &LocalShards, state: &RetentionState) {
         let first_day = day_number(state.retention_floor());
-        let floor =
-            if state.retention_floor() == i64::MIN { i64::MIN } else { first_day.saturating_mul(DAY_MS) };
+        let floor = if state.retention_floor() == i64::MIN {
+            i64::MIN
+        } else {
+            first_day.saturating_mul(DAY_MS)
+        };
 
         for (id, handle) in local.ready_shards() {
             let Some(term) = handle.group.leader_term() else {
@@ -198,7 +230,9 @@ impl RetentionTracker {
                 handle
                     .propose_maintenance_entry(
                         term,
-                        handle.shard.build_retention_floor_entry(floor, local.context.clock.now_ms()),
+                        handle
+                            .shard
+                            .build_retention_floor_entry(floor, local.context.clock.now_ms()),
                     )
                     .await
             };
@@ -214,7 +248,10 @@ impl RetentionTracker {
 /// data format supports them.
 fn retention_rules_agreed_by_quorum(context: &Context, cluster: &Cluster) -> Option<SelectorTable> {
     let rules = context.retention_rules.lock().clone();
-    let same = cluster.storage_members().filter(|(_, member)| member.has_retention_rules(&rules)).count();
+    let same = cluster
+        .storage_members()
+        .filter(|(_, member)| member.has_retention_rules(&rules))
+        .count();
     (same * 2 > cluster.storage_members().count()
         && (rules.0.is_empty() || context.uses_newest_data_format()))
     .then_some(rules)
@@ -225,8 +262,14 @@ fn retention_rules_agreed_by_quorum(context: &Context, cluster: &Cluster) -> Opt
 async fn update_series_retention_floors(local: &LocalShards, state: &RetentionState) {
     let context = &local.context;
     let floors = state.per_series_retention_floors();
-    for (id, handle) in local.ready_shards().into_iter().filter(|_| context.uses_newest_data_format()) {
-        let Some(term) = handle.group.leader_term() else { continue };
+    for (id, handle) in local
+        .ready_shards()
+        .into_iter()
+        .filter(|_| context.uses_newest_data_format())
+    {
+        let Some(term) = handle.group.leader_term() else {
+            continue;
+        };
         let moved = async {
             if handle.shard.would_lower_retention_floors(&floors) {
                 delete_expired_samples(context, &handle, term).await?;
@@ -234,7 +277,9 @@ async fn update_series_retention_floors(local: &LocalShards, state: &RetentionSt
             handle
                 .propose_maintenance_entry(
                     term,
-                    handle.shard.build_per_series_retention_entry(&floors, context.clock.now_ms()),
+                    handle
+                        .shard
+                        .build_per_series_retention_entry(&floors, context.clock.now_ms()),
                 )
                 .await
         };
@@ -247,9 +292,18 @@ async fn update_series_retention_floors(local: &LocalShards, state: &RetentionSt
 /// Permanently deletes a shard's expired samples before its retention floor (the expiry cutoff) is
 /// lowered, because some replicas may have removed them already and others not. Does nothing for a
 /// shard with a single replica, which can make its remaining expired samples visible again.
-async fn delete_expired_samples(context: &Context, handle: &ShardHandle, term: u64) -> Result<(), Failure> {
+async fn delete_expired_samples(
+    context: &Context,
+    handle: &ShardHandle,
+    term: u64,
+) -> Result<(), Failure> {
     let shard = &handle.shard;
-    if context.cluster_state()?.replicas.get(&shard.id()).is_some_and(|replicas| replicas.len() == 1) {
+    if context
+        .cluster_state()?
+        .replicas
+        .get(&shard.id())
+        .is_some_and(|replicas| replicas.len() == 1)
+    {
         return Ok(());
     }
     for floor in shard.distinct_retention_floors() {
@@ -275,7 +329,10 @@ pub(super) fn has_stored_cluster_retention_state(context: &Context) -> bool {
 /// Returns the days for which any local shard has data on disk, in ascending order.
 fn days_with_data(local: &LocalShards) -> Vec<i64> {
     let shards = local.ready_shards();
-    let mut days: Vec<i64> = shards.iter().flat_map(|(_, handle)| handle.shard.stored_days()).collect();
+    let mut days: Vec<i64> = shards
+        .iter()
+        .flat_map(|(_, handle)| handle.shard.stored_days())
+        .collect();
     days.sort_unstable();
     days.dedup();
     days
@@ -286,7 +343,8 @@ fn days_with_data(local: &LocalShards) -> Vec<i64> {
 pub(super) fn may_delete_shard_files_past_retention(context: &Context, shard: &Shard) -> bool {
     let floor = shard.retention_floor();
     floor == i64::MIN
-        || load_retention_record(context).is_some_and(|(_, state)| !state.is_retention_floor_too_high(floor))
+        || load_retention_record(context)
+            .is_some_and(|(_, state)| !state.is_retention_floor_too_high(floor))
 }
 
 /// The cluster's retention cutoff (`floor`), before which samples have expired, and the time from

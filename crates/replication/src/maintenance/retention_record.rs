@@ -16,16 +16,24 @@ pub(super) const RETENTION_KEY: &[u8] = b"retention";
 pub(crate) fn load_retention_record(context: &Context) -> Option<(Vec<u8>, RetentionState)> {
     let bytes = context.store.meta_table().get(RETENTION_KEY).ok()??;
     let mut state = RetentionState::decode(&bytes)?;
-    let rules = state.rules.current_and_replaced_retention_rules().flat_map(|table| &table.0);
+    let rules = state
+        .rules
+        .current_and_replaced_retention_rules()
+        .flat_map(|table| &table.0);
     // Reads the time up to which a stream aggregation has processed its input. An unreadable one is
     // omitted, so that its retention rule expires no input samples early.
     let read = |key: &str| {
-        let bytes =
-            context.store.meta_table().get(&prefixed_coordination_store_key(key.as_bytes())).ok()??;
+        let bytes = context
+            .store
+            .meta_table()
+            .get(&prefixed_coordination_store_key(key.as_bytes()))
+            .ok()??;
         Some((key.to_owned(), Watermark::decode(&bytes)?))
     };
     state.watermarks = rules
-        .flat_map(|(selector, _)| retention_watermarks::keys_of_aggregations_that_delay_retention(selector))
+        .flat_map(|(selector, _)| {
+            retention_watermarks::keys_of_aggregations_that_delay_retention(selector)
+        })
         .filter_map(read)
         .collect();
     Some((bytes, state))
@@ -50,7 +58,9 @@ pub(super) async fn compare_and_swap_retention_record(
 pub(crate) fn build_write_suspending_size_based_retention(
     meta: &MetaTable,
 ) -> Result<Option<MetaWrite>, StorageError> {
-    let state = meta.get(RETENTION_KEY)?.and_then(|bytes| RetentionState::decode(&bytes));
+    let state = meta
+        .get(RETENTION_KEY)?
+        .and_then(|bytes| RetentionState::decode(&bytes));
     Ok(state.map(|mut state| {
         state.suspend_retention_size_limit();
         build_retention_record_write(&state)
@@ -58,5 +68,8 @@ pub(crate) fn build_write_suspending_size_based_retention(
 }
 
 fn build_retention_record_write(state: &RetentionState) -> MetaWrite {
-    MetaWrite::Put { key: RETENTION_KEY.to_vec(), value: state.encode() }
+    MetaWrite::Put {
+        key: RETENTION_KEY.to_vec(),
+        value: state.encode(),
+    }
 }

@@ -1,4 +1,5 @@
-//! Reports pending, expected and recent deletions: in the log, the metrics, the cluster's status and the web UI's banners.
+//! Reports pending, expected and recent deletions: in the log, the metrics, the cluster's status
+//! and the web UI's banners.
 
 use std::collections::HashSet;
 
@@ -7,7 +8,9 @@ use parking_lot::Mutex;
 use storage::SeriesFloors;
 
 use super::retention_record;
-use super::retention_state::{CLOCK_JUMP_DELAY_MS, DAY_MS, RetentionState, day_number, is_longer_retention};
+use super::retention_state::{
+    CLOCK_JUMP_DELAY_MS, DAY_MS, RetentionState, day_number, is_longer_retention,
+};
 use super::size_limit::{SizeStatus, estimate_day_sizes};
 use crate::meta::settings::ClusterSettings;
 use crate::shard::LocalShards;
@@ -36,7 +39,11 @@ pub(crate) struct PendingDeletion {
 
 impl PendingDeletion {
     fn format_warning_with_time_left(&self) -> String {
-        let unit = if self.remaining_ms < 120_000 { 1000 } else { 60_000 };
+        let unit = if self.remaining_ms < 120_000 {
+            1000
+        } else {
+            60_000
+        };
         let remaining = time::format_duration(self.remaining_ms.max(0) / unit * unit);
         format!("{}, in {remaining}; {}", self.description, self.remedy)
     }
@@ -48,7 +55,10 @@ pub(crate) fn pending_retention_deletions(
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Vec<PendingDeletion> {
-    CAUSES.iter().filter_map(|(_, find)| find(local, settings, state)).collect()
+    CAUSES
+        .iter()
+        .filter_map(|(_, find)| find(local, settings, state))
+        .collect()
 }
 
 /// Updates the retention metrics and the web UI's banners, and logs the retention warnings that are
@@ -68,9 +78,16 @@ pub(super) fn publish_retention_status(
     for (cause, find) in CAUSES {
         let deletion = find(local, settings, state);
         let is_pending = deletion.is_some() && context.config.is_storage_node;
-        was_pending |= metrics.pending.get_or_create(&[("cause", cause)]).set(is_pending.into()) > 0;
+        was_pending |= metrics
+            .pending
+            .get_or_create(&[("cause", cause)])
+            .set(is_pending.into())
+            > 0;
         let Some(deletion) = deletion else { continue };
-        let warning = format!("A deletion is pending: {}; {}", deletion.description, deletion.remedy);
+        let warning = format!(
+            "A deletion is pending: {}; {}",
+            deletion.description, deletion.remedy
+        );
         if !previous.contains(&warning) {
             tracing::warn!("{}", deletion.format_warning_with_time_left());
         }
@@ -89,24 +106,37 @@ pub(super) fn publish_retention_status(
         )
     });
     let size_warning = retention_size_status_message(settings, state).or(forecast);
-    if let Some(warning) = size_warning.as_ref().filter(|warning| !previous.contains(warning)) {
+    if let Some(warning) = size_warning
+        .as_ref()
+        .filter(|warning| !previous.contains(warning))
+    {
         tracing::warn!("{warning}");
     }
     warnings.extend(size_warning);
     *context.retention_warnings.lock() = warnings;
 
     metrics.used_bytes.set(size.used.cast_signed());
-    metrics.limit_bytes.set(size.limit.unwrap_or(0).cast_signed());
-    metrics.days_until_full.set(size.days_until_full.unwrap_or(0));
-    metrics.suspended.set(is_size_limit_suspended(settings, state).into());
-    metrics.last_size_deletion.set(state.last_size_deletion_at / 1000);
+    metrics
+        .limit_bytes
+        .set(size.limit.unwrap_or(0).cast_signed());
+    metrics
+        .days_until_full
+        .set(size.days_until_full.unwrap_or(0));
+    metrics
+        .suspended
+        .set(is_size_limit_suspended(settings, state).into());
+    metrics
+        .last_size_deletion
+        .set(state.last_size_deletion_at / 1000);
 }
 
 /// Returns the messages about retention that the cluster status shows.
 pub(crate) fn retention_status_messages(local: &LocalShards) -> Vec<String> {
     let context = &local.context;
-    let Some((cluster, (_, state))) =
-        context.cluster.load_full().zip(retention_record::load_retention_record(context))
+    let Some((cluster, (_, state))) = context
+        .cluster
+        .load_full()
+        .zip(retention_record::load_retention_record(context))
     else {
         return Vec::new();
     };
@@ -129,7 +159,10 @@ fn is_size_limit_suspended(settings: &ClusterSettings, state: &RetentionState) -
 
 /// Returns a status message if `retention-size` is suspended, or has deleted samples within the
 /// last two days, which is how long its alert fires.
-fn retention_size_status_message(settings: &ClusterSettings, state: &RetentionState) -> Option<String> {
+fn retention_size_status_message(
+    settings: &ClusterSettings,
+    state: &RetentionState,
+) -> Option<String> {
     if is_size_limit_suspended(settings, state) {
         return Some(format!(
             "retention-size={} is suspended after a restore or an import until every node is within it, so disks can fill up; add disk \
@@ -157,7 +190,11 @@ fn pending_deletion_after_shorter_retention(
     let old = time::format_duration(state.retention.value);
     // The stored retention state may not contain the new retention yet, in which case the safety
     // delay before the deletion has not started.
-    let waited = if state.retention.next == retention { state.retention.waited } else { 0 };
+    let waited = if state.retention.next == retention {
+        state.retention.waited
+    } else {
+        0
+    };
 
     Some(PendingDeletion {
         description: format!(
@@ -175,7 +212,8 @@ fn pending_deletion_after_lower_size_limit(
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
     let old = state.limit.value;
-    let limit = Some(settings.size_limit()).filter(|limit| *limit != old && !state.is_limit_suspended)?;
+    let limit =
+        Some(settings.size_limit()).filter(|limit| *limit != old && !state.is_limit_suspended)?;
     let extent = if local.context.config.is_storage_node {
         let used = estimate_day_sizes(local, day_number(state.retention_floor())).1;
         let excess = used.checked_sub(limit.to_bytes(local.context.disk_guard.total_bytes())?)?;
@@ -183,7 +221,11 @@ fn pending_deletion_after_lower_size_limit(
     } else {
         (state.limit.next == limit).then(|| "the excess of each node".to_owned())?
     };
-    let waited = if state.limit.next == limit { state.limit.waited } else { 0 };
+    let waited = if state.limit.next == limit {
+        state.limit.waited
+    } else {
+        0
+    };
 
     Some(PendingDeletion {
         description: format!(
@@ -223,7 +265,10 @@ fn pending_deletion_after_clock_jump(
     // retention uses, as after a short outage: catching up deletes only the day that is due to
     // expire next.
     let lead = Some(state.wall_time.saturating_sub(state.now)).filter(|lead| *lead >= DAY_MS)?;
-    let shortest = *state.rules.distinct_retention_periods(state.retention.value).first()?;
+    let shortest = *state
+        .rules
+        .distinct_retention_periods(state.retention.value)
+        .first()?;
     let extent = describe_stored_samples_before_day(
         local,
         state,
@@ -247,10 +292,13 @@ fn pending_deletion_after_retention_rule_change(
     settings: &ClusterSettings,
     state: &RetentionState,
 ) -> Option<PendingDeletion> {
-    let (shortest, waited) = state.rules.pending_retention_reduction(state.retention.value)?;
+    let (shortest, waited) = state
+        .rules
+        .pending_retention_reduction(state.retention.value)?;
     let until = day_number(state.retention_floor_at(state.now, shortest));
     let extent = describe_stored_samples_before_day(local, state, until).filter(|_| {
-        !local.context.config.is_storage_node || retention_rule_change_may_delete_samples(local, state, until)
+        !local.context.config.is_storage_node
+            || retention_rule_change_may_delete_samples(local, state, until)
     })?;
     Some(PendingDeletion {
         description: format!(
@@ -273,7 +321,11 @@ type SealedDay = (ShardId, i64, u64);
 /// Returns whether a pending change of the retention rules may delete local samples before the day
 /// `until`. Returns false if the current rules keep all stored series that the replaced rules keep,
 /// as after a mistyped rule was corrected.
-fn retention_rule_change_may_delete_samples(local: &LocalShards, state: &RetentionState, until: i64) -> bool {
+fn retention_rule_change_may_delete_samples(
+    local: &LocalShards,
+    state: &RetentionState,
+    until: i64,
+) -> bool {
     let in_force = state.per_series_retention_floors();
     let mut requested = in_force.clone();
     requested.0.truncate(1);
@@ -333,7 +385,11 @@ fn describe_stored_samples_before_day(
 }
 
 fn format_day_count(count: usize) -> String {
-    if count == 1 { "1 day".to_owned() } else { format!("{count} days") }
+    if count == 1 {
+        "1 day".to_owned()
+    } else {
+        format!("{count} days")
+    }
 }
 
 /// Formats an estimated size in whole MiB.

@@ -1,5 +1,5 @@
-//! The retention rules in force. Rules that were replaced keep their samples for the retention delay, so a change applies at
-//! once where it keeps more, and after the delay where it keeps less.
+//! The retention rules in force. Rules that were replaced keep their samples for the retention
+//! delay, so a change applies at once where it keeps more, and after the delay where it keeps less.
 
 use std::collections::BTreeSet;
 
@@ -25,39 +25,74 @@ fn minimum_retention_marker_matcher() -> Matcher {
 
 /// Returns a retention rule that keeps the series of `selector` for at least `time` ms and shortens
 /// no retention, whatever its position in the rule table.
-pub fn new_minimum_retention_rule(mut selector: SeriesSelector, time: i64) -> (SeriesSelector, i64) {
+pub fn new_minimum_retention_rule(
+    mut selector: SeriesSelector,
+    time: i64,
+) -> (SeriesSelector, i64) {
     selector.matchers.push(minimum_retention_marker_matcher());
     (selector, time)
 }
 
 /// Returns a selector for the series that both a retention rule and a minimum retention rule
 /// select, or `None` if they name different tenants.
-fn intersect_retention_selectors(rule: &SeriesSelector, minimum: &SeriesSelector) -> Option<SeriesSelector> {
-    if rule.tenant.as_ref().zip(minimum.tenant.as_ref()).is_some_and(|(one, other)| one != other) {
+fn intersect_retention_selectors(
+    rule: &SeriesSelector,
+    minimum: &SeriesSelector,
+) -> Option<SeriesSelector> {
+    if rule
+        .tenant
+        .as_ref()
+        .zip(minimum.tenant.as_ref())
+        .is_some_and(|(one, other)| one != other)
+    {
         return None;
     }
     let marker = minimum_retention_marker_matcher();
-    let matchers = rule.matchers.iter().chain(&minimum.matchers).filter(|matcher| **matcher != marker);
+    let matchers = rule
+        .matchers
+        .iter()
+        .chain(&minimum.matchers)
+        .filter(|matcher| **matcher != marker);
     let tenant = rule.tenant.clone().or_else(|| minimum.tenant.clone());
-    Some(SeriesSelector { tenant, matchers: matchers.cloned().collect() })
+    Some(SeriesSelector {
+        tenant,
+        matchers: matchers.cloned().collect(),
+    })
 }
 
 /// Returns the retention rules in the order in which they apply, ending with the default. Each
 /// minimum retention becomes an exception that precedes every rule with a shorter retention.
-pub(crate) fn expand_retention_rules(rules: &SelectorTable, default: i64) -> Vec<(SeriesSelector, i64)> {
-    let default = (SeriesSelector::default(), if default == 0 { i64::MAX } else { default });
+pub(crate) fn expand_retention_rules(
+    rules: &SelectorTable,
+    default: i64,
+) -> Vec<(SeriesSelector, i64)> {
+    let default = (
+        SeriesSelector::default(),
+        if default == 0 { i64::MAX } else { default },
+    );
     let marker = minimum_retention_marker_matcher();
-    let (minimums, plain): (Vec<_>, Vec<_>) =
-        rules.0.iter().cloned().partition(|(selector, _)| selector.matchers.contains(&marker));
+    let (minimums, plain): (Vec<_>, Vec<_>) = rules
+        .0
+        .iter()
+        .cloned()
+        .partition(|(selector, _)| selector.matchers.contains(&marker));
 
     let mut rows = Vec::new();
     for (selector, time) in plain.into_iter().chain([default]) {
         // A retention rule for the input series of an aggregation needs no exceptions for minimum
         // retentions, because it already excludes the output series of recording rules.
-        if retention_watermarks::keys_of_aggregations_that_delay_retention(&selector).next().is_none() {
-            let longer = minimums.iter().filter(|(_, minimum_time)| *minimum_time > time);
+        if retention_watermarks::keys_of_aggregations_that_delay_retention(&selector)
+            .next()
+            .is_none()
+        {
+            let longer = minimums
+                .iter()
+                .filter(|(_, minimum_time)| *minimum_time > time);
             rows.extend(longer.filter_map(|(minimum, minimum_time)| {
-                Some((intersect_retention_selectors(&selector, minimum)?, *minimum_time))
+                Some((
+                    intersect_retention_selectors(&selector, minimum)?,
+                    *minimum_time,
+                ))
             }));
         }
         rows.push((selector, time));
@@ -74,8 +109,9 @@ fn shortest_retention_reduced_by_rule_change(
 ) -> Option<i64> {
     let old = expand_retention_rules(old, default);
     let new = expand_retention_rules(new, default);
-    let contains =
-        |rows: &[(SeriesSelector, i64)], selector: &SeriesSelector| rows.iter().any(|row| row.0 == *selector);
+    let contains = |rows: &[(SeriesSelector, i64)], selector: &SeriesSelector| {
+        rows.iter().any(|row| row.0 == *selector)
+    };
     // Whether a series can be governed by retention rule `from` of the old list and by rule `to` of
     // the new list. The first matching rule applies, so this is impossible if the selector of one
     // rule precedes the other rule in that rule's list.
@@ -85,13 +121,18 @@ fn shortest_retention_reduced_by_rule_change(
             && !contains(&new[..to], &old[from].0)
             && !contains(&old[..from], &new[to].0)
     };
-    let is_shorter = |to: &usize| (0..old.len()).any(|from| old[from].1 > new[*to].1 && may_move(from, *to));
+    let is_shorter =
+        |to: &usize| (0..old.len()).any(|from| old[from].1 > new[*to].1 && may_move(from, *to));
     (0..new.len()).filter(is_shorter).map(|to| new[to].1).min()
 }
 
 impl RetentionRules {
-    pub(super) fn current_and_replaced_retention_rules(&self) -> impl Iterator<Item = &SelectorTable> {
-        [&self.current].into_iter().chain(self.replaced.iter().map(|(rules, _)| rules))
+    pub(super) fn current_and_replaced_retention_rules(
+        &self,
+    ) -> impl Iterator<Item = &SelectorTable> {
+        [&self.current]
+            .into_iter()
+            .chain(self.replaced.iter().map(|(rules, _)| rules))
     }
 
     /// Switches to the `requested` rules, if the nodes agree on any, and drops replaced rules whose
@@ -103,9 +144,12 @@ impl RetentionRules {
         delay: i64,
         elapsed: i64,
     ) {
-        self.replaced.iter_mut().for_each(|(_, waited)| *waited = waited.saturating_add(elapsed));
+        self.replaced
+            .iter_mut()
+            .for_each(|(_, waited)| *waited = waited.saturating_add(elapsed));
         if let Some(requested) = requested.filter(|requested| *requested != self.current) {
-            self.replaced.push((std::mem::replace(&mut self.current, requested), 0));
+            self.replaced
+                .push((std::mem::replace(&mut self.current, requested), 0));
         }
         self.replaced.retain(|(old, waited)| {
             *waited < delay
@@ -119,16 +163,24 @@ impl RetentionRules {
         let shortest = self
             .replaced
             .iter()
-            .filter_map(|(old, _)| shortest_retention_reduced_by_rule_change(old, &self.current, default))
+            .filter_map(|(old, _)| {
+                shortest_retention_reduced_by_rule_change(old, &self.current, default)
+            })
             .min()?;
         Some((shortest, self.replaced.first()?.1))
     }
 
     /// Returns the longest retention of any series in ms; 0 = forever.
     pub(super) fn longest_retention(&self, default: i64) -> i64 {
-        let times =
-            self.current_and_replaced_retention_rules().flat_map(|rules| &rules.0).map(|(_, time)| *time);
-        if default == 0 { 0 } else { times.fold(default, i64::max) }
+        let times = self
+            .current_and_replaced_retention_rules()
+            .flat_map(|rules| &rules.0)
+            .map(|(_, time)| *time);
+        if default == 0 {
+            0
+        } else {
+            times.fold(default, i64::max)
+        }
     }
 
     /// Returns the distinct retentions of all rules in ms, ascending; `i64::MAX` is forever. Never
@@ -147,11 +199,16 @@ impl RetentionRules {
         default: i64,
         floor: impl Fn(i64) -> i64,
     ) -> SeriesFloors {
-        if self.current_and_replaced_retention_rules().all(|rules| rules.0.is_empty()) {
+        if self
+            .current_and_replaced_retention_rules()
+            .all(|rules| rules.0.is_empty())
+        {
             return SeriesFloors::default();
         }
         let floors = |rules| {
-            expand_retention_rules(rules, default).into_iter().map(|(selector, time)| (selector, floor(time)))
+            expand_retention_rules(rules, default)
+                .into_iter()
+                .map(|(selector, time)| (selector, floor(time)))
         };
         SeriesFloors(
             self.current_and_replaced_retention_rules()
@@ -168,14 +225,19 @@ impl RetentionRules {
         default: i64,
         watermarks: &Watermarks,
     ) -> Vec<Vec<HeldRule>> {
-        if self.current_and_replaced_retention_rules().all(|rules| rules.0.is_empty()) {
+        if self
+            .current_and_replaced_retention_rules()
+            .all(|rules| rules.0.is_empty())
+        {
             return Vec::new();
         }
         let complete = self
             .current_and_replaced_retention_rules()
             .map(|rules| SelectorTable(expand_retention_rules(rules, default)));
         complete
-            .map(|rules| retention_watermarks::limit_retention_rules_by_watermarks(&rules, watermarks))
+            .map(|rules| {
+                retention_watermarks::limit_retention_rules_by_watermarks(&rules, watermarks)
+            })
             .collect()
     }
 
@@ -186,9 +248,15 @@ impl RetentionRules {
         if *self == Self::default() {
             return String::new();
         }
-        let waited = [0].into_iter().chain(self.replaced.iter().map(|(_, waited)| *waited));
+        let waited = [0]
+            .into_iter()
+            .chain(self.replaced.iter().map(|(_, waited)| *waited));
         let hex = |rules: &SelectorTable| {
-            rules.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+            rules
+                .encode()
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>()
         };
         self.current_and_replaced_retention_rules()
             .zip(waited)
@@ -197,13 +265,26 @@ impl RetentionRules {
     }
 
     pub(super) fn decode(record: &str) -> Option<Self> {
-        let mut lines = record.lines().filter_map(|line| line.strip_prefix("rules ")).map(|line| {
-            let (waited, hex) = line.split_once(' ')?;
-            let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
-            Some((SelectorTable::decode(&bytes.collect::<Option<Vec<u8>>>()?).ok()?, waited.parse().ok()?))
-        });
-        let Some(first) = lines.next() else { return Some(Self::default()) };
-        Some(Self { current: first?.0, replaced: lines.collect::<Option<_>>()? })
+        let mut lines = record
+            .lines()
+            .filter_map(|line| line.strip_prefix("rules "))
+            .map(|line| {
+                let (waited, hex) = line.split_once(' ')?;
+                let bytes = (0..hex.len())
+                    .step_by(2)
+                    .map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
+                Some((
+                    SelectorTable::decode(&bytes.collect::<Option<Vec<u8>>>()?).ok()?,
+                    waited.parse().ok()?,
+                ))
+            });
+        let Some(first) = lines.next() else {
+            return Some(Self::default());
+        };
+        Some(Self {
+            current: first?.0,
+            replaced: lines.collect::<Option<_>>()?,
+        })
     }
 }
 
@@ -218,9 +299,15 @@ mod tests {
     const NOW: i64 = 20_000 * DAY_MS;
 
     fn retention_rules_by_job(days: &[(&str, i64)]) -> SelectorTable {
-        let selector =
-            |job: &str| SeriesSelector { tenant: None, matchers: vec![Matcher::equal("job", job)] };
-        SelectorTable(days.iter().map(|(job, days)| (selector(job), days * DAY_MS)).collect())
+        let selector = |job: &str| SeriesSelector {
+            tenant: None,
+            matchers: vec![Matcher::equal("job", job)],
+        };
+        SelectorTable(
+            days.iter()
+                .map(|(job, days)| (selector(job), days * DAY_MS))
+                .collect(),
+        )
     }
 
     /// Configures the per-job retention periods `days`, lets `hours` pass, and returns for how many
@@ -236,7 +323,10 @@ mod tests {
             DAY_MS,
             hours * 3_600_000,
         );
-        assert_eq!(RetentionRules::decode(&rules.encode()).as_ref(), Some(&*rules));
+        assert_eq!(
+            RetentionRules::decode(&rules.encode()).as_ref(),
+            Some(&*rules)
+        );
         ["a", "b", "c"].map(|job| {
             let labels = Labels::from_pairs([("job", job)]).unwrap();
             let floor = rules
@@ -257,7 +347,10 @@ mod tests {
             retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 23),
             [400, 15, 15]
         );
-        assert_eq!(rules.pending_retention_reduction(DEFAULT), Some((2 * DAY_MS, 23 * 3_600_000)));
+        assert_eq!(
+            rules.pending_retention_reduction(DEFAULT),
+            Some((2 * DAY_MS, 23 * 3_600_000))
+        );
         assert_eq!(
             retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 1),
             [400, 2, 15]
@@ -267,7 +360,10 @@ mod tests {
             [400, 15, 15],
             "removing a longer rule waits too"
         );
-        assert_eq!(retained_days_after_retention_change(&mut rules, &[], 24), [15, 15, 15]);
+        assert_eq!(
+            retained_days_after_retention_change(&mut rules, &[], 24),
+            [15, 15, 15]
+        );
         assert_eq!(rules, RetentionRules::default());
     }
 
@@ -276,7 +372,10 @@ mod tests {
         let mut rules = RetentionRules::default();
         retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 0);
         retained_days_after_retention_change(&mut rules, &[("b", 2)], 23);
-        assert_eq!(retained_days_after_retention_change(&mut rules, &[("b", 2)], 23), [400, 2, 15]);
+        assert_eq!(
+            retained_days_after_retention_change(&mut rules, &[("b", 2)], 23),
+            [400, 2, 15]
+        );
         assert_eq!(
             retained_days_after_retention_change(&mut rules, &[("a", 400), ("b", 2)], 0),
             [400, 2, 15]
@@ -292,8 +391,13 @@ mod tests {
         };
         let plain = retention_rules_by_job(&[("a", 400), ("b", 2)]);
         let mut requested = plain.clone();
-        requested.0.push(new_minimum_retention_rule(slo, 31 * DAY_MS));
-        let rules = RetentionRules { current: requested.clone(), replaced: Vec::new() };
+        requested
+            .0
+            .push(new_minimum_retention_rule(slo, 31 * DAY_MS));
+        let rules = RetentionRules {
+            current: requested.clone(),
+            replaced: Vec::new(),
+        };
         let days = |default: i64, tenant: &TenantId, slo: &str| {
             ["a", "b", "c"].map(|job| {
                 let labels = Labels::from_pairs([("job", job), ("slo", slo)]).unwrap();
@@ -308,8 +412,14 @@ mod tests {
         assert_eq!(days(90, &tenant, "yes"), [400, 31, 90]);
         assert_eq!(days(0, &tenant, "yes"), [400, 31, i64::MAX / DAY_MS]);
         assert_eq!(days(15, &tenant, "no"), [400, 2, 15]);
-        assert_eq!(days(15, &TenantId::new("other").unwrap(), "yes"), [400, 2, 15]);
-        assert_eq!(shortest_retention_reduced_by_rule_change(&plain, &requested, DEFAULT), None);
+        assert_eq!(
+            days(15, &TenantId::new("other").unwrap(), "yes"),
+            [400, 2, 15]
+        );
+        assert_eq!(
+            shortest_retention_reduced_by_rule_change(&plain, &requested, DEFAULT),
+            None
+        );
         assert!(shortest_retention_reduced_by_rule_change(&requested, &plain, DEFAULT).is_some());
     }
 

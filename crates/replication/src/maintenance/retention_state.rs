@@ -1,12 +1,14 @@
 //! Computes the cluster's retention floor, the timestamp before which samples expire, from settings
 //! and clock readings. No clock, disk or network access.
 //!
-//! Retention counts from a time that the cluster agrees on, which by itself advances no faster than monotonic clocks. Wall
-//! clocks that are ahead of it, because they are wrong or because all nodes were down, move it only after being ahead
-//! continuously for a day. A shorter retention or a smaller size takes effect after `retention-delay`, and deletes nothing
-//! until then. A change that keeps more data applies immediately.
+//! Retention counts from a time that the cluster agrees on, which by itself advances no faster than
+//! monotonic clocks. Wall clocks that are ahead of it, because they are wrong or because all nodes
+//! were down, move it only after being ahead continuously for a day. A shorter retention or a
+//! smaller size takes effect after `retention-delay`, and deletes nothing until then. A change that
+//! keeps more data applies immediately.
 //!
-//! The record is in the meta state, so a new leader of the meta group continues where the previous one stopped.
+//! The record is in the meta state, so a new leader of the meta group continues where the previous
+//! one stopped.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -93,13 +95,27 @@ pub(crate) struct DelayedSetting<T> {
 
 impl<T: Copy + PartialEq> DelayedSetting<T> {
     fn new(value: T) -> Self {
-        Self { value, next: value, waited: 0 }
+        Self {
+            value,
+            next: value,
+            waited: 0,
+        }
     }
 
     /// Applies the `requested` value of the setting: after `delay` ms if it `deletes` data,
     /// otherwise immediately. `elapsed` is the time since the last call in ms.
-    fn adopt_requested_value_when_due(&mut self, requested: T, deletes: bool, delay: i64, elapsed: i64) {
-        self.waited = if requested == self.next { self.waited.saturating_add(elapsed) } else { 0 };
+    fn adopt_requested_value_when_due(
+        &mut self,
+        requested: T,
+        deletes: bool,
+        delay: i64,
+        elapsed: i64,
+    ) {
+        self.waited = if requested == self.next {
+            self.waited.saturating_add(elapsed)
+        } else {
+            0
+        };
         self.next = requested;
         if !deletes || self.waited >= delay || requested == self.value {
             *self = Self::new(requested);
@@ -171,7 +187,10 @@ impl RetentionState {
             (self.wall_time, self.since_clock_jump) = (requested.now, 0);
         } else {
             self.wall_time = requested.now.min(self.wall_time.saturating_add(elapsed));
-            self.since_clock_jump = self.since_clock_jump.saturating_add(elapsed).min(CLOCK_JUMP_DELAY_MS);
+            self.since_clock_jump = self
+                .since_clock_jump
+                .saturating_add(elapsed)
+                .min(CLOCK_JUMP_DELAY_MS);
         }
         self.now = if self.since_clock_jump >= CLOCK_JUMP_DELAY_MS {
             self.wall_time
@@ -214,10 +233,16 @@ impl RetentionState {
     }
 
     fn update_size_limit_suspension(&mut self, requested: &RequestedRetention, elapsed: i64) {
-        self.limit =
-            DelayedSetting::new(if requested.is_within_limit { requested.limit } else { SizeLimit::None });
-        self.within_limit_for =
-            if requested.is_within_limit { self.within_limit_for.saturating_add(elapsed) } else { 0 };
+        self.limit = DelayedSetting::new(if requested.is_within_limit {
+            requested.limit
+        } else {
+            SizeLimit::None
+        });
+        self.within_limit_for = if requested.is_within_limit {
+            self.within_limit_for.saturating_add(elapsed)
+        } else {
+            0
+        };
         if self.within_limit_for >= RESUME_LIMIT_MS {
             self.is_limit_suspended = false;
             self.within_limit_for = 0;
@@ -233,8 +258,16 @@ impl RetentionState {
         elapsed: i64,
     ) {
         let before = self.rules.clone();
-        self.rules.switch_to_requested_retention_rules(requested, self.retention.value, delay, elapsed);
-        if self.rules.current_and_replaced_retention_rules().ne(before.current_and_replaced_retention_rules())
+        self.rules.switch_to_requested_retention_rules(
+            requested,
+            self.retention.value,
+            delay,
+            elapsed,
+        );
+        if self
+            .rules
+            .current_and_replaced_retention_rules()
+            .ne(before.current_and_replaced_retention_rules())
         {
             // The retention rules have changed, so a retention period may now cover other series.
             // Forget the times up to which each period's samples were deleted to meet the size
@@ -266,7 +299,12 @@ impl RetentionState {
     /// series whose retention is at most `class` ms.
     pub(super) fn record_size_limit_deletion(&mut self, class: i64, until: i64) {
         let floor = until.saturating_mul(DAY_MS);
-        if self.rules.distinct_retention_periods(self.retention.value).last() == Some(&class) {
+        if self
+            .rules
+            .distinct_retention_periods(self.retention.value)
+            .last()
+            == Some(&class)
+        {
             self.size_cutoff = floor;
         } else {
             self.class_cutoffs.insert(class, floor);
@@ -278,10 +316,18 @@ impl RetentionState {
     /// are none.
     pub(super) fn format_size_limit_deletions(&self) -> String {
         let longest = self.rules.longest_retention(self.retention.value);
-        let global_cut = (self.size_cutoff > 0 && (longest == 0 || self.size_cutoff > self.now - longest))
-            .then(|| format!("all samples before {}", format_day(day_number(self.size_cutoff))));
-        let cuts =
-            self.class_cutoffs.iter().filter(|(class, cut)| **cut > self.size_cutoff.max(self.now - **class));
+        let global_cut = (self.size_cutoff > 0
+            && (longest == 0 || self.size_cutoff > self.now - longest))
+            .then(|| {
+                format!(
+                    "all samples before {}",
+                    format_day(day_number(self.size_cutoff))
+                )
+            });
+        let cuts = self
+            .class_cutoffs
+            .iter()
+            .filter(|(class, cut)| **cut > self.size_cutoff.max(self.now - **class));
         let class_cuts = cuts.map(|(class, cut)| {
             let retention = format_duration(*class);
             format!(
@@ -289,20 +335,29 @@ impl RetentionState {
                 format_day(day_number(*cut))
             )
         });
-        global_cut.into_iter().chain(class_cuts).collect::<Vec<_>>().join(", and ")
+        global_cut
+            .into_iter()
+            .chain(class_cuts)
+            .collect::<Vec<_>>()
+            .join(", and ")
     }
 
     /// Returns the earliest timestamp that is retained at `now` for any series whose retention is
     /// `class` ms: the beginning of a day, or `i64::MIN`.
     pub(super) fn lowest_floor_for_retention_period(&self, now: i64, class: i64) -> i64 {
-        let tables = self.rules.rules_limited_by_aggregation_progress(self.retention.value, &self.watermarks);
+        let tables = self
+            .rules
+            .rules_limited_by_aggregation_progress(self.retention.value, &self.watermarks);
         let rule_floors = tables
             .iter()
             .flatten()
             .filter(|rule| rule.retention_ms == class)
             .map(|rule| self.retention_floor_of_rule(now, rule));
         rule_floors.min().unwrap_or_else(|| {
-            self.raise_retention_floor_to_size_limit_cutoff(class, oldest_retained_day_start(now, class))
+            self.raise_retention_floor_to_size_limit_cutoff(
+                class,
+                oldest_retained_day_start(now, class),
+            )
         })
     }
 
@@ -310,8 +365,10 @@ impl RetentionState {
     /// stream aggregations that are up to date stay so, and their input samples keep expiring.
     pub(super) fn with_aggregation_watermarks_advanced(&self, days: i64) -> Self {
         let mut later = self.clone();
-        for watermark in
-            later.watermarks.values_mut().filter(|watermark| watermark.until >= self.now - 2 * DAY_MS)
+        for watermark in later
+            .watermarks
+            .values_mut()
+            .filter(|watermark| watermark.until >= self.now - 2 * DAY_MS)
         {
             watermark.until += days * DAY_MS;
         }
@@ -326,7 +383,10 @@ impl RetentionState {
     }
 
     fn raise_retention_floor_to_size_limit_cutoff(&self, class: i64, floor: i64) -> i64 {
-        self.class_cutoffs.range(class..).map(|(_, cut)| *cut).fold(floor, i64::max)
+        self.class_cutoffs
+            .range(class..)
+            .map(|(_, cut)| *cut)
+            .fold(floor, i64::max)
     }
 
     /// Returns the per-series retention floors that are currently in force.
@@ -335,7 +395,12 @@ impl RetentionState {
             SelectorTable(
                 rules
                     .iter()
-                    .map(|rule| (rule.selector.clone(), self.retention_floor_of_rule(self.now, rule)))
+                    .map(|rule| {
+                        (
+                            rule.selector.clone(),
+                            self.retention_floor_of_rule(self.now, rule),
+                        )
+                    })
                     .collect(),
             )
         };
@@ -357,7 +422,11 @@ impl RetentionState {
     /// Returns the timestamp before which samples have expired at the time `now`, given a retention
     /// of `retention` ms and the size limit's cutoff.
     pub(crate) fn retention_floor_at(&self, now: i64, retention: i64) -> i64 {
-        let age_cutoff = if retention == 0 { 0 } else { now.saturating_sub(retention) };
+        let age_cutoff = if retention == 0 {
+            0
+        } else {
+            now.saturating_sub(retention)
+        };
         match age_cutoff.max(self.size_cutoff) {
             ..=0 => i64::MIN,
             floor => floor,
@@ -370,7 +439,10 @@ impl RetentionState {
     pub(crate) fn is_retention_floor_too_high(&self, floor: i64) -> bool {
         floor
             > self
-                .retention_floor_at(self.wall_time, self.rules.longest_retention(self.retention.value))
+                .retention_floor_at(
+                    self.wall_time,
+                    self.rules.longest_retention(self.retention.value),
+                )
                 .saturating_add(JITTER_MS)
     }
 
@@ -380,7 +452,11 @@ impl RetentionState {
         const HOUR_MS: i64 = 3_600_000;
         let is_far_apart = |a: i64, b: i64| a.abs_diff(b) >= HOUR_MS.unsigned_abs();
         (self.retention.value, self.retention.next, self.size_cutoff)
-            != (stored.retention.value, stored.retention.next, stored.size_cutoff)
+            != (
+                stored.retention.value,
+                stored.retention.next,
+                stored.size_cutoff,
+            )
             || (self.limit.value, self.limit.next) != (stored.limit.value, stored.limit.next)
             || self
                 .rules
@@ -394,7 +470,10 @@ impl RetentionState {
     /// Encodes the retention record as `key value` lines, starting with the version.
     pub(crate) fn encode(&self) -> Vec<u8> {
         fn encode_delayed_setting<T: Display>(key: &str, held: &DelayedSetting<T>) -> String {
-            format!("{key} {}\n{key}-next {}\n{key}-waited {}\n", held.value, held.next, held.waited)
+            format!(
+                "{key} {}\n{key}-next {}\n{key}-waited {}\n",
+                held.value, held.next, held.waited
+            )
         }
 
         let Self {
@@ -413,11 +492,16 @@ impl RetentionState {
             watermarks: _,
         } = self;
 
-        let times = format!("version {VERSION}\nnow {now}\nclocks {clocks}\nwaited {waited}\ncut {cut}\n");
+        let times =
+            format!("version {VERSION}\nnow {now}\nclocks {clocks}\nwaited {waited}\ncut {cut}\n");
         let mut size = format!(
             "last-cut-at {last_cut_at}\nlast-import-at {last_import_at}\nlimit-suspended {is_limit_suspended}\n"
         );
-        size.extend(class_cuts.iter().map(|(class, cut)| format!("class-cut {class} {cut}\n")));
+        size.extend(
+            class_cuts
+                .iter()
+                .map(|(class, cut)| format!("class-cut {class} {cut}\n")),
+        );
         (times
             + &size
             + &encode_delayed_setting("retention", retention)
@@ -430,7 +514,10 @@ impl RetentionState {
     /// version.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         fn parse_value_of_key<T: FromStr>(text: &str, key: &str) -> Option<T> {
-            text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))?.parse().ok()
+            text.lines()
+                .find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))?
+                .parse()
+                .ok()
         }
         fn parse_delayed_setting<T: FromStr>(text: &str, key: &str) -> Option<DelayedSetting<T>> {
             Some(DelayedSetting {
@@ -445,10 +532,13 @@ impl RetentionState {
             return None;
         }
 
-        let class_cuts = text.lines().filter_map(|line| line.strip_prefix("class-cut ")).map(|line| {
-            let (class, cut) = line.split_once(' ')?;
-            Some((class.parse().ok()?, cut.parse().ok()?))
-        });
+        let class_cuts = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("class-cut "))
+            .map(|line| {
+                let (class, cut) = line.split_once(' ')?;
+                Some((class.parse().ok()?, cut.parse().ok()?))
+            });
         Some(Self {
             class_cutoffs: class_cuts.collect::<Option<_>>()?,
             last_size_deletion_at: parse_value_of_key(text, "last-cut-at").unwrap_or(0),
@@ -470,7 +560,11 @@ impl RetentionState {
 /// Returns the start in ms of the oldest day that `retention` keeps at `now`, or `i64::MIN` if it
 /// keeps all days.
 fn oldest_retained_day_start(now: i64, retention: i64) -> i64 {
-    if retention >= now { i64::MIN } else { day_number(now - retention) * DAY_MS }
+    if retention >= now {
+        i64::MIN
+    } else {
+        day_number(now - retention) * DAY_MS
+    }
 }
 
 /// Returns whether the retention `a` keeps more than `b`; 0 means forever.
@@ -480,7 +574,10 @@ pub(super) fn is_longer_retention(a: i64, b: i64) -> bool {
 
 /// Returns the time in ms that a quorum of `members` clocks has reached, or `None` if too few
 /// clocks are known.
-pub(crate) fn time_reached_by_quorum_of_clocks(mut clocks: Vec<i64>, members: usize) -> Option<i64> {
+pub(crate) fn time_reached_by_quorum_of_clocks(
+    mut clocks: Vec<i64>,
+    members: usize,
+) -> Option<i64> {
     clocks.sort_unstable_by_key(|now| std::cmp::Reverse(*now));
     clocks.get(members / 2).copied()
 }
@@ -515,7 +612,11 @@ mod tests {
                 is_within_limit: true,
                 delay: DAY_MS,
             };
-            Self { state: RetentionState::new(&requested, None), requested, now: START }
+            Self {
+                state: RetentionState::new(&requested, None),
+                requested,
+                now: START,
+            }
         }
 
         /// Simulates `ms` milliseconds with wall clocks that are `skew` ms ahead.
@@ -523,7 +624,8 @@ mod tests {
             for _ in 0..ms / MINUTE {
                 self.now += MINUTE;
                 self.requested.now = self.now + skew;
-                self.state.update_retention_time_and_settings(&self.requested, MINUTE);
+                self.state
+                    .update_retention_time_and_settings(&self.requested, MINUTE);
                 assert!(self.state.now <= self.now.max(self.requested.now));
                 // Round-trip the state through its encoding, as when the next leader resumes from
                 // the stored record.
@@ -544,20 +646,29 @@ mod tests {
         world.run_with_clock_skew(DAY_MS - MINUTE, 40 * DAY_MS);
         assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
         world.run_with_clock_skew(MINUTE, 0);
-        assert_eq!((world.effective_retention_ms(), world.state.wall_time), (15 * DAY_MS, world.now));
+        assert_eq!(
+            (world.effective_retention_ms(), world.state.wall_time),
+            (15 * DAY_MS, world.now)
+        );
         assert!(
             world.state.is_retention_floor_too_high(world.now),
             "a floor that was set by such a clock is lowered"
         );
         assert!(
-            !world.state.is_retention_floor_too_high(world.now - 15 * DAY_MS)
+            !world
+                .state
+                .is_retention_floor_too_high(world.now - 15 * DAY_MS)
                 && !world.state.is_retention_floor_too_high(i64::MIN)
         );
 
         // Repeated, ever larger clock jumps delete nothing, because each jump restarts the delay.
         for days in 1..40 {
             world.run_with_clock_skew(20 * HOUR, days * DAY_MS);
-            assert_eq!(world.effective_retention_ms(), 15 * DAY_MS, "{days} days ahead");
+            assert_eq!(
+                world.effective_retention_ms(),
+                15 * DAY_MS,
+                "{days} days ahead"
+            );
         }
         world.run_with_clock_skew(MINUTE, 0);
 
@@ -599,14 +710,21 @@ mod tests {
         // A new leader resumes from a retention record that was stored ten minutes ago.
         world.now += 10 * MINUTE;
         world.requested.now += 10 * MINUTE;
-        world.state.resume_from_stored_retention_state(world.requested.now, 11 * MINUTE);
+        world
+            .state
+            .resume_from_stored_retention_state(world.requested.now, 11 * MINUTE);
         world.run_with_clock_skew(MINUTE, 40 * DAY_MS);
-        assert_eq!((world.effective_retention_ms(), world.state.since_clock_jump), (15 * DAY_MS, 20 * HOUR));
+        assert_eq!(
+            (world.effective_retention_ms(), world.state.since_clock_jump),
+            (15 * DAY_MS, 20 * HOUR)
+        );
 
         // Wall clocks that are ahead when a new leader resumes advance the retention time by at
         // most `max_elapsed`.
         let mut world = SimulatedCluster::new();
-        world.state.resume_from_stored_retention_state(world.now + 40 * DAY_MS, 11 * MINUTE);
+        world
+            .state
+            .resume_from_stored_retention_state(world.now + 40 * DAY_MS, 11 * MINUTE);
         assert_eq!(world.effective_retention_ms(), 15 * DAY_MS - 11 * MINUTE);
     }
 
@@ -627,7 +745,10 @@ mod tests {
         world.requested.retention = DAY_MS;
         world.run_with_clock_skew(DAY_MS, 0);
         assert_eq!(
-            (world.effective_retention_ms(), world.state.retention.next != world.state.retention.value),
+            (
+                world.effective_retention_ms(),
+                world.state.retention.next != world.state.retention.value
+            ),
             (15 * DAY_MS, true)
         );
 
@@ -639,7 +760,10 @@ mod tests {
         world.requested.retention = 15 * DAY_MS;
         world.run_with_clock_skew(2 * DAY_MS, 0);
         assert_eq!(
-            (world.effective_retention_ms(), world.state.retention.next != world.state.retention.value),
+            (
+                world.effective_retention_ms(),
+                world.state.retention.next != world.state.retention.value
+            ),
             (15 * DAY_MS, false)
         );
 
@@ -649,7 +773,11 @@ mod tests {
         assert_eq!(world.effective_retention_ms(), 15 * DAY_MS);
         world.run_with_clock_skew(MINUTE, 0);
         assert_eq!(world.effective_retention_ms(), DAY_MS);
-        assert!(!world.state.is_retention_floor_too_high(world.state.retention_floor()));
+        assert!(
+            !world
+                .state
+                .is_retention_floor_too_high(world.state.retention_floor())
+        );
 
         // A longer retention applies immediately and reveals the samples that are still stored.
         let floor = world.state.retention_floor();
@@ -684,18 +812,31 @@ mod tests {
         assert_eq!(world.effective_retention_ms(), DAY_MS);
         (world.requested.limit, world.requested.is_within_limit) = (SizeLimit::None, true);
         world.run_with_clock_skew(MINUTE, 0);
-        assert_eq!((world.state.limit.value, world.effective_retention_ms()), (SizeLimit::None, 15 * DAY_MS));
+        assert_eq!(
+            (world.state.limit.value, world.effective_retention_ms()),
+            (SizeLimit::None, 15 * DAY_MS)
+        );
 
         (world.requested.limit, world.requested.is_within_limit) = (limit("1GiB"), false);
-        assert_eq!(RetentionState::new(&world.requested, None).limit.value, SizeLimit::None);
+        assert_eq!(
+            RetentionState::new(&world.requested, None).limit.value,
+            SizeLimit::None
+        );
     }
 
     #[test]
     fn cluster_retention_time_ignores_one_wrong_clock_of_three() {
         assert_eq!(time_reached_by_quorum_of_clocks(vec![5], 1), Some(5));
-        assert_eq!(time_reached_by_quorum_of_clocks(vec![900, 5, 6], 3), Some(6));
+        assert_eq!(
+            time_reached_by_quorum_of_clocks(vec![900, 5, 6], 3),
+            Some(6)
+        );
         assert_eq!(time_reached_by_quorum_of_clocks(vec![1, 5, 6], 3), Some(5));
-        assert_eq!(time_reached_by_quorum_of_clocks(vec![900, 5], 3), Some(5), "one node is unreachable");
+        assert_eq!(
+            time_reached_by_quorum_of_clocks(vec![900, 5], 3),
+            Some(5),
+            "one node is unreachable"
+        );
         assert_eq!(time_reached_by_quorum_of_clocks(vec![900], 3), None);
         assert_eq!(time_reached_by_quorum_of_clocks(vec![900, 5], 2), Some(5));
     }
@@ -720,7 +861,9 @@ mod tests {
     fn retention_size_limit_lowered_after_a_restore_is_not_enforced_while_exceeded() {
         let mut world = SimulatedCluster::new();
         world.state.suspend_retention_size_limit();
-        world.state.update_retention_time_and_settings(&world.requested, 10_000);
+        world
+            .state
+            .update_retention_time_and_settings(&world.requested, 10_000);
 
         world.requested.limit = SizeLimit::Bytes(1000);
         world.requested.is_within_limit = false;

@@ -14,14 +14,22 @@ pub(super) type Watermarks = BTreeMap<String, Watermark>;
 pub(super) fn keys_of_aggregations_that_delay_retention(
     selector: &SeriesSelector,
 ) -> impl Iterator<Item = &str> {
-    selector.matchers.iter().filter_map(Watermark::watermark_key_from_matcher)
+    selector
+        .matchers
+        .iter()
+        .filter_map(Watermark::watermark_key_from_matcher)
 }
 
 /// Returns `selector` without the special matchers that hold the keys of aggregation watermarks.
 pub(crate) fn selector_without_watermark_matchers(selector: &SeriesSelector) -> SeriesSelector {
-    let matchers =
-        selector.matchers.iter().filter(|matcher| Watermark::watermark_key_from_matcher(matcher).is_none());
-    SeriesSelector { tenant: selector.tenant.clone(), matchers: matchers.cloned().collect() }
+    let matchers = selector
+        .matchers
+        .iter()
+        .filter(|matcher| Watermark::watermark_key_from_matcher(matcher).is_none());
+    SeriesSelector {
+        tenant: selector.tenant.clone(),
+        matchers: matchers.cloned().collect(),
+    }
 }
 
 /// A retention rule that expires only the samples which its aggregations have already processed,
@@ -54,10 +62,17 @@ pub(super) fn limit_retention_rules_by_watermarks(
     let held = |(position, (selector, time)): (usize, &(SeriesSelector, i64))| {
         let includes = |later: &SeriesSelector| {
             (later.tenant.is_none() || later.tenant == selector.tenant)
-                && later.matchers.iter().all(|matcher| selector.matchers.contains(matcher))
-                && keys_of_aggregations_that_delay_retention(later).next().is_none()
+                && later
+                    .matchers
+                    .iter()
+                    .all(|matcher| selector.matchers.contains(matcher))
+                && keys_of_aggregations_that_delay_retention(later)
+                    .next()
+                    .is_none()
         };
-        let fallback = table.0[position..].iter().find(|(later, _)| includes(later));
+        let fallback = table.0[position..]
+            .iter()
+            .find(|(later, _)| includes(later));
         let mut rule = HeldRule {
             selector: selector_without_watermark_matchers(selector),
             retention_ms: *time,
@@ -71,9 +86,9 @@ pub(super) fn limit_retention_rules_by_watermarks(
         {
             rule.held_from = rule.held_from.min(watermark.until);
             let names = watermark.protected_names.iter();
-            rule.selector
-                .matchers
-                .extend(names.filter_map(|name| Matcher::new(METRIC_NAME, MatchOp::NotEqual, name).ok()));
+            rule.selector.matchers.extend(
+                names.filter_map(|name| Matcher::new(METRIC_NAME, MatchOp::NotEqual, name).ok()),
+            );
         }
         rule
     };
@@ -95,15 +110,29 @@ mod tests {
             Watermark::matcher_for_watermark_key("a"),
             Watermark::matcher_for_watermark_key("b"),
         ];
-        let inputs = SeriesSelector { tenant: None, matchers: waiting.into_iter().flatten().collect() };
+        let inputs = SeriesSelector {
+            tenant: None,
+            matchers: waiting.into_iter().flatten().collect(),
+        };
         let table = SelectorTable(vec![(inputs, 1), (SeriesSelector::default(), 15)]);
         let floor = |name: &str, until: &[(&str, i64)]| {
-            let watermark = |until: i64| Watermark { until, protected_names: ["recorded".to_owned()].into() };
+            let watermark = |until: i64| Watermark {
+                until,
+                protected_names: ["recorded".to_owned()].into(),
+            };
             let stored = |until: i64| Watermark::decode(&watermark(until).encode()).unwrap();
-            let watermarks = until.iter().map(|(key, until)| ((*key).to_owned(), stored(*until))).collect();
+            let watermarks = until
+                .iter()
+                .map(|(key, until)| ((*key).to_owned(), stored(*until)))
+                .collect();
             let rules = limit_retention_rules_by_watermarks(&table, &watermarks).into_iter();
             let floors = rules
-                .map(|rule| (rule.selector.clone(), rule.oldest_retained_timestamp(|time| 100 - time)))
+                .map(|rule| {
+                    (
+                        rule.selector.clone(),
+                        rule.oldest_retained_timestamp(|time| 100 - time),
+                    )
+                })
                 .collect();
             let labels = Labels::from_pairs([(METRIC_NAME, name), ("job", "shop")]).unwrap();
             SeriesFloors(vec![SelectorTable(floors)])

@@ -1,5 +1,5 @@
-//! Scrubbing: slowly reads all stored data once per `--storage.scrub-interval`, to find corruption while peers still have
-//! the data.
+//! Scrubbing: slowly reads all stored data once per `--storage.scrub-interval`, to find corruption
+//! while peers still have the data.
 //!
 //! Each day of each shard, the data outside the days, and the WAL have a fixed offset in the
 //! interval, the same on all nodes. Replicas of a day are thus read at about the same time and can
@@ -62,14 +62,20 @@ impl ScrubTarget {
 /// shard, and the WAL.
 fn list_data_to_scrub(local: &LocalShards) -> Vec<ScrubTarget> {
     let shard_parts = local.ready_shards().into_iter().flat_map(|(id, handle)| {
-        let days = handle.shard.stored_days().into_iter().map(move |day| ScrubTarget::Day(id, day));
+        let days = handle
+            .shard
+            .stored_days()
+            .into_iter()
+            .map(move |day| ScrubTarget::Day(id, day));
         days.chain([ScrubTarget::State(id)])
     });
     shard_parts.chain([ScrubTarget::Log]).collect()
 }
 
 fn duration_to_nonzero_millis(duration: Duration) -> i64 {
-    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX).max(1)
+    i64::try_from(duration.as_millis())
+        .unwrap_or(i64::MAX)
+        .max(1)
 }
 
 /// Describes the scrub progress for operators. Empty if this node does not scrub.
@@ -153,25 +159,37 @@ impl ProgressFile {
 /// Counts `bytes` as scrubbed, and sleeps long enough to keep to the read rate.
 async fn throttle_scrub_reads(context: &Context, bytes: u64) {
     context.metrics.scrubbed_bytes.inc_by(bytes);
-    let required_rate = context.store.disk_bytes() * 2 / context.config.scrub_every.as_secs().max(1);
+    let required_rate =
+        context.store.disk_bytes() * 2 / context.config.scrub_every.as_secs().max(1);
     tokio::time::sleep(Duration::from_secs_f64(
         bytes as f64 / MIN_BYTES_PER_SECOND.max(required_rate) as f64,
     ))
     .await;
 }
 
-async fn scrub_shard_data_or_wal(local: &Arc<LocalShards>, part: ScrubTarget) -> Result<(), Failure> {
+async fn scrub_shard_data_or_wal(
+    local: &Arc<LocalShards>,
+    part: ScrubTarget,
+) -> Result<(), Failure> {
     let (ScrubTarget::Day(id, _) | ScrubTarget::State(id)) = part else {
         return scrub_wal_and_cluster_metadata(local).await;
     };
     // The replica may have been moved off this node since the data to scrub was listed.
-    let Some(handle) = local.ready_replica(id) else { return Ok(()) };
+    let Some(handle) = local.ready_replica(id) else {
+        return Ok(());
+    };
     let context = &local.context;
     let shard = &handle.shard;
-    let ScrubTarget::Day(_, day) = part else { return verify_shard_checksums(context, shard, None).await };
+    let ScrubTarget::Day(_, day) = part else {
+        return verify_shard_checksums(context, shard, None).await;
+    };
 
     verify_shard_checksums(context, shard, Some(day)).await?;
-    if let Some(digest) = local.digests.get(shard, day).filter(|_| shard.is_fully_in_day_file(day)) {
+    if let Some(digest) = local
+        .digests
+        .get(shard, day)
+        .filter(|_| shard.is_fully_in_day_file(day))
+    {
         // Reuse the cached digest of the day's samples: they are all in a file that is unchanged
         // and has valid checksums.
         local.digests.set_day_digest(id, day, Some(digest));
@@ -209,20 +227,29 @@ async fn verify_shard_checksums(
 async fn scrub_wal_and_cluster_metadata(local: &Arc<LocalShards>) -> Result<(), Failure> {
     let context = &local.context;
     let store = Arc::clone(&context.store);
-    context.raft.pool.run_blocking(move || store.meta_table().scan_by_prefix(b"").map(drop)).await??;
+    context
+        .raft
+        .pool
+        .run_blocking(move || store.meta_table().scan_by_prefix(b"").map(drop))
+        .await??;
 
     for (group, state, _) in context.log.list_raft_groups() {
         if let Err(error) = verify_raft_group_wal(context, group, state.first).await? {
             tracing::error!(%error, "the WAL is corrupt; flushing the applied state and discarding the WAL up to that point");
             flush_state_and_purge_wal(local, group).await?;
-            let Err(error) = verify_raft_group_wal(context, group, 0).await? else { continue };
-            let shard =
-                context.groups.read().get(&group.0).and_then(|running| match running.state_machine() {
+            let Err(error) = verify_raft_group_wal(context, group, 0).await? else {
+                continue;
+            };
+            let shard = context.groups.read().get(&group.0).and_then(|running| {
+                match running.state_machine() {
                     Target::Shard(shard) => Some(shard.id()),
                     Target::Meta(_) => None,
-                });
+                }
+            });
             if let Some(shard) = shard {
-                local.corrupt.record_corruption(group.0, shard, &error.to_string());
+                local
+                    .corrupt
+                    .record_corruption(group.0, shard, &error.to_string());
             }
         }
     }
@@ -237,7 +264,12 @@ async fn verify_raft_group_wal(
 ) -> Result<Result<(), LogError>, Failure> {
     loop {
         let log = Arc::clone(&context.log);
-        match context.raft.pool.run_blocking(move || log.verify_entries(group, index, STEP_BYTES)).await? {
+        match context
+            .raft
+            .pool
+            .run_blocking(move || log.verify_entries(group, index, STEP_BYTES))
+            .await?
+        {
             Ok((bytes, next)) => {
                 throttle_scrub_reads(context, bytes).await;
                 let Some(next) = next else { return Ok(Ok(())) };
@@ -253,7 +285,9 @@ async fn verify_raft_group_wal(
 /// unnecessary.
 async fn flush_state_and_purge_wal(local: &LocalShards, group: GroupId) -> Result<(), Failure> {
     let running = local.context.groups.read().get(&group.0).cloned();
-    let Some(running) = running else { return Ok(()) };
+    let Some(running) = running else {
+        return Ok(());
+    };
     let target = running.state_machine().clone();
     let flush = move || match target {
         Target::Shard(shard) => shard.flush().map(drop),
@@ -271,7 +305,9 @@ mod tests {
     fn each_shard_day_and_the_wal_are_scrubbed_once_per_interval() {
         const INTERVAL_MS: i64 = 7 * 86_400_000;
         let parts: Vec<ScrubTarget> = (0..40)
-            .flat_map(|shard| (20_000..20_015).map(move |day| ScrubTarget::Day(ShardId(shard), day)))
+            .flat_map(|shard| {
+                (20_000..20_015).map(move |day| ScrubTarget::Day(ShardId(shard), day))
+            })
             .chain([ScrubTarget::State(ShardId(1)), ScrubTarget::Log])
             .collect();
         let start = 1_765_000_000_000;
@@ -282,12 +318,21 @@ mod tests {
         for step in 0..INTERVAL_MS / hour * 2 {
             let last = start + step * hour;
             let now = start + (step + 1) * hour;
-            let due =
-                parts.iter().enumerate().filter(|(_, part)| part.is_due_for_scrub(INTERVAL_MS, last, now));
+            let due = parts
+                .iter()
+                .enumerate()
+                .filter(|(_, part)| part.is_due_for_scrub(INTERVAL_MS, last, now));
             busiest = busiest.max(due.map(|(at, _)| scrub_counts[at] += 1).count());
         }
 
-        assert!(scrub_counts.iter().all(|times| *times == 2), "{scrub_counts:?}");
-        assert!(busiest < 15, "{busiest} of {} parts in one hour of 168", parts.len());
+        assert!(
+            scrub_counts.iter().all(|times| *times == 2),
+            "{scrub_counts:?}"
+        );
+        assert!(
+            busiest < 15,
+            "{busiest} of {} parts in one hour of 168",
+            parts.len()
+        );
     }
 }

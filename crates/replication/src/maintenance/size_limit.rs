@@ -44,20 +44,35 @@ impl SizeLimiter {
         state: &RetentionState,
     ) -> SizeStatus {
         let (days, used) = estimate_day_sizes(local, day_number(state.retention_floor()));
-        let limit = local.disk_size.resolve_size_limit_to_bytes(local, state.limit.value, used).await;
+        let limit = local
+            .disk_size
+            .resolve_size_limit_to_bytes(local, state.limit.value, used)
+            .await;
         let limit = limit.unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to determine this node's retention-size; will retry");
             None
         });
-        let mut status = SizeStatus { used, limit, days_until_full: None };
+        let mut status = SizeStatus {
+            used,
+            limit,
+            days_until_full: None,
+        };
 
-        let daily = days.range(day_number(state.now) - 1..).map(|(_, bytes)| *bytes).max().unwrap_or(0);
+        let daily = days
+            .range(day_number(state.now) - 1..)
+            .map(|(_, bytes)| *bytes)
+            .max()
+            .unwrap_or(0);
         let is_near = |limit: &u64| used + daily * FORECAST_DAYS.unsigned_abs() > *limit;
-        let Some(limit) = limit.filter(is_near) else { return status };
+        let Some(limit) = limit.filter(is_near) else {
+            return status;
+        };
 
         let usage = self.measure_disk_usage_by_retention_class(local, state);
         status.days_until_full = usage.days_until_size_limit_exceeded(state, limit);
-        let Some(cut) = usage.plan_next_size_limit_deletion(state, limit) else { return status };
+        let Some(cut) = usage.plan_next_size_limit_deletion(state, limit) else {
+            return status;
+        };
 
         // An import can exceed `retention-size` because only an estimate of its size is checked
         // beforehand: the data can grow when it is compacted into one file per day, since each file
@@ -72,7 +87,13 @@ impl SizeLimiter {
 
         let used = size::format_byte_size(used);
         let limit = size::format_byte_size(limit);
-        match retention_record::compare_and_swap_retention_record(&local.context, Some(record), &new).await {
+        match retention_record::compare_and_swap_retention_record(
+            &local.context,
+            Some(record),
+            &new,
+        )
+        .await
+        {
             Ok(true) if is_from_import => {
                 tracing::warn!(%used, %limit, "this node's data exceeds retention-size after an import; suspending the limit");
             }
@@ -83,7 +104,9 @@ impl SizeLimiter {
             // The retention record was changed concurrently, so the next retention check decides
             // again.
             Ok(false) => {}
-            Err(error) => tracing::warn!(%error, "failed to free space for retention-size; will retry"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to free space for retention-size; will retry")
+            }
         }
         status
     }
@@ -100,7 +123,8 @@ impl SizeLimiter {
                 if time <= *class { i64::MAX } else { i64::MIN }
             })
         };
-        let selections: Vec<SeriesFloors> = classes[..classes.len() - 1].iter().map(select).collect();
+        let selections: Vec<SeriesFloors> =
+            classes[..classes.len() - 1].iter().map(select).collect();
 
         let mut previous = std::mem::take(&mut self.class_bytes);
         if selections != self.selections {
@@ -108,24 +132,37 @@ impl SizeLimiter {
             self.selections = selections;
         }
 
-        let mut usage = DiskUsage { classes, ..DiskUsage::default() };
+        let mut usage = DiskUsage {
+            classes,
+            ..DiskUsage::default()
+        };
         for (id, handle) in local.ready_shards() {
             let shard = &handle.shard;
             usage.other_bytes += shard.persisted_head_bytes();
-            for day in
-                shard.stored_days().into_iter().filter(|day| *day >= day_number(state.retention_floor()))
+            for day in shard
+                .stored_days()
+                .into_iter()
+                .filter(|day| *day >= day_number(state.retention_floor()))
             {
                 let cached = previous.remove(&(id, day));
-                let cached = cached.filter(|bytes| bytes.iter().sum::<u64>() == shard.disk_bytes_of_day(day));
-                let bytes = match cached.map_or_else(|| self.day_bytes_by_retention_class(shard, day), Ok) {
+                let cached = cached
+                    .filter(|bytes| bytes.iter().sum::<u64>() == shard.disk_bytes_of_day(day));
+                let bytes = match cached
+                    .map_or_else(|| self.day_bytes_by_retention_class(shard, day), Ok)
+                {
                     Ok(bytes) => bytes,
                     Err(error) => {
                         tracing::warn!(shard = id.0, day = format_day(day), %error, "failed to measure a day; it does not count for retention-size");
                         continue;
                     }
                 };
-                let sums = usage.days.entry(day).or_insert_with(|| vec![0; bytes.len()]);
-                sums.iter_mut().zip(&bytes).for_each(|(sum, bytes)| *sum += bytes);
+                let sums = usage
+                    .days
+                    .entry(day)
+                    .or_insert_with(|| vec![0; bytes.len()]);
+                sums.iter_mut()
+                    .zip(&bytes)
+                    .for_each(|(sum, bytes)| *sum += bytes);
                 self.class_bytes.insert((id, day), bytes);
             }
         }
@@ -137,7 +174,9 @@ impl SizeLimiter {
         let mut by_class = Vec::new();
         let mut shorter = 0;
         for selection in &self.selections {
-            let selected = shard.estimate_expired_series_bytes(day, selection)?.clamp(shorter, total);
+            let selected = shard
+                .estimate_expired_series_bytes(day, selection)?
+                .clamp(shorter, total);
             by_class.push(selected - shorter);
             shorter = selected;
         }
@@ -153,7 +192,12 @@ pub(super) fn estimate_day_sizes(local: &LocalShards, first: i64) -> (BTreeMap<i
     let mut used = 0;
     for (_, handle) in local.ready_shards() {
         used += handle.shard.persisted_head_bytes();
-        for day in handle.shard.stored_days().into_iter().filter(|day| *day >= first) {
+        for day in handle
+            .shard
+            .stored_days()
+            .into_iter()
+            .filter(|day| *day >= first)
+        {
             let bytes = handle.shard.disk_bytes_of_day(day);
             *days.entry(day).or_insert(0) += bytes;
             used += bytes;

@@ -1,4 +1,5 @@
-//! Decides what `retention-size` deletes, and forecasts when it will. No clock, disk or network access.
+//! Decides what `retention-size` deletes, and forecasts when it will. No clock, disk or network
+//! access.
 //!
 //! A *class* is the set of series with the same retention. Space is freed in the class with the
 //! shortest retention, oldest day first, and in the next class only when the shorter one has
@@ -34,7 +35,12 @@ pub(super) struct SizeCut {
 /// Returns the bytes of `day` that have not expired, given the first retained day of each retention
 /// class.
 fn unexpired_bytes_of_day(first_days: &[i64], day: i64, bytes: &[u64]) -> u64 {
-    first_days.iter().zip(bytes).filter(|(first, _)| day >= **first).map(|(_, bytes)| bytes).sum()
+    first_days
+        .iter()
+        .zip(bytes)
+        .filter(|(first, _)| day >= **first)
+        .map(|(_, bytes)| bytes)
+        .sum()
 }
 
 impl DiskUsage {
@@ -66,22 +72,34 @@ impl DiskUsage {
         let mut used = self.other_bytes + settled().flat_map(|(_, bytes)| bytes).sum::<u64>();
         let first_kept = day_number(state.now).min(*self.days.last_key_value()?.0);
 
-        self.classes.iter().enumerate().find_map(|(position, class)| {
-            let mut cut = None;
-            for (day, bytes) in settled().filter(|(day, bytes)| **day < first_kept && bytes[position] > 0) {
-                if used <= limit {
-                    break;
+        self.classes
+            .iter()
+            .enumerate()
+            .find_map(|(position, class)| {
+                let mut cut = None;
+                for (day, bytes) in
+                    settled().filter(|(day, bytes)| **day < first_kept && bytes[position] > 0)
+                {
+                    if used <= limit {
+                        break;
+                    }
+                    used -= bytes[position];
+                    cut = Some(SizeCut {
+                        class: *class,
+                        until: day + 1,
+                    });
                 }
-                used -= bytes[position];
-                cut = Some(SizeCut { class: *class, until: day + 1 });
-            }
-            cut
-        })
+                cut
+            })
     }
 
     /// Returns within how many days the data will exceed `limit`, if each day adds as much as the
     /// larger of today and yesterday. Returns `None` if that is beyond [`FORECAST_DAYS`].
-    pub(super) fn days_until_size_limit_exceeded(&self, state: &RetentionState, limit: u64) -> Option<i64> {
+    pub(super) fn days_until_size_limit_exceeded(
+        &self,
+        state: &RetentionState,
+        limit: u64,
+    ) -> Option<i64> {
         let today = day_number(state.now);
         let recent = self.days.range(today - 1..=today).map(|(_, bytes)| bytes);
         let daily = recent.max_by_key(|bytes| bytes.iter().sum::<u64>())?;
@@ -95,7 +113,9 @@ impl DiskUsage {
             let stored = self.days.range(..today).map(|(day, bytes)| (*day, bytes));
             let days = stored.chain((today..today + ahead).map(|day| (day, daily)));
             self.other_bytes
-                + days.map(|(day, bytes)| unexpired_bytes_of_day(&first_days, day, bytes)).sum::<u64>()
+                + days
+                    .map(|(day, bytes)| unexpired_bytes_of_day(&first_days, day, bytes))
+                    .sum::<u64>()
                 > limit
         })
     }
@@ -127,7 +147,11 @@ mod tests {
     /// bytes a day for the last `short_days` in the short one.
     fn disk_usage_with_two_retention_periods(short_days: i64) -> DiskUsage {
         let day = |age| (TODAY - age, vec![if age < short_days { 100 } else { 0 }, 1]);
-        DiskUsage { classes: vec![SHORT, LONG], days: (0..100).map(day).collect(), other_bytes: 10 }
+        DiskUsage {
+            classes: vec![SHORT, LONG],
+            days: (0..100).map(day).collect(),
+            other_bytes: 10,
+        }
     }
 
     #[test]
@@ -137,17 +161,35 @@ mod tests {
                 .plan_next_size_limit_deletion(&retention_state_with_long_period(), limit)
         };
         assert_eq!(cut(610), None);
-        assert_eq!(cut(609), Some(SizeCut { class: SHORT, until: TODAY - 3 }));
-        assert_eq!(cut(0), Some(SizeCut { class: SHORT, until: TODAY }));
+        assert_eq!(
+            cut(609),
+            Some(SizeCut {
+                class: SHORT,
+                until: TODAY - 3
+            })
+        );
+        assert_eq!(
+            cut(0),
+            Some(SizeCut {
+                class: SHORT,
+                until: TODAY
+            })
+        );
         assert_eq!(
             disk_usage_with_two_retention_periods(1)
                 .plan_next_size_limit_deletion(&retention_state_with_long_period(), 208),
-            Some(SizeCut { class: LONG, until: TODAY - 97 })
+            Some(SizeCut {
+                class: LONG,
+                until: TODAY - 97
+            })
         );
         assert_eq!(
             disk_usage_with_two_retention_periods(1)
                 .plan_next_size_limit_deletion(&retention_state_with_long_period(), 0),
-            Some(SizeCut { class: LONG, until: TODAY })
+            Some(SizeCut {
+                class: LONG,
+                until: TODAY
+            })
         );
     }
 
@@ -155,8 +197,14 @@ mod tests {
     fn expired_samples_still_on_disk_cause_no_second_size_limit_deletion() {
         let mut state = retention_state_with_long_period();
         state.record_size_limit_deletion(SHORT, TODAY - 3);
-        assert_eq!(RetentionState::decode(&state.encode()).as_ref(), Some(&state));
-        assert_eq!(disk_usage_with_two_retention_periods(5).plan_next_size_limit_deletion(&state, 510), None);
+        assert_eq!(
+            RetentionState::decode(&state.encode()).as_ref(),
+            Some(&state)
+        );
+        assert_eq!(
+            disk_usage_with_two_retention_periods(5).plan_next_size_limit_deletion(&state, 510),
+            None
+        );
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Adapts the bandwidth of outgoing snapshot transfers to their effect on write latency.
 //!
-//! While writes are much slower than without a transfer, the limit drops to half of the actual rate, down to
-//! 1 MiB/s. Otherwise it grows by a tenth each second, up to `--cluster.snapshot-rate`.
+//! While writes are much slower than without a transfer, the limit drops to half of the actual
+//! rate, down to 1 MiB/s. Otherwise it grows by a tenth each second, up to
+//! `--cluster.snapshot-rate`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,7 +29,11 @@ struct Throttle {
 
 impl Throttle {
     fn new(limit: u64) -> Self {
-        Self { limit, baseline_latency: None, throttled_rate: None }
+        Self {
+            limit,
+            baseline_latency: None,
+            throttled_rate: None,
+        }
     }
 
     /// Returns the new rate in bytes per second, or 0 for no limit, after a second in which `sent`
@@ -37,19 +42,29 @@ impl Throttle {
     fn adjust_snapshot_transfer_rate(&mut self, latency: Option<f64>, sent: u64) -> u64 {
         let are_writes_slow = latency.is_some_and(|latency| {
             let baseline = self.baseline_latency.get_or_insert(latency);
-            *baseline =
-                if sent == 0 { *baseline + (latency - *baseline) / 10.0 } else { baseline.min(latency) };
-            sent > 0 && latency > (*baseline * LATENCY_TOLERANCE.0).max(*baseline + LATENCY_TOLERANCE.1)
+            *baseline = if sent == 0 {
+                *baseline + (latency - *baseline) / 10.0
+            } else {
+                baseline.min(latency)
+            };
+            sent > 0
+                && latency > (*baseline * LATENCY_TOLERANCE.0).max(*baseline + LATENCY_TOLERANCE.1)
         });
 
         if are_writes_slow {
-            let current = self.throttled_rate.map_or(sent, |allowed| allowed.min(sent));
+            let current = self
+                .throttled_rate
+                .map_or(sent, |allowed| allowed.min(sent));
             self.throttled_rate = Some((current / 2).max(MIN_RATE));
         } else if let Some(allowed) = self.throttled_rate {
             let raised = allowed + (allowed / 10).max(MIN_RATE / 4);
             // Stop throttling snapshot transfers once the allowed rate reaches the configured limit
             // or, without a limit, once the transfers use only a small part of the allowed rate.
-            let is_binding = if self.limit == 0 { sent > raised / 4 } else { raised < self.limit };
+            let is_binding = if self.limit == 0 {
+                sent > raised / 4
+            } else {
+                raised < self.limit
+            };
             self.throttled_rate = is_binding.then_some(raised);
         }
 
@@ -74,7 +89,10 @@ pub(crate) fn start_snapshot_throttle(
                 rate_limiter.take_sent_bytes(),
             );
             rate_limiter.set_rate(rate);
-            context.metrics.transfer_limit.set(i64::try_from(rate).unwrap_or(i64::MAX));
+            context
+                .metrics
+                .transfer_limit
+                .set(i64::try_from(rate).unwrap_or(i64::MAX));
         }
     });
 }
@@ -109,7 +127,8 @@ mod tests {
             let mut throttle = Throttle::new(limit);
             let history = simulate_throttled_snapshot_transfer(&mut throttle, 120, true, 64 * MIB);
             let settled = &history[20..];
-            let mean = settled.iter().map(|(_, latency)| latency).sum::<f64>() / settled.len() as f64;
+            let mean =
+                settled.iter().map(|(_, latency)| latency).sum::<f64>() / settled.len() as f64;
             let sent = settled.iter().map(|(sent, _)| sent).sum::<u64>() / settled.len() as u64;
             assert!(mean < 0.02, "writes take {mean} s");
             assert!(sent > 12 * MIB, "{sent} bytes a second are sent");
@@ -132,6 +151,9 @@ mod tests {
         for _ in 0..100 {
             throttle.adjust_snapshot_transfer_rate(Some(3.0), 0);
         }
-        assert_eq!(throttle.adjust_snapshot_transfer_rate(Some(3.0), 10 * MIB), 64 * MIB);
+        assert_eq!(
+            throttle.adjust_snapshot_transfer_rate(Some(3.0), 10 * MIB),
+            64 * MIB
+        );
     }
 }

@@ -26,7 +26,10 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
     loop {
         let changed = membership.state_changed.notified();
         let (rejections, errors) = membership.exchange_hellos().await;
-        membership.bootstrap.lock().remove_unresponsive_peers(membership.context.clock.monotonic_time());
+        membership
+            .bootstrap
+            .lock()
+            .remove_unresponsive_peers(membership.context.clock.monotonic_time());
         let step = membership.bootstrap.lock().next_bootstrap_step();
 
         // Stop if this node agreed to bootstrap a cluster while it was exchanging hello messages
@@ -96,19 +99,31 @@ pub(super) async fn bootstrap_cluster(
     agreement: &BootstrapAgreement,
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
-    let others: Vec<_> = agreement.founders.iter().filter(|(node, _)| **node != context.node).collect();
+    let others: Vec<_> = agreement
+        .founders
+        .iter()
+        .filter(|(node, _)| **node != context.node)
+        .collect();
     context.register_peers(&agreement.founders);
     let request = Request::Bootstrap(agreement.clone());
     let mut missing: BTreeSet<NodeId> = others.iter().map(|(node, _)| **node).collect();
 
     // This node starts the meta group only after all founding nodes have accepted the bootstrap
     // proposal. So if it did so before a restart, they need not be contacted again.
-    let has_started =
-        context.log.group_state(GroupId(agreement.founders[&context.node].meta_replica))?.vote.is_some();
+    let has_started = context
+        .log
+        .group_state(GroupId(agreement.founders[&context.node].meta_replica))?
+        .vote
+        .is_some();
     while !missing.is_empty() && !has_started {
         let pending = others.iter().filter(|(node, _)| missing.contains(*node));
         let requests = pending.map(|(node, member)| async {
-            (**node, context.send_request_to_address(&member.address, &request, RPC_TIMEOUT).await)
+            (
+                **node,
+                context
+                    .send_request_to_address(&member.address, &request, RPC_TIMEOUT)
+                    .await,
+            )
         });
         for (node, response) in join_all(requests.collect::<Vec<_>>()).await {
             match response {
@@ -117,7 +132,9 @@ pub(super) async fn bootstrap_cluster(
                 }
                 Ok(Response::Rejected(reason)) => {
                     let _guard = membership.state_lock.lock().await;
-                    membership.set_membership_state(MembershipState::Empty).await?;
+                    membership
+                        .set_membership_state(MembershipState::Empty)
+                        .await?;
                     let name = &agreement.founders[&node].name;
                     membership.set_cluster_join_wait_reason(format!(
                         "{name} does not agree to bootstrap a cluster: {reason}"
@@ -126,13 +143,17 @@ pub(super) async fn bootstrap_cluster(
                     return Ok(());
                 }
                 Ok(other) => tracing::warn!(?other, "unexpected response to a bootstrap proposal"),
-                Err(failure) => tracing::debug!(error = %failure, "a bootstrap peer does not respond"),
+                Err(failure) => {
+                    tracing::debug!(error = %failure, "a bootstrap peer does not respond")
+                }
             }
         }
 
         if !missing.is_empty() {
-            let mut names: Vec<&str> =
-                missing.iter().map(|node| agreement.founders[node].name.as_str()).collect();
+            let mut names: Vec<&str> = missing
+                .iter()
+                .map(|node| agreement.founders[node].name.as_str())
+                .collect();
             names.sort_unstable();
             membership.set_cluster_join_wait_reason(format!(
                 "waiting for {} to agree to bootstrap the cluster",
@@ -150,27 +171,48 @@ pub(super) async fn bootstrap_cluster(
     let sites: Vec<_> = agreement
         .founders
         .iter()
-        .map(|(node, member)| topology::replicas::Site { node: *node, zone: member.zone.clone() })
+        .map(|(node, member)| topology::replicas::Site {
+            node: *node,
+            zone: member.zone.clone(),
+        })
         .collect();
     let voters = topology::replicas::meta_voters(&sites, &BTreeSet::from([context.node]));
-    let mut voters: BTreeMap<u64, Peer> =
-        voters.iter().map(|node| (agreement.founders[node].meta_replica, Peer { node: node.0 })).collect();
+    let mut voters: BTreeMap<u64, Peer> = voters
+        .iter()
+        .map(|node| (agreement.founders[node].meta_replica, Peer { node: node.0 }))
+        .collect();
 
     // Make this node a voter of the meta group, because the node that initializes the Raft log must
     // be one.
     let local_replica = agreement.founders[&context.node].meta_replica;
     if !voters.contains_key(&local_replica) {
         voters.pop_last();
-        voters.insert(local_replica, Peer { node: context.node.0 });
+        voters.insert(
+            local_replica,
+            Peer {
+                node: context.node.0,
+            },
+        );
     }
-    start_meta_group(membership, local_replica, Some(InitialMembers { voters, campaigns_first: true }))
-        .await?;
+    start_meta_group(
+        membership,
+        local_replica,
+        Some(InitialMembers {
+            voters,
+            campaigns_first: true,
+        }),
+    )
+    .await?;
 
     let identity = context.data_dir.identity();
-    let factor =
-        context.config.replication_factor.unwrap_or(if agreement.founders.len() >= 3 { 3 } else { 1 });
+    let factor = context
+        .config
+        .replication_factor
+        .unwrap_or(if agreement.founders.len() >= 3 { 3 } else { 1 });
     let mut values = context.config.settings.clone();
-    values.entry("retention".to_owned()).or_insert_with(|| "15d".to_owned());
+    values
+        .entry("retention".to_owned())
+        .or_insert_with(|| "15d".to_owned());
     values.insert("replication-factor".to_owned(), factor.to_string());
     values.insert("shards".to_owned(), context.config.shards.to_string());
     let settings = ClusterSettings { version: 1, values };
@@ -202,12 +244,17 @@ pub(super) async fn wait_for_bootstrap(
 ) -> Result<(), ReplicationError> {
     let context = &membership.context;
     let Some(initiator) = agreement.founders.get(&agreement.initiator) else {
-        return Err(ReplicationError::Meta("the bootstrap agreement lacks its initiator".to_owned()));
+        return Err(ReplicationError::Meta(
+            "the bootstrap agreement lacks its initiator".to_owned(),
+        ));
     };
 
     context.register_peers(&agreement.founders);
     context.set_cluster_id(agreement.cluster_id);
-    let replica = agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
+    let replica = agreement
+        .founders
+        .get(&context.node)
+        .map_or(0, |member| member.meta_replica);
     let meta = start_meta_group(membership, replica, None).await?;
     membership.set_cluster_join_wait_reason(format!(
         "waiting for {} to bootstrap the agreed cluster",
@@ -216,8 +263,10 @@ pub(super) async fn wait_for_bootstrap(
 
     loop {
         let changed = membership.state_changed.notified();
-        if matches!(context.data_dir.identity().membership, MembershipState::Member { .. })
-            || context.stopping.load(Ordering::Relaxed)
+        if matches!(
+            context.data_dir.identity().membership,
+            MembershipState::Member { .. }
+        ) || context.stopping.load(Ordering::Relaxed)
         {
             return Ok(());
         }
@@ -233,7 +282,9 @@ pub(super) async fn wait_for_bootstrap(
             // Only a response from the node that initiated the bootstrap counts; another node may
             // have taken over its address.
             Ok(Response::Hello(hello)) if hello.from.node == agreement.initiator => {
-                let (Phase::Bootstrapping { cluster_id } | Phase::Member { cluster_id }) = hello.phase else {
+                let (Phase::Bootstrapping { cluster_id } | Phase::Member { cluster_id }) =
+                    hello.phase
+                else {
                     break;
                 };
                 cluster_id == agreement.cluster_id
@@ -269,14 +320,18 @@ pub(super) async fn wait_for_bootstrap(
     }
 
     context.set_cluster_id(0);
-    membership.set_membership_state(MembershipState::Empty).await
+    membership
+        .set_membership_state(MembershipState::Empty)
+        .await
 }
 
 async fn wait_until_node_is_cluster_member(membership: &Arc<Membership>) {
     loop {
         let changed = membership.state_changed.notified();
-        if matches!(membership.context.data_dir.identity().membership, MembershipState::Member { .. })
-            || membership.context.stopping.load(Ordering::Relaxed)
+        if matches!(
+            membership.context.data_dir.identity().membership,
+            MembershipState::Member { .. }
+        ) || membership.context.stopping.load(Ordering::Relaxed)
         {
             return;
         }

@@ -1,9 +1,10 @@
 //! Bootstrap decisions: how empty nodes become a cluster. No clocks, network or disk.
 //!
-//! Bootstrap starts only when exactly the expected number of empty nodes see each other: each has a response from each, and
-//! all report the same set. The node with the lowest id then requests the others' agreement. A node agrees to one set only
-//! and persists that. Once all have agreed, the cluster is created. Two nodes that see different sets can never both
-//! bootstrap, because some node would have to agree to both. A node with a join list never bootstraps alone, whatever size
+//! Bootstrap starts only when exactly the expected number of empty nodes see each other: each has a
+//! response from each, and all report the same set. The node with the lowest id then requests the
+//! others' agreement. A node agrees to one set only and persists that. Once all have agreed, the
+//! cluster is created. Two nodes that see different sets can never both bootstrap, because some
+//! node would have to agree to both. A node with a join list never bootstraps alone, whatever size
 //! it expects.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +50,12 @@ pub(crate) struct BootstrapState {
 
 impl BootstrapState {
     pub(crate) fn new(local_node: Candidate, expected_nodes: usize, has_join_list: bool) -> Self {
-        Self { local_node, expected_nodes, has_join_list, seen: BTreeMap::new() }
+        Self {
+            local_node,
+            expected_nodes,
+            has_join_list,
+            seen: BTreeMap::new(),
+        }
     }
 
     /// Records a peer's response to this node's discovery message (hello), received at `now`.
@@ -59,30 +65,49 @@ impl BootstrapState {
         if hello.from.node != self.local_node.node
             && (hello.from.is_storage_node() || hello.phase != Phase::Empty)
         {
-            self.seen.insert(hello.from.node, SeenPeer { hello, received_at: now });
+            self.seen.insert(
+                hello.from.node,
+                SeenPeer {
+                    hello,
+                    received_at: now,
+                },
+            );
         }
     }
 
     /// Removes the peers that have not responded within [`SEEN_TTL`].
     pub(crate) fn remove_unresponsive_peers(&mut self, now: Duration) {
-        self.seen.retain(|_, seen| now.saturating_sub(seen.received_at) < SEEN_TTL);
+        self.seen
+            .retain(|_, seen| now.saturating_sub(seen.received_at) < SEEN_TTL);
     }
 
     /// Returns the discovered nodes that belong to no cluster yet, including this node.
     pub(crate) fn nodes_without_cluster(&self) -> BTreeSet<NodeId> {
-        let empty = self.seen.iter().filter(|(_, seen)| seen.hello.phase == Phase::Empty);
-        empty.map(|(node, _)| *node).chain([self.local_node.node]).collect()
+        let empty = self
+            .seen
+            .iter()
+            .filter(|(_, seen)| seen.hello.phase == Phase::Empty);
+        empty
+            .map(|(node, _)| *node)
+            .chain([self.local_node.node])
+            .collect()
     }
 
     /// Returns the addresses of the peers that have recently responded to this node's discovery
     /// messages.
     pub(crate) fn peer_addresses(&self) -> BTreeSet<String> {
-        self.seen.values().map(|seen| seen.hello.from.address.clone()).collect()
+        self.seen
+            .values()
+            .map(|seen| seen.hello.from.address.clone())
+            .collect()
     }
 
     /// Decides whether this node joins an existing cluster, initiates a bootstrap or waits.
     pub(crate) fn next_bootstrap_step(&self) -> BootstrapStep {
-        let members = self.seen.values().filter(|seen| matches!(seen.hello.phase, Phase::Member { .. }));
+        let members = self
+            .seen
+            .values()
+            .filter(|seen| matches!(seen.hello.phase, Phase::Member { .. }));
         if let Some(member) = members.min_by_key(|seen| seen.hello.from.node) {
             return BootstrapStep::Join(member.hello.from.clone());
         }
@@ -108,8 +133,17 @@ impl BootstrapState {
             ));
         }
 
-        for seen in self.seen.values().filter(|seen| view.contains(&seen.hello.from.node)) {
-            let Hello { from, expected_nodes: expect, view: peer_view, .. } = &seen.hello;
+        for seen in self
+            .seen
+            .values()
+            .filter(|seen| view.contains(&seen.hello.from.node))
+        {
+            let Hello {
+                from,
+                expected_nodes: expect,
+                view: peer_view,
+                ..
+            } = &seen.hello;
             if *expect != self.expected_nodes as u64 {
                 return BootstrapStep::Wait(format!(
                     "{} expects {expect} nodes (--cluster.bootstrap-expect), this one {}",
@@ -125,7 +159,11 @@ impl BootstrapState {
         }
 
         let name_of = |node: &NodeId| {
-            self.seen.get(node).map_or(&self.local_node, |seen| &seen.hello.from).name.as_str()
+            self.seen
+                .get(node)
+                .map_or(&self.local_node, |seen| &seen.hello.from)
+                .name
+                .as_str()
         };
         let names: BTreeSet<&str> = view.iter().map(name_of).collect();
         if names.len() < view.len() {
@@ -140,7 +178,10 @@ impl BootstrapState {
 
         let mut founders = BTreeMap::new();
         for (node, meta_replica) in view.into_iter().zip(1..) {
-            let candidate = self.seen.get(&node).map_or(&self.local_node, |seen| &seen.hello.from);
+            let candidate = self
+                .seen
+                .get(&node)
+                .map_or(&self.local_node, |seen| &seen.hello.from);
             founders.insert(node, candidate.clone().into_member(meta_replica));
         }
         BootstrapStep::Initiate(founders)
@@ -163,7 +204,10 @@ pub(crate) fn check_bootstrap_agreement(
         if agreed == proposed {
             return Ok(());
         }
-        return Err(format!("it has already agreed to bootstrap with node {}", agreed.initiator));
+        return Err(format!(
+            "it has already agreed to bootstrap with node {}",
+            agreed.initiator
+        ));
     }
     if proposed.founders.len() != expected_nodes {
         return Err(format!(
@@ -171,8 +215,12 @@ pub(crate) fn check_bootstrap_agreement(
             proposed.founders.len()
         ));
     }
-    if !proposed.founders.contains_key(&local_node) || !proposed.founders.contains_key(&proposed.initiator) {
-        return Err("the proposed set of nodes does not include it or the requesting node".to_owned());
+    if !proposed.founders.contains_key(&local_node)
+        || !proposed.founders.contains_key(&proposed.initiator)
+    {
+        return Err(
+            "the proposed set of nodes does not include it or the requesting node".to_owned(),
+        );
     }
     Ok(())
 }
@@ -223,29 +271,53 @@ mod tests {
     #[test]
     fn node_with_lowest_id_initiates_bootstrap_once_all_nodes_see_each_other() {
         let mut node1 = BootstrapState::new(test_node_join_info(1), 3, true);
-        node1.record_peer_hello_response(build_bootstrap_hello_message(2, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        assert!(matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(_)));
-        node1.record_peer_hello_response(build_bootstrap_hello_message(3, Phase::Empty, 3, &[2, 3]), NOW);
+        node1.record_peer_hello_response(
+            build_bootstrap_hello_message(2, Phase::Empty, 3, &[1, 2, 3]),
+            NOW,
+        );
+        assert!(matches!(
+            node1.next_bootstrap_step(),
+            BootstrapStep::Wait(_)
+        ));
+        node1.record_peer_hello_response(
+            build_bootstrap_hello_message(3, Phase::Empty, 3, &[2, 3]),
+            NOW,
+        );
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("does not see all"))
         );
-        node1.record_peer_hello_response(build_bootstrap_hello_message(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        node1.record_peer_hello_response(
+            build_bootstrap_hello_message(3, Phase::Empty, 3, &[1, 2, 3]),
+            NOW,
+        );
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Initiate(f) if f[&NodeId(3)].meta_replica == 3)
         );
 
         let mut node2 = BootstrapState::new(test_node_join_info(2), 3, true);
-        node2.record_peer_hello_response(build_bootstrap_hello_message(1, Phase::Empty, 3, &[1, 2, 3]), NOW);
-        node2.record_peer_hello_response(build_bootstrap_hello_message(3, Phase::Empty, 3, &[1, 2, 3]), NOW);
+        node2.record_peer_hello_response(
+            build_bootstrap_hello_message(1, Phase::Empty, 3, &[1, 2, 3]),
+            NOW,
+        );
+        node2.record_peer_hello_response(
+            build_bootstrap_hello_message(3, Phase::Empty, 3, &[1, 2, 3]),
+            NOW,
+        );
         assert!(
             matches!(node2.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("lowest ID"))
         );
 
-        node1.record_peer_hello_response(build_bootstrap_hello_message(4, Phase::Empty, 3, &[1, 4]), NOW);
+        node1.record_peer_hello_response(
+            build_bootstrap_hello_message(4, Phase::Empty, 3, &[1, 4]),
+            NOW,
+        );
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("4 empty nodes"))
         );
-        node1.record_peer_hello_response(build_bootstrap_hello_message(3, Phase::Empty, 5, &[1, 2, 3]), NOW);
+        node1.record_peer_hello_response(
+            build_bootstrap_hello_message(3, Phase::Empty, 5, &[1, 2, 3]),
+            NOW,
+        );
         node1.remove_unresponsive_peers(NOW + Duration::from_secs(10));
         assert_eq!(node1.nodes_without_cluster().len(), 1);
     }
@@ -253,7 +325,10 @@ mod tests {
     #[test]
     fn config_mismatch_blocks_bootstrap_and_an_existing_cluster_is_joined() {
         let mut node1 = BootstrapState::new(test_node_join_info(1), 2, true);
-        node1.record_peer_hello_response(build_bootstrap_hello_message(2, Phase::Empty, 3, &[1, 2]), NOW);
+        node1.record_peer_hello_response(
+            build_bootstrap_hello_message(2, Phase::Empty, 3, &[1, 2]),
+            NOW,
+        );
         assert!(
             matches!(node1.next_bootstrap_step(), BootstrapStep::Wait(reason) if reason.contains("expects 3 nodes"))
         );
@@ -269,20 +344,45 @@ mod tests {
             build_bootstrap_hello_message(7, Phase::Member { cluster_id: 1 }, 3, &[]),
             NOW,
         );
-        assert_eq!(node1.next_bootstrap_step(), BootstrapStep::Join(test_node_join_info(7)));
+        assert_eq!(
+            node1.next_bootstrap_step(),
+            BootstrapStep::Join(test_node_join_info(7))
+        );
     }
 
     #[test]
     fn node_accepts_only_one_bootstrap_agreement() {
         let founders = |ids: &[u64]| {
-            let member = |n: u64| Member { address: format!("h:{n}"), meta_replica: n, ..Member::default() };
+            let member = |n: u64| Member {
+                address: format!("h:{n}"),
+                meta_replica: n,
+                ..Member::default()
+            };
             ids.iter().map(|n| (NodeId(*n), member(*n))).collect()
         };
-        let a = BootstrapAgreement { cluster_id: 1, initiator: NodeId(1), founders: founders(&[1, 2, 3]) };
-        let b = BootstrapAgreement { cluster_id: 2, initiator: NodeId(2), founders: founders(&[2, 3, 4]) };
-        assert_eq!(check_bootstrap_agreement(NodeId(3), 3, None, false, &a), Ok(()));
-        assert_eq!(check_bootstrap_agreement(NodeId(3), 3, Some(&a), false, &a), Ok(()));
-        assert!(check_bootstrap_agreement(NodeId(3), 3, Some(&a), false, &b).unwrap_err().contains("agreed"));
+        let a = BootstrapAgreement {
+            cluster_id: 1,
+            initiator: NodeId(1),
+            founders: founders(&[1, 2, 3]),
+        };
+        let b = BootstrapAgreement {
+            cluster_id: 2,
+            initiator: NodeId(2),
+            founders: founders(&[2, 3, 4]),
+        };
+        assert_eq!(
+            check_bootstrap_agreement(NodeId(3), 3, None, false, &a),
+            Ok(())
+        );
+        assert_eq!(
+            check_bootstrap_agreement(NodeId(3), 3, Some(&a), false, &a),
+            Ok(())
+        );
+        assert!(
+            check_bootstrap_agreement(NodeId(3), 3, Some(&a), false, &b)
+                .unwrap_err()
+                .contains("agreed")
+        );
         assert!(check_bootstrap_agreement(NodeId(3), 3, None, true, &a).is_err());
         assert!(check_bootstrap_agreement(NodeId(9), 3, None, false, &a).is_err());
         assert!(check_bootstrap_agreement(NodeId(3), 5, None, false, &a).is_err());

@@ -16,15 +16,26 @@ use crate::shard::catch_up;
 
 /// Returns whether a replica has no log entries yet.
 fn is_new_replica(context: &Context, replica: ReplicaId) -> bool {
-    context.log.group_state(GroupId(replica.0)).is_ok_and(|state| state.last.is_none())
+    context
+        .log
+        .group_state(GroupId(replica.0))
+        .is_ok_and(|state| state.last.is_none())
 }
 
 /// Fetches a snapshot for this node's new replica of the meta group if the node's disk still holds
 /// the data of an earlier replica.
-pub(super) async fn fetch_meta_snapshot_if_needed(membership: &Arc<Membership>, replica: ReplicaId) {
+pub(super) async fn fetch_meta_snapshot_if_needed(
+    membership: &Arc<Membership>,
+    replica: ReplicaId,
+) {
     let context = &membership.context;
     if is_new_replica(context, replica)
-        && !context.store.meta_table().applied_index_and_raft_state().1.is_empty()
+        && !context
+            .store
+            .meta_table()
+            .applied_index_and_raft_state()
+            .1
+            .is_empty()
     {
         fetch_replica_snapshot_with_retry(membership, Subject::Meta, replica, "meta group", || {
             context.peers.peer_ids()
@@ -42,8 +53,11 @@ pub(super) async fn fetch_shard_snapshot_if_needed(
 ) {
     let context = &membership.context;
     let adopting = Arc::clone(context);
-    let adopted =
-        context.raft.pool.run_blocking(move || adopt_prefetched_snapshot(&adopting, shard, replica)).await;
+    let adopted = context
+        .raft
+        .pool
+        .run_blocking(move || adopt_prefetched_snapshot(&adopting, shard, replica))
+        .await;
     if let Err(failure) = adopted.and_then(|adopted| Ok(adopted?)) {
         tracing::warn!(shard = shard.0, error = %failure, "failed to use the state that was fetched for a repair");
     }
@@ -52,8 +66,11 @@ pub(super) async fn fetch_shard_snapshot_if_needed(
         return;
     }
     let store = Arc::clone(&context.store);
-    let opened =
-        context.raft.pool.run_blocking(move || store.get_or_open_shard(shard, replica).map(|_| ())).await;
+    let opened = context
+        .raft
+        .pool
+        .run_blocking(move || store.get_or_open_shard(shard, replica).map(|_| ()))
+        .await;
     // Fetch a snapshot if the shard's data on disk belongs to an earlier replica, and also if it is
     // corrupt: a replica that has never run cannot have written it.
     if let Ok(Err(StorageError::Open { .. } | StorageError::Corrupt { .. })) = opened {
@@ -80,8 +97,14 @@ pub(super) async fn prefetch_snapshot_for_shard_repair(
 
     let mut reason = format!("no other replica of {name} is intact");
     for source in sources {
-        match catch_up::fetch_raft_snapshot_from_peer(context, Subject::Shard(shard), &name, &dir, source)
-            .await
+        match catch_up::fetch_raft_snapshot_from_peer(
+            context,
+            Subject::Shard(shard),
+            &name,
+            &dir,
+            source,
+        )
+        .await
         {
             Ok(_) => return Ok(()),
             Err(failure) => reason = format!("failed to fetch its replacement: {failure}"),
@@ -128,7 +151,15 @@ async fn fetch_replica_snapshot_with_retry(
 ) {
     while !membership.should_stop() && !membership.context.is_replica_removed(replica) {
         for node in sources() {
-            match fetch_replica_snapshot_from_node(&membership.context, subject, replica, name, node).await {
+            match fetch_replica_snapshot_from_node(
+                &membership.context,
+                subject,
+                replica,
+                name,
+                node,
+            )
+            .await
+            {
                 Ok(()) => return,
                 Err(error) => tracing::info!(%error, "a replica being rebuilt has no state yet"),
             }
@@ -144,7 +175,8 @@ async fn fetch_replica_snapshot_from_node(
     name: &str,
     from: NodeId,
 ) -> Result<(), ReplicationError> {
-    let group_error = |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(name, reason);
+    let group_error =
+        |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(name, reason);
     let fetched = catch_up::fetch_raft_snapshot_from_peer(
         context,
         subject,

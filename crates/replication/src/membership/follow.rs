@@ -1,4 +1,5 @@
-//! Follows the meta state: the members and their addresses, the shard map, and the replicas placed on this node.
+//! Follows the meta state: the members and their addresses, the shard map, and the replicas placed
+//! on this node.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,10 +24,17 @@ use crate::shard::{ShardState, catch_up};
 impl Membership {
     /// Applies a new cluster state: updates the peers and the shard map, and starts or removes
     /// local replicas.
-    pub(super) fn apply_cluster_state(self: &Arc<Self>, cluster: Cluster) -> Result<(), ReplicationError> {
-        if let MembershipState::Bootstrapping(agreement) = self.context.data_dir.identity().membership {
-            let Some(member) =
-                cluster.members.get(&self.context.node).filter(|_| cluster.id == agreement.cluster_id)
+    pub(super) fn apply_cluster_state(
+        self: &Arc<Self>,
+        cluster: Cluster,
+    ) -> Result<(), ReplicationError> {
+        if let MembershipState::Bootstrapping(agreement) =
+            self.context.data_dir.identity().membership
+        {
+            let Some(member) = cluster
+                .members
+                .get(&self.context.node)
+                .filter(|_| cluster.id == agreement.cluster_id)
             else {
                 return Err(ReplicationError::Meta(format!(
                     "this node agreed to bootstrap cluster {:016x} but was added to {:016x}",
@@ -36,16 +44,26 @@ impl Membership {
             let meta_replica = member.meta_replica;
             self.context
                 .data_dir
-                .set_membership_state(MembershipState::Member { cluster_id: cluster.id, meta_replica })?;
+                .set_membership_state(MembershipState::Member {
+                    cluster_id: cluster.id,
+                    meta_replica,
+                })?;
             self.state_changed.notify_waiters();
             tracing::info!(cluster = %cluster.name, members = cluster.members.len(), "cluster bootstrap completed");
         }
 
         self.context.set_cluster_id(cluster.id);
         let mut moved = self.moved_members.lock();
-        for (node, member) in cluster.members.iter().filter(|(node, _)| **node != self.context.node) {
+        for (node, member) in cluster
+            .members
+            .iter()
+            .filter(|(node, _)| **node != self.context.node)
+        {
             self.context.peers.set_peer_name(*node, &member.name);
-            if moved.get(node).is_some_and(|(recorded, _)| *recorded != member.address) {
+            if moved
+                .get(node)
+                .is_some_and(|(recorded, _)| *recorded != member.address)
+            {
                 moved.remove(node);
             }
             let address = moved.get(node).map_or(&member.address, |(_, new)| new);
@@ -121,7 +139,13 @@ impl Membership {
         }
         *self.context.membership_failure.lock() = Some(reason);
 
-        let groups: Vec<Arc<Group>> = self.context.groups.write().drain().map(|(_, group)| group).collect();
+        let groups: Vec<Arc<Group>> = self
+            .context
+            .groups
+            .write()
+            .drain()
+            .map(|(_, group)| group)
+            .collect();
         self.context
             .raft
             .data_runtime
@@ -132,25 +156,35 @@ impl Membership {
     /// Starts the replicas that the meta state places on this node and that are not running yet.
     pub(super) fn start_replicas(self: &Arc<Self>, cluster: &Arc<Cluster>) {
         for (shard, replica, placed) in cluster.replicas_on(self.context.node) {
-            if self.local.shards.read().contains_key(&shard) || self.leaving.lock().contains(&shard) {
+            if self.local.shards.read().contains_key(&shard) || self.leaving.lock().contains(&shard)
+            {
                 continue;
             }
 
             self.local.set_shard_state(shard, ShardState::Starting);
-            let founders = placed.is_initial.then(|| initial_raft_members(cluster, shard, replica.0));
+            let founders = placed
+                .is_initial
+                .then(|| initial_raft_members(cluster, shard, replica.0));
             let membership = Arc::clone(self);
             self.context.raft.data_runtime.spawn(async move {
                 fetch_state::fetch_shard_snapshot_if_needed(&membership, shard, replica).await;
-                while let Err(error) = start_shard(&membership.local, shard, replica, founders.clone()).await
+                while let Err(error) =
+                    start_shard(&membership.local, shard, replica, founders.clone()).await
                 {
                     if membership.should_stop() || membership.context.is_replica_removed(replica) {
                         return;
                     }
                     if !error.is_disk_full() {
                         tracing::error!(shard = shard.0, %error, "failed to start a shard");
-                        membership.local.set_shard_state(shard, ShardState::Failed(error.to_string()));
+                        membership
+                            .local
+                            .set_shard_state(shard, ShardState::Failed(error.to_string()));
                         if error.is_corruption() {
-                            membership.local.corrupt.record_corruption(replica.0, shard, &error.to_string());
+                            membership.local.corrupt.record_corruption(
+                                replica.0,
+                                shard,
+                                &error.to_string(),
+                            );
                         }
                         return;
                     }
@@ -164,11 +198,27 @@ impl Membership {
 /// Returns the initial voters of a shard's Raft group, and whether `replica`, one of them, starts
 /// the first election.
 fn initial_raft_members(cluster: &Cluster, shard: ShardId, replica: u64) -> InitialMembers {
-    let founders = cluster.replicas.get(&shard).into_iter().flatten().filter(|(_, placed)| placed.is_initial);
-    let voters = founders.map(|(id, placed)| (id.0, Peer { node: placed.node.0 })).collect();
+    let founders = cluster
+        .replicas
+        .get(&shard)
+        .into_iter()
+        .flatten()
+        .filter(|(_, placed)| placed.is_initial);
+    let voters = founders
+        .map(|(id, placed)| {
+            (
+                id.0,
+                Peer {
+                    node: placed.node.0,
+                },
+            )
+        })
+        .collect();
     InitialMembers {
         voters,
-        campaigns_first: cluster.initial_leader_replica(shard).is_some_and(|first| first.0 == replica),
+        campaigns_first: cluster
+            .initial_leader_replica(shard)
+            .is_some_and(|first| first.0 == replica),
     }
 }
 
@@ -184,16 +234,29 @@ pub(super) async fn start_meta_group(
 
     let context = Arc::clone(&membership.context);
     let finish = move || {
-        catch_up::finish_interrupted_snapshot_install(&context, storage::Subject::Meta, ReplicaId(replica))
+        catch_up::finish_interrupted_snapshot_install(
+            &context,
+            storage::Subject::Meta,
+            ReplicaId(replica),
+        )
     };
     let finished = membership.context.raft.pool.run_blocking(finish).await;
     finished.map_err(|error| ReplicationError::raft_group_error("meta group", error))??;
 
     let target = Target::Meta(Arc::clone(&membership.context.store));
-    let meta =
-        Group::start(&membership.context.raft, "meta group".into(), GroupId(replica), target, founders)
-            .await?;
-    membership.context.groups.write().insert(replica, Arc::clone(&meta));
+    let meta = Group::start(
+        &membership.context.raft,
+        "meta group".into(),
+        GroupId(replica),
+        target,
+        founders,
+    )
+    .await?;
+    membership
+        .context
+        .groups
+        .write()
+        .insert(replica, Arc::clone(&meta));
     membership.context.meta.store(Some(Arc::clone(&meta)));
 
     let task_membership = Arc::clone(membership);

@@ -19,8 +19,12 @@ use crate::shard::LocalShards;
 
 /// Returns the `Removed` response to send to `node` if it was removed from the cluster, otherwise
 /// `None`.
-pub(crate) fn response_if_node_was_removed(cluster: Option<&Cluster>, node: NodeId) -> Option<Response> {
-    let (cluster, name) = cluster.and_then(|cluster| Some((cluster, cluster.removed.get(&node)?)))?;
+pub(crate) fn response_if_node_was_removed(
+    cluster: Option<&Cluster>,
+    node: NodeId,
+) -> Option<Response> {
+    let (cluster, name) =
+        cluster.and_then(|cluster| Some((cluster, cluster.removed.get(&node)?)))?;
     Some(Response::Removed(format!(
         "this node, {name} ({node}), was permanently removed from cluster {:?} or replaced; to use it again, start it with an \
          empty data directory",
@@ -33,8 +37,13 @@ pub(crate) fn response_if_node_was_removed(cluster: Option<&Cluster>, node: Node
 fn stateless_node_removal_reason(membership: &Membership, hello: &Hello) -> Option<String> {
     let cluster = membership.context.cluster.load();
     let cluster = cluster.as_ref().filter(|cluster| {
-        let claims_membership = hello.phase == Phase::Member { cluster_id: cluster.id };
-        claims_membership && !hello.from.is_storage_node() && !cluster.members.contains_key(&hello.from.node)
+        let claims_membership = hello.phase
+            == Phase::Member {
+                cluster_id: cluster.id,
+            };
+        claims_membership
+            && !hello.from.is_storage_node()
+            && !cluster.members.contains_key(&hello.from.node)
     })?;
     membership.context.meta.load().as_ref()?.leader_term()?;
     let name = &hello.from.name;
@@ -45,7 +54,11 @@ fn stateless_node_removal_reason(membership: &Membership, hello: &Hello) -> Opti
     ))
 }
 
-pub(crate) fn respond_to_peer_hello(membership: &Membership, from: &PeerIdentity, hello: &Hello) -> Response {
+pub(crate) fn respond_to_peer_hello(
+    membership: &Membership,
+    from: &PeerIdentity,
+    hello: &Hello,
+) -> Response {
     if hello.from.node != from.node || !hello.from.has_valid_fields() {
         return Response::Rejected(
             "hello message with another node's name or with control characters".to_owned(),
@@ -61,7 +74,9 @@ pub(crate) fn respond_to_peer_hello(membership: &Membership, from: &PeerIdentity
     }
 
     let mut known = membership.known_addresses.lock();
-    if known.len() < MAX_KNOWN_ADDRESSES && hello.from.address != membership.context.local_node.address {
+    if known.len() < MAX_KNOWN_ADDRESSES
+        && hello.from.address != membership.context.local_node.address
+    {
         known.insert(hello.from.address.clone());
     }
     drop(known);
@@ -93,16 +108,24 @@ pub(crate) async fn respond_to_bootstrap_proposal(
     };
 
     if from.node != proposed.initiator {
-        return Ok(Response::Rejected("only the bootstrapping node may request this".to_owned()));
+        return Ok(Response::Rejected(
+            "only the bootstrapping node may request this".to_owned(),
+        ));
     }
-    if let Err(reason) =
-        check_bootstrap_agreement(context.node, context.config.bootstrap_expect, agreed, is_member, &proposed)
-    {
+    if let Err(reason) = check_bootstrap_agreement(
+        context.node,
+        context.config.bootstrap_expect,
+        agreed,
+        is_member,
+        &proposed,
+    ) {
         return Ok(Response::Rejected(reason));
     }
 
     if agreed.is_none() {
-        membership.set_membership_state(MembershipState::Bootstrapping(proposed)).await?;
+        membership
+            .set_membership_state(MembershipState::Bootstrapping(proposed))
+            .await?;
     }
     Ok(Response::Done)
 }
@@ -137,12 +160,17 @@ pub(crate) async fn handle_cluster_join_request(
 
     let deadline = tokio::time::Instant::now() + COMMIT_RPC_TIMEOUT / 2;
     while tokio::time::Instant::now() < deadline {
-        let Some(cluster) = context.cluster.load_full() else { break };
+        let Some(cluster) = context.cluster.load_full() else {
+            break;
+        };
         if let Some(removed) = response_if_node_was_removed(Some(&cluster), candidate.node) {
             return Ok(removed);
         }
 
-        let same_name = cluster.members.iter().find(|(_, member)| member.name == candidate.name);
+        let same_name = cluster
+            .members
+            .iter()
+            .find(|(_, member)| member.name == candidate.name);
         let command = match (cluster.members.get(&candidate.node), same_name) {
             // The node has already joined since its last start, through this member or another. It
             // has not voted or acknowledged Raft entries yet, so it is safe to send it the same
@@ -150,7 +178,11 @@ pub(crate) async fn handle_cluster_join_request(
             (Some(member), _) if member.facts.incarnation == facts.incarnation => {
                 let meta_replica = member.meta_replica;
                 let members = cluster.members.clone();
-                return Ok(Response::Joined { cluster_id: cluster.id, meta_replica, members });
+                return Ok(Response::Joined {
+                    cluster_id: cluster.id,
+                    meta_replica,
+                    members,
+                });
             }
             (Some(_), _) => match context
                 .send_request_to_address(&candidate.address, &Request::Incarnation, RPC_TIMEOUT)
@@ -159,25 +191,31 @@ pub(crate) async fn handle_cluster_join_request(
                 // The join request is from an earlier incarnation of the node; the current one may
                 // be a member by now.
                 Ok(Response::Incarnation(incarnation)) if incarnation != facts.incarnation => {
-                    return Ok(Response::Rejected("the requesting node has restarted since".to_owned()));
+                    return Ok(Response::Rejected(
+                        "the requesting node has restarted since".to_owned(),
+                    ));
                 }
                 // A known member asks to join again, so its data directory is a copy from before it
                 // joined. The copy lacks its later Raft votes and acknowledged entries, so the node
                 // gets new replicas.
-                Ok(_) => meta::reassign_replicas_to_node(&cluster, candidate.node, candidate, facts),
+                Ok(_) => {
+                    meta::reassign_replicas_to_node(&cluster, candidate.node, candidate, facts)
+                }
                 Err(_) => None,
             },
             (None, Some((lost, _))) => {
-                let allowed = if candidate.is_storage_node() || !cluster.members[lost].is_storage_node() {
-                    check_node_replacement_allowed(local, &cluster, *lost, replaces).await
-                } else {
-                    Err(duplicate_node_name_message(&cluster.members[lost], ""))
-                };
+                let allowed =
+                    if candidate.is_storage_node() || !cluster.members[lost].is_storage_node() {
+                        check_node_replacement_allowed(local, &cluster, *lost, replaces).await
+                    } else {
+                        Err(duplicate_node_name_message(&cluster.members[lost], ""))
+                    };
                 if let Err(reason) = allowed {
                     return Ok(Response::Rejected(reason));
                 }
                 if let Err(reason) =
-                    node_replacement::require_shard_quorums_without_node(local, &cluster, *lost).await
+                    node_replacement::require_shard_quorums_without_node(local, &cluster, *lost)
+                        .await
                 {
                     return Ok(Response::Rejected(reason));
                 }
@@ -204,11 +242,17 @@ pub(crate) async fn handle_cluster_join_request(
         tokio::time::sleep(CHECK_INTERVAL / 6).await;
     }
 
-    Err(Failure::unavailable("the meta group failed to admit the node", RETRY_AFTER))
+    Err(Failure::unavailable(
+        "the meta group failed to admit the node",
+        RETRY_AFTER,
+    ))
 }
 
 fn duplicate_node_name_message(member: &Member, hint: &str) -> String {
-    format!("a node named {:?} already exists at {} (--node.name){hint}", member.name, member.address)
+    format!(
+        "a node named {:?} already exists at {} (--node.name){hint}",
+        member.name, member.address
+    )
 }
 
 /// Checks whether another node may replace the member `lost`; the error is the reason for the
@@ -219,7 +263,9 @@ async fn check_node_replacement_allowed(
     lost: NodeId,
     is_requested: bool,
 ) -> Result<(), String> {
-    let Some(member) = cluster.members.get(&lost) else { return Err(format!("there is no node {lost}")) };
+    let Some(member) = cluster.members.get(&lost) else {
+        return Err(format!("there is no node {lost}"));
+    };
     let name = &member.name;
     let address = &member.address;
 
@@ -238,8 +284,11 @@ async fn check_node_replacement_allowed(
         ));
     }
 
-    let sole_replicas: Vec<String> =
-        cluster.shards_stored_only_on(lost).iter().map(ToString::to_string).collect();
+    let sole_replicas: Vec<String> = cluster
+        .shards_stored_only_on(lost)
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     if !sole_replicas.is_empty() {
         return Err(format!(
             "node {name:?} has the only replica of shards {}: restore its data directory or a snapshot",
@@ -265,7 +314,9 @@ pub(crate) async fn assign_new_replicas_to_member(
 
     let deadline = tokio::time::Instant::now() + COMMIT_RPC_TIMEOUT / 2;
     while tokio::time::Instant::now() < deadline {
-        let Some(cluster) = context.cluster.load_full() else { break };
+        let Some(cluster) = context.cluster.load_full() else {
+            break;
+        };
         if let Some(removed) = response_if_node_was_removed(Some(&cluster), from.node) {
             return Ok(removed);
         }
@@ -282,11 +333,13 @@ pub(crate) async fn assign_new_replicas_to_member(
             Some(member) if member.meta_replica == meta_replica => {
                 if is_corrupt
                     && let Some(reason) =
-                        repair::reason_node_cannot_leave_its_raft_groups(local, &cluster, from.node).await
+                        repair::reason_node_cannot_leave_its_raft_groups(local, &cluster, from.node)
+                            .await
                 {
                     return Ok(Response::Rejected(reason));
                 }
-                if let Some(command) = meta::reassign_replicas_to_node(&cluster, from.node, candidate, facts)
+                if let Some(command) =
+                    meta::reassign_replicas_to_node(&cluster, from.node, candidate, facts)
                     && context.commit_meta_command(&command).await?
                 {
                     tracing::warn!(name = %candidate.name, "a node has lost data or has stale data; rebuilding its replicas with new IDs");
@@ -299,19 +352,31 @@ pub(crate) async fn assign_new_replicas_to_member(
         tokio::time::sleep(CHECK_INTERVAL / 6).await;
     }
 
-    Err(Failure::unavailable("the meta group failed to assign new replicas to the node", RETRY_AFTER))
+    Err(Failure::unavailable(
+        "the meta group failed to assign new replicas to the node",
+        RETRY_AFTER,
+    ))
 }
 
 /// Marks a node as lost at an operator's request, so that another node may replace it.
-pub(crate) async fn mark_node_for_replacement(local: &Arc<LocalShards>, node: &str) -> Result<(), Failure> {
+pub(crate) async fn mark_node_for_replacement(
+    local: &Arc<LocalShards>,
+    node: &str,
+) -> Result<(), Failure> {
     loop {
         let cluster = local.context.cluster_state()?;
         let lost = cluster.resolve_member(node)?;
-        check_node_replacement_allowed(local, &cluster, lost, true).await.map_err(Failure::invalid)?;
+        check_node_replacement_allowed(local, &cluster, lost, true)
+            .await
+            .map_err(Failure::invalid)?;
         node_replacement::require_shard_quorums_without_node(local, &cluster, lost)
             .await
             .map_err(|reason| Failure::unavailable(reason, RETRY_AFTER))?;
-        if local.context.commit_meta_command(&meta::mark_node_lost(lost, &cluster.members[&lost])).await? {
+        if local
+            .context
+            .commit_meta_command(&meta::mark_node_lost(lost, &cluster.members[&lost]))
+            .await?
+        {
             return Ok(());
         }
         // The member record was changed concurrently. Retry once the local cluster state has caught

@@ -45,16 +45,21 @@ impl Membership {
     pub(super) fn build_membership_hello(&self) -> Hello {
         let phase = match self.context.data_dir.identity().membership {
             MembershipState::Empty => Phase::Empty,
-            MembershipState::Bootstrapping(agreement) => {
-                Phase::Bootstrapping { cluster_id: agreement.cluster_id }
-            }
+            MembershipState::Bootstrapping(agreement) => Phase::Bootstrapping {
+                cluster_id: agreement.cluster_id,
+            },
             MembershipState::Member { cluster_id, .. } => Phase::Member { cluster_id },
         };
 
         let bootstrap = self.bootstrap.lock();
         let mut addresses = bootstrap.peer_addresses();
         for node in self.context.peers.peer_ids() {
-            addresses.extend(self.context.peers.peer_address(node).map(|address| address.to_string()));
+            addresses.extend(
+                self.context
+                    .peers
+                    .peer_address(node)
+                    .map(|address| address.to_string()),
+            );
         }
 
         Hello {
@@ -74,14 +79,20 @@ impl Membership {
         addresses.extend(self.known_addresses.lock().iter().cloned());
         addresses.extend(self.bootstrap.lock().peer_addresses());
         for node in self.context.peers.peer_ids() {
-            addresses.extend(self.context.peers.peer_address(node).map(|address| address.to_string()));
+            addresses.extend(
+                self.context
+                    .peers
+                    .peer_address(node)
+                    .map(|address| address.to_string()),
+            );
         }
         addresses.remove(&self.context.local_node.address);
 
         let hello = Request::Hello(self.build_membership_hello());
-        let requests = addresses
-            .iter()
-            .map(|address| self.context.send_request_to_address(address, &hello, RPC_TIMEOUT));
+        let requests = addresses.iter().map(|address| {
+            self.context
+                .send_request_to_address(address, &hello, RPC_TIMEOUT)
+        });
         let mut rejections = Vec::new();
         let mut errors = Vec::new();
         for (address, response) in addresses.iter().zip(join_all(requests).await) {
@@ -89,7 +100,9 @@ impl Membership {
                 Ok(Response::Hello(hello)) => self.handle_hello_response(hello, address),
                 Ok(Response::Rejected(reason)) => rejections.push(reason),
                 Ok(Response::Removed(reason)) => self.handle_removal_report(reason),
-                Ok(other) => tracing::warn!(%address, ?other, "unexpected response to a hello message"),
+                Ok(other) => {
+                    tracing::warn!(%address, ?other, "unexpected response to a hello message")
+                }
                 Err(error @ PeerError::Rejected { .. }) => errors.insert(0, error.to_string()),
                 Err(error) => errors.push(error.to_string()),
             }
@@ -124,7 +137,9 @@ impl Membership {
 
         self.record_peer_address(&hello);
         tracing::trace!(%address, name = %hello.from.name, "discovered a node");
-        self.bootstrap.lock().record_peer_hello_response(hello, self.context.clock.monotonic_time());
+        self.bootstrap
+            .lock()
+            .record_peer_hello_response(hello, self.context.clock.monotonic_time());
     }
 
     /// Records the address that a member announces. It applies immediately, because the meta group
@@ -139,20 +154,37 @@ impl Membership {
         let Some(cluster) = self.context.cluster.load_full() else {
             // This node joined the cluster but stopped before it received the cluster state, so it
             // knows no peers. Remember the sender as a peer from which it can fetch that state.
-            if let MembershipState::Member { cluster_id, .. } = self.context.data_dir.identity().membership
+            if let MembershipState::Member { cluster_id, .. } =
+                self.context.data_dir.identity().membership
                 && hello.phase == (Phase::Member { cluster_id })
             {
-                self.context.peers.set_peer_name(hello.from.node, &hello.from.name);
-                self.context.peers.set_peer_address(hello.from.node, &hello.from.address);
+                self.context
+                    .peers
+                    .set_peer_name(hello.from.node, &hello.from.name);
+                self.context
+                    .peers
+                    .set_peer_address(hello.from.node, &hello.from.address);
             }
             return;
         };
 
-        let is_same_cluster = hello.phase == Phase::Member { cluster_id: cluster.id };
-        if let Some(member) = cluster.members.get(&hello.from.node).filter(|_| is_same_cluster) {
+        let is_same_cluster = hello.phase
+            == Phase::Member {
+                cluster_id: cluster.id,
+            };
+        if let Some(member) = cluster
+            .members
+            .get(&hello.from.node)
+            .filter(|_| is_same_cluster)
+        {
             let mut moved = self.moved_members.lock();
-            moved.insert(hello.from.node, (member.address.clone(), hello.from.address.clone()));
-            self.context.peers.set_peer_address(hello.from.node, &hello.from.address);
+            moved.insert(
+                hello.from.node,
+                (member.address.clone(), hello.from.address.clone()),
+            );
+            self.context
+                .peers
+                .set_peer_address(hello.from.node, &hello.from.address);
         }
     }
 }

@@ -6,13 +6,15 @@
 //!   └───── sees a member, is admitted ────────────────────────────────────────────────────────────────► member
 //! ```
 //!
-//! An agreement is persisted before it is reported. Only the node that requested it may abandon it, and only before it has
-//! bootstrapped; nodes that agreed check with that node whether it still holds. A member follows the meta state: the other
-//! members and their addresses, the shard map, and its own replicas. The decisions are in `bootstrap_state`.
+//! An agreement is persisted before it is reported. Only the node that requested it may abandon it,
+//! and only before it has bootstrapped; nodes that agreed check with that node whether it still
+//! holds. A member follows the meta state: the other members and their addresses, the shard map,
+//! and its own replicas. The decisions are in `bootstrap_state`.
 //!
-//! Submodules: `bootstrap` (a node without a cluster), `hello` (addresses), `handlers` (requests of joining nodes),
-//! `stale_dir` (whether the data directory is current), `repair` (corrupt replicas), `follow` (the meta state), `replica_removal`
-//! (replicas that left this node), `node_replacement` (its preconditions), `operator_notes` (notes for operators).
+//! Submodules: `bootstrap` (a node without a cluster), `hello` (addresses), `handlers` (requests of
+//! joining nodes), `stale_dir` (whether the data directory is current), `repair` (corrupt
+//! replicas), `follow` (the meta state), `replica_removal` (replicas that left this node),
+//! `node_replacement` (its preconditions), `operator_notes` (notes for operators).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -104,8 +106,11 @@ impl Membership {
     pub(crate) fn new(local: &Arc<LocalShards>, start_tasks: StartTasks) -> Arc<Self> {
         let context = Arc::clone(&local.context);
         let config = &context.config;
-        let bootstrap =
-            BootstrapState::new(context.local_node.clone(), config.bootstrap_expect, !config.join.is_empty());
+        let bootstrap = BootstrapState::new(
+            context.local_node.clone(),
+            config.bootstrap_expect,
+            !config.join.is_empty(),
+        );
         Arc::new(Self {
             context,
             local: Arc::clone(local),
@@ -141,7 +146,10 @@ impl Membership {
     /// Returns why this node was removed from its cluster, if it was.
     pub(crate) fn removal_reason(&self) -> Option<String> {
         let failure = || self.context.membership_failure.lock().clone();
-        self.is_removed.load(Ordering::Relaxed).then(failure).flatten()
+        self.is_removed
+            .load(Ordering::Relaxed)
+            .then(failure)
+            .flatten()
     }
 
     /// Wakes the task that publishes this node's member record.
@@ -163,7 +171,10 @@ impl Membership {
         }
     }
 
-    pub(super) async fn set_membership_state(&self, state: MembershipState) -> Result<(), ReplicationError> {
+    pub(super) async fn set_membership_state(
+        &self,
+        state: MembershipState,
+    ) -> Result<(), ReplicationError> {
         self.context.data_dir.set_membership_state(state)?;
         self.state_changed.notify_waiters();
         Ok(())
@@ -173,17 +184,24 @@ impl Membership {
 /// Starts the task that bootstraps or joins the cluster and then follows its state.
 pub(crate) fn start_membership_task(membership: &Arc<Membership>) {
     let membership = Arc::clone(membership);
-    membership.context.raft.data_runtime.clone().spawn(async move {
-        if let Err(error) = run_membership_state_machine(&membership).await {
-            tracing::error!(%error, "this node cannot join a cluster");
-            repair::restart_if_database_is_corrupt(&membership.context, &error);
-            *membership.context.membership_failure.lock() = Some(error.to_string());
-            membership.local.notify_group_state_change();
-        }
-    });
+    membership
+        .context
+        .raft
+        .data_runtime
+        .clone()
+        .spawn(async move {
+            if let Err(error) = run_membership_state_machine(&membership).await {
+                tracing::error!(%error, "this node cannot join a cluster");
+                repair::restart_if_database_is_corrupt(&membership.context, &error);
+                *membership.context.membership_failure.lock() = Some(error.to_string());
+                membership.local.notify_group_state_change();
+            }
+        });
 }
 
-async fn run_membership_state_machine(membership: &Arc<Membership>) -> Result<(), ReplicationError> {
+async fn run_membership_state_machine(
+    membership: &Arc<Membership>,
+) -> Result<(), ReplicationError> {
     let context = &membership.context;
     // An empty data directory cannot be an outdated copy and needs no such check: this process
     // creates all its state.
@@ -196,8 +214,10 @@ async fn run_membership_state_machine(membership: &Arc<Membership>) -> Result<()
                 // Check that the data directory is not an outdated copy from the time of the
                 // bootstrap, because the other founding nodes may have created the cluster long
                 // ago.
-                let meta_replica =
-                    agreement.founders.get(&context.node).map_or(0, |member| member.meta_replica);
+                let meta_replica = agreement
+                    .founders
+                    .get(&context.node)
+                    .map_or(0, |member| member.meta_replica);
                 stale_dir::verify_data_dir(membership, meta_replica, agreement.founders).await?;
                 is_latest = true;
             }
@@ -207,22 +227,38 @@ async fn run_membership_state_machine(membership: &Arc<Membership>) -> Result<()
             MembershipState::Bootstrapping(agreement) => {
                 bootstrap::wait_for_bootstrap(membership, &agreement).await?
             }
-            MembershipState::Member { cluster_id, meta_replica } if !is_latest => {
+            MembershipState::Member {
+                cluster_id,
+                meta_replica,
+            } if !is_latest => {
                 context.set_cluster_id(cluster_id);
                 match repair::detect_node_corruption(context, meta_replica)? {
                     Some(reason) => {
-                        repair::request_replacements_for_corrupt_replicas(membership, meta_replica, reason)
+                        repair::request_replacements_for_corrupt_replicas(
+                            membership,
+                            meta_replica,
+                            reason,
+                        )
+                        .await?
+                    }
+                    None => {
+                        stale_dir::verify_data_dir(membership, meta_replica, BTreeMap::new())
                             .await?
                     }
-                    None => stale_dir::verify_data_dir(membership, meta_replica, BTreeMap::new()).await?,
                 }
                 is_latest = true;
             }
-            MembershipState::Member { cluster_id, meta_replica } => {
+            MembershipState::Member {
+                cluster_id,
+                meta_replica,
+            } => {
                 context.set_cluster_id(cluster_id);
-                fetch_state::fetch_meta_snapshot_if_needed(membership, ReplicaId(meta_replica)).await;
+                fetch_state::fetch_meta_snapshot_if_needed(membership, ReplicaId(meta_replica))
+                    .await;
                 match start_meta_group(membership, meta_replica, None).await {
-                    Err(error) if error.is_disk_full() => wait_for_disk_space(meta_replica, &error).await,
+                    Err(error) if error.is_disk_full() => {
+                        wait_for_disk_space(meta_replica, &error).await
+                    }
                     started => {
                         started?;
                         break;
@@ -254,7 +290,10 @@ async fn run_member_record_update_loop(membership: &Arc<Membership>) {
             let history = context.data_dir.logical_age_and_was_copied();
             if let Err(error) = context
                 .data_dir
-                .set_logical_age_and_was_copied(DataDirHistory { age: history.age + 1, ..history })
+                .set_logical_age_and_was_copied(DataDirHistory {
+                    age: history.age + 1,
+                    ..history
+                })
             {
                 tracing::warn!(%error, "failed to record the age of the data directory");
             }
@@ -267,7 +306,11 @@ async fn run_member_record_update_loop(membership: &Arc<Membership>) {
 
         let cluster = context.cluster.load_full();
         let command = cluster.as_ref().and_then(|cluster| {
-            meta::update_member(cluster, &context.local_node_join_info(), context.local_node_runtime_info())
+            meta::update_member(
+                cluster,
+                &context.local_node_join_info(),
+                context.local_node_runtime_info(),
+            )
         });
         let is_ready = membership.local.startup_progress().is_ready();
         if is_ready && let Some(cluster) = &cluster {
@@ -291,7 +334,11 @@ async fn run_member_record_update_loop(membership: &Arc<Membership>) {
             tracing::info!(error = %failure, "this node's member record is not updated yet");
         }
 
-        let delay = if is_behind { CHECK_INTERVAL * 3 } else { CHECK_INTERVAL * 30 };
+        let delay = if is_behind {
+            CHECK_INTERVAL * 3
+        } else {
+            CHECK_INTERVAL * 30
+        };
         let _ = tokio::time::timeout(delay, woken).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Rejects the replacement of a node if it would cost data. A replacement is final: the old node can never return.
+//! Rejects the replacement of a node if it would cost data. A replacement is final: the old node
+//! can never return.
 
 use std::sync::Arc;
 
@@ -22,16 +23,26 @@ pub(super) async fn require_shard_quorums_without_node(
     cluster: &Cluster,
     lost: NodeId,
 ) -> Result<(), String> {
-    let probes = cluster.replicas_on(lost).into_iter().map(|(shard, ..)| async move {
-        // Retry until the timeout, because an election can make a quorum probe fail immediately.
-        let confirmation = async {
-            while local.request_raft_read_index(shard).await.is_err() {
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-        };
-        tokio::time::timeout(COMMIT_RPC_TIMEOUT / 2, confirmation).await.is_err().then_some(shard)
-    });
-    let unavailable: Vec<_> = join_all(probes.collect::<Vec<_>>()).await.into_iter().flatten().collect();
+    let probes = cluster
+        .replicas_on(lost)
+        .into_iter()
+        .map(|(shard, ..)| async move {
+            // Retry until the timeout, because an election can make a quorum probe fail immediately.
+            let confirmation = async {
+                while local.request_raft_read_index(shard).await.is_err() {
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                }
+            };
+            tokio::time::timeout(COMMIT_RPC_TIMEOUT / 2, confirmation)
+                .await
+                .is_err()
+                .then_some(shard)
+        });
+    let unavailable: Vec<_> = join_all(probes.collect::<Vec<_>>())
+        .await
+        .into_iter()
+        .flatten()
+        .collect();
     if unavailable.is_empty() {
         return Ok(());
     }
@@ -58,31 +69,45 @@ pub(super) async fn require_disk_space_on_replacement_node(
         return Ok(());
     }
 
-    let disk = match context.send_request_to_address(&candidate.address, &Request::Status, RPC_TIMEOUT).await
+    let disk = match context
+        .send_request_to_address(&candidate.address, &Request::Status, RPC_TIMEOUT)
+        .await
     {
         Ok(Response::Status(bytes)) => NodeStatus::decode(&bytes).and_then(|status| status.disk),
         Ok(_) => None,
-        Err(error) => return Err(format!("failed to get the disk space of the new node: {error}")),
+        Err(error) => {
+            return Err(format!(
+                "failed to get the disk space of the new node: {error}"
+            ));
+        }
     };
     let disk = disk.ok_or("the new node does not report its disk space: upgrade it")?;
 
     let (layout, loads) = placement::collect_replica_layout(local, cluster).await;
     let mut needed = 0;
     for (shard, ..) in &replicas {
-        needed += loads.get(shard).ok_or_else(|| format!("the size of shard {shard} is not known yet"))?.0;
+        needed += loads
+            .get(shard)
+            .ok_or_else(|| format!("the size of shard {shard} is not known yet"))?
+            .0;
     }
 
     let others = layout.space.unwrap_or_default();
     let limit = placement::retention_size_limit_bytes(context, cluster, disk)
         .map(|limit| others.size_limit_for_replacement_node(limit));
-    let space = NodeSpace { capacity: disk.free, limit, ..NodeSpace::default() };
+    let space = NodeSpace {
+        capacity: disk.free,
+        limit,
+        ..NodeSpace::default()
+    };
     if space.has_space_for(needed) {
         return Ok(());
     }
 
-    local
-        .rejected_replacement
-        .record_rejected_node_replacement(context, replicas.iter().map(|(shard, ..)| *shard).collect());
+    local.rejected_replacement.record_rejected_node_replacement(
+        context,
+        replicas.iter().map(|(shard, ..)| *shard).collect(),
+    );
     Err(format!(
         "the replacement of node {:?} is waiting for space: its replicas need about {}, and do not fit on the new disk or \
          within retention-size; enlarge the disk or raise retention-size",

@@ -20,7 +20,10 @@ const EXPIRY_LOG_INTERVAL: Duration = Duration::from_secs(86_400);
 /// Describes the expiry of a certificate as seen at `now_s`. Both times are in seconds since the
 /// Unix epoch.
 fn describe_certificate_expiry(until_s: i64, now_s: i64) -> String {
-    let day: String = format_rfc3339(until_s.saturating_mul(1000)).chars().take(10).collect();
+    let day: String = format_rfc3339(until_s.saturating_mul(1000))
+        .chars()
+        .take(10)
+        .collect();
     match until_s - now_s {
         left if left < 0 => format!("expired on {day}: other nodes reject it"),
         left @ 172_800.. => format!("expires on {day}, in {} days", left / 86_400),
@@ -33,14 +36,27 @@ fn describe_certificate_expiry(until_s: i64, now_s: i64) -> String {
 /// may be empty.
 pub(crate) fn collect_cluster_status_messages(membership: &Membership) -> Vec<String> {
     let context = &membership.context;
-    let mut notes: Vec<String> = context.membership_failure.lock().clone().into_iter().collect();
+    let mut notes: Vec<String> = context
+        .membership_failure
+        .lock()
+        .clone()
+        .into_iter()
+        .collect();
     if let Some(reason) = &*membership.rebuild_reason.lock() {
-        notes.push(format!("{reason}; its replicas are being rebuilt from other nodes"));
+        notes.push(format!(
+            "{reason}; its replicas are being rebuilt from other nodes"
+        ));
     }
     notes.extend(membership.local.corrupt.corruption_status_messages());
 
-    let Some(cluster) = context.cluster.load_full() else { return notes };
-    for member in cluster.lost.iter().filter_map(|node| cluster.members.get(node)) {
+    let Some(cluster) = context.cluster.load_full() else {
+        return notes;
+    };
+    for member in cluster
+        .lost
+        .iter()
+        .filter_map(|node| cluster.members.get(node))
+    {
         notes.push(format!(
             "node {0} is considered lost: its replicas are rebuilt if there are enough other nodes, and a node that joins with \
              an empty data directory and --node.name={0} replaces it",
@@ -56,13 +72,24 @@ pub(crate) fn collect_cluster_status_messages(membership: &Membership) -> Vec<St
             )
         }));
     }
-    notes.extend(placement_report::replica_placement_warnings(&membership.local, &cluster));
+    notes.extend(placement_report::replica_placement_warnings(
+        &membership.local,
+        &cluster,
+    ));
 
     let factor = cluster.settings.replication_factor();
     let nodes = cluster.nodes_eligible_for_replicas().len();
-    let possible = context.config.replication_factor.filter(|flag| (3..=nodes).contains(flag)).unwrap_or(3);
+    let possible = context
+        .config
+        .replication_factor
+        .filter(|flag| (3..=nodes).contains(flag))
+        .unwrap_or(3);
     if factor < possible && possible <= nodes {
-        let risk = if factor == 1 { ", so the loss of any node loses data" } else { "" };
+        let risk = if factor == 1 {
+            ", so the loss of any node loses data"
+        } else {
+            ""
+        };
         notes.push(format!(
             "the replication factor is {factor}{risk}; {nodes} storage nodes allow {possible}: isobar cluster settings \
              replication-factor={possible}"
@@ -77,7 +104,11 @@ pub(crate) fn collect_cluster_status_messages(membership: &Membership) -> Vec<St
         ));
     }
 
-    for (a, b) in membership.local.connectivity.persistently_disconnected_node_pairs(BROKEN_LINK_CHECKS) {
+    for (a, b) in membership
+        .local
+        .connectivity
+        .persistently_disconnected_node_pairs(BROKEN_LINK_CHECKS)
+    {
         notes.push(format!(
             "nodes {} and {} cannot reach each other, or cannot open new connections: check the network and the certificates \
              between them",
@@ -94,7 +125,10 @@ pub(crate) fn collect_cluster_status_messages(membership: &Membership) -> Vec<St
         .filter(|(s, _)| *s != 0)
         .collect();
     certificates.sort_unstable();
-    let expiring_soon = certificates.iter().take_while(|(until, _)| until - now_s < EXPIRY_WARNING_S).count();
+    let expiring_soon = certificates
+        .iter()
+        .take_while(|(until, _)| until - now_s < EXPIRY_WARNING_S)
+        .count();
 
     // Report all certificates that expire soon, or else the first to expire.
     for (until, name) in certificates.iter().take(expiring_soon.max(1)) {
@@ -142,10 +176,17 @@ mod tests {
             describe_certificate_expiry(1_700_000_000, 1_700_000_000 - 86_400 * 12 - 5),
             "expires on 2023-11-14, in 12 days"
         );
-        assert!(describe_certificate_expiry(1_700_000_000, 1_700_000_000 - 100_000).ends_with("in 27 hours"));
-        assert!(describe_certificate_expiry(1_700_000_000, 1_700_000_000 - 599).ends_with("in 9 minutes"));
         assert!(
-            describe_certificate_expiry(1_700_000_000, 1_700_000_001).starts_with("expired on 2023-11-14")
+            describe_certificate_expiry(1_700_000_000, 1_700_000_000 - 100_000)
+                .ends_with("in 27 hours")
+        );
+        assert!(
+            describe_certificate_expiry(1_700_000_000, 1_700_000_000 - 599)
+                .ends_with("in 9 minutes")
+        );
+        assert!(
+            describe_certificate_expiry(1_700_000_000, 1_700_000_001)
+                .starts_with("expired on 2023-11-14")
         );
     }
 }

@@ -1,9 +1,10 @@
 //! Closes replicas that have left this node and deletes their data.
 //!
-//! A replica's record is removed from the meta state only after its group has dropped it, and ids are never reused, so
-//! removal is final. The check runs on every state change, which also recovers from a crash at any step. The removal is
-//! persisted on this node before any data is deleted: otherwise a start from an older state would mistake the empty replica
-//! for a new one and let it vote.
+//! A replica's record is removed from the meta state only after its group has dropped it, and ids
+//! are never reused, so removal is final. The check runs on every state change, which also recovers
+//! from a crash at any step. The removal is persisted on this node before any data is deleted:
+//! otherwise a start from an older state would mistake the empty replica for a new one and let it
+//! vote.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,9 @@ use crate::shard::state_comparison;
 /// task per shard.
 pub(super) fn delete_replicas_moved_off_this_node(membership: &Arc<Membership>) {
     let context = &membership.context;
-    let Some(cluster) = context.cluster.load_full() else { return };
+    let Some(cluster) = context.cluster.load_full() else {
+        return;
+    };
     let local_replicas = cluster.replicas_on(context.node);
     let elsewhere = cluster
         .map
@@ -29,11 +32,18 @@ pub(super) fn delete_replicas_moved_off_this_node(membership: &Arc<Membership>) 
     // Consider stored data only of shards that are no longer placed on this node, because a new
     // replica of the same shard takes over the data of the removed one (see `fetch_state`). A
     // removed replica that is still open is always deleted.
-    let stored = elsewhere.filter_map(|shard| Some((shard, context.store.local_replica_id(shard).ok()??)));
-    let candidates: BTreeMap<ShardId, ReplicaId> =
-        context.store.list_open_replicas().into_iter().chain(stored).collect();
+    let stored =
+        elsewhere.filter_map(|shard| Some((shard, context.store.local_replica_id(shard).ok()??)));
+    let candidates: BTreeMap<ShardId, ReplicaId> = context
+        .store
+        .list_open_replicas()
+        .into_iter()
+        .chain(stored)
+        .collect();
 
-    for (shard, replica) in candidates.into_iter().filter(|(_, replica)| cluster.is_replica_removed(*replica))
+    for (shard, replica) in candidates
+        .into_iter()
+        .filter(|(_, replica)| cluster.is_replica_removed(*replica))
     {
         if !membership.leaving.lock().insert(shard) {
             continue;
@@ -54,7 +64,11 @@ pub(super) fn delete_replicas_moved_off_this_node(membership: &Arc<Membership>) 
 
     // Drop the shards that no longer have a local replica, so that requests for them are forwarded
     // to other nodes.
-    membership.local.shards.write().retain(|shard, _| local_replicas.iter().any(|(id, ..)| id == shard));
+    membership
+        .local
+        .shards
+        .write()
+        .retain(|shard, _| local_replicas.iter().any(|(id, ..)| id == shard));
 }
 
 async fn close_and_delete_replica(
@@ -92,10 +106,16 @@ async fn close_and_delete_replica(
     // the new one starts from the shard data that was fetched into it.
     let has_successor = context.replica_nodes(shard).contains(&context.node);
     let repair_dir = (!has_successor).then(|| context.data_dir.shard_repair_dir(shard));
-    for dir in repair_dir.into_iter().chain([context.data_dir.incoming_snapshot_dir(replica.0)]) {
+    for dir in repair_dir
+        .into_iter()
+        .chain([context.data_dir.incoming_snapshot_dir(replica.0)])
+    {
         match std::fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(Failure::internal(format!("failed to remove {}: {error}", dir.display())));
+                return Err(Failure::internal(format!(
+                    "failed to remove {}: {error}",
+                    dir.display()
+                )));
             }
             _ => {}
         }
@@ -112,6 +132,10 @@ async fn close_and_delete_replica(
     context.metrics.replicas_moved_away.inc();
 
     local.notify_group_state_change();
-    tracing::info!(shard = shard.0, replica = replica.0, "a replica has left this node; deleted its data");
+    tracing::info!(
+        shard = shard.0,
+        replica = replica.0,
+        "a replica has left this node; deleted its data"
+    );
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! Detects a stale data directory before any of the node's groups starts.
 //!
-//! An older state of the directory (a restored backup, a VM snapshot) lacks votes that were cast and entries that were
-//! acknowledged. If it counted, a quorum of replicas that lack an entry could elect one of themselves. There are three
-//! signals:
+//! An older state of the directory (a restored backup, a VM snapshot) lacks votes that were cast
+//! and entries that were acknowledged. If it counted, a quorum of replicas that lack an entry could
+//! elect one of themselves. There are three signals:
 //!
 //! | signal | detects |
 //! |---|---|
@@ -10,10 +10,11 @@
 //! | peers' memory of its replicas: acknowledged entries, terms it led | more recent states, while a peer remembers |
 //! | NODE was not created where it is (`data_dir`) | any file copy, whichever peers are reachable |
 //!
-//! A stale node gets new replicas from the meta group: the old ids never vote or count again, and the new ones start with
-//! state from other nodes. A copied directory that cannot be classified as stale or current counts only after all members
-//! were queried, and is discarded where the others suffice without it. A directory that is not a copy needs responses from
-//! enough members to form a quorum with it. Data that no other node has (the only replica of a shard, a single-node cluster)
+//! A stale node gets new replicas from the meta group: the old ids never vote or count again, and
+//! the new ones start with state from other nodes. A copied directory that cannot be classified as
+//! stale or current counts only after all members were queried, and is discarded where the others
+//! suffice without it. A directory that is not a copy needs responses from enough members to form a
+//! quorum with it. Data that no other node has (the only replica of a shard, a single-node cluster)
 //! is accepted as it is, since it was restored on purpose.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,16 +78,19 @@ impl LocalReplicas {
 
         // Ignore a stored cluster state that predates this node's current replicas, because it
         // still lists the node's earlier replicas.
-        let record = stored.and_then(|cluster| Some((cluster, cluster.members.get(&context.node)?)));
-        let Some((cluster, _)) = record.filter(|(_, member)| member.meta_replica == meta_replica) else {
+        let record =
+            stored.and_then(|cluster| Some((cluster, cluster.members.get(&context.node)?)));
+        let Some((cluster, _)) = record.filter(|(_, member)| member.meta_replica == meta_replica)
+        else {
             return local;
         };
 
         let sole_shards = cluster.shards_stored_only_on(context.node);
         for (shard, replica, _) in cluster.replicas_on(context.node) {
             local.record_log_position(context, replica.0);
-            local.required_responses =
-                local.required_responses.max(cluster.non_leaving_replicas(shard).count() / 2);
+            local.required_responses = local
+                .required_responses
+                .max(cluster.non_leaving_replicas(shard).count() / 2);
             if sole_shards.contains(&shard) {
                 local.sole_replicas.insert(replica.0);
             }
@@ -98,7 +102,8 @@ impl LocalReplicas {
     fn record_log_position(&mut self, context: &Context, replica: u64) {
         if let Ok(state) = context.log.group_state(GroupId(replica)) {
             let last = state.last.map_or(0, |last| last.index);
-            self.replicas.insert(replica, (last, state.vote.map_or(0, |vote| vote.term)));
+            self.replicas
+                .insert(replica, (last, state.vote.map_or(0, |vote| vote.term)));
         }
     }
 
@@ -138,15 +143,19 @@ impl LocalReplicas {
         &self,
         records: &(impl Iterator<Item = &'a PeerRecord> + Clone),
     ) -> bool {
-        self.replicas.iter().filter(|(replica, _)| !self.sole_replicas.contains(replica)).all(
-            |(replica, (last, term))| {
-                records.clone().flat_map(|record| &record.replicas).any(|remembered| {
-                    remembered.replica == *replica
-                        && remembered.leader_term == *term
-                        && (1..=*last).contains(&remembered.acknowledged)
-                })
-            },
-        )
+        self.replicas
+            .iter()
+            .filter(|(replica, _)| !self.sole_replicas.contains(replica))
+            .all(|(replica, (last, term))| {
+                records
+                    .clone()
+                    .flat_map(|record| &record.replicas)
+                    .any(|remembered| {
+                        remembered.replica == *replica
+                            && remembered.leader_term == *term
+                            && (1..=*last).contains(&remembered.acknowledged)
+                    })
+            })
     }
 }
 
@@ -163,7 +172,10 @@ fn read_latest_cluster_state_and_voters(
     let log = GroupLog::new(Arc::clone(&context.log), GroupId(meta_replica));
     let mut commands = Vec::new();
     // A corrupt meta log is treated as empty here, because it is repaired separately.
-    for payload in log.read_payloads(mark.last.map_or(0, |last| last.index() + 1)).unwrap_or_default() {
+    for payload in log
+        .read_payloads(mark.last.map_or(0, |last| last.index() + 1))
+        .unwrap_or_default()
+    {
         match payload {
             EntryPayload::Membership(membership) => voters = membership.voter_ids().collect(),
             EntryPayload::Normal(Proposal(bytes)) => commands.extend(Command::decode(&bytes)),
@@ -171,7 +183,10 @@ fn read_latest_cluster_state_and_voters(
         }
     }
 
-    Ok((meta::preview_cluster_state_after_commands(context.store.meta_table(), commands)?, voters))
+    Ok((
+        meta::preview_cluster_state_after_commands(context.store.meta_table(), commands)?,
+        voters,
+    ))
 }
 
 /// Waits until peers confirm that the data directory is not stale, or until its replicas have been
@@ -200,8 +215,9 @@ pub(super) async fn verify_data_dir(
     // A member has no address in the cluster state if it was just restored from a backup. It must
     // then hear from all members before starting: if the same backup was restored and run before,
     // possibly only one of them has a record of that.
-    let is_newly_restored =
-        members.get(&membership.context.node).is_some_and(|member| member.address.is_empty());
+    let is_newly_restored = members
+        .get(&membership.context.node)
+        .is_some_and(|member| member.address.is_empty());
     let needs_all_responses = history.is_copy || is_newly_restored;
 
     if members.len() <= 1 && !membership.context.config.join.is_empty() {
@@ -210,7 +226,13 @@ pub(super) async fn verify_data_dir(
         membership.exchange_hellos().await;
     }
 
-    let mut meta_index = membership.context.store.meta_table().applied_index_and_raft_state().0.0;
+    let mut meta_index = membership
+        .context
+        .store
+        .meta_table()
+        .applied_index_and_raft_state()
+        .0
+        .0;
     let mut records = BTreeMap::new();
     while !membership.should_stop() {
         match fetch_what_peers_know_of_this_node(membership, &local, &members, &mut records).await {
@@ -221,8 +243,9 @@ pub(super) async fn verify_data_dir(
             _ => {}
         }
 
-        let evidence =
-            records.values().find_map(|record| local.find_evidence_of_stale_data_dir(history, record));
+        let evidence = records
+            .values()
+            .find_map(|record| local.find_evidence_of_stale_data_dir(history, record));
         if let Some(reason) = evidence {
             return request_replacement_of_stale_replicas(
                 membership,
@@ -240,7 +263,8 @@ pub(super) async fn verify_data_dir(
             .filter(|(node, _)| **node != membership.context.node && !records.contains_key(node));
         let mut pending: Vec<&str> = pending.map(|(_, member)| member.name.as_str()).collect();
         pending.sort_unstable();
-        if records.len() >= local.required_responses && (!needs_all_responses || pending.is_empty()) {
+        if records.len() >= local.required_responses && (!needs_all_responses || pending.is_empty())
+        {
             break;
         }
 
@@ -264,7 +288,10 @@ pub(super) async fn verify_data_dir(
     }
 
     if history.is_copy && !membership.should_stop() {
-        let confirmed_peers = records.values().filter(|record| !record.is_possibly_stale).count();
+        let confirmed_peers = records
+            .values()
+            .filter(|record| !record.is_possibly_stale)
+            .count();
         if !local.is_log_confirmed_current_by_leaders(&records.values())
             && confirmed_peers > members.len() / 2
         {
@@ -283,7 +310,10 @@ pub(super) async fn verify_data_dir(
         membership
             .context
             .data_dir
-            .set_logical_age_and_was_copied(DataDirHistory { is_copy: false, ..history })?;
+            .set_logical_age_and_was_copied(DataDirHistory {
+                is_copy: false,
+                ..history
+            })?;
     }
     Ok(())
 }
@@ -313,14 +343,22 @@ async fn fetch_what_peers_know_of_this_node(
     let request = Request::PeerRecord(local.replicas.keys().copied().collect());
     let requests = nodes.into_iter().map(|node| {
         let request = &request;
-        async move { (node, context.send_request(node, request, RPC_TIMEOUT / 2).await) }
+        async move {
+            (
+                node,
+                context.send_request(node, request, RPC_TIMEOUT / 2).await,
+            )
+        }
     });
 
     let mut newest: Option<PeerRecord> = None;
     for (node, response) in join_all(requests.collect::<Vec<_>>()).await {
         match response {
             Ok(Response::PeerRecord(record)) => {
-                if newest.as_ref().is_none_or(|newest| newest.applied_index < record.applied_index) {
+                if newest
+                    .as_ref()
+                    .is_none_or(|newest| newest.applied_index < record.applied_index)
+                {
                     newest = Some(record.clone());
                 }
                 records.insert(node, record);
@@ -329,11 +367,22 @@ async fn fetch_what_peers_know_of_this_node(
             // The peer has no cluster state, because it has only just joined or is still
             // bootstrapping.
             Ok(Response::Rejected(reason)) => {
-                let name = members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone());
+                let name = members
+                    .get(&node)
+                    .map_or_else(|| node.to_string(), |member| member.name.clone());
                 tracing::info!(node = %name, %reason, "a node has no record of this node");
-                records.insert(node, PeerRecord { is_possibly_stale: true, ..PeerRecord::default() });
+                records.insert(
+                    node,
+                    PeerRecord {
+                        is_possibly_stale: true,
+                        ..PeerRecord::default()
+                    },
+                );
             }
-            Ok(other) => tracing::warn!(?other, "unexpected response to a request for this node's record"),
+            Ok(other) => tracing::warn!(
+                ?other,
+                "unexpected response to a request for this node's record"
+            ),
             Err(failure) => {
                 tracing::debug!(error = %failure, "failed to get this node's record from a member")
             }
@@ -355,7 +404,12 @@ async fn request_replacement_of_stale_replicas(
     let history = context.data_dir.logical_age_and_was_copied();
     if local.is_sole_meta_voter {
         tracing::error!(error = %evidence, "this data directory is stale, and the other nodes have no quorum without it: data written since is lost");
-        return context.data_dir.set_logical_age_and_was_copied(DataDirHistory { is_copy: false, ..history });
+        return context
+            .data_dir
+            .set_logical_age_and_was_copied(DataDirHistory {
+                is_copy: false,
+                ..history
+            });
     }
 
     tracing::error!(
@@ -363,17 +417,20 @@ async fn request_replacement_of_stale_replicas(
         "this data directory is a stale state of this node: it does not vote or count towards a quorum; rebuilding its replicas \
          from other nodes"
     );
-    *membership.rebuild_reason.lock() =
-        Some(format!("the data directory of this node was stale: {evidence}"));
+    *membership.rebuild_reason.lock() = Some(format!(
+        "the data directory of this node was stale: {evidence}"
+    ));
     membership.stale_rebuilds.fetch_add(1, Ordering::Relaxed);
 
     // Raise the data directory's age counter above any value that a peer has seen. Peers detect a
     // stale directory by its lower counter, so this lets them detect the next restored copy too.
     let max_seen_age = records.values().map(|record| record.age).max().unwrap_or(0);
-    context.data_dir.set_logical_age_and_was_copied(DataDirHistory {
-        age: history.age.max(max_seen_age + 1),
-        ..history
-    })?;
+    context
+        .data_dir
+        .set_logical_age_and_was_copied(DataDirHistory {
+            age: history.age.max(max_seen_age + 1),
+            ..history
+        })?;
 
     let request = Request::Renew {
         candidate: context.local_node_join_info(),
@@ -383,20 +440,36 @@ async fn request_replacement_of_stale_replicas(
     };
     while !membership.should_stop() {
         for node in members.keys().filter(|node| **node != context.node) {
-            match context.send_request(*node, &request, COMMIT_RPC_TIMEOUT).await {
-                Ok(Response::Joined { cluster_id, meta_replica, members }) => {
+            match context
+                .send_request(*node, &request, COMMIT_RPC_TIMEOUT)
+                .await
+            {
+                Ok(Response::Joined {
+                    cluster_id,
+                    meta_replica,
+                    members,
+                }) => {
                     context.register_peers(&members);
                     membership
-                        .set_membership_state(MembershipState::Member { cluster_id, meta_replica })
+                        .set_membership_state(MembershipState::Member {
+                            cluster_id,
+                            meta_replica,
+                        })
                         .await?;
-                    return context.data_dir.set_logical_age_and_was_copied(DataDirHistory {
-                        is_copy: false,
-                        ..context.data_dir.logical_age_and_was_copied()
-                    });
+                    return context
+                        .data_dir
+                        .set_logical_age_and_was_copied(DataDirHistory {
+                            is_copy: false,
+                            ..context.data_dir.logical_age_and_was_copied()
+                        });
                 }
                 Ok(Response::Removed(reason)) => membership.mark_node_removed_from_cluster(reason),
-                Ok(other) => tracing::warn!(?other, "unexpected response to a request for new replicas"),
-                Err(failure) => tracing::info!(error = %failure, "no new replicas for this node yet"),
+                Ok(other) => {
+                    tracing::warn!(?other, "unexpected response to a request for new replicas")
+                }
+                Err(failure) => {
+                    tracing::info!(error = %failure, "no new replicas for this node yet")
+                }
             }
         }
 
@@ -435,17 +508,26 @@ pub(crate) fn respond_to_stale_data_dir_check(
         None => None,
     };
     let Some(cluster) = cluster else {
-        return Ok(Response::Rejected("this node does not know the cluster state yet".to_owned()));
+        return Ok(Response::Rejected(
+            "this node does not know the cluster state yet".to_owned(),
+        ));
     };
 
     let replica_record = |replica: &u64| {
-        let mut record = ReplicaRecord { replica: *replica, ..ReplicaRecord::default() };
+        let mut record = ReplicaRecord {
+            replica: *replica,
+            ..ReplicaRecord::default()
+        };
         let Some(local_replica) =
             find_replica_of_same_group_on_node(&cluster, context.node, ReplicaId(*replica))
         else {
             return record;
         };
-        let vote = context.log.group_state(GroupId(local_replica.0)).ok().and_then(|state| state.vote);
+        let vote = context
+            .log
+            .group_state(GroupId(local_replica.0))
+            .ok()
+            .and_then(|state| state.vote);
         if let Some(vote) = vote.filter(|vote| vote.committed && vote.voted_for == *replica) {
             record.last_led_term = vote.term;
         }
@@ -458,8 +540,16 @@ pub(crate) fn respond_to_stale_data_dir_check(
     };
 
     Ok(Response::PeerRecord(PeerRecord {
-        applied_index: context.store.meta_table().applied_index_and_raft_state().0.0,
-        age: cluster.members.get(&from).map_or(0, |member| member.facts.age),
+        applied_index: context
+            .store
+            .meta_table()
+            .applied_index_and_raft_state()
+            .0
+            .0,
+        age: cluster
+            .members
+            .get(&from)
+            .map_or(0, |member| member.facts.age),
         is_possibly_stale: context.data_dir.logical_age_and_was_copied().is_copy,
         members: cluster.members.clone(),
         replicas: replicas.iter().map(replica_record).collect(),
@@ -472,12 +562,24 @@ fn find_replica_of_same_group_on_node(
     node: NodeId,
     replica: ReplicaId,
 ) -> Option<ReplicaId> {
-    if cluster.members.values().any(|member| member.meta_replica == replica.0) {
-        return cluster.members.get(&node).map(|member| ReplicaId(member.meta_replica));
+    if cluster
+        .members
+        .values()
+        .any(|member| member.meta_replica == replica.0)
+    {
+        return cluster
+            .members
+            .get(&node)
+            .map(|member| ReplicaId(member.meta_replica));
     }
-    let shard_replicas =
-        cluster.replicas.values().find(|shard_replicas| shard_replicas.contains_key(&replica))?;
-    shard_replicas.iter().find(|(_, placed)| placed.node == node).map(|(id, _)| *id)
+    let shard_replicas = cluster
+        .replicas
+        .values()
+        .find(|shard_replicas| shard_replicas.contains_key(&replica))?;
+    shard_replicas
+        .iter()
+        .find(|(_, placed)| placed.node == node)
+        .map(|(id, _)| *id)
 }
 
 /// Drops the WAL entries of replicas that were removed from this node, and deletes corrupt data.
@@ -485,8 +587,12 @@ fn find_replica_of_same_group_on_node(
 pub(super) fn delete_data_of_removed_replicas(membership: &Membership, cluster: &Cluster) {
     let context = &membership.context;
     let meta_replica = context.data_dir.identity().meta_group_replica_id();
-    let recorded = cluster.members.get(&context.node).map(|member| member.meta_replica);
-    let Some(meta_replica) = meta_replica.filter(|meta_replica| Some(*meta_replica) == recorded) else {
+    let recorded = cluster
+        .members
+        .get(&context.node)
+        .map(|member| member.meta_replica);
+    let Some(meta_replica) = meta_replica.filter(|meta_replica| Some(*meta_replica) == recorded)
+    else {
         return;
     };
 
@@ -522,18 +628,26 @@ mod tests {
     }
 
     fn example_peer_view_of_this_node(age: u64, replicas: &[(u64, u64, u64, u64)]) -> PeerRecord {
-        let replica_record = |&(replica, leader_term, acknowledged, last_led_term): &_| ReplicaRecord {
-            replica,
-            leader_term,
-            acknowledged,
-            last_led_term,
-        };
-        PeerRecord { age, replicas: replicas.iter().map(replica_record).collect(), ..PeerRecord::default() }
+        let replica_record =
+            |&(replica, leader_term, acknowledged, last_led_term): &_| ReplicaRecord {
+                replica,
+                leader_term,
+                acknowledged,
+                last_led_term,
+            };
+        PeerRecord {
+            age,
+            replicas: replicas.iter().map(replica_record).collect(),
+            ..PeerRecord::default()
+        }
     }
 
     #[test]
     fn peer_records_reveal_a_stale_data_dir() {
-        let history = DataDirHistory { age: 5, is_copy: false };
+        let history = DataDirHistory {
+            age: 5,
+            is_copy: false,
+        };
         let stale_evidence = |record: PeerRecord| {
             example_local_replica_log_positions().find_evidence_of_stale_data_dir(history, &record)
         };
@@ -552,9 +666,18 @@ mod tests {
 
         for (record, expected) in [
             (example_peer_view_of_this_node(5, &[]), "seen it at age 5"),
-            (example_peer_view_of_this_node(4, &[(7, 3, 101, 0)]), "had acknowledged entry 101"),
-            (example_peer_view_of_this_node(4, &[(7, 4, 1, 0)]), "in term 4"),
-            (example_peer_view_of_this_node(4, &[(8, 0, 0, 3)]), "led in term 3"),
+            (
+                example_peer_view_of_this_node(4, &[(7, 3, 101, 0)]),
+                "had acknowledged entry 101",
+            ),
+            (
+                example_peer_view_of_this_node(4, &[(7, 4, 1, 0)]),
+                "in term 4",
+            ),
+            (
+                example_peer_view_of_this_node(4, &[(8, 0, 0, 3)]),
+                "led in term 3",
+            ),
         ] {
             assert!(
                 stale_evidence(record.clone()).is_some_and(|reason| reason.contains(expected)),
@@ -566,7 +689,8 @@ mod tests {
     #[test]
     fn copied_data_dir_is_current_if_all_leaders_confirm_it() {
         let confirmed = |records: &[PeerRecord]| {
-            example_local_replica_log_positions().is_log_confirmed_current_by_leaders(&records.iter())
+            example_local_replica_log_positions()
+                .is_log_confirmed_current_by_leaders(&records.iter())
         };
         assert!(confirmed(&[
             example_peer_view_of_this_node(4, &[(7, 3, 100, 0)]),
@@ -577,7 +701,10 @@ mod tests {
             "the other group has no leader"
         );
         assert!(
-            !confirmed(&[example_peer_view_of_this_node(4, &[(7, 3, 100, 0), (8, 3, 50, 0)])]),
+            !confirmed(&[example_peer_view_of_this_node(
+                4,
+                &[(7, 3, 100, 0), (8, 3, 50, 0)]
+            )]),
             "the leader's term differs"
         );
         assert!(!confirmed(&[]));

@@ -46,7 +46,13 @@ impl Writer {
         self.write_u8(u8::from(record.is_possibly_stale));
         self.write_cluster_members(&record.members);
         self.write_u64(record.replicas.len() as u64);
-        for ReplicaRecord { replica, leader_term, acknowledged, last_led_term } in &record.replicas {
+        for ReplicaRecord {
+            replica,
+            leader_term,
+            acknowledged,
+            last_led_term,
+        } in &record.replicas
+        {
             [replica, leader_term, acknowledged, last_led_term]
                 .into_iter()
                 .for_each(|number| self.write_u64(*number));
@@ -80,7 +86,10 @@ impl Writer {
         self.write_u64(replacement.range.after.cast_unsigned());
         self.write_u64(replacement.range.until.cast_unsigned());
         self.write_u64(replacement.series.len() as u64);
-        replacement.series.iter().for_each(|labels| self.write_bytes(labels.as_bytes()));
+        replacement
+            .series
+            .iter()
+            .for_each(|labels| self.write_bytes(labels.as_bytes()));
     }
 
     pub(super) fn write_peer_hello_message(&mut self, hello: &Hello) {
@@ -124,13 +133,22 @@ impl Reader<'_> {
         for _ in 0..self.read_u64()? {
             settings.insert(self.read_string()?, self.read_string()?);
         }
-        Some(Candidate { node, name, zone, address, node_config: settings })
+        Some(Candidate {
+            node,
+            name,
+            zone,
+            address,
+            node_config: settings,
+        })
     }
 
     pub(super) fn read_cluster_members(&mut self) -> Option<BTreeMap<NodeId, Member>> {
         let mut members = BTreeMap::new();
         for _ in 0..self.read_u64()? {
-            members.insert(NodeId(self.read_u64()?), Member::decode(self.read_bytes()?)?);
+            members.insert(
+                NodeId(self.read_u64()?),
+                Member::decode(self.read_bytes()?)?,
+            );
         }
         Some(members)
     }
@@ -138,7 +156,11 @@ impl Reader<'_> {
     pub(super) fn read_node_runtime_info(&mut self) -> Option<NodeFacts> {
         let age = self.read_u64()?;
         let incarnation = self.read_u64()?;
-        Some(NodeFacts { age, incarnation, certificate_until: self.read_u64()?.cast_signed() })
+        Some(NodeFacts {
+            age,
+            incarnation,
+            certificate_until: self.read_u64()?.cast_signed(),
+        })
     }
 
     pub(super) fn read_peer_record(&mut self) -> Option<PeerRecord> {
@@ -187,7 +209,13 @@ impl Reader<'_> {
         for _ in 0..self.read_u64()? {
             known_addresses.push(self.read_string()?);
         }
-        Some(Hello { from, phase, expected_nodes, view, known_addresses })
+        Some(Hello {
+            from,
+            phase,
+            expected_nodes,
+            view,
+            known_addresses,
+        })
     }
 
     pub(super) fn read_shard_id(&mut self) -> Option<ShardId> {
@@ -216,16 +244,28 @@ impl Reader<'_> {
             selectors.push(matchers);
         }
 
-        Some(Deletion { tenant, selectors, range: TimeRange { after, until } })
+        Some(Deletion {
+            tenant,
+            selectors,
+            range: TimeRange { after, until },
+        })
     }
 
     pub(super) fn read_sample_replacement(&mut self) -> Option<Replacement> {
         let id = self.read_u64()?;
         let tenant = TenantId::new(&self.read_string()?).ok()?;
-        let range =
-            TimeRange { after: self.read_u64()?.cast_signed(), until: self.read_u64()?.cast_signed() };
-        let series = (0..self.read_u64()?).map(|_| Labels::from_canonical_bytes(self.read_bytes()?).ok());
-        Some(Replacement { id, tenant, series: series.collect::<Option<_>>()?, range })
+        let range = TimeRange {
+            after: self.read_u64()?.cast_signed(),
+            until: self.read_u64()?.cast_signed(),
+        };
+        let series =
+            (0..self.read_u64()?).map(|_| Labels::from_canonical_bytes(self.read_bytes()?).ok());
+        Some(Replacement {
+            id,
+            tenant,
+            series: series.collect::<Option<_>>()?,
+            range,
+        })
     }
 
     pub(super) fn read_optional_node_id(&mut self) -> Option<Option<NodeId>> {

@@ -1,5 +1,5 @@
-//! Cluster management messages and their encoding: bootstrap, join, meta group commands, status and leadership. The sender
-//! has passed the connection's handshake (name, secret, protocol version).
+//! Cluster management messages and their encoding: bootstrap, join, meta group commands, status and
+//! leadership. The sender has passed the connection's handshake (name, secret, protocol version).
 
 use std::collections::BTreeMap;
 
@@ -119,7 +119,11 @@ pub(crate) enum Request {
     /// Proposes to bootstrap a cluster with the given founding nodes.
     Bootstrap(BootstrapAgreement),
     /// Requests membership. If `replaces` is set, the sender may replace a member of the same name.
-    Join { candidate: Candidate, facts: NodeFacts, replaces: bool },
+    Join {
+        candidate: Candidate,
+        facts: NodeFacts,
+        replaces: bool,
+    },
     /// Requests the receiver's records of the sender and of the sender's replicas with these ids.
     /// The sender compares them with its data directory, to detect that the directory is an
     /// outdated copy.
@@ -127,7 +131,12 @@ pub(crate) enum Request {
     /// Requests new replicas because the sender's data directory is outdated. They replace the
     /// replicas that the sender had while its replica id in the meta group was `meta_replica`. If
     /// `is_corrupt` is set, they are granted only if other nodes have all the data.
-    Renew { candidate: Candidate, facts: NodeFacts, meta_replica: u64, is_corrupt: bool },
+    Renew {
+        candidate: Candidate,
+        facts: NodeFacts,
+        meta_replica: u64,
+        is_corrupt: bool,
+    },
     /// Proposes a command to the meta group. The receiver must be its leader.
     Command(Vec<u8>),
     /// Requests the receiver's view of the cluster.
@@ -137,7 +146,10 @@ pub(crate) enum Request {
     /// Deletes samples of a shard. The receiver must be its leader.
     Delete { shard: ShardId, deletion: Deletion },
     /// Deletes samples that are about to be rewritten. The receiver must be the shard's leader.
-    BeginReplacement { shard: ShardId, replacement: Replacement },
+    BeginReplacement {
+        shard: ShardId,
+        replacement: Replacement,
+    },
     /// Reports that all new samples of the sample replacement `id` have been written.
     EndReplacement { shard: ShardId, id: u64 },
     /// Adds a fence to a shard, which then rejects scrapes of the fence's hash buckets of targets
@@ -156,7 +168,12 @@ pub(crate) enum Request {
     Digests(Vec<(u64, i64)>),
     /// Reports that a quorum of replicas has `hash` for the samples of `day`, and that `replica` on
     /// the receiving node has differed from them since the log index `from`.
-    DayMismatch { replica: u64, day: i64, hash: u64, from: u64 },
+    DayMismatch {
+        replica: u64,
+        day: i64,
+        hash: u64,
+        from: u64,
+    },
     /// Requests the approximate total size of the receiver's replicas of these shards.
     Size(Vec<ShardId>),
     /// Requests the disk usage and series count of each of the receiver's shard replicas.

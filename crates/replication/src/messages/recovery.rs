@@ -33,8 +33,13 @@ pub(crate) enum RecoveryRequest {
 
 impl Writer {
     pub(super) fn write_replica_log_state(&mut self, log: &ReplicaLog) {
-        for number in [log.node.0, log.group.raft_group_number(), log.replica, log.last.term, log.last.index]
-        {
+        for number in [
+            log.node.0,
+            log.group.raft_group_number(),
+            log.replica,
+            log.last.term,
+            log.last.index,
+        ] {
             self.write_u64(number);
         }
         self.write_bytes(&encode_membership(&log.membership));
@@ -60,7 +65,10 @@ impl Reader<'_> {
             node: NodeId(self.read_u64()?),
             group: Subject::from_raft_group_number(self.read_u64()?)?,
             replica: self.read_u64()?,
-            last: LogId { term: self.read_u64()?, index: self.read_u64()? },
+            last: LogId {
+                term: self.read_u64()?,
+                index: self.read_u64()?,
+            },
             membership: decode_membership(self.read_bytes()?)?,
         })
     }

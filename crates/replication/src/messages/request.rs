@@ -52,7 +52,11 @@ impl Request {
                 out.write_u64(agreement.initiator.0);
                 out.write_cluster_members(&agreement.founders);
             }
-            Self::Join { candidate, facts, replaces } => {
+            Self::Join {
+                candidate,
+                facts,
+                replaces,
+            } => {
                 out.write_u8(3);
                 out.write_node_identity_and_config(candidate);
                 out.write_node_runtime_info(*facts);
@@ -69,7 +73,12 @@ impl Request {
                 out.write_u8(12);
                 out.write_u64_list(replicas);
             }
-            Self::Renew { candidate, facts, meta_replica, is_corrupt } => {
+            Self::Renew {
+                candidate,
+                facts,
+                meta_replica,
+                is_corrupt,
+            } => {
                 out.write_u8(if *is_corrupt { 18 } else { 13 });
                 out.write_node_identity_and_config(candidate);
                 out.write_node_runtime_info(*facts);
@@ -106,13 +115,22 @@ impl Request {
                 out.write_u64(fence.epoch);
                 out.write_u64(fence.from.cast_unsigned());
                 out.write_u64_list(
-                    &fence.buckets.iter().map(|bucket| u64::from(*bucket)).collect::<Vec<_>>(),
+                    &fence
+                        .buckets
+                        .iter()
+                        .map(|bucket| u64::from(*bucket))
+                        .collect::<Vec<_>>(),
                 );
             }
             Self::Hibernate(groups) => {
                 out.write_u8(8);
                 out.write_u64(groups.len() as u64);
-                for HibernationRequest { replica, term, last_index: last } in groups {
+                for HibernationRequest {
+                    replica,
+                    term,
+                    last_index: last,
+                } in groups
+                {
                     out.write_u64(*replica);
                     out.write_u64(*term);
                     out.write_u64(*last);
@@ -134,7 +152,12 @@ impl Request {
                     out.write_u64(day.cast_unsigned());
                 }
             }
-            Self::DayMismatch { replica, day, hash, from } => {
+            Self::DayMismatch {
+                replica,
+                day,
+                hash,
+                from,
+            } => {
                 out.write_u8(20);
                 [*replica, day.cast_unsigned(), *hash, *from]
                     .into_iter()
@@ -142,12 +165,22 @@ impl Request {
             }
             Self::Size(shards) => {
                 out.write_u8(11);
-                out.write_u64_list(&shards.iter().map(|shard| u64::from(shard.0)).collect::<Vec<_>>());
+                out.write_u64_list(
+                    &shards
+                        .iter()
+                        .map(|shard| u64::from(shard.0))
+                        .collect::<Vec<_>>(),
+                );
             }
             Self::ComparisonResults(replicas) => {
                 out.write_u8(10);
                 out.write_u64(replicas.len() as u64);
-                for ComparisonResult { replica, index, verdict } in replicas {
+                for ComparisonResult {
+                    replica,
+                    index,
+                    verdict,
+                } in replicas
+                {
                     out.write_u64(*replica);
                     out.write_u64(*index);
                     match verdict {
@@ -204,23 +237,35 @@ impl Request {
                 },
                 4 => Self::Command(input.read_bytes()?.to_vec()),
                 5 => Self::Status,
-                6 => Self::TransferLeader { shard: input.read_shard_id()?, to: NodeId(input.read_u64()?) },
-                7 => Self::Delete { shard: input.read_shard_id()?, deletion: input.read_series_deletion()? },
+                6 => Self::TransferLeader {
+                    shard: input.read_shard_id()?,
+                    to: NodeId(input.read_u64()?),
+                },
+                7 => Self::Delete {
+                    shard: input.read_shard_id()?,
+                    deletion: input.read_series_deletion()?,
+                },
                 8 => {
                     let mut groups = Vec::new();
                     for _ in 0..input.read_u64()? {
                         let replica = input.read_u64()?;
                         let term = input.read_u64()?;
                         let last = input.read_u64()?;
-                        groups.push(HibernationRequest { replica, term, last_index: last });
+                        groups.push(HibernationRequest {
+                            replica,
+                            term,
+                            last_index: last,
+                        });
                     }
                     Self::Hibernate(groups)
                 }
                 9 => {
                     let mut replicas = Vec::new();
                     for _ in 0..input.read_u64()? {
-                        replicas
-                            .push(ComparisonRequest { replica: input.read_u64()?, index: input.read_u64()? });
+                        replicas.push(ComparisonRequest {
+                            replica: input.read_u64()?,
+                            index: input.read_u64()?,
+                        });
                     }
                     Self::Compare(replicas)
                 }
@@ -232,18 +277,30 @@ impl Request {
                         let verdict = match input.read_u8()? {
                             0 => Verdict::Identical,
                             1 => Verdict::Undecided,
-                            2 => {
-                                Verdict::Majority { hash: input.read_u64()?, healthy: input.read_u64_list()? }
-                            }
+                            2 => Verdict::Majority {
+                                hash: input.read_u64()?,
+                                healthy: input.read_u64_list()?,
+                            },
                             _ => return None,
                         };
-                        replicas.push(ComparisonResult { replica, index, verdict });
+                        replicas.push(ComparisonResult {
+                            replica,
+                            index,
+                            verdict,
+                        });
                     }
                     Self::ComparisonResults(replicas)
                 }
                 11 => {
-                    let shards = input.read_u64_list()?.into_iter().map(|shard| u32::try_from(shard).ok());
-                    Self::Size(shards.map(|shard| shard.map(ShardId)).collect::<Option<_>>()?)
+                    let shards = input
+                        .read_u64_list()?
+                        .into_iter()
+                        .map(|shard| u32::try_from(shard).ok());
+                    Self::Size(
+                        shards
+                            .map(|shard| shard.map(ShardId))
+                            .collect::<Option<_>>()?,
+                    )
                 }
                 14 => Self::Clock,
                 15 => Self::Incarnation,
@@ -253,15 +310,25 @@ impl Request {
                     shard: input.read_shard_id()?,
                     replacement: input.read_sample_replacement()?,
                 },
-                23 => Self::EndReplacement { shard: input.read_shard_id()?, id: input.read_u64()? },
+                23 => Self::EndReplacement {
+                    shard: input.read_shard_id()?,
+                    id: input.read_u64()?,
+                },
                 16 => {
                     let shard = input.read_shard_id()?;
                     let epoch = input.read_u64()?;
                     let from = input.read_u64()?.cast_signed();
-                    let buckets = input.read_u64_list()?.into_iter().map(|bucket| u16::try_from(bucket).ok());
+                    let buckets = input
+                        .read_u64_list()?
+                        .into_iter()
+                        .map(|bucket| u16::try_from(bucket).ok());
                     Self::Fence {
                         shard,
-                        fence: Fence { buckets: buckets.collect::<Option<_>>()?, epoch, from },
+                        fence: Fence {
+                            buckets: buckets.collect::<Option<_>>()?,
+                            epoch,
+                            from,
+                        },
                     }
                 }
                 12 => Self::PeerRecord(input.read_u64_list()?),

@@ -73,7 +73,11 @@ impl Response {
                 out.write_u8(12);
                 out.write_peer_record(record);
             }
-            Self::Joined { cluster_id, meta_replica, members } => {
+            Self::Joined {
+                cluster_id,
+                meta_replica,
+                members,
+            } => {
                 out.write_u8(4);
                 out.write_u64(*cluster_id);
                 out.write_u64(*meta_replica);
@@ -170,7 +174,9 @@ impl Response {
                 Self::Digests(digests)
             }
             17 => Self::Logs(
-                (0..input.read_u64()?).map(|_| input.read_replica_log_state()).collect::<Option<_>>()?,
+                (0..input.read_u64()?)
+                    .map(|_| input.read_replica_log_state())
+                    .collect::<Option<_>>()?,
             ),
             11 => Self::Removed(input.read_string()?),
             12 => Self::PeerRecord(input.read_peer_record()?),

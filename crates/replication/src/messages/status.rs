@@ -56,10 +56,19 @@ pub(crate) struct NodeStatus {
 impl NodeStatus {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Writer(vec![VERSION]);
-        for (shard, IncomingSnapshot { bytes, total, seconds_left }) in &self.incoming_snapshots {
-            for (numbers, flags) in
-                [([*bytes, *total], SNAPSHOT_PROGRESS), ([*seconds_left, 0], SNAPSHOT_SECONDS_LEFT)]
-            {
+        for (
+            shard,
+            IncomingSnapshot {
+                bytes,
+                total,
+                seconds_left,
+            },
+        ) in &self.incoming_snapshots
+        {
+            for (numbers, flags) in [
+                ([*bytes, *total], SNAPSHOT_PROGRESS),
+                ([*seconds_left, 0], SNAPSHOT_SECONDS_LEFT),
+            ] {
                 out.write_u64(u64::from(shard.0));
                 numbers.into_iter().for_each(|number| out.write_u64(number));
                 out.write_u8(flags);
@@ -67,7 +76,10 @@ impl NodeStatus {
         }
 
         let disk = self.disk.map(|disk| ([0, disk.total, disk.free], DISK));
-        let corrupt = self.corrupt_shards.iter().map(|shard| ([0, u64::from(shard.0), 0], CORRUPT));
+        let corrupt = self
+            .corrupt_shards
+            .iter()
+            .map(|shard| ([0, u64::from(shard.0), 0], CORRUPT));
         for (numbers, flags) in corrupt.chain(disk) {
             numbers.into_iter().for_each(|number| out.write_u64(number));
             out.write_u8(flags);
@@ -83,7 +95,9 @@ impl NodeStatus {
             // Write a placeholder row with node id 0 first, so that the receiver can tell an empty
             // list of reachable peers from an unreported one.
             write_row(0, REACHABLE_NODE);
-            reachable.iter().for_each(|node| write_row(node.0, REACHABLE_NODE));
+            reachable
+                .iter()
+                .for_each(|node| write_row(node.0, REACHABLE_NODE));
         }
         if self.poorly_connected {
             write_row(0, POORLY_CONNECTED);
@@ -93,9 +107,21 @@ impl NodeStatus {
             for number in [*replica, view.applied, view.committed] {
                 out.write_u64(number);
             }
-            let flags =
-                [view.is_leader, view.ready, view.failed, view.is_voter, view.disk_full, view.quarantined];
-            out.write_u8(flags.iter().enumerate().map(|(bit, flag)| u8::from(*flag) << bit).sum());
+            let flags = [
+                view.is_leader,
+                view.ready,
+                view.failed,
+                view.is_voter,
+                view.disk_full,
+                view.quarantined,
+            ];
+            out.write_u8(
+                flags
+                    .iter()
+                    .enumerate()
+                    .map(|(bit, flag)| u8::from(*flag) << bit)
+                    .sum(),
+            );
         }
         out.0
     }
@@ -131,11 +157,16 @@ impl NodeStatus {
                 continue;
             }
             if flags == DISK {
-                status.disk = Some(DiskSpace { total: applied, free: committed });
+                status.disk = Some(DiskSpace {
+                    total: applied,
+                    free: committed,
+                });
                 continue;
             }
             if flags == CORRUPT {
-                status.corrupt_shards.insert(ShardId(u32::try_from(applied).ok()?));
+                status
+                    .corrupt_shards
+                    .insert(ShardId(u32::try_from(applied).ok()?));
                 continue;
             }
             if flags == POORLY_CONNECTED {
@@ -143,8 +174,10 @@ impl NodeStatus {
                 continue;
             }
             if flags == SNAPSHOT_PROGRESS || flags == SNAPSHOT_SECONDS_LEFT {
-                let snapshot =
-                    status.incoming_snapshots.entry(ShardId(u32::try_from(replica).ok()?)).or_default();
+                let snapshot = status
+                    .incoming_snapshots
+                    .entry(ShardId(u32::try_from(replica).ok()?))
+                    .or_default();
                 if flags == SNAPSHOT_PROGRESS {
                     (snapshot.bytes, snapshot.total) = (applied, committed);
                 } else {
@@ -190,13 +223,22 @@ mod tests {
         };
         let replicas = (1..9).map(|n| (n, view(n))).collect();
 
-        let isolated = NodeStatus { reachable_peers: Some(BTreeSet::new()), ..NodeStatus::default() };
+        let isolated = NodeStatus {
+            reachable_peers: Some(BTreeSet::new()),
+            ..NodeStatus::default()
+        };
         assert_eq!(NodeStatus::decode(&isolated.encode()), Some(isolated));
 
         let reachable_peers = Some(BTreeSet::from([NodeId(7), NodeId(u64::MAX)]));
-        let in_progress = IncomingSnapshot { bytes: 1 << 40, total: 1 << 41, seconds_left: 300 };
-        let incoming_snapshots =
-            BTreeMap::from([(ShardId(3), in_progress), (ShardId(9), IncomingSnapshot::default())]);
+        let in_progress = IncomingSnapshot {
+            bytes: 1 << 40,
+            total: 1 << 41,
+            seconds_left: 300,
+        };
+        let incoming_snapshots = BTreeMap::from([
+            (ShardId(3), in_progress),
+            (ShardId(9), IncomingSnapshot::default()),
+        ]);
         let disk = Some(DiskSpace { total: 9, free: 5 });
         let corrupt_shards = BTreeSet::from([ShardId(2)]);
         let status = NodeStatus {

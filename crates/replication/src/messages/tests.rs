@@ -7,7 +7,13 @@ use crate::codec::Writer;
 
 fn example_joining_node() -> Candidate {
     let node_config = BTreeMap::from([("retention".into(), "15d".into())]);
-    Candidate { node: NodeId(9), name: "a".into(), zone: "z".into(), address: "h:1".into(), node_config }
+    Candidate {
+        node: NodeId(9),
+        name: "a".into(),
+        zone: "z".into(),
+        address: "h:1".into(),
+        node_config,
+    }
 }
 
 fn example_hello_message() -> Hello {
@@ -31,14 +37,22 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
             initiator: NodeId(9),
             founders: members.clone(),
         }),
-        Request::Join { candidate: example_joining_node(), facts: NodeFacts::default(), replaces: true },
+        Request::Join {
+            candidate: example_joining_node(),
+            facts: NodeFacts::default(),
+            replaces: true,
+        },
         Request::Clock,
         Request::Incarnation,
         Request::Loads,
         Request::PeerRecord(vec![300, 1]),
         Request::Renew {
             candidate: example_joining_node(),
-            facts: NodeFacts { age: 300, incarnation: u64::MAX, certificate_until: -1 },
+            facts: NodeFacts {
+                age: 300,
+                incarnation: u64::MAX,
+                certificate_until: -1,
+            },
             meta_replica: 2,
             is_corrupt: false,
         },
@@ -49,20 +63,34 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
             is_corrupt: true,
         },
         Request::Digests(vec![(300, -1), (1, 20_000)]),
-        Request::DayMismatch { replica: 300, day: -1, hash: u64::MAX, from: 7 },
+        Request::DayMismatch {
+            replica: 300,
+            day: -1,
+            hash: u64::MAX,
+            from: 7,
+        },
         Request::Command(vec![1, 2]),
         Request::Status,
-        Request::TransferLeader { shard: ShardId(3), to: NodeId(9) },
+        Request::TransferLeader {
+            shard: ShardId(3),
+            to: NodeId(9),
+        },
         Request::BeginReplacement {
             shard: ShardId(3),
             replacement: Replacement {
                 id: u64::MAX,
                 tenant: TenantId::anonymous(),
                 series: vec![Labels::empty().with_label("a", "b")],
-                range: TimeRange { after: -5, until: 7 },
+                range: TimeRange {
+                    after: -5,
+                    until: 7,
+                },
             },
         },
-        Request::EndReplacement { shard: ShardId(3), id: 9 },
+        Request::EndReplacement {
+            shard: ShardId(3),
+            id: 9,
+        },
         Request::Delete {
             shard: ShardId(3),
             deletion: Deletion {
@@ -71,23 +99,48 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
                     Matcher::new("a", MatchOp::Regex, "b.*").unwrap(),
                     Matcher::new("c", MatchOp::NotEqual, "").unwrap(),
                 ]],
-                range: TimeRange { after: -5, until: i64::MAX },
+                range: TimeRange {
+                    after: -5,
+                    until: i64::MAX,
+                },
             },
         },
         Request::Fence {
             shard: ShardId(3),
-            fence: Fence { buckets: vec![0, 4095], epoch: u64::MAX, from: -5 },
+            fence: Fence {
+                buckets: vec![0, 4095],
+                epoch: u64::MAX,
+                from: -5,
+            },
         },
-        Request::Hibernate(vec![HibernationRequest { replica: 300, term: 2, last_index: 70_000 }]),
-        Request::Compare(vec![ComparisonRequest { replica: 300, index: 2 }]),
+        Request::Hibernate(vec![HibernationRequest {
+            replica: 300,
+            term: 2,
+            last_index: 70_000,
+        }]),
+        Request::Compare(vec![ComparisonRequest {
+            replica: 300,
+            index: 2,
+        }]),
         Request::Size(vec![ShardId(300), ShardId(1)]),
         Request::ComparisonResults(vec![
-            ComparisonResult { replica: 300, index: 2, verdict: Verdict::Identical },
-            ComparisonResult { replica: 3, index: 2, verdict: Verdict::Undecided },
+            ComparisonResult {
+                replica: 300,
+                index: 2,
+                verdict: Verdict::Identical,
+            },
+            ComparisonResult {
+                replica: 3,
+                index: 2,
+                verdict: Verdict::Undecided,
+            },
             ComparisonResult {
                 replica: 1,
                 index: 2,
-                verdict: Verdict::Majority { hash: u64::MAX, healthy: vec![2, 3] },
+                verdict: Verdict::Majority {
+                    hash: u64::MAX,
+                    healthy: vec![2, 3],
+                },
             },
         ]),
     ];
@@ -113,9 +166,18 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
             age: 4,
             is_possibly_stale: true,
             members: members.clone(),
-            replicas: vec![ReplicaRecord { replica: 300, leader_term: 2, acknowledged: 3, last_led_term: 4 }],
+            replicas: vec![ReplicaRecord {
+                replica: 300,
+                leader_term: 2,
+                acknowledged: 3,
+                last_led_term: 4,
+            }],
         }),
-        Response::Joined { cluster_id: 1, meta_replica: 2, members },
+        Response::Joined {
+            cluster_id: 1,
+            meta_replica: 2,
+            members,
+        },
         Response::NotLeader(None),
         Response::NotLeader(Some(NodeId(4))),
         Response::CommandResult(true),
@@ -126,7 +188,11 @@ fn cluster_messages_round_trip_and_truncated_ones_are_rejected() {
         Response::Digests(vec![(
             300,
             -1,
-            Digest { hash: u64::MAX, from: model::LogIndex(2), until: model::LogIndex(300) },
+            Digest {
+                hash: u64::MAX,
+                from: model::LogIndex(2),
+                until: model::LogIndex(300),
+            },
         )]),
     ];
 
@@ -151,11 +217,26 @@ fn version_1_cluster_messages_are_decoded_and_encoded_unchanged() {
 
     for (request, bytes) in [
         (Request::Status, encode_v1(5, &[])),
-        (Request::TransferLeader { shard: ShardId(3), to: NodeId(9) }, encode_v1(6, &[3, 9])),
-        (Request::Compare(vec![ComparisonRequest { replica: 7, index: 9 }]), encode_v1(9, &[1, 7, 9])),
+        (
+            Request::TransferLeader {
+                shard: ShardId(3),
+                to: NodeId(9),
+            },
+            encode_v1(6, &[3, 9]),
+        ),
+        (
+            Request::Compare(vec![ComparisonRequest {
+                replica: 7,
+                index: 9,
+            }]),
+            encode_v1(9, &[1, 7, 9]),
+        ),
         (Request::Size(vec![ShardId(3)]), encode_v1(11, &[1, 3])),
     ] {
-        assert_eq!((request.encode(), Request::decode(&bytes)), (bytes, Ok(request)));
+        assert_eq!(
+            (request.encode(), Request::decode(&bytes)),
+            (bytes, Ok(request))
+        );
     }
 
     for (response, bytes) in [
@@ -163,14 +244,20 @@ fn version_1_cluster_messages_are_decoded_and_encoded_unchanged() {
         (Response::NotLeader(Some(NodeId(9))), encode_v1(5, &[9])),
         (Response::Size(1 << 40), encode_v1(10, &[1 << 40])),
     ] {
-        assert_eq!((response.encode(), Response::decode(&bytes)), (bytes, Some(response)));
+        assert_eq!(
+            (response.encode(), Response::decode(&bytes)),
+            (bytes, Some(response))
+        );
     }
 
     // The join request has changed since version 1, but its old form is still decoded.
     let mut join = Writer(vec![1, 3]);
     join.write_node_identity_and_config(&example_joining_node());
-    let expected =
-        Request::Join { candidate: example_joining_node(), facts: NodeFacts::default(), replaces: false };
+    let expected = Request::Join {
+        candidate: example_joining_node(),
+        facts: NodeFacts::default(),
+        replaces: false,
+    };
     assert_eq!(Request::decode(&join.0), Ok(expected));
 
     // Messages that were added after version 1 of the encoding carry version 2, so that a node that

@@ -1,7 +1,8 @@
 //! A node's record in the meta state, and its text format.
 //!
-//! A record consists of `key value` lines, like the NODE file; a version ignores keys that it does not know. The address and
-//! the values of the node's flags may change at any time; the rest is set when the node joins.
+//! A record consists of `key value` lines, like the NODE file; a version ignores keys that it does
+//! not know. The address and the values of the node's flags may change at any time; the rest is set
+//! when the node joins.
 
 use std::collections::BTreeMap;
 
@@ -43,13 +44,23 @@ const RETENTION_RULES_KEY: &str = "retention-rules";
 
 /// Returns the entry that publishes retention rules in a node's configuration, or `None` without
 /// rules.
-pub(crate) fn retention_rules_fingerprint_setting(rules: &SelectorTable) -> Option<(String, String)> {
-    (!rules.0.is_empty()).then(|| (RETENTION_RULES_KEY.to_owned(), format!("{:016x}", rules.fingerprint())))
+pub(crate) fn retention_rules_fingerprint_setting(
+    rules: &SelectorTable,
+) -> Option<(String, String)> {
+    (!rules.0.is_empty()).then(|| {
+        (
+            RETENTION_RULES_KEY.to_owned(),
+            format!("{:016x}", rules.fingerprint()),
+        )
+    })
 }
 
 /// Whether a node with this published configuration accepts the newest data format.
 pub(crate) fn node_accepts_newest_data_format(node_config: &BTreeMap<String, String>) -> bool {
-    node_config.get(FORMAT_KEY).and_then(|format| format.parse().ok()) >= Some(DATA_FORMAT)
+    node_config
+        .get(FORMAT_KEY)
+        .and_then(|format| format.parse().ok())
+        >= Some(DATA_FORMAT)
 }
 
 /// Returns the configuration that a node publishes: the settings that its flags request, its role
@@ -60,7 +71,9 @@ pub(crate) fn build_node_config_for_member_record(
 ) -> BTreeMap<String, String> {
     entries.insert(FEATURES_KEY.to_owned(), FEATURE_MOVES.to_owned());
     entries.insert(FORMAT_KEY.to_owned(), config.format.to_string());
-    entries.extend((!config.is_storage_node).then(|| (ROLE_KEY.to_owned(), STATELESS_ROLE.to_owned())));
+    entries.extend(
+        (!config.is_storage_node).then(|| (ROLE_KEY.to_owned(), STATELESS_ROLE.to_owned())),
+    );
     entries.extend(
         (config.replication_factor != Some(1))
             .then(|| (ALLOWS_REPLICATION_KEY.to_owned(), "true".to_owned())),
@@ -69,7 +82,9 @@ pub(crate) fn build_node_config_for_member_record(
 }
 
 fn has_store_role(node_config: &BTreeMap<String, String>) -> bool {
-    node_config.get(ROLE_KEY).is_none_or(|role| role != STATELESS_ROLE)
+    node_config
+        .get(ROLE_KEY)
+        .is_none_or(|role| role != STATELESS_ROLE)
 }
 
 /// The record of a cluster member in the meta state.
@@ -99,7 +114,9 @@ impl Member {
 
     /// Whether the node's version supports replica moves.
     pub(crate) fn supports_replica_moves(&self) -> bool {
-        self.node_config.get(FEATURES_KEY).is_some_and(|features| features == FEATURE_MOVES)
+        self.node_config
+            .get(FEATURES_KEY)
+            .is_some_and(|features| features == FEATURE_MOVES)
     }
 
     /// Returns whether the fingerprint of the retention rules that the node has published matches
@@ -117,8 +134,16 @@ impl Member {
 
     /// Encodes the member record as `key value` lines.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let Self { name, zone, address, meta_replica, node_config, facts } = self;
-        let mut text = format!("name {name}\nzone {zone}\naddress {address}\nmeta-replica {meta_replica}\n");
+        let Self {
+            name,
+            zone,
+            address,
+            meta_replica,
+            node_config,
+            facts,
+        } = self;
+        let mut text =
+            format!("name {name}\nzone {zone}\naddress {address}\nmeta-replica {meta_replica}\n");
         for (key, value) in node_config {
             text += &format!("own {key} {value}\n");
         }
@@ -140,7 +165,10 @@ impl Member {
     /// Decodes a member record. Returns `None` if it is corrupt.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(bytes).ok()?;
-        let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
+        let value = |key: &str| {
+            text.lines()
+                .find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
+        };
         Some(Self {
             name: value("name")?.to_owned(),
             zone: value("zone")?.to_owned(),
@@ -154,7 +182,8 @@ impl Member {
             facts: NodeFacts {
                 age: value("age").map_or(Some(0), |text| text.parse().ok())?,
                 incarnation: value("life").map_or(Some(0), |text| text.parse().ok())?,
-                certificate_until: value("certificate-until").map_or(Some(0), |text| text.parse().ok())?,
+                certificate_until: value("certificate-until")
+                    .map_or(Some(0), |text| text.parse().ok())?,
             },
         })
     }
@@ -179,14 +208,30 @@ impl Candidate {
     /// Converts this description of a joining node into a member record with the given meta group
     /// replica.
     pub(crate) fn into_member(self, meta_replica: u64) -> Member {
-        let Self { node: _, name, zone, address, node_config } = self;
-        Member { name, zone, address, meta_replica, node_config, facts: NodeFacts::default() }
+        let Self {
+            node: _,
+            name,
+            zone,
+            address,
+            node_config,
+        } = self;
+        Member {
+            name,
+            zone,
+            address,
+            meta_replica,
+            node_config,
+            facts: NodeFacts::default(),
+        }
     }
 
     /// Returns whether the node's name, zone, address and configuration can all be stored in a
     /// member record.
     pub(crate) fn has_valid_fields(&self) -> bool {
-        let config_texts = self.node_config.iter().flat_map(|(key, value)| [key, value]);
+        let config_texts = self
+            .node_config
+            .iter()
+            .flat_map(|(key, value)| [key, value]);
         [&self.name, &self.zone, &self.address]
             .into_iter()
             .chain(config_texts)
@@ -214,12 +259,21 @@ mod tests {
             node_config: BTreeMap::from([("retention".into(), "15d".into())]),
             facts: NodeFacts::default(),
         };
-        let legacy_record = "name a b\nzone \naddress [::1]:9095\nmeta-replica 7\nown retention 15d\n";
-        assert_eq!(member.encode(), legacy_record.as_bytes(), "as versions without facts wrote it");
+        let legacy_record =
+            "name a b\nzone \naddress [::1]:9095\nmeta-replica 7\nown retention 15d\n";
+        assert_eq!(
+            member.encode(),
+            legacy_record.as_bytes(),
+            "as versions without facts wrote it"
+        );
         assert_eq!(Member::decode(&member.encode()), Some(member.clone()));
 
         let member = Member {
-            facts: NodeFacts { age: 3, incarnation: u64::MAX, certificate_until: 1_800_000_000 },
+            facts: NodeFacts {
+                age: 3,
+                incarnation: u64::MAX,
+                certificate_until: 1_800_000_000,
+            },
             ..member
         };
         assert_eq!(Member::decode(&member.encode()), Some(member.clone()));

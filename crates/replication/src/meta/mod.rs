@@ -1,7 +1,7 @@
 //! The state of the meta group: members, settings, the shard map and replica placement.
 //!
-//! Keys are text and values are small. Every change is a [`Command`], a compare-and-set. This code is the same on every
-//! replica.
+//! Keys are text and values are small. Every change is a [`Command`], a compare-and-set. This code
+//! is the same on every replica.
 //!
 //! | key | value |
 //! |---|---|
@@ -39,10 +39,11 @@ pub mod settings;
 pub(crate) mod tests;
 
 pub(crate) use commands::{
-    BootstrapSpec, add_member, add_replicas, bootstrap_cluster, build_command_to_start_replica_changes,
-    delete_replica_record, mark_node_lost, meta_writes_to_become_single_node, reassign_replicas_to_node,
-    recreate_replica_with_new_id, remove_empty_member, remove_lost_members, remove_member,
-    replace_cluster_settings, set_member_drained, update_member,
+    BootstrapSpec, add_member, add_replicas, bootstrap_cluster,
+    build_command_to_start_replica_changes, delete_replica_record, mark_node_lost,
+    meta_writes_to_become_single_node, reassign_replicas_to_node, recreate_replica_with_new_id,
+    remove_empty_member, remove_lost_members, remove_member, replace_cluster_settings,
+    set_member_drained, update_member,
 };
 
 pub(crate) const CLUSTER: &[u8] = b"cluster";
@@ -52,8 +53,17 @@ pub(crate) const SETTINGS: &[u8] = b"settings";
 
 /// The key prefixes of the cluster state in the meta group's key-value table. The table also holds
 /// the keys of the coordination store, which may be many and change often.
-const CLUSTER_STATE_PREFIXES: [&[u8]; 9] =
-    [CLUSTER, MAP, NEXT_REPLICA, SETTINGS, b"member/", b"removed/", b"lost/", b"drained/", b"replica/"];
+const CLUSTER_STATE_PREFIXES: [&[u8]; 9] = [
+    CLUSTER,
+    MAP,
+    NEXT_REPLICA,
+    SETTINGS,
+    b"member/",
+    b"removed/",
+    b"lost/",
+    b"drained/",
+    b"replica/",
+];
 
 /// The placement of one replica of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,9 +98,13 @@ impl Cluster {
     /// Returns the shard replicas on `node`, ordered by shard.
     pub(crate) fn replicas_on(&self, node: NodeId) -> Vec<(ShardId, ReplicaId, PlacedReplica)> {
         let replicas = self.replicas.iter().flat_map(|(shard, shard_replicas)| {
-            shard_replicas.iter().map(|(replica, placed)| (*shard, *replica, *placed))
+            shard_replicas
+                .iter()
+                .map(|(replica, placed)| (*shard, *replica, *placed))
         });
-        replicas.filter(|(_, _, placed)| placed.node == node).collect()
+        replicas
+            .filter(|(_, _, placed)| placed.node == node)
+            .collect()
     }
 
     /// Returns the members with the `store` role. Only they vote and count toward quorums.
@@ -103,8 +117,15 @@ impl Cluster {
 
     /// Returns the nodes that may receive replicas: the storage members that are not drained.
     pub(crate) fn nodes_eligible_for_replicas(&self) -> Vec<Site> {
-        let sites = self.storage_members().filter(|(node, _)| !self.drained.contains(node));
-        sites.map(|(node, member)| Site { node, zone: member.zone.clone() }).collect()
+        let sites = self
+            .storage_members()
+            .filter(|(node, _)| !self.drained.contains(node));
+        sites
+            .map(|(node, member)| Site {
+                node,
+                zone: member.zone.clone(),
+            })
+            .collect()
     }
 
     /// Returns the replicas of a shard that are not leaving.
@@ -113,7 +134,9 @@ impl Cluster {
         shard: ShardId,
     ) -> impl Iterator<Item = (ReplicaId, PlacedReplica)> {
         let shard_replicas = self.replicas.get(&shard).into_iter().flatten();
-        shard_replicas.filter(|(_, placed)| !placed.leaving).map(|(replica, placed)| (*replica, *placed))
+        shard_replicas
+            .filter(|(_, placed)| !placed.leaving)
+            .map(|(replica, placed)| (*replica, *placed))
     }
 
     /// Whether `replica` existed and was removed. Replica ids are issued once, in ascending order.
@@ -129,22 +152,37 @@ impl Cluster {
 
     /// Returns the node that holds `replica`, which may belong to a shard or to the meta group.
     pub(crate) fn node_of_replica(&self, replica: ReplicaId) -> Option<NodeId> {
-        let shard_node =
-            self.replicas.values().find_map(|shard_node| shard_node.get(&replica)).map(|p| p.node);
-        let meta_node =
-            || self.members.iter().find(|(_, m)| m.meta_replica == replica.0).map(|(node, _)| *node);
+        let shard_node = self
+            .replicas
+            .values()
+            .find_map(|shard_node| shard_node.get(&replica))
+            .map(|p| p.node);
+        let meta_node = || {
+            self.members
+                .iter()
+                .find(|(_, m)| m.meta_replica == replica.0)
+                .map(|(node, _)| *node)
+        };
         shard_node.or_else(meta_node)
     }
 
     /// Returns the current or former name of a node, or its id if it never was a member.
     pub(crate) fn display_name(&self, node: NodeId) -> String {
-        let name = self.members.get(&node).map(|member| &member.name).or_else(|| self.removed.get(&node));
+        let name = self
+            .members
+            .get(&node)
+            .map(|member| &member.name)
+            .or_else(|| self.removed.get(&node));
         name.cloned().unwrap_or_else(|| node.to_string())
     }
 
     /// Returns the member with the given name or hexadecimal id.
     pub(crate) fn resolve_member(&self, node: &str) -> Result<NodeId, Failure> {
-        let by_name = self.members.iter().find(|(_, member)| member.name == node).map(|(id, _)| *id);
+        let by_name = self
+            .members
+            .iter()
+            .find(|(_, member)| member.name == node)
+            .map(|(id, _)| *id);
         let by_id = || u64::from_str_radix(node, 16).ok().map(NodeId);
         by_name
             .or_else(|| by_id().filter(|id| self.members.contains_key(id)))
@@ -180,7 +218,10 @@ impl Cluster {
     /// balanced from the start.
     pub(crate) fn initial_leader_replica(&self, shard: ShardId) -> Option<ReplicaId> {
         let shard_replicas = self.replicas.get(&shard)?;
-        shard_replicas.keys().nth(shard.0 as usize % shard_replicas.len().max(1)).copied()
+        shard_replicas
+            .keys()
+            .nth(shard.0 as usize % shard_replicas.len().max(1))
+            .copied()
     }
 }
 
@@ -212,7 +253,10 @@ fn decode_node_id_from_key(key: &[u8], prefix: &str) -> Option<NodeId> {
 fn decode_replica_placement_key(key: &[u8]) -> Option<(ShardId, ReplicaId)> {
     let text = std::str::from_utf8(key).ok()?.strip_prefix("replica/")?;
     let (shard, replica) = text.split_once('/')?;
-    Some((ShardId(u32::from_str_radix(shard, 16).ok()?), ReplicaId(u64::from_str_radix(replica, 16).ok()?)))
+    Some((
+        ShardId(u32::from_str_radix(shard, 16).ok()?),
+        ReplicaId(u64::from_str_radix(replica, 16).ok()?),
+    ))
 }
 
 fn encode_replica_placement(placed: PlacedReplica) -> Vec<u8> {
@@ -231,13 +275,20 @@ fn decode_replica_placement(bytes: &[u8]) -> Option<PlacedReplica> {
         [is_initial, 1] => (*is_initial != 0, true),
         _ => return None,
     };
-    Some(PlacedReplica { node: NodeId(u64::from_le_bytes(*node)), is_initial, leaving })
+    Some(PlacedReplica {
+        node: NodeId(u64::from_le_bytes(*node)),
+        is_initial,
+        leaving,
+    })
 }
 
 /// Returns a counter of the changes to the cluster state; equal counts mean an equal state. Ignores
 /// the coordination store, which writes to the same table all the time.
 pub(crate) fn cluster_state_change_count(table: &MetaTable) -> u64 {
-    CLUSTER_STATE_PREFIXES.iter().map(|prefix| table.change_count_for_key_prefix(prefix)).sum()
+    CLUSTER_STATE_PREFIXES
+        .iter()
+        .map(|prefix| table.change_count_for_key_prefix(prefix))
+        .sum()
 }
 
 /// Reads the cluster state. Returns `None` if no cluster was bootstrapped.
@@ -255,8 +306,15 @@ pub(crate) fn preview_cluster_state_after_commands(
         pairs.extend(table.scan_by_prefix(prefix)?);
     }
 
-    for Command { conditions: expect, writes } in commands {
-        if !expect.iter().all(|(key, value)| pairs.get(key) == value.as_ref()) {
+    for Command {
+        conditions: expect,
+        writes,
+    } in commands
+    {
+        if !expect
+            .iter()
+            .all(|(key, value)| pairs.get(key) == value.as_ref())
+        {
             continue;
         }
         for write in writes {
@@ -270,17 +328,27 @@ pub(crate) fn preview_cluster_state_after_commands(
     parse_cluster_state(&pairs)
 }
 
-fn parse_cluster_state(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Cluster>, ReplicationError> {
+fn parse_cluster_state(
+    pairs: &BTreeMap<Vec<u8>, Vec<u8>>,
+) -> Result<Option<Cluster>, ReplicationError> {
     let scan = |prefix: &'static str| {
         let from = pairs.range(prefix.as_bytes().to_vec()..);
         from.take_while(move |(key, _)| key.starts_with(prefix.as_bytes()))
     };
-    let corrupt_record =
-        |key: &[u8]| ReplicationError::Meta(format!("record {:?} is corrupt", String::from_utf8_lossy(key)));
+    let corrupt_record = |key: &[u8]| {
+        ReplicationError::Meta(format!(
+            "record {:?} is corrupt",
+            String::from_utf8_lossy(key)
+        ))
+    };
 
-    let Some(cluster) = pairs.get(CLUSTER) else { return Ok(None) };
+    let Some(cluster) = pairs.get(CLUSTER) else {
+        return Ok(None);
+    };
     let cluster = std::str::from_utf8(cluster).map_err(|_| corrupt_record(CLUSTER))?;
-    let (id, name) = cluster.split_once(' ').ok_or_else(|| corrupt_record(CLUSTER))?;
+    let (id, name) = cluster
+        .split_once(' ')
+        .ok_or_else(|| corrupt_record(CLUSTER))?;
     let id = u64::from_str_radix(id, 16).map_err(|_| corrupt_record(CLUSTER))?;
 
     let map = pairs.get(MAP).ok_or_else(|| corrupt_record(MAP))?;
@@ -290,7 +358,10 @@ fn parse_cluster_state(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Clus
     let mut members = BTreeMap::new();
     for (key, value) in scan("member/") {
         let node = decode_node_id_from_key(key, "member/").ok_or_else(|| corrupt_record(key))?;
-        members.insert(node, Member::decode(value).ok_or_else(|| corrupt_record(key))?);
+        members.insert(
+            node,
+            Member::decode(value).ok_or_else(|| corrupt_record(key))?,
+        );
     }
 
     let named_nodes = |prefix: &'static str| {
@@ -306,16 +377,33 @@ fn parse_cluster_state(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Clus
 
     let mut replicas: BTreeMap<ShardId, BTreeMap<ReplicaId, PlacedReplica>> = BTreeMap::new();
     for (key, value) in scan("replica/") {
-        let (shard, replica) = decode_replica_placement_key(key).ok_or_else(|| corrupt_record(key))?;
+        let (shard, replica) =
+            decode_replica_placement_key(key).ok_or_else(|| corrupt_record(key))?;
         let placed = decode_replica_placement(value).ok_or_else(|| corrupt_record(key))?;
         replicas.entry(shard).or_default().insert(replica, placed);
     }
 
-    let next = pairs.get(NEXT_REPLICA).ok_or_else(|| corrupt_record(NEXT_REPLICA))?;
-    let next_replica =
-        next.as_slice().try_into().map(u64::from_le_bytes).map_err(|_| corrupt_record(NEXT_REPLICA))?;
+    let next = pairs
+        .get(NEXT_REPLICA)
+        .ok_or_else(|| corrupt_record(NEXT_REPLICA))?;
+    let next_replica = next
+        .as_slice()
+        .try_into()
+        .map(u64::from_le_bytes)
+        .map_err(|_| corrupt_record(NEXT_REPLICA))?;
     let settings = ClusterSettings::decode(pairs.get(SETTINGS).map_or(&[], Vec::as_slice))?;
     let name = name.to_owned();
 
-    Ok(Some(Cluster { id, name, map, members, removed, lost, drained, replicas, next_replica, settings }))
+    Ok(Some(Cluster {
+        id,
+        name,
+        map,
+        members,
+        removed,
+        lost,
+        drained,
+        replicas,
+        next_replica,
+        settings,
+    }))
 }

@@ -53,7 +53,11 @@ impl RestoredCluster {
         for (shard, (replica, node)) in &self.replicas {
             put(
                 replica_placement_storage_key(*shard, *replica),
-                encode_replica_placement(PlacedReplica { node: *node, is_initial: true, leaving: false }),
+                encode_replica_placement(PlacedReplica {
+                    node: *node,
+                    is_initial: true,
+                    leaving: false,
+                }),
             );
         }
 
@@ -67,8 +71,13 @@ impl RestoredCluster {
         };
         let mut settings = original.settings.clone();
         settings.version += 1;
-        settings.values.insert("replication-factor".to_owned(), factor.to_string());
-        settings.values.insert(RestoreMode::SETTING.to_owned(), self.mode.as_str().to_owned());
+        settings
+            .values
+            .insert("replication-factor".to_owned(), factor.to_string());
+        settings.values.insert(
+            RestoreMode::SETTING.to_owned(),
+            self.mode.as_str().to_owned(),
+        );
         put(SETTINGS.to_vec(), settings.encode());
         writes
     }

@@ -1,7 +1,9 @@
-//! Computes the cost of a cluster with 300 nodes, 3,000 shards, a million targets and a billion series.
+//! Computes the cost of a cluster with 300 nodes, 3,000 shards, a million targets and a billion
+//! series.
 //!
-//! It covers meta state, changes, balance and fan-out, using the real state and decisions but no nodes. `make scale` prints
-//! the table, and docs/internals/scale.md interprets it. Times are printed, not asserted.
+//! It covers meta state, changes, balance and fan-out, using the real state and decisions but no
+//! nodes. `make scale` prints the table, and docs/internals/scale.md interprets it. Times are
+//! printed, not asserted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,24 +37,54 @@ fn test_members(count: u64) -> BTreeMap<NodeId, Member> {
         zone: format!("zone-{}", n % 3),
         address: format!("isobar-{n}.isobar-peers.monitoring.svc:9095"),
         meta_replica: n,
-        node_config: BTreeMap::from([("knows".into(), "moves".into()), ("retention".into(), "15d".into())]),
-        facts: NodeFacts { age: 9, incarnation: u64::MAX - n, certificate_until: 1_800_000_000 },
+        node_config: BTreeMap::from([
+            ("knows".into(), "moves".into()),
+            ("retention".into(), "15d".into()),
+        ]),
+        facts: NodeFacts {
+            age: 9,
+            incarnation: u64::MAX - n,
+            certificate_until: 1_800_000_000,
+        },
     };
-    (1..=count).map(|n| (NodeId(n.wrapping_mul(0x9e37_79b9_7f4a_7c15)), member(n))).collect()
+    (1..=count)
+        .map(|n| (NodeId(n.wrapping_mul(0x9e37_79b9_7f4a_7c15)), member(n)))
+        .collect()
 }
 
 fn build_replica_placement_layout(cluster: &Cluster) -> Layout {
-    let nodes = cluster
-        .storage_members()
-        .map(|(node, member)| (node, (Site { node, zone: member.zone.clone() }, NodeCapacity::Open)));
-    let replica_nodes =
-        |shard: &ShardId| cluster.non_leaving_replicas(*shard).map(|(_, placed)| placed.node).collect();
+    let nodes = cluster.storage_members().map(|(node, member)| {
+        (
+            node,
+            (
+                Site {
+                    node,
+                    zone: member.zone.clone(),
+                },
+                NodeCapacity::Open,
+            ),
+        )
+    });
+    let replica_nodes = |shard: &ShardId| {
+        cluster
+            .non_leaving_replicas(*shard)
+            .map(|(_, placed)| placed.node)
+            .collect()
+    };
     let mut layout = Layout {
         nodes: nodes.collect(),
         shards: cluster
             .replicas
             .keys()
-            .map(|shard| (*shard, ShardReplicas { nodes: replica_nodes(shard), ..ShardReplicas::default() }))
+            .map(|shard| {
+                (
+                    *shard,
+                    ShardReplicas {
+                        nodes: replica_nodes(shard),
+                        ..ShardReplicas::default()
+                    },
+                )
+            })
             .collect(),
         replication_factor: 3,
         max_incoming_transfers: 2,
@@ -77,10 +109,12 @@ fn assign_targets_to_shards(cluster: &Cluster) -> (Vec<ShardId>, Vec<u64>) {
     let shards = (0..TARGETS).map(|n| {
         let job = format!("job-{}", n / 1000);
         let instance = format!("10.{}.{}.{}:9100", n >> 16, n >> 8 & 255, n & 255);
-        let labels = Labels::from_pairs([("instance", instance.as_str()), ("job", job.as_str())]).unwrap();
+        let labels =
+            Labels::from_pairs([("instance", instance.as_str()), ("job", job.as_str())]).unwrap();
         let key = topology::placement::placement_key(&tenant, &labels);
-        buckets[usize::from(topology::buckets::scrape_target_bucket_of_placement_key(key))] +=
-            SERIES_PER_TARGET;
+        buckets[usize::from(topology::buckets::scrape_target_bucket_of_placement_key(
+            key,
+        ))] += SERIES_PER_TARGET;
         cluster.map.route_sample(key, 0)
     });
     (shards.collect(), buckets)
@@ -106,8 +140,13 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let mut apply_command = |command: &Command| {
         index += 1;
         assert!(
-            apply_meta_group_command(store.meta_table(), LogIndex(index), &command.encode(), b"mark")
-                .unwrap()
+            apply_meta_group_command(
+                store.meta_table(),
+                LogIndex(index),
+                &command.encode(),
+                b"mark"
+            )
+            .unwrap()
         );
     };
 
@@ -135,30 +174,51 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let mut rows = vec![("meta state", format_kib(state_bytes))];
     rows.push((
         "a node reads it after a change",
-        format_ms(measure(&mut || drop(read_cluster_state(store.meta_table()).unwrap()))),
+        format_ms(measure(&mut || {
+            drop(read_cluster_state(store.meta_table()).unwrap())
+        })),
     ));
 
     let balanced = build_replica_placement_layout(&cluster);
     let replica_imbalance =
         |layout: &Layout| highest_load_as_percent_of_mean(layout.node_loads().into_values());
-    rows.push(("most replicas on a node, of the mean", format!("{} %", replica_imbalance(&balanced))));
+    rows.push((
+        "most replicas on a node, of the mean",
+        format!("{} %", replica_imbalance(&balanced)),
+    ));
     assert!(replica_imbalance(&balanced) <= 110);
 
     // Measure the rebalancing after one node is added.
     let mut joined = balanced.clone();
-    joined.nodes.insert(NodeId(1), (Site { node: NodeId(1), zone: "zone-1".into() }, NodeCapacity::Open));
+    joined.nodes.insert(
+        NodeId(1),
+        (
+            Site {
+                node: NodeId(1),
+                zone: "zone-1".into(),
+            },
+            NodeCapacity::Open,
+        ),
+    );
     let mut planned = Vec::new();
     let mut started = Vec::new();
     rows.push((
         "one more node: first moves are found in",
-        format_ms(measure(&mut || started = joined.clone().start_replica_changes(true))),
+        format_ms(measure(&mut || {
+            started = joined.clone().start_replica_changes(true)
+        })),
     ));
     rows.push((
         "… all of them in",
-        format_ms(measure(&mut || planned = joined.clone().plan_all_replica_changes())),
+        format_ms(measure(&mut || {
+            planned = joined.clone().plan_all_replica_changes()
+        })),
     ));
     let share = planned.len() as f64 / f64::from(size.shards * 3) * size.nodes as f64;
-    rows.push(("… replicas that move, in shares of 1/N", format!("{share:.2}")));
+    rows.push((
+        "… replicas that move, in shares of 1/N",
+        format!("{share:.2}"),
+    ));
     assert!(!started.is_empty() && share <= 1.2, "{share} shares move");
 
     // Measure the repair planning after the loss of one node, and of a zone with a third of the
@@ -166,9 +226,12 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
     let layout_after_loss = |zone: Option<&str>| {
         let mut lost = balanced.clone();
         let lost_nodes: BTreeSet<NodeId> = match zone {
-            Some(zone) => {
-                lost.nodes.values().filter(|(site, _)| site.zone == zone).map(|(site, _)| site.node).collect()
-            }
+            Some(zone) => lost
+                .nodes
+                .values()
+                .filter(|(site, _)| site.zone == zone)
+                .map(|(site, _)| site.node)
+                .collect(),
             None => lost.nodes.keys().take(1).copied().collect(),
         };
         lost.nodes
@@ -183,8 +246,11 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
         ("a zone is lost: repairs begin after", Some("zone-1")),
     ] {
         let mut changes: Vec<ReplicaChange> = Vec::new();
-        let elapsed = measure(&mut || changes = layout_after_loss(zone).start_replica_changes(false));
-        let command = build_command_to_start_replica_changes(&cluster, &changes).unwrap().encode();
+        let elapsed =
+            measure(&mut || changes = layout_after_loss(zone).start_replica_changes(false));
+        let command = build_command_to_start_replica_changes(&cluster, &changes)
+            .unwrap()
+            .encode();
         rows.push((
             label,
             format!(
@@ -208,17 +274,29 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
         })),
     ));
     let mut scraped: BTreeMap<NodeId, f64> = nodes.iter().map(|node| (*node, 0.0)).collect();
-    owners.iter().zip(&buckets).for_each(|(owner, load)| *scraped.get_mut(owner).unwrap() += *load as f64);
+    owners
+        .iter()
+        .zip(&buckets)
+        .for_each(|(owner, load)| *scraped.get_mut(owner).unwrap() += *load as f64);
     rows.push((
         "most targets on a node, of the mean",
-        format!("{} %", highest_load_as_percent_of_mean(scraped.into_values())),
+        format!(
+            "{} %",
+            highest_load_as_percent_of_mean(scraped.into_values())
+        ),
     ));
 
-    let mut series: BTreeMap<ShardId, f64> = cluster.replicas.keys().map(|shard| (*shard, 0.0)).collect();
-    target_shards.iter().for_each(|shard| *series.get_mut(shard).unwrap() += SERIES_PER_TARGET as f64);
+    let mut series: BTreeMap<ShardId, f64> =
+        cluster.replicas.keys().map(|shard| (*shard, 0.0)).collect();
+    target_shards
+        .iter()
+        .for_each(|shard| *series.get_mut(shard).unwrap() += SERIES_PER_TARGET as f64);
     rows.push((
         "most series in a shard, of the mean",
-        format!("{} %", highest_load_as_percent_of_mean(series.values().copied())),
+        format!(
+            "{} %",
+            highest_load_as_percent_of_mean(series.values().copied())
+        ),
     ));
     let series_per_node = u64::from(TARGETS) * SERIES_PER_TARGET * 3 / size.nodes;
     rows.push((
@@ -230,7 +308,13 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
         ),
     ));
 
-    let leader = |shard: &ShardId| cluster.replicas[shard].values().nth(shard.0 as usize % 3).unwrap().node;
+    let leader = |shard: &ShardId| {
+        cluster.replicas[shard]
+            .values()
+            .nth(shard.0 as usize % 3)
+            .unwrap()
+            .node
+    };
     for (label, count) in [
         ("a query about one target reaches", 1),
         ("… about a job of 10 targets", 10),
@@ -239,18 +323,32 @@ fn measure_cluster_costs(size: &ClusterSize) -> Vec<(&'static str, String)> {
     ] {
         let shards: BTreeSet<ShardId> = target_shards.iter().take(count).copied().collect();
         let queried_nodes: BTreeSet<NodeId> = shards.iter().map(leader).collect();
-        rows.push((label, format!("{} shards on {} nodes", shards.len(), queried_nodes.len())));
+        rows.push((
+            label,
+            format!("{} shards on {} nodes", shards.len(), queried_nodes.len()),
+        ));
     }
     rows
 }
 
 #[test]
 fn metadata_and_placement_costs_of_a_large_cluster_are_bounded() {
-    let sizes = [ClusterSize { nodes: 30, shards: 300 }, ClusterSize { nodes: 300, shards: 3000 }];
+    let sizes = [
+        ClusterSize {
+            nodes: 30,
+            shards: 300,
+        },
+        ClusterSize {
+            nodes: 300,
+            shards: 3000,
+        },
+    ];
     let tables = sizes.each_ref().map(measure_cluster_costs);
     println!(
         "| | {} |",
-        sizes.map(|size| format!("{} nodes, {} shards", size.nodes, size.shards)).join(" | ")
+        sizes
+            .map(|size| format!("{} nodes, {} shards", size.nodes, size.shards))
+            .join(" | ")
     );
     println!("|---|---|---|");
     for ((label, small), (_, large)) in tables[0].iter().zip(&tables[1]) {

@@ -1,8 +1,8 @@
 //! Cluster-wide settings: one versioned document in the meta state.
 //!
-//! Flags and the configuration file seed it at bootstrap. Later it changes by command, or when the flags of most nodes
-//! request the same value. A node's differing flag is drift: it is reported and has no effect. An unset flag requests
-//! nothing.
+//! Flags and the configuration file seed it at bootstrap. Later it changes by command, or when the
+//! flags of most nodes request the same value. A node's differing flag is drift: it is reported and
+//! has no effect. An unset flag requests nothing.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -63,7 +63,9 @@ pub enum SettingError {
     },
     /// The restore mode of a cluster that was restored as a drill (a test restore) cannot be
     /// changed, because it must never act as production.
-    #[error("setting restore-mode: a drill stays a drill; restore the backup again without --drill")]
+    #[error(
+        "setting restore-mode: a drill stays a drill; restore the backup again without --drill"
+    )]
     Drill,
     /// The cluster has too few nodes for the replication factor.
     #[error(
@@ -158,18 +160,26 @@ impl fmt::Display for SizeLimit {
 pub(crate) fn format_retention(retention_ms: i64, limit: SizeLimit) -> String {
     let time = (retention_ms != 0).then(|| time::format_duration(retention_ms));
     let size = (limit != SizeLimit::None).then(|| limit.to_string());
-    time.into_iter().chain(size).collect::<Vec<_>>().join(" or ")
+    time.into_iter()
+        .chain(size)
+        .collect::<Vec<_>>()
+        .join(" or ")
 }
 
 impl ClusterSettings {
     /// Returns the number of replicas that a shard should have; 1 if it is not set.
     pub fn replication_factor(&self) -> usize {
-        self.values.get("replication-factor").and_then(|text| text.parse().ok()).unwrap_or(1)
+        self.values
+            .get("replication-factor")
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(1)
     }
 
     /// Returns the retention in ms (0 = forever), or `None` if it is not set.
     pub fn retention_ms(&self) -> Option<i64> {
-        self.values.get("retention").and_then(|text| time::parse_duration(text).ok())
+        self.values
+            .get("retention")
+            .and_then(|text| time::parse_duration(text).ok())
     }
 
     /// Returns the retention in ms (0 = forever), or the default if it is not set.
@@ -179,27 +189,38 @@ impl ClusterSettings {
 
     /// Returns the limit on the size of the data that a node keeps.
     pub fn size_limit(&self) -> SizeLimit {
-        self.values.get("retention-size").and_then(|text| text.parse().ok()).unwrap_or_default()
+        self.values
+            .get("retention-size")
+            .and_then(|text| text.parse().ok())
+            .unwrap_or_default()
     }
 
     /// Returns `retention-delay` in ms: how long deletions that are caused by a changed setting or
     /// disk, rather than by the passing of time, are delayed.
     pub fn retention_delay_ms(&self) -> i64 {
-        let configured = self.values.get("retention-delay").and_then(|text| time::parse_duration(text).ok());
+        let configured = self
+            .values
+            .get("retention-delay")
+            .and_then(|text| time::parse_duration(text).ok());
         configured.unwrap_or(RETENTION_DELAY_MS)
     }
 
     /// Returns the time, in ms, until which replicas are neither moved nor rebuilt automatically; 0
     /// if it is not set.
     pub fn maintenance_until(&self) -> i64 {
-        self.values.get("maintenance-until").and_then(|text| time::parse_rfc3339(text)).unwrap_or(0)
+        self.values
+            .get("maintenance-until")
+            .and_then(|text| time::parse_rfc3339(text))
+            .unwrap_or(0)
     }
 
     /// Returns the mode that withholds this cluster's notifications after a restore from a backup,
     /// if one is still in effect.
     pub fn restore_mode(&self) -> Option<RestoreMode> {
         let value = self.values.get(RestoreMode::SETTING)?;
-        [RestoreMode::Hold, RestoreMode::Drill].into_iter().find(|mode| mode.as_str() == value)
+        [RestoreMode::Hold, RestoreMode::Drill]
+            .into_iter()
+            .find(|mode| mode.as_str() == value)
     }
 
     /// Returns the configured retention time and size, formatted as Prometheus does.
@@ -219,13 +240,17 @@ impl ClusterSettings {
                 return Err(SettingError::Fixed(key.clone()));
             }
 
-            let invalid =
-                |expected| SettingError::InvalidValue { key: key.clone(), value: value.clone(), expected };
+            let invalid = |expected| SettingError::InvalidValue {
+                key: key.clone(),
+                value: value.clone(),
+                expected,
+            };
             // The new value of a cluster setting is normalized like a command-line flag, so that a
             // node whose flag has an equivalent value is not reported as configuration drift.
             let value = match key.as_str() {
                 "replication-factor" => {
-                    let factor: usize = value.parse().map_err(|_| invalid("a number of replicas"))?;
+                    let factor: usize =
+                        value.parse().map_err(|_| invalid("a number of replicas"))?;
                     if !matches!(factor, 1 | 3 | 5) {
                         return Err(invalid(
                             "1, 3 or 5: an even number of replicas tolerates no more failures than one fewer",
@@ -248,17 +273,19 @@ impl ClusterSettings {
                 "maintenance-until" => {
                     let until = time::parse_rfc3339(value);
                     time::format_rfc3339(
-                        until.ok_or_else(|| invalid("a time such as 2026-01-31T18:00:00Z, or 0"))?,
+                        until
+                            .ok_or_else(|| invalid("a time such as 2026-01-31T18:00:00Z, or 0"))?,
                     )
                 }
                 "retention" | "retention-delay" => {
-                    let ms = time::parse_duration(value).map_err(|_| invalid("a duration such as 15d"))?;
+                    let ms = time::parse_duration(value)
+                        .map_err(|_| invalid("a duration such as 15d"))?;
                     time::format_duration(ms)
                 }
                 "retention-size" => {
-                    let limit: SizeLimit = value
-                        .parse()
-                        .map_err(|()| invalid("a size such as 10GiB, a percentage such as 80%, or 0"))?;
+                    let limit: SizeLimit = value.parse().map_err(|()| {
+                        invalid("a size such as 10GiB, a percentage such as 80%, or 0")
+                    })?;
                     limit.to_string()
                 }
                 _ => value.clone(),
@@ -280,7 +307,10 @@ impl ClusterSettings {
     ) -> Vec<(String, String)> {
         let requested = changed_keys.iter().filter_map(|key| {
             let value = node_configs.last()?.get(key)?;
-            let agreeing = node_configs.iter().filter(|config| config.get(key) == Some(value)).count();
+            let agreeing = node_configs
+                .iter()
+                .filter(|config| config.get(key) == Some(value))
+                .count();
             (agreeing > node_configs.len() / 2 && self.values.get(key) != Some(value))
                 .then(|| (key.clone(), value.clone()))
         });
@@ -295,14 +325,16 @@ impl ClusterSettings {
     ) -> Vec<(String, String, String)> {
         let differs = node_config.iter().filter_map(|(key, node_value)| {
             let cluster_value = self.values.get(key)?;
-            (node_value != cluster_value).then(|| (key.clone(), node_value.clone(), cluster_value.clone()))
+            (node_value != cluster_value)
+                .then(|| (key.clone(), node_value.clone(), cluster_value.clone()))
         });
         differs.collect()
     }
 
     /// Decodes the settings document. Fails if it is corrupt.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, ReplicationError> {
-        let corrupt = || ReplicationError::Meta("failed to decode the settings document".to_owned());
+        let corrupt =
+            || ReplicationError::Meta("failed to decode the settings document".to_owned());
         let text = std::str::from_utf8(bytes).map_err(|_| corrupt())?;
         let mut settings = Self::default();
         for line in text.lines() {
@@ -343,12 +375,22 @@ mod tests {
     use crate::meta::{Cluster, PlacedReplica};
 
     fn initial_cluster_settings() -> ClusterSettings {
-        let values = [("replication-factor", "1"), ("shards", "8"), ("retention", "15d")];
+        let values = [
+            ("replication-factor", "1"),
+            ("shards", "8"),
+            ("retention", "15d"),
+        ];
         let values = values.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        ClusterSettings { version: 1, values: values.into() }
+        ClusterSettings {
+            version: 1,
+            values: values.into(),
+        }
     }
 
-    fn initial_cluster_settings_with_change(key: &str, value: &str) -> Result<ClusterSettings, SettingError> {
+    fn initial_cluster_settings_with_change(
+        key: &str,
+        value: &str,
+    ) -> Result<ClusterSettings, SettingError> {
         initial_cluster_settings().with_changes(&[(key.to_owned(), value.to_owned())])
     }
 
@@ -356,13 +398,20 @@ mod tests {
     fn cluster_setting_changes_are_validated_and_increment_the_settings_version() {
         let grown = initial_cluster_settings_with_change("replication-factor", "3").unwrap();
         assert_eq!((grown.version, grown.replication_factor()), (2, 3));
-        let fewer = grown.with_changes(&[("replication-factor".into(), "1".into())]).unwrap();
+        let fewer = grown
+            .with_changes(&[("replication-factor".into(), "1".into())])
+            .unwrap();
         assert_eq!((fewer.version, fewer.replication_factor()), (3, 1));
 
         let until = |text: &str| {
-            initial_cluster_settings_with_change("maintenance-until", text).unwrap().maintenance_until()
+            initial_cluster_settings_with_change("maintenance-until", text)
+                .unwrap()
+                .maintenance_until()
         };
-        assert_eq!((until("2023-11-14T22:13:20Z"), until("0")), (1_700_000_000_000, 0));
+        assert_eq!(
+            (until("2023-11-14T22:13:20Z"), until("0")),
+            (1_700_000_000_000, 0)
+        );
 
         for (key, bad) in [
             ("replication-factor", "2"),
@@ -401,8 +450,14 @@ mod tests {
         };
 
         assert_eq!(initial_cluster_settings().describe_retention(), "15d");
-        assert_eq!(describe("360h", "10240MB"), ("15d or 10GiB".into(), SizeLimit::Bytes(10 << 30)));
-        assert_eq!(describe("0", "80%"), ("80%".into(), SizeLimit::Percent(80.0)));
+        assert_eq!(
+            describe("360h", "10240MB"),
+            ("15d or 10GiB".into(), SizeLimit::Bytes(10 << 30))
+        );
+        assert_eq!(
+            describe("0", "80%"),
+            ("80%".into(), SizeLimit::Percent(80.0))
+        );
         assert_eq!(describe("0s", "0"), (String::new(), SizeLimit::None));
         assert_eq!(SizeLimit::Percent(12.5).to_bytes(1000), Some(125));
         assert_eq!(initial_cluster_settings().retention_delay_ms(), 86_400_000);
@@ -410,9 +465,25 @@ mod tests {
 
     #[test]
     fn replication_factor_needs_enough_nodes_and_can_be_lowered() {
-        let member = |n: u64| (NodeId(n), Member { name: format!("n{n}"), ..Member::default() });
-        let placed =
-            |n: u64| (ReplicaId(n), PlacedReplica { node: NodeId(n), is_initial: true, leaving: false });
+        let member = |n: u64| {
+            (
+                NodeId(n),
+                Member {
+                    name: format!("n{n}"),
+                    ..Member::default()
+                },
+            )
+        };
+        let placed = |n: u64| {
+            (
+                ReplicaId(n),
+                PlacedReplica {
+                    node: NodeId(n),
+                    is_initial: true,
+                    leaving: false,
+                },
+            )
+        };
         let mut cluster = Cluster {
             id: 7,
             name: "eu".into(),
@@ -430,34 +501,69 @@ mod tests {
         };
 
         let error = set_factor(&cluster, "5").unwrap_err();
-        assert_eq!(error, SettingError::TooFewNodes { factor: 5, members: 3 });
-        assert!(error.to_string().contains("need 5 nodes, and the cluster has 3"), "{error}");
+        assert_eq!(
+            error,
+            SettingError::TooFewNodes {
+                factor: 5,
+                members: 3
+            }
+        );
+        assert!(
+            error
+                .to_string()
+                .contains("need 5 nodes, and the cluster has 3"),
+            "{error}"
+        );
         assert_eq!(set_factor(&cluster, "3").unwrap().replication_factor(), 3);
 
         // An older version may have stored a replication factor that exceeds the number of nodes.
         // Other settings can still change, and the factor can be lowered.
-        cluster.settings.values.insert("replication-factor".into(), "5".into());
-        cluster.settings_with_changes(&[("retention".into(), "30d".into())]).unwrap();
+        cluster
+            .settings
+            .values
+            .insert("replication-factor".into(), "5".into());
+        cluster
+            .settings_with_changes(&[("retention".into(), "30d".into())])
+            .unwrap();
         assert_eq!(set_factor(&cluster, "1").unwrap().replication_factor(), 1);
-        cluster.replicas.get_mut(&ShardId(0)).unwrap().extend((2..=3).map(placed));
-        assert_eq!(set_factor(&cluster, "1").unwrap().replication_factor(), 1, "replicas can be removed");
+        cluster
+            .replicas
+            .get_mut(&ShardId(0))
+            .unwrap()
+            .extend((2..=3).map(placed));
+        assert_eq!(
+            set_factor(&cluster, "1").unwrap().replication_factor(),
+            1,
+            "replicas can be removed"
+        );
 
-        cluster.settings.values.insert("replication-factor".into(), "1".into());
+        cluster
+            .settings
+            .values
+            .insert("replication-factor".into(), "1".into());
         cluster.drained.insert(NodeId(1));
         assert_eq!(
             set_factor(&cluster, "3").unwrap_err(),
-            SettingError::TooFewNodes { factor: 3, members: 2 }
+            SettingError::TooFewNodes {
+                factor: 3,
+                members: 2
+            }
         );
     }
 
     #[test]
     fn settings_round_trip_and_drift_is_detected() {
         let settings = initial_cluster_settings();
-        assert_eq!(ClusterSettings::decode(&settings.encode()).unwrap(), settings);
+        assert_eq!(
+            ClusterSettings::decode(&settings.encode()).unwrap(),
+            settings
+        );
         assert!(ClusterSettings::decode(b"nonsense").is_err());
         assert_eq!(settings.retention_ms(), Some(15 * 86_400_000));
-        let node_config =
-            BTreeMap::from([("retention".to_owned(), "30d".to_owned()), ("shards".into(), "8".into())]);
+        let node_config = BTreeMap::from([
+            ("retention".to_owned(), "30d".to_owned()),
+            ("shards".into(), "8".into()),
+        ]);
         assert_eq!(
             settings.find_settings_drift(&node_config),
             [("retention".to_owned(), "30d".to_owned(), "15d".to_owned())]
@@ -466,21 +572,38 @@ mod tests {
 
     #[test]
     fn a_cluster_setting_changes_once_a_majority_of_nodes_requests_it() {
-        let with_retention = |value: &str| BTreeMap::from([("retention".to_owned(), value.to_owned())]);
-        let (old, new, unset) = (with_retention("15d"), with_retention("30d"), BTreeMap::new());
+        let with_retention =
+            |value: &str| BTreeMap::from([("retention".to_owned(), value.to_owned())]);
+        let (old, new, unset) = (
+            with_retention("15d"),
+            with_retention("30d"),
+            BTreeMap::new(),
+        );
         let changed = ["retention".to_owned()];
         let settings = initial_cluster_settings();
         let month = [("retention".to_owned(), "30d".to_owned())];
 
-        assert_eq!(settings.setting_changes_requested_by_majority(&[&new], &changed), month);
-        assert_eq!(settings.setting_changes_requested_by_majority(&[&old, &unset, &new], &changed), []);
+        assert_eq!(
+            settings.setting_changes_requested_by_majority(&[&new], &changed),
+            month
+        );
+        assert_eq!(
+            settings.setting_changes_requested_by_majority(&[&old, &unset, &new], &changed),
+            []
+        );
         assert_eq!(
             settings.setting_changes_requested_by_majority(&[&old, &new, &new], &changed),
             month,
             "one node is unreachable"
         );
-        assert_eq!(settings.setting_changes_requested_by_majority(&[&old, &new], &changed), []);
-        assert_eq!(settings.setting_changes_requested_by_majority(&[&new, &new], &[]), []);
+        assert_eq!(
+            settings.setting_changes_requested_by_majority(&[&old, &new], &changed),
+            []
+        );
+        assert_eq!(
+            settings.setting_changes_requested_by_majority(&[&new, &new], &[]),
+            []
+        );
         assert_eq!(
             settings.setting_changes_requested_by_majority(&[&old, &old], &changed),
             [],

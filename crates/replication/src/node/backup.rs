@@ -1,4 +1,5 @@
-//! The cluster as the source of a backup. Any node exports any group: from its own replica, or from the leader's.
+//! The cluster as the source of a backup. Any node exports any group: from its own replica, or from
+//! the leader's.
 
 use std::sync::Arc;
 
@@ -51,19 +52,27 @@ impl Replication {
     /// Returns the coordination store key for `name`. It includes the cluster id, because a
     /// restored cluster inherits the coordination store but not the backups.
     fn backup_coordination_store_key(&self, name: &str) -> Result<Vec<u8>, Failure> {
-        Ok(format!("backup/{:016x}/{name}", self.parts.context.cluster_state()?.id).into_bytes())
+        Ok(format!(
+            "backup/{:016x}/{name}",
+            self.parts.context.cluster_state()?.id
+        )
+        .into_bytes())
     }
 
     /// Returns when the cluster last completed a backup with this trigger, in ms.
     pub fn last_backup_time(&self, trigger: BackupTrigger) -> Result<Option<i64>, Failure> {
-        let stored = self.coordinator().get(&self.backup_coordination_store_key(trigger.as_str())?)?;
+        let stored = self
+            .coordinator()
+            .get(&self.backup_coordination_store_key(trigger.as_str())?)?;
         Ok(stored.and_then(|bytes| Some(i64::from_le_bytes(bytes.try_into().ok()?))))
     }
 
     /// Returns the recorded destination of scheduled backups, to which the time of the last
     /// scheduled backup refers. Returns `None` if none is recorded, as by earlier versions.
     pub fn backup_destination(&self) -> Result<Option<String>, Failure> {
-        let stored = self.coordinator().get(&self.backup_coordination_store_key("destination")?)?;
+        let stored = self
+            .coordinator()
+            .get(&self.backup_coordination_store_key("destination")?)?;
         Ok(stored.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 
@@ -75,13 +84,19 @@ impl Replication {
         last_backup: i64,
     ) -> Result<(), Failure> {
         let writes = vec![
-            (self.backup_coordination_store_key("destination")?, Some(destination.into())),
+            (
+                self.backup_coordination_store_key("destination")?,
+                Some(destination.into()),
+            ),
             (
                 self.backup_coordination_store_key(BackupTrigger::Schedule.as_str())?,
                 Some(last_backup.to_le_bytes().to_vec()),
             ),
         ];
-        self.coordinator().compare_and_set(Vec::new(), writes).await.map(drop)
+        self.coordinator()
+            .compare_and_set(Vec::new(), writes)
+            .await
+            .map(drop)
     }
 
     /// Returns the oldest timestamp that each retention rule keeps, followed by that of the default
@@ -89,9 +104,17 @@ impl Replication {
     /// that is imported now has to outlast them.
     pub fn oldest_timestamps_per_retention_rule(&self) -> SelectorTable {
         const DAY_MS: i64 = 86_400_000;
-        let Ok(cluster) = self.parts.context.cluster_state() else { return SelectorTable::default() };
+        let Ok(cluster) = self.parts.context.cluster_state() else {
+            return SelectorTable::default();
+        };
         let now = self.cluster_wall_clock().now_ms();
-        let floor = |time: i64| if time >= now { i64::MIN } else { (now - time) / DAY_MS * DAY_MS };
+        let floor = |time: i64| {
+            if time >= now {
+                i64::MIN
+            } else {
+                (now - time) / DAY_MS * DAY_MS
+            }
+        };
 
         let default = cluster.settings.retention_ms().unwrap_or(0);
         let rules = expand_retention_rules(&self.parts.context.retention_rules.lock(), default);
@@ -109,7 +132,10 @@ impl Replication {
         self.coordinator()
             .compare_and_set(
                 Vec::new(),
-                vec![(self.backup_coordination_store_key(trigger.as_str())?, Some(now))],
+                vec![(
+                    self.backup_coordination_store_key(trigger.as_str())?,
+                    Some(now),
+                )],
             )
             .await
             .map(drop)
@@ -136,8 +162,8 @@ impl BackupSource for Replication {
         Box::pin(async move {
             let exists = groups_to_back_up(&*self.parts.context.cluster_state()?).contains(&group);
             let subject = Subject::from_raft_group_number(group).filter(|_| exists);
-            let subject =
-                subject.ok_or_else(|| Failure::invalid(format!("the cluster has no group {group}")))?;
+            let subject = subject
+                .ok_or_else(|| Failure::invalid(format!("the cluster has no group {group}")))?;
 
             let local = Arc::clone(&self.parts.local);
             let (node, index) = choose_node_to_export_raft_group(&local, subject).await?;
@@ -161,7 +187,10 @@ impl BackupSource for Replication {
                     let _ = sender.send(Err(failure)).await;
                 }
             });
-            Ok(Box::new(ExportedPieces { pieces, min_index: index }) as _)
+            Ok(Box::new(ExportedPieces {
+                pieces,
+                min_index: index,
+            }) as _)
         })
     }
 
@@ -173,25 +202,47 @@ impl BackupSource for Replication {
 /// Returns the groups to back up. The meta group is last, because its retention floor must not be
 /// behind those of the shards.
 fn groups_to_back_up(cluster: &Cluster) -> Vec<u64> {
-    let subjects = cluster.map.all_shards().into_iter().map(Subject::Shard).chain([Subject::Meta]);
+    let subjects = cluster
+        .map
+        .all_shards()
+        .into_iter()
+        .map(Subject::Shard)
+        .chain([Subject::Meta]);
     subjects.map(Subject::raft_group_number).collect()
 }
 
 /// Returns the id that distinguishes this cluster's backups from those of any other.
-async fn get_or_create_cluster_id_for_backups(context: &Context, cluster_id: u64) -> Result<String, Failure> {
+async fn get_or_create_cluster_id_for_backups(
+    context: &Context,
+    cluster_id: u64,
+) -> Result<String, Failure> {
     let key = backup_owner_key(cluster_id);
-    let Some(stored) = context.store.meta_table().get(&key)? else { return Ok(format!("{cluster_id:016x}")) };
+    let Some(stored) = context.store.meta_table().get(&key)? else {
+        return Ok(format!("{cluster_id:016x}"));
+    };
     if !stored.is_empty() {
         return Ok(String::from_utf8_lossy(&stored).into_owned());
     }
 
     let id = format!("{:016x}", random_nonzero_id());
     let expect = vec![(key.clone(), Some(stored))];
-    let writes = vec![MetaWrite::Put { key, value: id.clone().into_bytes() }];
-    if context.commit_meta_command(&Command { conditions: expect, writes }).await? {
+    let writes = vec![MetaWrite::Put {
+        key,
+        value: id.clone().into_bytes(),
+    }];
+    if context
+        .commit_meta_command(&Command {
+            conditions: expect,
+            writes,
+        })
+        .await?
+    {
         return Ok(id);
     }
-    Err(Failure::unavailable("another backup is starting at the same time; try again", RETRY_AFTER))
+    Err(Failure::unavailable(
+        "another backup is starting at the same time; try again",
+        RETRY_AFTER,
+    ))
 }
 
 /// Returns the node to export a group from, and the log index that its state must have reached.
@@ -200,24 +251,49 @@ async fn choose_node_to_export_raft_group(
     subject: Subject,
 ) -> Result<(NodeId, LogIndex), Failure> {
     let context = &local.context;
-    let no_leader =
-        || Failure::unavailable(format!("group {} has no leader", subject.raft_group_number()), RETRY_AFTER);
+    let no_leader = || {
+        Failure::unavailable(
+            format!("group {} has no leader", subject.raft_group_number()),
+            RETRY_AFTER,
+        )
+    };
     let Subject::Shard(shard) = subject else {
         // Commit an empty command to the meta group before exporting it: the leader that commits it
         // has applied every acknowledged write.
-        context.commit_meta_command(&Command { conditions: Vec::new(), writes: Vec::new() }).await?;
+        context
+            .commit_meta_command(&Command {
+                conditions: Vec::new(),
+                writes: Vec::new(),
+            })
+            .await?;
         return Ok((
-            context.meta_group()?.known_leader().ok_or_else(no_leader)?.1,
+            context
+                .meta_group()?
+                .known_leader()
+                .ok_or_else(no_leader)?
+                .1,
             context.store.meta_table().applied_index_and_raft_state().0,
         ));
     };
 
     let index = local.request_raft_read_index(shard).await?;
     match local.ready_replica(shard) {
-        Some(handle) if handle.group.wait_applied(index, context.config.leader_wait).await.is_ok() => {
+        Some(handle)
+            if handle
+                .group
+                .wait_applied(index, context.config.leader_wait)
+                .await
+                .is_ok() =>
+        {
             Ok((context.node, index))
         }
-        _ => Ok((*local.remote_replica_nodes(shard).first().ok_or_else(no_leader)?, index)),
+        _ => Ok((
+            *local
+                .remote_replica_nodes(shard)
+                .first()
+                .ok_or_else(no_leader)?,
+            index,
+        )),
     }
 }
 
@@ -237,15 +313,22 @@ async fn stream_raft_group_export(
             .await?;
     }
 
-    let mut pieces = context.peers.fetch_snapshot(from, request, catch_up::PIECE_TIMEOUT).await?;
+    let mut pieces = context
+        .peers
+        .fetch_snapshot(from, request, catch_up::PIECE_TIMEOUT)
+        .await?;
     let stalled = |_| {
         Failure::unavailable(
-            format!("the export from node {} has stalled", context.node_name(from)),
+            format!(
+                "the export from node {} has stalled",
+                context.node_name(from)
+            ),
             RETRY_AFTER,
         )
     };
-    while let Some(piece) =
-        tokio::time::timeout(catch_up::PIECE_TIMEOUT, pieces.next()).await.map_err(stalled)?
+    while let Some(piece) = tokio::time::timeout(catch_up::PIECE_TIMEOUT, pieces.next())
+        .await
+        .map_err(stalled)?
         && sender.send(Ok(piece?.into())).await.is_ok()
     {}
     Ok(())

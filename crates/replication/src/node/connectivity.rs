@@ -3,12 +3,13 @@
 //! Every peer that has not responded recently is probed, so a lack of responses means that one
 //! direction of the link is broken.
 //!
-//! A peer may respond on existing connections but reject new ones, for example after a certificate has expired. It then
-//! counts as unreachable too, and connections are retried until they succeed.
+//! A peer may respond on existing connections but reject new ones, for example after a certificate
+//! has expired. It then counts as unreachable too, and connections are retried until they succeed.
 //!
-//! If a single link is broken (a certificate, a firewall), a leader at one end is useless to the node at the other end,
-//! which gets no entries and cannot forward writes although a third node reaches both. Nodes therefore report which peers
-//! they reach, and a node that reaches fewer than another transfers its leaderships to that one.
+//! If a single link is broken (a certificate, a firewall), a leader at one end is useless to the
+//! node at the other end, which gets no entries and cannot forward writes although a third node
+//! reaches both. Nodes therefore report which peers they reach, and a node that reaches fewer than
+//! another transfers its leaderships to that one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +41,12 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
     local.context.raft.control_runtime.spawn(async move {
         while !prober.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(timeouts.probe_interval).await;
-            for node in prober.peers.peer_ids().into_iter().filter(|node| *node != prober.node) {
+            for node in prober
+                .peers
+                .peer_ids()
+                .into_iter()
+                .filter(|node| *node != prober.node)
+            {
                 let since_response = prober.peers.time_since_last_response(node);
                 if since_response >= timeouts.probe_interval {
                     let context = Arc::clone(&prober);
@@ -49,14 +55,20 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
                     // request has no effect.
                     let request = async move {
                         context
-                            .send_request(node, &Request::Hibernate(Vec::new()), timeouts.rpc_timeout)
+                            .send_request(
+                                node,
+                                &Request::Hibernate(Vec::new()),
+                                timeouts.rpc_timeout,
+                            )
                             .await
                             .is_ok()
                     };
                     tokio::spawn(request);
                 }
 
-                if since_response < timeouts.unreachable_after && prober.peers.last_connect_failed(node) {
+                if since_response < timeouts.unreachable_after
+                    && prober.peers.last_connect_failed(node)
+                {
                     let context = Arc::clone(&prober);
                     tokio::spawn(async move { context.peers.retry_failed_connections(node).await });
                 }
@@ -69,8 +81,15 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
         let mut worse_streak = 0;
         let mut all_links_up = true;
         while !monitor.context.stopping.load(Ordering::Relaxed) {
-            tokio::time::sleep(timeouts.rpc_timeout * if all_links_up { HEALTHY_INTERVAL_FACTOR } else { 1 })
-                .await;
+            tokio::time::sleep(
+                timeouts.rpc_timeout
+                    * if all_links_up {
+                        HEALTHY_INTERVAL_FACTOR
+                    } else {
+                        1
+                    },
+            )
+            .await;
             let statuses = monitor.fetch_statuses_of_reachable_nodes().await;
             let links = ReachabilityGraph::from_statuses(
                 monitor.context.node,
@@ -82,16 +101,26 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
             monitor.connectivity.record_disconnected_node_pairs(broken);
 
             let best = links.best_connected_nodes();
-            worse_streak = if best.contains(&monitor.context.node) { 0 } else { worse_streak + 1 };
-            monitor.connectivity.set_poorly_connected(worse_streak >= POOR_CONNECTIVITY_THRESHOLD);
+            worse_streak = if best.contains(&monitor.context.node) {
+                0
+            } else {
+                worse_streak + 1
+            };
+            monitor
+                .connectivity
+                .set_poorly_connected(worse_streak >= POOR_CONNECTIVITY_THRESHOLD);
             if worse_streak >= POOR_CONNECTIVITY_THRESHOLD {
-                let better =
-                    statuses.iter().filter(|(node, status)| best.contains(node) && !status.is_disk_full());
-                let eligible =
-                    better.flat_map(|(_, status)| &status.replicas).filter(|(_, view)| !view.failed);
+                let better = statuses
+                    .iter()
+                    .filter(|(node, status)| best.contains(node) && !status.is_disk_full());
+                let eligible = better
+                    .flat_map(|(_, status)| &status.replicas)
+                    .filter(|(_, view)| !view.failed);
                 monitor
                     .context
-                    .transfer_raft_leaderships_to_replicas(&eligible.map(|(replica, _)| *replica).collect())
+                    .transfer_raft_leaderships_to_replicas(
+                        &eligible.map(|(replica, _)| *replica).collect(),
+                    )
                     .await;
             }
         }
@@ -111,7 +140,9 @@ impl ReachabilityGraph {
         reached: BTreeSet<NodeId>,
         statuses: &BTreeMap<NodeId, NodeStatus>,
     ) -> Self {
-        let others = statuses.iter().map(|(node, status)| (*node, status.reachable_peers.clone()));
+        let others = statuses
+            .iter()
+            .map(|(node, status)| (*node, status.reachable_peers.clone()));
         Self(others.chain([(node, Some(reached))]).collect())
     }
 
@@ -119,7 +150,10 @@ impl ReachabilityGraph {
     /// unreachable.
     fn are_connected(&self, a: NodeId, b: NodeId) -> bool {
         let reports_unreachable = |from: NodeId, to: NodeId| {
-            self.0.get(&from).and_then(Option::as_ref).is_some_and(|reached| !reached.contains(&to))
+            self.0
+                .get(&from)
+                .and_then(Option::as_ref)
+                .is_some_and(|reached| !reached.contains(&to))
         };
         !reports_unreachable(a, b) && !reports_unreachable(b, a)
     }
@@ -133,16 +167,25 @@ impl ReachabilityGraph {
     /// Returns the pairs of live nodes that do not reach each other.
     fn broken_links(&self) -> Vec<(NodeId, NodeId)> {
         let live = self.live_nodes();
-        let pairs = live.iter().flat_map(|a| live.range(a..).skip(1).map(|b| (*a, *b)));
+        let pairs = live
+            .iter()
+            .flat_map(|a| live.range(a..).skip(1).map(|b| (*a, *b)));
         pairs.filter(|(a, b)| !self.are_connected(*a, *b)).collect()
     }
 
     /// Returns the nodes that are connected, in both directions, to the most other nodes.
     fn best_connected_nodes(&self) -> BTreeSet<NodeId> {
         let live = self.live_nodes();
-        let link_count = |a: &NodeId| live.iter().filter(|b| a != *b && self.are_connected(*a, **b)).count();
+        let link_count = |a: &NodeId| {
+            live.iter()
+                .filter(|b| a != *b && self.are_connected(*a, **b))
+                .count()
+        };
         let max_links = live.iter().map(link_count).max().unwrap_or(0);
-        live.iter().copied().filter(|node| link_count(node) == max_links).collect()
+        live.iter()
+            .copied()
+            .filter(|node| link_count(node) == max_links)
+            .collect()
     }
 }
 
@@ -152,10 +195,14 @@ impl Context {
     async fn transfer_raft_leaderships_to_replicas(&self, replicas: &BTreeSet<u64>) {
         let groups: Vec<Arc<Group>> = self.groups.read().values().cloned().collect();
         for group in groups {
-            let Some(to) = group.choose_successor(|replica| replicas.contains(&replica)) else { continue };
+            let Some(to) = group.choose_successor(|replica| replicas.contains(&replica)) else {
+                continue;
+            };
             let membership = group.membership();
-            let node =
-                membership.get_node(&to).map(|peer| self.node_name(NodeId(peer.node))).unwrap_or_default();
+            let node = membership
+                .get_node(&to)
+                .map(|peer| self.node_name(NodeId(peer.node)))
+                .unwrap_or_default();
             tracing::warn!(
                 group = %group.name,
                 to = %node,
@@ -173,9 +220,14 @@ impl LocalShards {
     /// Fetches the status of every member that this node reaches.
     async fn fetch_statuses_of_reachable_nodes(&self) -> BTreeMap<NodeId, NodeStatus> {
         let reached = self.context.reachable_members();
-        let requests =
-            reached.iter().map(|node| async { Some((*node, self.request_node_status(*node).await?)) });
-        join_all(requests.collect::<Vec<_>>()).await.into_iter().flatten().collect()
+        let requests = reached
+            .iter()
+            .map(|node| async { Some((*node, self.request_node_status(*node).await?)) });
+        join_all(requests.collect::<Vec<_>>())
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 }
 
@@ -185,17 +237,29 @@ mod tests {
 
     fn build_node_reachability_graph(reports: &[(u64, Option<&[u64]>)]) -> ReachabilityGraph {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-        ReachabilityGraph(reports.iter().map(|(node, reached)| (NodeId(*node), reached.map(nodes))).collect())
+        ReachabilityGraph(
+            reports
+                .iter()
+                .map(|(node, reached)| (NodeId(*node), reached.map(nodes)))
+                .collect(),
+        )
     }
 
     fn best_connected_node_ids(links: &ReachabilityGraph) -> Vec<u64> {
-        links.best_connected_nodes().iter().map(|node| node.0).collect()
+        links
+            .best_connected_nodes()
+            .iter()
+            .map(|node| node.0)
+            .collect()
     }
 
     #[test]
     fn best_connected_nodes_are_preferred_as_leaders() {
-        let healthy =
-            build_node_reachability_graph(&[(1, Some(&[2, 3])), (2, Some(&[1, 3])), (3, Some(&[1, 2]))]);
+        let healthy = build_node_reachability_graph(&[
+            (1, Some(&[2, 3])),
+            (2, Some(&[1, 3])),
+            (3, Some(&[1, 2])),
+        ]);
         assert_eq!(healthy.broken_links(), []);
         assert_eq!(best_connected_node_ids(&healthy), [1, 2, 3]);
 
@@ -205,13 +269,20 @@ mod tests {
         assert_eq!(best_connected_node_ids(&cut), [3]);
 
         // Node 1 reaches node 2, but not the other way round.
-        let one_way =
-            build_node_reachability_graph(&[(1, Some(&[2, 3])), (2, Some(&[3])), (3, Some(&[1, 2]))]);
+        let one_way = build_node_reachability_graph(&[
+            (1, Some(&[2, 3])),
+            (2, Some(&[3])),
+            (3, Some(&[1, 2])),
+        ]);
         assert_eq!(best_connected_node_ids(&one_way), [3]);
 
         // Node 1 responds on existing connections but rejects new ones.
-        let rejecting = build_node_reachability_graph(&[(1, Some(&[])), (2, Some(&[3])), (3, Some(&[2]))]);
-        assert_eq!(rejecting.broken_links(), [(NodeId(1), NodeId(2)), (NodeId(1), NodeId(3))]);
+        let rejecting =
+            build_node_reachability_graph(&[(1, Some(&[])), (2, Some(&[3])), (3, Some(&[2]))]);
+        assert_eq!(
+            rejecting.broken_links(),
+            [(NodeId(1), NodeId(2)), (NodeId(1), NodeId(3))]
+        );
         assert_eq!(best_connected_node_ids(&rejecting), [2, 3]);
 
         // Node 2 is dead, so the other nodes are equally well connected.
@@ -221,7 +292,10 @@ mod tests {
 
         // No node is worse connected than another in a single-node cluster, or if the peers do not
         // report their connectivity.
-        assert_eq!(best_connected_node_ids(&build_node_reachability_graph(&[(1, Some(&[]))])), [1]);
+        assert_eq!(
+            best_connected_node_ids(&build_node_reachability_graph(&[(1, Some(&[]))])),
+            [1]
+        );
         let old = build_node_reachability_graph(&[(1, Some(&[2, 3])), (2, None), (3, None)]);
         assert_eq!(best_connected_node_ids(&old), [1, 2, 3]);
     }

@@ -21,10 +21,17 @@ pub(crate) async fn handle_cluster_request(
     from: &PeerIdentity,
     body: &Bytes,
 ) -> Result<Vec<u8>, Failure> {
-    let NodeParts { context, local, membership, .. } = parts;
+    let NodeParts {
+        context,
+        local,
+        membership,
+        ..
+    } = parts;
     #[cfg(test)]
     if context.config.is_previous_version && body.first().is_some_and(|version| *version > 1) {
-        return Ok(Response::Rejected("cluster messages of version 2 are not known".to_owned()).encode());
+        return Ok(
+            Response::Rejected("cluster messages of version 2 are not known".to_owned()).encode(),
+        );
     }
 
     let request = match Request::decode(body) {
@@ -43,13 +50,23 @@ pub(crate) async fn handle_cluster_request(
         Request::Bootstrap(agreement) => {
             membership::respond_to_bootstrap_proposal(membership, from, agreement).await?
         }
-        Request::Join { candidate, facts, replaces } => {
-            membership::handle_cluster_join_request(local, from, &candidate, facts, replaces).await?
+        Request::Join {
+            candidate,
+            facts,
+            replaces,
+        } => {
+            membership::handle_cluster_join_request(local, from, &candidate, facts, replaces)
+                .await?
         }
         Request::PeerRecord(replicas) => {
             membership::respond_to_stale_data_dir_check(context, from.node, &replicas)?
         }
-        Request::Renew { candidate, facts, meta_replica, is_corrupt } => {
+        Request::Renew {
+            candidate,
+            facts,
+            meta_replica,
+            is_corrupt,
+        } => {
             membership::assign_new_replicas_to_member(
                 local,
                 from,
@@ -76,11 +93,15 @@ async fn handle_rpc_restricted_to_cluster_members(
     from: NodeId,
     request: Request,
 ) -> Result<Response, Failure> {
-    local.context.check_peer_admission(from, AdmissionKind::Data)?;
+    local
+        .context
+        .check_peer_admission(from, AdmissionKind::Data)?;
     Ok(match request {
         Request::Command(command) => {
             if Command::decode(&command).is_none() {
-                return Err(Failure::invalid("failed to decode a command for the meta group"));
+                return Err(Failure::invalid(
+                    "failed to decode a command for the meta group",
+                ));
             }
             match local.context.propose_meta_command_as_leader(command).await {
                 Ok(conditions_held) => Response::CommandResult(conditions_held),
@@ -93,26 +114,44 @@ async fn handle_rpc_restricted_to_cluster_members(
         | Request::Delete { .. }
         | Request::Fence { .. }
         | Request::BeginReplacement { .. }
-        | Request::EndReplacement { .. }) => execute_shard_request_as_leader(local, &request).await?,
-        Request::Loads => Response::Loads(placement::measure_local_replica_sizes(&local.context).await),
+        | Request::EndReplacement { .. }) => {
+            execute_shard_request_as_leader(local, &request).await?
+        }
+        Request::Loads => {
+            Response::Loads(placement::measure_local_replica_sizes(&local.context).await)
+        }
         Request::Compare(replicas) => {
             state_comparison::respond_with_replica_state_hashes(&local.context, &replicas).await
         }
         Request::Digests(days) => day_digests::build_day_digests_response(local, &days),
-        Request::DayMismatch { replica, day, hash, from } => {
-            day_digests::recheck_day_after_digest_mismatch(local, replica, day, hash, LogIndex(from));
+        Request::DayMismatch {
+            replica,
+            day,
+            hash,
+            from,
+        } => {
+            day_digests::recheck_day_after_digest_mismatch(
+                local,
+                replica,
+                day,
+                hash,
+                LogIndex(from),
+            );
             Response::Done
         }
-        Request::Size(shards) => {
-            Response::Size(snapshot::estimate_local_shard_bytes(&local.context, &shards))
-        }
+        Request::Size(shards) => Response::Size(snapshot::estimate_local_shard_bytes(
+            &local.context,
+            &shards,
+        )),
         Request::ComparisonResults(results) => {
             state_comparison::apply_replica_comparison_results(local, results).await;
             Response::Done
         }
-        Request::Hibernate(groups) => {
-            Response::Hibernate(hibernate::handle_hibernate_request(&local.context, from, &groups))
-        }
+        Request::Hibernate(groups) => Response::Hibernate(hibernate::handle_hibernate_request(
+            &local.context,
+            from,
+            &groups,
+        )),
         _ => return Err(Failure::internal("unexpected request type")),
     })
 }

@@ -5,7 +5,8 @@ use super::Replication;
 use crate::context::ConfigMismatches;
 
 impl Replication {
-    /// Whether this node belongs to a cluster and reaches no quorum of its meta group or of some shard.
+    /// Whether this node belongs to a cluster and reaches no quorum of its meta group or of some
+    /// shard.
     pub fn has_lost_quorum(&self) -> bool {
         self.coordinator()
             .quorum_status()
@@ -16,7 +17,9 @@ impl Replication {
     /// progress.
     pub fn can_ingest(&self) -> bool {
         let context = &self.parts.context;
-        !self.has_lost_quorum() && context.fatal_storage_error().is_none() && !context.disk_guard.is_full()
+        !self.has_lost_quorum()
+            && context.fatal_storage_error().is_none()
+            && !context.disk_guard.is_full()
     }
 
     /// Whether `node` is a member that may hold replicas.

@@ -1,14 +1,15 @@
 //! Hibernation: stops the heartbeats and election timers of idle Raft groups, so that they cost
 //! nothing.
 //!
-//! A group that has had no write for some seconds, and whose members have every entry, needs neither heartbeats nor election
-//! timers. Once per heartbeat interval, the leaders' node sends each peer one message that lists the hibernating groups and
-//! their positions; a member that agrees stops its timers. A member that receives no such message for an election timeout
-//! restarts its timers, so a dead leader is replaced in the usual time. A write, a vote or a member that disagrees wakes the
-//! group immediately. A single-member group hibernates even during writes.
+//! A group that has had no write for some seconds, and whose members have every entry, needs
+//! neither heartbeats nor election timers. Once per heartbeat interval, the leaders' node sends
+//! each peer one message that lists the hibernating groups and their positions; a member that
+//! agrees stops its timers. A member that receives no such message for an election timeout restarts
+//! its timers, so a dead leader is replaced in the usual time. A write, a vote or a member that
+//! disagrees wakes the group immediately. A single-member group hibernates even during writes.
 //!
-//! Hibernation controls only when timers run, so Raft's safety does not depend on it. Reads of a hibernating group still
-//! probe a quorum.
+//! Hibernation controls only when timers run, so Raft's safety does not depend on it. Reads of a
+//! hibernating group still probe a quorum.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -44,8 +45,11 @@ pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
             // between lasts longer than that.
             let mut hibernating = 0;
             let mut next_check = now + wake_context.raft.timeouts.heartbeat;
-            for until in
-                wake_context.groups.read().values().filter_map(|group| group.wake_if_hibernation_expired(now))
+            for until in wake_context
+                .groups
+                .read()
+                .values()
+                .filter_map(|group| group.wake_if_hibernation_expired(now))
             {
                 (hibernating, next_check) = (hibernating + 1, next_check.min(until));
             }
@@ -99,14 +103,22 @@ async fn hibernate_idle_raft_groups(context: &Context, idle_since: &mut IdleSinc
     let mut requests: BTreeMap<NodeId, Vec<HibernationRequest>> = BTreeMap::new();
     for (_, (term, last), members) in &idle_groups {
         for (replica, node) in members {
-            let request = HibernationRequest { replica: *replica, term: *term, last_index: *last };
+            let request = HibernationRequest {
+                replica: *replica,
+                term: *term,
+                last_index: *last,
+            };
             requests.entry(*node).or_default().push(request);
         }
     }
 
     let responses = requests.into_iter().map(|(node, groups)| async move {
         match context
-            .send_request(node, &Request::Hibernate(groups), context.raft.timeouts.hibernate_timeout)
+            .send_request(
+                node,
+                &Request::Hibernate(groups),
+                context.raft.timeouts.hibernate_timeout,
+            )
             .await
         {
             Ok(Response::Hibernate(agreed)) => agreed,
@@ -118,8 +130,9 @@ async fn hibernate_idle_raft_groups(context: &Context, idle_since: &mut IdleSinc
     let agreed: HashSet<u64> = join_all(responses).await.into_iter().flatten().collect();
 
     for (group, position, members) in idle_groups {
-        let unchanged =
-            group.log_position_and_peers_if_idle().is_some_and(|(current, _)| current == position);
+        let unchanged = group
+            .log_position_and_peers_if_idle()
+            .is_some_and(|(current, _)| current == position);
         if unchanged && members.iter().all(|(replica, _)| agreed.contains(replica)) {
             // Stop the idle Raft group's heartbeats for the longest election timeout, which is how
             // long a leader relies on a quorum's acknowledgement anyway.
@@ -143,9 +156,13 @@ pub(crate) fn handle_hibernate_request(
     let groups = context.groups.read();
     let mut agreed = Vec::new();
     for request in requests {
-        let Some(group) = groups.get(&request.replica) else { continue };
+        let Some(group) = groups.get(&request.replica) else {
+            continue;
+        };
         if group.agrees_to_hibernate(from, *request) {
-            context.last_contact.record_leader_contact(request.replica, LogIndex(request.last_index));
+            context
+                .last_contact
+                .record_leader_contact(request.replica, LogIndex(request.last_index));
             group.hibernate_until(
                 Instant::now()
                     + jittered_hibernation_timeout(
@@ -164,7 +181,11 @@ pub(crate) fn handle_hibernate_request(
 
 /// Returns how long a follower hibernates without a renewal: an election timeout between `min` and
 /// `max`. It differs per replica, so that the members do not all wake at once.
-fn jittered_hibernation_timeout((min, max): (Duration, Duration), replica: u64, node: NodeId) -> Duration {
+fn jittered_hibernation_timeout(
+    (min, max): (Duration, Duration),
+    replica: u64,
+    node: NodeId,
+) -> Duration {
     let hash = (replica ^ node.0).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
     min + (max - min).mul_f64(hash as f64 / f64::from(u32::MAX))
 }

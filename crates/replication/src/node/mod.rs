@@ -1,14 +1,16 @@
 //! A node: opens the data directory, implements the traits that other crates call (seams), runs
 //! background tasks and shuts down gracefully.
 //!
-//! Opening returns immediately. `membership` then joins or bootstraps the cluster, starts the meta group, and starts a
-//! replica whenever the meta state places one here. Each replica serves as soon as it is ready. Until the cluster is known,
-//! the shard map has epoch 0, under which nothing is written or read.
+//! Opening returns immediately. `membership` then joins or bootstraps the cluster, starts the meta
+//! group, and starts a replica whenever the meta state places one here. Each replica serves as soon
+//! as it is ready. Until the cluster is known, the shard map has epoch 0, under which nothing is
+//! written or read.
 //!
-//! Submodules: [`seams`] (for other crates); [`status`], [`health`], [`operator`] and [`retention`] (for operators);
-//! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile`], [`moves`], [`hibernate`],
-//! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover_offline`] (data directories derived from others);
-//! [`recover_online`] (lost quorums); [`shutdown`].
+//! Submodules: [`seams`] (for other crates); [`status`], [`health`], [`operator`] and [`retention`]
+//! (for operators); [`peer_service`] and [`handlers`] (for peers); the background tasks
+//! [`reconcile`], [`moves`], [`hibernate`], [`connectivity`] and [`restart`]; [`snapshot`],
+//! [`salvage`] and [`recover_offline`] (data directories derived from others); [`recover_online`]
+//! (lost quorums); [`shutdown`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -180,21 +182,35 @@ impl Replication {
         // logs it.
         let disk_bytes = rustix::fs::statvfs(data_dir.dir())
             .map_or(u64::MAX, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
-        config.log.segment_bytes = crate::disk_guard::wal_segment_bytes(config.log.segment_bytes, disk_bytes);
+        config.log.segment_bytes =
+            crate::disk_guard::wal_segment_bytes(config.log.segment_bytes, disk_bytes);
         if config.log_follows_disk {
-            config.log_bytes =
-                config.log_bytes.min((disk_bytes / 20).max(ReplicationConfig::default().log_bytes));
+            config.log_bytes = config
+                .log_bytes
+                .min((disk_bytes / 20).max(ReplicationConfig::default().log_bytes));
         }
 
         let log = open_or_recreate_corrupt_storage(&data_dir, DataDirPart::Log, || {
             let dir = data_dir.log_dir();
-            let files =
-                DiskFiles::new(&dir).map_err(ReplicationError::io(dir.display().to_string(), "create"))?;
-            Ok(Wal::open(Arc::new(files), config.log.clone(), Arc::clone(&clock), registry)?)
+            let files = DiskFiles::new(&dir)
+                .map_err(ReplicationError::io(dir.display().to_string(), "create"))?;
+            Ok(Wal::open(
+                Arc::new(files),
+                config.log.clone(),
+                Arc::clone(&clock),
+                registry,
+            )?)
         })?;
-        let store_config = StoreConfig { log: Some(Arc::clone(&log)), ..config.store.clone() };
+        let store_config = StoreConfig {
+            log: Some(Arc::clone(&log)),
+            ..config.store.clone()
+        };
         let store = open_or_recreate_corrupt_storage(&data_dir, DataDirPart::Database, || {
-            Ok(Store::open(&data_dir.database_dir(), store_config.clone(), registry)?)
+            Ok(Store::open(
+                &data_dir.database_dir(),
+                store_config.clone(),
+                registry,
+            )?)
         })?;
 
         let raft_runtime = build_tokio_runtime("raft", 1)?;
@@ -212,17 +228,26 @@ impl Replication {
             data_dir.dir(),
             &stored_identity.cluster_name,
         )?;
-        let identity = rpc::Identity { cluster_name: stored_identity.cluster_name, cluster_id, node };
+        let identity = rpc::Identity {
+            cluster_name: stored_identity.cluster_name,
+            cluster_id,
+            node,
+        };
         let identity: rpc::LocalIdentity = Arc::new(ArcSwap::from_pointee(identity));
 
-        let runtimes =
-            rpc::Runtimes { raft: raft_runtime.handle().clone(), data: data_runtime.handle().clone() };
+        let runtimes = rpc::Runtimes {
+            raft: raft_runtime.handle().clone(),
+            data: data_runtime.handle().clone(),
+        };
         let rpc_metrics = rpc::Metrics::new(registry);
         let timeouts = Timeouts::from_round_trip(config.round_trip);
         let peers = rpc::Peers::new(
             Arc::clone(&identity),
             security.clone(),
-            rpc::PeersConfig { connect_timeout: timeouts.connect_timeout, ..rpc::PeersConfig::default() },
+            rpc::PeersConfig {
+                connect_timeout: timeouts.connect_timeout,
+                ..rpc::PeersConfig::default()
+            },
             runtimes.clone(),
             rpc_metrics.clone(),
         );
@@ -304,7 +329,9 @@ impl Replication {
     pub fn member_names(&self) -> Vec<(NodeId, String)> {
         let cluster = self.parts.context.cluster.load();
         let members = cluster.iter().flat_map(|cluster| &cluster.members);
-        members.map(|(node, member)| (*node, member.name.clone())).collect()
+        members
+            .map(|(node, member)| (*node, member.name.clone()))
+            .collect()
     }
 
     /// Returns a handle that always holds the current shard map.
@@ -329,7 +356,9 @@ impl Replication {
     /// report its state.
     pub async fn wait_until_removed(&self) -> String {
         let mut changed = self.parts.local.changed.subscribe();
-        while self.parts.context.config.is_storage_node || self.parts.membership.removal_reason().is_none() {
+        while self.parts.context.config.is_storage_node
+            || self.parts.membership.removal_reason().is_none()
+        {
             if changed.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -365,7 +394,8 @@ impl Replication {
                 }
                 // Poll as well: a replica that fell behind again catches up without a change
                 // notification.
-                let notified = tokio::time::timeout(Duration::from_millis(200), changed.changed()).await;
+                let notified =
+                    tokio::time::timeout(Duration::from_millis(200), changed.changed()).await;
                 if matches!(notified, Ok(Err(_))) {
                     return;
                 }
@@ -397,7 +427,10 @@ impl Replication {
     /// Returns the status of the high-availability (HA) sender pairs that wrote to the shards that
     /// this node leads or has led.
     pub fn ha_pair_statuses(&self) -> Vec<model::seam::HaPairStatus> {
-        self.parts.context.store.ha_pair_statuses(self.parts.context.clock.now_ms())
+        self.parts
+            .context
+            .store
+            .ha_pair_statuses(self.parts.context.clock.now_ms())
     }
 
     /// Deletes the samples in `range` of the series of `tenant` that match one of `selectors`, in
@@ -409,12 +442,19 @@ impl Replication {
         selectors: &[Vec<Matcher>],
         range: TimeRange,
     ) -> Result<(), Failure> {
-        let deletion = Deletion { tenant: tenant.clone(), selectors: selectors.to_vec(), range };
+        let deletion = Deletion {
+            tenant: tenant.clone(),
+            selectors: selectors.to_vec(),
+            range,
+        };
         for shard in self.parts.context.shard_map.load().all_shards() {
             route_request_to_shard_leader(
                 &self.parts.local,
                 shard,
-                &Request::Delete { shard, deletion: deletion.clone() },
+                &Request::Delete {
+                    shard,
+                    deletion: deletion.clone(),
+                },
             )
             .await?;
         }
@@ -435,26 +475,31 @@ impl Replication {
         let cleaned = tokio::task::spawn_blocking(move || {
             local.flush_all_shards()?;
             for (id, handle) in local.ready_shards() {
-                let outcome = handle
-                    .shard
-                    .purge_deleted_samples()
-                    .map_err(|error| local.context.replace_with_fatal_storage_error(error.into()))?;
+                let outcome = handle.shard.purge_deleted_samples().map_err(|error| {
+                    local.context.replace_with_fatal_storage_error(error.into())
+                })?;
                 if outcome.skipped_pages > 0 {
-                    let message =
-                        format!("shard {id}: {} pages may still hold deleted samples", outcome.skipped_pages);
+                    let message = format!(
+                        "shard {id}: {} pages may still hold deleted samples",
+                        outcome.skipped_pages
+                    );
                     return Err(Failure::internal(message));
                 }
             }
             Ok(())
         });
-        cleaned.await.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
+        cleaned
+            .await
+            .unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
     }
 
     /// Flushes all shards and the meta group to the database, and purges the WAL.
     pub async fn flush_all_shards(&self) -> Result<(), Failure> {
         let local = Arc::clone(&self.parts.local);
         let flushed = tokio::task::spawn_blocking(move || local.flush_all_shards());
-        flushed.await.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
+        flushed
+            .await
+            .unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
     }
 
     /// Returns the log index and the rolling state hash of each ready shard.
@@ -490,7 +535,9 @@ impl Replication {
     /// Makes a data directory with a corrupt WAL usable again. Each group continues from its
     /// durable state and the intact log entries above it. No node may be running on the directory.
     /// Returns a line per group that describes what was discarded.
-    pub fn salvage_corrupt_wal(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, ReplicationError> {
+    pub fn salvage_corrupt_wal(
+        config: &ReplicationConfig,
+    ) -> Result<Vec<SalvageLine>, ReplicationError> {
         salvage::salvage_data_dir(config)
     }
 }
@@ -543,7 +590,11 @@ pub(crate) fn raft_group_names_by_replica_id(
     meta_replica: Option<u64>,
 ) -> HashMap<u64, String> {
     let meta = meta_replica.map(|replica| (replica, "meta group".to_owned()));
-    let shards = cluster.map(|cluster| cluster.replicas_on(node)).unwrap_or_default();
-    let shards = shards.into_iter().map(|(shard, replica, _)| (replica.0, format!("shard {shard}")));
+    let shards = cluster
+        .map(|cluster| cluster.replicas_on(node))
+        .unwrap_or_default();
+    let shards = shards
+        .into_iter()
+        .map(|(shard, replica, _)| (replica.0, format!("shard {shard}")));
     meta.into_iter().chain(shards).collect()
 }

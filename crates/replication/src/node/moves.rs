@@ -49,20 +49,26 @@ impl MoveScheduler {
     ) -> Result<(), Failure> {
         let context = &local.context;
         let now = context.clock.monotonic_time();
-        if self.last_check.is_some_and(|at| now.saturating_sub(at) < POLL_INTERVAL) {
+        if self
+            .last_check
+            .is_some_and(|at| now.saturating_sub(at) < POLL_INTERVAL)
+        {
             return Ok(());
         }
         self.last_check = Some(now);
 
-        let may_balance =
-            cluster.supports_replica_moves() && self.is_ready_to_rebalance_replicas(context, cluster, now);
+        let may_balance = cluster.supports_replica_moves()
+            && self.is_ready_to_rebalance_replicas(context, cluster, now);
         if !may_balance && !replica_layout_from_cluster_state(cluster).needs_replica_changes() {
             return placement_report::store_shards_waiting_for_disk_space(context, &[]).await;
         }
 
         let mut layout = collect_replica_layout(local, cluster).await.0;
         #[cfg(feature = "seeded_bugs")]
-        crate::raft::seeded_bugs::seeded_bug_ignore_sizes_or_zones_in_placement(&context.log, &mut layout);
+        crate::raft::seeded_bugs::seeded_bug_ignore_sizes_or_zones_in_placement(
+            &context.log,
+            &mut layout,
+        );
         if let Some(command) = meta::add_replicas(cluster, &layout.add_missing_replicas()) {
             return context.commit_meta_command(&command).await.map(|_| ());
         }
@@ -72,14 +78,19 @@ impl MoveScheduler {
         } else {
             Vec::new()
         };
-        placement_report::store_shards_waiting_for_disk_space(context, &layout.shards_waiting_for_space())
-            .await?;
+        placement_report::store_shards_waiting_for_disk_space(
+            context,
+            &layout.shards_waiting_for_space(),
+        )
+        .await?;
         if changes.is_empty() {
             let has_moves = layout.shards.values().any(ShardReplicas::is_moving);
             self.last_balanced = (may_balance && !has_moves).then_some(now);
             return Ok(());
         }
-        start_replica_moves(context, cluster, &changes).await.map(|_| ())
+        start_replica_moves(context, cluster, &changes)
+            .await
+            .map(|_| ())
     }
 
     /// Whether nodes and settings have been stable for long enough to rebalance, and no maintenance
@@ -90,19 +101,29 @@ impl MoveScheduler {
         cluster: &Cluster,
         now: Duration,
     ) -> bool {
-        let sites = cluster.nodes_eligible_for_replicas().into_iter().map(|site| site.node);
+        let sites = cluster
+            .nodes_eligible_for_replicas()
+            .into_iter()
+            .map(|site| site.node);
         let inputs = (
             sites.filter(|node| !cluster.lost.contains(node)).collect(),
             cluster.settings.replication_factor(),
         );
         let delay = context.config.balance_after;
-        if self.stable_since.as_ref().is_none_or(|(before, _)| *before != inputs) {
+        if self
+            .stable_since
+            .as_ref()
+            .is_none_or(|(before, _)| *before != inputs)
+        {
             (self.stable_since, self.last_balanced) = (Some((inputs, now)), None);
         }
 
         let has_waited = |since: Duration| now.saturating_sub(since) >= delay;
         !is_in_maintenance_window(context, cluster)
-            && self.stable_since.as_ref().is_some_and(|(_, since)| has_waited(*since))
+            && self
+                .stable_since
+                .as_ref()
+                .is_some_and(|(_, since)| has_waited(*since))
             && self.last_balanced.is_none_or(has_waited)
     }
 
@@ -124,12 +145,19 @@ impl MoveScheduler {
         }
 
         let statuses = local.request_all_node_statuses().await;
-        let is_storage_node =
-            |node: &NodeId| cluster.members.get(node).is_some_and(meta::members::Member::is_storage_node);
+        let is_storage_node = |node: &NodeId| {
+            cluster
+                .members
+                .get(node)
+                .is_some_and(meta::members::Member::is_storage_node)
+        };
         let responding = statuses.keys().filter(|node| is_storage_node(node)).count();
-        let is_reached = statuses
-            .values()
-            .any(|status| status.reachable_peers.as_ref().is_some_and(|reached| reached.contains(&node)));
+        let is_reached = statuses.values().any(|status| {
+            status
+                .reachable_peers
+                .as_ref()
+                .is_some_and(|reached| reached.contains(&node))
+        });
         if is_reached || responding * 2 <= cluster.storage_members().count() {
             return Ok(());
         }
@@ -141,7 +169,10 @@ impl MoveScheduler {
             "a node was unreachable for too long and is considered lost; rebuilding its replicas on other nodes, if there are \
              enough"
         );
-        context.commit_meta_command(&meta::mark_node_lost(node, member)).await.map(|_| ())
+        context
+            .commit_meta_command(&meta::mark_node_lost(node, member))
+            .await
+            .map(|_| ())
     }
 }
 
@@ -159,7 +190,10 @@ pub(super) fn replica_moves_in_progress(
     let status_of = |node: NodeId| statuses.get(&node).and_then(Option::as_ref);
     let mut moves = Vec::new();
     for (shard, shard_replicas) in &cluster.replicas {
-        let mut leaving: Vec<_> = shard_replicas.iter().filter(|(_, placed)| placed.leaving).collect();
+        let mut leaving: Vec<_> = shard_replicas
+            .iter()
+            .filter(|(_, placed)| placed.leaving)
+            .collect();
         let newest_leaving = leaving.last().map(|(replica, _)| **replica);
         for (replica, placed) in cluster.non_leaving_replicas(*shard) {
             // A new replica that already votes still counts as moving until the replica that it
@@ -172,12 +206,16 @@ pub(super) fn replica_moves_in_progress(
                 continue;
             }
 
-            let snapshot =
-                status_of(placed.node).and_then(|status| status.incoming_snapshots.get(shard)).copied();
+            let snapshot = status_of(placed.node)
+                .and_then(|status| status.incoming_snapshots.get(shard))
+                .copied();
             let snapshot = snapshot.unwrap_or_default();
             moves.push(MoveStatus {
                 shard: *shard,
-                from: leaving.pop().map(|(_, placed)| cluster.display_name(placed.node)).unwrap_or_default(),
+                from: leaving
+                    .pop()
+                    .map(|(_, placed)| cluster.display_name(placed.node))
+                    .unwrap_or_default(),
                 to: cluster.display_name(placed.node),
                 bytes: snapshot.bytes,
                 total: snapshot.total,
@@ -207,9 +245,16 @@ async fn start_replica_moves(
     let Some(command) = meta::build_command_to_start_replica_changes(cluster, changes) else {
         return Ok(false);
     };
-    let name = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| cluster.display_name(node));
+    let name = |node: Option<NodeId>| {
+        node.map_or_else(|| "-".to_owned(), |node| cluster.display_name(node))
+    };
     for ReplicaChange { shard, from, to } in changes {
-        tracing::info!(shard = shard.0, from = name(*from), to = name(*to), "moving a replica");
+        tracing::info!(
+            shard = shard.0,
+            from = name(*from),
+            to = name(*to),
+            "moving a replica"
+        );
     }
     let is_started = context.commit_meta_command(&command).await?;
     context.wait_for_cluster_change(cluster).await;
@@ -217,13 +262,19 @@ async fn start_replica_moves(
 }
 
 fn concurrent_cluster_state_change_error() -> Failure {
-    Failure::unavailable("the cluster state is being changed concurrently; try again", RETRY_AFTER)
+    Failure::unavailable(
+        "the cluster state is being changed concurrently; try again",
+        RETRY_AFTER,
+    )
 }
 
 /// Returns the cluster state. Fails unless all nodes support replica moves.
 fn require_replica_move_support(context: &Context) -> Result<std::sync::Arc<Cluster>, Failure> {
     let cluster = context.cluster_state()?;
-    let outdated = cluster.members.values().find(|member| !member.supports_replica_moves());
+    let outdated = cluster
+        .members
+        .values()
+        .find(|member| !member.supports_replica_moves());
     match outdated {
         Some(member) => Err(Failure::invalid(format!(
             "replicas can move only once all nodes run this version, and node {} does not yet",
@@ -246,14 +297,17 @@ pub(crate) async fn move_replica(
         let mut layout = collect_replica_layout(local, &cluster).await.0;
 
         let replicas = layout.shards.get(&shard);
-        let replicas = replicas.ok_or_else(|| Failure::invalid(format!("there is no shard {shard}")))?;
+        let replicas =
+            replicas.ok_or_else(|| Failure::invalid(format!("there is no shard {shard}")))?;
         if !replicas.nodes.contains(&nodes.0) {
             return Err(Failure::invalid(format!(
                 "node {from} has no replica of shard {shard}, or it is already leaving"
             )));
         }
         if replicas.nodes.contains(&nodes.1) {
-            return Err(Failure::invalid(format!("node {to} already has a replica of shard {shard}")));
+            return Err(Failure::invalid(format!(
+                "node {to} already has a replica of shard {shard}"
+            )));
         }
 
         match layout.nodes.get(&nodes.1).map(|(_, capacity)| capacity) {
@@ -263,23 +317,36 @@ pub(crate) async fn move_replica(
                 return Err(Failure::unavailable(reason, RETRY_AFTER));
             }
             Some(NodeCapacity::Drained) => {
-                let reason = format!("node {to} is drained: run isobar cluster undrain {to} to use it again");
+                let reason = format!(
+                    "node {to} is drained: run isobar cluster undrain {to} to use it again"
+                );
                 return Err(Failure::invalid(reason));
             }
             Some(NodeCapacity::Lost) => {
                 return Err(Failure::invalid(format!("node {to} is considered lost")));
             }
-            None => return Err(Failure::invalid(format!("node {to} stores no data (--role)"))),
+            None => {
+                return Err(Failure::invalid(format!(
+                    "node {to} stores no data (--role)"
+                )));
+            }
         }
 
         if replicas.is_leaderless {
-            return Err(Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY_AFTER));
+            return Err(Failure::unavailable(
+                format!("shard {shard} currently has no leader"),
+                RETRY_AFTER,
+            ));
         }
 
         // An administrator has chosen the destination node of this replica move, so the replica
         // only has to fit within the node's space limit, without the free space that automatic
         // moves leave.
-        if let Some(target) = layout.space.as_mut().and_then(|space| space.nodes.get_mut(&nodes.1)) {
+        if let Some(target) = layout
+            .space
+            .as_mut()
+            .and_then(|space| space.nodes.get_mut(&nodes.1))
+        {
             target.headroom = 0.0;
         }
         if !layout.can_accept_replica(shard, nodes.1) {
@@ -289,7 +356,11 @@ pub(crate) async fn move_replica(
             return Err(Failure::unavailable(reason, RETRY_AFTER));
         }
 
-        let change = ReplicaChange { shard, from: Some(nodes.0), to: Some(nodes.1) };
+        let change = ReplicaChange {
+            shard,
+            from: Some(nodes.0),
+            to: Some(nodes.1),
+        };
         if start_replica_moves(&local.context, &cluster, &[change]).await? {
             return Ok(());
         }
@@ -306,8 +377,11 @@ pub(crate) async fn set_node_drained(
 ) -> Result<(), Failure> {
     let context = &local.context;
     for _ in 0..MAX_ATTEMPTS {
-        let cluster =
-            if drained { require_replica_move_support(context)? } else { context.cluster_state()? };
+        let cluster = if drained {
+            require_replica_move_support(context)?
+        } else {
+            context.cluster_state()?
+        };
         let id = cluster.resolve_member(node)?;
         if cluster.drained.contains(&id) == drained {
             return Ok(());
@@ -315,15 +389,22 @@ pub(crate) async fn set_node_drained(
 
         let rejection = drained
             .then(|| {
-                replica_layout_from_cluster_state(&cluster).drain_rejection_reason(id, allow_fewer_zones)
+                replica_layout_from_cluster_state(&cluster)
+                    .drain_rejection_reason(id, allow_fewer_zones)
             })
             .flatten();
         if let Some(reason) = rejection {
-            return Err(Failure::invalid(format!("node {node} cannot be drained: {reason}")));
+            return Err(Failure::invalid(format!(
+                "node {node} cannot be drained: {reason}"
+            )));
         }
 
         let is_applied = context
-            .commit_meta_command(&meta::set_member_drained(id, &cluster.members[&id], drained))
+            .commit_meta_command(&meta::set_member_drained(
+                id,
+                &cluster.members[&id],
+                drained,
+            ))
             .await?;
         context.wait_for_cluster_change(&cluster).await;
         if is_applied {
@@ -342,19 +423,30 @@ pub(crate) async fn rebalance_replicas(
     for _ in 0..MAX_ATTEMPTS {
         let cluster = require_replica_move_support(&local.context)?;
         let (mut layout, loads) = collect_replica_layout(local, &cluster).await;
-        let changes =
-            if dry_run { layout.plan_all_replica_changes() } else { layout.start_replica_changes(true) };
+        let changes = if dry_run {
+            layout.plan_all_replica_changes()
+        } else {
+            layout.start_replica_changes(true)
+        };
 
-        let name = |node: Option<NodeId>| node.map(|node| cluster.display_name(node)).unwrap_or_default();
-        let moves = changes.iter().map(|ReplicaChange { shard, from, to }| PlannedMove {
-            shard: *shard,
-            from: name(*from),
-            to: name(*to),
-            bytes: loads.get(shard).map_or(0, |load| load.0),
-        });
+        let name = |node: Option<NodeId>| {
+            node.map(|node| cluster.display_name(node))
+                .unwrap_or_default()
+        };
+        let moves = changes
+            .iter()
+            .map(|ReplicaChange { shard, from, to }| PlannedMove {
+                shard: *shard,
+                from: name(*from),
+                to: name(*to),
+                bytes: loads.get(shard).map_or(0, |load| load.0),
+            });
         let moves = moves.collect();
 
-        if dry_run || changes.is_empty() || start_replica_moves(&local.context, &cluster, &changes).await? {
+        if dry_run
+            || changes.is_empty()
+            || start_replica_moves(&local.context, &cluster, &changes).await?
+        {
             return Ok(moves);
         }
     }
@@ -373,33 +465,61 @@ mod tests {
     #[test]
     fn move_is_reported_until_the_old_replica_is_removed() {
         let mut cluster = build_test_cluster_state(4, 3);
-        let statuses = |is_voter: bool, cluster: &Cluster| -> BTreeMap<NodeId, Option<NodeStatus>> {
-            let status_of = |node: NodeId| {
-                let mut status = NodeStatus::default();
-                for (_, replica, placed) in cluster.replicas_on(node) {
-                    status.replicas.insert(
-                        replica.0,
-                        ReplicaView { is_voter: is_voter || placed.is_initial, ..ReplicaView::default() },
+        let statuses =
+            |is_voter: bool, cluster: &Cluster| -> BTreeMap<NodeId, Option<NodeStatus>> {
+                let status_of = |node: NodeId| {
+                    let mut status = NodeStatus::default();
+                    for (_, replica, placed) in cluster.replicas_on(node) {
+                        status.replicas.insert(
+                            replica.0,
+                            ReplicaView {
+                                is_voter: is_voter || placed.is_initial,
+                                ..ReplicaView::default()
+                            },
+                        );
+                    }
+                    status.incoming_snapshots.insert(
+                        ShardId(1),
+                        IncomingSnapshot {
+                            bytes: 5,
+                            total: 10,
+                            seconds_left: 7,
+                        },
                     );
-                }
-                status
-                    .incoming_snapshots
-                    .insert(ShardId(1), IncomingSnapshot { bytes: 5, total: 10, seconds_left: 7 });
-                status
+                    status
+                };
+                cluster
+                    .members
+                    .keys()
+                    .map(|node| (*node, Some(status_of(*node))))
+                    .collect()
             };
-            cluster.members.keys().map(|node| (*node, Some(status_of(*node)))).collect()
-        };
 
-        assert_eq!(replica_moves_in_progress(&cluster, &statuses(true, &cluster)), []);
+        assert_eq!(
+            replica_moves_in_progress(&cluster, &statuses(true, &cluster)),
+            []
+        );
 
         let shard = ShardId(1);
-        let replica_nodes: Vec<NodeId> =
-            cluster.non_leaving_replicas(shard).map(|(_, placed)| placed.node).collect();
-        let target = *cluster.members.keys().find(|node| !replica_nodes.contains(node)).unwrap();
+        let replica_nodes: Vec<NodeId> = cluster
+            .non_leaving_replicas(shard)
+            .map(|(_, placed)| placed.node)
+            .collect();
+        let target = *cluster
+            .members
+            .keys()
+            .find(|node| !replica_nodes.contains(node))
+            .unwrap();
         let shard_replicas = cluster.replicas.get_mut(&shard).unwrap();
         shard_replicas.values_mut().next().unwrap().leaving = true;
-        shard_replicas
-            .insert(ReplicaId(999), meta::PlacedReplica { node: target, is_initial: false, leaving: false });
+        shard_replicas.insert(
+            ReplicaId(999),
+            meta::PlacedReplica {
+                node: target,
+                is_initial: false,
+                leaving: false,
+            },
+        );
 
         let expected = MoveStatus {
             shard,
@@ -416,11 +536,24 @@ mod tests {
             );
         }
 
-        cluster.replicas.get_mut(&shard).unwrap().retain(|_, placed| !placed.leaving);
-        assert_eq!(replica_moves_in_progress(&cluster, &statuses(true, &cluster)), []);
+        cluster
+            .replicas
+            .get_mut(&shard)
+            .unwrap()
+            .retain(|_, placed| !placed.leaving);
+        assert_eq!(
+            replica_moves_in_progress(&cluster, &statuses(true, &cluster)),
+            []
+        );
 
         // The move status of a replica that is removed without a replacement has no target node.
-        cluster.replicas.get_mut(&shard).unwrap().get_mut(&ReplicaId(999)).unwrap().leaving = true;
+        cluster
+            .replicas
+            .get_mut(&shard)
+            .unwrap()
+            .get_mut(&ReplicaId(999))
+            .unwrap()
+            .leaving = true;
         let moves = replica_moves_in_progress(&cluster, &statuses(true, &cluster));
         assert_eq!((moves.len(), moves[0].to.as_str()), (1, ""));
     }

@@ -51,9 +51,14 @@ impl RestorePart {
     /// the shards. Numbers start at 1.
     pub fn new(number: u32, count: u32) -> Result<Self, String> {
         if !(1..=count).contains(&number) || count > MAX_PARTS {
-            return Err(format!("expected K/N with 1 <= K <= N <= {MAX_PARTS}, such as 2/6"));
+            return Err(format!(
+                "expected K/N with 1 <= K <= N <= {MAX_PARTS}, such as 2/6"
+            ));
         }
-        Ok(Self { index: number - 1, count })
+        Ok(Self {
+            index: number - 1,
+            count,
+        })
     }
 
     /// Returns the number of data directories over which the restore is spread.
@@ -85,8 +90,9 @@ impl FromStr for RestorePart {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let numbers =
-            text.split_once('/').and_then(|(number, count)| number.parse().ok().zip(count.parse().ok()));
+        let numbers = text
+            .split_once('/')
+            .and_then(|(number, count)| number.parse().ok().zip(count.parse().ok()));
         let (number, count) = numbers.unwrap_or_default();
         Self::new(number, count)
     }
@@ -111,14 +117,23 @@ impl NewNode<'_> {
         dir: &Path,
         store: Arc<Store>,
     ) -> Result<(NodeId, MembershipState), ReplicationError> {
-        let cluster = self.plan_restored_cluster(store.meta_table().applied_index_and_raft_state().0);
+        let cluster =
+            self.plan_restored_cluster(store.meta_table().applied_index_and_raft_state().0);
         let (node, member) = &cluster.members[self.part.index as usize];
 
-        let voters = cluster.members.iter().map(|(node, member)| (ReplicaId(member.meta_replica), *node));
-        let (start, mark) = build_raft_state_with_voters(&Target::Meta(Arc::clone(&store)), voters)?;
+        let voters = cluster
+            .members
+            .iter()
+            .map(|(node, member)| (ReplicaId(member.meta_replica), *node));
+        let (start, mark) =
+            build_raft_state_with_voters(&Target::Meta(Arc::clone(&store)), voters)?;
         let mut writes = cluster.restored_cluster_metadata_writes(self.original);
-        writes.extend(build_write_suspending_size_based_retention(store.meta_table())?);
-        store.meta_table().apply_writes(LogIndex(start.index), &writes, &mark)?;
+        writes.extend(build_write_suspending_size_based_retention(
+            store.meta_table(),
+        )?);
+        store
+            .meta_table()
+            .apply_writes(LogIndex(start.index), &writes, &mark)?;
         let mut logs = vec![(ReplicaId(member.meta_replica), start)];
 
         let mut shards = Vec::new();
@@ -128,8 +143,10 @@ impl NewNode<'_> {
                 store.install_snapshot(Subject::Shard(id), replica, &incoming)?;
             }
             let shard = store.get_or_open_shard(id, replica)?;
-            let (start, mark) =
-                build_raft_state_with_voters(&Target::Shard(Arc::clone(&shard)), [(replica, *node)])?;
+            let (start, mark) = build_raft_state_with_voters(
+                &Target::Shard(Arc::clone(&shard)),
+                [(replica, *node)],
+            )?;
             shard.advance_applied_raft_state(LogIndex(start.index), &mark);
             logs.push((replica, start));
             shards.push(shard);
@@ -138,7 +155,13 @@ impl NewNode<'_> {
         drop((shards, store));
 
         create_wal(dir, &logs)?;
-        Ok((*node, MembershipState::Member { cluster_id: cluster.id, meta_replica: member.meta_replica }))
+        Ok((
+            *node,
+            MembershipState::Member {
+                cluster_id: cluster.id,
+                meta_replica: member.meta_replica,
+            },
+        ))
     }
 
     fn plan_restored_cluster(&self, meta_index: LogIndex) -> RestoredCluster {
@@ -177,10 +200,19 @@ impl NewNode<'_> {
             next_replica += 1;
             replicas.insert(
                 shard,
-                (replica, members[self.part.restore_directory_index_of_shard(shard) as usize].0),
+                (
+                    replica,
+                    members[self.part.restore_directory_index_of_shard(shard) as usize].0,
+                ),
             );
         }
-        RestoredCluster { id, members, replicas, next_replica, mode: self.mode }
+        RestoredCluster {
+            id,
+            members,
+            replicas,
+            next_replica,
+            mode: self.mode,
+        }
     }
 }
 
@@ -193,12 +225,26 @@ fn hash_to_nonzero_id(inputs: &[u64]) -> u64 {
 /// Creates a WAL with an empty Raft log for each replica in `logs`, which continues after the log
 /// id given for that replica.
 fn create_wal(dir: &Path, logs: &[(ReplicaId, LogId)]) -> Result<(), ReplicationError> {
-    let files = DiskFiles::new(&dir.join("log"))
-        .map_err(ReplicationError::io(dir.display().to_string(), "create WAL"))?;
-    let config = LogConfig { segment_bytes: SEGMENT_BYTES, ..LogConfig::default() };
-    let wal = Wal::open(Arc::new(files), config, Arc::new(SystemClock::new()), &mut Registry::default())?;
+    let files = DiskFiles::new(&dir.join("log")).map_err(ReplicationError::io(
+        dir.display().to_string(),
+        "create WAL",
+    ))?;
+    let config = LogConfig {
+        segment_bytes: SEGMENT_BYTES,
+        ..LogConfig::default()
+    };
+    let wal = Wal::open(
+        Arc::new(files),
+        config,
+        Arc::new(SystemClock::new()),
+        &mut Registry::default(),
+    )?;
     for (replica, start) in logs {
-        let vote = Vote { term: start.term, voted_for: replica.0, committed: false };
+        let vote = Vote {
+            term: start.term,
+            voted_for: replica.0,
+            committed: false,
+        };
         // The callbacks ignore the results, because closing the WAL reports a failure of these
         // writes.
         wal.save_vote(GroupId(replica.0), vote, Box::new(|_| {}))?;

@@ -1,5 +1,5 @@
-//! The operator's interface to the cluster: status and changes, including the validation of settings and the
-//! data that retention is about to delete.
+//! The operator's interface to the cluster: status and changes, including the validation of
+//! settings and the data that retention is about to delete.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,11 @@ impl Operator {
 
     /// Fails while `node` has queued samples that no other node would send. Succeeds if the node
     /// does not respond, because it cannot be waited for.
-    pub async fn check_remote_write_drained(&self, node: &str, advice: &str) -> Result<(), Failure> {
+    pub async fn check_remote_write_drained(
+        &self,
+        node: &str,
+        advice: &str,
+    ) -> Result<(), Failure> {
         let id = self.0.parts.context.cluster_state()?.resolve_member(node)?;
         let coordinator = self.0.coordinator();
         let timed_out = |_| Err(Failure::unavailable("no response in time", RETRY_AFTER));
@@ -42,7 +46,10 @@ impl Operator {
             Ok(unsent) if unsent.is_empty() => Ok(()),
             Ok(unsent) => {
                 let unsent = String::from_utf8_lossy(&unsent);
-                Err(Failure::unavailable(format!("node {node} still has {unsent}; {advice}"), RETRY_AFTER))
+                Err(Failure::unavailable(
+                    format!("node {node} still has {unsent}; {advice}"),
+                    RETRY_AFTER,
+                ))
             }
             Err(error) => {
                 tracing::warn!(%node, %error, "failed to check whether the node's remote write queue is empty");
@@ -51,7 +58,10 @@ impl Operator {
         }
     }
 
-    async fn commit_cluster_setting_changes(&self, changes: &[(String, String)]) -> Result<(), Failure> {
+    async fn commit_cluster_setting_changes(
+        &self,
+        changes: &[(String, String)],
+    ) -> Result<(), Failure> {
         let context = &self.0.parts.context;
         let (attempts, delay) = RETRY_POLICY;
         for _ in 0..attempts {
@@ -60,7 +70,9 @@ impl Operator {
                 .settings_with_changes(changes)
                 .map_err(|error| Failure::invalid(error.to_string()))?;
             if new.values == cluster.settings.values
-                || context.commit_meta_command(&replace_cluster_settings(&cluster.settings, &new)).await?
+                || context
+                    .commit_meta_command(&replace_cluster_settings(&cluster.settings, &new))
+                    .await?
             {
                 return Ok(());
             }
@@ -68,7 +80,10 @@ impl Operator {
             // committed one.
             tokio::time::sleep(delay).await;
         }
-        Err(Failure::unavailable("the settings are being changed concurrently; try again", RETRY_AFTER))
+        Err(Failure::unavailable(
+            "the settings are being changed concurrently; try again",
+            RETRY_AFTER,
+        ))
     }
 }
 
@@ -77,7 +92,10 @@ impl ClusterView for Operator {
         ClusterView::cluster_status(&*self.0)
     }
 
-    fn change_cluster_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn change_cluster_settings(
+        &self,
+        changes: Vec<(String, String)>,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move { self.commit_cluster_setting_changes(&changes).await })
     }
 
@@ -122,7 +140,9 @@ impl ClusterView for Operator {
         allow_fewer_zones: bool,
     ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
-            self.0.set_drained(node.clone(), drained, allow_fewer_zones).await?;
+            self.0
+                .set_drained(node.clone(), drained, allow_fewer_zones)
+                .await?;
             if drained {
                 self.check_remote_write_drained(
                     &node,
@@ -134,7 +154,10 @@ impl ClusterView for Operator {
         })
     }
 
-    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+    fn rebalance_replicas(
+        &self,
+        dry_run: bool,
+    ) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
         self.0.rebalance_replicas(dry_run)
     }
 }

@@ -1,4 +1,5 @@
-//! Serves peers: routes Raft messages to their groups, writes to local leaders and reads to local replicas.
+//! Serves peers: routes Raft messages to their groups, writes to local leaders and reads to local
+//! replicas.
 //!
 //! Cluster management requests go to `membership`, and query fragments to the runner set by
 //! `Replication::set_query_fragment_runner`.
@@ -39,11 +40,16 @@ impl PeerHandler {
     pub(crate) fn new(parts: &Arc<NodeParts>, fragment_runner: Arc<SharedFragmentRunner>) -> Self {
         // Hold only a weak reference, so that connections that are being served do not keep the
         // node's files open.
-        Self { parts: Arc::downgrade(parts), fragment_runner }
+        Self {
+            parts: Arc::downgrade(parts),
+            fragment_runner,
+        }
     }
 
     fn node_components_unless_stopping(&self) -> Result<Arc<NodeParts>, Failure> {
-        self.parts.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
+        self.parts
+            .upgrade()
+            .ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))
     }
 }
 
@@ -54,7 +60,8 @@ impl LocalShards {
         replica: u64,
         message: Bytes,
     ) -> Result<RaftResponse, Failure> {
-        let message = Message::decode(message).map_err(|error| Failure::invalid(error.to_string()))?;
+        let message =
+            Message::decode(message).map_err(|error| Failure::invalid(error.to_string()))?;
         let group = self.context.raft_group_for_replica(replica)?;
         let raft = group.raft();
         let failed = |error: &dyn std::fmt::Display| {
@@ -75,23 +82,36 @@ impl LocalShards {
                     }
                 }
 
-                let is_deferred = group.lazy_commit.try_defer_commit_notification(&mut request);
-                let response = raft.append_entries(request).await.map_err(|error| failed(&error))?;
+                let is_deferred = group
+                    .lazy_commit
+                    .try_defer_commit_notification(&mut request);
+                let response = raft
+                    .append_entries(request)
+                    .await
+                    .map_err(|error| failed(&error))?;
                 // If this follower defers applying the leader's commit index, do not record that
                 // index. Bounded-staleness reads wait until the recorded index is applied, so they
                 // would hang if the leader were never heard from again.
                 if !is_deferred && !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    self.context.last_contact.record_leader_contact(replica, LogIndex(committed));
+                    self.context
+                        .last_contact
+                        .record_leader_contact(replica, LogIndex(committed));
                 }
                 Ok(RaftResponse::Append(response))
             }
             Message::Vote(request) => {
                 group.wake_from_hibernation();
-                raft.vote(request).await.map(RaftResponse::Vote).map_err(|error| failed(&error))
+                raft.vote(request)
+                    .await
+                    .map(RaftResponse::Vote)
+                    .map_err(|error| failed(&error))
             }
             Message::PreVote(request) => {
                 group.wake_from_hibernation();
-                raft.pre_vote(request).await.map(RaftResponse::Vote).map_err(|error| failed(&error))
+                raft.pre_vote(request)
+                    .await
+                    .map(RaftResponse::Vote)
+                    .map_err(|error| failed(&error))
             }
             Message::Transfer(request) => {
                 group.wake_from_hibernation();
@@ -99,7 +119,9 @@ impl LocalShards {
                     return Err(failed(&reason));
                 }
                 let response = raft.handle_transfer_leader(request).await;
-                response.map(RaftResponse::Transfer).map_err(|error| failed(&error))
+                response
+                    .map(RaftResponse::Transfer)
+                    .map_err(|error| failed(&error))
             }
             // Ignore the metadata in the Raft snapshot message: the snapshot is fetched separately
             // and carries its own log position, which may be newer.
@@ -123,11 +145,16 @@ fn leader_error_to_read_rejection(error: LeaderError) -> ReadRejection {
 
 impl PeerService for PeerHandler {
     fn authorize_peer_call(&self, from: NodeId, kind: AdmissionKind) -> Result<(), Failure> {
-        self.node_components_unless_stopping()?.context.check_peer_admission(from, kind)
+        self.node_components_unless_stopping()?
+            .context
+            .check_peer_admission(from, kind)
     }
 
     fn node_name(&self, from: NodeId) -> String {
-        let cluster = self.parts.upgrade().and_then(|parts| parts.context.cluster.load_full());
+        let cluster = self
+            .parts
+            .upgrade()
+            .and_then(|parts| parts.context.cluster.load_full());
         cluster.map_or_else(|| from.to_string(), |cluster| cluster.display_name(from))
     }
 
@@ -155,23 +182,35 @@ impl PeerService for PeerHandler {
         _timeout: Duration,
     ) -> BoxFuture<'_, Result<ShardReport, ShardWriteError>> {
         Box::pin(async move {
-            let parts = self.node_components_unless_stopping().map_err(ShardWriteError::Failed)?;
+            let parts = self
+                .node_components_unless_stopping()
+                .map_err(ShardWriteError::Failed)?;
             parts.local.write_as_leader(shard, Arc::new(batch)).await
         })
     }
 
-    fn raft_read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
+    fn raft_read_indexes(
+        &self,
+        shards: Vec<ShardId>,
+    ) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
         Box::pin(async move {
             let parts = match self.node_components_unless_stopping() {
                 Ok(parts) => parts,
                 Err(failure) => {
-                    return shards.iter().map(|_| Err(ReadRejection::Failed(failure.clone()))).collect();
+                    return shards
+                        .iter()
+                        .map(|_| Err(ReadRejection::Failed(failure.clone())))
+                        .collect();
                 }
             };
             let indexes = shards.into_iter().map(|shard| {
                 let parts = Arc::clone(&parts);
                 async move {
-                    parts.local.read_index_as_leader(shard).await.map_err(leader_error_to_read_rejection)
+                    parts
+                        .local
+                        .read_index_as_leader(shard)
+                        .await
+                        .map_err(leader_error_to_read_rejection)
                 }
             });
             futures::future::join_all(indexes).await
@@ -188,17 +227,27 @@ impl PeerService for PeerHandler {
             let handle = parts.local.wait_for_replica(shard).await?;
             match requirement {
                 ReadRequirement::Applied(index) => {
-                    handle.group.wait_applied(index, parts.context.config.leader_wait).await?
+                    handle
+                        .group
+                        .wait_applied(index, parts.context.config.leader_wait)
+                        .await?
                 }
                 ReadRequirement::MaxStaleness(age) => {
-                    parts.local.wait_until_replica_is_fresh(shard, &handle, age).await?
+                    parts
+                        .local
+                        .wait_until_replica_is_fresh(shard, &handle, age)
+                        .await?
                 }
             }
             Ok(handle.shard.series_reader())
         })
     }
 
-    fn query_budget_for_peer_read(&self, tenant: &TenantId, limits: QueryLimits) -> Arc<QueryBudget> {
+    fn query_budget_for_peer_read(
+        &self,
+        tenant: &TenantId,
+        limits: QueryLimits,
+    ) -> Arc<QueryBudget> {
         match &*self.fragment_runner.read() {
             Some(runner) => runner.budget_for_peer_read(tenant, limits),
             // Nothing evaluates query fragments while the node is starting or stopping, so use a
@@ -224,16 +273,32 @@ impl PeerService for PeerHandler {
             }
             // The fragment runner is missing only while the node is starting or stopping; another
             // replica may evaluate the query fragment.
-            let no_runner =
-                || Failure::unavailable("this node currently evaluates no query fragments", RETRY_AFTER);
-            runner.ok_or_else(no_runner)?.run_encoded_fragment(fragment.into()).await
+            let no_runner = || {
+                Failure::unavailable(
+                    "this node currently evaluates no query fragments",
+                    RETRY_AFTER,
+                )
+            };
+            runner
+                .ok_or_else(no_runner)?
+                .run_encoded_fragment(fragment.into())
+                .await
         })
     }
 
-    fn handle_meta_request(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn handle_meta_request(
+        &self,
+        from: &Identity,
+        body: Bytes,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let from = from.clone();
         Box::pin(async move {
-            handlers::handle_cluster_request(&*self.node_components_unless_stopping()?, &from, &body).await
+            handlers::handle_cluster_request(
+                &*self.node_components_unless_stopping()?,
+                &from,
+                &body,
+            )
+            .await
         })
     }
 
@@ -244,7 +309,9 @@ impl PeerService for PeerHandler {
     ) -> BoxFuture<'_, Result<SnapshotParts, Failure>> {
         Box::pin(async move {
             match FileRequest::decode(&descriptor) {
-                Some(request) => request.serve_day_file(&self.node_components_unless_stopping()?.context),
+                Some(request) => {
+                    request.serve_day_file(&self.node_components_unless_stopping()?.context)
+                }
                 None => catch_up::serve_raft_snapshot_request(
                     &self.node_components_unless_stopping()?.local,
                     &descriptor,

@@ -95,9 +95,17 @@ fn count_consecutive_unreachable_checks_per_node(
     previous: &BTreeMap<NodeId, u32>,
 ) -> BTreeMap<NodeId, u32> {
     let config = &context.config;
-    let timeout =
-        |is_storage_node| if is_storage_node { config.repair_after } else { config.stateless_lease };
-    let members = cluster.members.iter().filter(|(node, _)| **node != context.node);
+    let timeout = |is_storage_node| {
+        if is_storage_node {
+            config.repair_after
+        } else {
+            config.stateless_lease
+        }
+    };
+    let members = cluster
+        .members
+        .iter()
+        .filter(|(node, _)| **node != context.node);
     members
         .filter(|(node, member)| {
             context.peers.time_since_last_response(**node) >= timeout(member.is_storage_node())
@@ -120,53 +128,97 @@ async fn reconcile_membership_of_led_raft_groups(
             .iter()
             .map(|(node, member)| (member.meta_replica, Peer { node: node.0 }))
             .collect();
-        let current_voters: BTreeSet<NodeId> =
-            meta.membership().voter_ids().filter_map(|id| cluster.node_of_replica(ReplicaId(id))).collect();
+        let current_voters: BTreeSet<NodeId> = meta
+            .membership()
+            .voter_ids()
+            .filter_map(|id| cluster.node_of_replica(ReplicaId(id)))
+            .collect();
         let voters = choose_meta_raft_group_voters(cluster, &current_voters);
-        let voters = voters.iter().map(|node| cluster.members[node].meta_replica).collect();
+        let voters = voters
+            .iter()
+            .map(|node| cluster.members[node].meta_replica)
+            .collect();
         reconcile_raft_group_membership(local, cluster, &meta, &members, &voters).await?;
 
-        for (node, _) in unreachable_rounds.iter().filter(|(_, count)| **count >= UNREACHABLE_ROUNDS) {
+        for (node, _) in unreachable_rounds
+            .iter()
+            .filter(|(_, count)| **count >= UNREACHABLE_ROUNDS)
+        {
             let member = &cluster.members[node];
             if member.is_storage_node() {
-                mover.mark_node_lost_if_peers_confirm(local, cluster, *node).await?;
+                mover
+                    .mark_node_lost_if_peers_confirm(local, cluster, *node)
+                    .await?;
                 continue;
             }
             tracing::info!(
                 node = member.name,
                 "removing a node without storage that was unreachable for too long"
             );
-            context.commit_meta_command(&meta::remove_member(*node, member)).await?;
+            context
+                .commit_meta_command(&meta::remove_member(*node, member))
+                .await?;
         }
 
         mover.schedule_replica_moves(local, cluster).await?;
     }
 
-    let reconciled = context.running_shards().into_iter().filter_map(|(shard, group)| {
-        group.leader_term()?;
-        let replicas: BTreeMap<u64, Peer> = cluster
-            .non_leaving_replicas(shard)
-            .map(|(id, placed)| (id.0, Peer { node: placed.node.0 }))
-            .collect();
-        Some(async move {
-            let voters = replicas.keys().copied().collect();
-            reconcile_raft_group_membership(local, cluster, &group, &replicas, &voters).await?;
-            let leaving = cluster.replicas[&shard].iter().filter(|(_, placed)| placed.leaving);
-            finish_replica_removals(context, shard, &group, leaving.map(|(id, placed)| (*id, *placed))).await
-        })
-    });
-    join_all(reconciled.collect::<Vec<_>>()).await.into_iter().collect()
+    let reconciled = context
+        .running_shards()
+        .into_iter()
+        .filter_map(|(shard, group)| {
+            group.leader_term()?;
+            let replicas: BTreeMap<u64, Peer> = cluster
+                .non_leaving_replicas(shard)
+                .map(|(id, placed)| {
+                    (
+                        id.0,
+                        Peer {
+                            node: placed.node.0,
+                        },
+                    )
+                })
+                .collect();
+            Some(async move {
+                let voters = replicas.keys().copied().collect();
+                reconcile_raft_group_membership(local, cluster, &group, &replicas, &voters).await?;
+                let leaving = cluster.replicas[&shard]
+                    .iter()
+                    .filter(|(_, placed)| placed.leaving);
+                finish_replica_removals(
+                    context,
+                    shard,
+                    &group,
+                    leaving.map(|(id, placed)| (*id, *placed)),
+                )
+                .await
+            })
+        });
+    join_all(reconciled.collect::<Vec<_>>())
+        .await
+        .into_iter()
+        .collect()
 }
 
 /// Chooses the voters of the meta group. Lost nodes are left out as long as enough other nodes
 /// remain.
-fn choose_meta_raft_group_voters(cluster: &Cluster, current_voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+fn choose_meta_raft_group_voters(
+    cluster: &Cluster,
+    current_voters: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
     let all_sites = cluster.nodes_eligible_for_replicas();
-    let live_sites: Vec<_> =
-        all_sites.iter().filter(|site| !cluster.lost.contains(&site.node)).cloned().collect();
+    let live_sites: Vec<_> = all_sites
+        .iter()
+        .filter(|site| !cluster.lost.contains(&site.node))
+        .cloned()
+        .collect();
     let from_all = meta_voters(&all_sites, current_voters);
     let from_live = meta_voters(&live_sites, current_voters);
-    if from_live.len() < from_all.len() { from_all } else { from_live }
+    if from_live.len() < from_all.len() {
+        from_all
+    } else {
+        from_live
+    }
 }
 
 /// Deletes from the cluster state the replicas that are marked for removal and are no longer
@@ -179,7 +231,9 @@ async fn finish_replica_removals(
 ) -> Result<(), Failure> {
     for (replica, placed) in leaving {
         if group.leader_term().is_some() && group.has_removed_replica(replica.0) {
-            context.commit_meta_command(&meta::delete_replica_record(shard, replica, placed)).await?;
+            context
+                .commit_meta_command(&meta::delete_replica_record(shard, replica, placed))
+                .await?;
         }
     }
     Ok(())
@@ -195,12 +249,19 @@ async fn reconcile_raft_group_membership(
 ) -> Result<(), Failure> {
     let membership = group.membership();
     let node_names = |ids: &BTreeSet<u64>| {
-        let peers = ids.iter().filter_map(|id| members.get(id).or_else(|| membership.get_node(id)));
-        peers.map(|peer| cluster.display_name(NodeId(peer.node))).collect::<Vec<_>>().join(", ")
+        let peers = ids
+            .iter()
+            .filter_map(|id| members.get(id).or_else(|| membership.get_node(id)));
+        peers
+            .map(|peer| cluster.display_name(NodeId(peer.node)))
+            .collect::<Vec<_>>()
+            .join(", ")
     };
 
     let current_members: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
-    let missing = members.iter().filter(|(id, _)| !current_members.contains(id));
+    let missing = members
+        .iter()
+        .filter(|(id, _)| !current_members.contains(id));
     for (replica, peer) in missing {
         tracing::info!(group = %group.name, replica, node = cluster.display_name(NodeId(peer.node)), "adding a replica");
         group.add_learner(*replica, *peer).await?;
@@ -217,7 +278,8 @@ async fn reconcile_raft_group_membership(
             .filter(|id| !current_voters.contains(id))
             .all(|id| group.is_follower_caught_up(*id));
         if are_caught_up && !voters.contains(&group.id.0) {
-            return transfer_raft_leadership_to_new_voter(local, group, &current_voters, voters).await;
+            return transfer_raft_leadership_to_new_voter(local, group, &current_voters, voters)
+                .await;
         }
         if are_caught_up {
             tracing::info!(group = %group.name, nodes = node_names(voters), "changing the voters");
@@ -226,8 +288,10 @@ async fn reconcile_raft_group_membership(
         return Ok(());
     }
 
-    let obsolete: BTreeSet<u64> =
-        current_members.into_iter().filter(|id| !members.contains_key(id)).collect();
+    let obsolete: BTreeSet<u64> = current_members
+        .into_iter()
+        .filter(|id| !members.contains_key(id))
+        .collect();
     if !obsolete.is_empty() {
         tracing::info!(group = %group.name, nodes = node_names(&obsolete), "removing replicas");
         group.remove_learners(obsolete).await?;
@@ -246,7 +310,9 @@ async fn transfer_raft_leadership_to_new_voter(
     if voters.is_disjoint(current_voters) {
         // None of the desired voters is a Raft voter yet, so none can become the leader. First make
         // them voters alongside this replica.
-        return group.change_voters(voters | &BTreeSet::from([group.id.0])).await;
+        return group
+            .change_voters(voters | &BTreeSet::from([group.id.0]))
+            .await;
     }
     let eligible = local.replicas_eligible_to_lead(true).await;
     let to = group.choose_successor(|id| voters.contains(&id) && eligible.contains(&id));
@@ -269,14 +335,18 @@ async fn rebalance_shard_leadership_across_nodes(local: &LocalShards) -> Result<
     let mut led = BTreeMap::new();
     let mut load = BTreeMap::new();
     for (shard, group) in context.running_shards() {
-        let Some((_, leader)) = group.known_leader() else { return Ok(()) };
+        let Some((_, leader)) = group.known_leader() else {
+            return Ok(());
+        };
         *load.entry(leader).or_insert(0) += 1;
         if group.leader_term().is_some() {
             // Only followers that respond are candidates for the leadership.
             let membership = group.membership();
+            let others = membership
+                .voter_ids()
+                .filter(|id| *id != group.id.0 && group.is_follower_responsive(*id));
             let others =
-                membership.voter_ids().filter(|id| *id != group.id.0 && group.is_follower_responsive(*id));
-            let others = others.filter_map(|id| membership.get_node(&id).map(|peer| NodeId(peer.node)));
+                others.filter_map(|id| membership.get_node(&id).map(|peer| NodeId(peer.node)));
             led.insert(shard, others.collect::<Vec<_>>());
         }
     }
@@ -293,10 +363,16 @@ async fn rebalance_shard_leadership_across_nodes(local: &LocalShards) -> Result<
     let cluster = context.cluster.load_full();
     for (node, status) in local.request_all_node_statuses().await {
         for (shard, id, placed) in cluster.iter().flat_map(|cluster| cluster.replicas_on(node)) {
-            let Some(view) = status.replicas.get(&id.0) else { continue };
+            let Some(view) = status.replicas.get(&id.0) else {
+                continue;
+            };
             *load.entry(node).or_insert(0) += usize::from(view.is_leader);
             let is_healthy = !view.failed && !status.corrupt_shards.contains(&shard);
-            if is_healthy && !placed.leaving && !status.is_disk_full() && !status.is_poorly_connected() {
+            if is_healthy
+                && !placed.leaving
+                && !status.is_disk_full()
+                && !status.is_poorly_connected()
+            {
                 eligible.insert((shard, node));
             }
         }
@@ -306,8 +382,14 @@ async fn rebalance_shard_leadership_across_nodes(local: &LocalShards) -> Result<
         nodes.retain(|node| eligible.contains(&(*shard, *node)));
     }
 
-    let Some((shard, to)) = next_leadership_transfer(context.node, &led, &load) else { return Ok(()) };
-    tracing::info!(shard = shard.0, to = context.node_name(to), "transferring leadership for balance");
+    let Some((shard, to)) = next_leadership_transfer(context.node, &led, &load) else {
+        return Ok(());
+    };
+    tracing::info!(
+        shard = shard.0,
+        to = context.node_name(to),
+        "transferring leadership for balance"
+    );
     match transfer_shard_leadership(local, shard, to).await? {
         Response::Rejected(reason) => Err(Failure::unavailable(reason, RETRY_AFTER)),
         _ => Ok(()),
@@ -323,8 +405,10 @@ pub(crate) async fn transfer_all_leaderships(local: &LocalShards) {
         return;
     }
     let eligible = local.replicas_eligible_to_lead(false).await;
-    transfer_raft_leaderships_to_eligible_replicas(&local.context, |replica| eligible.contains(&replica))
-        .await;
+    transfer_raft_leaderships_to_eligible_replicas(&local.context, |replica| {
+        eligible.contains(&replica)
+    })
+    .await;
 }
 
 /// Transfers each of this node's leaderships for which there is a successor that satisfies
@@ -334,7 +418,9 @@ async fn transfer_raft_leaderships_to_eligible_replicas(
     is_eligible: impl Fn(u64) -> bool,
 ) {
     let groups: Vec<Arc<Group>> = context.groups.read().values().cloned().collect();
-    let led = groups.iter().filter_map(|group| Some((group, group.choose_successor(&is_eligible)?)));
+    let led = groups
+        .iter()
+        .filter_map(|group| Some((group, group.choose_successor(&is_eligible)?)));
     let transfers = led.map(|(group, to)| async move {
         if let Err(failure) = group.transfer_leadership(to, TRANSFER_TIMEOUT).await {
             tracing::warn!(error = %failure, "failed to transfer leadership");

@@ -1,11 +1,13 @@
-//! Disaster recovery: on an operator's request, turns a node whose peers are lost into a cluster of its own.
+//! Disaster recovery: on an operator's request, turns a node whose peers are lost into a cluster of
+//! its own.
 //!
 //! The node treats its whole Raft log as committed and becomes the only member of a cluster with a
 //! new id. A locally constructed membership entry makes it the only voter of each Raft group, as in
 //! a snapshot ([`super::snapshot`]). It and the nodes of the old cluster reject each other, so the
 //! two histories never mix. Data that only the others had is lost.
 //!
-//! Recovery works in place. A marker file prevents a node from starting in the directory until recovery has run to its end.
+//! Recovery works in place. A marker file prevents a node from starting in the directory until
+//! recovery has run to its end.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,15 +42,25 @@ impl Replication {
         let reject = |reason: &str| data_dir.data_dir_rejected_error(reason);
         let identity = data_dir.identity();
         let MembershipState::Member { meta_replica, .. } = identity.membership else {
-            return Err(reject("it belongs to no cluster; there is nothing to recover"));
+            return Err(reject(
+                "it belongs to no cluster; there is nothing to recover",
+            ));
         };
 
         let mut registry = Registry::default();
         let dir = data_dir.log_dir();
-        let files = DiskFiles::new(&dir).map_err(ReplicationError::io(dir.display().to_string(), "open"))?;
-        let log =
-            Wal::open(Arc::new(files), config.log.clone(), Arc::new(SystemClock::new()), &mut registry)?;
-        let store_config = StoreConfig { log: Some(Arc::clone(&log)), ..config.store.clone() };
+        let files = DiskFiles::new(&dir)
+            .map_err(ReplicationError::io(dir.display().to_string(), "open"))?;
+        let log = Wal::open(
+            Arc::new(files),
+            config.log.clone(),
+            Arc::new(SystemClock::new()),
+            &mut registry,
+        )?;
+        let store_config = StoreConfig {
+            log: Some(Arc::clone(&log)),
+            ..config.store.clone()
+        };
         let store = Store::open(&data_dir.database_dir(), store_config, &mut registry)?;
 
         let pool = ApplyPool::start(1)?;
@@ -57,7 +69,9 @@ impl Replication {
         let cluster = meta::read_cluster_state(store.meta_table())?
             .ok_or_else(|| reject("it holds no cluster state: this node had only just joined"))?;
         if cluster.members.len() == 1 && !data_dir.is_recovering()? {
-            return Err(reject("its node is already the only member of its cluster: start it"));
+            return Err(reject(
+                "its node is already the only member of its cluster: start it",
+            ));
         }
 
         data_dir.set_recovering(true)?;
@@ -70,7 +84,15 @@ impl Replication {
             &pool,
             meta_replica,
         )?;
-        create_single_node_cluster(&identity, &cluster, &store, &log, survivors, meta_replica, &data_dir)?;
+        create_single_node_cluster(
+            &identity,
+            &cluster,
+            &store,
+            &log,
+            survivors,
+            meta_replica,
+            &data_dir,
+        )?;
         pool.stop();
         log.close()?;
         data_dir.set_recovering(false)?;
@@ -120,23 +142,37 @@ fn replay_raft_logs_of_local_shards(
     pool: &ApplyPool,
     meta_replica: u64,
 ) -> Result<(Vec<String>, Vec<RecoveredShard>), ReplicationError> {
-    let recorded_replica = cluster.members.get(&identity.node).map(|member| member.meta_replica);
+    let recorded_replica = cluster
+        .members
+        .get(&identity.node)
+        .map(|member| member.meta_replica);
     if recorded_replica != Some(meta_replica) {
         return Err(data_dir.data_dir_rejected_error(
             "its replicas were being rebuilt because its data was stale: recover another node, or restore a snapshot",
         ));
     }
 
-    let local_replicas: BTreeMap<ShardId, ReplicaId> =
-        cluster.replicas_on(identity.node).into_iter().map(|(shard, replica, _)| (shard, replica)).collect();
+    let local_replicas: BTreeMap<ShardId, ReplicaId> = cluster
+        .replicas_on(identity.node)
+        .into_iter()
+        .map(|(shard, replica, _)| (shard, replica))
+        .collect();
     let mut report = Vec::new();
     let mut survivors = Vec::new();
     for shard in cluster.map.all_shards() {
-        let mut survivor = RecoveredShard { shard, replica: None };
+        let mut survivor = RecoveredShard {
+            shard,
+            replica: None,
+        };
         if let Some(replica) = local_replicas.get(&shard) {
             let target = Target::Shard(store.get_or_open_shard(shard, *replica)?);
-            let uncommitted =
-                apply_unapplied_raft_log_entries(log, pool, &target, replica.0, &format!("shard {shard}"))?;
+            let uncommitted = apply_unapplied_raft_log_entries(
+                log,
+                pool,
+                &target,
+                replica.0,
+                &format!("shard {shard}"),
+            )?;
             if target.last_applied_state()?.last.is_some() {
                 survivor.replica = Some(*replica);
             }
@@ -168,7 +204,9 @@ fn apply_unapplied_raft_log_entries(
 ) -> Result<u64, ReplicationError> {
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(name, reason);
     let state = log.group_state(GroupId(replica)).map_err(|error| {
-        failed(&format!("{error}; run `isobar tsdb salvage` on the directory, then try again"))
+        failed(&format!(
+            "{error}; run `isobar tsdb salvage` on the directory, then try again"
+        ))
     })?;
 
     let last = state.last.map_or(0, |last| last.index);
@@ -184,15 +222,27 @@ fn apply_unapplied_raft_log_entries(
 
     while next_index <= last && state.last.is_some() {
         let read = log.read_entries(GroupId(replica), next_index, last + 1, READ_BYTES)?;
-        let entries = read.into_iter().map(|entry| Ok((from_wal_entry(entry)?, None)));
-        let entries: VecDeque<_> = entries.collect::<std::io::Result<_>>().map_err(|error| failed(&error))?;
+        let entries = read
+            .into_iter()
+            .map(|entry| Ok((from_wal_entry(entry)?, None)));
+        let entries: VecDeque<_> = entries
+            .collect::<std::io::Result<_>>()
+            .map_err(|error| failed(&error))?;
         if entries.is_empty() {
             break;
         }
 
         next_index += entries.len() as u64;
         let (done, wait) = tokio::sync::oneshot::channel();
-        pool.submit_apply_job(replica, ApplyJob { target: target.clone(), mark, entries, done });
+        pool.submit_apply_job(
+            replica,
+            ApplyJob {
+                target: target.clone(),
+                mark,
+                entries,
+                done,
+            },
+        );
         let applied = wait.blocking_recv().map_err(|error| failed(&error))?;
         mark = applied.map_err(|unapplied| failed(&unapplied.error))?;
     }
@@ -233,24 +283,50 @@ fn create_single_node_cluster(
         shards.push(handle);
     }
 
-    let (log_id, mark) =
-        build_raft_state_with_sole_voter(&Target::Meta(Arc::clone(store)), ReplicaId(meta_replica), node)?;
+    let (log_id, mark) = build_raft_state_with_sole_voter(
+        &Target::Meta(Arc::clone(store)),
+        ReplicaId(meta_replica),
+        node,
+    )?;
     log_starts.push((ReplicaId(meta_replica), log_id));
-    let mut member = cluster.members.get(&identity.node).cloned().unwrap_or_default();
+    let mut member = cluster
+        .members
+        .get(&identity.node)
+        .cloned()
+        .unwrap_or_default();
     member.facts = NodeFacts::default();
-    let writes =
-        meta::meta_writes_to_become_single_node(cluster, cluster_id, node, &member, &replicas, next_replica);
-    store.meta_table().apply_writes(LogIndex(log_id.index), &writes, &mark)?;
+    let writes = meta::meta_writes_to_become_single_node(
+        cluster,
+        cluster_id,
+        node,
+        &member,
+        &replicas,
+        next_replica,
+    );
+    store
+        .meta_table()
+        .apply_writes(LogIndex(log_id.index), &writes, &mark)?;
     store.flush(&shards)?;
 
     for (replica, log_id) in &log_starts {
-        let vote = Vote { term: log_id.term, voted_for: replica.0, committed: false };
+        let vote = Vote {
+            term: log_id.term,
+            voted_for: replica.0,
+            committed: false,
+        };
         log.save_vote(GroupId(replica.0), vote, Box::new(|_| {}))?;
         log.purge_blocking(GroupId(replica.0), *log_id)?;
     }
 
-    let membership_state = MembershipState::Member { cluster_id, meta_replica };
-    data_dir.set_identity(Identity { node, membership: membership_state, ..identity.clone() })
+    let membership_state = MembershipState::Member {
+        cluster_id,
+        meta_replica,
+    };
+    data_dir.set_identity(Identity {
+        node,
+        membership: membership_state,
+        ..identity.clone()
+    })
 }
 
 /// Builds a Raft membership entry that makes `replica` the only voter and follows the last entry
@@ -271,14 +347,27 @@ pub(super) fn build_raft_state_with_voters(
     target: &Target,
     voters: impl IntoIterator<Item = (ReplicaId, NodeId)>,
 ) -> Result<(LogId, Vec<u8>), ReplicationError> {
-    let peers: BTreeMap<u64, Peer> =
-        voters.into_iter().map(|(replica, node)| (replica.0, Peer { node: node.0 })).collect();
+    let peers: BTreeMap<u64, Peer> = voters
+        .into_iter()
+        .map(|(replica, node)| (replica.0, Peer { node: node.0 }))
+        .collect();
     let last = target.last_applied_state()?.last;
-    let last =
-        last.ok_or_else(|| ReplicationError::raft_group_error("a group", "it has applied nothing yet"))?;
-    let log_id = LogId { index: last.index() + 1, ..to_wal_log_id(&last) };
+    let last = last.ok_or_else(|| {
+        ReplicationError::raft_group_error("a group", "it has applied nothing yet")
+    })?;
+    let log_id = LogId {
+        index: last.index() + 1,
+        ..to_wal_log_id(&last)
+    };
     let membership = Membership::new(vec![peers.keys().copied().collect()], peers)
         .map_err(|error| ReplicationError::raft_group_error("a group", error))?;
     let membership = StoredMembership::new(Some(to_raft_log_id(log_id)), membership);
-    Ok((log_id, AppliedMark { last: Some(to_raft_log_id(log_id)), membership }.encode()))
+    Ok((
+        log_id,
+        AppliedMark {
+            last: Some(to_raft_log_id(log_id)),
+            membership,
+        }
+        .encode(),
+    ))
 }

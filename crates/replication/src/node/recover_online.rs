@@ -1,10 +1,14 @@
 //! Recovers a running cluster from the permanent loss of nodes, group by group.
 //!
-//! 1. All other storage nodes report their Raft logs. If the meta group has no quorum, its best survivor becomes its only voter.
-//! 2. The lost nodes are removed. Once every survivor rejects them, the log of a shard without a quorum cannot change.
-//! 3. The best survivor of each such shard becomes its only voter. Ordinary repair then adds replicas.
+//! 1. All other storage nodes report their Raft logs. If the meta group has no quorum, its best
+//!    survivor becomes its only voter.
+//! 2. The lost nodes are removed. Once every survivor rejects them, the log of a shard without a
+//!    quorum cannot change.
+//! 3. The best survivor of each such shard becomes its only voter. Ordinary repair then adds
+//!    replicas.
 //!
-//! Every step follows from the current state, so an interrupted recovery can be repeated on any node.
+//! Every step follows from the current state, so an interrupted recovery can be repeated on any
+//! node.
 
 mod assess;
 pub(super) mod survivor;
@@ -50,7 +54,10 @@ impl Replication {
         &self,
         options: RecoveryOptions,
     ) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
-        Box::pin(recover_lost_nodes(Arc::clone(&self.parts.membership), options))
+        Box::pin(recover_lost_nodes(
+            Arc::clone(&self.parts.membership),
+            options,
+        ))
     }
 }
 
@@ -60,11 +67,18 @@ pub(crate) async fn recover_lost_nodes(
 ) -> Result<Vec<String>, Failure> {
     let cluster = membership.context.cluster_state()?;
     let lost = resolve_lost_node_ids(&membership, &cluster, &options.lost).await?;
-    let mut recovery = Recovery { membership, options, lost, report: Vec::new() };
+    let mut recovery = Recovery {
+        membership,
+        options,
+        lost,
+        report: Vec::new(),
+    };
 
     let logs = recovery.fetch_surviving_raft_logs(&cluster).await?;
     if !recovery.options.accept_data_loss {
-        return Err(Failure::invalid(recovery.format_recovery_plan(&cluster, &logs)));
+        return Err(Failure::invalid(
+            recovery.format_recovery_plan(&cluster, &logs),
+        ));
     }
 
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
@@ -73,9 +87,10 @@ pub(crate) async fn recover_lost_nodes(
             return Err(failure);
         }
         if Instant::now() >= deadline {
-            recovery
-                .report
-                .push(format!("the recovery is incomplete, repeat the command: {}", failure.message));
+            recovery.report.push(format!(
+                "the recovery is incomplete, repeat the command: {}",
+                failure.message
+            ));
             failure.message = recovery.report.join("\n");
             return Err(failure);
         }
@@ -83,9 +98,10 @@ pub(crate) async fn recover_lost_nodes(
         tokio::time::sleep(RETRY_AFTER).await;
     }
 
-    recovery
-        .report
-        .push("all shards have a quorum; isobar cluster status shows the rebuilding of replicas".to_owned());
+    recovery.report.push(
+        "all shards have a quorum; isobar cluster status shows the rebuilding of replicas"
+            .to_owned(),
+    );
     Ok(recovery.report)
 }
 
@@ -100,7 +116,10 @@ async fn resolve_lost_node_ids(
     for name in names {
         let node = cluster.resolve_member(name).or_else(|unknown| {
             let id = u64::from_str_radix(name, 16).ok().map(NodeId);
-            let removed = cluster.removed.iter().find(|(node, former)| *former == name || Some(**node) == id);
+            let removed = cluster
+                .removed
+                .iter()
+                .find(|(node, former)| *former == name || Some(**node) == id);
             removed.map(|(node, _)| *node).ok_or(unknown)
         })?;
         lost.push(node);
@@ -109,21 +128,30 @@ async fn resolve_lost_node_ids(
     let statuses = membership.local.request_all_node_statuses().await;
     // Reject the recovery if a surviving node's disk is full, because a recovered replica restarts,
     // which needs disk space.
-    if let Some((node, _)) =
-        statuses.iter().find(|(node, status)| status.is_disk_full() && !lost.contains(node))
+    if let Some((node, _)) = statuses
+        .iter()
+        .find(|(node, status)| status.is_disk_full() && !lost.contains(node))
     {
-        let reason =
-            format!("the disk of node {} is full: free space there first", cluster.display_name(*node));
+        let reason = format!(
+            "the disk of node {} is full: free space there first",
+            cluster.display_name(*node)
+        );
         return Err(Failure::unavailable(reason, RETRY_AFTER));
     }
 
-    for node in lost.iter().filter(|node| cluster.members.contains_key(node)) {
+    for node in lost
+        .iter()
+        .filter(|node| cluster.members.contains_key(node))
+    {
         let name = cluster.display_name(*node);
         if statuses.contains_key(node) {
-            return Err(Failure::invalid(format!("node {name} still responds, so it is not lost")));
+            return Err(Failure::invalid(format!(
+                "node {name} still responds, so it is not lost"
+            )));
         }
-        let reaching =
-            statuses.iter().find(|(_, status)| status.reachable_peers.iter().flatten().any(|id| id == node));
+        let reaching = statuses
+            .iter()
+            .find(|(_, status)| status.reachable_peers.iter().flatten().any(|id| id == node));
         if let Some((peer, _)) = reaching {
             let reason = format!(
                 "node {} still reaches node {name}, or did a moment ago",
@@ -151,10 +179,13 @@ struct Recovery {
 
 impl Recovery {
     fn format_recovery_plan(&self, cluster: &Cluster, logs: &[ReplicaLog]) -> String {
-        let mut lines =
-            vec![format!("this permanently removes {} from the cluster", self.options.lost.join(", "))];
-        for group in
-            [Subject::Meta].into_iter().chain(cluster.map.all_shards().into_iter().map(Subject::Shard))
+        let mut lines = vec![format!(
+            "this permanently removes {} from the cluster",
+            self.options.lost.join(", ")
+        )];
+        for group in [Subject::Meta]
+            .into_iter()
+            .chain(cluster.map.all_shards().into_iter().map(Subject::Shard))
         {
             let name = raft_group_display_name(group);
             match assess_group_for_recovery(logs, group) {
@@ -167,7 +198,10 @@ impl Recovery {
             }
         }
 
-        lines.push("Nothing was changed. To proceed, repeat the command with --accept-data-loss".to_owned());
+        lines.push(
+            "Nothing was changed. To proceed, repeat the command with --accept-data-loss"
+                .to_owned(),
+        );
         lines.join("\n")
     }
 
@@ -192,13 +226,25 @@ impl Recovery {
         }
 
         if let Assessment::RecoverFrom(best) = assess_group_for_recovery(&logs, Subject::Meta) {
-            self.reject_stateless_nodes_with_newer_log(&cluster, best).await?;
+            self.reject_stateless_nodes_with_newer_log(&cluster, best)
+                .await?;
             self.report.push(self.promote_replica(best).await?);
-            return Err(Failure::unavailable("waiting for a leader of the meta group", RETRY_AFTER));
+            return Err(Failure::unavailable(
+                "waiting for a leader of the meta group",
+                RETRY_AFTER,
+            ));
         }
-        if self.lost.iter().any(|node| cluster.members.contains_key(node)) || !empty.is_empty() {
+        if self
+            .lost
+            .iter()
+            .any(|node| cluster.members.contains_key(node))
+            || !empty.is_empty()
+        {
             self.remove_lost_nodes(&cluster, &empty).await?;
-            return Err(Failure::unavailable("waiting for the removal of the lost nodes", RETRY_AFTER));
+            return Err(Failure::unavailable(
+                "waiting for the removal of the lost nodes",
+                RETRY_AFTER,
+            ));
         }
 
         let promotions = shards.iter().filter_map(|shard| {
@@ -209,27 +255,47 @@ impl Recovery {
         });
         let promotions = join_all(promotions.collect::<Vec<_>>()).await;
         self.report.extend(promotions.iter().flatten().cloned());
-        promotions.into_iter().try_for_each(|promotion| promotion.map(|_| ()))?;
+        promotions
+            .into_iter()
+            .try_for_each(|promotion| promotion.map(|_| ()))?;
 
-        let probes: Vec<_> = shards.iter().map(|shard| local.request_raft_read_index(*shard)).collect();
-        join_all(probes).await.into_iter().try_for_each(|probe| probe.map(|_| ()))
+        let probes: Vec<_> = shards
+            .iter()
+            .map(|shard| local.request_raft_read_index(*shard))
+            .collect();
+        join_all(probes)
+            .await
+            .into_iter()
+            .try_for_each(|probe| probe.map(|_| ()))
     }
 
-    async fn remove_lost_nodes(&mut self, cluster: &Cluster, empty: &[ShardId]) -> Result<(), Failure> {
+    async fn remove_lost_nodes(
+        &mut self,
+        cluster: &Cluster,
+        empty: &[ShardId],
+    ) -> Result<(), Failure> {
         let context = &self.membership.context;
-        if context.commit_meta_command(&meta::remove_lost_members(cluster, &self.lost, empty)).await? {
+        if context
+            .commit_meta_command(&meta::remove_lost_members(cluster, &self.lost, empty))
+            .await?
+        {
             let nodes = self.options.lost.join(", ");
             tracing::warn!(%nodes, empty_shards = format_shard_list(empty), "removed lost nodes on an operator's request");
-            self.report.push(format!("removed {nodes}; they can rejoin only with empty data directories"));
+            self.report.push(format!(
+                "removed {nodes}; they can rejoin only with empty data directories"
+            ));
             self.report.extend(
-                empty.iter().map(|shard| format!("shard {shard} has lost all its data and starts empty")),
+                empty
+                    .iter()
+                    .map(|shard| format!("shard {shard} has lost all its data and starts empty")),
             );
         }
         Ok(())
     }
 
     async fn promote_replica(&self, best: &ReplicaLog) -> Result<String, Failure> {
-        self.send_request(best.node, RecoveryRequest::Promote(best.clone())).await?;
+        self.send_request(best.node, RecoveryRequest::Promote(best.clone()))
+            .await?;
         Ok(format!(
             "{} continues from node {} at log entry {}; any later writes are lost",
             raft_group_display_name(best.group),
@@ -246,15 +312,26 @@ impl Recovery {
         cluster: &Cluster,
         best: &ReplicaLog,
     ) -> Result<(), Failure> {
-        for (node, member) in cluster.members.iter().filter(|(_, member)| !member.is_storage_node()) {
+        for (node, member) in cluster
+            .members
+            .iter()
+            .filter(|(_, member)| !member.is_storage_node())
+        {
             // Skip a stateless node that is stopped: it keeps no Raft log, and joins as a new
             // member at its next start.
-            if self.membership.local.request_node_status(*node).await.is_some()
+            if self
+                .membership
+                .local
+                .request_node_status(*node)
+                .await
+                .is_some()
                 && self
                     .fetch_replica_logs(*node, &[])
                     .await?
                     .iter()
-                    .any(|log| last_raft_log_term_and_index(log) > last_raft_log_term_and_index(best))
+                    .any(|log| {
+                        last_raft_log_term_and_index(log) > last_raft_log_term_and_index(best)
+                    })
             {
                 return Err(Failure::invalid(format!(
                     "stateless node {} has newer cluster state than the storage nodes: stop it during the recovery",
@@ -267,31 +344,64 @@ impl Recovery {
 
     /// Collects the logs of all surviving storage nodes. Each node must respond, because it may
     /// have the longest log.
-    async fn fetch_surviving_raft_logs(&self, cluster: &Cluster) -> Result<Vec<ReplicaLog>, Failure> {
+    async fn fetch_surviving_raft_logs(
+        &self,
+        cluster: &Cluster,
+    ) -> Result<Vec<ReplicaLog>, Failure> {
         let removed: Vec<NodeId> = cluster.removed.keys().copied().collect();
-        let survivors =
-            cluster.storage_members().map(|(node, _)| node).filter(|node| !self.lost.contains(node));
-        let requests: Vec<_> = survivors.map(|node| self.fetch_replica_logs(node, &removed)).collect();
+        let survivors = cluster
+            .storage_members()
+            .map(|(node, _)| node)
+            .filter(|node| !self.lost.contains(node));
+        let requests: Vec<_> = survivors
+            .map(|node| self.fetch_replica_logs(node, &removed))
+            .collect();
         if requests.is_empty() {
-            return Err(Failure::invalid("no storage node is left: restore a backup"));
+            return Err(Failure::invalid(
+                "no storage node is left: restore a backup",
+            ));
         }
 
-        Ok(join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>()?.concat())
+        Ok(join_all(requests)
+            .await
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()?
+            .concat())
     }
 
-    async fn fetch_replica_logs(&self, node: NodeId, removed: &[NodeId]) -> Result<Vec<ReplicaLog>, Failure> {
-        match self.send_request(node, RecoveryRequest::Logs { removed: removed.to_vec() }).await? {
+    async fn fetch_replica_logs(
+        &self,
+        node: NodeId,
+        removed: &[NodeId],
+    ) -> Result<Vec<ReplicaLog>, Failure> {
+        match self
+            .send_request(
+                node,
+                RecoveryRequest::Logs {
+                    removed: removed.to_vec(),
+                },
+            )
+            .await?
+        {
             Response::Logs(logs) => Ok(logs),
-            _ => Err(Failure::internal("unexpected response to a request for Raft logs")),
+            _ => Err(Failure::internal(
+                "unexpected response to a request for Raft logs",
+            )),
         }
     }
 
-    async fn send_request(&self, node: NodeId, request: RecoveryRequest) -> Result<Response, Failure> {
+    async fn send_request(
+        &self,
+        node: NodeId,
+        request: RecoveryRequest,
+    ) -> Result<Response, Failure> {
         let context = &self.membership.context;
         let response = if node == context.node {
             survivor::respond_to_quorum_recovery_request(&self.membership, request).await
         } else {
-            context.send_request(node, &Request::Recovery(request), COMMIT_RPC_TIMEOUT).await
+            context
+                .send_request(node, &Request::Recovery(request), COMMIT_RPC_TIMEOUT)
+                .await
         };
 
         let reason = match response {

@@ -12,7 +12,11 @@ use crate::shard::leader::route_request_to_shard_leader;
 impl Replication {
     /// Returns the shard that stores a series at `timestamp`.
     pub fn shard_for_series(&self, tenant: &TenantId, labels: &Labels, timestamp: i64) -> ShardId {
-        self.parts.context.shard_map.load().route_sample(topology::placement_key(tenant, labels), timestamp)
+        self.parts
+            .context
+            .shard_map
+            .load()
+            .route_sample(topology::placement_key(tenant, labels), timestamp)
     }
 
     /// Deletes the samples of `series` in `range` from `shard`, and then runs `write`. Queries see
@@ -28,9 +32,18 @@ impl Replication {
     ) -> Result<T, Failure> {
         let local = &self.parts.local;
         let id = random_nonzero_id();
-        let replacement = Replacement { id, tenant: tenant.clone(), series, range };
-        route_request_to_shard_leader(local, shard, &Request::BeginReplacement { shard, replacement })
-            .await?;
+        let replacement = Replacement {
+            id,
+            tenant: tenant.clone(),
+            series,
+            range,
+        };
+        route_request_to_shard_leader(
+            local,
+            shard,
+            &Request::BeginReplacement { shard, replacement },
+        )
+        .await?;
         let written = write.await?;
         route_request_to_shard_leader(local, shard, &Request::EndReplacement { shard, id }).await?;
         Ok(written)

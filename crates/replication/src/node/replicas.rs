@@ -20,7 +20,9 @@ impl Replication {
     pub fn shards_led_by_this_node(&self) -> Vec<(Arc<Shard>, u64)> {
         let shards = self.parts.local.ready_shards().into_iter();
         shards
-            .filter_map(|(_, handle)| Some((Arc::clone(&handle.shard), handle.group.leader_term()?)))
+            .filter_map(|(_, handle)| {
+                Some((Arc::clone(&handle.shard), handle.group.leader_term()?))
+            })
             .collect()
     }
 
@@ -44,12 +46,19 @@ impl Replication {
     /// Returns this node's replica of `shard` once it has applied every acknowledged write.
     pub async fn wait_for_current_replica(&self, shard: ShardId) -> Result<Arc<Shard>, Failure> {
         let local = &self.parts.local;
-        let not_ready =
-            || Failure::unavailable(format!("the replica of shard {shard} is not ready"), RETRY_AFTER);
+        let not_ready = || {
+            Failure::unavailable(
+                format!("the replica of shard {shard} is not ready"),
+                RETRY_AFTER,
+            )
+        };
         let handle = local.ready_replica(shard).ok_or_else(not_ready)?;
         handle
             .group
-            .wait_applied(local.request_raft_read_index(shard).await?, local.context.config.leader_wait)
+            .wait_applied(
+                local.request_raft_read_index(shard).await?,
+                local.context.config.leader_wait,
+            )
             .await?;
         Ok(Arc::clone(&handle.shard))
     }

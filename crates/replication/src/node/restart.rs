@@ -1,14 +1,16 @@
 //! Restarts replicas that have stopped on an error.
 //!
-//! openraft stops a group permanently on a panic or when an entry cannot be applied or stored. Other nodes then lead, and
-//! this node reports it in status, metrics and readiness. The cause may be transient, so the replica restarts from its
-//! durable state and the log, with a backoff of up to a minute.
+//! openraft stops a group permanently on a panic or when an entry cannot be applied or stored.
+//! Other nodes then lead, and this node reports it in status, metrics and readiness. The cause may
+//! be transient, so the replica restarts from its durable state and the log, with a backoff of up
+//! to a minute.
 //!
-//! A leader that reaches a quorum but commits nothing is useless, and no election replaces it. It is restarted too, and does
-//! not campaign meanwhile, so that another replica leads.
+//! A leader that reaches a quorum but commits nothing is useless, and no election replaces it. It
+//! is restarted too, and does not campaign meanwhile, so that another replica leads.
 //!
-//! Nothing restarts after the WAL or the database has failed; that is final until the process restarts. With a failed
-//! database the WAL and memory would only grow, so the replicas are stopped once other nodes lead.
+//! Nothing restarts after the WAL or the database has failed; that is final until the process
+//! restarts. With a failed database the WAL and memory would only grow, so the replicas are stopped
+//! once other nodes lead.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,21 +36,30 @@ const ELECTION_BACKOFF_HEARTBEATS: u32 = 25;
 /// Spawns the task that restarts stopped replicas until the node stops. Only the first call on a
 /// node has an effect.
 pub(crate) fn spawn_replica_supervisor(membership: &Arc<Membership>) {
-    if !membership.local.restarts.claim_start_of_stopped_replica_monitor() {
+    if !membership
+        .local
+        .restarts
+        .claim_start_of_stopped_replica_monitor()
+    {
         return;
     }
     let membership = Arc::clone(membership);
-    membership.context.raft.data_runtime.clone().spawn(async move {
-        while !membership.context.stopping.load(Ordering::Relaxed) {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Some(reason) = membership.context.store.fatal_error() {
-                return stop_all_replicas(&membership.local, &reason).await;
+    membership
+        .context
+        .raft
+        .data_runtime
+        .clone()
+        .spawn(async move {
+            while !membership.context.stopping.load(Ordering::Relaxed) {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                if let Some(reason) = membership.context.store.fatal_error() {
+                    return stop_all_replicas(&membership.local, &reason).await;
+                }
+                if membership.context.log.fatal_error().is_none() {
+                    restart_failed_replicas(&membership);
+                }
             }
-            if membership.context.log.fatal_error().is_none() {
-                restart_failed_replicas(&membership);
-            }
-        }
-    });
+        });
 }
 
 /// Stops all replicas after the database has failed, first transferring leadership where other
@@ -81,17 +92,33 @@ fn restart_failed_replicas(membership: &Arc<Membership>) {
             None => continue,
         };
 
-        let Some(attempts) = membership.local.restarts.begin_replica_restart(group.id.0, now) else {
+        let Some(attempts) = membership
+            .local
+            .restarts
+            .begin_replica_restart(group.id.0, now)
+        else {
             continue;
         };
         let membership = Arc::clone(membership);
-        membership.context.raft.data_runtime.clone().spawn(async move {
-            restart_replica_with_backoff(&membership, &group, &reason, attempts, delay_election).await;
-            membership
-                .local
-                .restarts
-                .end_replica_restart(group.id.0, membership.context.clock.monotonic_time());
-        });
+        membership
+            .context
+            .raft
+            .data_runtime
+            .clone()
+            .spawn(async move {
+                restart_replica_with_backoff(
+                    &membership,
+                    &group,
+                    &reason,
+                    attempts,
+                    delay_election,
+                )
+                .await;
+                membership
+                    .local
+                    .restarts
+                    .end_replica_restart(group.id.0, membership.context.clock.monotonic_time());
+            });
     }
 }
 
@@ -133,9 +160,14 @@ async fn restart_replica_with_backoff(
         Target::Shard(shard) => Some(shard.id()),
         Target::Meta(_) => None,
     };
-    membership.local.restarts.record_stopped(group.id.0, shard, message.clone());
+    membership
+        .local
+        .restarts
+        .record_stopped(group.id.0, shard, message.clone());
     if let Some(shard) = shard {
-        membership.local.set_shard_state(shard, ShardState::Failed(message));
+        membership
+            .local
+            .set_shard_state(shard, ShardState::Failed(message));
     }
 
     if delay_election {
@@ -147,7 +179,8 @@ async fn restart_replica_with_backoff(
 
     loop {
         tokio::time::sleep(backoff).await;
-        let is_stopping = context.stopping.load(Ordering::Relaxed) || context.fatal_storage_error().is_some();
+        let is_stopping =
+            context.stopping.load(Ordering::Relaxed) || context.fatal_storage_error().is_some();
         if is_stopping || context.is_replica_removed(ReplicaId(group.id.0)) {
             return;
         }
@@ -157,8 +190,14 @@ async fn restart_replica_with_backoff(
             Err(error) if error.is_corruption() && shard.is_some() => {
                 tracing::error!(group = %name, %error, "a stopped replica cannot be restarted");
                 let Some(shard) = shard else { return };
-                membership.local.set_shard_state(shard, ShardState::Failed(error.to_string()));
-                return membership.local.corrupt.record_corruption(group.id.0, shard, &error.to_string());
+                membership
+                    .local
+                    .set_shard_state(shard, ShardState::Failed(error.to_string()));
+                return membership.local.corrupt.record_corruption(
+                    group.id.0,
+                    shard,
+                    &error.to_string(),
+                );
             }
             Err(error) => {
                 backoff = (backoff * 2).min(BACKOFF_RANGE.1);
@@ -171,7 +210,8 @@ async fn restart_replica_with_backoff(
     tracing::info!(group = %name, "restarted a stopped replica");
 }
 
-/// Stops a replica, runs `while_stopped`, and starts the replica from its durable state and its log.
+/// Stops a replica, runs `while_stopped`, and starts the replica from its durable state and its
+/// log.
 pub(super) async fn restart_replica(
     membership: &Arc<Membership>,
     old: &Arc<Group>,
@@ -185,7 +225,10 @@ pub(super) async fn restart_replica(
     let _guard = old.catch_up_lock().lock().await;
     {
         let mut groups = membership.context.groups.write();
-        if groups.get(&group_id.0).is_some_and(|current| !Arc::ptr_eq(current, old)) {
+        if groups
+            .get(&group_id.0)
+            .is_some_and(|current| !Arc::ptr_eq(current, old))
+        {
             // The replica was quarantined, and its repair has already restarted it.
             return Ok(());
         }
@@ -228,25 +271,43 @@ pub(super) async fn restart_replica(
             let replica = ReplicaId(group_id.0);
             let context = Arc::clone(&membership.context);
             let finish = move || {
-                catch_up::finish_interrupted_snapshot_install(&context, storage::Subject::Meta, replica)
+                catch_up::finish_interrupted_snapshot_install(
+                    &context,
+                    storage::Subject::Meta,
+                    replica,
+                )
             };
-            membership.context.raft.pool.run_blocking(finish).await.map_err(failed)??;
+            membership
+                .context
+                .raft
+                .pool
+                .run_blocking(finish)
+                .await
+                .map_err(failed)??;
 
             let target = Target::Meta(store);
-            let group =
-                Group::start(&membership.context.raft, old.name.clone(), group_id, target, None).await?;
+            let group = Group::start(
+                &membership.context.raft,
+                old.name.clone(),
+                group_id,
+                target,
+                None,
+            )
+            .await?;
             temporarily_disable_raft_elections(&membership.context, &group, delay_election);
-            membership.context.groups.write().insert(group_id.0, Arc::clone(&group));
+            membership
+                .context
+                .groups
+                .write()
+                .insert(group_id.0, Arc::clone(&group));
             membership.context.meta.store(Some(Arc::clone(&group)));
 
             let task_membership = Arc::clone(membership);
             // Start a new task to apply changes of the cluster state, because the previous task
             // ended with the old replica of the meta group.
-            membership
-                .context
-                .raft
-                .data_runtime
-                .spawn(async move { apply_cluster_state_changes_with_retry(&task_membership, &group).await });
+            membership.context.raft.data_runtime.spawn(async move {
+                apply_cluster_state_changes_with_retry(&task_membership, &group).await
+            });
         }
     }
 

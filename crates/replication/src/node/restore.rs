@@ -19,7 +19,8 @@ use crate::data_dir::{
 use crate::meta::settings::{ClusterSettings, RestoreMode};
 use crate::{ReplicationError, meta};
 
-/// A locked data directory that is being restored. No node starts on it before [`RestoreDir::finish_restore`].
+/// A locked data directory that is being restored. No node starts on it before
+/// [`RestoreDir::finish_restore`].
 #[derive(Debug)]
 pub struct RestoreDir {
     dir: PathBuf,
@@ -27,7 +28,8 @@ pub struct RestoreDir {
 }
 
 impl RestoreDir {
-    /// Opens a directory that is missing, empty, or holds an incomplete restore, whose downloads are reused.
+    /// Opens a directory that is missing, empty, or holds an incomplete restore, whose downloads
+    /// are reused.
     pub fn open(dir: &Path) -> Result<Self, ReplicationError> {
         let failed = || ReplicationError::io(dir.display().to_string(), "prepare");
         fs::create_dir_all(dir).map_err(failed())?;
@@ -36,13 +38,19 @@ impl RestoreDir {
             if !dir.join(RESTORING).is_dir() && name != "lost+found" && name != "LOCK" {
                 return Err(data_dir_rejected_error(
                     dir,
-                    format!("it is not empty (it holds {}); restore into a new directory", name.display()),
+                    format!(
+                        "it is not empty (it holds {}); restore into a new directory",
+                        name.display()
+                    ),
                 ));
             }
         }
 
         restrict_to_owner(dir)?;
-        let restore = Self { dir: dir.to_owned(), _lock: lock_data_dir(dir)? };
+        let restore = Self {
+            dir: dir.to_owned(),
+            _lock: lock_data_dir(dir)?,
+        };
         fs::create_dir_all(dir.join(RESTORING)).map_err(failed())?;
         Ok(restore)
     }
@@ -53,13 +61,26 @@ impl RestoreDir {
     }
 
     /// Opens the staging area into which the state of a group is downloaded.
-    pub fn open_download_staging_area(&self, subject: Subject) -> Result<IncomingState, StorageError> {
-        IncomingState::open(&self.dir.join(RESTORING).join(subject.raft_group_number().to_string()), subject)
+    pub fn open_download_staging_area(
+        &self,
+        subject: Subject,
+    ) -> Result<IncomingState, StorageError> {
+        IncomingState::open(
+            &self
+                .dir
+                .join(RESTORING)
+                .join(subject.raft_group_number().to_string()),
+            subject,
+        )
     }
 
     /// Completes the restore: builds the data directory from the downloaded states of the Raft
     /// groups that `part` selects. Performs blocking I/O.
-    pub fn finish_restore(self, part: RestorePart, mode: RestoreMode) -> Result<(), ReplicationError> {
+    pub fn finish_restore(
+        self,
+        part: RestorePart,
+        mode: RestoreMode,
+    ) -> Result<(), ReplicationError> {
         let dir = &self.dir;
         let failed = || ReplicationError::io(dir.display().to_string(), "restore");
         let complete_state = |subject| match self.open_download_staging_area(subject)? {
@@ -70,25 +91,50 @@ impl RestoreDir {
             )),
         };
 
-        for leftover in ["db", "log"].map(|name| dir.join(name)).iter().filter(|path| path.is_dir()) {
+        for leftover in ["db", "log"]
+            .map(|name| dir.join(name))
+            .iter()
+            .filter(|path| path.is_dir())
+        {
             fs::remove_dir_all(leftover).map_err(failed())?;
         }
 
-        let store = Store::open(&dir.join("db"), StoreConfig::default(), &mut Registry::default())?;
+        let store = Store::open(
+            &dir.join("db"),
+            StoreConfig::default(),
+            &mut Registry::default(),
+        )?;
         store.install_snapshot(Subject::Meta, ReplicaId(0), &complete_state(Subject::Meta)?)?;
         let no_cluster = || data_dir_rejected_error(dir, "the backup holds no cluster");
         let cluster = meta::read_cluster_state(store.meta_table())?.ok_or_else(no_cluster)?;
-        let member = cluster.storage_members().next().ok_or_else(no_cluster)?.1.clone();
+        let member = cluster
+            .storage_members()
+            .next()
+            .ok_or_else(no_cluster)?
+            .1
+            .clone();
 
         let mut shards = BTreeMap::new();
-        for shard in
-            cluster.map.all_shards().into_iter().filter(|shard| part.holds_raft_group(Subject::Shard(*shard)))
+        for shard in cluster
+            .map
+            .all_shards()
+            .into_iter()
+            .filter(|shard| part.holds_raft_group(Subject::Shard(*shard)))
         {
-            shards.insert(shard, ShardLocation::Fetched(complete_state(Subject::Shard(shard))?));
+            shards.insert(
+                shard,
+                ShardLocation::Fetched(complete_state(Subject::Shard(shard))?),
+            );
         }
 
-        let (node, membership_state) =
-            NewNode { original: &cluster, member, part, mode, shards }.create_data_dir(dir, store)?;
+        let (node, membership_state) = NewNode {
+            original: &cluster,
+            member,
+            part,
+            mode,
+            shards,
+        }
+        .create_data_dir(dir, store)?;
         write_identity_to_node_file(
             dir,
             &Identity {
@@ -99,7 +145,9 @@ impl RestoreDir {
             },
             DATA_FORMAT,
         )?;
-        fs::remove_dir_all(dir.join(RESTORING)).and_then(|()| File::open(dir)?.sync_all()).map_err(failed())
+        fs::remove_dir_all(dir.join(RESTORING))
+            .and_then(|()| File::open(dir)?.sync_all())
+            .map_err(failed())
     }
 }
 
@@ -128,6 +176,11 @@ impl Replication {
 }
 
 fn read_stored_cluster_settings(store: &Store) -> Result<Option<ClusterSettings>, String> {
-    let stored = store.meta_table().get(meta::SETTINGS).map_err(|error| error.to_string())?;
-    stored.map(|bytes| ClusterSettings::decode(&bytes).map_err(|error| error.to_string())).transpose()
+    let stored = store
+        .meta_table()
+        .get(meta::SETTINGS)
+        .map_err(|error| error.to_string())?;
+    stored
+        .map(|bytes| ClusterSettings::decode(&bytes).map_err(|error| error.to_string()))
+        .transpose()
 }

@@ -6,10 +6,14 @@ use std::collections::BTreeMap;
 use model::{Failure, TenantId};
 use storage::SelectorTable;
 
-use crate::maintenance::retention::{PERSIST_INTERVAL, RetentionHorizon, duration_to_saturating_ms};
+use crate::maintenance::retention::{
+    PERSIST_INTERVAL, RetentionHorizon, duration_to_saturating_ms,
+};
 use crate::maintenance::retention_state::JITTER_MS;
 use crate::maintenance::{retention_record, retention_report};
-use crate::meta::members::{build_node_config_for_member_record, retention_rules_fingerprint_setting};
+use crate::meta::members::{
+    build_node_config_for_member_record, retention_rules_fingerprint_setting,
+};
 use crate::meta::settings::format_retention;
 use crate::node::Replication;
 
@@ -22,7 +26,8 @@ impl Replication {
         requested: BTreeMap<String, String>,
         retention_rules: SelectorTable,
     ) {
-        let mut requested = build_node_config_for_member_record(&self.parts.context.config, requested);
+        let mut requested =
+            build_node_config_for_member_record(&self.parts.context.config, requested);
         requested.extend(retention_rules_fingerprint_setting(&retention_rules));
         *self.parts.context.retention_rules.lock() = retention_rules;
         let mut current = self.parts.context.published_settings.lock();
@@ -37,7 +42,9 @@ impl Replication {
     /// nothing is deleted or no cluster is known yet. While a change that deletes data waits for
     /// its delay, the previous settings apply.
     pub fn format_effective_retention(&self) -> String {
-        let Some(cluster) = self.parts.context.cluster.load_full() else { return String::new() };
+        let Some(cluster) = self.parts.context.cluster.load_full() else {
+            return String::new();
+        };
         match retention_record::load_retention_record(&self.parts.context) {
             Some((_, state))
                 if state.is_limit_suspended
@@ -56,7 +63,11 @@ impl Replication {
 
     /// Whether a replica of this node has ever had a series of `tenant`.
     pub fn stores_tenant(&self, tenant: &TenantId) -> bool {
-        self.parts.local.ready_shards().iter().any(|(_, handle)| handle.shard.tenants().contains(tenant))
+        self.parts
+            .local
+            .ready_shards()
+            .iter()
+            .any(|(_, handle)| handle.shard.tenants().contains(tenant))
     }
 
     /// Returns a sentence for each pending, expected or recent deletion by retention.
@@ -66,15 +77,26 @@ impl Replication {
 
     /// Returns the reason to reject an import of `bytes` if `retention-size` would then delete
     /// history, or `None` if it fits.
-    pub async fn try_reserve_import_disk_space(&self, bytes: u64) -> Result<Option<String>, Failure> {
-        self.parts.import_budget.lock().await.try_reserve_import_bytes(&self.parts.local, bytes).await
+    pub async fn try_reserve_import_disk_space(
+        &self,
+        bytes: u64,
+    ) -> Result<Option<String>, Failure> {
+        self.parts
+            .import_budget
+            .lock()
+            .await
+            .try_reserve_import_bytes(&self.parts.local, bytes)
+            .await
     }
 
     /// Returns the oldest timestamp that retention currently keeps, and the time of the cluster's
     /// last retention check.
     pub fn oldest_retained_time_and_check_time(&self) -> RetentionHorizon {
         let Some((_, state)) = retention_record::load_retention_record(&self.parts.context) else {
-            return RetentionHorizon { floor: i64::MIN, now: i64::MIN };
+            return RetentionHorizon {
+                floor: i64::MIN,
+                now: i64::MIN,
+            };
         };
         // The stored time of the last retention check may be ahead of this node's clock because
         // some clock is wrong, which is detected within seconds. Reject no samples as too old
@@ -88,7 +110,11 @@ impl Replication {
                 .now_ms()
                 .saturating_add(duration_to_saturating_ms(PERSIST_INTERVAL) + 2 * JITTER_MS);
         RetentionHorizon {
-            floor: if is_plausible { state.retention_floor() } else { i64::MIN },
+            floor: if is_plausible {
+                state.retention_floor()
+            } else {
+                i64::MIN
+            },
             now: state.now,
         }
     }

@@ -29,13 +29,25 @@ pub(super) fn durable_log_ids(
 ) -> Result<Vec<(GroupId, LogId)>, StorageError> {
     let mut marks: Vec<(GroupId, AppliedMark)> = Vec::new();
     if let Some(replica) = identity.meta_group_replica_id() {
-        marks.push((GroupId(replica), Target::Meta(Arc::clone(store)).durable_applied_state()?));
+        marks.push((
+            GroupId(replica),
+            Target::Meta(Arc::clone(store)).durable_applied_state()?,
+        ));
     }
-    for (shard, replica, _) in cluster.map(|cluster| cluster.replicas_on(identity.node)).unwrap_or_default() {
+    for (shard, replica, _) in cluster
+        .map(|cluster| cluster.replicas_on(identity.node))
+        .unwrap_or_default()
+    {
         let shard = store.get_or_open_shard(shard, replica)?;
-        marks.push((GroupId(replica.0), Target::Shard(shard).durable_applied_state()?));
+        marks.push((
+            GroupId(replica.0),
+            Target::Shard(shard).durable_applied_state()?,
+        ));
     }
-    Ok(marks.iter().filter_map(|(group, mark)| Some((*group, to_wal_log_id(mark.last.as_ref()?)))).collect())
+    Ok(marks
+        .iter()
+        .filter_map(|(group, mark)| Some((*group, to_wal_log_id(mark.last.as_ref()?))))
+        .collect())
 }
 
 /// Makes the database readable again, if there is one. Returns a line for each item that is
@@ -47,7 +59,10 @@ fn repair_unreadable_database(data_dir: &DataDir) -> Result<Vec<SalvageLine>, Re
     }
 
     let report = storage::salvage::salvage_database(&dir, true)?;
-    let unreadable = report.unreadable.iter().map(|item| format!("unreadable and discarded: {item}"));
+    let unreadable = report
+        .unreadable
+        .iter()
+        .map(|item| format!("unreadable and discarded: {item}"));
     let corrupt = report.corrupt.iter().map(|record| {
         let outcome = if record.moved {
             "moved to quarantine"
@@ -57,30 +72,47 @@ fn repair_unreadable_database(data_dir: &DataDir) -> Result<Vec<SalvageLine>, Re
         format!("{} is corrupt ({}): {outcome}", record.name, record.reason)
     });
 
-    let kept =
-        report.old_database.iter().map(|kept| format!("the old database is kept in {}", kept.display()));
+    let kept = report
+        .old_database
+        .iter()
+        .map(|kept| format!("the old database is kept in {}", kept.display()));
     let texts = unreadable.chain(corrupt).chain(kept);
-    Ok(texts.map(|text| SalvageLine { group: "database".to_owned(), text }).collect())
+    Ok(texts
+        .map(|text| SalvageLine {
+            group: "database".to_owned(),
+            text,
+        })
+        .collect())
 }
 
-pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<SalvageLine>, ReplicationError> {
+pub(crate) fn salvage_data_dir(
+    config: &ReplicationConfig,
+) -> Result<Vec<SalvageLine>, ReplicationError> {
     let dir = &config.data_dir;
     // Check for the node identity file `NODE` before opening the data directory, because opening
     // would create the file.
     if !dir.join("NODE").is_file() {
-        let reason = "it holds no node data; specify the directory given as --storage.tsdb.path".to_owned();
-        return Err(ReplicationError::Rejected { dir: dir.display().to_string(), reason });
+        let reason =
+            "it holds no node data; specify the directory given as --storage.tsdb.path".to_owned();
+        return Err(ReplicationError::Rejected {
+            dir: dir.display().to_string(),
+            reason,
+        });
     }
 
     let data_dir = DataDir::open(&config.data_dir, config.cluster_name.as_deref())?;
     let log_dir = data_dir.log_dir();
-    let files =
-        DiskFiles::new(&log_dir).map_err(ReplicationError::io(log_dir.display().to_string(), "open"))?;
+    let files = DiskFiles::new(&log_dir)
+        .map_err(ReplicationError::io(log_dir.display().to_string(), "open"))?;
     let files: Arc<dyn LogFiles> = Arc::new(files);
 
     let mut lines = repair_unreadable_database(&data_dir)?;
     let mut registry = Registry::default();
-    let store = Store::open(&data_dir.database_dir(), config.store.clone(), &mut registry)?;
+    let store = Store::open(
+        &data_dir.database_dir(),
+        config.store.clone(),
+        &mut registry,
+    )?;
     let identity = data_dir.identity();
     let cluster = meta::read_cluster_state(store.meta_table())?;
     let meta_replica = identity.meta_group_replica_id();
@@ -89,8 +121,13 @@ pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<Salvage
     let marks = durable_log_ids(&store, cluster.as_ref(), &identity)?;
     let report = Wal::salvage(&files, config.log.clone(), &marks)?;
     for group in report {
-        let name = names.get(&group.group.0).cloned().unwrap_or_else(|| format!("group {}", group.group));
-        let kept = group.kept_last.map_or("none".to_owned(), |id| format!("up to {}", id.index));
+        let name = names
+            .get(&group.group.0)
+            .cloned()
+            .unwrap_or_else(|| format!("group {}", group.group));
+        let kept = group
+            .kept_last
+            .map_or("none".to_owned(), |id| format!("up to {}", id.index));
         let text = match (group.lost_from, group.known_last) {
             (Some(from), Some(last)) if last.index >= from => {
                 format!(
@@ -99,7 +136,10 @@ pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<Salvage
                 )
             }
             (Some(from), _) => {
-                format!("{}; entries from {from} on are discarded, entries kept: {kept}", group.reason)
+                format!(
+                    "{}; entries from {from} on are discarded, entries kept: {kept}",
+                    group.reason
+                )
             }
             (None, _) => format!("{}; no entry is lost, entries kept: {kept}", group.reason),
         };
@@ -107,7 +147,12 @@ pub(crate) fn salvage_data_dir(config: &ReplicationConfig) -> Result<Vec<Salvage
     }
 
     // The salvage has succeeded only if the WAL now opens without corruption.
-    let log = Wal::open(files, config.log.clone(), Arc::new(SystemClock::new()), &mut registry)?;
+    let log = Wal::open(
+        files,
+        config.log.clone(),
+        Arc::new(SystemClock::new()),
+        &mut registry,
+    )?;
     for (_, _, corruption) in log.list_raft_groups() {
         if let Some(error) = corruption {
             return Err(error.into());

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use model::seam::{
-    BackupSource, BoxFuture, OrderWarning, ReadLevel, SeriesSource, ShardBatch, ShardReader, ShardReport,
-    ShardWriteError, ShardWriter, StorageStatus, StorageView,
+    BackupSource, BoxFuture, OrderWarning, ReadLevel, SeriesSource, ShardBatch, ShardReader,
+    ShardReport, ShardWriteError, ShardWriter, StorageStatus, StorageView,
 };
 use model::{Epoch, Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 
@@ -23,8 +23,17 @@ impl ShardWriter for Replication {
 }
 
 impl ShardReader for Replication {
-    fn shards_for_selector(&self, tenant: &TenantId, matchers: &[Matcher], range: TimeRange) -> Vec<ShardId> {
-        self.parts.context.shard_map.load().candidate_shards(tenant, matchers, range)
+    fn shards_for_selector(
+        &self,
+        tenant: &TenantId,
+        matchers: &[Matcher],
+        range: TimeRange,
+    ) -> Vec<ShardId> {
+        self.parts
+            .context
+            .shard_map
+            .load()
+            .candidate_shards(tenant, matchers, range)
     }
 
     fn snapshot(
@@ -38,7 +47,8 @@ impl ShardReader for Replication {
     fn series_may_span_shards(&self, range: TimeRange) -> bool {
         let map = self.parts.context.shard_map.load();
         // Shard map versions are in time order, and each applies until the next one begins.
-        map.map_version_at_timestamp(range.after.saturating_add(1)).0
+        map.map_version_at_timestamp(range.after.saturating_add(1))
+            .0
             != map.map_version_at_timestamp(range.until).0
     }
 
@@ -66,7 +76,8 @@ impl StorageView for Replication {
         limit: usize,
     ) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
         Box::pin(async move {
-            tsdb_status::collect_tsdb_status(&self.parts.local, &self.coordinator(), tenant, limit).await
+            tsdb_status::collect_tsdb_status(&self.parts.local, &self.coordinator(), tenant, limit)
+                .await
         })
     }
 

@@ -45,7 +45,9 @@ impl Replication {
         let current_step = Mutex::new("");
         match timeout(
             limit,
-            self.run_shutdown_steps(TRANSFER_TIMEOUT.min(limit / 4), |step| *current_step.lock() = step),
+            self.run_shutdown_steps(TRANSFER_TIMEOUT.min(limit / 4), |step| {
+                *current_step.lock() = step
+            }),
         )
         .await
         {
@@ -72,7 +74,14 @@ impl Replication {
     ) -> Result<(), Failure> {
         begin_step("completing writes");
         // A timeout is ignored: writes that are still stuck fail when their group stops.
-        let _ = timeout(step_timeout, self.parts.local.pending_bytes.wait_until_no_pending_writes()).await;
+        let _ = timeout(
+            step_timeout,
+            self.parts
+                .local
+                .pending_bytes
+                .wait_until_no_pending_writes(),
+        )
+        .await;
 
         begin_step("transferring leadership");
         // A timeout is ignored: if no replica can take over now, the others elect a leader once
@@ -110,8 +119,13 @@ impl Replication {
     async fn leave_cluster(&self) -> Result<(), Failure> {
         let context = &self.parts.context;
         let cluster = context.cluster_state()?;
-        let Some(member) = cluster.members.get(&context.node) else { return Ok(()) };
-        context.commit_meta_command(&meta::remove_member(context.node, member)).await.map(|_| ())
+        let Some(member) = cluster.members.get(&context.node) else {
+            return Ok(());
+        };
+        context
+            .commit_meta_command(&meta::remove_member(context.node, member))
+            .await
+            .map(|_| ())
     }
 
     async fn stop_maintenance(&self) {
@@ -129,8 +143,14 @@ impl Replication {
         // forever.
         drop(self.fragment_runner.write().take());
         self.parts.coordinator.shutdown();
-        let groups: Vec<Arc<Group>> =
-            self.parts.context.groups.write().drain().map(|(_, group)| group).collect();
+        let groups: Vec<Arc<Group>> = self
+            .parts
+            .context
+            .groups
+            .write()
+            .drain()
+            .map(|(_, group)| group)
+            .collect();
         futures::future::join_all(groups.iter().map(|group| group.stop())).await;
     }
 

@@ -9,7 +9,8 @@
 //! one voter per group, and one more entry in each group that records this, with the log purged up
 //! to it. Nodes can join it; it and the nodes of the old cluster reject each other.
 //!
-//! An incomplete snapshot is named `….part`; those are removed at the next start and before the next snapshot.
+//! An incomplete snapshot is named `….part`; those are removed at the next start and before the
+//! next snapshot.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,7 +26,9 @@ use super::new_cluster::{NewNode, RestorePart, ShardLocation};
 use super::{NodeParts, Replication};
 use crate::ReplicationError;
 use crate::context::Context;
-use crate::data_dir::{Identity, random_nonzero_id, remove_partial_snapshots, write_identity_to_node_file};
+use crate::data_dir::{
+    Identity, random_nonzero_id, remove_partial_snapshots, write_identity_to_node_file,
+};
 use crate::error::RETRY_AFTER;
 use crate::messages::{Request, Response};
 use crate::meta::Cluster;
@@ -40,13 +43,17 @@ const SIZE_REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs
 pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure> {
     let NodeParts { context, local, .. } = parts;
     let Ok(_guard) = parts.snapshot_lock.try_lock() else {
-        return Err(Failure::unavailable("another snapshot is in progress", RETRY_AFTER * 10));
+        return Err(Failure::unavailable(
+            "another snapshot is in progress",
+            RETRY_AFTER * 10,
+        ));
     };
 
     let cluster = context.cluster_state()?;
     let shards = cluster.map.all_shards();
-    let reads =
-        shards.iter().map(|shard| async move { (*shard, local.request_raft_read_index(*shard).await) });
+    let reads = shards
+        .iter()
+        .map(|shard| async move { (*shard, local.request_raft_read_index(*shard).await) });
     let mut read_indexes = Vec::new();
     let mut errors = Vec::new();
     for (shard, index) in join_all(reads.collect::<Vec<_>>()).await {
@@ -61,19 +68,31 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
     }
 
     // Name the snapshot as Prometheus does: a timestamp and a unique number.
-    let now: String = time::format_rfc3339(context.clock.now_ms()).chars().take(19).collect();
-    let name = format!("{}Z-{:016x}", now.replace(['-', ':'], ""), random_nonzero_id());
+    let now: String = time::format_rfc3339(context.clock.now_ms())
+        .chars()
+        .take(19)
+        .collect();
+    let name = format!(
+        "{}Z-{:016x}",
+        now.replace(['-', ':'], ""),
+        random_nonzero_id()
+    );
     let snapshots_dir = context.data_dir.snapshots_dir();
     remove_partial_snapshots(&snapshots_dir)?;
 
     let partial_dir = snapshots_dir.join(format!("{name}.part"));
     let final_dir = snapshots_dir.join(&name);
-    let result = build_cluster_snapshot(local, cluster, read_indexes, &partial_dir).await.and_then(|()| {
-        std::fs::rename(&partial_dir, &final_dir)
-            .and_then(|()| File::open(&snapshots_dir)?.sync_all())
-            .map_err(ReplicationError::io(final_dir.display().to_string(), "rename snapshot"))?;
-        Ok(())
-    });
+    let result = build_cluster_snapshot(local, cluster, read_indexes, &partial_dir)
+        .await
+        .and_then(|()| {
+            std::fs::rename(&partial_dir, &final_dir)
+                .and_then(|()| File::open(&snapshots_dir)?.sync_all())
+                .map_err(ReplicationError::io(
+                    final_dir.display().to_string(),
+                    "rename snapshot",
+                ))?;
+            Ok(())
+        });
 
     if let Err(failure) = result {
         // Remove the partial snapshot, and report the original failure even if the cleanup fails.
@@ -94,9 +113,12 @@ async fn build_cluster_snapshot(
     for (shard, index) in read_indexes {
         // The local replica may need a moment to apply the read index.
         let caught_up = match local.ready_replica(shard) {
-            Some(handle) => {
-                handle.group.wait_applied(index, local.context.config.leader_wait).await.ok().map(|()| handle)
-            }
+            Some(handle) => handle
+                .group
+                .wait_applied(index, local.context.config.leader_wait)
+                .await
+                .ok()
+                .map(|()| handle),
             None => None,
         };
 
@@ -119,12 +141,17 @@ async fn build_cluster_snapshot(
     // The snapshots of remote shards are first downloaded and then copied into the database, so
     // they temporarily need twice their size on disk.
     let size = estimate_remote_shard_bytes(local, &remote_shards).await;
-    local.context.disk_guard.check_disk_space_for(size.saturating_mul(2))?;
+    local
+        .context
+        .disk_guard
+        .check_disk_space_for(size.saturating_mul(2))?;
     for (shard, index) in remote_shards {
         let dir = partial_dir.join("incoming").join(shard.0.to_string());
         locations.insert(
             shard,
-            ShardLocation::Fetched(fetch_shard_snapshot_from_replica(local, shard, index, &dir).await?),
+            ShardLocation::Fetched(
+                fetch_shard_snapshot_from_replica(local, shard, index, &dir).await?,
+            ),
         );
     }
 
@@ -151,18 +178,28 @@ async fn estimate_remote_shard_bytes(local: &LocalShards, shards: &[(ShardId, Lo
     let requests = by_node.into_iter().map(|(node, shards)| async move {
         // A node that does not report its size counts as 0 bytes; disk space is checked again as
         // the data arrives.
-        match local.context.send_request(node, &Request::Size(shards), SIZE_REQUEST_TIMEOUT).await {
+        match local
+            .context
+            .send_request(node, &Request::Size(shards), SIZE_REQUEST_TIMEOUT)
+            .await
+        {
             Ok(Response::Size(bytes)) => bytes,
             _ => 0,
         }
     });
-    join_all(requests.collect::<Vec<_>>()).await.into_iter().sum()
+    join_all(requests.collect::<Vec<_>>())
+        .await
+        .into_iter()
+        .sum()
 }
 
 /// Estimates the total size of the local replicas of `shards`, in bytes.
 pub(crate) fn estimate_local_shard_bytes(context: &Context, shards: &[ShardId]) -> u64 {
     let running = context.running_shards();
-    let requested = running.iter().filter(|(shard, _)| shards.contains(shard)).count() as u64;
+    let requested = running
+        .iter()
+        .filter(|(shard, _)| shards.contains(shard))
+        .count() as u64;
     context.store.disk_bytes() * requested / (running.len() as u64).max(1)
 }
 
@@ -174,8 +211,10 @@ async fn fetch_shard_snapshot_from_replica(
     index: LogIndex,
     dir: &Path,
 ) -> Result<IncomingState, Failure> {
-    let mut last_failure =
-        Failure::unavailable(format!("shard {shard} has no replica known to this node"), RETRY_AFTER);
+    let mut last_failure = Failure::unavailable(
+        format!("shard {shard} has no replica known to this node"),
+        RETRY_AFTER,
+    );
     for node in local.remote_replica_nodes(shard) {
         let fetched = catch_up::fetch_raft_snapshot_from_peer(
             &local.context,
@@ -187,12 +226,17 @@ async fn fetch_shard_snapshot_from_replica(
         .await;
         match fetched {
             Ok(incoming)
-                if incoming.snapshot_index_and_raft_state().is_some_and(|(mark, _)| *mark >= index) =>
+                if incoming
+                    .snapshot_index_and_raft_state()
+                    .is_some_and(|(mark, _)| *mark >= index) =>
             {
                 return Ok(incoming);
             }
             Ok(_) => {
-                let reason = format!("node {:016x} has not applied entry {index} of shard {shard}", node.0);
+                let reason = format!(
+                    "node {:016x} has not applied entry {index} of shard {shard}",
+                    node.0
+                );
                 last_failure = Failure::unavailable(reason, RETRY_AFTER);
             }
             Err(failure) => last_failure = failure,
@@ -210,7 +254,11 @@ fn write_snapshot_data_directory(
     let failed = |action: &'static str| ReplicationError::io(dir.display().to_string(), action);
     std::fs::create_dir_all(dir).map_err(failed("create"))?;
     context.store.create_database_checkpoint(&dir.join("db"))?;
-    let store = Store::open(&dir.join("db"), context.config.store.clone(), &mut Registry::default())?;
+    let store = Store::open(
+        &dir.join("db"),
+        context.config.store.clone(),
+        &mut Registry::default(),
+    )?;
     verify_snapshot_has_day_files(&store, &locations)?;
 
     let member = context.local_node_join_info().into_member(0);
@@ -224,7 +272,11 @@ fn write_snapshot_data_directory(
     .create_data_dir(dir, store)?;
     write_identity_to_node_file(
         dir,
-        &Identity { node, membership: membership_state, ..context.data_dir.identity() },
+        &Identity {
+            node,
+            membership: membership_state,
+            ..context.data_dir.identity()
+        },
         context.data_dir.data_format(),
     )?;
 
@@ -232,7 +284,9 @@ fn write_snapshot_data_directory(
     if incoming.is_dir() {
         std::fs::remove_dir_all(&incoming).map_err(failed("clean up"))?;
     }
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync"))
+    File::open(dir)
+        .and_then(|dir| dir.sync_all())
+        .map_err(failed("sync"))
 }
 
 /// Fails if the snapshot's `store` lacks a day file (a file with samples of one day) of a local
@@ -243,7 +297,9 @@ fn verify_snapshot_has_day_files(
     locations: &BTreeMap<ShardId, ShardLocation>,
 ) -> Result<(), ReplicationError> {
     for (id, location) in locations {
-        let ShardLocation::Local(replica) = location else { continue };
+        let ShardLocation::Local(replica) = location else {
+            continue;
+        };
         let shard = store.get_or_open_shard(*id, *replica)?;
         for day in shard.stored_days() {
             shard.verify_checksums(Some(day), Some(CheckedUpTo::File(0)), 1)?;
@@ -262,7 +318,13 @@ impl Replication {
             ));
         }
         let parts = Arc::clone(&self.parts);
-        let task = self.parts.context.raft.data_runtime.spawn(async move { create_snapshot(&parts).await });
-        task.await.unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
+        let task = self
+            .parts
+            .context
+            .raft
+            .data_runtime
+            .spawn(async move { create_snapshot(&parts).await });
+        task.await
+            .unwrap_or_else(|error| Err(Failure::internal(error.to_string())))
     }
 }

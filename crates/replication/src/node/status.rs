@@ -30,7 +30,10 @@ impl ClusterView for Replication {
         Box::pin(gather_cluster_status(&self.parts.local))
     }
 
-    fn change_cluster_settings(&self, changes: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn change_cluster_settings(
+        &self,
+        changes: Vec<(String, String)>,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let context = &self.parts.context;
             for _ in 0..MAX_ATTEMPTS {
@@ -51,7 +54,10 @@ impl ClusterView for Replication {
                     return Ok(());
                 }
             }
-            Err(Failure::unavailable("the settings are being changed concurrently; try again", RETRY_AFTER))
+            Err(Failure::unavailable(
+                "the settings are being changed concurrently; try again",
+                RETRY_AFTER,
+            ))
         })
     }
 
@@ -60,8 +66,12 @@ impl ClusterView for Replication {
             let context = &self.parts.context;
             let cluster = context.cluster_state()?;
             let to = cluster.resolve_member(&node)?;
-            route_request_to_shard_leader(&self.parts.local, shard, &Request::TransferLeader { shard, to })
-                .await
+            route_request_to_shard_leader(
+                &self.parts.local,
+                shard,
+                &Request::TransferLeader { shard, to },
+            )
+            .await
         })
     }
 
@@ -82,7 +92,11 @@ impl ClusterView for Replication {
                 }
 
                 let is_removed = context
-                    .commit_meta_command(&meta::remove_empty_member(&cluster, node, &cluster.members[&node]))
+                    .commit_meta_command(&meta::remove_empty_member(
+                        &cluster,
+                        node,
+                        &cluster.members[&node],
+                    ))
                     .await?;
                 context.wait_for_cluster_change(&cluster).await;
                 if is_removed {
@@ -116,7 +130,10 @@ impl ClusterView for Replication {
         })
     }
 
-    fn rebalance_replicas(&self, dry_run: bool) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
+    fn rebalance_replicas(
+        &self,
+        dry_run: bool,
+    ) -> BoxFuture<'_, Result<Vec<PlannedMove>, Failure>> {
         Box::pin(async move { moves::rebalance_replicas(&self.parts.local, dry_run).await })
     }
 
@@ -130,12 +147,16 @@ impl ClusterView for Replication {
         quorum_note
             .into_iter()
             .chain(component_notes)
-            .chain(membership::collect_cluster_status_messages(&self.parts.membership))
+            .chain(membership::collect_cluster_status_messages(
+                &self.parts.membership,
+            ))
             .collect()
     }
 
     fn replace_node(&self, node: String) -> BoxFuture<'_, Result<(), Failure>> {
-        Box::pin(async move { membership::mark_node_for_replacement(&self.parts.local, &node).await })
+        Box::pin(
+            async move { membership::mark_node_for_replacement(&self.parts.local, &node).await },
+        )
     }
 }
 
@@ -156,11 +177,18 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
         };
     };
 
-    let requests =
-        cluster.members.keys().map(|node| async move { (*node, local.request_node_status(*node).await) });
-    let statuses: BTreeMap<NodeId, Option<NodeStatus>> = join_all(requests).await.into_iter().collect();
+    let requests = cluster
+        .members
+        .keys()
+        .map(|node| async move { (*node, local.request_node_status(*node).await) });
+    let statuses: BTreeMap<NodeId, Option<NodeStatus>> =
+        join_all(requests).await.into_iter().collect();
     let replica_view = |node: NodeId, replica: u64| {
-        statuses.get(&node).and_then(Option::as_ref).and_then(|status| status.replicas.get(&replica)).copied()
+        statuses
+            .get(&node)
+            .and_then(Option::as_ref)
+            .and_then(|status| status.replicas.get(&replica))
+            .copied()
     };
 
     let factor = cluster.settings.replication_factor();
@@ -170,12 +198,18 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
         .into_iter()
         .map(|shard| {
             let placed = cluster.replicas.get(&shard).into_iter().flatten();
-            let replicas: Vec<_> =
-                placed.map(|(id, placed)| (*id, placed.node, replica_view(placed.node, id.0))).collect();
-            let committed =
-                replicas.iter().filter_map(|(_, _, view)| view.map(|v| v.committed)).max().unwrap_or(0);
-            let ready_voters =
-                replicas.iter().filter(|(_, _, view)| view.is_some_and(|v| v.ready && v.is_voter)).count();
+            let replicas: Vec<_> = placed
+                .map(|(id, placed)| (*id, placed.node, replica_view(placed.node, id.0)))
+                .collect();
+            let committed = replicas
+                .iter()
+                .filter_map(|(_, _, view)| view.map(|v| v.committed))
+                .max()
+                .unwrap_or(0);
+            let ready_voters = replicas
+                .iter()
+                .filter(|(_, _, view)| view.is_some_and(|v| v.ready && v.is_voter))
+                .count();
 
             ShardStatus {
                 shard,
@@ -192,11 +226,22 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
                         // For an unreachable replica, use the last applied index that it reported
                         // to this node.
                         let applied = view.map(|view| view.applied);
-                        let applied = applied
-                            .or_else(|| local.connectivity.last_reported_applied_index(node, replica.0));
+                        let applied = applied.or_else(|| {
+                            local
+                                .connectivity
+                                .last_reported_applied_index(node, replica.0)
+                        });
                         let lag = committed.saturating_sub(applied.unwrap_or(0));
-                        let leaving = cluster.replicas[&shard].get(&replica).is_some_and(|p| p.leaving);
-                        ReplicaStatus { replica, node, view, lag, leaving }
+                        let leaving = cluster.replicas[&shard]
+                            .get(&replica)
+                            .is_some_and(|p| p.leaving);
+                        ReplicaStatus {
+                            replica,
+                            node,
+                            view,
+                            lag,
+                            leaving,
+                        }
                     })
                     .collect(),
             }
@@ -204,9 +249,13 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
         .collect();
 
     let meta = context.meta.load_full();
-    let voters: BTreeSet<u64> =
-        meta.iter().flat_map(|meta| meta.membership().voter_ids().collect::<Vec<_>>()).collect();
-    let meta_leader = meta.and_then(|meta| meta.known_leader()).map(|(_, node)| node);
+    let voters: BTreeSet<u64> = meta
+        .iter()
+        .flat_map(|meta| meta.membership().voter_ids().collect::<Vec<_>>())
+        .collect();
+    let meta_leader = meta
+        .and_then(|meta| meta.known_leader())
+        .map(|(_, node)| node);
 
     let members = cluster
         .members
@@ -220,10 +269,16 @@ async fn gather_cluster_status(local: &LocalShards) -> ClusterStatus {
             meta_voter: voters.contains(&member.meta_replica),
             meta_leader: meta_leader == Some(*node),
             replicas: cluster.replicas_on(*node).len(),
-            led_shards: shards.iter().filter(|shard| shard.leader == Some(*node)).count(),
+            led_shards: shards
+                .iter()
+                .filter(|shard| shard.leader == Some(*node))
+                .count(),
             is_storage_node: member.is_storage_node(),
             drained: cluster.drained.contains(node),
-            disk_full: statuses.get(node).and_then(Option::as_ref).is_some_and(NodeStatus::is_disk_full),
+            disk_full: statuses
+                .get(node)
+                .and_then(Option::as_ref)
+                .is_some_and(NodeStatus::is_disk_full),
             drift: context.settings_differing_from_cluster(&cluster, *node, &member.node_config),
         })
         .collect();

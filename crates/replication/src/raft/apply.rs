@@ -1,7 +1,8 @@
-//! Threads that apply committed entries or do other blocking work, so that Raft's runtime never does.
+//! Threads that apply committed entries or do other blocking work, so that Raft's runtime never
+//! does.
 //!
-//! A group's entries always go to the same thread, in order. A panic in a state machine stops its group, not the thread. The
-//! simulation has no threads; there the caller does the work.
+//! A group's entries always go to the same thread, in order. A panic in a state machine stops its
+//! group, not the thread. The simulation has no threads; there the caller does the work.
 
 use std::collections::VecDeque;
 use std::io;
@@ -62,13 +63,21 @@ impl ApplyPool {
             senders.push(sender);
             handles.push(thread);
         }
-        Ok(Arc::new(Self { senders: Mutex::new(senders), threads: Mutex::new(handles), runs_inline: false }))
+        Ok(Arc::new(Self {
+            senders: Mutex::new(senders),
+            threads: Mutex::new(handles),
+            runs_inline: false,
+        }))
     }
 
     /// Creates a pool without threads, which runs jobs on the calling thread.
     #[cfg(test)]
     pub(crate) fn new_inline() -> Arc<Self> {
-        Arc::new(Self { senders: Mutex::default(), threads: Mutex::default(), runs_inline: true })
+        Arc::new(Self {
+            senders: Mutex::default(),
+            threads: Mutex::default(),
+            runs_inline: true,
+        })
     }
 
     /// Runs `work` on a thread for blocking work. Fails if it panics.
@@ -79,7 +88,9 @@ impl ApplyPool {
         if self.runs_inline {
             return Ok(work());
         }
-        tokio::task::spawn_blocking(work).await.map_err(|error| Failure::internal(error.to_string()))
+        tokio::task::spawn_blocking(work)
+            .await
+            .map_err(|error| Failure::internal(error.to_string()))
     }
 
     /// Submits committed entries to the thread that applies those of the Raft group `group_id`.
@@ -103,7 +114,12 @@ impl ApplyPool {
         let (done, finished) = tokio::sync::oneshot::channel();
         self.submit_apply_job(
             group_id,
-            ApplyJob { target, mark: AppliedMark::default(), entries: Entries::new(), done },
+            ApplyJob {
+                target,
+                mark: AppliedMark::default(),
+                entries: Entries::new(),
+                done,
+            },
         );
         // A closed channel means that the pool has stopped, so no job is pending either.
         let _ = finished.await;
@@ -127,20 +143,33 @@ fn run_raft_apply_thread(jobs: &Receiver<ApplyJob>) {
 }
 
 fn run_raft_apply_job(job: ApplyJob) {
-    let ApplyJob { target, mut mark, mut entries, done } = job;
+    let ApplyJob {
+        target,
+        mut mark,
+        mut entries,
+        done,
+    } = job;
     let result = match catch_unwind(AssertUnwindSafe(|| {
         apply_committed_raft_entries(&target, &mut mark, &mut entries)
     })) {
         Ok(Ok(())) => Ok(mark),
         Ok(Err(error)) => {
             let remaining = error.is_disk_full().then_some((mark, entries));
-            Err(ApplyFailure { error: io::Error::other(error), remaining })
+            Err(ApplyFailure {
+                error: io::Error::other(error),
+                remaining,
+            })
         }
         Err(panic) => {
             let text = panic.downcast_ref::<&str>().map(|t| (*t).to_owned());
-            let text = text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_default();
+            let text = text
+                .or_else(|| panic.downcast_ref::<String>().cloned())
+                .unwrap_or_default();
             let error = io::Error::other(format!("applying a log entry panicked: {text}"));
-            Err(ApplyFailure { error, remaining: None })
+            Err(ApplyFailure {
+                error,
+                remaining: None,
+            })
         }
     };
 
@@ -160,13 +189,15 @@ fn apply_committed_raft_entries(
         let previous_last = mark.last.replace(id);
         let mut previous_membership = None;
         let applied = match &entry.payload {
-            EntryPayload::Blank => {
-                target.advance_past_log_entry(id.index(), &mark.encode()).map(|()| Applied::Nothing)
-            }
+            EntryPayload::Blank => target
+                .advance_past_log_entry(id.index(), &mark.encode())
+                .map(|()| Applied::Nothing),
             EntryPayload::Membership(membership) => {
                 let new = StoredMembership::new(Some(id), membership.clone());
                 previous_membership = Some(std::mem::replace(&mut mark.membership, new));
-                target.advance_past_log_entry(id.index(), &mark.encode()).map(|()| Applied::Nothing)
+                target
+                    .advance_past_log_entry(id.index(), &mark.encode())
+                    .map(|()| Applied::Nothing)
             }
             EntryPayload::Normal(Proposal(bytes)) => {
                 target.apply_log_entry(id.index(), bytes, &mark.encode())

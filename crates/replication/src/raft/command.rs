@@ -1,7 +1,7 @@
 //! Log entries of the meta group: conditional changes to a table of small keys and values.
 //!
-//! A command is a list of conditions (keys and their expected values) and the writes made if all hold, so every change is a
-//! compare-and-set. `meta` defines the meaning of the keys.
+//! A command is a list of conditions (keys and their expected values) and the writes made if all
+//! hold, so every change is a compare-and-set. `meta` defines the meaning of the keys.
 
 use model::LogIndex;
 use storage::{MetaTable, MetaWrite, StorageError};
@@ -73,7 +73,10 @@ impl Command {
 
         let mut command = Self::default();
         for _ in 0..read_u32(&mut rest)? {
-            command.conditions.push((read_optional_bytes(&mut rest)??, read_optional_bytes(&mut rest)?));
+            command.conditions.push((
+                read_optional_bytes(&mut rest)??,
+                read_optional_bytes(&mut rest)?,
+            ));
         }
         while !rest.is_empty() {
             let key = read_optional_bytes(&mut rest)??;
@@ -101,13 +104,24 @@ pub(crate) fn apply_meta_group_command(
         });
     }
     let command = Command::decode(entry).ok_or_else(|| {
-        StorageError::corrupt("meta command", format!("failed to decode at log index {index}"))
+        StorageError::corrupt(
+            "meta command",
+            format!("failed to decode at log index {index}"),
+        )
     })?;
 
     let mut conditions_hold = true;
     for (key, value) in &command.conditions {
         conditions_hold &= table.get(key)? == *value;
     }
-    table.apply_writes(index, if conditions_hold { &command.writes } else { &[] }, mark)?;
+    table.apply_writes(
+        index,
+        if conditions_hold {
+            &command.writes
+        } else {
+            &[]
+        },
+        mark,
+    )?;
     Ok(conditions_hold)
 }

@@ -58,7 +58,12 @@ impl Reader<'_> {
 
         let mut nodes = BTreeMap::new();
         for _ in 0..self.read_u64()? {
-            nodes.insert(self.read_u64()?, Peer { node: self.read_u64()? });
+            nodes.insert(
+                self.read_u64()?,
+                Peer {
+                    node: self.read_u64()?,
+                },
+            );
         }
 
         if configs.is_empty() && nodes.is_empty() {
@@ -126,7 +131,10 @@ impl AppliedMark {
         }
         let last = bytes.read_optional_log_id()?;
         let membership_log_id = bytes.read_optional_log_id()?;
-        Some(Self { last, membership: StoredMembership::new(membership_log_id, bytes.read_membership()?) })
+        Some(Self {
+            last,
+            membership: StoredMembership::new(membership_log_id, bytes.read_membership()?),
+        })
     }
 }
 
@@ -139,7 +147,10 @@ mod tests {
         let nodes: BTreeMap<u64, Peer> = (1..5).map(|id| (id, Peer { node: id * 10 })).collect();
         let joint = vec![BTreeSet::from([1, 2]), BTreeSet::from([2, 3])];
         let membership = Membership::new(joint, nodes).unwrap();
-        assert_eq!(decode_membership(&encode_membership(&membership)), Some(membership.clone()));
+        assert_eq!(
+            decode_membership(&encode_membership(&membership)),
+            Some(membership.clone())
+        );
 
         let mark = AppliedMark {
             last: Some(new_log_id(3, 17)),
@@ -147,11 +158,18 @@ mod tests {
         };
         let bytes = mark.encode();
         assert_eq!(AppliedMark::decode(&bytes), Some(mark));
-        assert_eq!(AppliedMark::decode(&AppliedMark::default().encode()), Some(AppliedMark::default()));
+        assert_eq!(
+            AppliedMark::decode(&AppliedMark::default().encode()),
+            Some(AppliedMark::default())
+        );
         assert_eq!(AppliedMark::decode(&[]), Some(AppliedMark::default()));
 
         for len in 1..bytes.len() {
-            assert_eq!(AppliedMark::decode(&bytes[..len]), None, "truncated to {len}");
+            assert_eq!(
+                AppliedMark::decode(&bytes[..len]),
+                None,
+                "truncated to {len}"
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Tracks the Raft members that reject log entries for lack of disk space (invariant I15 of
 //! `docs/internals/faults.md`).
 //!
-//! A leader keeps retrying its entries, so this information stays fresh and freed space is noticed within seconds.
+//! A leader keeps retrying its entries, so this information stays fresh and freed space is noticed
+//! within seconds.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +33,8 @@ impl FullDisks {
         if self.has_reports.load(Ordering::Relaxed) {
             let mut reported_at = self.reported_at.lock();
             reported_at.remove(&replica);
-            self.has_reports.store(!reported_at.is_empty(), Ordering::Relaxed);
+            self.has_reports
+                .store(!reported_at.is_empty(), Ordering::Relaxed);
         }
     }
 
@@ -44,7 +46,11 @@ impl FullDisks {
     /// Whether `replica` has recently reported a full disk.
     pub(crate) fn has_recent_full_disk_report(&self, replica: u64) -> bool {
         self.has_reports.load(Ordering::Relaxed)
-            && self.reported_at.lock().get(&replica).is_some_and(|at| at.elapsed() < REPORT_TTL)
+            && self
+                .reported_at
+                .lock()
+                .get(&replica)
+                .is_some_and(|at| at.elapsed() < REPORT_TTL)
     }
 }
 

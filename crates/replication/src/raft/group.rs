@@ -56,8 +56,12 @@ pub(crate) enum LeaderError {
 impl From<LeaderError> for Failure {
     fn from(error: LeaderError) -> Self {
         match error {
-            LeaderError::NotLeader(Some(_)) => Self::unavailable("another node is the leader", RETRY_AFTER),
-            LeaderError::NotLeader(None) => Self::unavailable("there is currently no leader", RETRY_AFTER),
+            LeaderError::NotLeader(Some(_)) => {
+                Self::unavailable("another node is the leader", RETRY_AFTER)
+            }
+            LeaderError::NotLeader(None) => {
+                Self::unavailable("there is currently no leader", RETRY_AFTER)
+            }
             LeaderError::Failed(failure) => failure,
         }
     }
@@ -111,7 +115,10 @@ pub(crate) struct Group {
 }
 
 /// Builds the openraft configuration that every group uses.
-pub(crate) fn raft_config(name: &str, timeouts: &Timeouts) -> Result<Arc<Config>, ReplicationError> {
+pub(crate) fn raft_config(
+    name: &str,
+    timeouts: &Timeouts,
+) -> Result<Arc<Config>, ReplicationError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: name.to_owned(),
@@ -133,7 +140,10 @@ pub(crate) fn raft_config(name: &str, timeouts: &Timeouts) -> Result<Arc<Config>
         log_stage_capacity: Some(1),
         ..Config::default()
     };
-    config.validate().map(Arc::new).map_err(|error| ReplicationError::raft_group_error(name, error))
+    config
+        .validate()
+        .map(Arc::new)
+        .map_err(|error| ReplicationError::raft_group_error(name, error))
 }
 
 /// The initial membership of a new Raft group.
@@ -158,8 +168,12 @@ impl Group {
         initial_members: Option<InitialMembers>,
     ) -> Result<Arc<Self>, ReplicationError> {
         verify_raft_log_covers_durable_state(&context.log, id, &target, &name)?;
-        let (machine, applied) =
-            StateMachine::new(id.0, target.clone(), Arc::clone(&context.pool), Arc::clone(&context.log))?;
+        let (machine, applied) = StateMachine::new(
+            id.0,
+            target.clone(),
+            Arc::clone(&context.pool),
+            Arc::clone(&context.log),
+        )?;
         let log = GroupLog::new(Arc::clone(&context.log), id);
 
         let timeouts = context.timeouts;
@@ -174,25 +188,42 @@ impl Group {
             from: id.0,
         };
 
-        let to_group_error = |error: &dyn std::fmt::Display| ReplicationError::raft_group_error(&name, error);
+        let to_group_error =
+            |error: &dyn std::fmt::Display| ReplicationError::raft_group_error(&name, error);
         // openraft spawns its tasks on the calling runtime, so start it on the control runtime.
         let start = context.control_runtime.spawn(async move {
-            let raft =
-                Raft::new(id.0, config, network, log, machine).await.map_err(|error| error.to_string())?;
-            if let Some(InitialMembers { voters, campaigns_first }) = initial_members {
+            let raft = Raft::new(id.0, config, network, log, machine)
+                .await
+                .map_err(|error| error.to_string())?;
+            if let Some(InitialMembers {
+                voters,
+                campaigns_first,
+            }) = initial_members
+            {
                 // All initial replicas initialize the Raft group with the same first log entry.
                 // Skip that if this replica already has the entry from an earlier start.
-                if !raft.is_initialized().await.map_err(|error| error.to_string())? {
-                    raft.initialize(voters).await.map_err(|error| error.to_string())?;
+                if !raft
+                    .is_initialized()
+                    .await
+                    .map_err(|error| error.to_string())?
+                {
+                    raft.initialize(voters)
+                        .await
+                        .map_err(|error| error.to_string())?;
                 }
                 if campaigns_first {
-                    raft.trigger().elect(true).await.map_err(|error| error.to_string())?;
+                    raft.trigger()
+                        .elect(true)
+                        .await
+                        .map_err(|error| error.to_string())?;
                 }
             }
             Ok::<_, String>(raft)
         });
-        let raft =
-            start.await.map_err(|error| to_group_error(&error))?.map_err(|error| to_group_error(&error))?;
+        let raft = start
+            .await
+            .map_err(|error| to_group_error(&error))?
+            .map_err(|error| to_group_error(&error))?;
 
         let (reads, queue) = mpsc::channel(READ_QUEUE_CAPACITY);
         let log = Arc::clone(&context.log);
@@ -258,7 +289,11 @@ impl Group {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let leader = metrics.current_leader?;
-        let node = metrics.membership_config.membership().get_node(&leader)?.node;
+        let node = metrics
+            .membership_config
+            .membership()
+            .get_node(&leader)?
+            .node;
         Some((ReplicaId(leader), NodeId(node)))
     }
 
@@ -273,7 +308,9 @@ impl Group {
         if self.leader_term().is_some() {
             return true;
         }
-        let Some((leader, _)) = self.known_leader() else { return false };
+        let Some((leader, _)) = self.known_leader() else {
+            return false;
+        };
         if leader.0 == self.id.0 {
             return false;
         }
@@ -349,18 +386,28 @@ impl Group {
     }
 
     /// Waits up to `timeout` until this replica has applied the entry at `index`.
-    pub(crate) async fn wait_applied(&self, index: LogIndex, timeout: Duration) -> Result<(), Failure> {
+    pub(crate) async fn wait_applied(
+        &self,
+        index: LogIndex,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
         let check = || {
             self.lazy_commit.stop_deferring_next_commit();
             let applied = self.applied.borrow().as_ref().map(RaftLogId::index);
-            applied.is_some_and(|applied| applied >= index.0).then_some(())
+            applied
+                .is_some_and(|applied| applied >= index.0)
+                .then_some(())
         };
         let timed_out = |_| {
-            let reason =
-                format!("{} has not applied entry {index} on this node within {timeout:?}", self.name);
+            let reason = format!(
+                "{} has not applied entry {index} on this node within {timeout:?}",
+                self.name
+            );
             Err(Failure::unavailable(reason, RETRY_AFTER))
         };
-        tokio::time::timeout(timeout, self.wait_until(check)).await.unwrap_or_else(timed_out)
+        tokio::time::timeout(timeout, self.wait_until(check))
+            .await
+            .unwrap_or_else(timed_out)
     }
 
     /// Returns the effective membership of the group.
@@ -386,8 +433,12 @@ impl Group {
 
     /// Returns the number of log entries that are not applied yet.
     pub(crate) fn unapplied_entry_count(&self) -> u64 {
-        let last =
-            self.log.group_state(self.id).ok().and_then(|state| state.last).map_or(0, |last| last.index);
+        let last = self
+            .log
+            .group_state(self.id)
+            .ok()
+            .and_then(|state| state.last)
+            .map_or(0, |last| last.index);
         last.saturating_sub(self.applied.borrow().as_ref().map_or(0, RaftLogId::index))
     }
 
@@ -405,7 +456,9 @@ impl Group {
     pub(crate) fn fatal_error(&self) -> Option<String> {
         let metrics = self.raft.metrics();
         match &metrics.borrow_watched().running_state {
-            Ok(()) if self.applied.has_changed().is_err() => Some("its core has panicked".to_owned()),
+            Ok(()) if self.applied.has_changed().is_err() => {
+                Some("its core has panicked".to_owned())
+            }
             Ok(()) | Err(Fatal::Stopped) => None,
             Err(fatal) => Some(fatal.to_string()),
         }
@@ -419,7 +472,8 @@ impl Group {
         // for the log entries that it had already handed to the threads that apply them.
         let mut applied = self.applied.clone();
         while applied.changed().await.is_ok() {}
-        pool.wait_for_pending_apply_jobs(self.id.0, self.target.clone()).await;
+        pool.wait_for_pending_apply_jobs(self.id.0, self.target.clone())
+            .await;
     }
 
     /// Stops this replica's Raft instance without deleting its log or its state.
@@ -463,7 +517,10 @@ fn verify_raft_log_covers_durable_state(
              `isobar tsdb salvage` continues from the stored state",
             durable.index()
         );
-        return Err(ReplicationError::Corrupt { group: name.to_owned(), reason });
+        return Err(ReplicationError::Corrupt {
+            group: name.to_owned(),
+            reason,
+        });
     }
 
     debug_assert!(

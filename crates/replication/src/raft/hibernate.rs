@@ -1,5 +1,5 @@
-//! A replica's hibernation state: whether its timers are stopped, and until when. `node::hibernate` decides which groups
-//! hibernate.
+//! A replica's hibernation state: whether its timers are stopped, and until when. `node::hibernate`
+//! decides which groups hibernate.
 
 use model::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
@@ -47,7 +47,10 @@ impl Group {
     /// Whether the group's Raft timers are stopped, which implies that all members recently agreed
     /// to hibernate.
     pub(crate) fn is_hibernating(&self) -> bool {
-        self.hibernation.0.lock().is_some_and(|until| until > Instant::now())
+        self.hibernation
+            .0
+            .lock()
+            .is_some_and(|until| until > Instant::now())
     }
 
     /// Restarts the group's Raft timers if the hibernation has expired at `now`. Returns the expiry
@@ -75,7 +78,9 @@ impl Group {
         };
         has_same_position
             && self.is_caught_up()
-            && self.known_leader().is_some_and(|(replica, node)| node == from && replica.0 != self.id.0)
+            && self
+                .known_leader()
+                .is_some_and(|(replica, node)| node == from && replica.0 != self.id.0)
             && self.applied_and_commit_indexes().0 == request.last_index
     }
 }

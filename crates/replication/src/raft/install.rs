@@ -1,7 +1,7 @@
 //! Replaces a replica's state with a snapshot fetched from a peer.
 //!
-//! The log is purged up to the snapshot's position first, then the state is replaced. A crash in between is repaired before
-//! the group runs again (`shard::catch_up`).
+//! The log is purged up to the snapshot's position first, then the state is replaced. A crash in
+//! between is repaired before the group runs again (`shard::catch_up`).
 
 use std::sync::Arc;
 
@@ -24,16 +24,25 @@ pub(crate) struct FetchedSnapshot {
 
 impl std::fmt::Debug for FetchedSnapshot {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Fetched({:?} for replica {})", self.subject, self.replica)
+        write!(
+            f,
+            "Fetched({:?} for replica {})",
+            self.subject, self.replica
+        )
     }
 }
 
 /// Returns the last applied log id and the membership of a fetched Raft snapshot.
-pub(crate) fn snapshot_applied_state(incoming: &IncomingState) -> Result<Option<AppliedMark>, StorageError> {
-    let Some((index, bytes)) = incoming.snapshot_index_and_raft_state() else { return Ok(None) };
+pub(crate) fn snapshot_applied_state(
+    incoming: &IncomingState,
+) -> Result<Option<AppliedMark>, StorageError> {
+    let Some((index, bytes)) = incoming.snapshot_index_and_raft_state() else {
+        return Ok(None);
+    };
     let mark = AppliedMark::decode(bytes);
-    mark.map(Some)
-        .ok_or_else(|| StorageError::corrupt("the mark of fetched state", format!("of log index {index}")))
+    mark.map(Some).ok_or_else(|| {
+        StorageError::corrupt("the mark of fetched state", format!("of log index {index}"))
+    })
 }
 
 impl FetchedSnapshot {
@@ -44,7 +53,8 @@ impl FetchedSnapshot {
         if let Some(log_id) = snapshot_log_id(&self.incoming)? {
             purge_log_for_snapshot(&self.log, group, log_id)?;
         }
-        self.store.install_snapshot(self.subject, self.replica, &self.incoming)?;
+        self.store
+            .install_snapshot(self.subject, self.replica, &self.incoming)?;
         self.incoming.remove_staging_dir()?;
         Ok(())
     }
@@ -52,7 +62,9 @@ impl FetchedSnapshot {
 
 /// Returns the id of the last log entry that a fetched snapshot includes.
 pub(crate) fn snapshot_log_id(incoming: &IncomingState) -> Result<Option<LogId>, StorageError> {
-    Ok(snapshot_applied_state(incoming)?.and_then(|mark| mark.last).map(|last| to_wal_log_id(&last)))
+    Ok(snapshot_applied_state(incoming)?
+        .and_then(|mark| mark.last)
+        .map(|last| to_wal_log_id(&last)))
 }
 
 /// Purges a group's log up to `snapshot_id`, the position of the snapshot that replaces its state.
@@ -62,7 +74,10 @@ pub(crate) fn purge_log_for_snapshot(
     group: GroupId,
     snapshot_id: LogId,
 ) -> Result<(), ReplicationError> {
-    if log.log_id_at(group, snapshot_id.index).is_some_and(|local_id| local_id != snapshot_id) {
+    if log
+        .log_id_at(group, snapshot_id.index)
+        .is_some_and(|local_id| local_id != snapshot_id)
+    {
         // The local log diverges from the cluster's, so the entries from this index on were never
         // committed.
         log.truncate_blocking(group, snapshot_id.index)?;

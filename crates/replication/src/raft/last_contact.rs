@@ -17,7 +17,10 @@ impl LastContact {
     }
 
     /// Returns the time and commit index of the last message from the leader of `replica`.
-    pub(crate) fn leader_contact_time_and_commit_index(&self, replica: u64) -> Option<(Instant, LogIndex)> {
+    pub(crate) fn leader_contact_time_and_commit_index(
+        &self,
+        replica: u64,
+    ) -> Option<(Instant, LogIndex)> {
         self.0.lock().get(&replica).copied()
     }
 }

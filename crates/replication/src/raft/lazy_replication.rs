@@ -1,8 +1,9 @@
-//! Lazy replication: a follower that was not needed to commit the last entries gets the next ones later, in batches.
+//! Lazy replication: a follower that was not needed to commit the last entries gets the next ones
+//! later, in batches.
 //!
-//! A small append has a fixed cost on both nodes: a frame, an fsync and their wake-ups. Only one follower of a group is
-//! delayed at a time. If another one stalls, commits wait for the rest of one delay; the delayed follower was then needed
-//! and is delayed no longer.
+//! A small append has a fixed cost on both nodes: a frame, an fsync and their wake-ups. Only one
+//! follower of a group is delayed at a time. If another one stalls, commits wait for the rest of
+//! one delay; the delayed follower was then needed and is delayed no longer.
 
 use std::time::Duration;
 
@@ -33,7 +34,11 @@ impl LazyReplication {
     /// Creates a tracker with no delayed follower. `applied` watches the leader's last applied
     /// entry.
     pub(crate) fn new(applied: watch::Receiver<Option<RaftLogId>>) -> Self {
-        Self { applied, delayed: Mutex::default(), cancel_signal: Notify::new() }
+        Self {
+            applied,
+            delayed: Mutex::default(),
+            cancel_signal: Notify::new(),
+        }
     }
 
     /// Records that `replica` has accepted `entries` entries of `bytes` in total, starting at
@@ -45,19 +50,30 @@ impl LazyReplication {
         entries: usize,
         bytes: usize,
     ) {
-        let was_needed = self.applied.borrow().as_ref().is_none_or(|applied| applied.index() < first_index);
+        let was_needed = self
+            .applied
+            .borrow()
+            .as_ref()
+            .is_none_or(|applied| applied.index() < first_index);
         let mut delayed = self.delayed.lock();
         let now = Instant::now();
         if delayed.is_none_or(|(other, until)| other == replica || until <= now) {
-            *delayed =
-                (!was_needed && entries < LARGE_APPEND_THRESHOLD.0 && bytes < LARGE_APPEND_THRESHOLD.1)
-                    .then_some((replica, now + APPEND_DELAY));
+            *delayed = (!was_needed
+                && entries < LARGE_APPEND_THRESHOLD.0
+                && bytes < LARGE_APPEND_THRESHOLD.1)
+                .then_some((replica, now + APPEND_DELAY));
         }
     }
 
     /// Waits until `replica` may receive more entries.
     pub(crate) async fn wait_for_follower_append_delay(&self, replica: u64) {
-        let Some((_, until)) = self.delayed.lock().filter(|(delayed, _)| *delayed == replica) else { return };
+        let Some((_, until)) = self
+            .delayed
+            .lock()
+            .filter(|(delayed, _)| *delayed == replica)
+        else {
+            return;
+        };
         // The follower's append delay ends at its deadline or when it is cancelled, so ignore the
         // result.
         let _ = tokio::time::timeout_at(until, self.cancel_signal.notified()).await;
@@ -81,7 +97,9 @@ mod tests {
         let measure_delay = async |replica, first, entries, bytes| {
             let start = Instant::now();
             lazy_replication.record_follower_append(replica, first, entries, bytes);
-            lazy_replication.wait_for_follower_append_delay(replica).await;
+            lazy_replication
+                .wait_for_follower_append_delay(replica)
+                .await;
             start.elapsed()
         };
 
@@ -102,7 +120,11 @@ mod tests {
         );
 
         lazy_replication.cancel_follower_append_delay();
-        assert_eq!(measure_delay(3, 10, 1, 100).await, Duration::ZERO, "a read waits");
+        assert_eq!(
+            measure_delay(3, 10, 1, 100).await,
+            Duration::ZERO,
+            "a read waits"
+        );
         assert_eq!(measure_delay(3, 10, 1, 100).await, APPEND_DELAY);
     }
 }

@@ -1,4 +1,5 @@
-//! Leader operations of a group: proposals, linearizable reads, membership changes and leadership transfer.
+//! Leader operations of a group: proposals, linearizable reads, membership changes and leadership
+//! transfer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +18,9 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
-use crate::raft::group::{Group, LeaderError, MAX_LAG_ENTRIES, READ_QUEUE_CAPACITY, ReadIndexResponse};
+use crate::raft::group::{
+    Group, LeaderError, MAX_LAG_ENTRIES, READ_QUEUE_CAPACITY, ReadIndexResponse,
+};
 use crate::raft::hibernate::Position;
 use crate::raft::state_machine::Raft;
 use crate::raft::types::{Applied, Peer, Proposal, RaftLogId};
@@ -35,7 +38,11 @@ impl Group {
     ///
     /// If no quorum has responded recently, as after hibernation, probes one first. For entries
     /// that depend on earlier proposals, use [`Group::propose_entry_immediately_or_fail`].
-    pub(crate) async fn propose_entry(&self, entry: Bytes, term: u64) -> Result<Applied, LeaderError> {
+    pub(crate) async fn propose_entry(
+        &self,
+        entry: Bytes,
+        term: u64,
+    ) -> Result<Applied, LeaderError> {
         self.wake_and_confirm_quorum().await?;
         match self.try_propose_log_entry(entry.clone(), term).await? {
             ProposalOutcome::Applied(applied) => Ok(applied),
@@ -59,7 +66,11 @@ impl Group {
         }
     }
 
-    async fn try_propose_log_entry(&self, entry: Bytes, term: u64) -> Result<ProposalOutcome, LeaderError> {
+    async fn try_propose_log_entry(
+        &self,
+        entry: Bytes,
+        term: u64,
+    ) -> Result<ProposalOutcome, LeaderError> {
         if entry.len() > MAX_ENTRY_BYTES {
             let reason = format!(
                 "{}: the request makes a log entry of {} bytes, the limit is {MAX_ENTRY_BYTES}; split it into smaller requests",
@@ -71,30 +82,44 @@ impl Group {
 
         self.wake_group_for_proposal();
         let (responder, outcome) = ProgressResponder::complete_only();
-        let sent = self.raft.write(Proposal(entry)).with_leader(term).responder(responder).await;
+        let sent = self
+            .raft
+            .write(Proposal(entry))
+            .with_leader(term)
+            .responder(responder)
+            .await;
         if sent.is_err() {
             return Err(LeaderError::Failed(self.group_stopped_error()));
         }
 
         match outcome.await {
             Ok(Ok(response)) => Ok(ProposalOutcome::Applied(response.data)),
-            Ok(Err(ClientWriteError::ForwardToLeader(to))) if to.reason == ForwardReason::LeaseExpired => {
+            Ok(Err(ClientWriteError::ForwardToLeader(to)))
+                if to.reason == ForwardReason::LeaseExpired =>
+            {
                 Ok(ProposalOutcome::LeaseExpired)
             }
-            Ok(Err(ClientWriteError::ForwardToLeader(to))) => {
-                Err(LeaderError::NotLeader(to.leader_node.map(|peer| NodeId(peer.node))))
-            }
-            Ok(Err(error)) => {
-                Err(LeaderError::Failed(Failure::unavailable(format!("{}: {error}", self.name), RETRY_AFTER)))
-            }
+            Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(LeaderError::NotLeader(
+                to.leader_node.map(|peer| NodeId(peer.node)),
+            )),
+            Ok(Err(error)) => Err(LeaderError::Failed(Failure::unavailable(
+                format!("{}: {error}", self.name),
+                RETRY_AFTER,
+            ))),
             Err(_) => Err(LeaderError::Failed(self.group_stopped_error())),
         }
     }
 
-    /// Whether this replica leads a group without other members, which needs no timers however busy it is.
+    /// Whether this replica leads a group without other members, which needs no timers however busy
+    /// it is.
     pub(crate) fn leads_single_member_group(&self) -> bool {
         let metrics = self.raft.server_metrics();
-        let members = metrics.borrow_watched().membership_config.membership().nodes().count();
+        let members = metrics
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .nodes()
+            .count();
         members == 1 && self.leads_as_sole_voter()
     }
 
@@ -127,7 +152,12 @@ impl Group {
     /// anything, and every acknowledged write is applied here.
     pub(crate) fn leads_as_sole_voter(&self) -> bool {
         let metrics = self.raft.server_metrics();
-        let is_alone = metrics.borrow_watched().membership_config.membership().voter_ids().eq([self.id.0]);
+        let is_alone = metrics
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .voter_ids()
+            .eq([self.id.0]);
         is_alone && self.leader_term().is_some()
     }
 
@@ -138,14 +168,18 @@ impl Group {
         let metrics = metrics.borrow_watched();
         let index = |id: &Option<RaftLogId>| id.as_ref().map_or(0, RaftLogId::index);
         let replication = metrics.replication.iter().flatten();
-        let positions = replication.map(|(id, matched)| (*id, index(matched))).collect();
+        let positions = replication
+            .map(|(id, matched)| (*id, index(matched)))
+            .collect();
         (positions, metrics.last_log_index.unwrap_or(0))
     }
 
     /// On the leader, whether `replica` has all but the last few entries.
     pub(crate) fn is_follower_caught_up(&self, replica: u64) -> bool {
         let (positions, last) = self.matched_indexes();
-        positions.get(&replica).is_some_and(|matched| matched + MAX_LAG_ENTRIES >= last && *matched > 0)
+        positions
+            .get(&replica)
+            .is_some_and(|matched| matched + MAX_LAG_ENTRIES >= last && *matched > 0)
     }
 
     /// On the leader, returns the group's position and the other members with their nodes, once the
@@ -155,7 +189,9 @@ impl Group {
     /// followers' timers must then run, or a lost transfer request would leave the group without a
     /// leader.
     pub(crate) fn log_position_and_peers_if_idle(&self) -> Option<(Position, Vec<(u64, NodeId)>)> {
-        let term = self.leader_term().filter(|term| self.transfer_term.load(Ordering::Relaxed) != *term)?;
+        let term = self
+            .leader_term()
+            .filter(|term| self.transfer_term.load(Ordering::Relaxed) != *term)?;
         let applied = self.applied.borrow().as_ref().map(RaftLogId::index)?;
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -168,9 +204,15 @@ impl Group {
         let others = membership.nodes().filter(|(id, _)| **id != self.id.0);
         let others: Vec<_> = others.map(|(id, peer)| (*id, NodeId(peer.node))).collect();
         let has_all_entries = |id: &u64| {
-            matched.get(id).and_then(Option::as_ref).is_some_and(|matched| matched.index() == applied)
+            matched
+                .get(id)
+                .and_then(Option::as_ref)
+                .is_some_and(|matched| matched.index() == applied)
         };
-        others.iter().all(|(id, _)| has_all_entries(id)).then_some(((term, applied), others))
+        others
+            .iter()
+            .all(|(id, _)| has_all_entries(id))
+            .then_some(((term, applied), others))
     }
 
     /// On the leader, whether `replica` has responded recently.
@@ -180,8 +222,10 @@ impl Group {
         }
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let last_response =
-            metrics.heartbeat.as_ref().and_then(|heartbeat| heartbeat.get(&replica).copied().flatten());
+        let last_response = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|heartbeat| heartbeat.get(&replica).copied().flatten());
         last_response.is_some_and(|at| at.elapsed() < self.timeouts.liveness_window)
     }
 
@@ -200,42 +244,70 @@ impl Group {
         self.wake_and_confirm_quorum().await?;
         let added = self.raft.add_learner(replica, peer, false).await;
         self.wake_from_hibernation();
-        added.map(|_| ()).map_err(|error| self.membership_change_error(&error))
+        added
+            .map(|_| ())
+            .map_err(|error| self.membership_change_error(&error))
     }
 
     /// On the leader, replaces the voters by joint consensus. Former voters remain as learners.
     pub(crate) async fn change_voters(&self, voters: BTreeSet<u64>) -> Result<(), Failure> {
         self.wake_and_confirm_quorum().await?;
-        let changed = self.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), true).await;
-        changed.map(|_| ()).map_err(|error| self.membership_change_error(&error))
+        let changed = self
+            .raft
+            .change_membership(ChangeMembers::ReplaceAllVoters(voters), true)
+            .await;
+        changed
+            .map(|_| ())
+            .map_err(|error| self.membership_change_error(&error))
     }
 
     /// On the leader, removes learners from the group.
     pub(crate) async fn remove_learners(&self, replicas: BTreeSet<u64>) -> Result<(), Failure> {
         self.wake_and_confirm_quorum().await?;
-        let changed = self.raft.change_membership(ChangeMembers::RemoveNodes(replicas), true).await;
-        changed.map(|_| ()).map_err(|error| self.membership_change_error(&error))
+        let changed = self
+            .raft
+            .change_membership(ChangeMembers::RemoveNodes(replicas), true)
+            .await;
+        changed
+            .map(|_| ())
+            .map_err(|error| self.membership_change_error(&error))
     }
 
     fn membership_change_error(&self, error: &dyn std::fmt::Display) -> Failure {
-        Failure::unavailable(format!("{}: the membership was not changed: {error}", self.name), RETRY_AFTER)
+        Failure::unavailable(
+            format!("{}: the membership was not changed: {error}", self.name),
+            RETRY_AFTER,
+        )
     }
 
     /// Transfers leadership to `replica`, and waits up to `timeout` until this replica has stepped
     /// down.
-    pub(crate) async fn transfer_leadership(&self, replica: u64, timeout: Duration) -> Result<(), Failure> {
+    pub(crate) async fn transfer_leadership(
+        &self,
+        replica: u64,
+        timeout: Duration,
+    ) -> Result<(), Failure> {
         self.wake_from_hibernation();
         if let Some(term) = self.leader_term() {
             self.transfer_term.store(term, Ordering::Relaxed);
         }
-        self.raft.trigger().transfer_leader(replica).await.map_err(|_| self.group_stopped_error())?;
+        self.raft
+            .trigger()
+            .transfer_leader(replica)
+            .await
+            .map_err(|_| self.group_stopped_error())?;
 
         let stepped_down = || (!self.raft.is_leader()).then_some(());
         let timed_out = |_| {
-            let reason = format!("{}: leadership was not transferred within {timeout:?}", self.name);
+            let reason = format!(
+                "{}: leadership was not transferred within {timeout:?}",
+                self.name
+            );
             Err(Failure::unavailable(reason, RETRY_AFTER))
         };
-        tokio::time::timeout(timeout, self.wait_until(stepped_down)).await.unwrap_or_else(timed_out)
+        tokio::time::timeout(timeout, self.wait_until(stepped_down))
+            .await
+            .unwrap_or_else(timed_out)
     }
 
     /// On the leader, chooses the voter to transfer leadership to: the most up-to-date one that is
@@ -257,11 +329,16 @@ impl Group {
     pub(crate) fn commit_index_if_entries_await_commit(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let committed = metrics.cluster_committed.as_ref().map_or(0, RaftLogId::index);
-        let has_quorum =
-            metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < self.timeouts.liveness_window);
-        let has_pending =
-            metrics.state.is_leader() && metrics.last_log_index.is_some_and(|last| last > committed);
+        let committed = metrics
+            .cluster_committed
+            .as_ref()
+            .map_or(0, RaftLogId::index);
+        let has_quorum = metrics
+            .last_quorum_acked
+            .as_ref()
+            .is_some_and(|at| at.elapsed() < self.timeouts.liveness_window);
+        let has_pending = metrics.state.is_leader()
+            && metrics.last_log_index.is_some_and(|last| last > committed);
         (has_pending && has_quorum && metrics.running_state.is_ok()).then_some(committed)
     }
 }
@@ -272,14 +349,18 @@ pub(super) async fn serve_read_index_requests(
     raft: Raft,
     mut queue: mpsc::Receiver<ReadIndexResponse>,
     metrics: Arc<Metrics>,
-    #[cfg_attr(not(feature = "seeded_bugs"), expect(unused_variables, reason = "for seeded bugs"))] log: Arc<
-        Wal,
-    >,
+    #[cfg_attr(
+        not(feature = "seeded_bugs"),
+        expect(unused_variables, reason = "for seeded bugs")
+    )]
+    log: Arc<Wal>,
 ) {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, READ_QUEUE_CAPACITY).await > 0 {
         #[cfg(feature = "seeded_bugs")]
-        if let Some(index) = crate::raft::seeded_bugs::seeded_bug_read_index_without_quorum(&log, &raft) {
+        if let Some(index) =
+            crate::raft::seeded_bugs::seeded_bug_read_index_without_quorum(&log, &raft)
+        {
             for reader in waiting.drain(..) {
                 let _ = reader.send(Ok(index));
             }
@@ -290,9 +371,9 @@ pub(super) async fn serve_read_index_requests(
         metrics.read_probes.inc();
         let result = match raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read_log_id) => Ok(LogIndex(read_log_id.log_id().index())),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
-                Err(LeaderError::NotLeader(to.leader_node.map(|peer| NodeId(peer.node))))
-            }
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => Err(
+                LeaderError::NotLeader(to.leader_node.map(|peer| NodeId(peer.node))),
+            ),
             Err(error) => Err(LeaderError::Failed(Failure::unavailable(
                 format!("linearizable read failed: {error}"),
                 RETRY_AFTER,

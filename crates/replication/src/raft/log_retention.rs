@@ -1,8 +1,9 @@
 //! Tracks the lagging Raft members for which a leader keeps its log beyond the WAL's size limit, so
 //! that even a slow catch-up completes.
 //!
-//! The first snapshot may take days, and the log is purged meanwhile. If it was, a second snapshot follows, which has only the
-//! days that changed. The log is kept during that one, and after either for as long as the member's lag shrinks.
+//! The first snapshot may take days, and the log is purged meanwhile. If it was, a second snapshot
+//! follows, which has only the days that changed. The log is kept during that one, and after either
+//! for as long as the member's lag shrinks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,8 +34,15 @@ pub(super) struct SnapshotGuard<'a> {
 
 impl CatchUpTracker {
     pub(super) fn track_snapshot_transfer(&self, replica: u64) -> SnapshotGuard<'_> {
-        self.0.lock().entry(replica).and_modify(|phase| *phase = Phase::SecondSnapshot);
-        SnapshotGuard { members: self, replica, is_installed: false }
+        self.0
+            .lock()
+            .entry(replica)
+            .and_modify(|phase| *phase = Phase::SecondSnapshot);
+        SnapshotGuard {
+            members: self,
+            replica,
+            is_installed: false,
+        }
     }
 
     /// Whether the log must be kept for any member. `lag_of` returns the number of entries that a
@@ -42,8 +50,16 @@ impl CatchUpTracker {
     pub(super) fn needs_raft_log_for_catch_up(&self, lag_of: impl Fn(u64) -> Option<u64>) -> bool {
         let mut members = self.0.lock();
         members.retain(|replica, phase| {
-            let Phase::Replaying { least_lag: min_lag, until: deadline } = phase else { return true };
-            let Some(lag) = lag_of(*replica).filter(|lag| *lag > 0) else { return false };
+            let Phase::Replaying {
+                least_lag: min_lag,
+                until: deadline,
+            } = phase
+            else {
+                return true;
+            };
+            let Some(lag) = lag_of(*replica).filter(|lag| *lag > 0) else {
+                return false;
+            };
             if lag < *min_lag {
                 (*min_lag, *deadline) = (lag, Instant::now() + PROGRESS_TIMEOUT);
             }
@@ -60,7 +76,10 @@ impl Drop for SnapshotGuard<'_> {
         if self.is_installed {
             members.insert(
                 self.replica,
-                Phase::Replaying { least_lag: u64::MAX, until: Instant::now() + PROGRESS_TIMEOUT },
+                Phase::Replaying {
+                    least_lag: u64::MAX,
+                    until: Instant::now() + PROGRESS_TIMEOUT,
+                },
             );
         }
     }

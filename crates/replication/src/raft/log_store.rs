@@ -1,7 +1,7 @@
 //! openraft's log storage for one group, over the WAL that all groups share.
 //!
-//! Votes are acknowledged after their fsync. The WAL's flusher calls an append's callback after `fdatasync`. Nothing is
-//! buffered here.
+//! Votes are acknowledged after their fsync. The WAL's flusher calls an append's callback after
+//! `fdatasync`. Nothing is buffered here.
 
 use std::fmt::Debug;
 use std::io;
@@ -42,17 +42,24 @@ impl GroupLog {
         // The log may begin after the start of the requested range, so clamp the range to the first
         // entry.
         let first = self.log.group_state(self.group).map_err(to_io_error)?.first;
-        let entries =
-            self.log.read_entries(self.group, from.max(first), to, max_bytes).map_err(to_io_error)?;
+        let entries = self
+            .log
+            .read_entries(self.group, from.max(first), to, max_bytes)
+            .map_err(to_io_error)?;
         entries.into_iter().map(from_wal_entry).collect()
     }
 
     /// Returns the payloads of all entries from index `from` on, whether they are committed or not.
-    pub(crate) fn read_payloads(&self, mut from: u64) -> io::Result<Vec<EntryPayload<Proposal, u64, Peer>>> {
+    pub(crate) fn read_payloads(
+        &self,
+        mut from: u64,
+    ) -> io::Result<Vec<EntryPayload<Proposal, u64, Peer>>> {
         let mut payloads = Vec::new();
         loop {
             let entries = self.read_entries(from, u64::MAX, READ_BATCH_BYTES)?;
-            let Some(last) = entries.last() else { return Ok(payloads) };
+            let Some(last) = entries.last() else {
+                return Ok(payloads);
+            };
             from = last.log_id().index() + 1;
             payloads.extend(entries.into_iter().map(|entry| entry.payload));
         }
@@ -60,7 +67,10 @@ impl GroupLog {
 }
 
 pub(crate) fn to_wal_log_id(id: &RaftLogId) -> LogId {
-    LogId { term: raft_term_of_log_id(id), index: id.index() }
+    LogId {
+        term: raft_term_of_log_id(id),
+        index: id.index(),
+    }
 }
 
 pub(crate) fn to_raft_log_id(id: LogId) -> RaftLogId {
@@ -87,7 +97,10 @@ pub(crate) fn from_wal_entry(entry: LogEntry) -> io::Result<RaftEntry> {
         DATA => EntryPayload::Normal(Proposal(entry.bytes)),
         MEMBERSHIP => {
             let membership = decode_membership(&entry.bytes).ok_or_else(|| {
-                io::Error::other(format!("failed to decode the membership in log entry {}", entry.id.index))
+                io::Error::other(format!(
+                    "failed to decode the membership in log entry {}",
+                    entry.id.index
+                ))
             })?;
             EntryPayload::Membership(membership)
         }
@@ -122,7 +135,12 @@ pub(crate) fn new_flush_callback() -> (FlushCallback, impl Future<Output = io::R
         // Sending the flush result fails if the Raft group has stopped, which is harmless.
         let _ = sender.send(result);
     });
-    let wait = async move { receiver.await.unwrap_or(Err(LogError::Closed)).map_err(to_io_error) };
+    let wait = async move {
+        receiver
+            .await
+            .unwrap_or(Err(LogError::Closed))
+            .map_err(to_io_error)
+    };
     (callback, wait)
 }
 
@@ -136,27 +154,30 @@ impl RaftLogReader<Types> for GroupLog {
     {
         let (from, to) = to_half_open_index_range(&range);
         let start = (self.clone(), from, Vec::new().into_iter(), false);
-        futures::stream::unfold(start, move |(log, mut next_index, mut buffered, failed)| async move {
-            if failed {
-                return None;
-            }
-            if let Some(entry) = buffered.next() {
-                return Some((Ok(entry), (log, next_index, buffered, false)));
-            }
-            if next_index >= to {
-                return None;
-            }
-
-            match log.read_entries(next_index, to, READ_BATCH_BYTES) {
-                Ok(entries) => {
-                    next_index = entries.last()?.log_id().index() + 1;
-                    buffered = entries.into_iter();
-                    let entry = buffered.next()?;
-                    Some((Ok(entry), (log, next_index, buffered, false)))
+        futures::stream::unfold(
+            start,
+            move |(log, mut next_index, mut buffered, failed)| async move {
+                if failed {
+                    return None;
                 }
-                Err(error) => Some((Err(error), (log, next_index, buffered, true))),
-            }
-        })
+                if let Some(entry) = buffered.next() {
+                    return Some((Ok(entry), (log, next_index, buffered, false)));
+                }
+                if next_index >= to {
+                    return None;
+                }
+
+                match log.read_entries(next_index, to, READ_BATCH_BYTES) {
+                    Ok(entries) => {
+                        next_index = entries.last()?.log_id().index() + 1;
+                        buffered = entries.into_iter();
+                        let entry = buffered.next()?;
+                        Some((Ok(entry), (log, next_index, buffered, false)))
+                    }
+                    Err(error) => Some((Err(error), (log, next_index, buffered, true))),
+                }
+            },
+        )
     }
 
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<RaftEntry>, io::Error>
@@ -178,7 +199,11 @@ impl RaftLogReader<Types> for GroupLog {
         }))
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<RaftEntry>, io::Error> {
         self.read_entries(start, end, READ_BATCH_BYTES)
     }
 }
@@ -200,19 +225,34 @@ impl RaftLogStorage<Types> for GroupLog {
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
         let leader = vote.leader_id();
-        let vote = Vote { term: leader.term, voted_for: leader.voted_for, committed: vote.is_committed() };
+        let vote = Vote {
+            term: leader.term,
+            voted_for: leader.voted_for,
+            committed: vote.is_committed(),
+        };
         let (callback, wait) = new_flush_callback();
-        self.log.save_vote(self.group, vote, callback).map_err(to_io_error)?;
+        self.log
+            .save_vote(self.group, vote, callback)
+            .map_err(to_io_error)?;
         wait.await
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {
-        let Some(committed) = committed else { return Ok(()) };
-        self.log.save_commit_index(self.group, to_wal_log_id(&committed)).map_err(to_io_error)
+        let Some(committed) = committed else {
+            return Ok(());
+        };
+        self.log
+            .save_commit_index(self.group, to_wal_log_id(&committed))
+            .map_err(to_io_error)
     }
 
     async fn read_committed(&mut self) -> Result<Option<RaftLogId>, io::Error> {
-        Ok(self.log.group_state(self.group).map_err(to_io_error)?.committed.map(to_raft_log_id))
+        Ok(self
+            .log
+            .group_state(self.group)
+            .map_err(to_io_error)?
+            .committed
+            .map(to_raft_log_id))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
@@ -223,7 +263,9 @@ impl RaftLogStorage<Types> for GroupLog {
         let entries = entries.into_iter().map(to_wal_entry).collect();
         let on_flush: FlushCallback =
             Box::new(move |result| callback.io_completed(result.map_err(to_io_error)));
-        self.log.enqueue_entries(self.group, entries, on_flush).map_err(to_io_error)?;
+        self.log
+            .enqueue_entries(self.group, entries, on_flush)
+            .map_err(to_io_error)?;
         let log = Arc::clone(&self.log);
         tokio::spawn(async move {
             // Yield to the other groups first, so that their entries share the fsync, whether or
@@ -237,7 +279,11 @@ impl RaftLogStorage<Types> for GroupLog {
     async fn truncate_after(&mut self, last: Option<RaftLogId>) -> Result<(), io::Error> {
         let (callback, wait) = new_flush_callback();
         self.log
-            .truncate(self.group, last.map_or(0, |last| last.index() + 1), callback)
+            .truncate(
+                self.group,
+                last.map_or(0, |last| last.index() + 1),
+                callback,
+            )
             .map_err(to_io_error)?;
         wait.await
     }
@@ -245,6 +291,8 @@ impl RaftLogStorage<Types> for GroupLog {
     async fn purge(&mut self, upto: RaftLogId) -> Result<(), io::Error> {
         // Later WAL records follow the purge record on disk, so there is no need to wait until it
         // is flushed.
-        self.log.purge(self.group, to_wal_log_id(&upto), Box::new(|_| {})).map_err(to_io_error)
+        self.log
+            .purge(self.group, to_wal_log_id(&upto), Box::new(|_| {}))
+            .map_err(to_io_error)
     }
 }

@@ -1,8 +1,9 @@
 //! Runs Raft groups with openraft, using Isobar's WAL, state machines and network. This module
 //! knows nothing about the cluster that the groups form.
 //!
-//! Reading order: [`types`] and [`encoding`] (our types and their encoding), [`log_store`], [`state_machine`] and [`apply`]
-//! (committed entries), [`wire`] and [`network`] (messages), [`group`] (a running group), [`purge`] (log truncation).
+//! Reading order: [`types`] and [`encoding`] (our types and their encoding), [`log_store`],
+//! [`state_machine`] and [`apply`] (committed entries), [`wire`] and [`network`] (messages),
+//! [`group`] (a running group), [`purge`] (log truncation).
 
 pub(crate) mod apply;
 pub(crate) mod command;

@@ -7,8 +7,9 @@
 //! milliseconds to share a frame with those of other groups; a heartbeat for a read is sent
 //! immediately.
 //!
-//! After each commit, openraft sends every follower an empty append to announce it. Under load the next entries announce it
-//! just as well, so such an append waits briefly for them and is then dropped.
+//! After each commit, openraft sends every follower an empty append to announce it. Under load the
+//! next entries announce it just as well, so such an append waits briefly for them and is then
+//! dropped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +22,8 @@ use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout, Unr
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{AnyError, OptionalSend};
@@ -81,7 +82,12 @@ impl RaftNetworkFactory<Types> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: u64, node: &Peer) -> Connection {
-        Connection { network: self.clone(), to: target, node: NodeId(node.node), last_heartbeat: None }
+        Connection {
+            network: self.clone(),
+            to: target,
+            node: NodeId(node.node),
+            last_heartbeat: None,
+        }
     }
 }
 
@@ -95,19 +101,33 @@ impl Connection {
         action: RPCTypes,
     ) -> Result<RaftResponse, RPCError<Types>> {
         let peers = &self.network.peers;
-        let response =
-            peers.send_raft_message(self.node, lane, self.to, message.encode(), may_batch, timeout).await;
+        let response = peers
+            .send_raft_message(
+                self.node,
+                lane,
+                self.to,
+                message.encode(),
+                may_batch,
+                timeout,
+            )
+            .await;
         let response = response.map_err(|error| match error {
-            PeerError::Timeout { .. } => {
-                RPCError::Timeout(Timeout { action, id: self.network.from, target: self.to, timeout })
-            }
+            PeerError::Timeout { .. } => RPCError::Timeout(Timeout {
+                action,
+                id: self.network.from,
+                target: self.to,
+                timeout,
+            }),
             error => self.unreachable_error(&error),
         })?;
         RaftResponse::decode(response).map_err(|error| self.unreachable_error(&error))
     }
 
     fn unreachable_error(&self, error: &dyn std::fmt::Display) -> RPCError<Types> {
-        RPCError::Unreachable(Unreachable::new(&AnyError::error(format!("replica {}: {error}", self.to))))
+        RPCError::Unreachable(Unreachable::new(&AnyError::error(format!(
+            "replica {}: {error}",
+            self.to
+        ))))
     }
 
     fn unexpected_response_error(&self) -> RPCError<Types> {
@@ -126,7 +146,8 @@ impl Connection {
 
     /// Returns the timeout for `bytes` of entries to reach the peer's disk.
     fn append_timeout(&self, bytes: usize) -> Duration {
-        self.network.timeouts.append_timeout + Duration::from_secs_f64(bytes as f64 / MIN_BYTES_PER_SECOND)
+        self.network.timeouts.append_timeout
+            + Duration::from_secs_f64(bytes as f64 / MIN_BYTES_PER_SECOND)
     }
 }
 
@@ -180,7 +201,11 @@ impl RaftNetworkV2<Types> for Connection {
                 Some((request, (input, lazy_replication, has_entries)))
             },
         );
-        stream_append_sequential(self, drop_superseded_empty_append_entries_requests(Box::pin(paced)), option)
+        stream_append_sequential(
+            self,
+            drop_superseded_empty_append_entries_requests(Box::pin(paced)),
+            option,
+        )
     }
 
     async fn append_entries(
@@ -191,19 +216,25 @@ impl RaftNetworkV2<Types> for Connection {
         let at_log_start = request.prev_log_id.is_none();
         let has_entries = !request.entries.is_empty();
         if has_entries
-            && self
-                .network
-                .forced_purges
-                .blocks_sending_entries_after(request.prev_log_id.as_ref().map_or(0, RaftLogId::index))
+            && self.network.forced_purges.blocks_sending_entries_after(
+                request.prev_log_id.as_ref().map_or(0, RaftLogId::index),
+            )
         {
             return Err(self.unreachable_error(
                 &"it lacks entries that are being purged from the Raft log: sending a snapshot",
             ));
         }
 
-        let first_index = request.prev_log_id.as_ref().map_or(0, |previous| previous.index() + 1);
+        let first_index = request
+            .prev_log_id
+            .as_ref()
+            .map_or(0, |previous| previous.index() + 1);
         let entries = request.entries.len();
-        let bytes = request.entries.iter().map(wire::estimate_entry_size).sum::<usize>();
+        let bytes = request
+            .entries
+            .iter()
+            .map(wire::estimate_entry_size)
+            .sum::<usize>();
         if !has_entries {
             // This heartbeat may begin a linearizable read, which must not wait for a delayed
             // follower.
@@ -211,14 +242,22 @@ impl RaftNetworkV2<Types> for Connection {
         }
 
         let (lane, may_batch, timeout) = match bytes {
-            0 if !has_entries => {
-                (Lane::Control, self.record_heartbeat_and_check_if_periodic(), option.soft_ttl())
-            }
+            0 if !has_entries => (
+                Lane::Control,
+                self.record_heartbeat_and_check_if_periodic(),
+                option.soft_ttl(),
+            ),
             0..=MAX_CONTROL_LANE_BYTES => (Lane::Control, false, self.append_timeout(bytes)),
             _ => (Lane::Data, false, self.append_timeout(bytes)),
         };
         let response = self
-            .send_request(Message::Append(request), lane, may_batch, timeout, RPCTypes::AppendEntries)
+            .send_request(
+                Message::Append(request),
+                lane,
+                may_batch,
+                timeout,
+                RPCTypes::AppendEntries,
+            )
             .await?;
 
         match response {
@@ -252,7 +291,16 @@ impl RaftNetworkV2<Types> for Connection {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let message = Message::Vote(request);
-        match self.send_request(message, Lane::Control, false, option.soft_ttl(), RPCTypes::Vote).await? {
+        match self
+            .send_request(
+                message,
+                Lane::Control,
+                false,
+                option.soft_ttl(),
+                RPCTypes::Vote,
+            )
+            .await?
+        {
             RaftResponse::Vote(response) => Ok(response),
             _ => Err(self.unexpected_response_error()),
         }
@@ -264,7 +312,16 @@ impl RaftNetworkV2<Types> for Connection {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let message = Message::PreVote(request);
-        match self.send_request(message, Lane::Control, false, option.soft_ttl(), RPCTypes::Vote).await? {
+        match self
+            .send_request(
+                message,
+                Lane::Control,
+                false,
+                option.soft_ttl(),
+                RPCTypes::Vote,
+            )
+            .await?
+        {
             RaftResponse::Vote(response) => Ok(response),
             _ => Err(self.unexpected_response_error()),
         }
@@ -279,8 +336,15 @@ impl RaftNetworkV2<Types> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let message = Message::Snapshot { vote, meta: snapshot.meta };
-        let mut transfer = self.network.forced_purges.catching_up.track_snapshot_transfer(self.to);
+        let message = Message::Snapshot {
+            vote,
+            meta: snapshot.meta,
+        };
+        let mut transfer = self
+            .network
+            .forced_purges
+            .catching_up
+            .track_snapshot_transfer(self.to);
         let response = tokio::select! {
             response = self.send_request(message, Lane::Data, false, SNAPSHOT_TIMEOUT, RPCTypes::InstallSnapshot) => response?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
@@ -301,7 +365,13 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         let message = Message::Transfer(request);
         match self
-            .send_request(message, Lane::Control, false, option.soft_ttl(), RPCTypes::TransferLeader)
+            .send_request(
+                message,
+                Lane::Control,
+                false,
+                option.soft_ttl(),
+                RPCTypes::TransferLeader,
+            )
             .await?
         {
             RaftResponse::Transfer(response) => Ok(response),
@@ -327,18 +397,30 @@ pub(super) mod tests {
         entries: u64,
         committed: u64,
     ) -> AppendEntriesRequest<Types> {
-        let entries =
-            (1..=entries).map(|n| RaftEntry::new(new_log_id(1, prev + n), EntryPayload::Blank)).collect();
+        let entries = (1..=entries)
+            .map(|n| RaftEntry::new(new_log_id(1, prev + n), EntryPayload::Blank))
+            .collect();
         let vote = RaftVote::new_committed(1, 1);
         let prev_log_id = Some(new_log_id(1, prev));
         let leader_commit = Some(new_log_id(1, committed));
-        AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }
+        AppendEntriesRequest {
+            vote,
+            prev_log_id,
+            entries,
+            leader_commit,
+        }
     }
 
     /// Returns the previous index, the number of entries and the commit index of `request`.
-    fn summarize_append_entries_request(request: &AppendEntriesRequest<Types>) -> (u64, usize, u64) {
+    fn summarize_append_entries_request(
+        request: &AppendEntriesRequest<Types>,
+    ) -> (u64, usize, u64) {
         let index = |id: &Option<RaftLogId>| id.as_ref().map_or(0, RaftLogId::index);
-        (index(&request.prev_log_id), request.entries.len(), index(&request.leader_commit))
+        (
+            index(&request.prev_log_id),
+            request.entries.len(),
+            index(&request.leader_commit),
+        )
     }
 
     #[tokio::test(start_paused = true)]
@@ -346,7 +428,9 @@ pub(super) mod tests {
         let (sender, input): (_, UnboundedReceiver<_>) = unbounded();
         // Like openraft's request stream, this test stream must not be polled again after it has
         // ended.
-        let input = futures::stream::unfold(input, |mut input| async { Some((input.next().await?, input)) });
+        let input = futures::stream::unfold(input, |mut input| async {
+            Some((input.next().await?, input))
+        });
         let mut output = drop_superseded_empty_append_entries_requests(Box::pin(input));
         let start = Instant::now();
         let send = |request| sender.unbounded_send(request).unwrap();
@@ -354,25 +438,55 @@ pub(super) mod tests {
         // `AppendEntries` requests that have entries are sent immediately, even if more are queued.
         send(new_append_entries_request(4, 2, 4));
         send(new_append_entries_request(6, 1, 4));
-        assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((4, 2, 4)));
-        assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((6, 1, 4)));
+        assert_eq!(
+            output
+                .next()
+                .await
+                .map(|r| summarize_append_entries_request(&r)),
+            Some((4, 2, 4))
+        );
+        assert_eq!(
+            output
+                .next()
+                .await
+                .map(|r| summarize_append_entries_request(&r)),
+            Some((6, 1, 4))
+        );
 
         // An append that only announces a commit is dropped if another follows.
         send(new_append_entries_request(7, 0, 6));
         send(new_append_entries_request(7, 0, 7));
         send(new_append_entries_request(7, 3, 7));
-        assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((7, 3, 7)));
+        assert_eq!(
+            output
+                .next()
+                .await
+                .map(|r| summarize_append_entries_request(&r)),
+            Some((7, 3, 7))
+        );
         assert_eq!(start.elapsed(), Duration::ZERO);
 
         // If no append follows, the commit is announced after a short wait.
         send(new_append_entries_request(10, 0, 10));
-        assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((10, 0, 10)));
+        assert_eq!(
+            output
+                .next()
+                .await
+                .map(|r| summarize_append_entries_request(&r)),
+            Some((10, 0, 10))
+        );
         assert_eq!(start.elapsed(), COMMIT_WAIT);
 
         // An empty append at the end of the input stream is sent without waiting.
         send(new_append_entries_request(10, 0, 11));
         drop(sender);
-        assert_eq!(output.next().await.map(|r| summarize_append_entries_request(&r)), Some((10, 0, 11)));
+        assert_eq!(
+            output
+                .next()
+                .await
+                .map(|r| summarize_append_entries_request(&r)),
+            Some((10, 0, 11))
+        );
         assert!(output.next().await.is_none());
         assert_eq!(start.elapsed(), COMMIT_WAIT);
     }

@@ -43,7 +43,9 @@ impl ForcedPurges {
     /// Whether the Raft log entries that follow index `prev` must not be sent, because they are
     /// being purged.
     pub(crate) fn blocks_sending_entries_after(&self, prev: u64) -> bool {
-        self.active.lock().is_some_and(|(upto, until)| prev < upto && Instant::now() < until)
+        self.active
+            .lock()
+            .is_some_and(|(upto, until)| prev < upto && Instant::now() < until)
     }
 }
 
@@ -62,42 +64,74 @@ impl Group {
         );
 
         let durable = self.state_machine().durable_applied_state()?;
-        let Some(durable) = durable.last else { return Ok(()) };
+        let Some(durable) = durable.last else {
+            return Ok(());
+        };
         let upto = match self.min_matched_index() {
             _ if force => durable.index(),
             Some(matched) => durable.index().min(matched),
             None => return Ok(()),
         };
-        if self.log.group_state(self.id).is_ok_and(|state| state.first > upto) {
+        if self
+            .log
+            .group_state(self.id)
+            .is_ok_and(|state| state.first > upto)
+        {
             return Ok(());
         }
 
-        self.raft().trigger().snapshot().await.map_err(|_| self.group_stopped_error())?;
+        self.raft()
+            .trigger()
+            .snapshot()
+            .await
+            .map_err(|_| self.group_stopped_error())?;
         // openraft only purges entries that a snapshot covers, so wait until the snapshot is built.
         let snapshot_covers_purge = || {
             let data = self.raft().data_metrics();
-            let snapshot = data.borrow_watched().snapshot.as_ref().map(RaftLogId::index);
-            snapshot.is_some_and(|snapshot| snapshot >= upto).then_some(())
+            let snapshot = data
+                .borrow_watched()
+                .snapshot
+                .as_ref()
+                .map(RaftLogId::index);
+            snapshot
+                .is_some_and(|snapshot| snapshot >= upto)
+                .then_some(())
         };
-        let timed_out =
-            |_| Err(Failure::unavailable(format!("{}: no snapshot was recorded", self.name), RETRY_AFTER));
-        tokio::time::timeout(SNAPSHOT_RECORD_TIMEOUT, self.wait_until(snapshot_covers_purge))
-            .await
-            .unwrap_or_else(timed_out)?;
+        let timed_out = |_| {
+            Err(Failure::unavailable(
+                format!("{}: no snapshot was recorded", self.name),
+                RETRY_AFTER,
+            ))
+        };
+        tokio::time::timeout(
+            SNAPSHOT_RECORD_TIMEOUT,
+            self.wait_until(snapshot_covers_purge),
+        )
+        .await
+        .unwrap_or_else(timed_out)?;
 
-        if self.min_matched_index().is_some_and(|matched| matched < upto) {
+        if self
+            .min_matched_index()
+            .is_some_and(|matched| matched < upto)
+        {
             self.forced_purges.force_log_purge_up_to(upto);
         }
-        self.raft().trigger().purge_log(upto).await.map_err(|_| self.group_stopped_error())
+        self.raft()
+            .trigger()
+            .purge_log(upto)
+            .await
+            .map_err(|_| self.group_stopped_error())
     }
 
     /// Whether this replica is the leader and keeps its log for a member that is catching up.
     pub(crate) fn has_member_catching_up(&self) -> bool {
-        self.forced_purges.catching_up.needs_raft_log_for_catch_up(|replica| {
-            self.leader_term()?;
-            let (positions, last) = self.matched_indexes();
-            Some(last.saturating_sub(*positions.get(&replica)?))
-        })
+        self.forced_purges
+            .catching_up
+            .needs_raft_log_for_catch_up(|replica| {
+                self.leader_term()?;
+                let (positions, last) = self.matched_indexes();
+                Some(last.saturating_sub(*positions.get(&replica)?))
+            })
     }
 
     /// Returns the index of the last entry that all members have, or `None` if this replica is not
@@ -107,7 +141,9 @@ impl Group {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let replication = metrics.replication.as_ref()?;
-        let matched = replication.values().map(|matched| matched.as_ref().map_or(0, RaftLogId::index));
+        let matched = replication
+            .values()
+            .map(|matched| matched.as_ref().map_or(0, RaftLogId::index));
         Some(matched.min().unwrap_or(u64::MAX))
     }
 }

@@ -1,5 +1,5 @@
-//! Seeded bugs that tests enable to prove that the fault scenarios detect them. They are compiled only with the feature
-//! `seeded_bugs`; see `scripts/seeded-bugs.sh`.
+//! Seeded bugs that tests enable to prove that the fault scenarios detect them. They are compiled
+//! only with the feature `seeded_bugs`; see `scripts/seeded-bugs.sh`.
 
 use std::sync::Arc;
 
@@ -22,13 +22,16 @@ pub(crate) fn seeded_bug_read_index_without_quorum(log: &Wal, raft: &Raft) -> Op
     }
     let data = raft.data_metrics();
     let data = data.borrow_watched();
-    data.last_applied.as_ref().map(|applied| LogIndex(applied.index()))
+    data.last_applied
+        .as_ref()
+        .map(|applied| LogIndex(applied.index()))
 }
 
 /// Implements the seeded bug `PartialAnswers`: returns an empty series source in place of a shard
 /// that cannot be read.
 pub(crate) fn empty_source_for_unreadable_shard(log: &Wal) -> Option<Arc<dyn SeriesSource>> {
-    (log.seeded_bug() == Some(SeededBug::PartialAnswers)).then(|| Arc::new(MemorySource::new()) as _)
+    (log.seeded_bug() == Some(SeededBug::PartialAnswers))
+        .then(|| Arc::new(MemorySource::new()) as _)
 }
 
 /// Implements the seeded bug `EarlyPurge`: purges all applied log entries, whether or not they are
@@ -60,7 +63,10 @@ pub(crate) fn seeded_bug_ignore_sizes_or_zones_in_placement(log: &Wal, layout: &
             throttled.start_replica_changes(false);
             throttled.max_incoming_transfers = usize::MAX;
             if !throttled.next_required_replica_changes().is_empty() {
-                let open = layout.nodes.values_mut().filter(|(_, capacity)| *capacity == NodeCapacity::Open);
+                let open = layout
+                    .nodes
+                    .values_mut()
+                    .filter(|(_, capacity)| *capacity == NodeCapacity::Open);
                 open.for_each(|(site, _)| site.zone.clear());
             }
         }

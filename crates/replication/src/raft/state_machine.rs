@@ -1,4 +1,5 @@
-//! openraft's state machine over a shard or the meta table: passes committed entries to the apply threads.
+//! openraft's state machine over a shard or the meta table: passes committed entries to the apply
+//! threads.
 //!
 //! A Raft snapshot carries no data: it only names the last log entry whose effect is durable. It
 //! lets openraft purge the log up to that entry, and makes a member that needs purged entries fetch
@@ -59,7 +60,17 @@ impl StateMachine {
     ) -> Result<(Self, watch::Receiver<Option<RaftLogId>>), StorageError> {
         let mark = target.last_applied_state()?;
         let (applied, watch) = watch::channel(mark.last);
-        Ok((Self { group_id, target, mark, pool, log, applied }, watch))
+        Ok((
+            Self {
+                group_id,
+                target,
+                mark,
+                pool,
+                log,
+                applied,
+            },
+            watch,
+        ))
     }
 }
 
@@ -100,22 +111,38 @@ impl RaftStateMachine<Types> for StateMachine {
                 // database. The meta group's entries must therefore be durable in the WAL before
                 // they are applied. Shards instead wait for the WAL when they are flushed.
                 let (callback, logged) = new_flush_callback();
-                self.log.notify_when_durable(callback).map_err(io::Error::other)?;
+                self.log
+                    .notify_when_durable(callback)
+                    .map_err(io::Error::other)?;
                 logged.await?;
             }
 
             while !chunk.is_empty() {
                 let (done, wait) = tokio::sync::oneshot::channel();
                 let entries = std::mem::take(&mut chunk);
-                let job = ApplyJob { target: self.target.clone(), mark: self.mark.clone(), entries, done };
+                let job = ApplyJob {
+                    target: self.target.clone(),
+                    mark: self.mark.clone(),
+                    entries,
+                    done,
+                };
                 self.pool.submit_apply_job(self.group_id, job);
-                match wait.await.map_err(|_| io::Error::other("the apply threads have stopped"))? {
+                match wait
+                    .await
+                    .map_err(|_| io::Error::other("the apply threads have stopped"))?
+                {
                     Ok(mark) => self.mark = mark,
-                    Err(ApplyFailure { error, remaining: Some((mark, remaining)) }) => {
+                    Err(ApplyFailure {
+                        error,
+                        remaining: Some((mark, remaining)),
+                    }) => {
                         (self.mark, chunk) = (mark, remaining);
                         wait_for_disk_space(self.group_id, &error).await;
                     }
-                    Err(ApplyFailure { error, remaining: None }) => return Err(error),
+                    Err(ApplyFailure {
+                        error,
+                        remaining: None,
+                    }) => return Err(error),
                 }
                 self.applied.send_replace(self.mark.last);
             }
@@ -136,7 +163,10 @@ impl RaftStateMachine<Types> for StateMachine {
             return Ok(());
         }
         let Some(mut fetched) = data.0 else {
-            let message = format!("group {}: cannot install a snapshot without state", self.group_id);
+            let message = format!(
+                "group {}: cannot install a snapshot without state",
+                self.group_id
+            );
             return Err(io::Error::other(message));
         };
 
@@ -147,7 +177,11 @@ impl RaftStateMachine<Types> for StateMachine {
                 let installed = fetched.install_snapshot();
                 (fetched, installed)
             };
-            let (snapshot, installed) = self.pool.run_blocking(install).await.map_err(io::Error::other)?;
+            let (snapshot, installed) = self
+                .pool
+                .run_blocking(install)
+                .await
+                .map_err(io::Error::other)?;
             match installed {
                 Ok(()) => break,
                 Err(ReplicationError::Storage(error)) if error.is_disk_full() => {
@@ -165,9 +199,16 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn get_current_snapshot(
         &mut self,
-    ) -> Result<Option<openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot>>, io::Error> {
-        let mark = self.target.durable_applied_state().map_err(io::Error::other)?;
-        Ok(mark.last.is_some().then(|| raft_snapshot_without_data(mark)))
+    ) -> Result<Option<openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot>>, io::Error>
+    {
+        let mark = self
+            .target
+            .durable_applied_state()
+            .map_err(io::Error::other)?;
+        Ok(mark
+            .last
+            .is_some()
+            .then(|| raft_snapshot_without_data(mark)))
     }
 }
 
@@ -194,8 +235,14 @@ impl RaftSnapshotBuilder<Types> for VirtualSnapshotBuilder {
 fn raft_snapshot_without_data(
     mark: AppliedMark,
 ) -> openraft::type_config::alias::SnapshotOf<Types, VirtualSnapshot> {
-    let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership };
-    Snapshot { meta, snapshot: VirtualSnapshot(None) }
+    let meta = SnapshotMeta {
+        last_log_id: mark.last,
+        last_membership: mark.membership,
+    };
+    Snapshot {
+        meta,
+        snapshot: VirtualSnapshot(None),
+    }
 }
 
 /// Returns the term of the last applied entry, or 0 if there is none.

@@ -1,7 +1,7 @@
 //! Runs openraft's storage test suite against our log.
 //!
-//! The suite moves whole snapshots between state machines, so it uses a small in-memory one. The real state machines belong
-//! to storage and have their own tests.
+//! The suite moves whole snapshots between state machines, so it uses a small in-memory one. The
+//! real state machines belong to storage and have their own tests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,8 +36,14 @@ impl RaftSnapshotBuilder<Types> for MemoryMachine {
 }
 
 fn empty_snapshot_at_applied_index(mark: &AppliedMark) -> SnapshotOf<Types, BTreeMap<u64, u64>> {
-    let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership.clone() };
-    Snapshot { meta, snapshot: BTreeMap::new() }
+    let meta = SnapshotMeta {
+        last_log_id: mark.last,
+        last_membership: mark.membership.clone(),
+    };
+    Snapshot {
+        meta,
+        snapshot: BTreeMap::new(),
+    }
 }
 
 impl RaftStateMachine<Types> for MemoryMachine {
@@ -56,7 +62,8 @@ impl RaftStateMachine<Types> for MemoryMachine {
             let (entry, responder) = entry?;
             self.mark.last = Some(entry.log_id());
             if let EntryPayload::Membership(membership) = &entry.payload {
-                self.mark.membership = StoredMembership::new(Some(entry.log_id()), membership.clone());
+                self.mark.membership =
+                    StoredMembership::new(Some(entry.log_id()), membership.clone());
             }
             if let Some(responder) = responder {
                 responder.send(Applied::Nothing);
@@ -75,7 +82,10 @@ impl RaftStateMachine<Types> for MemoryMachine {
         meta: &SnapshotMeta,
         _data: Self::SnapshotData,
     ) -> Result<(), io::Error> {
-        self.mark = AppliedMark { last: meta.last_log_id, membership: meta.last_membership.clone() };
+        self.mark = AppliedMark {
+            last: meta.last_log_id,
+            membership: meta.last_membership.clone(),
+        };
         self.snapshot = Some(self.mark.clone());
         Ok(())
     }
@@ -92,14 +102,30 @@ struct TestStoreBuilder;
 impl StoreBuilder<Types, GroupLog, MemoryMachine, ()> for TestStoreBuilder {
     async fn build(&self) -> Result<((), GroupLog, MemoryMachine), StorageError<Types>> {
         let files = Arc::new(FaultyFiles::new());
-        let config = LogConfig { segment_bytes: 64 << 10, cache_bytes: 256, ..LogConfig::default() };
-        let log = Wal::open(files, config, Arc::new(ManualClock::default()), &mut Registry::default());
-        Ok(((), GroupLog::new(log.expect("opens"), GroupId(7)), MemoryMachine::default()))
+        let config = LogConfig {
+            segment_bytes: 64 << 10,
+            cache_bytes: 256,
+            ..LogConfig::default()
+        };
+        let log = Wal::open(
+            files,
+            config,
+            Arc::new(ManualClock::default()),
+            &mut Registry::default(),
+        );
+        Ok((
+            (),
+            GroupLog::new(log.expect("opens"), GroupId(7)),
+            MemoryMachine::default(),
+        ))
     }
 }
 
 #[test]
 fn openraft_storage_suite_passes_on_the_wal() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     runtime.block_on(Suite::test_all(TestStoreBuilder)).unwrap();
 }

@@ -27,7 +27,9 @@ impl Target {
         mark: &[u8],
     ) -> Result<Applied, StorageError> {
         match self {
-            Self::Shard(shard) => shard.apply_entry(LogIndex(index), entry, mark).map(Applied::Reports),
+            Self::Shard(shard) => shard
+                .apply_entry(LogIndex(index), entry, mark)
+                .map(Applied::Reports),
             Self::Meta(store) => {
                 command::apply_meta_group_command(store.meta_table(), LogIndex(index), entry, mark)
                     .map(Applied::Meta)
@@ -36,7 +38,11 @@ impl Target {
     }
 
     /// Records a Raft log entry as applied without changing the state machine's data.
-    pub(crate) fn advance_past_log_entry(&self, index: u64, mark: &[u8]) -> Result<(), StorageError> {
+    pub(crate) fn advance_past_log_entry(
+        &self,
+        index: u64,
+        mark: &[u8],
+    ) -> Result<(), StorageError> {
         match self {
             Self::Shard(shard) => {
                 shard.advance_applied_raft_state(LogIndex(index), mark);
@@ -74,8 +80,14 @@ impl Target {
     }
 }
 
-fn decode_last_applied_raft_state(index: LogIndex, bytes: &[u8]) -> Result<AppliedMark, StorageError> {
+fn decode_last_applied_raft_state(
+    index: LogIndex,
+    bytes: &[u8],
+) -> Result<AppliedMark, StorageError> {
     AppliedMark::decode(bytes).ok_or_else(|| {
-        StorageError::corrupt("replication's mark", format!("failed to decode at log index {index}"))
+        StorageError::corrupt(
+            "replication's mark",
+            format!("failed to decode at log index {index}"),
+        )
     })
 }

@@ -1,4 +1,5 @@
-//! openraft's type configuration: terms and ids are numbers, entries are opaque bytes, and a term has one leader.
+//! openraft's type configuration: terms and ids are numbers, entries are opaque bytes, and a term
+//! has one leader.
 
 use std::fmt;
 

@@ -1,8 +1,8 @@
 //! Encoding of Raft messages between nodes.
 //!
-//! A version byte and a kind, then fixed-width little-endian numbers. Entries are encoded as in the log: log id, kind,
-//! length, bytes. Decoding does not copy large entries; they share the received frame. `rpc` carries the bytes together with
-//! the group's id.
+//! A version byte and a kind, then fixed-width little-endian numbers. Entries are encoded as in the
+//! log: log id, kind, length, bytes. Decoding does not copy large entries; they share the received
+//! frame. `rpc` carries the bytes together with the group's id.
 
 use bytes::Bytes;
 use openraft::entry::RaftEntry as _;
@@ -134,7 +134,11 @@ impl Reader {
         }
         let len = len as usize;
         let bytes = self.0.split_to(len);
-        Ok(if len < MIN_ZERO_COPY_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes })
+        Ok(if len < MIN_ZERO_COPY_BYTES {
+            Bytes::copy_from_slice(&bytes)
+        } else {
+            bytes
+        })
     }
 
     fn read_bool(&mut self) -> Result<bool> {
@@ -155,12 +159,23 @@ impl Reader {
     fn read_vote(&mut self) -> Result<RaftVote> {
         let term = self.read_u64()?;
         let node = self.read_u64()?;
-        Ok(if self.read_bool()? { RaftVote::new_committed(term, node) } else { RaftVote::new(term, node) })
+        Ok(if self.read_bool()? {
+            RaftVote::new_committed(term, node)
+        } else {
+            RaftVote::new(term, node)
+        })
     }
 
     fn read_entry(&mut self) -> Result<RaftEntry> {
-        let id = storage::log::LogId { term: self.read_u64()?, index: self.read_u64()? };
-        let entry = storage::log::LogEntry { id, tag: self.read_u8()?, bytes: self.read_bytes()? };
+        let id = storage::log::LogId {
+            term: self.read_u64()?,
+            index: self.read_u64()?,
+        };
+        let entry = storage::log::LogEntry {
+            id,
+            tag: self.read_u8()?,
+            bytes: self.read_bytes()?,
+        };
         from_wal_entry(entry).map_err(|_| Malformed("failed to decode an entry"))
     }
 
@@ -174,15 +189,27 @@ impl Reader {
     }
 
     fn expect_end(&self) -> Result<()> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed("trailing bytes")) }
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            Err(Malformed("trailing bytes"))
+        }
     }
 }
 
 impl Message {
     pub(crate) fn encode(self) -> Bytes {
         let out = match self {
-            Self::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }) => {
-                let capacity = entries.iter().map(|entry| estimate_entry_size(entry) + 25).sum();
+            Self::Append(AppendEntriesRequest {
+                vote,
+                prev_log_id,
+                entries,
+                leader_commit,
+            }) => {
+                let capacity = entries
+                    .iter()
+                    .map(|entry| estimate_entry_size(entry) + 25)
+                    .sum();
                 let mut out = Writer::new(APPEND, capacity);
                 out.write_vote(&vote);
                 out.write_log_id(prev_log_id.as_ref());
@@ -233,18 +260,28 @@ impl Message {
                     let entry = reader.read_entry()?;
                     let previous = entries.last().map(RaftEntry::log_id).or(prev_log_id);
                     if previous.is_some_and(|previous| {
-                        previous.index().checked_add(1) != Some(to_wal_log_id(&entry.log_id()).index)
+                        previous.index().checked_add(1)
+                            != Some(to_wal_log_id(&entry.log_id()).index)
                     }) {
                         return Err(Malformed("its entries are not consecutive"));
                     }
                     entries.push(entry);
                 }
-                Self::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
+                Self::Append(AppendEntriesRequest {
+                    vote,
+                    prev_log_id,
+                    entries,
+                    leader_commit,
+                })
             }
             VOTE | PRE_VOTE => {
                 let mut request = VoteRequest::new(reader.read_vote()?, reader.read_log_id()?);
                 request.leadership_transfer = reader.read_bool()?;
-                if kind == VOTE { Self::Vote(request) } else { Self::PreVote(request) }
+                if kind == VOTE {
+                    Self::Vote(request)
+                } else {
+                    Self::PreVote(request)
+                }
             }
             TRANSFER => Self::Transfer(TransferLeaderRequest::new(
                 reader.read_vote()?,
@@ -258,7 +295,13 @@ impl Message {
                 let membership = decode_membership(&reader.read_bytes()?);
                 let membership = membership.ok_or(Malformed("failed to decode a membership"))?;
                 let last_membership = StoredMembership::new(membership_log_id, membership);
-                Self::Snapshot { vote, meta: SnapshotMeta { last_log_id, last_membership } }
+                Self::Snapshot {
+                    vote,
+                    meta: SnapshotMeta {
+                        last_log_id,
+                        last_membership,
+                    },
+                }
             }
             _ => return Err(Malformed("an unknown kind of message")),
         };
@@ -385,12 +428,18 @@ mod tests {
     use crate::raft::types::{Membership, Peer, Proposal};
 
     fn arbitrary_raft_log_id() -> impl Strategy<Value = Option<RaftLogId>> {
-        prop::option::of((1..u64::MAX, 0..u64::MAX / 2).prop_map(|(term, index)| new_log_id(term, index)))
+        prop::option::of(
+            (1..u64::MAX, 0..u64::MAX / 2).prop_map(|(term, index)| new_log_id(term, index)),
+        )
     }
 
     fn arbitrary_raft_vote() -> impl Strategy<Value = RaftVote> {
         (any::<u64>(), any::<u64>(), any::<bool>()).prop_map(|(term, node, committed)| {
-            if committed { RaftVote::new_committed(term, node) } else { RaftVote::new(term, node) }
+            if committed {
+                RaftVote::new_committed(term, node)
+            } else {
+                RaftVote::new(term, node)
+            }
         })
     }
 
@@ -430,14 +479,27 @@ mod tests {
         };
         prop_oneof![
             arbitrary_append_entries_request(),
-            (arbitrary_raft_vote(), arbitrary_raft_log_id(), any::<bool>())
+            (
+                arbitrary_raft_vote(),
+                arbitrary_raft_log_id(),
+                any::<bool>()
+            )
                 .prop_map(move |fields| Message::Vote(request(fields))),
-            (arbitrary_raft_vote(), arbitrary_raft_log_id(), any::<bool>())
+            (
+                arbitrary_raft_vote(),
+                arbitrary_raft_log_id(),
+                any::<bool>()
+            )
                 .prop_map(move |fields| Message::PreVote(request(fields))),
-            (arbitrary_raft_vote(), any::<u64>(), arbitrary_raft_log_id())
-                .prop_map(|(vote, to, last)| Message::Transfer(TransferLeaderRequest::new(vote, to, last))),
-            (arbitrary_raft_vote(), arbitrary_raft_log_id(), arbitrary_raft_log_id()).prop_map(
-                |(vote, last_log_id, membership_log_id)| {
+            (arbitrary_raft_vote(), any::<u64>(), arbitrary_raft_log_id()).prop_map(
+                |(vote, to, last)| Message::Transfer(TransferLeaderRequest::new(vote, to, last))
+            ),
+            (
+                arbitrary_raft_vote(),
+                arbitrary_raft_log_id(),
+                arbitrary_raft_log_id()
+            )
+                .prop_map(|(vote, last_log_id, membership_log_id)| {
                     Message::Snapshot {
                         vote,
                         meta: SnapshotMeta {
@@ -448,8 +510,7 @@ mod tests {
                             ),
                         },
                     }
-                }
-            ),
+                }),
         ]
     }
 
@@ -461,8 +522,14 @@ mod tests {
                 .prop_map(|upto| RaftResponse::Append(AppendEntriesResponse::PartialSuccess(upto))),
             arbitrary_raft_vote()
                 .prop_map(|vote| RaftResponse::Append(AppendEntriesResponse::HigherVote(vote))),
-            (arbitrary_raft_vote(), arbitrary_raft_log_id(), any::<bool>())
-                .prop_map(|(vote, last, granted)| RaftResponse::Vote(VoteResponse::new(vote, last, granted))),
+            (
+                arbitrary_raft_vote(),
+                arbitrary_raft_log_id(),
+                any::<bool>()
+            )
+                .prop_map(|(vote, last, granted)| RaftResponse::Vote(
+                    VoteResponse::new(vote, last, granted)
+                )),
             Just(RaftResponse::Transfer(Ok(()))),
             (arbitrary_raft_vote(), arbitrary_raft_vote()).prop_map(|(expected, actual)| {
                 RaftResponse::Transfer(Err(TransferLeaderError::VoteChanged { expected, actual }))
@@ -470,14 +537,17 @@ mod tests {
             (arbitrary_raft_log_id(), arbitrary_raft_log_id()).prop_map(|(expected, actual)| {
                 RaftResponse::Transfer(Err(TransferLeaderError::LogNotFlushed { expected, actual }))
             }),
-            arbitrary_raft_vote().prop_map(|vote| RaftResponse::Snapshot(SnapshotResponse::new(vote))),
+            arbitrary_raft_vote()
+                .prop_map(|vote| RaftResponse::Snapshot(SnapshotResponse::new(vote))),
             Just(RaftResponse::NoSpace),
         ]
     }
 
     /// Formats a message for comparison, including the bytes of its proposals, which `Debug` omits.
     fn format_raft_message_with_payloads(message: &Message) -> String {
-        let Message::Append(request) = message else { return format!("{message:?}") };
+        let Message::Append(request) = message else {
+            return format!("{message:?}");
+        };
         let bytes: Vec<&[u8]> = request
             .entries
             .iter()
@@ -544,6 +614,9 @@ mod tests {
             round_trip(Some(new_log_id(1, 4)), vec![entry(6)]).is_err(),
             "a gap after the previous log id"
         );
-        assert!(round_trip(Some(new_log_id(1, u64::MAX)), vec![entry(0)]).is_err(), "the index overflows");
+        assert!(
+            round_trip(Some(new_log_id(1, u64::MAX)), vec![entry(0)]).is_err(),
+            "the index overflows"
+        );
     }
 }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use model::Failure;
-use model::seam::{BoxFuture, Counts, RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
+use model::seam::{
+    BoxFuture, Counts, RejectReason, ShardBatch, ShardReport, ShardSeries, ShardWriteError,
+};
 use storage::Shard;
 
 use super::write::ShardHandle;
@@ -55,17 +57,31 @@ impl LocalShards {
         mut batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
         let has_new_series_or_metadata = !batch.metadata.is_empty()
-            || batch.series.iter().any(|series| matches!(series, ShardSeries::New { .. }));
+            || batch
+                .series
+                .iter()
+                .any(|series| matches!(series, ShardSeries::New { .. }));
         let admission = self.admission.get().filter(|admission| {
             has_new_series_or_metadata || admission.needs_admission_for_existing_series(&batch)
         });
-        let Some(admission) = admission else { return handle.write_batch(batch).await };
+        let Some(admission) = admission else {
+            return handle.write_batch(batch).await;
+        };
 
         let term = match handle.group.leader_term() {
             Some(term) => term,
-            None => handle.group.wait_for_leadership(self.context.config.leader_wait).await?,
+            None => {
+                handle
+                    .group
+                    .wait_for_leadership(self.context.config.leader_wait)
+                    .await?
+            }
         };
-        let Exclusions { rejected, stale_marker_only_series: lone_markers, metadata } = admission
+        let Exclusions {
+            rejected,
+            stale_marker_only_series: lone_markers,
+            metadata,
+        } = admission
             .find_inadmissible_series_and_metadata(&handle.shard, term, &batch)
             .await
             .map_err(ShardWriteError::Failed)?;
@@ -80,25 +96,36 @@ impl LocalShards {
         }
 
         let (marker_counts, _) = remove_series_samples_from_batch(&mut batch, &lone_markers);
-        let positions = rejected.as_ref().map_or(&[][..], |rejected| &rejected.positions);
+        let positions = rejected
+            .as_ref()
+            .map_or(&[][..], |rejected| &rejected.positions);
         let (removed, first_timestamp) = remove_series_samples_from_batch(&mut batch, positions);
-        let admitted_late = self.rejected_series.lock().record_rejections_and_find_readmitted_series(
-            &batch,
-            positions,
-            self.context.clock.now_ms(),
-        );
+        let admitted_late = self
+            .rejected_series
+            .lock()
+            .record_rejections_and_find_readmitted_series(
+                &batch,
+                positions,
+                self.context.clock.now_ms(),
+            );
         if !admitted_late.is_empty() {
-            late_admission::mark_previously_rejected_series(Arc::make_mut(&mut batch), &admitted_late);
+            late_admission::mark_previously_rejected_series(
+                Arc::make_mut(&mut batch),
+                &admitted_late,
+            );
         }
 
         let mut report = handle.write_batch(batch).await?;
         report.written += marker_counts;
         if let Some(RejectedSeries { positions, reason }) = rejected {
-            report.rejected.insert(RejectReason::SeriesLimit, removed.samples + removed.histograms);
-            let first = positions.first().zip(first_timestamp);
-            report.rejections.extend(
-                first.map(|(position, timestamp)| (*position as u32, timestamp, RejectReason::SeriesLimit)),
+            report.rejected.insert(
+                RejectReason::SeriesLimit,
+                removed.samples + removed.histograms,
             );
+            let first = positions.first().zip(first_timestamp);
+            report.rejections.extend(first.map(|(position, timestamp)| {
+                (*position as u32, timestamp, RejectReason::SeriesLimit)
+            }));
             report.exceeded_limit = Some(reason).filter(|_| self.context.uses_newest_data_format());
         }
         Ok(report)
@@ -132,7 +159,12 @@ fn copy_batch_omitting_samples_of_given_series(
     positions: &[usize],
 ) -> (ShardBatch, Option<i64>) {
     let mut kept = batch.clone();
-    (kept.samples, kept.starts, kept.histograms, kept.histogram_starts) = Default::default();
+    (
+        kept.samples,
+        kept.starts,
+        kept.histograms,
+        kept.histogram_starts,
+    ) = Default::default();
 
     let mut start = (0, 0);
     let mut first_timestamp = None;
@@ -141,17 +173,26 @@ fn copy_batch_omitting_samples_of_given_series(
         let histogram_range = start.1..end.1 as usize;
         start = (float_range.end, histogram_range.end);
         let samples = batch.samples.get(float_range.clone()).unwrap_or_default();
-        let histograms = batch.histograms.get(histogram_range.clone()).unwrap_or_default();
+        let histograms = batch
+            .histograms
+            .get(histogram_range.clone())
+            .unwrap_or_default();
 
         if positions.binary_search(&position).is_ok() {
-            first_timestamp =
-                first_timestamp.or(samples.first().map(|s| s.timestamp)).or(histograms.first().map(|h| h.0));
+            first_timestamp = first_timestamp
+                .or(samples.first().map(|s| s.timestamp))
+                .or(histograms.first().map(|h| h.0));
         } else {
             kept.samples.extend_from_slice(samples);
-            kept.starts.extend_from_slice(batch.starts.get(float_range).unwrap_or_default());
+            kept.starts
+                .extend_from_slice(batch.starts.get(float_range).unwrap_or_default());
             kept.histograms.extend_from_slice(histograms);
-            kept.histogram_starts
-                .extend_from_slice(batch.histogram_starts.get(histogram_range).unwrap_or_default());
+            kept.histogram_starts.extend_from_slice(
+                batch
+                    .histogram_starts
+                    .get(histogram_range)
+                    .unwrap_or_default(),
+            );
         }
         *end = (kept.samples.len() as u32, kept.histograms.len() as u32);
     }

@@ -1,4 +1,5 @@
-//! Snapshot transfer to a member that cannot catch up from the log, because it is new or was unreachable for too long.
+//! Snapshot transfer to a member that cannot catch up from the log, because it is new or was
+//! unreachable for too long.
 //!
 //! openraft offers the member a snapshot that holds only a log position. The member fetches the
 //! state from the offering node in pieces, collects them in a directory, and passes that directory
@@ -45,7 +46,10 @@ pub(crate) fn finish_interrupted_snapshot_install(
     replica: ReplicaId,
 ) -> Result<(), ReplicationError> {
     let dir = context.data_dir.incoming_snapshot_dir(replica.0);
-    if !dir.try_exists().map_err(ReplicationError::io(dir.display().to_string(), "check existence"))? {
+    if !dir.try_exists().map_err(ReplicationError::io(
+        dir.display().to_string(),
+        "check existence",
+    ))? {
         return Ok(());
     }
 
@@ -53,16 +57,26 @@ pub(crate) fn finish_interrupted_snapshot_install(
     let snapshot_log_id = snapshot_log_id(&incoming)?;
     // Installing a snapshot purges the Raft log first. Until then the replica's old state is
     // intact, and the downloaded snapshot data is kept for the next transfer.
-    let has_begun =
-        incoming.is_complete() && context.log.group_state(GroupId(replica.0))?.purged == snapshot_log_id;
+    let has_begun = incoming.is_complete()
+        && context.log.group_state(GroupId(replica.0))?.purged == snapshot_log_id;
     if !has_begun || snapshot_log_id.is_none() {
         return Ok(());
     }
 
-    tracing::info!(replica = replica.0, "completing the installation of fetched state");
+    tracing::info!(
+        replica = replica.0,
+        "completing the installation of fetched state"
+    );
     let store = Arc::clone(&context.store);
     let log = Arc::clone(&context.log);
-    FetchedSnapshot { store, log, subject, replica, incoming }.install_snapshot()
+    FetchedSnapshot {
+        store,
+        log,
+        subject,
+        replica,
+        incoming,
+    }
+    .install_snapshot()
 }
 
 /// Encodes a request for the snapshot of a Raft group. It lists the hashes of the snapshot pieces
@@ -83,7 +97,15 @@ fn decode_snapshot_request(bytes: &[u8]) -> Option<(Subject, HashSet<u128>)> {
     }
     let subject = Subject::from_raft_group_number(input.read_u64()?)?;
     let (hashes, rest) = input.0.as_chunks::<16>();
-    rest.is_empty().then(|| (subject, hashes.iter().map(|hash| u128::from_le_bytes(*hash)).collect()))
+    rest.is_empty().then(|| {
+        (
+            subject,
+            hashes
+                .iter()
+                .map(|hash| u128::from_le_bytes(*hash))
+                .collect(),
+        )
+    })
 }
 
 /// Decodes a peer's snapshot request and returns a blocking function that produces the snapshot's
@@ -102,7 +124,9 @@ pub(crate) fn serve_raft_snapshot_request(
     Ok(Box::new(move |send_piece| {
         let exported = match group.state_machine() {
             Target::Shard(shard) => shard.export_snapshot(&known_pieces, send_piece),
-            Target::Meta(store) => store.meta_table().export_snapshot(&known_pieces, send_piece),
+            Target::Meta(store) => store
+                .meta_table()
+                .export_snapshot(&known_pieces, send_piece),
         };
         exported.map_err(|error| {
             tracing::error!(group = %group.name, %error, "failed to send state to another node");
@@ -120,10 +144,19 @@ pub(crate) async fn fetch_and_install_snapshot(
     vote: RaftVote,
 ) -> Result<SnapshotResponse<Types>, Failure> {
     let _transfer_guard = group.catch_up_lock().lock().await;
-    if !local.context.groups.read().get(&group.id.0).is_some_and(|current| Arc::ptr_eq(current, group)) {
+    if !local
+        .context
+        .groups
+        .read()
+        .get(&group.id.0)
+        .is_some_and(|current| Arc::ptr_eq(current, group))
+    {
         // The Raft group was restarted meanwhile, and its new instance owns the directory into
         // which snapshots are downloaded.
-        return Err(Failure::unavailable(format!("{} is starting", group.name), RETRY_AFTER));
+        return Err(Failure::unavailable(
+            format!("{} is starting", group.name),
+            RETRY_AFTER,
+        ));
     }
 
     let subject = group.state_machine().raft_group_id_for_snapshot_transfer();
@@ -138,13 +171,26 @@ pub(crate) async fn fetch_and_install_snapshot(
     .await?;
 
     let mark = snapshot_applied_state(&incoming)?.unwrap_or_default();
-    let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership };
+    let meta = SnapshotMeta {
+        last_log_id: mark.last,
+        last_membership: mark.membership,
+    };
     let store = Arc::clone(&local.context.store);
     let log = Arc::clone(&local.context.log);
-    let fetched = FetchedSnapshot { store, log, subject, replica, incoming };
-    let snapshot = Snapshot { meta, snapshot: VirtualSnapshot(Some(fetched)) };
+    let fetched = FetchedSnapshot {
+        store,
+        log,
+        subject,
+        replica,
+        incoming,
+    };
+    let snapshot = Snapshot {
+        meta,
+        snapshot: VirtualSnapshot(Some(fetched)),
+    };
     let installed = group.raft().install_full_snapshot(vote, snapshot).await;
-    let response = installed.map_err(|error| Failure::internal(format!("{}: {error}", group.name)))?;
+    let response =
+        installed.map_err(|error| Failure::internal(format!("{}: {error}", group.name)))?;
 
     local.context.metrics.installed_snapshots.inc();
     local.notify_group_state_change();
@@ -168,14 +214,22 @@ pub(crate) async fn fetch_raft_snapshot_from_peer(
 
     // The shard's size is only used for progress reports, so the transfer proceeds even if it is
     // unknown.
-    let total_bytes = match context.send_request(from, &Request::Loads, LOADS_TIMEOUT).await {
-        Ok(Response::Loads(loads)) => {
-            loads.iter().find(|(id, ..)| *id == shard).map_or(0, |(_, bytes, _)| *bytes)
-        }
+    let total_bytes = match context
+        .send_request(from, &Request::Loads, LOADS_TIMEOUT)
+        .await
+    {
+        Ok(Response::Loads(loads)) => loads
+            .iter()
+            .find(|(id, ..)| *id == shard)
+            .map_or(0, |(_, bytes, _)| *bytes),
         _ => 0,
     };
 
-    context.snapshot_transfers.record_transfer_start(shard, total_bytes, context.clock.monotonic_time());
+    context.snapshot_transfers.record_transfer_start(
+        shard,
+        total_bytes,
+        context.clock.monotonic_time(),
+    );
     let fetched = download_raft_snapshot(context, subject, name, dir, from).await;
     context.snapshot_transfers.record_transfer_end(shard);
     fetched
@@ -250,7 +304,11 @@ async fn download_raft_snapshot(
         context.data_dir.upgrade_format()?;
     }
 
-    let seconds = context.clock.monotonic_time().saturating_sub(started).as_secs_f64();
+    let seconds = context
+        .clock
+        .monotonic_time()
+        .saturating_sub(started)
+        .as_secs_f64();
     tracing::info!(group = %name, pieces = piece_count, bytes, seconds, "state fetched");
     Ok(incoming)
 }
@@ -263,9 +321,16 @@ mod tests {
 
     #[test]
     fn snapshot_requests_round_trip() {
-        for subject in [Subject::Meta, Subject::Shard(ShardId(0)), Subject::Shard(ShardId(7))] {
+        for subject in [
+            Subject::Meta,
+            Subject::Shard(ShardId(0)),
+            Subject::Shard(ShardId(7)),
+        ] {
             let bytes = encode_snapshot_request(subject, &[1, u128::MAX]);
-            assert_eq!(decode_snapshot_request(&bytes), Some((subject, HashSet::from([1, u128::MAX]))));
+            assert_eq!(
+                decode_snapshot_request(&bytes),
+                Some((subject, HashSet::from([1, u128::MAX])))
+            );
             assert_eq!(decode_snapshot_request(&bytes[..bytes.len() - 1]), None);
         }
         assert_eq!(decode_snapshot_request(&[]), None);

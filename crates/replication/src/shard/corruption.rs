@@ -39,18 +39,37 @@ impl CorruptReplicas {
 
     /// Records that a replica has a corrupt day file. With `reason` set to `None`, records that it
     /// has no corrupt day file any more.
-    pub(crate) fn set_day_file_corruption(&self, replica: u64, shard: ShardId, reason: Option<&str>) {
+    pub(crate) fn set_day_file_corruption(
+        &self,
+        replica: u64,
+        shard: ShardId,
+        reason: Option<&str>,
+    ) {
         match reason {
             Some(reason) => self.insert_corrupt_replica(replica, shard, reason, true),
-            None => self.replicas.lock().retain(|id, corrupt| *id != replica || !corrupt.only_day_files),
+            None => self
+                .replicas
+                .lock()
+                .retain(|id, corrupt| *id != replica || !corrupt.only_day_files),
         }
     }
 
-    fn insert_corrupt_replica(&self, replica: u64, shard: ShardId, reason: &str, only_day_files: bool) {
+    fn insert_corrupt_replica(
+        &self,
+        replica: u64,
+        shard: ShardId,
+        reason: &str,
+        only_day_files: bool,
+    ) {
         let mut replicas = self.replicas.lock();
         let corrupt = replicas.entry(replica).or_insert_with(|| {
             tracing::error!(shard = shard.0, replica, %reason, "a local shard replica is corrupt");
-            CorruptReplica { shard, reason: reason.to_owned(), repair_blocker: String::new(), only_day_files }
+            CorruptReplica {
+                shard,
+                reason: reason.to_owned(),
+                repair_blocker: String::new(),
+                only_day_files,
+            }
         });
         corrupt.only_day_files &= only_day_files;
     }
@@ -61,10 +80,17 @@ impl CorruptReplicas {
         let mut replicas = self.replicas.lock();
         let mut file = self.shared_file.lock();
         let current_blocker = match replica {
-            Some(replica) => replicas.get_mut(&replica).map(|corrupt| &mut corrupt.repair_blocker),
-            None => Some(&mut file.get_or_insert_with(|| (reason.to_owned(), String::new())).1),
+            Some(replica) => replicas
+                .get_mut(&replica)
+                .map(|corrupt| &mut corrupt.repair_blocker),
+            None => Some(
+                &mut file
+                    .get_or_insert_with(|| (reason.to_owned(), String::new()))
+                    .1,
+            ),
         };
-        if let Some(current_blocker) = current_blocker.filter(|current_blocker| **current_blocker != blocker)
+        if let Some(current_blocker) =
+            current_blocker.filter(|current_blocker| **current_blocker != blocker)
         {
             tracing::warn!(%reason, error = %blocker, "corrupt data cannot be repaired yet");
             *current_blocker = blocker;
@@ -77,7 +103,11 @@ impl CorruptReplicas {
     }
 
     pub(crate) fn list_corrupt_replicas(&self) -> Vec<(u64, CorruptReplica)> {
-        self.replicas.lock().iter().map(|(replica, corrupt)| (*replica, corrupt.clone())).collect()
+        self.replicas
+            .lock()
+            .iter()
+            .map(|(replica, corrupt)| (*replica, corrupt.clone()))
+            .collect()
     }
 
     /// Records that the local replica of a shard differed from the others. Returns whether this is
@@ -89,8 +119,11 @@ impl CorruptReplicas {
     /// Returns a status message for the operator about each corruption.
     pub(crate) fn corruption_status_messages(&self) -> Vec<String> {
         let describe = |subject: String, reason: &str, blocker: &str| {
-            let blocker =
-                if blocker.is_empty() { "it is about to be rebuilt from other nodes" } else { blocker };
+            let blocker = if blocker.is_empty() {
+                "it is about to be rebuilt from other nodes"
+            } else {
+                blocker
+            };
             format!("{subject} is corrupt ({reason}): {blocker}")
         };
 
@@ -121,21 +154,30 @@ mod tests {
         corrupt.record_corruption(7, ShardId(3), "another page");
         assert_eq!(
             corrupt.corruption_status_messages(),
-            ["the local replica of shard 3 is corrupt (a page): it is about to be rebuilt from other nodes"]
+            [
+                "the local replica of shard 3 is corrupt (a page): it is about to be rebuilt from other nodes"
+            ]
         );
 
         corrupt.set_repair_blocker(Some(7), "a page", "it is the only one".into());
         corrupt.set_repair_blocker(None, "a file", "others are away".into());
-        assert!(corrupt.corruption_status_messages()[0].ends_with("is corrupt (a file): others are away"));
+        assert!(
+            corrupt.corruption_status_messages()[0]
+                .ends_with("is corrupt (a file): others are away")
+        );
         assert!(corrupt.corruption_status_messages()[1].ends_with("(a page): it is the only one"));
 
         corrupt.retain(|replica| replica != 7);
         assert_eq!(
-            (corrupt.list_corrupt_replicas().len(), corrupt.corruption_status_messages().len()),
+            (
+                corrupt.list_corrupt_replicas().len(),
+                corrupt.corruption_status_messages().len()
+            ),
             (0, 1)
         );
         assert!(
-            corrupt.record_replica_divergence(ShardId(3)) && !corrupt.record_replica_divergence(ShardId(3))
+            corrupt.record_replica_divergence(ShardId(3))
+                && !corrupt.record_replica_divergence(ShardId(3))
         );
     }
 }

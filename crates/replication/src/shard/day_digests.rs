@@ -1,10 +1,11 @@
-//! Compares the stored contents of completed days between replicas. State hashes cover the applied entries,
-//! not the data that a disk has kept.
+//! Compares the stored contents of completed days between replicas. State hashes cover the applied
+//! entries, not the data that a disk has kept.
 //!
-//! Each node reads its days on schedule (`maintenance::scrub`) and remembers a digest of each, with the range of log entries
-//! for which it is valid. The shard's leader compares digests that are valid at a common entry. If a quorum of at least
-//! three voters agrees, a replica that differs rereads the day and, if it still differs, is withdrawn and rebuilt. Otherwise
-//! the correct content is unknown, which is only reported.
+//! Each node reads its days on schedule (`maintenance::scrub`) and remembers a digest of each, with
+//! the range of log entries for which it is valid. The shard's leader compares digests that are
+//! valid at a common entry. If a quorum of at least three voters agrees, a replica that differs
+//! rereads the day and, if it still differs, is withdrawn and rebuilt. Otherwise the correct
+//! content is unknown, which is only reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -67,14 +68,20 @@ impl Digests {
     fn days_with_unconfirmed_digest(&self, shard: ShardId) -> Vec<i64> {
         let agreed = self.agreed.lock();
         let by_day = self.by_day.lock();
-        let days = by_day.range((shard, i64::MIN)..=(shard, i64::MAX)).map(|((_, day), _)| *day);
-        days.filter(|day| !agreed.contains(&(shard, *day))).collect()
+        let days = by_day
+            .range((shard, i64::MIN)..=(shard, i64::MAX))
+            .map(|((_, day), _)| *day);
+        days.filter(|day| !agreed.contains(&(shard, *day)))
+            .collect()
     }
 }
 
 /// Formats a day number as `YYYY-MM-DD`.
 pub(crate) fn format_day(day: i64) -> String {
-    format_rfc3339(day.saturating_mul(DAY_MS)).chars().take(10).collect()
+    format_rfc3339(day.saturating_mul(DAY_MS))
+        .chars()
+        .take(10)
+        .collect()
 }
 
 /// Computes the digest of a day in a local replica. `throttle` waits for the time that reading the
@@ -87,12 +94,15 @@ pub(crate) async fn compute_day_digest<F: Future<Output = ()>>(
 ) -> Result<Option<Digest>, Failure> {
     let pool = &context.raft.pool;
     let task_shard = Arc::clone(shard);
-    let mut digest_state = pool.run_blocking(move || task_shard.begin_hashing_samples_of_day(day)).await??;
+    let mut digest_state = pool
+        .run_blocking(move || task_shard.begin_hashing_samples_of_day(day))
+        .await??;
 
     loop {
         let task_shard = Arc::clone(shard);
         let read = move || {
-            let read = task_shard.hash_next_metrics_into_day_digest(&mut digest_state, SAMPLES_PER_STEP);
+            let read =
+                task_shard.hash_next_metrics_into_day_digest(&mut digest_state, SAMPLES_PER_STEP);
             (digest_state, read)
         };
         let (updated_state, read) = pool.run_blocking(read).await?;
@@ -107,10 +117,15 @@ pub(crate) async fn compute_day_digest<F: Future<Output = ()>>(
 
 /// Responds with the digests of the requested local replicas and days, omitting those without a
 /// valid digest.
-pub(crate) fn build_day_digests_response(local: &LocalShards, requested: &[(u64, i64)]) -> Response {
+pub(crate) fn build_day_digests_response(
+    local: &LocalShards,
+    requested: &[(u64, i64)],
+) -> Response {
     let ready = local.ready_shards();
     let found = requested.iter().filter_map(|(replica, day)| {
-        let (_, handle) = ready.iter().find(|(_, handle)| handle.group.id.0 == *replica)?;
+        let (_, handle) = ready
+            .iter()
+            .find(|(_, handle)| handle.group.id.0 == *replica)?;
         Some((*replica, *day, local.digests.get(&handle.shard, *day)?))
     });
     Response::Digests(found.collect())
@@ -118,10 +133,17 @@ pub(crate) fn build_day_digests_response(local: &LocalShards, requested: &[(u64,
 
 /// Returns each replica's hash of a day's samples if the hashes are comparable, meaning that the
 /// log index ranges for which they are valid overlap. Otherwise returns `None`.
-fn replica_hashes_at_common_log_index(digests: &BTreeMap<u64, Digest>) -> Option<BTreeMap<u64, u64>> {
+fn replica_hashes_at_common_log_index(
+    digests: &BTreeMap<u64, Digest>,
+) -> Option<BTreeMap<u64, u64>> {
     let from = digests.values().map(|digest| digest.from).max()?;
     let until = digests.values().map(|digest| digest.until).min()?;
-    (from <= until).then(|| digests.iter().map(|(replica, digest)| (*replica, digest.hash)).collect())
+    (from <= until).then(|| {
+        digests
+            .iter()
+            .map(|(replica, digest)| (*replica, digest.hash))
+            .collect()
+    })
 }
 
 /// Compares the day digests between the replicas of each shard that this node leads.
@@ -136,20 +158,31 @@ pub(crate) async fn compare_day_digests_across_replicas(local: &Arc<LocalShards>
 
         let members = state_comparison::other_raft_group_members(&handle.group);
         for day in local.digests.days_with_unconfirmed_digest(shard) {
-            let Some(local_digest) =
-                local.digests.get(&handle.shard, day).filter(|_| comparisons.len() < MAX_DAYS_PER_COMPARISON)
+            let Some(local_digest) = local
+                .digests
+                .get(&handle.shard, day)
+                .filter(|_| comparisons.len() < MAX_DAYS_PER_COMPARISON)
             else {
                 continue;
             };
             for (replica, node) in &members {
                 requests.entry(*node).or_default().push((*replica, day));
             }
-            comparisons.push((shard, day, local_digest, Arc::clone(&handle.group), members.clone()));
+            comparisons.push((
+                shard,
+                day,
+                local_digest,
+                Arc::clone(&handle.group),
+                members.clone(),
+            ));
         }
     }
 
     let responses = requests.into_iter().map(|(node, days)| async move {
-        match context.send_request(node, &Request::Digests(days), REQUEST_TIMEOUT).await {
+        match context
+            .send_request(node, &Request::Digests(days), REQUEST_TIMEOUT)
+            .await
+        {
             Ok(Response::Digests(digests)) => digests,
             // A node that does not respond, or whose version lacks this request, is queried again
             // in the next comparison.
@@ -164,9 +197,14 @@ pub(crate) async fn compare_day_digests_across_replicas(local: &Arc<LocalShards>
         .collect();
 
     for (shard, day, local_digest, group, members) in comparisons {
-        let remote_digests = members.keys().filter_map(|id| Some((*id, *reported_digests.get(&(*id, day))?)));
-        let digests: BTreeMap<u64, Digest> = remote_digests.chain([(group.id.0, local_digest)]).collect();
-        let Some(hashes) = replica_hashes_at_common_log_index(&digests) else { continue };
+        let remote_digests = members
+            .keys()
+            .filter_map(|id| Some((*id, *reported_digests.get(&(*id, day))?)));
+        let digests: BTreeMap<u64, Digest> =
+            remote_digests.chain([(group.id.0, local_digest)]).collect();
+        let Some(hashes) = replica_hashes_at_common_log_index(&digests) else {
+            continue;
+        };
 
         match state_comparison::find_quorum_state_hash(
             &state_comparison::voters_unless_joint_consensus(&group),
@@ -193,7 +231,8 @@ pub(crate) async fn compare_day_digests_across_replicas(local: &Arc<LocalShards>
                         node = context.node_name(node),
                         "a replica's samples differ from the quorum's"
                     );
-                    notify_digest_mismatch(local, node, *replica, day, hash, digests[replica].from).await;
+                    notify_digest_mismatch(local, node, *replica, day, hash, digests[replica].from)
+                        .await;
                 }
             }
         }
@@ -212,9 +251,18 @@ async fn notify_digest_mismatch(
         return recheck_day_after_digest_mismatch(local, replica, day, hash, from);
     }
 
-    let request = Request::DayMismatch { replica, day, hash, from: from.0 };
+    let request = Request::DayMismatch {
+        replica,
+        day,
+        hash,
+        from: from.0,
+    };
     // A node that misses this notification gets another one after the next comparison.
-    if let Err(failure) = local.context.send_request(node, &request, REQUEST_TIMEOUT).await {
+    if let Err(failure) = local
+        .context
+        .send_request(node, &request, REQUEST_TIMEOUT)
+        .await
+    {
         tracing::info!(error = %failure, "failed to notify a node that its replica differs");
     }
 }
@@ -229,7 +277,10 @@ pub(crate) fn recheck_day_after_digest_mismatch(
     hash: u64,
     from: LogIndex,
 ) {
-    let ready = local.ready_shards().into_iter().find(|(_, handle)| handle.group.id.0 == replica);
+    let ready = local
+        .ready_shards()
+        .into_iter()
+        .find(|(_, handle)| handle.group.id.0 == replica);
     let Some((shard, handle)) = ready else { return };
 
     let local = Arc::clone(local);
@@ -261,12 +312,23 @@ mod tests {
 
     #[test]
     fn only_replica_digests_valid_at_a_common_log_index_are_compared() {
-        let digest = |hash, from, until| Digest { hash, from: LogIndex(from), until: LogIndex(until) };
+        let digest = |hash, from, until| Digest {
+            hash,
+            from: LogIndex(from),
+            until: LogIndex(until),
+        };
         let hashes_of = |digests: &[Digest]| {
             replica_hashes_at_common_log_index(&(1..).zip(digests.iter().copied()).collect())
         };
-        assert_eq!(hashes_of(&[digest(7, 1, 9), digest(8, 9, 20)]), Some(BTreeMap::from([(1, 7), (2, 8)])));
-        assert_eq!(hashes_of(&[digest(7, 1, 9), digest(8, 10, 20)]), None, "the day changed in between");
+        assert_eq!(
+            hashes_of(&[digest(7, 1, 9), digest(8, 9, 20)]),
+            Some(BTreeMap::from([(1, 7), (2, 8)]))
+        );
+        assert_eq!(
+            hashes_of(&[digest(7, 1, 9), digest(8, 10, 20)]),
+            None,
+            "the day changed in between"
+        );
         assert_eq!(hashes_of(&[]), None);
         assert_eq!(format_day(20_000), "2024-10-04");
     }

@@ -1,4 +1,5 @@
-//! Fetches a single day file from any replica that has it intact, to replace a corrupt one. Needs no leader and no quorum.
+//! Fetches a single day file from any replica that has it intact, to replace a corrupt one. Needs
+//! no leader and no quorum.
 
 use std::sync::Arc;
 
@@ -43,12 +44,16 @@ impl FileRequest {
 
     /// Returns a function that streams the day file, in pieces, to the peer that sent this request.
     pub(crate) fn serve_day_file(self, context: &Context) -> Result<rpc::SnapshotParts, Failure> {
-        let Target::Shard(shard) =
-            context.raft_group_for_shard_or_meta(Subject::Shard(self.shard))?.state_machine().clone()
+        let Target::Shard(shard) = context
+            .raft_group_for_shard_or_meta(Subject::Shard(self.shard))?
+            .state_machine()
+            .clone()
         else {
             return Err(Failure::internal("the meta group has no day files"));
         };
-        Ok(Box::new(move |send_piece| Ok(shard.export_day_file(self.day, self.hash, send_piece)?)))
+        Ok(Box::new(move |send_piece| {
+            Ok(shard.export_day_file(self.day, self.hash, send_piece)?)
+        }))
     }
 }
 
@@ -66,7 +71,9 @@ pub(crate) async fn repair_day_file_from_peers(
                 let shard = Arc::clone(shard);
                 let file = file.clone();
                 let install = move || {
-                    shard.repair_day_file(&file, &incoming).and_then(|()| incoming.remove_staging_dir())
+                    shard
+                        .repair_day_file(&file, &incoming)
+                        .and_then(|()| incoming.remove_staging_dir())
                 };
                 return Ok(context.raft.pool.run_blocking(install).await??);
             }
@@ -85,21 +92,36 @@ async fn fetch_day_file(
     context.disk_guard.check_disk_space_for(file.id.size)?;
     let pool = &context.raft.pool;
     let dir = context.data_dir.shard_repair_dir(shard);
-    let mut incoming = pool.run_blocking(move || IncomingState::open(&dir, Subject::Shard(shard))).await??;
+    let mut incoming = pool
+        .run_blocking(move || IncomingState::open(&dir, Subject::Shard(shard)))
+        .await??;
 
     // Always fetch the day file from the peer, because a copy that is already in the repair
     // directory may be a link to the corrupt local file.
-    let request = FileRequest { shard, day: file.day, hash: file.id.hash };
-    let mut pieces = context.peers.fetch_snapshot(source, request.encode(), PIECE_TIMEOUT).await?;
+    let request = FileRequest {
+        shard,
+        day: file.day,
+        hash: file.id.hash,
+    };
+    let mut pieces = context
+        .peers
+        .fetch_snapshot(source, request.encode(), PIECE_TIMEOUT)
+        .await?;
     let incomplete = || Failure::unavailable("the transfer of a day file ended early", RETRY_AFTER);
-    while let Some(piece) =
-        tokio::time::timeout(PIECE_TIMEOUT, pieces.next()).await.map_err(|_| incomplete())?
+    while let Some(piece) = tokio::time::timeout(PIECE_TIMEOUT, pieces.next())
+        .await
+        .map_err(|_| incomplete())?
     {
         let piece = piece?;
         context.metrics.fetched_bytes.inc_by(piece.len() as u64);
-        incoming =
-            pool.run_blocking(move || incoming.receive_snapshot_piece(&piece).map(|_| incoming)).await??;
+        incoming = pool
+            .run_blocking(move || incoming.receive_snapshot_piece(&piece).map(|_| incoming))
+            .await??;
     }
 
-    if incoming.has_complete_day_file(file.id) { Ok(incoming) } else { Err(incomplete()) }
+    if incoming.has_complete_day_file(file.id) {
+        Ok(incoming)
+    } else {
+        Err(incomplete())
+    }
 }

@@ -36,7 +36,8 @@ impl RejectedSeriesLog {
         rejected: &[usize],
         now_ms: i64,
     ) -> Vec<usize> {
-        if self.generations[0].len() >= GENERATION_SIZE || now_ms - self.started_ms > GENERATION_MS {
+        if self.generations[0].len() >= GENERATION_SIZE || now_ms - self.started_ms > GENERATION_MS
+        {
             self.generations[1] = std::mem::take(&mut self.generations[0]);
             self.started_ms = now_ms;
         }
@@ -53,7 +54,9 @@ impl RejectedSeriesLog {
         };
         let admitted = (0..batch.series.len()).filter(was_rejected).collect();
         self.generations[0].extend(
-            rejected.iter().filter_map(|position| hash_tenant_and_labels_of_new_series(batch, *position)),
+            rejected
+                .iter()
+                .filter_map(|position| hash_tenant_and_labels_of_new_series(batch, *position)),
         );
         admitted
     }
@@ -65,7 +68,9 @@ pub(super) fn mark_previously_rejected_series(batch: &mut ShardBatch, positions:
     batch.starts.resize(batch.samples.len(), 0);
     batch.histogram_starts.resize(batch.histograms.len(), 0);
     for position in positions {
-        let from = position.checked_sub(1).map_or((0, 0), |previous| batch.ends[previous]);
+        let from = position
+            .checked_sub(1)
+            .map_or((0, 0), |previous| batch.ends[previous]);
         let until = batch.ends[*position];
         let floats = &mut batch.starts[from.0 as usize..until.0 as usize];
         let histograms = &mut batch.histogram_starts[from.1 as usize..until.1 as usize];

@@ -1,5 +1,5 @@
-//! Shard operations other than writes that run on the leader: leadership transfer, deletion, replacement and fencing. Any node may
-//! request them.
+//! Shard operations other than writes that run on the leader: leadership transfer, deletion,
+//! replacement and fencing. Any node may request them.
 
 use std::time::Duration;
 
@@ -28,10 +28,18 @@ pub(crate) async fn transfer_shard_leadership(
     shard: ShardId,
     to: NodeId,
 ) -> Result<Response, LeaderError> {
-    let running = local.context.running_shards().into_iter().find(|(id, _)| *id == shard);
-    let Some((_, group)) = running else { return Err(LeaderError::NotLeader(None)) };
+    let running = local
+        .context
+        .running_shards()
+        .into_iter()
+        .find(|(id, _)| *id == shard);
+    let Some((_, group)) = running else {
+        return Err(LeaderError::NotLeader(None));
+    };
     if group.leader_term().is_none() {
-        return Err(LeaderError::NotLeader(group.known_leader().map(|(_, node)| node)));
+        return Err(LeaderError::NotLeader(
+            group.known_leader().map(|(_, node)| node),
+        ));
     }
     if to == local.context.node {
         return Ok(Response::Done);
@@ -39,20 +47,29 @@ pub(crate) async fn transfer_shard_leadership(
 
     let membership = group.membership();
     let name = local.context.node_name(to);
-    let target =
-        membership.voter_ids().find(|id| membership.get_node(id).is_some_and(|peer| peer.node == to.0));
+    let target = membership.voter_ids().find(|id| {
+        membership
+            .get_node(id)
+            .is_some_and(|peer| peer.node == to.0)
+    });
     let Some(target) = target else {
         let reason = format!("shard {shard} has no voting replica on node {name}");
         return Err(LeaderError::Failed(Failure::invalid(reason)));
     };
 
     if !group.is_follower_caught_up(target) || !group.is_follower_responsive(target) {
-        let reason = format!("the replica of shard {shard} on node {name} is behind or unreachable");
-        return Err(LeaderError::Failed(Failure::unavailable(reason, RETRY_AFTER)));
+        let reason =
+            format!("the replica of shard {shard} on node {name} is behind or unreachable");
+        return Err(LeaderError::Failed(Failure::unavailable(
+            reason,
+            RETRY_AFTER,
+        )));
     }
     if let Some(status) = local.request_node_status(to).await {
         if status.is_disk_full() {
-            return Ok(Response::Rejected(format!("the disk of node {name} is full")));
+            return Ok(Response::Rejected(format!(
+                "the disk of node {name} is full"
+            )));
         }
         if status.replicas.get(&target).is_some_and(|view| view.failed) {
             let reason = format!("the replica of shard {shard} on node {name} is not healthy");
@@ -80,10 +97,28 @@ pub(crate) async fn fence_former_scrapers_on_all_shards(
     if !local.context.cluster_state()?.supports_replica_moves() {
         return Ok(());
     }
-    let requests = local.context.shard_map.load().all_shards().into_iter().map(|shard| async move {
-        route_request_to_shard_leader(local, shard, &Request::Fence { shard, fence: fence.clone() }).await
-    });
-    join_all(requests.collect::<Vec<_>>()).await.into_iter().collect()
+    let requests =
+        local
+            .context
+            .shard_map
+            .load()
+            .all_shards()
+            .into_iter()
+            .map(|shard| async move {
+                route_request_to_shard_leader(
+                    local,
+                    shard,
+                    &Request::Fence {
+                        shard,
+                        fence: fence.clone(),
+                    },
+                )
+                .await
+            });
+    join_all(requests.collect::<Vec<_>>())
+        .await
+        .into_iter()
+        .collect()
 }
 
 /// If this node leads the shard, calls `plan` with the current time to build a Raft log entry, and
@@ -93,9 +128,17 @@ async fn propose_log_entry_as_shard_leader(
     shard: ShardId,
     plan: impl FnOnce(&Shard, i64) -> Result<Vec<u8>, StorageError>,
 ) -> Result<Response, LeaderError> {
-    let ready = local.ready_shards().into_iter().find(|(id, _)| *id == shard);
-    let Some((_, handle)) = ready else { return Err(LeaderError::NotLeader(None)) };
-    let term = handle.group.wait_for_leadership(local.context.config.leader_wait).await?;
+    let ready = local
+        .ready_shards()
+        .into_iter()
+        .find(|(id, _)| *id == shard);
+    let Some((_, handle)) = ready else {
+        return Err(LeaderError::NotLeader(None));
+    };
+    let term = handle
+        .group
+        .wait_for_leadership(local.context.config.leader_wait)
+        .await?;
 
     let entry = plan(&handle.shard, local.context.clock.now_ms())
         .map_err(|error| LeaderError::Failed(error.into()))?;
@@ -111,14 +154,33 @@ pub(crate) async fn execute_shard_request_as_leader(
     request: &Request,
 ) -> Result<Response, Failure> {
     let result = match request {
-        Request::TransferLeader { shard, to } => transfer_shard_leadership(local, *shard, *to).await,
-        Request::Delete { shard, deletion: Deletion { tenant, selectors, range } } => {
+        Request::TransferLeader { shard, to } => {
+            transfer_shard_leadership(local, *shard, *to).await
+        }
+        Request::Delete {
+            shard,
+            deletion:
+                Deletion {
+                    tenant,
+                    selectors,
+                    range,
+                },
+        } => {
             propose_log_entry_as_shard_leader(local, *shard, |shard, now| {
                 shard.build_delete_samples_entry(tenant, selectors, *range, now)
             })
             .await
         }
-        Request::BeginReplacement { shard, replacement: Replacement { id, tenant, series, range } } => {
+        Request::BeginReplacement {
+            shard,
+            replacement:
+                Replacement {
+                    id,
+                    tenant,
+                    series,
+                    range,
+                },
+        } => {
             propose_log_entry_as_shard_leader(local, *shard, |shard, now| {
                 shard.build_sample_replacement_begin_entry(*id, tenant, series, *range, now)
             })
@@ -136,7 +198,11 @@ pub(crate) async fn execute_shard_request_as_leader(
             })
             .await
         }
-        _ => return Err(Failure::internal("unexpected request type for a shard leader")),
+        _ => {
+            return Err(Failure::internal(
+                "unexpected request type for a shard leader",
+            ));
+        }
     };
 
     match result {
@@ -163,17 +229,24 @@ pub(crate) async fn route_request_to_shard_leader(
         let response = if node == context.node {
             execute_shard_request_as_leader(local, request).await
         } else {
-            context.send_request(node, request, remaining.min(LEADER_REQUEST_TIMEOUT)).await
+            context
+                .send_request(node, request, remaining.min(LEADER_REQUEST_TIMEOUT))
+                .await
         };
 
         match response {
             Ok(Response::Done) => AttemptOutcome::Done(Ok(())),
-            Ok(Response::NotLeader(leader)) => AttemptOutcome::Retry(leader, no_shard_leader_error(shard)),
+            Ok(Response::NotLeader(leader)) => {
+                AttemptOutcome::Retry(leader, no_shard_leader_error(shard))
+            }
             Ok(Response::Rejected(reason)) => {
                 AttemptOutcome::Done(Err(Failure::unavailable(reason, RETRY_AFTER)))
             }
             Ok(_) => {
-                let reason = format!("node {} returned an unexpected response", context.node_name(node));
+                let reason = format!(
+                    "node {} returned an unexpected response",
+                    context.node_name(node)
+                );
                 AttemptOutcome::Done(Err(Failure::internal(reason)))
             }
             Err(failure) if failure.code == Code::Invalid => AttemptOutcome::Done(Err(failure)),

@@ -81,12 +81,19 @@ impl std::fmt::Display for Progress {
             return f.write_str(&self.waiting_reason);
         }
 
-        let Self { groups, ready, entries_left, .. } = self;
+        let Self {
+            groups,
+            ready,
+            entries_left,
+            ..
+        } = self;
         write!(
             f,
             "starting: {ready} of {groups} replicas are ready, {entries_left} log entries are left to replay"
         )?;
-        self.failed.iter().try_for_each(|(group, reason)| write!(f, "; {group} cannot start: {reason}"))
+        self.failed
+            .iter()
+            .try_for_each(|(group, reason)| write!(f, "; {group} cannot start: {reason}"))
     }
 }
 
@@ -137,7 +144,9 @@ impl LocalShards {
             context: Arc::clone(context),
             shards: RwLock::default(),
             changed: watch::channel(0).0,
-            replay_permits: Semaphore::new(MIN_CONCURRENT_REPLAYS.max(2 * context.config.apply_threads)),
+            replay_permits: Semaphore::new(
+                MIN_CONCURRENT_REPLAYS.max(2 * context.config.apply_threads),
+            ),
             pending_bytes: PendingBytes::new(context.config.max_waiting_bytes, Arc::clone(metrics)),
             router: Router::default(),
             lagging: LaggingReplicas::default(),
@@ -164,7 +173,10 @@ impl LocalShards {
     /// change.
     pub(crate) fn notify_group_state_change(&self) {
         let progress = self.startup_progress();
-        self.context.metrics.ready_groups.set(i64::try_from(progress.ready).unwrap_or(i64::MAX));
+        self.context
+            .metrics
+            .ready_groups
+            .set(i64::try_from(progress.ready).unwrap_or(i64::MAX));
         self.changed.send_modify(|n| *n += 1);
     }
 
@@ -177,7 +189,9 @@ impl LocalShards {
         };
 
         if let Some(reason) = self.context.fatal_storage_error() {
-            progress.failed.push(("storage of this node".to_owned(), reason));
+            progress
+                .failed
+                .push(("storage of this node".to_owned(), reason));
             return progress;
         }
 
@@ -201,7 +215,9 @@ impl LocalShards {
                         progress.entries_left += handle.group.unapplied_entry_count();
                     }
                 },
-                ShardState::Failed(reason) => progress.failed.push((format!("shard {id}"), reason.clone())),
+                ShardState::Failed(reason) => progress
+                    .failed
+                    .push((format!("shard {id}"), reason.clone())),
             }
         }
         progress
@@ -209,12 +225,16 @@ impl LocalShards {
 
     /// Returns the handle of the shard's local replica, waiting up to `leader_wait` while it
     /// starts.
-    pub(crate) async fn wait_for_replica(&self, shard: ShardId) -> Result<Arc<ShardHandle>, Failure> {
+    pub(crate) async fn wait_for_replica(
+        &self,
+        shard: ShardId,
+    ) -> Result<Arc<ShardHandle>, Failure> {
         let try_get = || match self.shards.read().get(&shard) {
             None if self.context.cluster.load().is_none() => None,
-            None => {
-                Some(Err(Failure::new(model::Code::WrongOwner, format!("shard {shard} is not on this node"))))
-            }
+            None => Some(Err(Failure::new(
+                model::Code::WrongOwner,
+                format!("shard {shard} is not on this node"),
+            ))),
             Some(ShardState::Ready(handle)) => Some(Ok(Arc::clone(handle))),
             Some(ShardState::Failed(reason)) => Some(Err(Failure::new(
                 model::Code::Unavailable,
@@ -240,12 +260,18 @@ impl LocalShards {
 
         let timed_out = || {
             let reason = match &*self.context.waiting_reason.lock() {
-                waiting_reason if waiting_reason.is_empty() => format!("shard {shard} is still catching up"),
-                waiting_reason => format!("this node does not belong to a cluster yet: {waiting_reason}"),
+                waiting_reason if waiting_reason.is_empty() => {
+                    format!("shard {shard} is still catching up")
+                }
+                waiting_reason => {
+                    format!("this node does not belong to a cluster yet: {waiting_reason}")
+                }
             };
             Err(Failure::unavailable(reason, RETRY_AFTER))
         };
-        tokio::time::timeout(self.context.config.leader_wait, wait).await.unwrap_or_else(|_| timed_out())
+        tokio::time::timeout(self.context.config.leader_wait, wait)
+            .await
+            .unwrap_or_else(|_| timed_out())
     }
 
     /// Returns the handles of all local replicas that are ready.
@@ -270,8 +296,11 @@ impl LocalShards {
 
     /// Flushes all ready shards with a single flush of the database.
     pub(crate) fn flush_all_shards(&self) -> Result<(), Failure> {
-        let shards: Vec<Arc<Shard>> =
-            self.ready_shards().into_iter().map(|(_, h)| Arc::clone(&h.shard)).collect();
+        let shards: Vec<Arc<Shard>> = self
+            .ready_shards()
+            .into_iter()
+            .map(|(_, h)| Arc::clone(&h.shard))
+            .collect();
         self.context
             .store
             .flush(&shards)

@@ -1,4 +1,5 @@
-//! Collects the input of placement decisions: the replicas in the meta state, and the health and sizes that nodes report.
+//! Collects the input of placement decisions: the replicas in the meta state, and the health and
+//! sizes that nodes report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,7 +35,11 @@ struct NodeReport {
 
 impl NodeReport {
     fn reported_replica_status(&self, replica: ReplicaId) -> ReplicaView {
-        self.status.replicas.get(&replica.0).copied().unwrap_or_default()
+        self.status
+            .replicas
+            .get(&replica.0)
+            .copied()
+            .unwrap_or_default()
     }
 }
 
@@ -46,7 +51,16 @@ pub(crate) fn replica_layout_from_cluster_state(cluster: &Cluster) -> Layout {
             () if cluster.drained.contains(&node) => NodeCapacity::Drained,
             () => NodeCapacity::Open,
         };
-        (node, (Site { node, zone: member.zone.clone() }, capacity))
+        (
+            node,
+            (
+                Site {
+                    node,
+                    zone: member.zone.clone(),
+                },
+                capacity,
+            ),
+        )
     });
     let mut layout = Layout {
         nodes: nodes.collect(),
@@ -56,18 +70,31 @@ pub(crate) fn replica_layout_from_cluster_state(cluster: &Cluster) -> Layout {
     };
 
     for (shard, replicas) in &cluster.replicas {
-        let leaving: BTreeSet<NodeId> =
-            replicas.values().filter(|placed| placed.leaving).map(|placed| placed.node).collect();
+        let leaving: BTreeSet<NodeId> = replicas
+            .values()
+            .filter(|placed| placed.leaving)
+            .map(|placed| placed.node)
+            .collect();
         // While a shard has a leaving replica, count its most recently placed replica as a transfer
         // in progress.
-        if let (false, Some((_, placed))) = (leaving.is_empty(), cluster.non_leaving_replicas(*shard).last())
-        {
+        if let (false, Some((_, placed))) = (
+            leaving.is_empty(),
+            cluster.non_leaving_replicas(*shard).last(),
+        ) {
             *layout.incoming_transfers.entry(placed.node).or_default() += 1;
         }
-        let staying_nodes = cluster.non_leaving_replicas(*shard).map(|(_, placed)| placed.node).collect();
-        layout
-            .shards
-            .insert(*shard, ShardReplicas { nodes: staying_nodes, leaving, ..ShardReplicas::default() });
+        let staying_nodes = cluster
+            .non_leaving_replicas(*shard)
+            .map(|(_, placed)| placed.node)
+            .collect();
+        layout.shards.insert(
+            *shard,
+            ShardReplicas {
+                nodes: staying_nodes,
+                leaving,
+                ..ShardReplicas::default()
+            },
+        );
     }
 
     layout.set_shard_weights(&BTreeMap::new());
@@ -76,19 +103,30 @@ pub(crate) fn replica_layout_from_cluster_state(cluster: &Cluster) -> Layout {
 
 /// Builds the layout of replicas on nodes, with the health and shard sizes that the reachable nodes
 /// currently report.
-pub(crate) async fn collect_replica_layout(local: &LocalShards, cluster: &Cluster) -> (Layout, Loads) {
+pub(crate) async fn collect_replica_layout(
+    local: &LocalShards,
+    cluster: &Cluster,
+) -> (Layout, Loads) {
     // Query only reachable nodes: timeouts would slow down reconciliation for as long as a shard
     // waits for a new replica.
     let mut reachable = local.context.reachable_members();
     reachable.insert(local.context.node);
-    let nodes = cluster.storage_members().map(|(node, _)| node).filter(|node| reachable.contains(node));
-    let requests: Vec<_> = nodes.map(|node| request_node_status_and_replica_sizes(local, node)).collect();
-    let reports: BTreeMap<NodeId, NodeReport> = join_all(requests).await.into_iter().flatten().collect();
+    let nodes = cluster
+        .storage_members()
+        .map(|(node, _)| node)
+        .filter(|node| reachable.contains(node));
+    let requests: Vec<_> = nodes
+        .map(|node| request_node_status_and_replica_sizes(local, node))
+        .collect();
+    let reports: BTreeMap<NodeId, NodeReport> =
+        join_all(requests).await.into_iter().flatten().collect();
 
     let mut layout = replica_layout_from_cluster_state(cluster);
     for (node, (_, capacity)) in &mut layout.nodes {
         if *capacity == NodeCapacity::Open
-            && reports.get(node).is_none_or(|report| report.status.is_disk_full())
+            && reports
+                .get(node)
+                .is_none_or(|report| report.status.is_disk_full())
         {
             *capacity = NodeCapacity::Closed;
         }
@@ -98,13 +136,19 @@ pub(crate) async fn collect_replica_layout(local: &LocalShards, cluster: &Cluste
     for (shard, replicas) in &mut layout.shards {
         replicas.is_leaderless = true;
         for (replica, placed) in &cluster.replicas[shard] {
-            let Some(report) = reports.get(&placed.node) else { continue };
+            let Some(report) = reports.get(&placed.node) else {
+                continue;
+            };
             let view = report.reported_replica_status(*replica);
             replicas.is_leaderless &= !view.is_leader;
 
             // Use only the sizes of ready voters, because a replica that is still catching up
             // under-reports the shard's size.
-            if let Some((bytes, series)) = report.loads.get(shard).filter(|_| view.ready && view.is_voter) {
+            if let Some((bytes, series)) = report
+                .loads
+                .get(shard)
+                .filter(|_| view.ready && view.is_voter)
+            {
                 let load = loads.entry(*shard).or_default();
                 *load = (load.0.max(*bytes), load.1.max(*series));
             }
@@ -113,10 +157,16 @@ pub(crate) async fn collect_replica_layout(local: &LocalShards, cluster: &Cluste
     layout.set_shard_weights(&loads);
 
     let nodes = reports.iter().filter_map(|(node, report)| {
-        Some((*node, compute_node_disk_space(&local.context, cluster, *node, report, &loads)?))
+        Some((
+            *node,
+            compute_node_disk_space(&local.context, cluster, *node, report, &loads)?,
+        ))
     });
     let shards = loads.iter().map(|(shard, (bytes, _))| (*shard, *bytes));
-    let mut space = Space { nodes: nodes.collect(), shards: shards.collect() };
+    let mut space = Space {
+        nodes: nodes.collect(),
+        shards: shards.collect(),
+    };
     // While the `retention-size` limit is suspended, a full node does not mean that the cluster's
     // retention is bounded by size.
     if retention_record::load_retention_record(&local.context)
@@ -139,7 +189,11 @@ async fn request_node_status_and_replica_sizes(
             return measure_local_replica_sizes(context).await;
         }
         match context
-            .send_request(node, &Request::Loads, LOADS_TIMEOUT.max(context.raft.timeouts.rpc_timeout))
+            .send_request(
+                node,
+                &Request::Loads,
+                LOADS_TIMEOUT.max(context.raft.timeouts.rpc_timeout),
+            )
             .await
         {
             Ok(Response::Loads(loads)) => loads,
@@ -155,8 +209,17 @@ async fn request_node_status_and_replica_sizes(
     };
 
     let (status, loads) = join(local.request_node_status(node), loads).await;
-    let loads = loads.into_iter().map(|(shard, bytes, series)| (shard, (bytes, series))).collect();
-    Some((node, NodeReport { status: status?, loads }))
+    let loads = loads
+        .into_iter()
+        .map(|(shard, bytes, series)| (shard, (bytes, series)))
+        .collect();
+    Some((
+        node,
+        NodeReport {
+            status: status?,
+            loads,
+        },
+    ))
 }
 
 /// Returns the used and available space of a node, or `None` if the size of its disk or of one of
@@ -175,8 +238,10 @@ fn compute_node_disk_space(
     for (shard, replica, _) in cluster.replicas_on(node) {
         // Also accept the size that this node's voting replica reports although it may not be
         // ready: a shard without a quorum has no ready replica, and does not grow.
-        let local_load =
-            report.loads.get(&shard).filter(|_| report.reported_replica_status(replica).is_voter);
+        let local_load = report
+            .loads
+            .get(&shard)
+            .filter(|_| report.reported_replica_status(replica).is_voter);
         used += loads.get(&shard).max(local_load)?.0;
     }
 
@@ -195,7 +260,8 @@ pub(crate) fn retention_size_limit_bytes(
     cluster: &Cluster,
     disk: DiskSpace,
 ) -> Option<u64> {
-    let in_force = retention_record::load_retention_record(context).map(|(_, state)| state.limit.value);
+    let in_force =
+        retention_record::load_retention_record(context).map(|(_, state)| state.limit.value);
     let limits = in_force.into_iter().chain([cluster.settings.size_limit()]);
 
     limits.filter_map(|limit| limit.to_bytes(disk.total)).min()
@@ -204,25 +270,47 @@ pub(crate) fn retention_size_limit_bytes(
 /// Returns the total and free space of this node's disk, if its size is known.
 pub(crate) fn local_disk_space(context: &Context) -> Option<DiskSpace> {
     #[cfg(test)]
-    if let total @ 1.. = context.config.simulated_disk.load(std::sync::atomic::Ordering::Relaxed) {
-        return Some(DiskSpace { total, free: total.saturating_sub(context.store.disk_bytes()) });
+    if let total @ 1.. = context
+        .config
+        .simulated_disk
+        .load(std::sync::atomic::Ordering::Relaxed)
+    {
+        return Some(DiskSpace {
+            total,
+            free: total.saturating_sub(context.store.disk_bytes()),
+        });
     }
 
     let total = context.disk_guard.total_bytes();
-    (total > 0).then(|| DiskSpace { total, free: context.disk_guard.usable_bytes() })
+    (total > 0).then(|| DiskSpace {
+        total,
+        free: context.disk_guard.usable_bytes(),
+    })
 }
 
 /// Returns the shard id, the bytes on disk and the number of series in memory of each local
 /// replica.
 pub(crate) async fn measure_local_replica_sizes(context: &Context) -> Vec<(ShardId, u64, u64)> {
-    let shards = context.running_shards().into_iter().filter_map(|(id, group)| match group.state_machine() {
-        Target::Shard(shard) => Some((id, std::sync::Arc::clone(shard))),
-        Target::Meta(_) => None,
-    });
+    let shards = context
+        .running_shards()
+        .into_iter()
+        .filter_map(|(id, group)| match group.state_machine() {
+            Target::Shard(shard) => Some((id, std::sync::Arc::clone(shard))),
+            Target::Meta(_) => None,
+        });
     let shards: Vec<_> = shards.collect();
     let measure_loads = move || {
-        let loads = shards.iter().map(|(id, shard)| (*id, shard.resource_usage()));
-        loads.map(|(id, (bytes, series))| (id, bytes, series)).collect()
+        let loads = shards
+            .iter()
+            .map(|(id, shard)| (*id, shard.resource_usage()));
+        loads
+            .map(|(id, (bytes, series))| (id, bytes, series))
+            .collect()
     };
-    context.raft.pool.run_blocking(measure_loads).await.unwrap_or_default()
+    context
+        .raft
+        .pool
+        .run_blocking(measure_loads)
+        .await
+        .unwrap_or_default()
 }

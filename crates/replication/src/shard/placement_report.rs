@@ -1,4 +1,5 @@
-//! Reports shards that wait for space, and shards whose quorum lies in one zone, in the status and as metrics.
+//! Reports shards that wait for space, and shards whose quorum lies in one zone, in the status and
+//! as metrics.
 
 use std::time::Duration;
 
@@ -43,11 +44,19 @@ impl RejectedReplacement {
 
 /// Formats shard ids as a comma-separated list for messages, such as `1, 4, 7`.
 pub(crate) fn format_shard_list(shards: &[ShardId]) -> String {
-    shards.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+    shards
+        .iter()
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn read_shards_waiting_for_disk_space(context: &Context) -> Result<String, Failure> {
-    let stored = context.store.meta_table().get(WAITING_KEY)?.unwrap_or_default();
+    let stored = context
+        .store
+        .meta_table()
+        .get(WAITING_KEY)?
+        .unwrap_or_default();
     Ok(String::from_utf8_lossy(&stored).into_owned())
 }
 
@@ -67,9 +76,18 @@ pub(crate) async fn store_shards_waiting_for_disk_space(
         MetaWrite::Delete { key }
     } else {
         tracing::warn!(%shards, "shards are waiting for space for a new replica");
-        MetaWrite::Put { key, value: shards.into_bytes() }
+        MetaWrite::Put {
+            key,
+            value: shards.into_bytes(),
+        }
     };
-    context.commit_meta_command(&Command { conditions: Vec::new(), writes: vec![write] }).await.map(|_| ())
+    context
+        .commit_meta_command(&Command {
+            conditions: Vec::new(),
+            writes: vec![write],
+        })
+        .await
+        .map(|_| ())
 }
 
 /// Returns the messages about placement problems for the cluster status.
@@ -85,7 +103,9 @@ pub(crate) fn replica_placement_warnings(local: &LocalShards, cluster: &Cluster)
         Err(failure) => notes.push(format!("failed to read which shards are waiting for space: {failure}")),
     }
 
-    let rejected = local.rejected_replacement.shards_of_recently_rejected_node_replacement(context);
+    let rejected = local
+        .rejected_replacement
+        .shards_of_recently_rejected_node_replacement(context);
     if !rejected.is_empty() {
         notes.push(format!(
             "shards {} are {WAITING_FOR_SPACE} on a node that is to replace a lost one: enlarge its disk",
@@ -110,12 +130,19 @@ pub(super) fn update_replica_placement_metrics(local: &LocalShards, cluster: &Cl
     let metrics = &context.metrics;
     let layout = replica_layout_from_cluster_state(cluster);
     metrics.zones.set(layout.zone_count() as i64);
-    metrics.quorum_in_one_zone.set(layout.shards_with_quorum_in_one_zone().len() as i64);
+    metrics
+        .quorum_in_one_zone
+        .set(layout.shards_with_quorum_in_one_zone().len() as i64);
 
     // If the list of waiting shards cannot be read, the gauge keeps its last value. The cluster
     // status reports the error.
     if let Ok(shards) = read_shards_waiting_for_disk_space(context) {
-        let rejected = local.rejected_replacement.shards_of_recently_rejected_node_replacement(context).len();
-        metrics.waiting_for_space.set(shards.split_terminator(',').count().max(rejected) as i64);
+        let rejected = local
+            .rejected_replacement
+            .shards_of_recently_rejected_node_replacement(context)
+            .len();
+        metrics
+            .waiting_for_space
+            .set(shards.split_terminator(',').count().max(rejected) as i64);
     }
 }

@@ -7,9 +7,10 @@
 //! 3. The replica is compared with a quorum. If it is equal, the record is removed and it serves
 //!    again; otherwise step 2 repeats.
 //!
-//! Its log and votes are correct and only the applied state is not, so it keeps voting and following but is never elected.
-//! The log above the fetched state is kept, so no acknowledged write loses a replica. The old state stays in `quarantine/`
-//! for inspection, in the transfer format (`storage/src/transfer.rs`).
+//! Its log and votes are correct and only the applied state is not, so it keeps voting and
+//! following but is never elected. The log above the fetched state is kept, so no acknowledged
+//! write loses a replica. The old state stays in `quarantine/` for inspection, in the transfer
+//! format (`storage/src/transfer.rs`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -95,7 +96,11 @@ impl QuarantineRecord {
             index: fields.next()?.parse().ok()?,
             local_hash: u64::from_str_radix(fields.next()?, 16).ok()?,
             quorum_hash: u64::from_str_radix(fields.next()?, 16).ok()?,
-            healthy: fields.next()?.split(',').map(|id| id.parse().ok()).collect::<Option<_>>()?,
+            healthy: fields
+                .next()?
+                .split(',')
+                .map(|id| id.parse().ok())
+                .collect::<Option<_>>()?,
             detected_ms: fields.next()?.parse().ok()?,
             is_fetched: fields.next()?.parse().ok()?,
         };
@@ -121,12 +126,17 @@ impl Quarantine {
             .filter(|name| name.starts_with("note-"))
         {
             let path = dir.join(&name);
-            let text = std::fs::read_to_string(&path).map_err(to_io_error("read quarantine record"))?;
-            let corrupt = || ReplicationError::Meta(format!("{} is corrupt; remove it", path.display()));
+            let text =
+                std::fs::read_to_string(&path).map_err(to_io_error("read quarantine record"))?;
+            let corrupt =
+                || ReplicationError::Meta(format!("{} is corrupt; remove it", path.display()));
             let record = QuarantineRecord::decode(&text).ok_or_else(corrupt)?;
             records.insert(record.replica, record);
         }
-        Ok(Self { dir, records: Mutex::new(records) })
+        Ok(Self {
+            dir,
+            records: Mutex::new(records),
+        })
     }
 
     pub(crate) fn contains(&self, replica: u64) -> bool {
@@ -139,18 +149,28 @@ impl Quarantine {
 
     /// Returns the reason why `replica` is quarantined, or `None` if it is not.
     pub(crate) fn quarantine_reason(&self, replica: u64) -> Option<String> {
-        self.records.lock().get(&replica).map(QuarantineRecord::status_message)
+        self.records
+            .lock()
+            .get(&replica)
+            .map(QuarantineRecord::status_message)
     }
 
     /// Returns the reason why the first quarantined replica is out of service, or `None` if none is
     /// quarantined.
     pub(crate) fn first_quarantine_reason(&self) -> Option<String> {
-        self.records.lock().values().next().map(QuarantineRecord::status_message)
+        self.records
+            .lock()
+            .values()
+            .next()
+            .map(QuarantineRecord::status_message)
     }
 
     /// Whether this node's replica of the shard is quarantined.
     pub(crate) fn contains_shard(&self, shard: ShardId) -> bool {
-        self.records.lock().values().any(|record| record.shard == shard)
+        self.records
+            .lock()
+            .values()
+            .any(|record| record.shard == shard)
     }
 
     /// Removes the quarantine record of a replica that has left this node and therefore needs no
@@ -219,7 +239,13 @@ pub(crate) async fn quarantine_replica(
     let id = record.shard;
     let replica = record.replica;
     let reason = record.status_message();
-    if local.quarantine.records.lock().insert(replica, record.clone()).is_some() {
+    if local
+        .quarantine
+        .records
+        .lock()
+        .insert(replica, record.clone())
+        .is_some()
+    {
         return;
     }
 
@@ -237,7 +263,8 @@ pub(crate) async fn quarantine_replica(
         .pool
         .run_blocking(move || task_local.quarantine.write_quarantine_record(&task_record))
         .await;
-    if let Err(error) = written.and_then(|done| done.map_err(|e| Failure::internal(e.to_string()))) {
+    if let Err(error) = written.and_then(|done| done.map_err(|e| Failure::internal(e.to_string())))
+    {
         // Without a record on disk, the quarantine still lasts until the next restart; after that,
         // the divergence is detected again.
         tracing::error!(shard = id.0, %error, "failed to record the quarantine of a replica");
@@ -286,7 +313,8 @@ async fn try_rebuild_quarantined_replica(
     attempt: usize,
 ) -> Result<(), ReplicationError> {
     let name = format!("shard {id}");
-    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(&name, reason);
+    let to_group_error =
+        |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(&name, reason);
     let record = local.quarantine.records.lock().get(&replica.0).cloned();
     let Some(record) = record else { return Ok(()) };
 
@@ -297,7 +325,9 @@ async fn try_rebuild_quarantined_replica(
         // restart it.
         None => start_replica(local, id, replica, None).await?.0,
     };
-    let Target::Shard(shard) = group.state_machine().clone() else { return Ok(()) };
+    let Target::Shard(shard) = group.state_machine().clone() else {
+        return Ok(());
+    };
 
     let group = if record.is_fetched {
         group
@@ -310,22 +340,34 @@ async fn try_rebuild_quarantined_replica(
     };
     if !catch_up_and_compare_replica_state_with_quorum(&local.context, &group).await? {
         persist_quarantine_snapshot_fetched_flag(local, replica, false).await?;
-        return Err(to_group_error(&"the fetched state also differs from the quorum's"));
+        return Err(to_group_error(
+            &"the fetched state also differs from the quorum's",
+        ));
     }
 
     let path = local.quarantine.quarantine_record_path(replica.0);
     let dir = local.quarantine.dir.clone();
-    let removed = local.context.raft.pool.run_blocking(move || match std::fs::remove_file(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-        _ => std::fs::File::open(dir)?.sync_all(),
-    });
-    removed.await.map_err(|error| to_group_error(&error))?.map_err(|error| to_group_error(&error))?;
+    let removed = local
+        .context
+        .raft
+        .pool
+        .run_blocking(move || match std::fs::remove_file(path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+            _ => std::fs::File::open(dir)?.sync_all(),
+        });
+    removed
+        .await
+        .map_err(|error| to_group_error(&error))?
+        .map_err(|error| to_group_error(&error))?;
 
     local.quarantine.records.lock().remove(&replica.0);
     state_comparison::update_diverged_replica_metrics(local);
     shard.set_read_rejection_reason(None);
     group.raft().runtime_config().elect(true);
-    tracing::info!(shard = id.0, "a replica matches the quorum again and leaves quarantine");
+    tracing::info!(
+        shard = id.0,
+        "a replica matches the quorum again and leaves quarantine"
+    );
     serve_replica_when_caught_up(local, id, group, shard).await
 }
 
@@ -343,11 +385,18 @@ async fn restart_replica_from_peer_snapshot(
     let replica = ReplicaId(group_id.0);
 
     let _transfer_guard = group.catch_up_lock().lock().await;
-    let fetched =
-        catch_up::fetch_raft_snapshot_from_peer(&local.context, Subject::Shard(id), &group.name, &dir, from)
-            .await;
-    let snapshot_log_id = install::snapshot_log_id(&fetched.map_err(|error| to_group_error(&error))?)?;
-    let snapshot_log_id = snapshot_log_id.ok_or_else(|| to_group_error(&"the fetched state is empty"))?;
+    let fetched = catch_up::fetch_raft_snapshot_from_peer(
+        &local.context,
+        Subject::Shard(id),
+        &group.name,
+        &dir,
+        from,
+    )
+    .await;
+    let snapshot_log_id =
+        install::snapshot_log_id(&fetched.map_err(|error| to_group_error(&error))?)?;
+    let snapshot_log_id =
+        snapshot_log_id.ok_or_else(|| to_group_error(&"the fetched state is empty"))?;
     if local.context.stopping.load(Ordering::Relaxed) {
         return Err(to_group_error(&"the node is stopping"));
     }
@@ -380,11 +429,17 @@ async fn persist_quarantine_snapshot_fetched_flag(
         .context
         .raft
         .pool
-        .run_blocking(move || task_local.quarantine.set_snapshot_fetched(replica.0, fetched))
+        .run_blocking(move || {
+            task_local
+                .quarantine
+                .set_snapshot_fetched(replica.0, fetched)
+        })
         .await;
     let to_group_error =
         |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error("quarantine", reason);
-    written.map_err(|error| to_group_error(&error))?.map_err(|error| to_group_error(&error))
+    written
+        .map_err(|error| to_group_error(&error))?
+        .map_err(|error| to_group_error(&error))
 }
 
 async fn catch_up_and_compare_replica_state_with_quorum(
@@ -397,7 +452,9 @@ async fn catch_up_and_compare_replica_state_with_quorum(
     caught_up
         .map_err(|_| to_group_error(&"it does not catch up"))?
         .map_err(|error| to_group_error(&error))?;
-    state_comparison::is_replica_equal_to_quorum(context, group).await.map_err(|error| to_group_error(&error))
+    state_comparison::is_replica_equal_to_quorum(context, group)
+        .await
+        .map_err(|error| to_group_error(&error))
 }
 
 /// Picks the node to fetch a snapshot from. Successive attempts cycle through the healthy replicas,
@@ -409,7 +466,11 @@ fn pick_snapshot_source(
     attempt: usize,
 ) -> Option<NodeId> {
     let leader = group.known_leader().map(|(replica, _)| replica.0);
-    let mut healthy: Vec<u64> = others.keys().copied().filter(|id| record.healthy.contains(id)).collect();
+    let mut healthy: Vec<u64> = others
+        .keys()
+        .copied()
+        .filter(|id| record.healthy.contains(id))
+        .collect();
     healthy.sort_by_key(|id| Some(*id) != leader);
     let replica = healthy.get(attempt % healthy.len().max(1))?;
     others.get(replica).copied()
@@ -422,8 +483,15 @@ fn purge_raft_log_up_to_snapshot(
     group: GroupId,
     snapshot_log_id: LogId,
 ) -> Result<(), ReplicationError> {
-    if log.group_state(group)?.purged.is_some_and(|purged| purged.index > snapshot_log_id.index) {
-        return Err(ReplicationError::raft_group_error("the log", "it begins after the fetched state"));
+    if log
+        .group_state(group)?
+        .purged
+        .is_some_and(|purged| purged.index > snapshot_log_id.index)
+    {
+        return Err(ReplicationError::raft_group_error(
+            "the log",
+            "it begins after the fetched state",
+        ));
     }
     install::purge_log_for_snapshot(log, group, snapshot_log_id)
 }
@@ -502,7 +570,10 @@ mod tests {
         quarantine.write_quarantine_record(&record).unwrap();
 
         let reopened = Quarantine::open(dir.clone()).unwrap();
-        assert_eq!(reopened.records.lock().values().collect::<Vec<_>>(), [&record]);
+        assert_eq!(
+            reopened.records.lock().values().collect::<Vec<_>>(),
+            [&record]
+        );
         assert!(
             reopened.contains_shard(ShardId(3))
                 && !reopened.contains_shard(ShardId(4))
@@ -513,6 +584,11 @@ mod tests {
         assert!(Quarantine::open(dir.clone()).unwrap().records.lock()[&9].is_fetched);
 
         std::fs::write(quarantine.quarantine_record_path(9), "3 9").unwrap();
-        assert!(Quarantine::open(dir).unwrap_err().to_string().contains("is corrupt"));
+        assert!(
+            Quarantine::open(dir)
+                .unwrap_err()
+                .to_string()
+                .contains("is corrupt")
+        );
     }
 }

@@ -1,14 +1,16 @@
 //! Readiness of a started node, for clients and for rolling restarts.
 //!
-//! A node is not ready while its WAL or database has failed, a group has stopped on an error, or a replica is quarantined.
-//! Nor is it ready while a replica lags far behind its leader continuously for
+//! A node is not ready while its WAL or database has failed, a group has stopped on an error, or a
+//! replica is quarantined. Nor is it ready while a replica lags far behind its leader continuously
+//! for
 //! [`MAX_LAG_DURATION`]: the next node to be stopped might be the last one with the missing
 //! entries.
 //!
-//! It stays ready without a leader or quorum. It cannot know whether it alone is affected, and if all nodes were removed
-//! from a service, clients would get no response instead of a 503 that names the shard, and no status or stale read. A full
-//! disk or overload does not matter either: other nodes lead, or clients get a retry time. A replica that is placed on a
-//! running node counts only after it has caught up once.
+//! It stays ready without a leader or quorum. It cannot know whether it alone is affected, and if
+//! all nodes were removed from a service, clients would get no response instead of a 503 that names
+//! the shard, and no status or stale read. A full disk or overload does not matter either: other
+//! nodes lead, or clients get a retry time. A replica that is placed on a running node counts only
+//! after it has caught up once.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -29,7 +31,9 @@ impl LaggingReplicas {
     /// groups.
     fn set_lagging_groups(&self, now: Duration, behind: impl Iterator<Item = u64>) {
         let mut since = self.0.lock();
-        *since = behind.map(|group| (group, since.get(&group).copied().unwrap_or(now))).collect();
+        *since = behind
+            .map(|group| (group, since.get(&group).copied().unwrap_or(now)))
+            .collect();
     }
 
     /// Returns a group that has been behind for at least [`MAX_LAG_DURATION`].
@@ -47,12 +51,17 @@ pub(crate) fn update_replica_lag_and_readiness_metric(local: &LocalShards) {
     let context = &local.context;
     let meta = context.meta.load_full();
     let shards = local.ready_shards();
-    let groups = meta.iter().chain(shards.iter().map(|(_, handle)| &handle.group));
+    let groups = meta
+        .iter()
+        .chain(shards.iter().map(|(_, handle)| &handle.group));
     local.lagging.set_lagging_groups(
         context.clock.monotonic_time(),
         groups.filter(|g| g.lags_behind_commit()).map(|g| g.id.0),
     );
-    context.metrics.unready.set(i64::from(unready_reason(local).is_some()));
+    context
+        .metrics
+        .unready
+        .set(i64::from(unready_reason(local).is_some()));
 }
 
 /// Returns why the node is not ready, or `None` if it is ready.
@@ -62,8 +71,9 @@ pub(crate) fn unready_reason(local: &LocalShards) -> Option<String> {
         return Some(reason);
     }
 
-    let stopped =
-        |group: &std::sync::Arc<crate::raft::group::Group>| Some((group.name.clone(), group.fatal_error()?));
+    let stopped = |group: &std::sync::Arc<crate::raft::group::Group>| {
+        Some((group.name.clone(), group.fatal_error()?))
+    };
     if let Some((name, reason)) = context.groups.read().values().find_map(stopped) {
         return Some(format!("the local replica of {name} has stopped: {reason}"));
     }
@@ -71,15 +81,22 @@ pub(crate) fn unready_reason(local: &LocalShards) -> Option<String> {
     if let Some(reason) = local.restarts.first_stop_reason() {
         return Some(reason);
     }
-    if let Some(reason) =
-        local.quarantine.first_quarantine_reason().or_else(|| context.membership_failure.lock().clone())
+    if let Some(reason) = local
+        .quarantine
+        .first_quarantine_reason()
+        .or_else(|| context.membership_failure.lock().clone())
     {
         return Some(reason);
     }
 
-    let group = local.lagging.find_group_lagging_too_long(context.clock.monotonic_time())?;
-    let name =
-        context.groups.read().get(&group).map_or_else(|| group.to_string(), |group| group.name.clone());
+    let group = local
+        .lagging
+        .find_group_lagging_too_long(context.clock.monotonic_time())?;
+    let name = context
+        .groups
+        .read()
+        .get(&group)
+        .map_or_else(|| group.to_string(), |group| group.name.clone());
     Some(format!("the local replica of {name} is behind its leader"))
 }
 

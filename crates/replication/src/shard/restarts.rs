@@ -1,4 +1,5 @@
-//! The state of local replicas that stopped on an error and are restarting. `node::restart` restarts them.
+//! The state of local replicas that stopped on an error and are restarting. `node::restart`
+//! restarts them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +9,8 @@ use model::ShardId;
 use parking_lot::Mutex;
 
 /// The initial and the maximum backoff before a stopped replica is restarted.
-pub(crate) const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+pub(crate) const BACKOFF_RANGE: (Duration, Duration) =
+    (Duration::from_secs(1), Duration::from_secs(60));
 /// The backoff is reset once a replica has run for this long since its last restart.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(600);
 /// How long a leader may fail to commit anything, although a quorum responds, before it counts as
@@ -32,7 +34,10 @@ pub(crate) struct Restarts {
 /// Returns the delay before a replica is restarted, given the number of its recent restarts in
 /// `attempts`.
 pub(crate) fn replica_restart_backoff(attempts: u32) -> Duration {
-    BACKOFF_RANGE.0.saturating_mul(1 << attempts.min(10)).min(BACKOFF_RANGE.1)
+    BACKOFF_RANGE
+        .0
+        .saturating_mul(1 << attempts.min(10))
+        .min(BACKOFF_RANGE.1)
 }
 
 impl Restarts {
@@ -62,17 +67,28 @@ impl Restarts {
 
     /// Returns the reason why one of the local replicas has stopped, if any has.
     pub(crate) fn first_stop_reason(&self) -> Option<String> {
-        self.stopped.lock().values().next().map(|(_, reason)| reason.clone())
+        self.stopped
+            .lock()
+            .values()
+            .next()
+            .map(|(_, reason)| reason.clone())
     }
 
     /// Whether this node's replica of the shard has stopped.
     pub(crate) fn is_shard_stopped(&self, shard: ShardId) -> bool {
-        self.stopped.lock().values().any(|(id, _)| *id == Some(shard))
+        self.stopped
+            .lock()
+            .values()
+            .any(|(id, _)| *id == Some(shard))
     }
 
     /// Returns the shards whose local replica has stopped.
     pub(crate) fn shards_with_stopped_local_replica(&self) -> BTreeSet<ShardId> {
-        self.stopped.lock().values().filter_map(|(shard, _)| *shard).collect()
+        self.stopped
+            .lock()
+            .values()
+            .filter_map(|(shard, _)| *shard)
+            .collect()
     }
 
     /// Records that the restart of a replica succeeded or was abandoned at `now`.
@@ -85,7 +101,12 @@ impl Restarts {
 
     /// Whether a leader with uncommitted entries has stayed at the index `committed` for
     /// [`COMMIT_STALL_TIMEOUT`]. Pass `None` if it is not waiting for a commit.
-    pub(crate) fn is_commit_stalled(&self, replica: u64, committed: Option<u64>, now: Duration) -> bool {
+    pub(crate) fn is_commit_stalled(
+        &self,
+        replica: u64,
+        committed: Option<u64>,
+        now: Duration,
+    ) -> bool {
         let mut pending_commits = self.pending_commits.lock();
         let Some(committed) = committed else {
             pending_commits.remove(&replica);
@@ -106,17 +127,26 @@ mod tests {
 
     #[test]
     fn replica_restart_backoff_grows_to_a_minute_and_resets_after_a_healthy_period() {
-        let backoffs: Vec<u64> = (0..8).map(|tries| replica_restart_backoff(tries).as_secs()).collect();
+        let backoffs: Vec<u64> = (0..8)
+            .map(|tries| replica_restart_backoff(tries).as_secs())
+            .collect();
         assert_eq!(backoffs, [1, 2, 4, 8, 16, 32, 60, 60]);
 
         let second = Duration::from_secs;
         let restarts = Restarts::default();
         assert_eq!(restarts.begin_replica_restart(7, second(1)), Some(0));
-        assert_eq!(restarts.begin_replica_restart(7, second(2)), None, "a restart is in progress");
+        assert_eq!(
+            restarts.begin_replica_restart(7, second(2)),
+            None,
+            "a restart is in progress"
+        );
         restarts.end_replica_restart(7, second(5));
         assert_eq!(restarts.begin_replica_restart(7, second(9)), Some(1));
         restarts.end_replica_restart(7, second(10));
-        assert_eq!(restarts.begin_replica_restart(7, second(10) + BACKOFF_RESET_AFTER), Some(0));
+        assert_eq!(
+            restarts.begin_replica_restart(7, second(10) + BACKOFF_RESET_AFTER),
+            Some(0)
+        );
     }
 
     #[test]
@@ -124,10 +154,16 @@ mod tests {
         let second = Duration::from_secs;
         let restarts = Restarts::default();
         assert!(!restarts.is_commit_stalled(7, Some(4), second(1)));
-        assert!(!restarts.is_commit_stalled(7, Some(5), second(19)), "the commit index advanced");
+        assert!(
+            !restarts.is_commit_stalled(7, Some(5), second(19)),
+            "the commit index advanced"
+        );
         assert!(!restarts.is_commit_stalled(7, Some(5), second(38)));
         assert!(restarts.is_commit_stalled(7, Some(5), second(39)));
         assert!(!restarts.is_commit_stalled(7, None, second(40)));
-        assert!(!restarts.is_commit_stalled(7, Some(5), second(41)), "it had nothing to commit in between");
+        assert!(
+            !restarts.is_commit_stalled(7, Some(5), second(41)),
+            "it had nothing to commit in between"
+        );
     }
 }

@@ -1,21 +1,25 @@
-//! Routes requests to a shard: writes to its leader, reads to a sufficiently fresh replica, and query fragments to a node
-//! with a replica.
+//! Routes requests to a shard: writes to its leader, reads to a sufficiently fresh replica, and
+//! query fragments to a node with a replica.
 //!
-//! The leader is taken from the local replica if there is one, else from the last response, else by querying the nodes. A
-//! write or read index request that reaches the wrong node is redirected to the leader that this node names. That continues
-//! until the request times out or no quorum is reachable (`context::quorum`); it then fails as unavailable and names the
-//! shard. A local leader is a function call.
+//! The leader is taken from the local replica if there is one, else from the last response, else by
+//! querying the nodes. A write or read index request that reaches the wrong node is redirected to
+//! the leader that this node names. That continues until the request times out or no quorum is
+//! reachable (`context::quorum`); it then fails as unavailable and names the shard. A local leader
+//! is a function call.
 //!
-//! A linearizable read requests the leader's read index, in one call for all shards and queries that wait for the same node.
-//! It then reads the local replica once that has applied the index, or a remote replica, hedged by a second one if the first
-//! is slow. With a staleness bound, a replica that recently heard from its leader responds on its own.
+//! A linearizable read requests the leader's read index, in one call for all shards and queries
+//! that wait for the same node. It then reads the local replica once that has applied the index, or
+//! a remote replica, hedged by a second one if the first is slow. With a staleness bound, a replica
+//! that recently heard from its leader responds on its own.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use model::seam::{MAX_ENTRY_BYTES, ReadLevel, SeriesSource, ShardBatch, ShardReport, ShardWriteError};
+use model::seam::{
+    MAX_ENTRY_BYTES, ReadLevel, SeriesSource, ShardBatch, ShardReport, ShardWriteError,
+};
 use model::{Code, Epoch, Failure, LogIndex, NodeId, ShardId};
 use parking_lot::Mutex;
 use rpc::{ReadRejection, ReadRequirement};
@@ -100,9 +104,13 @@ impl LocalShards {
         shard: ShardId,
         batch: Arc<ShardBatch>,
     ) -> Result<ShardReport, ShardWriteError> {
-        match self.split_and_route_write_batch(shard, Arc::clone(&batch), MAX_BATCH_BYTES).await {
+        match self
+            .split_and_route_write_batch(shard, Arc::clone(&batch), MAX_BATCH_BYTES)
+            .await
+        {
             Err(ShardWriteError::Failed(failure)) if failure.code == Code::TooMany => {
-                self.split_and_route_write_batch(shard, batch, MAX_SMALL_BATCH_BYTES).await
+                self.split_and_route_write_batch(shard, batch, MAX_SMALL_BATCH_BYTES)
+                    .await
             }
             result => result,
         }
@@ -140,7 +148,12 @@ impl LocalShards {
                 let response = if node == this.context.node {
                     this.write_as_leader(shard, batch).await
                 } else {
-                    match this.context.peers.write_batch(node, shard, batch, remaining).await {
+                    match this
+                        .context
+                        .peers
+                        .write_batch(node, shard, batch, remaining)
+                        .await
+                    {
                         Ok(response) => response,
                         Err(error) => return AttemptOutcome::Retry(None, error.into()),
                     }
@@ -154,7 +167,9 @@ impl LocalShards {
                 }
             }
         });
-        routed.await.unwrap_or_else(|failure| Err(ShardWriteError::Failed(failure)))
+        routed
+            .await
+            .unwrap_or_else(|failure| Err(ShardWriteError::Failed(failure)))
     }
 
     /// Commits a batch if this node leads the shard.
@@ -169,25 +184,39 @@ impl LocalShards {
         }
         if let Some(reason) = self.context.fatal_storage_error() {
             // No write can succeed until an operator repairs the disk, so fail immediately.
-            return Err(ShardWriteError::Failed(Failure::unavailable(reason, RETRY_AFTER)));
+            return Err(ShardWriteError::Failed(Failure::unavailable(
+                reason,
+                RETRY_AFTER,
+            )));
         }
 
         if self.context.disk_guard.is_full()
-            && let Some((_, leader)) =
-                self.context.local_raft_group_of_shard(shard).and_then(|group| group.known_leader())
+            && let Some((_, leader)) = self
+                .context
+                .local_raft_group_of_shard(shard)
+                .and_then(|group| group.known_leader())
             && leader != self.context.node
         {
-            return Err(ShardWriteError::NotLeader { leader: Some(leader) });
+            return Err(ShardWriteError::NotLeader {
+                leader: Some(leader),
+            });
         }
-        self.context.disk_guard.check_writable().map_err(ShardWriteError::Failed)?;
+        self.context
+            .disk_guard
+            .check_writable()
+            .map_err(ShardWriteError::Failed)?;
 
-        self.ensure_local_replica_is_healthy(shard).map_err(ShardWriteError::from)?;
+        self.ensure_local_replica_is_healthy(shard)
+            .map_err(ShardWriteError::from)?;
         let epoch = self.context.shard_map.load().epoch();
         if batch.epoch != epoch && epoch != Epoch(0) {
             return Err(ShardWriteError::WrongOwner { epoch });
         }
 
-        let handle = self.wait_for_replica(shard).await.map_err(ShardWriteError::Failed)?;
+        let handle = self
+            .wait_for_replica(shard)
+            .await
+            .map_err(ShardWriteError::Failed)?;
         let no_space = match self.context.disk_full_error(shard, &handle.group) {
             Some(failure) => failure,
             None => tokio::select! {
@@ -201,11 +230,20 @@ impl LocalShards {
     }
 
     /// Returns the read index of a shard that this node leads.
-    pub(crate) async fn read_index_as_leader(&self, shard: ShardId) -> Result<LogIndex, LeaderError> {
+    pub(crate) async fn read_index_as_leader(
+        &self,
+        shard: ShardId,
+    ) -> Result<LogIndex, LeaderError> {
         self.ensure_local_replica_is_healthy(shard)?;
-        let handle = self.wait_for_replica(shard).await.map_err(LeaderError::Failed)?;
+        let handle = self
+            .wait_for_replica(shard)
+            .await
+            .map_err(LeaderError::Failed)?;
         // Just after an election, wait until the leader has applied an entry of its own term.
-        handle.group.wait_for_leadership(self.context.config.leader_wait).await?;
+        handle
+            .group
+            .wait_for_leadership(self.context.config.leader_wait)
+            .await?;
         handle.group.read_index().await
     }
 
@@ -219,7 +257,10 @@ impl LocalShards {
         let requirement = match level {
             ReadLevel::MaxStaleness(age) => {
                 if let Some(handle) = &local_replica
-                    && self.wait_until_replica_is_fresh(shard, handle, age).await.is_ok()
+                    && self
+                        .wait_until_replica_is_fresh(shard, handle, age)
+                        .await
+                        .is_ok()
                 {
                     return Ok(handle.shard.series_reader());
                 }
@@ -239,7 +280,11 @@ impl LocalShards {
                     Err(failure) => return self.unavailable_shard_result(failure),
                 };
                 if let Some(handle) = &local_replica
-                    && handle.group.wait_applied(index, CATCH_UP_TIMEOUT).await.is_ok()
+                    && handle
+                        .group
+                        .wait_applied(index, CATCH_UP_TIMEOUT)
+                        .await
+                        .is_ok()
                 {
                     return Ok(handle.shard.series_reader());
                 }
@@ -253,21 +298,33 @@ impl LocalShards {
             let handle = self.wait_for_replica(shard).await?;
             match requirement {
                 ReadRequirement::Applied(index) => {
-                    handle.group.wait_applied(index, self.context.config.leader_wait).await?
+                    handle
+                        .group
+                        .wait_applied(index, self.context.config.leader_wait)
+                        .await?
                 }
                 ReadRequirement::MaxStaleness(age) => {
-                    self.wait_until_replica_is_fresh(shard, &handle, age).await?
+                    self.wait_until_replica_is_fresh(shard, &handle, age)
+                        .await?
                 }
             }
             return Ok(handle.shard.series_reader());
         }
-        Ok(Arc::clone(&self.context.peers).remote_replica(&others, shard, requirement, READ_IDLE_TIMEOUT))
+        Ok(Arc::clone(&self.context.peers).remote_replica(
+            &others,
+            shard,
+            requirement,
+            READ_IDLE_TIMEOUT,
+        ))
     }
 
     /// Groups `shards` by the node that evaluates their query fragment: this node (`None`) if it
     /// has a ready replica, otherwise the probable leader, or another replica's node if the leader
     /// failed recently.
-    pub(crate) fn assign_shards_to_nodes(&self, shards: &[ShardId]) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
+    pub(crate) fn assign_shards_to_nodes(
+        &self,
+        shards: &[ShardId],
+    ) -> Vec<(Option<NodeId>, Vec<ShardId>)> {
         let mut assignments: Vec<(Option<NodeId>, Vec<ShardId>)> = Vec::new();
         for shard in shards {
             let others = if self.ready_replica(*shard).is_some() {
@@ -282,9 +339,16 @@ impl LocalShards {
                     .get(*node)
                     .is_none_or(|failed_at| failed_at.elapsed() > FAILED_NODE_COOLDOWN)
             };
-            let node = others.iter().find(is_responsive).or(others.first()).copied();
+            let node = others
+                .iter()
+                .find(is_responsive)
+                .or(others.first())
+                .copied();
 
-            match assignments.iter_mut().find(|(assigned, _)| *assigned == node) {
+            match assignments
+                .iter_mut()
+                .find(|(assigned, _)| *assigned == node)
+            {
                 Some((_, node_shards)) => node_shards.push(*shard),
                 None => assignments.push((node, vec![*shard])),
             }
@@ -298,12 +362,20 @@ impl LocalShards {
         node: NodeId,
         fragment: Vec<u8>,
     ) -> Result<Vec<u8>, Failure> {
-        match self.context.peers.evaluate_fragment(node, fragment.into(), FRAGMENT_TIMEOUT).await {
+        match self
+            .context
+            .peers
+            .evaluate_fragment(node, fragment.into(), FRAGMENT_TIMEOUT)
+            .await
+        {
             Ok(partial) => Ok(partial),
             Err(error) => {
                 let failure = Failure::from(error);
                 if failure.code == Code::Unavailable {
-                    self.router.fragment_failures.lock().insert(node, Instant::now());
+                    self.router
+                        .fragment_failures
+                        .lock()
+                        .insert(node, Instant::now());
                 }
                 Err(failure)
             }
@@ -312,10 +384,15 @@ impl LocalShards {
 
     /// Returns `failure` as the result of a read whose shard is unavailable. With a bug that tests
     /// enable deliberately (feature `seeded_bugs`), returns an empty set of series instead.
-    #[allow(clippy::unused_self, reason = "`self` is needed to look up the seeded bug")]
+    #[allow(
+        clippy::unused_self,
+        reason = "`self` is needed to look up the seeded bug"
+    )]
     fn unavailable_shard_result(&self, failure: Failure) -> Result<Arc<dyn SeriesSource>, Failure> {
         #[cfg(feature = "seeded_bugs")]
-        if let Some(empty) = crate::raft::seeded_bugs::empty_source_for_unreadable_shard(&self.context.log) {
+        if let Some(empty) =
+            crate::raft::seeded_bugs::empty_source_for_unreadable_shard(&self.context.log)
+        {
             return Ok(empty);
         }
         Err(failure)
@@ -394,15 +471,20 @@ impl LocalShards {
             let mut shards: Vec<ShardId> = waiting.iter().map(|(shard, _)| *shard).collect();
             shards.sort_unstable();
             shards.dedup();
-            let response =
-                self.context.peers.read_index(node, &shards, self.context.config.leader_wait).await;
+            let response = self
+                .context
+                .peers
+                .read_index(node, &shards, self.context.config.leader_wait)
+                .await;
 
             let index_of = |shard: ShardId| match &response {
                 Ok(indexes) => {
                     let position = shards.binary_search(&shard).unwrap_or(usize::MAX);
                     match indexes.get(position) {
                         Some(Ok(index)) => Ok(*index),
-                        Some(Err(ReadRejection::NotLeader(leader))) => Err(LeaderError::NotLeader(*leader)),
+                        Some(Err(ReadRejection::NotLeader(leader))) => {
+                            Err(LeaderError::NotLeader(*leader))
+                        }
                         Some(Err(ReadRejection::Failed(failure))) => {
                             Err(LeaderError::Failed(failure.clone()))
                         }
@@ -446,7 +528,10 @@ impl LocalShards {
                 return Err(Failure::unavailable(reason, RETRY_AFTER));
             }
 
-            let Some(node) = redirect.take().or_else(|| self.probable_leader(shard, round)) else {
+            let Some(node) = redirect
+                .take()
+                .or_else(|| self.probable_leader(shard, round))
+            else {
                 // If this node was removed from the cluster, fail with that error rather than with
                 // a missing replica.
                 self.context.cluster_state()?;
@@ -477,9 +562,11 @@ impl LocalShards {
                 }
                 AttemptOutcome::Retry(leader, error) => {
                     failure = error;
-                    self.router.update_cached_leader(shard, leader.filter(|leader| *leader != node));
+                    self.router
+                        .update_cached_leader(shard, leader.filter(|leader| *leader != node));
                     // Follow a redirect immediately, unless the two nodes redirect to each other.
-                    redirect = leader.filter(|leader| *leader != node && previous_node != Some(*leader));
+                    redirect =
+                        leader.filter(|leader| *leader != node && previous_node != Some(*leader));
                     previous_node = Some(node);
                     round += 1;
                     if redirect.is_none() {
@@ -514,7 +601,10 @@ impl LocalShards {
     /// its replicas.
     fn probable_leader(&self, shard: ShardId, round: usize) -> Option<NodeId> {
         let local_replica = self.context.local_raft_group_of_shard(shard);
-        if let Some((_, leader)) = local_replica.as_ref().and_then(|group| group.known_leader()) {
+        if let Some((_, leader)) = local_replica
+            .as_ref()
+            .and_then(|group| group.known_leader())
+        {
             // The local replica keeps naming an unreachable leader until a new one is elected, so
             // every fourth attempt tries another node.
             if round % 4 != 3 {
@@ -566,7 +656,9 @@ impl LocalShards {
             .local_raft_group_of_shard(shard)
             .and_then(|group| group.known_leader())
             .map(|(_, node)| node);
-        Err(LeaderError::NotLeader(leader.filter(|node| *node != self.context.node)))
+        Err(LeaderError::NotLeader(
+            leader.filter(|node| *node != self.context.node),
+        ))
     }
 
     /// Succeeds once the local replica includes all writes that were acknowledged `age` ago. That
@@ -583,8 +675,9 @@ impl LocalShards {
         }
 
         let stale = || {
-            let reason =
-                format!("the local replica of shard {shard} has not heard from its leader within {age:?}");
+            let reason = format!(
+                "the local replica of shard {shard} has not heard from its leader within {age:?}"
+            );
             Failure::unavailable(reason, RETRY_AFTER)
         };
 
@@ -594,10 +687,16 @@ impl LocalShards {
             .leader_contact_time_and_commit_index(handle.group.id.0)
             .ok_or_else(stale)?;
         let remaining = age.checked_sub(last_contact.elapsed()).ok_or_else(stale)?;
-        handle.group.wait_applied(committed, remaining.min(self.context.config.leader_wait)).await
+        handle
+            .group
+            .wait_applied(committed, remaining.min(self.context.config.leader_wait))
+            .await
     }
 }
 
 pub(super) fn no_shard_leader_error(shard: ShardId) -> Failure {
-    Failure::unavailable(format!("shard {shard} currently has no leader"), RETRY_AFTER)
+    Failure::unavailable(
+        format!("shard {shard} currently has no leader"),
+        RETRY_AFTER,
+    )
 }

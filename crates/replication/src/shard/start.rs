@@ -40,11 +40,16 @@ pub(crate) async fn start_replica(
     initial_members: Option<InitialMembers>,
 ) -> Result<(Arc<Group>, Arc<Shard>), ReplicationError> {
     let name = format!("shard {shard}");
-    let to_group_error = |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(&name, reason);
+    let to_group_error =
+        |reason: &dyn std::fmt::Display| ReplicationError::raft_group_error(&name, reason);
 
     // Acquiring a replay permit cannot fail: the semaphore is never closed and lives as long as the
     // node.
-    let permit = local.replay_permits.acquire().await.map_err(|error| to_group_error(&error))?;
+    let permit = local
+        .replay_permits
+        .acquire()
+        .await
+        .map_err(|error| to_group_error(&error))?;
     if local.context.is_replica_removed(replica) {
         return Err(to_group_error(&"it has left this node"));
     }
@@ -53,19 +58,35 @@ pub(crate) async fn start_replica(
     let context = Arc::clone(&local.context);
     let opened = local.context.raft.pool.run_blocking(move || {
         // First install a snapshot that was fetched but not installed before the last shutdown.
-        catch_up::finish_interrupted_snapshot_install(&context, storage::Subject::Shard(shard), replica)?;
-        store.get_or_open_shard(shard, replica).map_err(ReplicationError::from)
+        catch_up::finish_interrupted_snapshot_install(
+            &context,
+            storage::Subject::Shard(shard),
+            replica,
+        )?;
+        store
+            .get_or_open_shard(shard, replica)
+            .map_err(ReplicationError::from)
     });
     let opened = opened.await.map_err(|error| to_group_error(&error))??;
 
     let target = Target::Shard(Arc::clone(&opened));
-    let group =
-        Group::start(&local.context.raft, name.clone(), GroupId(replica.0), target, initial_members).await?;
+    let group = Group::start(
+        &local.context.raft,
+        name.clone(),
+        GroupId(replica.0),
+        target,
+        initial_members,
+    )
+    .await?;
     if let Some(reason) = local.quarantine.quarantine_reason(replica.0) {
         group.raft().runtime_config().elect(false);
         opened.set_read_rejection_reason(Some(reason));
     }
-    local.context.groups.write().insert(replica.0, Arc::clone(&group));
+    local
+        .context
+        .groups
+        .write()
+        .insert(replica.0, Arc::clone(&group));
     drop(permit);
     Ok((group, opened))
 }

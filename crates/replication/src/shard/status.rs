@@ -1,4 +1,5 @@
-//! The status of a node's own replicas, for its metrics and its peers, and the status that peers report.
+//! The status of a node's own replicas, for its metrics and its peers, and the status that peers
+//! report.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,29 +37,50 @@ impl Connectivity {
     }
 
     pub(crate) fn set_poorly_connected(&self, poorly_connected: bool) {
-        self.poorly_connected.store(poorly_connected, Ordering::Relaxed);
+        self.poorly_connected
+            .store(poorly_connected, Ordering::Relaxed);
     }
 
     /// Records the pairs of nodes that the latest check found unable to reach each other.
     pub(crate) fn record_disconnected_node_pairs(&self, pairs: Vec<(NodeId, NodeId)>) {
         let mut broken = self.broken_links.lock();
-        broken.1 = if pairs.is_empty() { 0 } else { broken.1.saturating_add(1) };
+        broken.1 = if pairs.is_empty() {
+            0
+        } else {
+            broken.1.saturating_add(1)
+        };
         broken.0 = pairs;
     }
 
     /// Returns the pairs of nodes that cannot reach each other, if at least `min_checks`
     /// consecutive checks found broken links.
-    pub(crate) fn persistently_disconnected_node_pairs(&self, min_checks: u32) -> Vec<(NodeId, NodeId)> {
+    pub(crate) fn persistently_disconnected_node_pairs(
+        &self,
+        min_checks: u32,
+    ) -> Vec<(NodeId, NodeId)> {
         let broken = self.broken_links.lock();
-        if broken.1 >= min_checks { broken.0.clone() } else { Vec::new() }
+        if broken.1 >= min_checks {
+            broken.0.clone()
+        } else {
+            Vec::new()
+        }
     }
 
     /// Records the applied indexes and the corrupt replicas that a node has reported.
     pub(crate) fn record_peer_status(&self, node: NodeId, status: &NodeStatus) {
-        self.corrupt.lock().insert(node, status.corrupt_shards.iter().copied().collect());
+        self.corrupt
+            .lock()
+            .insert(node, status.corrupt_shards.iter().copied().collect());
         let mut applied = self.applied.lock();
-        applied.retain(|(reporter, replica), _| *reporter != node || status.replicas.contains_key(replica));
-        applied.extend(status.replicas.iter().map(|(replica, view)| ((node, *replica), view.applied)));
+        applied.retain(|(reporter, replica), _| {
+            *reporter != node || status.replicas.contains_key(replica)
+        });
+        applied.extend(
+            status
+                .replicas
+                .iter()
+                .map(|(replica, view)| ((node, *replica), view.applied)),
+        );
     }
 
     /// Returns the shards whose replica another node has last reported as corrupt.
@@ -111,7 +133,10 @@ pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
     drop(groups);
 
     let cluster = local.context.cluster.load();
-    for (shard, replica, _) in cluster.iter().flat_map(|cluster| cluster.replicas_on(local.context.node)) {
+    for (shard, replica, _) in cluster
+        .iter()
+        .flat_map(|cluster| cluster.replicas_on(local.context.node))
+    {
         if matches!(local.shards.read().get(&shard), Some(ShardState::Failed(_))) {
             let view = replicas.entry(replica.0).or_default();
             (view.failed, view.quarantined) = (true, local.quarantine.contains(replica.0));
@@ -136,13 +161,19 @@ pub(crate) fn local_node_status(local: &LocalShards) -> NodeStatus {
 /// Updates the metrics on members, leadership, replication lag and placement.
 pub(crate) fn update_cluster_metrics(local: &LocalShards) {
     let context = &local.context;
-    let Some(cluster) = context.cluster.load_full() else { return };
+    let Some(cluster) = context.cluster.load_full() else {
+        return;
+    };
     let gauge = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
     let metrics = &context.metrics;
     metrics.members.set(gauge(cluster.members.len()));
     metrics.settings_drift.set(gauge(
         context
-            .settings_differing_from_cluster(&cluster, context.node, &context.published_settings.lock())
+            .settings_differing_from_cluster(
+                &cluster,
+                context.node,
+                &context.published_settings.lock(),
+            )
             .len(),
     ));
 
@@ -153,17 +184,24 @@ pub(crate) fn update_cluster_metrics(local: &LocalShards) {
     for (shard, group) in context.running_shards() {
         let (applied, committed) = group.applied_and_commit_indexes();
         let label = ShardLabel { shard: shard.0 };
-        metrics.lag.get_or_create(&label).set(i64::try_from(committed - applied).unwrap_or(i64::MAX));
+        metrics
+            .lag
+            .get_or_create(&label)
+            .set(i64::try_from(committed - applied).unwrap_or(i64::MAX));
 
         leaderless += usize::from(group.known_leader().is_none() && !stopped.contains(&shard));
         if let Some(term) = group.leader_term() {
             led_shards += 1;
-            metrics.terms.get_or_create(&label).set(i64::try_from(term).unwrap_or(i64::MAX));
+            metrics
+                .terms
+                .get_or_create(&label)
+                .set(i64::try_from(term).unwrap_or(i64::MAX));
             let membership = group.membership();
             let healthy_voters = membership
                 .voter_ids()
                 .filter(|id| {
-                    *id == group.id.0 || group.is_follower_caught_up(*id) && group.is_follower_responsive(*id)
+                    *id == group.id.0
+                        || group.is_follower_caught_up(*id) && group.is_follower_responsive(*id)
                 })
                 .count();
             under_replicated += usize::from(healthy_voters < cluster.settings.replication_factor());
@@ -187,7 +225,11 @@ impl LocalShards {
 
         let status = match self
             .context
-            .send_request(node, &Request::Status, self.context.raft.timeouts.rpc_timeout)
+            .send_request(
+                node,
+                &Request::Status,
+                self.context.raft.timeouts.rpc_timeout,
+            )
             .await
         {
             Ok(Response::Status(bytes)) => NodeStatus::decode(&bytes),
@@ -211,9 +253,15 @@ impl LocalShards {
     /// Requests the status of all members, and returns it for those that respond.
     pub(crate) async fn request_all_node_statuses(&self) -> BTreeMap<NodeId, NodeStatus> {
         let cluster = self.context.cluster.load_full();
-        let nodes = cluster.iter().flat_map(|cluster| cluster.members.keys().copied());
-        let requests = nodes.map(|node| async move { (node, self.request_node_status(node).await) });
+        let nodes = cluster
+            .iter()
+            .flat_map(|cluster| cluster.members.keys().copied());
+        let requests =
+            nodes.map(|node| async move { (node, self.request_node_status(node).await) });
         let responses = join_all(requests.collect::<Vec<_>>()).await;
-        responses.into_iter().filter_map(|(node, status)| Some((node, status?))).collect()
+        responses
+            .into_iter()
+            .filter_map(|(node, status)| Some((node, status?)))
+            .collect()
     }
 }

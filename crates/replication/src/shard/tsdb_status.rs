@@ -26,7 +26,8 @@ const CONCURRENCY: usize = 8;
 
 /// Registers the handler that responds to TSDB status requests for this node's replicas.
 pub(crate) fn register_tsdb_status_handler(local: &Arc<LocalShards>, coordinator: &Coordinator) {
-    coordinator.register_peer_request_handler(TOPIC, Arc::new(StatusResponder(Arc::downgrade(local))));
+    coordinator
+        .register_peer_request_handler(TOPIC, Arc::new(StatusResponder(Arc::downgrade(local))));
 }
 
 struct StatusResponder(Weak<LocalShards>);
@@ -34,23 +35,40 @@ struct StatusResponder(Weak<LocalShards>);
 impl Responder for StatusResponder {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
-            let local =
-                self.0.upgrade().ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))?;
+            let local = self
+                .0
+                .upgrade()
+                .ok_or_else(|| Failure::unavailable("the node is stopping", RETRY_AFTER))?;
 
             let mut reader = Reader(&request);
-            let shard = reader.read_u64().and_then(|number| u32::try_from(number).ok()).map(ShardId);
-            let tenant = reader.read_string().and_then(|name| TenantId::new(&name).ok());
+            let shard = reader
+                .read_u64()
+                .and_then(|number| u32::try_from(number).ok())
+                .map(ShardId);
+            let tenant = reader
+                .read_string()
+                .and_then(|name| TenantId::new(&name).ok());
             let invalid = || Failure::invalid("failed to decode a TSDB status request");
             let (shard, tenant) = shard.zip(tenant).ok_or_else(invalid)?;
 
             let not_ready = || Failure::unavailable("its replica is not ready", RETRY_AFTER);
             let handle = local.ready_replica(shard).ok_or_else(not_ready)?;
             let catch_up = async {
-                handle.group.wait_applied(local.request_raft_read_index(shard).await?, CATCH_UP_TIMEOUT).await
+                handle
+                    .group
+                    .wait_applied(
+                        local.request_raft_read_index(shard).await?,
+                        CATCH_UP_TIMEOUT,
+                    )
+                    .await
             };
-            let is_current = matches!(tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up).await, Ok(Ok(())));
+            let is_current = matches!(
+                tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up).await,
+                Ok(Ok(()))
+            );
 
-            let mut status = run_on_blocking_thread(move || Ok(handle.shard.tsdb_status(&tenant)?)).await?;
+            let mut status =
+                run_on_blocking_thread(move || Ok(handle.shard.tsdb_status(&tenant)?)).await?;
             status.push(is_current.into());
             Ok(status)
         })
@@ -66,9 +84,15 @@ pub(crate) async fn collect_tsdb_status(
     limit: usize,
 ) -> Result<StorageStatus, Failure> {
     let shards = local.context.shard_map.load().all_shards();
-    let request_shard =
-        |shard| async move { (shard, request_tsdb_status_of_shard(local, coordinator, shard, tenant).await) };
-    let mut responses = futures::stream::iter(shards).map(request_shard).buffered(CONCURRENCY);
+    let request_shard = |shard| async move {
+        (
+            shard,
+            request_tsdb_status_of_shard(local, coordinator, shard, tenant).await,
+        )
+    };
+    let mut responses = futures::stream::iter(shards)
+        .map(request_shard)
+        .buffered(CONCURRENCY);
 
     let mut sum = StatusSum::default();
     let mut warnings = Vec::new();
@@ -76,17 +100,28 @@ pub(crate) async fn collect_tsdb_status(
         match response {
             Ok(mut status) => {
                 if status.pop() != Some(1) {
-                    warnings
-                        .push(format!("shard {shard} may be behind: its leader has not confirmed its state"));
+                    warnings.push(format!(
+                        "shard {shard} may be behind: its leader has not confirmed its state"
+                    ));
                 }
-                sum =
-                    run_on_blocking_thread(move || Ok(sum.add_shard_status(&status).map(|()| sum)?)).await?;
+                sum = run_on_blocking_thread(move || {
+                    Ok(sum.add_shard_status(&status).map(|()| sum)?)
+                })
+                .await?;
             }
-            Err(reason) => warnings.push(format!("shard {shard} is missing from these statistics: {reason}")),
+            Err(reason) => warnings.push(format!(
+                "shard {shard} is missing from these statistics: {reason}"
+            )),
         }
     }
 
-    run_on_blocking_thread(move || Ok(StorageStatus { warnings, ..sum.into_tsdb_status(limit) })).await
+    run_on_blocking_thread(move || {
+        Ok(StorageStatus {
+            warnings,
+            ..sum.into_tsdb_status(limit)
+        })
+    })
+    .await
 }
 
 /// Requests the status of a shard from one replica after the other, the local one first, and
@@ -103,8 +138,14 @@ async fn request_tsdb_status_of_shard(
 
     let local_node = local.ready_replica(shard).map(|_| local.context.node);
     let mut reason = "it has no replica that is ready".to_owned();
-    for node in local_node.into_iter().chain(local.remote_replica_nodes(shard)) {
-        match coordinator.send_request_to_node(node, TOPIC, request.0.clone()).await {
+    for node in local_node
+        .into_iter()
+        .chain(local.remote_replica_nodes(shard))
+    {
+        match coordinator
+            .send_request_to_node(node, TOPIC, request.0.clone())
+            .await
+        {
             Ok(response) => return Ok(response),
             Err(failure) => reason = format!("node {}: {failure}", local.context.node_name(node)),
         }
@@ -115,5 +156,7 @@ async fn request_tsdb_status_of_shard(
 async fn run_on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::internal(error.to_string()))?
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| Failure::internal(error.to_string()))?
 }

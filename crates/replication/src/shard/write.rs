@@ -1,9 +1,11 @@
-//! The leader's write path for one shard: collects waiting batches, plans one entry, proposes it and responds to each batch.
+//! The leader's write path for one shard: collects waiting batches, plans one entry, proposes it
+//! and responds to each batch.
 //!
-//! Normally one proposal is in flight, and a second only when a full entry is waiting. Batches accumulate meanwhile, so a
-//! busier shard has larger entries. An idle shard proposes immediately. Busy shards propose together on the tick of the
-//! node's batch timer, so that all groups share the fixed cost of an entry (an fsync, thread wake-ups, frames to peers).
-//! Scrapes always wait for a tick: no client waits for them, and many end at the same moment.
+//! Normally one proposal is in flight, and a second only when a full entry is waiting. Batches
+//! accumulate meanwhile, so a busier shard has larger entries. An idle shard proposes immediately.
+//! Busy shards propose together on the tick of the node's batch timer, so that all groups share the
+//! fixed cost of an entry (an fsync, thread wake-ups, frames to peers). Scrapes always wait for a
+//! tick: no client waits for them, and many end at the same moment.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use model::seam::{BoxFuture, Clock, MAX_ENTRY_BYTES, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
+use model::seam::{
+    BoxFuture, Clock, MAX_ENTRY_BYTES, ShardBatch, ShardReport, ShardSeries, ShardWriteError,
+};
 use model::{Code, Failure, ShardId};
 use storage::{Plan, PlannedBatch, Shard};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -52,14 +56,25 @@ impl std::fmt::Debug for Metrics {
 
 impl PendingBytes {
     pub(crate) fn new(limit: usize, metrics: Arc<Metrics>) -> Arc<Self> {
-        Arc::new(Self { used: AtomicUsize::new(0), limit, idle: Notify::new(), metrics })
+        Arc::new(Self {
+            used: AtomicUsize::new(0),
+            limit,
+            idle: Notify::new(),
+            metrics,
+        })
     }
 
     /// Reserves `bytes` for a batch that waits to be committed. Fails if that would exceed the
     /// limit, unless no other batch is pending.
-    fn try_reserve_pending_write_bytes(self: &Arc<Self>, bytes: usize) -> Result<Reservation, Failure> {
+    fn try_reserve_pending_write_bytes(
+        self: &Arc<Self>,
+        bytes: usize,
+    ) -> Result<Reservation, Failure> {
         let used = self.used.fetch_add(bytes, Ordering::Relaxed);
-        let reservation = Reservation { bytes, pending: Arc::clone(self) };
+        let reservation = Reservation {
+            bytes,
+            pending: Arc::clone(self),
+        };
         if used > 0 && used + bytes > self.limit {
             self.metrics.rejected_overload.inc();
             return Err(Failure::unavailable(
@@ -116,10 +131,14 @@ struct BatchTimer {
 impl BatchTimer {
     fn new(interval: Duration, clock: &dyn Clock) -> Self {
         let interval = interval.max(Duration::from_millis(1));
-        let phase_ms = clock.now_ms().rem_euclid(i64::try_from(interval.as_millis()).unwrap_or(i64::MAX));
+        let phase_ms = clock
+            .now_ms()
+            .rem_euclid(i64::try_from(interval.as_millis()).unwrap_or(i64::MAX));
         let origin = Instant::now();
         Self {
-            origin: origin.checked_sub(Duration::from_millis(phase_ms.unsigned_abs())).unwrap_or(origin),
+            origin: origin
+                .checked_sub(Duration::from_millis(phase_ms.unsigned_abs()))
+                .unwrap_or(origin),
             interval,
         }
     }
@@ -135,7 +154,9 @@ impl BatchTimer {
             Some(last) => {
                 let half = self.interval / 2;
                 self.first_batch_tick_at_or_after(
-                    since.max(last + half).max(now.checked_sub(half).unwrap_or(now)),
+                    since
+                        .max(last + half)
+                        .max(now.checked_sub(half).unwrap_or(now)),
                 )
             }
             None => now,
@@ -199,7 +220,12 @@ impl ShardHandle {
         };
 
         runtime.spawn(proposer.run_proposal_loop(incoming));
-        Arc::new(Self { group, shard, queue, pending_bytes })
+        Arc::new(Self {
+            group,
+            shard,
+            queue,
+            pending_bytes,
+        })
     }
 
     /// Queues a batch and waits until it is committed and applied.
@@ -209,9 +235,15 @@ impl ShardHandle {
             .try_reserve_pending_write_bytes(estimate_batch_bytes(&batch))
             .map_err(ShardWriteError::Failed)?;
         let (responder, response) = oneshot::channel();
-        let stopped = || ShardWriteError::Failed(Failure::unavailable("the shard has stopped", RETRY_AFTER));
+        let stopped =
+            || ShardWriteError::Failed(Failure::unavailable("the shard has stopped", RETRY_AFTER));
         self.queue
-            .send(QueuedBatch { batch, queued_at: Instant::now(), reservation, responder })
+            .send(QueuedBatch {
+                batch,
+                queued_at: Instant::now(),
+                reservation,
+                responder,
+            })
             .await
             .map_err(|_| stopped())?;
         response.await.unwrap_or_else(|_| Err(stopped()))
@@ -220,16 +252,28 @@ impl ShardHandle {
     /// Proposes a maintenance entry planned by `Shard` (retention, deletion and so on), unless it
     /// is empty. A hibernating group contacts a quorum first. Fails after [`COMMIT_TIMEOUT`], in
     /// which case the entry may still be committed.
-    pub(crate) async fn propose_maintenance_entry(&self, term: u64, entry: Vec<u8>) -> Result<(), Failure> {
+    pub(crate) async fn propose_maintenance_entry(
+        &self,
+        term: u64,
+        entry: Vec<u8>,
+    ) -> Result<(), Failure> {
         if entry.is_empty() {
             return Ok(());
         }
         let proposed = self.group.propose_entry(Bytes::from(entry), term);
         let timed_out = |_| {
-            let reason = format!("{}: an entry was not committed within {COMMIT_TIMEOUT:?}", self.group.name);
-            Err(LeaderError::Failed(Failure::unavailable(reason, RETRY_AFTER)))
+            let reason = format!(
+                "{}: an entry was not committed within {COMMIT_TIMEOUT:?}",
+                self.group.name
+            );
+            Err(LeaderError::Failed(Failure::unavailable(
+                reason,
+                RETRY_AFTER,
+            )))
         };
-        tokio::time::timeout(COMMIT_TIMEOUT, proposed).await.unwrap_or_else(timed_out)?;
+        tokio::time::timeout(COMMIT_TIMEOUT, proposed)
+            .await
+            .unwrap_or_else(timed_out)?;
         Ok(())
     }
 }
@@ -272,7 +316,8 @@ struct Proposer {
 
 impl Proposer {
     async fn run_proposal_loop(mut self, mut incoming: mpsc::Receiver<QueuedBatch>) {
-        let mut in_flight: FuturesUnordered<BoxFuture<'static, ProposalOutcome>> = FuturesUnordered::new();
+        let mut in_flight: FuturesUnordered<BoxFuture<'static, ProposalOutcome>> =
+            FuturesUnordered::new();
         let mut pending: Vec<QueuedBatch> = Vec::new();
         let mut pending_bytes = 0;
         let mut last_proposal: Option<Instant> = None;
@@ -282,7 +327,9 @@ impl Proposer {
             // Collect write batches until the shard may propose its next log entry.
             loop {
                 while pending_bytes < self.entry_bytes {
-                    let Ok(queued) = incoming.try_recv() else { break };
+                    let Ok(queued) = incoming.try_recv() else {
+                        break;
+                    };
                     pending_bytes += queued.reservation.bytes;
                     pending.push(queued);
                 }
@@ -301,10 +348,13 @@ impl Proposer {
                     propose_at = Some(if are_scrapes {
                         self.timer.next_scrape_proposal_time(now)
                     } else {
-                        self.timer.next_proposal_time(last_proposal, pending[0].queued_at, now)
+                        self.timer
+                            .next_proposal_time(last_proposal, pending[0].queued_at, now)
                     });
                 }
-                if may_propose && (is_entry_full || propose_at.is_none_or(|at| at <= Instant::now())) {
+                if may_propose
+                    && (is_entry_full || propose_at.is_none_or(|at| at <= Instant::now()))
+                {
                     break;
                 }
 
@@ -332,7 +382,10 @@ impl Proposer {
                 }
             }
 
-            let term = match self.wait_for_leadership_and_begin_term(&mut in_flight).await {
+            let term = match self
+                .wait_for_leadership_and_begin_term(&mut in_flight)
+                .await
+            {
                 Ok(term) => term,
                 Err(error) => {
                     (pending_bytes, propose_at) = (0, None);
@@ -366,7 +419,10 @@ impl Proposer {
 
             // A group that was hibernating must hear from a quorum before it appends. This needs no
             // election.
-            self.group.wake_and_confirm_quorum().await.map_err(|_| LeaderError::NotLeader(None))?;
+            self.group
+                .wake_and_confirm_quorum()
+                .await
+                .map_err(|_| LeaderError::NotLeader(None))?;
             if self.term == Some(term) {
                 return Ok(term);
             }
@@ -400,8 +456,13 @@ impl Proposer {
         term: u64,
         in_flight: &mut FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     ) {
-        let batches: Vec<Arc<ShardBatch>> = queued.iter().map(|queued| Arc::clone(&queued.batch)).collect();
-        let Plan { entry, verdicts } = self.shard.plan_raft_write_entry(&batches, self.clock.now_ms());
+        let batches: Vec<Arc<ShardBatch>> = queued
+            .iter()
+            .map(|queued| Arc::clone(&queued.batch))
+            .collect();
+        let Plan { entry, verdicts } = self
+            .shard
+            .plan_raft_write_entry(&batches, self.clock.now_ms());
         if entry.len() > MAX_ENTRY_BYTES {
             return self.reject_oversized_log_entry(queued, entry.len());
         }
@@ -431,12 +492,18 @@ impl Proposer {
         let metrics = Arc::clone(&self.metrics);
         in_flight.push(Box::pin(async move {
             let started = Instant::now();
-            let result = group.propose_entry_immediately_or_fail(Bytes::from(entry), term).await;
-            metrics.commit_seconds.observe(started.elapsed().as_secs_f64());
+            let result = group
+                .propose_entry_immediately_or_fail(Bytes::from(entry), term)
+                .await;
+            metrics
+                .commit_seconds
+                .observe(started.elapsed().as_secs_f64());
 
             let committed = result.is_ok();
             let mut reports = match result {
-                Ok(Applied::Reports(reports)) => Ok(reports.into_iter().map(Some).collect::<Vec<_>>()),
+                Ok(Applied::Reports(reports)) => {
+                    Ok(reports.into_iter().map(Some).collect::<Vec<_>>())
+                }
                 Ok(other) => {
                     let message = format!("applying a shard's entry returned {other:?}");
                     Err(ShardWriteError::Failed(Failure::internal(message)))
@@ -446,11 +513,16 @@ impl Proposer {
 
             for (position, queued) in waiters {
                 let response = match &mut reports {
-                    Ok(reports) => reports.get_mut(position).and_then(Option::take).ok_or_else(|| {
-                        ShardWriteError::Failed(Failure::internal(
-                            "an entry was applied without a report for its batch",
-                        ))
-                    }),
+                    Ok(reports) => {
+                        reports
+                            .get_mut(position)
+                            .and_then(Option::take)
+                            .ok_or_else(|| {
+                                ShardWriteError::Failed(Failure::internal(
+                                    "an entry was applied without a report for its batch",
+                                ))
+                            })
+                    }
                     Err(error) => Err(error.clone()),
                 };
                 let _ = queued.responder.send(response);
@@ -506,18 +578,35 @@ mod tests {
         let start = Instant::now();
         let at = |n: u64| start + ms(n);
 
-        assert_eq!(timer.next_proposal_time(None, at(100), at(100)), at(100), "the first proposal");
+        assert_eq!(
+            timer.next_proposal_time(None, at(100), at(100)),
+            at(100),
+            "the first proposal"
+        );
         // The test starts 3 ms after a tick of the batch timer, so ticks fall on 97, 102, 107 ms
         // and so on.
-        assert_eq!(timer.next_proposal_time(Some(at(97)), at(98), at(98)), at(102));
-        assert_eq!(timer.next_proposal_time(Some(at(99)), at(102), at(102)), at(102));
-        assert_eq!(timer.next_proposal_time(Some(at(97)), at(103), at(103)), at(107));
+        assert_eq!(
+            timer.next_proposal_time(Some(at(97)), at(98), at(98)),
+            at(102)
+        );
+        assert_eq!(
+            timer.next_proposal_time(Some(at(99)), at(102), at(102)),
+            at(102)
+        );
+        assert_eq!(
+            timer.next_proposal_time(Some(at(97)), at(103), at(103)),
+            at(107)
+        );
         assert_eq!(
             timer.next_proposal_time(Some(at(101)), at(101), at(101)),
             at(107),
             "the tick at 102 is too close to the last proposal"
         );
-        assert_eq!(timer.next_proposal_time(Some(at(80)), at(100), at(100)), at(100), "an idle shard");
+        assert_eq!(
+            timer.next_proposal_time(Some(at(80)), at(100), at(100)),
+            at(100),
+            "an idle shard"
+        );
 
         let after_commit = |now| timer.next_proposal_time(Some(at(97)), at(98), at(now));
         assert_eq!(

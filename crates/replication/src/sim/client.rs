@@ -1,9 +1,9 @@
 //! Records the writes of simulated clients and checks their reads against them (invariants I1 to
 //! I3, I5 and I6).
 //!
-//! A write is acknowledged or unknown, never "failed": an unacknowledged write is resent unchanged and may already be
-//! stored. A read must return everything that was acknowledged or returned to any client before it began, each sample once,
-//! and nothing that was never sent.
+//! A write is acknowledged or unknown, never "failed": an unacknowledged write is resent unchanged
+//! and may already be stored. A read must return everything that was acknowledged or returned to
+//! any client before it began, each sample once, and nothing that was never sent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,13 +56,27 @@ pub(crate) struct History {
 impl History {
     /// Records that the simulated client `client` starts a write with one sample for each of
     /// `width` series, at its next timestamp. Returns the write's id.
-    pub(crate) fn record_write_start(&mut self, shard: ShardId, client: usize, width: usize) -> u64 {
+    pub(crate) fn record_write_start(
+        &mut self,
+        shard: ShardId,
+        client: usize,
+        width: usize,
+    ) -> u64 {
         let step = self.next_steps.entry((shard, client)).or_default();
-        let write =
-            Write { shard, series: client * 100..client * 100 + width, step: *step, is_in_flight: true };
+        let write = Write {
+            shard,
+            series: client * 100..client * 100 + width,
+            step: *step,
+            is_in_flight: true,
+        };
         *step += 1;
         let visible_since = self.shards.entry(shard).or_default();
-        visible_since.extend(write.series.clone().map(|series| ((series, write.step), None)));
+        visible_since.extend(
+            write
+                .series
+                .clone()
+                .map(|series| ((series, write.step), None)),
+        );
         self.last_write_id += 1;
         self.unacknowledged.insert(self.last_write_id, write);
         self.last_write_id
@@ -71,7 +85,9 @@ impl History {
     /// Records that a simulated client's write was acknowledged at `now`, after which its samples
     /// must be visible.
     pub(crate) fn record_write_acknowledgement(&mut self, write: u64, now: u64) {
-        let Some(write) = self.unacknowledged.remove(&write) else { return };
+        let Some(write) = self.unacknowledged.remove(&write) else {
+            return;
+        };
         self.acked += 1;
         let visible_since = self.shards.entry(write.shard).or_default();
         for series in write.series {
@@ -110,7 +126,10 @@ impl History {
             if !visible_since.contains_key(key)
                 || *bits != test_sample_value_for_series_and_step(key.0, key.1).to_bits()
             {
-                return Err(format!("I3 phantom: series {} step {} bits {bits:x}", key.0, key.1));
+                return Err(format!(
+                    "I3 phantom: series {} step {} bits {bits:x}",
+                    key.0, key.1
+                ));
             }
         }
 
@@ -146,8 +165,8 @@ pub(crate) fn read_all_samples(source: &dyn SeriesSource) -> Result<VisibleSampl
     let mut data = SeriesData::default();
     while iter.next_series(&mut data)? {
         let number = data.labels.get("n").and_then(|n| n.parse().ok());
-        let series: usize =
-            number.ok_or_else(|| Failure::internal("a read returned a series that no client wrote"))?;
+        let series: usize = number
+            .ok_or_else(|| Failure::internal("a read returned a series that no client wrote"))?;
         for (timestamp, value) in data.timestamps.iter().zip(&data.values) {
             samples.push(((series, (timestamp - START_MS) / 1000), value.to_bits()));
         }

@@ -1,4 +1,5 @@
-//! Simulated loss or corruption of a node's data. The data is rebuilt from peers, or left as it is if there are none.
+//! Simulated loss or corruption of a node's data. The data is rebuilt from peers, or left as it is
+//! if there are none.
 
 use storage::kv::Family;
 
@@ -20,7 +21,12 @@ pub(super) enum LostPart {
 }
 
 impl LostPart {
-    pub(super) const ALL: [Self; 4] = [Self::WalEntry, Self::OnePage, Self::AllPages, Self::ShardState];
+    pub(super) const ALL: [Self; 4] = [
+        Self::WalEntry,
+        Self::OnePage,
+        Self::AllPages,
+        Self::ShardState,
+    ];
 }
 
 /// A wall clock jump in milliseconds after which shards treat the current day as over.
@@ -28,21 +34,32 @@ const TWO_DAYS_MS: i64 = 2 * 86_400_000;
 const VICTIM: usize = 1;
 
 fn corruption_repair_count(node: &SimNode) -> u64 {
-    node.running_node_components().map_or(0, |parts| parts.context.metrics.corruption_repairs.get())
+    node.running_node_components()
+        .map_or(0, |parts| parts.context.metrics.corruption_repairs.get())
 }
 
 impl World {
     /// Fails if a replica was withdrawn as corrupt although no data was changed.
     pub(super) fn ensure_no_corruption_reported(&self) -> Result<(), String> {
-        match self.nodes.iter().find(|node| corruption_repair_count(node) > 0) {
-            Some(node) => Err(format!("I17: node {} reported intact data as corrupt", node.index)),
+        match self
+            .nodes
+            .iter()
+            .find(|node| corruption_repair_count(node) > 0)
+        {
+            Some(node) => Err(format!(
+                "I17: node {} reported intact data as corrupt",
+                node.index
+            )),
             None => Ok(()),
         }
     }
 
     /// Deletes or corrupts the given `part` of one node's data. Fails unless all replicas are
     /// intact afterwards and exactly one was rebuilt.
-    pub(super) fn inject_data_loss_and_verify_repair(&mut self, part: LostPart) -> Result<(), String> {
+    pub(super) fn inject_data_loss_and_verify_repair(
+        &mut self,
+        part: LostPart,
+    ) -> Result<(), String> {
         self.bootstrap_cluster()?;
         self.await_convergence_and_verify_samples()?;
 
@@ -55,7 +72,9 @@ impl World {
                 self.start_node(VICTIM)?;
             }
             LostPart::OnePage | LostPart::AllPages | LostPart::ShardState => {
-                self.nodes.iter().for_each(|node| node.jump_wall_clock(TWO_DAYS_MS));
+                self.nodes
+                    .iter()
+                    .for_each(|node| node.jump_wall_clock(TWO_DAYS_MS));
                 // Write again after the clock jump, because a shard treats a past day as complete
                 // only once it applies a later write.
                 self.await_convergence_and_verify_samples()?;
@@ -65,9 +84,18 @@ impl World {
                         .nodes
                         .iter()
                         .filter_map(SimNode::running_node_components)
-                        .any(|parts| parts.local.digests.has_day_digest_confirmed_by_all_replicas())
+                        .any(|parts| {
+                            parts
+                                .local
+                                .digests
+                                .has_day_digest_confirmed_by_all_replicas()
+                        })
                 })?;
-                if self.nodes.iter().any(|node| corruption_repair_count(node) > 0) {
+                if self
+                    .nodes
+                    .iter()
+                    .any(|node| corruption_repair_count(node) > 0)
+                {
                     return Err("identical replicas were reported as diverged".to_owned());
                 }
 
@@ -91,7 +119,9 @@ impl World {
         if withdrawn_counts == [0, 1, 0] {
             Ok(())
         } else {
-            Err(format!("unexpected number of rebuilt replicas per node: {withdrawn_counts:?}"))
+            Err(format!(
+                "unexpected number of rebuilt replicas per node: {withdrawn_counts:?}"
+            ))
         }
     }
 
@@ -110,7 +140,9 @@ impl World {
                 .running_node_components()
                 .map(|parts| parts.local.corrupt.corruption_status_messages())
                 .unwrap_or_default();
-            messages.iter().any(|line| line.contains("no other replica"))
+            messages
+                .iter()
+                .any(|line| line.contains("no other replica"))
         })?;
 
         for _ in 0..20 {

@@ -1,8 +1,8 @@
 //! Makes the seed the only source of randomness in a simulated run.
 //!
-//! The standard library's hash keys, tokio's task order, openraft's election timers and node ids all derive from the system
-//! call `getrandom`. This process intercepts the call once a run has begun, so a run needs its own process and a single
-//! thread.
+//! The standard library's hash keys, tokio's task order, openraft's election timers and node ids
+//! all derive from the system call `getrandom`. This process intercepts the call once a run has
+//! begun, so a run needs its own process and a single thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,7 +17,10 @@ pub(crate) fn seed_process_randomness(seed: u64) {
 
 /// Replaces the C library's `getrandom`. All requests for randomness in this test binary end up
 /// here, because a symbol of the binary takes precedence over those of libraries.
-#[allow(unsafe_code, reason = "a function of the C library is replaced, in this test binary only")]
+#[allow(
+    unsafe_code,
+    reason = "a function of the C library is replaced, in this test binary only"
+)]
 #[unsafe(no_mangle)]
 extern "C" fn getrandom(buffer: *mut libc::c_void, len: usize, flags: libc::c_uint) -> isize {
     if STATE.load(Ordering::SeqCst) == 0 {
@@ -27,7 +30,12 @@ extern "C" fn getrandom(buffer: *mut libc::c_void, len: usize, flags: libc::c_ui
     for offset in 0..len {
         let state = STATE.fetch_add(0x9e37_79b9_7f4a_7c14, Ordering::SeqCst);
         // SAFETY: the caller guarantees that the buffer has room for `len` bytes.
-        unsafe { buffer.cast::<u8>().add(offset).write(splitmix64_mix(state) as u8) };
+        unsafe {
+            buffer
+                .cast::<u8>()
+                .add(offset)
+                .write(splitmix64_mix(state) as u8)
+        };
     }
     len as isize
 }
@@ -77,5 +85,7 @@ impl Rng {
 
 /// Mixes `bytes` into `hash` with FNV-1a.
 pub(crate) fn fnv1a_update(hash: u64, bytes: &[u8]) -> u64 {
-    bytes.iter().fold(hash, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3))
+    bytes.iter().fold(hash, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }

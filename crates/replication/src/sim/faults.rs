@@ -148,8 +148,11 @@ pub(crate) fn inject_simulated_fault(world: &mut World, kind: FaultKind, rng: &m
         FaultKind::Kill => crash_node(world, victim, ShutdownKind::Kill, duration_ms),
         FaultKind::PowerCut => crash_node(world, victim, ShutdownKind::PowerCut, duration_ms),
         FaultKind::KillAll | FaultKind::PowerCutAll => {
-            let shutdown =
-                if kind == FaultKind::KillAll { ShutdownKind::Kill } else { ShutdownKind::PowerCut };
+            let shutdown = if kind == FaultKind::KillAll {
+                ShutdownKind::Kill
+            } else {
+                ShutdownKind::PowerCut
+            };
             for node in 0..node_count {
                 let duration_ms = rng.random_between(100, 1500);
                 crash_node(world, node, shutdown, duration_ms);
@@ -160,7 +163,12 @@ pub(crate) fn inject_simulated_fault(world: &mut World, kind: FaultKind, rng: &m
             // `cut_power_of_voter`, once a Raft vote has reached a candidate.
             world.net.capture_next_granted_raft_vote();
             if let Some(leader) = world.random_raft_leader_node() {
-                crash_node(world, leader, ShutdownKind::Kill, rng.random_between(100, 1000));
+                crash_node(
+                    world,
+                    leader,
+                    ShutdownKind::Kill,
+                    rng.random_between(100, 1000),
+                );
             }
             return;
         }
@@ -179,12 +187,16 @@ pub(crate) fn inject_simulated_fault(world: &mut World, kind: FaultKind, rng: &m
             };
             cut_network_links_temporarily(world, links, duration_ms);
         }
-        FaultKind::PartitionPair => {
-            cut_network_links_temporarily(world, vec![(victim, other), (other, victim)], duration_ms)
-        }
+        FaultKind::PartitionPair => cut_network_links_temporarily(
+            world,
+            vec![(victim, other), (other, victim)],
+            duration_ms,
+        ),
         FaultKind::SlowNet => {
             let min_delay = rng.random_between(0, 100);
-            world.net.set_extra_packet_delay(Some((min_delay, min_delay + rng.random_between(20, 200))));
+            world
+                .net
+                .set_extra_packet_delay(Some((min_delay, min_delay + rng.random_between(20, 200))));
             world.schedule_fault_action(slowdown_ms, FaultAction::RestoreNetworkSpeed);
         }
         FaultKind::ResetConnections => world.net.reset_connections(victim, other),
@@ -207,7 +219,8 @@ pub(crate) fn inject_simulated_fault(world: &mut World, kind: FaultKind, rng: &m
         }
         FaultKind::SlowDisk => {
             let min_delay = rng.random_between(20, 400);
-            world.nodes[victim].sync_latency_ms = (min_delay, min_delay + rng.random_between(0, 500));
+            world.nodes[victim].sync_latency_ms =
+                (min_delay, min_delay + rng.random_between(0, 500));
             world.schedule_fault_action(slowdown_ms, FaultAction::HealDisk(victim));
         }
         FaultKind::WallClockSkew => {
@@ -222,19 +235,27 @@ pub(crate) fn inject_simulated_fault(world: &mut World, kind: FaultKind, rng: &m
         }
         FaultKind::MonotonicClockDrift => {
             let monotonic = rng.choose_random(&[30, 60, 150, 300, 1000]).unwrap_or(100);
-            world.nodes[victim].clock_drift =
-                ClockDrift { monotonic, wall: i64::try_from(monotonic).unwrap_or(100) };
+            world.nodes[victim].clock_drift = ClockDrift {
+                monotonic,
+                wall: i64::try_from(monotonic).unwrap_or(100),
+            };
             world.schedule_fault_action(duration_ms, FaultAction::ResetClockRates(victim));
         }
         FaultKind::GracefulStop => {
-            let Some(parts) = world.nodes[victim].running_node_components().cloned() else { return };
+            let Some(parts) = world.nodes[victim].running_node_components().cloned() else {
+                return;
+            };
             world.nodes[victim].spawn_on_runtime(async move {
                 crate::node::reconcile::transfer_all_leaderships(&parts.local).await;
                 // The shutdown flush fails on a full disk. That is safe, because acknowledged
                 // writes are in the WAL.
                 let _ = parts.local.flush_all_shards();
             });
-            world.pending_stops.push((world.now + rng.random_between(20, 1500), victim, duration_ms));
+            world.pending_stops.push((
+                world.now + rng.random_between(20, 1500),
+                victim,
+                duration_ms,
+            ));
         }
         FaultKind::TransferLeadership => world.request_leadership_transfer(victim, other),
         FaultKind::PurgeLog => world.flush_and_purge_raft_logs(victim),
@@ -254,10 +275,21 @@ pub(crate) fn inject_simulated_fault(world: &mut World, kind: FaultKind, rng: &m
 /// Cuts the power of the node `voter`, whose vote has just reached `candidate`, before anything
 /// else makes it sync its WAL. Also isolates `candidate`, so that other nodes campaign in the same
 /// term.
-pub(crate) fn cut_power_of_voter(world: &mut World, (voter, candidate): (usize, usize), rng: &mut Rng) {
-    crash_node(world, voter, ShutdownKind::PowerCut, rng.random_between(50, 500));
+pub(crate) fn cut_power_of_voter(
+    world: &mut World,
+    (voter, candidate): (usize, usize),
+    rng: &mut Rng,
+) {
+    crash_node(
+        world,
+        voter,
+        ShutdownKind::PowerCut,
+        rng.random_between(50, 500),
+    );
     let others = (0..world.nodes.len()).filter(|node| *node != candidate);
-    let links = others.flat_map(|node| [(node, candidate), (candidate, node)]).collect();
+    let links = others
+        .flat_map(|node| [(node, candidate), (candidate, node)])
+        .collect();
     cut_network_links_temporarily(world, links, rng.random_between(1000, 5000));
     world.count_fault(FaultKind::PowerCutVoter);
 }

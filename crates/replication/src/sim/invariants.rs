@@ -53,7 +53,10 @@ impl InvariantChecker {
         groups.iter().try_for_each(|group| {
             let result = self.check_group_invariants(node_index, incarnation, parts, group);
             result.map_err(|violation| {
-                format!("{violation}: {} on node {node_index}, replica {}", group.name, group.id)
+                format!(
+                    "{violation}: {} on node {node_index}, replica {}",
+                    group.name, group.id
+                )
             })
         })
     }
@@ -73,16 +76,24 @@ impl InvariantChecker {
         use openraft::rt::WatchReceiver as _;
         let log = &parts.context.log;
         let id = GroupId(group.id.0);
-        let Ok(state) = log.group_state(id) else { return Err("I17 the WAL is corrupt".to_owned()) };
+        let Ok(state) = log.group_state(id) else {
+            return Err("I17 the WAL is corrupt".to_owned());
+        };
         let (term, is_leader) = {
             let metrics = group.raft().metrics();
             let metrics = metrics.borrow_watched();
-            (metrics.current_term, metrics.state == openraft::ServerState::Leader)
+            (
+                metrics.current_term,
+                metrics.state == openraft::ServerState::Leader,
+            )
         };
 
         let entries = self.applied.entry(group.name.clone()).or_default();
         if is_leader && parts.context.log.fatal_error().is_none() {
-            let known_leader = *self.leaders.entry((group.name.clone(), term)).or_insert(group.id.0);
+            let known_leader = *self
+                .leaders
+                .entry((group.name.clone(), term))
+                .or_insert(group.id.0);
             if known_leader != group.id.0 {
                 return Err(format!(
                     "I8 election safety: replicas {known_leader} and {} lead in term {term}",
@@ -99,14 +110,19 @@ impl InvariantChecker {
                 && state.purged.is_none_or(|purged| purged.index < *index)
                 && log.log_id_at(id, *index).map(|id| id.term) != Some(*entry_term)
             {
-                return Err(format!("I8 leader completeness: the leader of term {term} lacks entry {index}"));
+                return Err(format!(
+                    "I8 leader completeness: the leader of term {term} lacks entry {index}"
+                ));
             }
         }
 
         let (applied, _) = group.applied_and_commit_indexes();
         let observed = self.replicas.entry(group.id.0).or_default();
         if observed.incarnation != incarnation {
-            *observed = ObservedReplica { incarnation, ..ObservedReplica::default() };
+            *observed = ObservedReplica {
+                incarnation,
+                ..ObservedReplica::default()
+            };
         }
 
         // Within a term, a vote may only be replaced by one that a quorum has granted.
@@ -120,23 +136,43 @@ impl InvariantChecker {
         observed.vote = state.vote;
 
         if applied < observed.applied {
-            return Err(format!("I8 monotonic applied: {}, then {applied}", observed.applied));
+            return Err(format!(
+                "I8 monotonic applied: {}, then {applied}",
+                observed.applied
+            ));
         }
 
         let purged = state.purged.map_or(0, |purged| purged.index);
         let last = state.last.map_or(0, |last| last.index);
         // The purged index may exceed the applied index while a snapshot is installed, because the
         // log is purged before the state is replaced.
-        let installing = || parts.context.data_dir.incoming_snapshot_dir(group.id.0).is_dir();
+        let installing = || {
+            parts
+                .context
+                .data_dir
+                .incoming_snapshot_dir(group.id.0)
+                .is_dir()
+        };
         if (purged > applied && !installing()) || applied > last {
-            return Err(format!("I8 order: purged {purged}, applied {applied}, last {last}"));
+            return Err(format!(
+                "I8 order: purged {purged}, applied {applied}, last {last}"
+            ));
         }
 
-        let from = if observed.applied == 0 { state.first } else { (observed.applied + 1).max(state.first) };
+        let from = if observed.applied == 0 {
+            state.first
+        } else {
+            (observed.applied + 1).max(state.first)
+        };
         if applied > 0 && from <= applied {
             let read = log.read_entries(id, from, applied + 1, usize::MAX);
-            for entry in read.map_err(|error| format!("I17 applied entries cannot be read: {error}"))? {
-                let current = (entry.id.term, fnv1a_update(u64::from(entry.tag), &entry.bytes));
+            for entry in
+                read.map_err(|error| format!("I17 applied entries cannot be read: {error}"))?
+            {
+                let current = (
+                    entry.id.term,
+                    fnv1a_update(u64::from(entry.tag), &entry.bytes),
+                );
                 let expected = *entries.entry(entry.id.index).or_insert(current);
                 if expected != current {
                     return Err(format!(
@@ -150,8 +186,10 @@ impl InvariantChecker {
 
         if let Target::Shard(shard) = group.state_machine() {
             let (index, hash) = shard.state_hash();
-            let (expected_hash, first_node) =
-                *self.hashes.entry((group.name.clone(), index.0)).or_insert((hash, node_index));
+            let (expected_hash, first_node) = *self
+                .hashes
+                .entry((group.name.clone(), index.0))
+                .or_insert((hash, node_index));
             if expected_hash != hash {
                 return Err(format!(
                     "I7 state hash: {hash:016x} at entry {index}, {expected_hash:016x} on node {first_node}"

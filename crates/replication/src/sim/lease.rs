@@ -1,7 +1,8 @@
 //! A lease on simulated nodes, whose holder increments a counter record.
 //!
-//! Invariant: no number is acknowledged twice, whether through a lost write or two holders, and each holder continues from
-//! all earlier ones. This is why alerting neither repeats nor loses notifications.
+//! Invariant: no number is acknowledged twice, whether through a lost write or two holders, and
+//! each holder continues from all earlier ones. This is why alerting neither repeats nor loses
+//! notifications.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +16,11 @@ const LEASE_NAME: &str = "count";
 const COUNTER_KEY: &[u8] = b"count";
 /// The delays between two increments of the counter, used in turn. The longest one lets the Raft
 /// groups hibernate.
-const INCREMENT_DELAYS: [Duration; 3] =
-    [Duration::from_millis(50), Duration::from_millis(400), Duration::from_millis(1500)];
+const INCREMENT_DELAYS: [Duration; 3] = [
+    Duration::from_millis(50),
+    Duration::from_millis(400),
+    Duration::from_millis(1500),
+];
 
 /// The acknowledged counter values, shared by all nodes of a run.
 pub(crate) type AcknowledgedCounts = Arc<Mutex<CounterHistory>>;
@@ -35,12 +39,20 @@ impl CounterHistory {
     /// Records that the counter value `number` was acknowledged under the lease `lease_number`.
     /// Acknowledgements may arrive late, so higher values may be recorded already.
     fn record_acknowledged_counter_value(&mut self, number: u64, lease_number: u64) {
-        let before = self.lease_by_value.range(..number).next_back().map(|(_, lease_number)| *lease_number);
-        let after =
-            self.lease_by_value.range(number..).next().map(|(number, lease_number)| (*number, *lease_number));
+        let before = self
+            .lease_by_value
+            .range(..number)
+            .next_back()
+            .map(|(_, lease_number)| *lease_number);
+        let after = self
+            .lease_by_value
+            .range(number..)
+            .next()
+            .map(|(number, lease_number)| (*number, *lease_number));
         let is_valid = before.is_none_or(|before| before <= lease_number)
-            && after
-                .is_none_or(|(next, next_lease_number)| next != number && lease_number <= next_lease_number);
+            && after.is_none_or(|(next, next_lease_number)| {
+                next != number && lease_number <= next_lease_number
+            });
         if !is_valid {
             let message = format!(
                 "I24 lease: counter value {number} under lease {lease_number}, after {before:?} and before {after:?}"
@@ -57,7 +69,9 @@ impl CounterHistory {
 
     /// Returns how often the lease changed hands, up to the last acknowledged value.
     pub(crate) fn lease_handover_count(&self) -> u64 {
-        self.lease_by_value.last_key_value().map_or(0, |(_, lease_number)| *lease_number)
+        self.lease_by_value
+            .last_key_value()
+            .map_or(0, |(_, lease_number)| *lease_number)
     }
 
     /// Fails with the first recorded violation of the lease invariant, if there was one.
@@ -74,17 +88,27 @@ pub(crate) async fn increment_counter_while_holding_lease(
     let coordinator = Coordinator(state);
     let mut lease_watch = coordinator.offer_to_hold_lease(LEASE_NAME);
     loop {
-        let lease = lease_watch.wait_for(Option::is_some).await.map(|lease| lease.clone());
+        let lease = lease_watch
+            .wait_for(Option::is_some)
+            .await
+            .map(|lease| lease.clone());
         let Ok(Some(lease)) = lease else { return };
-        let Ok(stored) = coordinator.get(COUNTER_KEY) else { return };
+        let Ok(stored) = coordinator.get(COUNTER_KEY) else {
+            return;
+        };
         let stored = stored.and_then(|text| std::str::from_utf8(&text).ok()?.parse::<u64>().ok());
         let mut next = stored.unwrap_or(0) + 1;
 
         while lease_watch.borrow().as_ref() == Some(&lease) {
             let write = (COUNTER_KEY.to_vec(), Some(next.to_string().into_bytes()));
-            match coordinator.write_if_lease_is_held(&lease, vec![write]).await {
+            match coordinator
+                .write_if_lease_is_held(&lease, vec![write])
+                .await
+            {
                 Ok(()) => {
-                    acknowledged.lock().record_acknowledged_counter_value(next, lease.lease_handover_count());
+                    acknowledged
+                        .lock()
+                        .record_acknowledged_counter_value(next, lease.lease_handover_count());
                     next += 1;
                 }
                 Err(LeaseWriteError::Lost) => break,
@@ -96,7 +120,11 @@ pub(crate) async fn increment_counter_while_holding_lease(
 
         // A rejected write can reveal the loss of the lease before `lease_watch` does, so wait
         // until `lease_watch` shows it too.
-        if lease_watch.wait_for(|current| current.as_ref() != Some(&lease)).await.is_err() {
+        if lease_watch
+            .wait_for(|current| current.as_ref() != Some(&lease))
+            .await
+            .is_err()
+        {
             return;
         }
     }
@@ -116,7 +144,12 @@ mod tests {
             history.check_lease_invariant()
         };
         assert_eq!(check(&[(1, 1), (4, 2), (2, 1), (5, 5)]), Ok(()));
-        for invalid in [[(1, 1), (1, 1)], [(5, 2), (6, 1)], [(5, 1), (5, 2)], [(7, 2), (3, 3)]] {
+        for invalid in [
+            [(1, 1), (1, 1)],
+            [(5, 2), (6, 1)],
+            [(5, 1), (5, 2)],
+            [(7, 2), (3, 3)],
+        ] {
             assert!(check(&invalid).is_err(), "{invalid:?}");
         }
     }

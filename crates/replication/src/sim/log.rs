@@ -18,8 +18,12 @@ struct FileSubscriber {
 
 /// Writes log events to the file `log` in `dir`, if `ISOBAR_SIM_LOG` names a level.
 pub(crate) fn init_logging(dir: &Path) {
-    let Some(level) = super::read_env_var("ISOBAR_SIM_LOG") else { return };
-    let level = level.parse().expect("ISOBAR_SIM_LOG is a level: error, warn, info, debug or trace");
+    let Some(level) = super::read_env_var("ISOBAR_SIM_LOG") else {
+        return;
+    };
+    let level = level
+        .parse()
+        .expect("ISOBAR_SIM_LOG is a level: error, warn, info, debug or trace");
     let file = Mutex::new(File::create(dir.join("log")).expect("a log file"));
     tracing::subscriber::set_global_default(FileSubscriber { file, level })
         .expect("no other subscriber is installed");
@@ -49,7 +53,11 @@ impl Subscriber for FileSubscriber {
     fn record_follows_from(&self, _: &Id, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
-        let mut line = Line(format!("{} {}", event.metadata().level(), event.metadata().target()));
+        let mut line = Line(format!(
+            "{} {}",
+            event.metadata().level(),
+            event.metadata().target()
+        ));
         event.record(&mut line);
         writeln!(self.file.lock(), "{}", line.0).expect("the log file is writable");
     }

@@ -1,12 +1,13 @@
-//! Deterministic simulation of whole clusters: real nodes over a network, disks and clocks with seeded faults.
+//! Deterministic simulation of whole clusters: real nodes over a network, disks and clocks with
+//! seeded faults.
 //!
-//! A run uses one thread and simulated time: each node has its own runtime, whose clock advances only when
-//! the simulation ticks. A seed therefore reproduces a run message by message. docs/internals/faults.md lists
-//! the real and the simulated parts.
+//! A run uses one thread and simulated time: each node has its own runtime, whose clock advances
+//! only when the simulation ticks. A seed therefore reproduces a run message by message.
+//! docs/internals/faults.md lists the real and the simulated parts.
 //!
-//! Reading order: [`entropy`] (determinism), [`net`], [`node`], [`client`], [`lease`] and [`tested_invariants`]
-//! (invariants), [`faults`], [`world`] (a run). Each run is a separate process; this file starts
-//! the runs, compares them and summarizes.
+//! Reading order: [`entropy`] (determinism), [`net`], [`node`], [`client`], [`lease`] and
+//! [`tested_invariants`] (invariants), [`faults`], [`world`] (a run). Each run is a separate
+//! process; this file starts the runs, compares them and summarizes.
 
 mod client;
 mod corruption;
@@ -38,7 +39,9 @@ const RUN_DIR_VAR: &str = "ISOBAR_SIM_FOLDER";
 
 /// Simulation seeds that once exposed a bug. A seed's run changes with the code, so they may no
 /// longer reproduce the same situation.
-const REGRESSION_SEEDS: [u64; 14] = [56, 172, 185, 197, 288, 292, 296, 298, 403, 497, 604, 798, 817, 1472];
+const REGRESSION_SEEDS: [u64; 14] = [
+    56, 172, 185, 197, 288, 292, 296, 298, 403, 497, 604, 798, 817, 1472,
+];
 
 /// The result of one simulation run, which its child process writes to a file.
 struct RunOutcome {
@@ -50,7 +53,11 @@ struct RunOutcome {
 /// Creates a temporary directory for the files of runs, in memory if the system has `/dev/shm`.
 fn create_scratch_dir() -> tempfile::TempDir {
     let shm = Path::new("/dev/shm");
-    let dir = if shm.is_dir() { tempfile::tempdir_in(shm) } else { tempfile::tempdir() };
+    let dir = if shm.is_dir() {
+        tempfile::tempdir_in(shm)
+    } else {
+        tempfile::tempdir()
+    };
     dir.expect("the scratch directory can be created")
 }
 
@@ -61,7 +68,9 @@ fn simulate_seed_in_this_process(seed: u64, dir: &Path) {
     let options = RunOptions::from_seed(seed);
     let panics = std::sync::Arc::new(Mutex::new(Vec::new()));
     let recorded_panics = std::sync::Arc::clone(&panics);
-    std::panic::set_hook(Box::new(move |info| recorded_panics.lock().push(info.to_string())));
+    std::panic::set_hook(Box::new(move |info| {
+        recorded_panics.lock().push(info.to_string())
+    }));
     log::init_logging(dir);
 
     let data_dir = dir.join("data");
@@ -73,8 +82,9 @@ fn simulate_seed_in_this_process(seed: u64, dir: &Path) {
         let (hash, lines) = world.net.take_event_trace();
         (result, hash, lines)
     });
-    let (result, hash, lines) =
-        run.join().unwrap_or_else(|_| (Err("the simulation panicked".into()), 0, Vec::new()));
+    let (result, hash, lines) = run
+        .join()
+        .unwrap_or_else(|_| (Err("the simulation panicked".into()), 0, Vec::new()));
     let result = match panics.lock().first() {
         Some(panic) => Err(format!("panic: {panic}; {:?}", result.err())),
         None => result,
@@ -83,9 +93,9 @@ fn simulate_seed_in_this_process(seed: u64, dir: &Path) {
     std::fs::write(dir.join("trace"), lines.join("\n")).expect("a trace file");
     let mut text = format!("trace {hash:016x}\n");
     match result {
-        Ok(event_counts) => {
-            event_counts.iter().for_each(|(event, count)| text.push_str(&format!("seen {count} {event}\n")))
-        }
+        Ok(event_counts) => event_counts
+            .iter()
+            .for_each(|(event, count)| text.push_str(&format!("seen {count} {event}\n"))),
         Err(error) => text.push_str(&format!("failure {}\n", error.replace('\n', " "))),
     }
     std::fs::write(dir.join("outcome"), text).expect("an outcome file");
@@ -95,7 +105,12 @@ fn simulate_seed_in_this_process(seed: u64, dir: &Path) {
 fn simulate_seed_in_child_process(seed: u64, dir: &Path) -> RunOutcome {
     std::fs::create_dir_all(dir).expect("the directory of the run can be created");
     let output = Command::new(std::env::current_exe().expect("the path of the test binary"))
-        .args(["sim::simulated_clusters_keep_their_promises", "--exact", "--nocapture", "--test-threads=1"])
+        .args([
+            "sim::simulated_clusters_keep_their_promises",
+            "--exact",
+            "--nocapture",
+            "--test-threads=1",
+        ])
         .env(RUN_SEED_VAR, seed.to_string())
         .env(RUN_DIR_VAR, dir)
         .stdin(Stdio::null())
@@ -103,14 +118,20 @@ fn simulate_seed_in_child_process(seed: u64, dir: &Path) -> RunOutcome {
         .expect("a process for the run");
 
     let text = std::fs::read_to_string(dir.join("outcome")).unwrap_or_default();
-    let mut outcome = RunOutcome { trace_hash: String::new(), failure: None, event_counts: BTreeMap::new() };
+    let mut outcome = RunOutcome {
+        trace_hash: String::new(),
+        failure: None,
+        event_counts: BTreeMap::new(),
+    };
     for line in text.lines() {
         match line.split_once(' ') {
             Some(("trace", hash)) => hash.clone_into(&mut outcome.trace_hash),
             Some(("failure", error)) => outcome.failure = Some(error.to_owned()),
             Some(("seen", rest)) => {
                 if let Some((count, event)) = rest.split_once(' ') {
-                    outcome.event_counts.insert(event.to_owned(), count.parse().expect("a count"));
+                    outcome
+                        .event_counts
+                        .insert(event.to_owned(), count.parse().expect("a count"));
                 }
             }
             _ => {}
@@ -119,19 +140,28 @@ fn simulate_seed_in_child_process(seed: u64, dir: &Path) -> RunOutcome {
 
     if outcome.trace_hash.is_empty() {
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-        outcome.failure = Some(format!("the process ended early: {} {stdout}", output.status));
+        outcome.failure = Some(format!(
+            "the process ended early: {} {stdout}",
+            output.status
+        ));
     }
     outcome
 }
 
 /// Returns a setting of the simulation from the environment.
-#[allow(clippy::disallowed_methods, reason = "the test binary receives its seeds from the environment")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the test binary receives its seeds from the environment"
+)]
 fn read_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
 
 fn read_env_number(name: &str) -> Option<u64> {
-    read_env_var(name).map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number, not {text:?}")))
+    read_env_var(name).map(|text| {
+        text.parse()
+            .unwrap_or_else(|_| panic!("{name} is a number, not {text:?}"))
+    })
 }
 
 /// Runs one cluster simulation per seed, in parallel with one per core, and returns the outcomes by
@@ -146,7 +176,10 @@ fn simulate_seeds_in_parallel(seeds: &[u64]) -> BTreeMap<u64, RunOutcome> {
         for _ in 0..jobs {
             scope.spawn(|| {
                 loop {
-                    let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)).copied() else { return };
+                    let Some(seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)).copied()
+                    else {
+                        return;
+                    };
                     let dir = scratch.path().join(seed.to_string());
                     let outcome = simulate_seed_in_child_process(seed, &dir);
                     if outcome.failure.is_some() {
@@ -181,7 +214,11 @@ fn diverged_replica_is_quarantined_and_rebuilt() {
         let dir = create_scratch_dir();
         let result = World::new(RunOptions::with_three_nodes(), dir.path())
             .check_diverged_replica_is_rebuilt(victim_is_leader);
-        assert_eq!(result, Ok(()), "the diverged replica is the leader: {victim_is_leader}");
+        assert_eq!(
+            result,
+            Ok(()),
+            "the diverged replica is the leader: {victim_is_leader}"
+        );
     }
 }
 
@@ -246,14 +283,18 @@ fn data_lost_by_one_replica_is_restored_from_the_others() {
 #[test]
 fn mixed_version_cluster_writes_new_formats_only_after_all_nodes_upgrade() {
     let dir = create_scratch_dir();
-    assert_eq!(World::new(RunOptions::with_three_nodes(), dir.path()).run_rolling_upgrade(), Ok(()));
+    assert_eq!(
+        World::new(RunOptions::with_three_nodes(), dir.path()).run_rolling_upgrade(),
+        Ok(())
+    );
 }
 
 #[test]
 fn corrupt_sole_replica_is_left_untouched() {
     let dir = create_scratch_dir();
     assert_eq!(
-        World::new(RunOptions::with_single_node(), dir.path()).verify_corrupt_sole_replica_is_kept(),
+        World::new(RunOptions::with_single_node(), dir.path())
+            .verify_corrupt_sole_replica_is_kept(),
         Ok(())
     );
 }
@@ -262,7 +303,8 @@ fn corrupt_sole_replica_is_left_untouched() {
 fn leader_balancing_converges_when_each_node_has_only_some_shards() {
     let dir = create_scratch_dir();
     assert_eq!(
-        World::new(RunOptions::with_five_nodes_and_eight_shards(), dir.path()).check_leader_balancing(),
+        World::new(RunOptions::with_five_nodes_and_eight_shards(), dir.path())
+            .check_leader_balancing(),
         Ok(())
     );
 }
@@ -284,16 +326,23 @@ fn simulated_clusters_keep_their_promises() {
 
     // Check determinism: two runs of the same seed must produce the same trace.
     let repeat_dir = create_scratch_dir();
-    let repeats =
-        [0, 1].map(|n| simulate_seed_in_child_process(first, &repeat_dir.path().join(n.to_string())));
+    let repeats = [0, 1]
+        .map(|n| simulate_seed_in_child_process(first, &repeat_dir.path().join(n.to_string())));
     if repeats[0].trace_hash != repeats[1].trace_hash {
         save_failed_simulation_files(&repeat_dir.path().join("0"), first);
-        panic!("two runs of seed {first} differ: {} and {}", repeats[0].trace_hash, repeats[1].trace_hash);
+        panic!(
+            "two runs of seed {first} differ: {} and {}",
+            repeats[0].trace_hash, repeats[1].trace_hash
+        );
     }
 
     let mut seeds: Vec<u64> = (first..first + count).collect();
     if single_seed.is_none() {
-        seeds.extend(REGRESSION_SEEDS.iter().filter(|seed| !(first..first + count).contains(*seed)));
+        seeds.extend(
+            REGRESSION_SEEDS
+                .iter()
+                .filter(|seed| !(first..first + count).contains(*seed)),
+        );
     }
     let outcomes = simulate_seeds_in_parallel(&seeds);
 
@@ -314,8 +363,10 @@ fn simulated_clusters_keep_their_promises() {
         println!("{occurrences:>10} {runs:>6}  {event}");
     }
 
-    let failed: Vec<(&u64, &RunOutcome)> =
-        outcomes.iter().filter(|(_, outcome)| outcome.failure.is_some()).collect();
+    let failed: Vec<(&u64, &RunOutcome)> = outcomes
+        .iter()
+        .filter(|(_, outcome)| outcome.failure.is_some())
+        .collect();
     for (seed, outcome) in &failed {
         println!(
             "seed {seed}: {}\n    {:?}\n    trace in {}; to reproduce: ISOBAR_SIM_SEED={seed} cargo test --workspace --lib -- sim::",
@@ -324,16 +375,34 @@ fn simulated_clusters_keep_their_promises() {
             failed_simulation_trace_dir(**seed).display()
         );
     }
-    assert!(failed.is_empty(), "{} of {} runs failed", failed.len(), outcomes.len());
+    assert!(
+        failed.is_empty(),
+        "{} of {} runs failed",
+        failed.len(),
+        outcomes.len()
+    );
 
     if single_seed.is_none() && count >= 100 {
         let required_events = FaultKind::ALL.iter().map(|kind| kind.name());
-        let required_events =
-            required_events.chain(["batches without space", "starts on a full disk", "lease handovers"]);
-        let has_occurred = |name: &str| total.get(name).is_some_and(|(occurrences, _)| *occurrences > 0);
-        let missing_events: Vec<&str> = required_events.filter(|name| !has_occurred(name)).collect();
-        assert!(missing_events.is_empty(), "events that never occurred: {missing_events:?}");
-        let acked = total.get("writes acknowledged").map_or(0, |(occurrences, _)| *occurrences);
+        let required_events = required_events.chain([
+            "batches without space",
+            "starts on a full disk",
+            "lease handovers",
+        ]);
+        let has_occurred = |name: &str| {
+            total
+                .get(name)
+                .is_some_and(|(occurrences, _)| *occurrences > 0)
+        };
+        let missing_events: Vec<&str> =
+            required_events.filter(|name| !has_occurred(name)).collect();
+        assert!(
+            missing_events.is_empty(),
+            "events that never occurred: {missing_events:?}"
+        );
+        let acked = total
+            .get("writes acknowledged")
+            .map_or(0, |(occurrences, _)| *occurrences);
         assert!(acked >= 50 * count, "only {acked} writes were acknowledged");
     }
 }

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
-use model::seam::{BoxFuture, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardBatch};
+use model::seam::{
+    BoxFuture, SelectRequest, SeriesExemplars, SeriesIter, SeriesSource, ShardBatch,
+};
 use model::{Failure, Labels, MetricMetadata, NodeId, ShardId, TenantId};
 use parking_lot::Mutex;
 use rpc::codec::report::WriteResponse;
@@ -49,8 +51,15 @@ fn peer_connection_type_to_u8(lane: Lane) -> u8 {
 /// A request to a simulated node.
 #[derive(Clone)]
 enum SimRequest {
-    Raft { group: u64, message: Bytes },
-    Write { shard: ShardId, batch: Arc<ShardBatch>, timeout: Duration },
+    Raft {
+        group: u64,
+        message: Bytes,
+    },
+    Write {
+        shard: ShardId,
+        batch: Arc<ShardBatch>,
+        timeout: Duration,
+    },
     ReadIndex(Vec<ShardId>),
     Fragment(Bytes),
     Meta(Bytes),
@@ -76,8 +85,14 @@ struct Connection {
 }
 
 enum Body {
-    Request { request: SimRequest, timeout: Duration },
-    Response { result: CallResult, is_vote: bool },
+    Request {
+        request: SimRequest,
+        timeout: Duration,
+    },
+    Response {
+        result: CallResult,
+        is_vote: bool,
+    },
 }
 
 struct Packet {
@@ -142,7 +157,10 @@ impl Net {
     pub(crate) fn new(nodes: usize, rng: Rng) -> Arc<Self> {
         let mut state = State::default();
         state.hosts.resize_with(nodes, Host::default);
-        Arc::new(Self { state: Mutex::new(state), rng: Mutex::new(rng) })
+        Arc::new(Self {
+            state: Mutex::new(state),
+            rng: Mutex::new(rng),
+        })
     }
 
     /// Creates the peer client of node `from` for its current incarnation.
@@ -156,7 +174,15 @@ impl Net {
         let created_at = Instant::now();
         let addresses = Mutex::default();
         let last_response = Mutex::default();
-        Arc::new(SimPeerClient { net, from, incarnation, identity, addresses, created_at, last_response })
+        Arc::new(SimPeerClient {
+            net,
+            from,
+            incarnation,
+            identity,
+            addresses,
+            created_at,
+            last_response,
+        })
     }
 
     /// Registers a new start of a simulated node at `address`, and increments its incarnation
@@ -176,7 +202,11 @@ impl Net {
         identity: rpc::LocalIdentity,
     ) {
         let host = &mut self.state.lock().hosts[node];
-        host.running = Some(Running { service, handle, identity });
+        host.running = Some(Running {
+            service,
+            handle,
+            identity,
+        });
         host.is_powered_off = false;
         host.frozen = false;
     }
@@ -200,7 +230,9 @@ impl Net {
             let packets = state.connections.remove(&connection).unwrap_or_default();
             if is_powered_off {
                 let until = state.now + PING_TIMEOUT_MS;
-                state.lost_calls.extend(packets.into_iter().map(|packet| (until, packet.waiter)));
+                state
+                    .lost_calls
+                    .extend(packets.into_iter().map(|packet| (until, packet.waiter)));
             }
         }
     }
@@ -232,8 +264,10 @@ impl Net {
                 && (connection.from, connection.to) != (other, node)
         });
         let after: usize = state.connections.values().map(VecDeque::len).sum();
-        *state.event_counts.entry("packets dropped by a connection reset").or_default() +=
-            (before - after) as u64;
+        *state
+            .event_counts
+            .entry("packets dropped by a connection reset")
+            .or_default() += (before - after) as u64;
     }
 
     /// Ends all network faults: heals partitions, removes the extra delay and stops capturing
@@ -281,7 +315,11 @@ impl Net {
     pub(crate) fn deliver_due_packets(self: &Arc<Self>, now: u64) {
         let mut state = self.state.lock();
         state.now = now;
-        while state.lost_calls.front().is_some_and(|(until, _)| *until <= now) {
+        while state
+            .lost_calls
+            .front()
+            .is_some_and(|(until, _)| *until <= now)
+        {
             state.lost_calls.pop_front();
         }
 
@@ -299,13 +337,18 @@ impl Net {
         now: u64,
     ) {
         loop {
-            let Some(packets) = state.connections.get_mut(&connection) else { return };
+            let Some(packets) = state.connections.get_mut(&connection) else {
+                return;
+            };
             let Some(front) = packets.front() else { return };
             if front.deliver_at > now || state.hosts[connection.to].frozen {
                 return;
             }
 
-            if state.partitioned.contains(&(connection.from, connection.to)) {
+            if state
+                .partitioned
+                .contains(&(connection.from, connection.to))
+            {
                 if now - front.sent_at >= PARTITION_TIMEOUT_MS {
                     *state.event_counts.entry("packets lost").or_default() += packets.len() as u64;
                     packets.clear();
@@ -313,15 +356,29 @@ impl Net {
                 return;
             }
 
-            let Some(packet) = packets.pop_front() else { return };
+            let Some(packet) = packets.pop_front() else {
+                return;
+            };
             self.deliver_packet_to_node(state, connection, packet);
         }
     }
 
-    fn deliver_packet_to_node(self: &Arc<Self>, state: &mut State, connection: Connection, packet: Packet) {
-        let Packet { incarnation, waiter, body, .. } = packet;
-        let line =
-            format!("{} {}>{} {} {}", state.now, connection.from, connection.to, connection.lane, body);
+    fn deliver_packet_to_node(
+        self: &Arc<Self>,
+        state: &mut State,
+        connection: Connection,
+        packet: Packet,
+    ) {
+        let Packet {
+            incarnation,
+            waiter,
+            body,
+            ..
+        } = packet;
+        let line = format!(
+            "{} {}>{} {} {}",
+            state.now, connection.from, connection.to, connection.lane, body
+        );
         state.append_to_event_trace(&line);
 
         match body {
@@ -329,17 +386,27 @@ impl Net {
                 let host = &state.hosts[connection.to];
                 let Some(running) = &host.running else {
                     if host.is_powered_off {
-                        state.lost_calls.push_back((state.now + PING_TIMEOUT_MS, waiter));
+                        state
+                            .lost_calls
+                            .push_back((state.now + PING_TIMEOUT_MS, waiter));
                     }
                     return;
                 };
 
                 let caller = state.hosts[connection.from].running.as_ref();
-                let Some(from) = caller.map(|caller| caller.identity.load_full()) else { return };
+                let Some(from) = caller.map(|caller| caller.identity.load_full()) else {
+                    return;
+                };
                 let callee = running.identity.load();
-                if from.cluster_id != callee.cluster_id && from.cluster_id != 0 && callee.cluster_id != 0 {
+                if from.cluster_id != callee.cluster_id
+                    && from.cluster_id != 0
+                    && callee.cluster_id != 0
+                {
                     let reason = "the nodes belong to two clusters".to_owned();
-                    let error = PeerError::Rejected { peer: host.address.clone(), reason };
+                    let error = PeerError::Rejected {
+                        peer: host.address.clone(),
+                        reason,
+                    };
                     // Sending the rejection fails if the caller no longer waits, which is harmless.
                     let _ = waiter.send(Err(error));
                     return;
@@ -347,14 +414,27 @@ impl Net {
 
                 let net = Arc::clone(self);
                 let service = Arc::clone(&running.service);
-                let reverse = Connection { from: connection.to, to: connection.from, lane: connection.lane };
+                let reverse = Connection {
+                    from: connection.to,
+                    to: connection.from,
+                    lane: connection.lane,
+                };
                 running.handle.spawn(async move {
                     let mut is_vote = false;
-                    let response =
-                        net.dispatch_request_to_peer_service(&service, &from, request, &mut is_vote);
+                    let response = net.dispatch_request_to_peer_service(
+                        &service,
+                        &from,
+                        request,
+                        &mut is_vote,
+                    );
                     // A late response is dropped, because the caller has timed out.
                     if let Ok(result) = tokio::time::timeout(timeout, response).await {
-                        net.send_packet(reverse, incarnation, waiter, Body::Response { result, is_vote });
+                        net.send_packet(
+                            reverse,
+                            incarnation,
+                            waiter,
+                            Body::Response { result, is_vote },
+                        );
                     }
                 });
             }
@@ -383,46 +463,67 @@ impl Net {
             _ => Some(AdmissionKind::Data),
         };
         if let Some(admission) = admission {
-            service.authorize_peer_call(from.node, admission).map_err(PeerError::Failed)?;
+            service
+                .authorize_peer_call(from.node, admission)
+                .map_err(PeerError::Failed)?;
         }
 
-        let result = match request {
-            SimRequest::Raft { group, message } => {
-                let response = service.handle_raft_message(from.node, group, message.clone()).await;
-                response.map(|response| {
-                    *is_vote = self.check_single_vote_per_term(group, &message, &response);
-                    Reply::Bytes(response.into())
-                })
-            }
-            SimRequest::Write { shard, batch, timeout } => {
-                let batch = ShardBatch::clone(&batch);
-                Ok(Reply::Write(service.write_batch(from.node, shard, batch, timeout).await))
-            }
-            SimRequest::ReadIndex(shards) => Ok(Reply::Indexes(service.raft_read_indexes(shards).await)),
-            SimRequest::Fragment(fragment) => service
-                .evaluate_query_fragment(from.node, fragment)
-                .await
-                .map(|partial| Reply::Bytes(partial.into())),
-            SimRequest::Meta(body) => {
-                service.handle_meta_request(from, body).await.map(|response| Reply::Bytes(response.into()))
-            }
-            SimRequest::Snapshot(body) => service.open_snapshot(from.node, body).await.and_then(|parts| {
-                let mut pieces = Vec::new();
-                parts(&mut |piece| {
-                    pieces.push(Bytes::from(piece));
-                    true
-                })?;
-                Ok(Reply::Pieces(pieces))
-            }),
-        };
+        let result =
+            match request {
+                SimRequest::Raft { group, message } => {
+                    let response = service
+                        .handle_raft_message(from.node, group, message.clone())
+                        .await;
+                    response.map(|response| {
+                        *is_vote = self.check_single_vote_per_term(group, &message, &response);
+                        Reply::Bytes(response.into())
+                    })
+                }
+                SimRequest::Write {
+                    shard,
+                    batch,
+                    timeout,
+                } => {
+                    let batch = ShardBatch::clone(&batch);
+                    Ok(Reply::Write(
+                        service.write_batch(from.node, shard, batch, timeout).await,
+                    ))
+                }
+                SimRequest::ReadIndex(shards) => {
+                    Ok(Reply::Indexes(service.raft_read_indexes(shards).await))
+                }
+                SimRequest::Fragment(fragment) => service
+                    .evaluate_query_fragment(from.node, fragment)
+                    .await
+                    .map(|partial| Reply::Bytes(partial.into())),
+                SimRequest::Meta(body) => service
+                    .handle_meta_request(from, body)
+                    .await
+                    .map(|response| Reply::Bytes(response.into())),
+                SimRequest::Snapshot(body) => service
+                    .open_snapshot(from.node, body)
+                    .await
+                    .and_then(|parts| {
+                        let mut pieces = Vec::new();
+                        parts(&mut |piece| {
+                            pieces.push(Bytes::from(piece));
+                            true
+                        })?;
+                        Ok(Reply::Pieces(pieces))
+                    }),
+            };
         result.map_err(PeerError::Failed)
     }
 
     /// Checks that a replica votes at most once per term, even across crashes (I8). Returns whether
     /// `response` grants a vote.
     fn check_single_vote_per_term(&self, group: u64, message: &Bytes, response: &[u8]) -> bool {
-        let Ok(Message::Vote(request)) = Message::decode(message.clone()) else { return false };
-        let Ok(RaftResponse::Vote(response)) = RaftResponse::decode(Bytes::copy_from_slice(response)) else {
+        let Ok(Message::Vote(request)) = Message::decode(message.clone()) else {
+            return false;
+        };
+        let Ok(RaftResponse::Vote(response)) =
+            RaftResponse::decode(Bytes::copy_from_slice(response))
+        else {
             return false;
         };
 
@@ -430,8 +531,9 @@ impl Net {
         let mut state = self.state.lock();
         let self_vote = ((leader.voted_for, leader.term), leader.voted_for);
         let granted_vote = ((group, leader.term), leader.voted_for);
-        for (key, candidate) in
-            [self_vote, granted_vote].into_iter().take(1 + usize::from(response.vote_granted))
+        for (key, candidate) in [self_vote, granted_vote]
+            .into_iter()
+            .take(1 + usize::from(response.vote_granted))
         {
             let previous = *state.votes.entry(key).or_insert(candidate);
             if previous != candidate {
@@ -449,8 +551,15 @@ impl Net {
         let mut state = self.state.lock();
         let mut delay = {
             let mut rng = self.rng.lock();
-            let extra = state.extra_delay.map_or(0, |(min, max)| rng.random_between(min, max));
-            extra + if rng.percent_chance(2) { rng.random_between(1, 80) } else { rng.random_between(0, 3) }
+            let extra = state
+                .extra_delay
+                .map_or(0, |(min, max)| rng.random_between(min, max));
+            extra
+                + if rng.percent_chance(2) {
+                    rng.random_between(1, 80)
+                } else {
+                    rng.random_between(0, 3)
+                }
         };
         if state.extra_delay.is_some() {
             *state.event_counts.entry("packets delayed").or_default() += 1;
@@ -461,13 +570,20 @@ impl Net {
         if let Some(last) = packets.back() {
             delay = delay.max(last.deliver_at.saturating_sub(sent_at));
         }
-        packets.push_back(Packet { sent_at, deliver_at: sent_at + delay, incarnation, waiter, body });
+        packets.push_back(Packet {
+            sent_at,
+            deliver_at: sent_at + delay,
+            incarnation,
+            waiter,
+            body,
+        });
     }
 
     /// Whether two nodes are running and can reach each other in both directions.
     fn are_connected(&self, node: usize, other: usize) -> bool {
         let state = self.state.lock();
-        let is_up = |index: usize| state.hosts[index].running.is_some() && !state.hosts[index].frozen;
+        let is_up =
+            |index: usize| state.hosts[index].running.is_some() && !state.hosts[index].frozen;
         is_up(node)
             && is_up(other)
             && !state.partitioned.contains(&(node, other))
@@ -490,7 +606,11 @@ impl fmt::Display for Body {
         match self {
             Self::Request { request, .. } => match request {
                 SimRequest::Raft { group, message } => {
-                    write!(f, "raft {group} kind {} ", message.get(1).copied().unwrap_or_default())?;
+                    write!(
+                        f,
+                        "raft {group} kind {} ",
+                        message.get(1).copied().unwrap_or_default()
+                    )?;
                     write_digest(f, "", message)
                 }
                 SimRequest::Write { shard, batch, .. } => {
@@ -501,13 +621,17 @@ impl fmt::Display for Body {
                 SimRequest::Meta(bytes) => write_digest(f, "meta", bytes),
                 SimRequest::Snapshot(bytes) => write_digest(f, "snapshot", bytes),
             },
-            Self::Response { result: Ok(reply), .. } => match reply {
+            Self::Response {
+                result: Ok(reply), ..
+            } => match reply {
                 Reply::Bytes(bytes) => write_digest(f, "response", bytes),
                 Reply::Write(response) => write!(f, "written {}", response.is_ok()),
                 Reply::Indexes(indexes) => write!(f, "indexes {indexes:?}"),
                 Reply::Pieces(pieces) => write!(f, "pieces {}", pieces.len()),
             },
-            Self::Response { result: Err(error), .. } => write!(f, "failed {error}"),
+            Self::Response {
+                result: Err(error), ..
+            } => write!(f, "failed {error}"),
         }
     }
 }
@@ -540,14 +664,21 @@ impl SimPeerClient {
     /// Returns the index of the host at the address of `node`. Like the real handshake, fails if a
     /// different node runs there.
     fn host_index_for_node(&self, node: NodeId) -> Result<usize, PeerError> {
-        let address = self.peer_address(node).ok_or(PeerError::UnknownNode(node))?;
+        let address = self
+            .peer_address(node)
+            .ok_or(PeerError::UnknownNode(node))?;
         let host = self.host_index_for_address(&address)?;
         let state = self.net.state.lock();
-        let is_other_node =
-            state.hosts[host].running.as_ref().is_some_and(|running| running.identity.load().node != node);
+        let is_other_node = state.hosts[host]
+            .running
+            .as_ref()
+            .is_some_and(|running| running.identity.load().node != node);
         if is_other_node {
             let reason = "another node runs at this address".to_owned();
-            return Err(PeerError::Rejected { peer: address.to_string(), reason });
+            return Err(PeerError::Rejected {
+                peer: address.to_string(),
+                reason,
+            });
         }
         Ok(host)
     }
@@ -556,7 +687,10 @@ impl SimPeerClient {
         let state = self.net.state.lock();
         let found = state.hosts.iter().position(|host| host.address == address);
         let reason = || "no node listens at this address".to_owned();
-        found.ok_or_else(|| PeerError::Unreachable { peer: address.to_owned(), reason: reason() })
+        found.ok_or_else(|| PeerError::Unreachable {
+            peer: address.to_owned(),
+            reason: reason(),
+        })
     }
 
     async fn send_rpc_to_simulated_host(
@@ -567,8 +701,17 @@ impl SimPeerClient {
         timeout: Duration,
     ) -> CallResult {
         let (waiter, response) = oneshot::channel();
-        let connection = Connection { from: self.from, to, lane };
-        self.net.send_packet(connection, self.incarnation, waiter, Body::Request { request, timeout });
+        let connection = Connection {
+            from: self.from,
+            to,
+            lane,
+        };
+        self.net.send_packet(
+            connection,
+            self.incarnation,
+            waiter,
+            Body::Request { request, timeout },
+        );
 
         let peer = || format!("node {to}");
         match tokio::time::timeout(timeout, response).await {
@@ -581,9 +724,15 @@ impl SimPeerClient {
             Ok(Err(_)) => {
                 // Simulate the backoff that `rpc` applies after a failed connection.
                 tokio::time::sleep(Duration::from_millis(20)).await;
-                Err(PeerError::Unreachable { peer: peer(), reason: "the connection broke".to_owned() })
+                Err(PeerError::Unreachable {
+                    peer: peer(),
+                    reason: "the connection broke".to_owned(),
+                })
             }
-            Err(_) => Err(PeerError::Timeout { peer: peer(), after: timeout }),
+            Err(_) => Err(PeerError::Timeout {
+                peer: peer(),
+                after: timeout,
+            }),
         }
     }
 
@@ -610,7 +759,9 @@ impl PeerCalls for SimPeerClient {
     }
 
     fn time_since_last_response(&self, node: NodeId) -> Duration {
-        let Some(address) = self.peer_address(node) else { return Duration::ZERO };
+        let Some(address) = self.peer_address(node) else {
+            return Duration::ZERO;
+        };
         let last_response = self
             .host_index_for_address(&address)
             .ok()
@@ -653,9 +804,18 @@ impl PeerCalls for SimPeerClient {
     ) -> BoxFuture<'_, Result<WriteResponse, PeerError>> {
         Box::pin(async move {
             let to = self.host_index_for_node(node)?;
-            let request = SimRequest::Write { shard, batch, timeout };
+            let request = SimRequest::Write {
+                shard,
+                batch,
+                timeout,
+            };
             match self
-                .send_rpc_to_simulated_host(to, peer_connection_type_to_u8(Lane::Request), request, timeout)
+                .send_rpc_to_simulated_host(
+                    to,
+                    peer_connection_type_to_u8(Lane::Request),
+                    request,
+                    timeout,
+                )
                 .await?
             {
                 Reply::Write(response) => Ok(response),
@@ -674,7 +834,12 @@ impl PeerCalls for SimPeerClient {
             let to = self.host_index_for_node(node)?;
             let request = SimRequest::ReadIndex(shards.to_vec());
             match self
-                .send_rpc_to_simulated_host(to, peer_connection_type_to_u8(Lane::Control), request, timeout)
+                .send_rpc_to_simulated_host(
+                    to,
+                    peer_connection_type_to_u8(Lane::Control),
+                    request,
+                    timeout,
+                )
                 .await?
             {
                 Reply::Indexes(indexes) => Ok(indexes),
@@ -737,7 +902,10 @@ impl PeerCalls for SimPeerClient {
     ) -> BoxFuture<'a, Result<Bytes, PeerError>> {
         Box::pin(async move {
             let to = self.host_index_for_address(address)?;
-            match self.send_rpc_to_simulated_host(to, ONE_SHOT_LANE, SimRequest::Meta(body), timeout).await? {
+            match self
+                .send_rpc_to_simulated_host(to, ONE_SHOT_LANE, SimRequest::Meta(body), timeout)
+                .await?
+            {
                 Reply::Bytes(bytes) => Ok(bytes),
                 _ => Err(self.unexpected_response_error()),
             }
@@ -760,7 +928,9 @@ impl PeerCalls for SimPeerClient {
                     timeout,
                 )
                 .await?;
-            let Reply::Pieces(pieces) = reply else { return Err(self.unexpected_response_error()) };
+            let Reply::Pieces(pieces) = reply else {
+                return Err(self.unexpected_response_error());
+            };
 
             let net = Arc::clone(&self.net);
             let from = self.from;
@@ -773,9 +943,16 @@ impl PeerCalls for SimPeerClient {
                     if net.are_connected(to, from) {
                         return Ok(piece);
                     }
-                    *net.state.lock().event_counts.entry("snapshot transfers interrupted").or_default() += 1;
+                    *net.state
+                        .lock()
+                        .event_counts
+                        .entry("snapshot transfers interrupted")
+                        .or_default() += 1;
                     let reason = "the connection broke".to_owned();
-                    Err(PeerError::Unreachable { peer: format!("node {to}"), reason })
+                    Err(PeerError::Unreachable {
+                        peer: format!("node {to}"),
+                        reason,
+                    })
                 }
             });
             Ok(stream.boxed())
@@ -792,7 +969,9 @@ impl PeerCalls for SimPeerClient {
         _idle_timeout: Duration,
     ) -> Arc<dyn SeriesSource> {
         for node in nodes {
-            let Ok(to) = self.host_index_for_node(*node) else { continue };
+            let Ok(to) = self.host_index_for_node(*node) else {
+                continue;
+            };
             if !self.net.are_connected(self.from, to) {
                 continue;
             }
@@ -802,11 +981,19 @@ impl PeerCalls for SimPeerClient {
                 let running = state.hosts[to].running.as_ref();
                 running.map(|running| (Arc::clone(&running.service), running.handle.clone()))
             };
-            let Some((service, handle)) = running else { continue };
+            let Some((service, handle)) = running else {
+                continue;
+            };
 
             let _runtime_guard = handle.enter();
             if let Some(Ok(source)) = service.wait_for_replica(shard, requirement).now_or_never() {
-                *self.net.state.lock().event_counts.entry("reads from a remote replica").or_default() += 1;
+                *self
+                    .net
+                    .state
+                    .lock()
+                    .event_counts
+                    .entry("reads from a remote replica")
+                    .or_default() += 1;
                 return source;
             }
         }
@@ -818,7 +1005,10 @@ impl PeerCalls for SimPeerClient {
 struct UnreachableSource;
 
 fn unreachable_error<T>() -> Result<T, Failure> {
-    Err(Failure::unavailable("no sufficiently fresh replica is reachable", Duration::from_secs(1)))
+    Err(Failure::unavailable(
+        "no sufficiently fresh replica is reachable",
+        Duration::from_secs(1),
+    ))
 }
 
 impl SeriesSource for UnreachableSource {

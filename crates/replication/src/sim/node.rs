@@ -1,5 +1,5 @@
-//! A simulated node: the real node over an in-memory WAL and store, an externally set clock, and its own runtime with paused
-//! time.
+//! A simulated node: the real node over an in-memory WAL and store, an externally set clock, and
+//! its own runtime with paused time.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -61,7 +61,10 @@ pub(crate) struct ClockDrift {
 
 impl Default for ClockDrift {
     fn default() -> Self {
-        Self { monotonic: 100, wall: 100 }
+        Self {
+            monotonic: 100,
+            wall: 100,
+        }
     }
 }
 
@@ -92,7 +95,10 @@ pub(crate) struct Backup {
 }
 
 /// Reads all files below `dir` recursively into `files`.
-fn read_files_recursively(dir: &Path, files: &mut BTreeMap<PathBuf, Vec<u8>>) -> std::io::Result<()> {
+fn read_files_recursively(
+    dir: &Path,
+    files: &mut BTreeMap<PathBuf, Vec<u8>>,
+) -> std::io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
@@ -144,7 +150,9 @@ fn node_address(index: usize, port: u16) -> String {
 impl SimNode {
     pub(crate) fn new(index: usize, config: ReplicationConfig, rng: Rng) -> Self {
         let clock = Arc::new(SimClock::default());
-        clock.wall_ms.store(crate::node_test::START_MS, Ordering::Relaxed);
+        clock
+            .wall_ms
+            .store(crate::node_test::START_MS, Ordering::Relaxed);
         Self {
             index,
             config,
@@ -168,7 +176,12 @@ impl SimNode {
     }
 
     /// Starts the node from the contents of its disk, at a new port if `change_address` is set.
-    pub(crate) fn start(&mut self, net: &Arc<Net>, now: u64, change_address: bool) -> Result<(), String> {
+    pub(crate) fn start(
+        &mut self,
+        net: &Arc<Net>,
+        now: u64,
+        change_address: bool,
+    ) -> Result<(), String> {
         assert!(self.incarnation.is_none(), "the node is already running");
         if change_address {
             self.port += 1;
@@ -176,11 +189,19 @@ impl SimNode {
         let address = node_address(self.index, self.port);
         net.register_node_start(self.index, &address);
 
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build();
         let runtime = runtime.map_err(|error| error.to_string())?;
         let entered = runtime.enter();
-        let parts = self.build_node_components(net, &runtime, address).map_err(|error| error.to_string())?;
-        parts.membership.skips_stale_check.store(self.trusts_disk, Ordering::Relaxed);
+        let parts = self
+            .build_node_components(net, &runtime, address)
+            .map_err(|error| error.to_string())?;
+        parts
+            .membership
+            .skips_stale_check
+            .store(self.trusts_disk, Ordering::Relaxed);
         membership::start_membership_task(&parts.membership);
         if let Some(counts) = &self.acknowledged_counts {
             runtime.spawn(lease::increment_counter_while_holding_lease(
@@ -215,8 +236,16 @@ impl SimNode {
         let kv = Arc::clone(&self.kv);
         let clock: Arc<dyn Clock> = self.clock.clone();
         let files = Arc::new(self.wal_files.clone());
-        let log = Wal::open_with_manual_flush(files, config.log.clone(), Arc::clone(&clock), &mut registry)?;
-        let store_config = StoreConfig { log: Some(Arc::clone(&log)), ..StoreConfig::default() };
+        let log = Wal::open_with_manual_flush(
+            files,
+            config.log.clone(),
+            Arc::clone(&clock),
+            &mut registry,
+        )?;
+        let store_config = StoreConfig {
+            log: Some(Arc::clone(&log)),
+            ..StoreConfig::default()
+        };
         let store = Store::open_on_key_value_backend(kv, store_config, &mut registry)?;
 
         let stored_identity = data_dir.identity();
@@ -226,8 +255,11 @@ impl SimNode {
         };
         let node = stored_identity.node;
         let cluster_name = stored_identity.cluster_name;
-        let local_identity: rpc::LocalIdentity =
-            Arc::new(ArcSwap::from_pointee(rpc::Identity { cluster_name, cluster_id, node }));
+        let local_identity: rpc::LocalIdentity = Arc::new(ArcSwap::from_pointee(rpc::Identity {
+            cluster_name,
+            cluster_id,
+            node,
+        }));
 
         let handle = runtime.handle().clone();
         let raft = GroupContext {
@@ -242,15 +274,28 @@ impl SimNode {
         };
 
         let identity = Arc::clone(&local_identity);
-        let parts = NodeParts::new(ContextSetup { config, data_dir, store, clock, raft, identity, address })?;
-        let service = Arc::new(PeerHandler::new(&parts, Arc::new(SharedFragmentRunner::default())));
+        let parts = NodeParts::new(ContextSetup {
+            config,
+            data_dir,
+            store,
+            clock,
+            raft,
+            identity,
+            address,
+        })?;
+        let service = Arc::new(PeerHandler::new(
+            &parts,
+            Arc::new(SharedFragmentRunner::default()),
+        ));
         net.start_listening(self.index, service, handle, local_identity);
         Ok(parts)
     }
 
     /// Kills the simulated node or cuts its power, if it is running.
     pub(crate) fn kill_or_cut_power(&mut self, net: &Net, shutdown: ShutdownKind) {
-        let Some(incarnation) = self.incarnation.take() else { return };
+        let Some(incarnation) = self.incarnation.take() else {
+            return;
+        };
         net.disconnect_node(self.index, shutdown == ShutdownKind::PowerCut);
         let Incarnation { runtime, parts, .. } = incarnation;
         self.past_stale_disk_detections += parts.membership.stale_rebuilds.load(Ordering::Relaxed);
@@ -261,7 +306,8 @@ impl SimNode {
             ShutdownKind::PowerCut => {
                 let seed = self.rng.next_u64();
                 let surviving_quarters = self.rng.random_below(4);
-                self.wal_files.simulate_power_cut(seed, |random| random % 4 < surviving_quarters)
+                self.wal_files
+                    .simulate_power_cut(seed, |random| random % 4 < surviving_quarters)
             }
         };
         // Unflushed database writes exist only in memory, so both kinds of shutdown lose them.
@@ -270,7 +316,10 @@ impl SimNode {
         let weak_context = Arc::downgrade(&parts.context);
         drop(parts);
         drop(runtime);
-        assert!(weak_context.upgrade().is_none(), "the context of a stopped node is still referenced");
+        assert!(
+            weak_context.upgrade().is_none(),
+            "the context of a stopped node is still referenced"
+        );
         self.frozen_ms = 0;
         self.frozen = false;
     }
@@ -278,9 +327,9 @@ impl SimNode {
     /// Returns how often the node has detected a stale disk, over all incarnations.
     pub(crate) fn stale_disk_detection_count(&self) -> u64 {
         self.past_stale_disk_detections
-            + self
-                .running_node_components()
-                .map_or(0, |parts| parts.membership.stale_rebuilds.load(Ordering::Relaxed))
+            + self.running_node_components().map_or(0, |parts| {
+                parts.membership.stale_rebuilds.load(Ordering::Relaxed)
+            })
     }
 
     /// Returns a copy of the node's disk. The node must be stopped.
@@ -294,12 +343,21 @@ impl SimNode {
         let mut batch = Batch::default();
         for family in Family::ALL {
             for key in self.kv.list_keys(family) {
-                let value = self.kv.get(family, &key).expect("a store in memory can be read");
+                let value = self
+                    .kv
+                    .get(family, &key)
+                    .expect("a store in memory can be read");
                 batch.put(family, key, value.expect("a listed key exists"));
             }
         }
-        kv.write(batch).and_then(|()| kv.flush()).expect("an in-memory store is writable");
-        Backup { data_dir_files, wal_files: self.wal_files.independent_copy(), kv }
+        kv.write(batch)
+            .and_then(|()| kv.flush())
+            .expect("an in-memory store is writable");
+        Backup {
+            data_dir_files,
+            wal_files: self.wal_files.independent_copy(),
+            kv,
+        }
     }
 
     /// Replaces the node's disk with a backup, like a file-level restore. The node must be stopped.
@@ -343,14 +401,25 @@ impl SimNode {
     /// Deletes a page from the node's database, as if it had never been written.
     pub(crate) fn delete_one_page(&self) {
         let mut batch = Batch::default();
-        batch.delete(Family::Pages, self.kv.list_keys(Family::Pages).swap_remove(0));
-        self.kv.write(batch).and_then(|()| self.kv.flush()).expect("an in-memory store is writable");
+        batch.delete(
+            Family::Pages,
+            self.kv.list_keys(Family::Pages).swap_remove(0),
+        );
+        self.kv
+            .write(batch)
+            .and_then(|()| self.kv.flush())
+            .expect("an in-memory store is writable");
     }
 
     /// Flips a bit in each database record of the column family `family`, except for the record of
     /// the shard's last applied log entry.
     pub(crate) fn corrupt_records(&self, family: Family) {
-        for key in self.kv.list_keys(family).into_iter().filter(|key| key.len() > 5) {
+        for key in self
+            .kv
+            .list_keys(family)
+            .into_iter()
+            .filter(|key| key.len() > 5)
+        {
             self.kv.corrupt_value(family, &key, |value| {
                 let middle = value.len() / 2;
                 value[middle] ^= 1;
@@ -363,14 +432,20 @@ impl SimNode {
     pub(crate) fn corrupt_wal_entry(&self) {
         assert!(self.incarnation.is_none(), "the node must be stopped");
         let files: &dyn LogFiles = &self.wal_files;
-        let mut names = files.list_names().expect("an in-memory directory can be listed");
+        let mut names = files
+            .list_names()
+            .expect("an in-memory directory can be listed");
         names.sort_unstable();
 
         for name in names.iter().rev() {
             let file = files.open(name).expect("a listed file exists");
-            let mut bytes =
-                vec![0; usize::try_from(file.len().expect("the file has a length")).expect("a small file")];
-            file.read_at(0, &mut bytes).expect("a file in memory can be read");
+            let mut bytes = vec![
+                0;
+                usize::try_from(file.len().expect("the file has a length"))
+                    .expect("a small file")
+            ];
+            file.read_at(0, &mut bytes)
+                .expect("a file in memory can be read");
 
             let offsets = (0..bytes.len().saturating_sub(72)).rev().step_by(1);
             let is_long_record = |offset: &usize| {
@@ -423,7 +498,10 @@ impl SimNode {
     }
 
     #[cfg(not(feature = "seeded_bugs"))]
-    #[allow(clippy::unused_self, reason = "the variant with the feature has the same signature")]
+    #[allow(
+        clippy::unused_self,
+        reason = "the variant with the feature has the same signature"
+    )]
     fn writes_half_batches(&self) -> bool {
         false
     }
@@ -433,7 +511,9 @@ impl SimNode {
     }
 
     pub(crate) fn running_node_components(&self) -> Option<&Arc<NodeParts>> {
-        self.incarnation.as_ref().map(|incarnation| &incarnation.parts)
+        self.incarnation
+            .as_ref()
+            .map(|incarnation| &incarnation.parts)
     }
 
     /// Returns the startup progress. It is evaluated in the node's runtime, because outside it the
@@ -446,12 +526,14 @@ impl SimNode {
 
     /// Returns the node's id while it is running.
     pub(crate) fn node_id(&self) -> Option<NodeId> {
-        self.running_node_components().map(|parts| parts.context.node)
+        self.running_node_components()
+            .map(|parts| parts.context.node)
     }
 
     /// Whether the node's WAL has failed permanently.
     pub(crate) fn has_wal_failed(&self) -> bool {
-        self.running_node_components().is_some_and(|parts| parts.context.log.fatal_error().is_some())
+        self.running_node_components()
+            .is_some_and(|parts| parts.context.log.fatal_error().is_some())
     }
 
     /// Spawns `work` on the node's runtime, if the node is running.
@@ -463,13 +545,19 @@ impl SimNode {
 
     /// Advances the node by `tick` milliseconds of simulated time, ending at `now`.
     pub(crate) fn advance_simulated_time(&mut self, now: u64, tick: u64) {
-        self.clock.wall_ms.fetch_add(tick as i64 * self.clock_drift.wall / 100, Ordering::Relaxed);
+        self.clock
+            .wall_ms
+            .fetch_add(tick as i64 * self.clock_drift.wall / 100, Ordering::Relaxed);
         self.monotonic_remainder += tick * self.clock_drift.monotonic;
         let mut elapsed_ms = self.monotonic_remainder / 100;
         self.monotonic_remainder %= 100;
-        self.clock.monotonic_ms.fetch_add(elapsed_ms, Ordering::Relaxed);
+        self.clock
+            .monotonic_ms
+            .fetch_add(elapsed_ms, Ordering::Relaxed);
 
-        let Some(incarnation) = &mut self.incarnation else { return };
+        let Some(incarnation) = &mut self.incarnation else {
+            return;
+        };
         if self.frozen {
             self.frozen_ms += elapsed_ms;
             return;
@@ -488,7 +576,13 @@ impl SimNode {
 
         let frozen_ms = std::mem::take(&mut self.frozen_ms);
         elapsed_ms += frozen_ms;
-        let Incarnation { runtime, parts, flushes, next_maintenance_at, .. } = incarnation;
+        let Incarnation {
+            runtime,
+            parts,
+            flushes,
+            next_maintenance_at,
+            ..
+        } = incarnation;
         if now >= *next_maintenance_at {
             *next_maintenance_at = now + 1000;
             let _entered = runtime.enter();

@@ -50,7 +50,8 @@ pub(super) enum Victim {
 }
 
 impl Victim {
-    pub(super) const ALL: [Self; 4] = [Self::Source, Self::Destination, Self::MetaLeader, Self::All];
+    pub(super) const ALL: [Self; 4] =
+        [Self::Source, Self::Destination, Self::MetaLeader, Self::All];
 }
 
 const SHARD: ShardId = ShardId(1);
@@ -67,9 +68,14 @@ impl World {
     fn replica_on_node(&self, node: NodeId) -> Option<ReplicaId> {
         let find_replica = |cluster: &Cluster| {
             let replicas = cluster.replicas_on(node).into_iter();
-            replicas.filter(|(shard, ..)| *shard == SHARD).map(|(_, replica, _)| replica).next()
+            replicas
+                .filter(|(shard, ..)| *shard == SHARD)
+                .map(|(_, replica, _)| replica)
+                .next()
         };
-        self.cluster_state_of_each_node().iter().find_map(|cluster| find_replica(cluster))
+        self.cluster_state_of_each_node()
+            .iter()
+            .find_map(|cluster| find_replica(cluster))
     }
 
     /// Whether `predicate` holds for the Raft group on a leader of the test shard.
@@ -79,33 +85,53 @@ impl World {
             .iter()
             .filter_map(SimNode::running_node_components)
             .flat_map(|parts| parts.context.running_shards());
-        let mut led =
-            groups.into_iter().filter(|(shard, group)| *shard == SHARD && group.leader_term().is_some());
+        let mut led = groups
+            .into_iter()
+            .filter(|(shard, group)| *shard == SHARD && group.leader_term().is_some());
         led.any(|(_, group)| predicate(&group))
     }
 
     /// Whether the move of the replica `old` from the node `from` to the node `to` has reached
     /// `step`.
-    fn has_replica_move_reached_step(&self, step: MoveStep, old: ReplicaId, from: usize, to: NodeId) -> bool {
-        let Some(new) = self.replica_on_node(to) else { return false };
-        let is_unregistered =
-            self.cluster_state_of_each_node().iter().any(|cluster| cluster.is_replica_removed(old));
+    fn has_replica_move_reached_step(
+        &self,
+        step: MoveStep,
+        old: ReplicaId,
+        from: usize,
+        to: NodeId,
+    ) -> bool {
+        let Some(new) = self.replica_on_node(to) else {
+            return false;
+        };
+        let is_unregistered = self
+            .cluster_state_of_each_node()
+            .iter()
+            .any(|cluster| cluster.is_replica_removed(old));
         match step {
             MoveStep::Recorded => true,
             MoveStep::NewReplicaJoined => {
                 self.shard_leader_satisfies(|group| group.membership().get_node(&new.0).is_some())
             }
-            MoveStep::NewReplicaPromoted => {
-                self.shard_leader_satisfies(|group| group.membership().voter_ids().any(|id| id == new.0))
-            }
+            MoveStep::NewReplicaPromoted => self.shard_leader_satisfies(|group| {
+                group.membership().voter_ids().any(|id| id == new.0)
+            }),
             MoveStep::OldReplicaLeft => {
-                is_unregistered || self.shard_leader_satisfies(|group| group.has_removed_replica(old.0))
+                is_unregistered
+                    || self.shard_leader_satisfies(|group| group.has_removed_replica(old.0))
             }
             MoveStep::OldReplicaUnregistered => is_unregistered,
-            MoveStep::OldDataDeleted => self.nodes[from].running_node_components().is_some_and(|parts| {
-                is_unregistered
-                    && parts.context.store.local_replica_id(SHARD).is_ok_and(|replica| replica.is_none())
-            }),
+            MoveStep::OldDataDeleted => {
+                self.nodes[from]
+                    .running_node_components()
+                    .is_some_and(|parts| {
+                        is_unregistered
+                            && parts
+                                .context
+                                .store
+                                .local_replica_id(SHARD)
+                                .is_ok_and(|replica| replica.is_none())
+                    })
+            }
         }
     }
 
@@ -129,17 +155,31 @@ impl World {
                 .any(|(shard, group)| *shard == SHARD && group.leader_term().is_some())
                 .then_some(node.index)
         };
-        let from = self.nodes.iter().find_map(leads_shard).ok_or("the shard has no leader")?;
-        let (Some(source), Some(target)) = (self.nodes[from].node_id(), self.nodes[3].node_id()) else {
+        let from = self
+            .nodes
+            .iter()
+            .find_map(leads_shard)
+            .ok_or("the shard has no leader")?;
+        let (Some(source), Some(target)) = (self.nodes[from].node_id(), self.nodes[3].node_id())
+        else {
             return Err("the source or destination node has stopped".to_owned());
         };
-        let old = self.replica_on_node(source).ok_or("the source node has no replica")?;
+        let old = self
+            .replica_on_node(source)
+            .ok_or("the source node has no replica")?;
 
-        let parts =
-            self.nodes[from].running_node_components().cloned().ok_or("the source node has stopped")?;
+        let parts = self.nodes[from]
+            .running_node_components()
+            .cloned()
+            .ok_or("the source node has stopped")?;
         self.nodes[from].spawn_on_runtime(async move {
-            let moved =
-                moves::move_replica(&parts.local, SHARD, &source.to_string(), &target.to_string()).await;
+            let moved = moves::move_replica(
+                &parts.local,
+                SHARD,
+                &source.to_string(),
+                &target.to_string(),
+            )
+            .await;
             assert!(moved.is_ok(), "a move starts without faults: {moved:?}");
         });
         self.wait_until("the move reaches the chosen step", |world| {
@@ -170,9 +210,15 @@ impl World {
             world.has_replica_move_reached_step(MoveStep::OldDataDeleted, old, from, target)
         })?;
         self.await_convergence_and_verify_samples()?;
-        let replica_count =
-            self.cluster_state_of_each_node().first().map_or(0, |cluster| cluster.replicas[&SHARD].len());
-        if replica_count == 3 { Ok(()) } else { Err(format!("{replica_count} replicas instead of 3")) }
+        let replica_count = self
+            .cluster_state_of_each_node()
+            .first()
+            .map_or(0, |cluster| cluster.replicas[&SHARD].len());
+        if replica_count == 3 {
+            Ok(())
+        } else {
+            Err(format!("{replica_count} replicas instead of 3"))
+        }
     }
 
     /// Cuts the power of a node that has a replica, and checks that the fourth node takes over the
@@ -186,11 +232,22 @@ impl World {
         self.await_convergence_and_verify_samples()?;
 
         if in_maintenance {
-            let parts = self.nodes[1].running_node_components().cloned().ok_or("the node has stopped")?;
+            let parts = self.nodes[1]
+                .running_node_components()
+                .cloned()
+                .ok_or("the node has stopped")?;
             self.nodes[1].spawn_on_runtime(async move {
-                let cluster = parts.context.cluster_state().expect("the node is a cluster member");
-                let until = [("maintenance-until".to_owned(), "2100-01-01T00:00:00Z".to_owned())];
-                let settings = cluster.settings_with_changes(&until).expect("the timestamp is valid");
+                let cluster = parts
+                    .context
+                    .cluster_state()
+                    .expect("the node is a cluster member");
+                let until = [(
+                    "maintenance-until".to_owned(),
+                    "2100-01-01T00:00:00Z".to_owned(),
+                )];
+                let settings = cluster
+                    .settings_with_changes(&until)
+                    .expect("the timestamp is valid");
                 let committed = parts
                     .context
                     .commit_meta_command(&replace_cluster_settings(&cluster.settings, &settings))
@@ -205,7 +262,9 @@ impl World {
 
         let net = self.net.clone();
         self.nodes[2].kill_or_cut_power(&net, ShutdownKind::PowerCut);
-        let target = self.nodes[3].node_id().ok_or("the fourth node has stopped")?;
+        let target = self.nodes[3]
+            .node_id()
+            .ok_or("the fourth node has stopped")?;
         if in_maintenance {
             self.simulate_with_client_traffic(20_000)?;
             return if self.replica_on_node(target).is_none() {
@@ -216,8 +275,12 @@ impl World {
         }
 
         self.wait_until("the fourth node has a voting replica", |world| {
-            let Some(new) = world.replica_on_node(target) else { return false };
-            world.shard_leader_satisfies(|group| group.membership().voter_ids().any(|id| id == new.0))
+            let Some(new) = world.replica_on_node(target) else {
+                return false;
+            };
+            world.shard_leader_satisfies(|group| {
+                group.membership().voter_ids().any(|id| id == new.0)
+            })
         })?;
 
         // Restart the node that lost power. Its replica was rebuilt elsewhere, so it may be

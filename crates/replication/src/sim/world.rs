@@ -1,5 +1,5 @@
-//! One simulated run: nodes bootstrap a cluster, clients write and read during faults, all faults are healed, and the
-//! invariants are checked.
+//! One simulated run: nodes bootstrap a cluster, clients write and read during faults, all faults
+//! are healed, and the invariants are checked.
 
 mod operator;
 mod placement;
@@ -22,7 +22,9 @@ use super::faults::{self, FaultAction, FaultKind, ScheduledAction, inject_simula
 use super::invariants::InvariantChecker;
 use super::lease::AcknowledgedCounts;
 use super::net::Net;
-use super::node::{Backup, ClockDrift, LARGE_DISK, ShutdownKind, SimNode, build_simulated_node_config};
+use super::node::{
+    Backup, ClockDrift, LARGE_DISK, ShutdownKind, SimNode, build_simulated_node_config,
+};
 use crate::messages::Request;
 use crate::meta::Cluster;
 use crate::node::moves;
@@ -78,37 +80,61 @@ impl RunOptions {
 
     /// Returns the options for three nodes without faults and a fourth node that joins later.
     pub(crate) fn with_joining_node() -> Self {
-        Self { nodes: 4, ..Self::with_three_nodes() }
+        Self {
+            nodes: 4,
+            ..Self::with_three_nodes()
+        }
     }
 
     /// Returns the options for a single node without faults.
     pub(crate) fn with_single_node() -> Self {
-        Self { nodes: 1, bootstrap_expect: 1, ..Self::with_three_nodes() }
+        Self {
+            nodes: 1,
+            bootstrap_expect: 1,
+            ..Self::with_three_nodes()
+        }
     }
 
     /// Returns the options for five nodes without faults, each of which has only some of the eight
     /// shards.
     pub(crate) fn with_five_nodes_and_eight_shards() -> Self {
-        Self { nodes: 5, bootstrap_expect: 5, shards: 8, ..Self::with_three_nodes() }
+        Self {
+            nodes: 5,
+            bootstrap_expect: 5,
+            shards: 8,
+            ..Self::with_three_nodes()
+        }
     }
 
     /// Returns the options for `nodes` nodes in three zones, without faults.
     pub(crate) fn in_three_zones(nodes: usize, shards: u32) -> Self {
-        Self { nodes, bootstrap_expect: nodes, shards, has_zones: true, ..Self::with_three_nodes() }
+        Self {
+            nodes,
+            bootstrap_expect: nodes,
+            shards,
+            has_zones: true,
+            ..Self::with_three_nodes()
+        }
     }
 
     pub(crate) fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed ^ 0x00b7_10a5);
-        let (nodes, bootstrap_expect) =
-            rng.choose_random(&[(3, 3), (3, 3), (3, 3), (4, 3), (5, 5), (1, 1)]).unwrap_or((3, 3));
+        let (nodes, bootstrap_expect) = rng
+            .choose_random(&[(3, 3), (3, 3), (3, 3), (4, 3), (5, 5), (1, 1)])
+            .unwrap_or((3, 3));
         let has_zones = seed % 10 == 9;
-        let (nodes, bootstrap_expect) = if has_zones { (9, 9) } else { (nodes, bootstrap_expect) };
+        let (nodes, bootstrap_expect) = if has_zones {
+            (9, 9)
+        } else {
+            (nodes, bootstrap_expect)
+        };
 
         // Choose only a few fault kinds per run, so that faults of those kinds overlap more often
         // than they would with all kinds enabled.
         let count = rng.random_between(2, 7);
-        let mut kinds: Vec<FaultKind> =
-            (0..count).filter_map(|_| rng.choose_random(&FaultKind::ALL)).collect();
+        let mut kinds: Vec<FaultKind> = (0..count)
+            .filter_map(|_| rng.choose_random(&FaultKind::ALL))
+            .collect();
         kinds.sort_unstable();
         kinds.dedup();
         if nodes == 1 {
@@ -131,7 +157,9 @@ impl RunOptions {
             // Inject replica moves and drains only with more than three nodes, because they need a
             // node without a replica.
             kinds.extend(
-                [FaultKind::MoveReplica, FaultKind::Drain].into_iter().filter(|_| rng.percent_chance(50)),
+                [FaultKind::MoveReplica, FaultKind::Drain]
+                    .into_iter()
+                    .filter(|_| rng.percent_chance(50)),
             );
         } else {
             kinds.retain(|kind| !matches!(kind, FaultKind::MoveReplica | FaultKind::Drain));
@@ -162,7 +190,11 @@ impl RunOptions {
 /// The result of a simulated client's write or read.
 enum ClientResponse {
     Write(u64, bool),
-    Read { shard: ShardId, began: u64, samples: Option<VisibleSamples> },
+    Read {
+        shard: ShardId,
+        began: u64,
+        samples: Option<VisibleSamples>,
+    },
 }
 
 /// A client's call that is in flight on a node.
@@ -221,14 +253,23 @@ impl World {
             if options.has_zones {
                 config.zone = format!("zone-{}", index % 3);
             }
-            SimNode::new(index, config, Rng::new(options.seed.wrapping_mul(31).wrapping_add(index as u64)))
+            SimNode::new(
+                index,
+                config,
+                Rng::new(options.seed.wrapping_mul(31).wrapping_add(index as u64)),
+            )
         };
         let mut nodes: Vec<SimNode> = (0..options.nodes).map(node).collect();
-        nodes.iter().zip(&options.disk_sizes).for_each(|(node, bytes)| node.set_disk_size(*bytes));
+        nodes
+            .iter()
+            .zip(&options.disk_sizes)
+            .for_each(|(node, bytes)| node.set_disk_size(*bytes));
 
         let counts = AcknowledgedCounts::default();
         if options.uses_lease {
-            nodes.iter_mut().for_each(|node| node.acknowledged_counts = Some(Arc::clone(&counts)));
+            nodes
+                .iter_mut()
+                .for_each(|node| node.acknowledged_counts = Some(Arc::clone(&counts)));
         }
 
         Self {
@@ -277,10 +318,18 @@ impl World {
         event_counts.insert("writes acknowledged", self.history.acked);
         event_counts.insert("writes with an unknown outcome", self.history.unknown);
         event_counts.insert("reads checked", self.history.reads);
-        event_counts
-            .insert("batches without space", self.nodes.iter().map(SimNode::rejected_batch_count).sum());
-        event_counts.insert("terms with a leader", self.checker.terms_with_leader() as u64);
-        event_counts.insert("lease handovers", self.acknowledged_counts.lock().lease_handover_count());
+        event_counts.insert(
+            "batches without space",
+            self.nodes.iter().map(SimNode::rejected_batch_count).sum(),
+        );
+        event_counts.insert(
+            "terms with a leader",
+            self.checker.terms_with_leader() as u64,
+        );
+        event_counts.insert(
+            "lease handovers",
+            self.acknowledged_counts.lock().lease_handover_count(),
+        );
         event_counts.insert("simulated ms", self.now);
         let compared = self
             .nodes
@@ -289,10 +338,16 @@ impl World {
             .map(|parts| parts.context.metrics.compared_replicas.get());
         event_counts.insert("replicas compared", compared.sum());
 
-        let stale_disks: u64 = self.nodes.iter().map(SimNode::stale_disk_detection_count).sum();
+        let stale_disks: u64 = self
+            .nodes
+            .iter()
+            .map(SimNode::stale_disk_detection_count)
+            .sum();
         event_counts.insert("stale disks detected", stale_disks);
         if stale_disks > 0 && !matches!(self.backup, Some((_, None))) {
-            return Err("I1: a node detected a stale disk although no backup was restored".to_owned());
+            return Err(
+                "I1: a node detected a stale disk although no backup was restored".to_owned(),
+            );
         }
 
         if self
@@ -350,15 +405,26 @@ impl World {
 
         let members = 0..self.options.bootstrap_expect;
         self.wait_until("cluster bootstrap completed", |world| {
-            members.clone().all(|node_index| world.is_node_ready(node_index))
+            members
+                .clone()
+                .all(|node_index| world.is_node_ready(node_index))
         })?;
         let ids: Vec<_> = members
             .filter_map(|node_index| {
-                Some(self.nodes[node_index].running_node_components()?.context.identity.load().cluster_id)
+                Some(
+                    self.nodes[node_index]
+                        .running_node_components()?
+                        .context
+                        .identity
+                        .load()
+                        .cluster_id,
+                )
             })
             .collect();
         if ids.iter().any(|id| *id != ids[0]) {
-            return Err(format!("bootstrap: two clusters were bootstrapped: {ids:x?}"));
+            return Err(format!(
+                "bootstrap: two clusters were bootstrapped: {ids:x?}"
+            ));
         }
 
         self.is_bootstrapped = true;
@@ -367,7 +433,8 @@ impl World {
 
     fn run_fault_phase(&mut self) -> CheckResult {
         let until = self.now + self.options.faults_ms;
-        let mut joining_nodes = (self.options.bootstrap_expect..self.options.nodes).collect::<Vec<_>>();
+        let mut joining_nodes =
+            (self.options.bootstrap_expect..self.options.nodes).collect::<Vec<_>>();
         let joins_at = self.now + self.rng.random_below(self.options.faults_ms / 2);
 
         while self.now < until {
@@ -409,13 +476,20 @@ impl World {
     }
 
     pub(crate) fn schedule_fault_action(&mut self, delay_ms: u64, action: FaultAction) {
-        self.scheduled_actions.push(ScheduledAction { due_at: self.now + delay_ms, action });
+        self.scheduled_actions.push(ScheduledAction {
+            due_at: self.now + delay_ms,
+            action,
+        });
     }
 
     fn run_due_fault_actions(&mut self) -> CheckResult {
         let now = self.now;
-        let due: Vec<(u64, usize, u64)> =
-            self.pending_stops.iter().filter(|(at, ..)| *at <= now).copied().collect();
+        let due: Vec<(u64, usize, u64)> = self
+            .pending_stops
+            .iter()
+            .filter(|(at, ..)| *at <= now)
+            .copied()
+            .collect();
         self.pending_stops.retain(|(at, ..)| *at > now);
         for (_, node_index, downtime_ms) in due {
             if self.nodes[node_index].incarnation.is_some() {
@@ -429,7 +503,8 @@ impl World {
             .partition(|scheduled: &ScheduledAction| scheduled.due_at <= now);
         self.scheduled_actions = rest;
         let due: Vec<ScheduledAction> = due;
-        due.into_iter().try_for_each(|scheduled| self.run_fault_action(scheduled.action))
+        due.into_iter()
+            .try_for_each(|scheduled| self.run_fault_action(scheduled.action))
     }
 
     fn run_fault_action(&mut self, action: FaultAction) -> CheckResult {
@@ -442,9 +517,9 @@ impl World {
                 self.nodes[node_index].frozen = false;
                 self.net.set_node_frozen(node_index, false);
             }
-            FaultAction::HealPartition(links) => {
-                links.iter().for_each(|(from, to)| self.net.set_link_partitioned(*from, *to, false))
-            }
+            FaultAction::HealPartition(links) => links
+                .iter()
+                .for_each(|(from, to)| self.net.set_link_partitioned(*from, *to, false)),
             FaultAction::RestoreNetworkSpeed => self.net.set_extra_packet_delay(None),
             FaultAction::FreeDiskSpace(node_index) => self.nodes[node_index].set_disk_full(false),
             FaultAction::HealDisk(node_index) => {
@@ -469,11 +544,18 @@ impl World {
 
         // Only node 0 changes its address, and only after bootstrap: nodes could not find each
         // other if all of them moved.
-        let change_address =
-            self.is_bootstrapped && node_index == 0 && self.nodes.len() > 1 && self.rng.percent_chance(30);
-        *self.event_counts.entry("starts at a new address").or_default() += u64::from(change_address);
-        *self.event_counts.entry("starts on a full disk").or_default() +=
-            u64::from(self.nodes[node_index].is_disk_full());
+        let change_address = self.is_bootstrapped
+            && node_index == 0
+            && self.nodes.len() > 1
+            && self.rng.percent_chance(30);
+        *self
+            .event_counts
+            .entry("starts at a new address")
+            .or_default() += u64::from(change_address);
+        *self
+            .event_counts
+            .entry("starts on a full disk")
+            .or_default() += u64::from(self.nodes[node_index].is_disk_full());
 
         let net = Arc::clone(&self.net);
         let now = self.now;
@@ -505,12 +587,15 @@ impl World {
             }
         }
 
-        self.net.append_to_event_trace(&format!("{} healed", self.now));
+        self.net
+            .append_to_event_trace(&format!("{} healed", self.now));
         Ok(())
     }
 
     fn is_node_ready(&self, node_index: usize) -> bool {
-        self.nodes[node_index].startup_progress().is_some_and(|progress| progress.is_ready())
+        self.nodes[node_index]
+            .startup_progress()
+            .is_some_and(|progress| progress.is_ready())
     }
 
     fn shard_ids(&self) -> Vec<ShardId> {
@@ -531,7 +616,9 @@ impl World {
                 self.send_write(shard, client, None);
             }
         }
-        self.wait_until("every write is acknowledged", |world| world.history.unacknowledged.is_empty())?;
+        self.wait_until("every write is acknowledged", |world| {
+            world.history.unacknowledged.is_empty()
+        })?;
         self.wait_until("the replicas are equal", World::are_replicas_equal)?;
 
         if self.options.uses_lease {
@@ -549,12 +636,18 @@ impl World {
                         world.send_read(shard, Some(node_index));
                     }
                 };
-                self.wait_until_with_hook("a read succeeds", |world| world.history.reads > before, read)?;
+                self.wait_until_with_hook(
+                    "a read succeeds",
+                    |world| world.history.reads > before,
+                    read,
+                )?;
             }
         }
 
         for node in &self.nodes {
-            let Some(parts) = node.running_node_components() else { continue };
+            let Some(parts) = node.running_node_components() else {
+                continue;
+            };
             for (shard, handle) in parts.local.ready_shards() {
                 if self.is_leaving_or_removed(ReplicaId(handle.group.id.0)) {
                     continue;
@@ -586,10 +679,15 @@ impl World {
 
     /// Whether the meta state of any node lists the replica as leaving or removed.
     fn is_leaving_or_removed(&self, replica: ReplicaId) -> bool {
-        let clusters =
-            self.nodes.iter().filter_map(|node| node.running_node_components()?.context.cluster.load_full());
+        let clusters = self
+            .nodes
+            .iter()
+            .filter_map(|node| node.running_node_components()?.context.cluster.load_full());
         let is_leaving = |cluster: &Cluster| {
-            let placed = cluster.replicas.values().find_map(|replicas| replicas.get(&replica));
+            let placed = cluster
+                .replicas
+                .values()
+                .find_map(|replicas| replicas.get(&replica));
             placed.is_some_and(|placed| placed.leaving) || cluster.is_replica_removed(replica)
         };
         clusters.into_iter().any(|cluster| is_leaving(&cluster))
@@ -599,30 +697,43 @@ impl World {
     /// state hash.
     fn are_replicas_equal(&mut self) -> bool {
         let mut by_shard: BTreeMap<ShardId, Vec<(u64, u64)>> = BTreeMap::new();
-        for parts in self.nodes.iter().filter_map(SimNode::running_node_components) {
+        for parts in self
+            .nodes
+            .iter()
+            .filter_map(SimNode::running_node_components)
+        {
             for (shard, state) in &*parts.local.shards.read() {
-                let ShardState::Ready(handle) = state else { return false };
+                let ShardState::Ready(handle) = state else {
+                    return false;
+                };
                 let (index, hash) = handle.shard.state_hash();
                 by_shard.entry(*shard).or_default().push((index.0, hash));
             }
         }
         by_shard.len() == self.options.shards as usize
-            && by_shard.values().all(|states| states.iter().all(|state| *state == states[0]))
+            && by_shard
+                .values()
+                .all(|states| states.iter().all(|state| *state == states[0]))
     }
 
     /// Sends a new batch of the simulated client `client`, or resends the unacknowledged write
     /// `retry_id`.
     fn send_write(&mut self, shard: ShardId, client: usize, retry_id: Option<u64>) {
         let width = self.options.series_per_write;
-        let write = retry_id.unwrap_or_else(|| self.history.record_write_start(shard, client, width));
-        let Some(pending) = self.history.unacknowledged.get_mut(&write) else { return };
+        let write =
+            retry_id.unwrap_or_else(|| self.history.record_write_start(shard, client, width));
+        let Some(pending) = self.history.unacknowledged.get_mut(&write) else {
+            return;
+        };
         pending.is_in_flight = true;
         let batch = pending.to_shard_batch();
         let shard = pending.shard;
 
         let is_sent = self.start_client_call(None, Some(write), move |parts| async move {
             let written = parts.local.route_write(shard, batch).await;
-            let is_rejected = written.as_ref().is_ok_and(|report| !report.rejected.is_empty());
+            let is_rejected = written
+                .as_ref()
+                .is_ok_and(|report| !report.rejected.is_empty());
             assert!(!is_rejected, "I4 a valid batch was rejected: {written:?}");
             ClientResponse::Write(write, written.is_ok())
         });
@@ -635,8 +746,14 @@ impl World {
         let began = self.now;
         self.start_client_call(node_index, None, move |parts| async move {
             let source = parts.local.route_read(shard, ReadLevel::Linearizable).await;
-            let samples = source.and_then(|source| read_all_samples(source.as_ref())).ok();
-            ClientResponse::Read { shard, began, samples }
+            let samples = source
+                .and_then(|source| read_all_samples(source.as_ref()))
+                .ok();
+            ClientResponse::Read {
+                shard,
+                began,
+                samples,
+            }
         });
     }
 
@@ -654,7 +771,9 @@ impl World {
         let node_index =
             node_index.unwrap_or_else(|| self.rng.random_below(self.nodes.len() as u64) as usize);
         let node = &self.nodes[node_index];
-        let Some(parts) = node.running_node_components() else { return false };
+        let Some(parts) = node.running_node_components() else {
+            return false;
+        };
 
         self.last_call_id += 1;
         let call_id = self.last_call_id;
@@ -664,8 +783,14 @@ impl World {
             let response = work.await;
             responses.lock().push((call_id, response));
         });
-        self.calls_in_flight
-            .insert(call_id, InFlightCall { node_index, incarnation: node.start_count, write });
+        self.calls_in_flight.insert(
+            call_id,
+            InFlightCall {
+                node_index,
+                incarnation: node.start_count,
+                write,
+            },
+        );
         true
     }
 
@@ -676,13 +801,25 @@ impl World {
             self.calls_in_flight.remove(&call_id);
             match response {
                 ClientResponse::Write(write, true) => {
-                    self.net.append_to_event_trace(&format!("{} acknowledged {write}", self.now));
+                    self.net
+                        .append_to_event_trace(&format!("{} acknowledged {write}", self.now));
                     self.history.record_write_acknowledgement(write, self.now);
                 }
-                ClientResponse::Write(write, false) => self.history.record_unknown_write_outcome(write),
-                ClientResponse::Read { shard, began, samples: Some(samples) } => {
-                    self.net.append_to_event_trace(&format!("{} read {shard}: {}", self.now, samples.len()));
-                    self.history.verify_read_against_history(shard, began, self.now, &samples)?;
+                ClientResponse::Write(write, false) => {
+                    self.history.record_unknown_write_outcome(write)
+                }
+                ClientResponse::Read {
+                    shard,
+                    began,
+                    samples: Some(samples),
+                } => {
+                    self.net.append_to_event_trace(&format!(
+                        "{} read {shard}: {}",
+                        self.now,
+                        samples.len()
+                    ));
+                    self.history
+                        .verify_read_against_history(shard, began, self.now, &samples)?;
                 }
                 ClientResponse::Read { samples: None, .. } => {}
             }
@@ -715,7 +852,11 @@ impl World {
                 continue;
             }
 
-            let writes = self.calls_in_flight.values().filter(|call| call.write.is_some()).count();
+            let writes = self
+                .calls_in_flight
+                .values()
+                .filter(|call| call.write.is_some())
+                .count();
             let max_in_flight = self.options.clients * 3;
             let shard = ShardId(1 + self.rng.random_below(self.options.shards.into()) as u32);
             let retryable: Vec<u64> = self
@@ -727,9 +868,13 @@ impl World {
                 .collect();
 
             match self.rng.random_below(10) {
-                4..=5 if self.calls_in_flight.len() - writes <= max_in_flight => self.send_read(shard, None),
+                4..=5 if self.calls_in_flight.len() - writes <= max_in_flight => {
+                    self.send_read(shard, None)
+                }
                 _ if writes > max_in_flight => {}
-                0..=2 if !retryable.is_empty() => self.send_write(shard, client, retryable.first().copied()),
+                0..=2 if !retryable.is_empty() => {
+                    self.send_write(shard, client, retryable.first().copied())
+                }
                 3 => self.send_write(shard, client, self.rng.clone().choose_random(&retryable)),
                 _ if self.history.unacknowledged.len() < 40 => self.send_write(shard, client, None),
                 _ => {}
@@ -753,16 +898,28 @@ impl World {
 
         self.acknowledged_counts.lock().check_lease_invariant()?;
         for node in &self.nodes {
-            if let Some(parts) = node.running_node_components().filter(|_| !self.skip_tick_checks) {
-                self.checker.check_node_invariants(node.index, node.start_count, parts)?;
-                if let Some(cluster) =
-                    parts.context.cluster.load().as_ref().filter(|_| self.options.has_zones)
+            if let Some(parts) = node
+                .running_node_components()
+                .filter(|_| !self.skip_tick_checks)
+            {
+                self.checker
+                    .check_node_invariants(node.index, node.start_count, parts)?;
+                if let Some(cluster) = parts
+                    .context
+                    .cluster
+                    .load()
+                    .as_ref()
+                    .filter(|_| self.options.has_zones)
                 {
                     self.zone_checker.check_zone_spread(cluster)?;
                 }
             }
         }
-        self.net.take_invariant_violations().into_iter().next().map_or(Ok(()), Err)
+        self.net
+            .take_invariant_violations()
+            .into_iter()
+            .next()
+            .map_or(Ok(()), Err)
     }
 
     pub(super) fn simulate_with_client_traffic(&mut self, ms: u64) -> CheckResult {
@@ -805,7 +962,11 @@ impl World {
 
             self.tick_and_check_invariants()?;
             on_tick(self);
-            let retryable = self.history.unacknowledged.iter().find(|(_, write)| !write.is_in_flight);
+            let retryable = self
+                .history
+                .unacknowledged
+                .iter()
+                .find(|(_, write)| !write.is_in_flight);
             if let Some((write, shard)) = retryable.map(|(id, write)| (*id, write.shard)) {
                 self.send_write(shard, 0, Some(write));
             }
@@ -817,26 +978,43 @@ impl World {
     pub(crate) fn random_raft_leader_node(&mut self) -> Option<usize> {
         let leads = |node: &&SimNode| {
             node.running_node_components().is_some_and(|parts| {
-                parts.context.groups.read().values().any(|group| group.leader_term().is_some())
+                parts
+                    .context
+                    .groups
+                    .read()
+                    .values()
+                    .any(|group| group.leader_term().is_some())
             })
         };
-        let leaders: Vec<usize> = self.nodes.iter().filter(leads).map(|node| node.index).collect();
+        let leaders: Vec<usize> = self
+            .nodes
+            .iter()
+            .filter(leads)
+            .map(|node| node.index)
+            .collect();
         self.rng.choose_random(&leaders)
     }
 
     /// Requests, through the node `via`, that the leadership of a random shard be transferred to
     /// the node `to`.
     pub(crate) fn request_leadership_transfer(&mut self, via: usize, to: usize) {
-        let Some(to) = self.nodes[to].node_id() else { return };
+        let Some(to) = self.nodes[to].node_id() else {
+            return;
+        };
         let shard = ShardId(1 + self.rng.random_below(self.options.shards.into()) as u32);
-        let Some(parts) = self.nodes[via].running_node_components().cloned() else { return };
+        let Some(parts) = self.nodes[via].running_node_components().cloned() else {
+            return;
+        };
         self.nodes[via].spawn_on_runtime(async move {
             // Ignore the result, because a leadership transfer may fail for many legitimate reasons
             // during faults.
             let _ = route_request_to_shard_leader(
                 &parts.local,
                 shard,
-                &Request::TransferLeader { shard, to: NodeId(to.0) },
+                &Request::TransferLeader {
+                    shard,
+                    to: NodeId(to.0),
+                },
             )
             .await;
         });
@@ -845,34 +1023,54 @@ impl World {
     /// Requests, through the node `via`, that a random replica move to a node in the same zone that
     /// has no replica of the shard. The cluster rejects impossible moves.
     pub(crate) fn request_replica_move(&mut self, via: usize, rng: &mut Rng) {
-        let Some(parts) = self.nodes[via].running_node_components().cloned() else { return };
-        let Some(cluster) = parts.context.cluster.load_full() else { return };
+        let Some(parts) = self.nodes[via].running_node_components().cloned() else {
+            return;
+        };
+        let Some(cluster) = parts.context.cluster.load_full() else {
+            return;
+        };
         let shard = ShardId(1 + rng.random_below(self.options.shards.into()) as u32);
-        let replica_nodes: Vec<NodeId> =
-            cluster.non_leaving_replicas(shard).map(|(_, placed)| placed.node).collect();
-        let Some(from) = rng.choose_random(&replica_nodes) else { return };
+        let replica_nodes: Vec<NodeId> = cluster
+            .non_leaving_replicas(shard)
+            .map(|(_, placed)| placed.node)
+            .collect();
+        let Some(from) = rng.choose_random(&replica_nodes) else {
+            return;
+        };
 
-        let same_zone =
-            cluster.members.iter().filter(|(_, member)| member.zone == cluster.members[&from].zone);
-        let candidates: Vec<NodeId> =
-            same_zone.map(|(node, _)| *node).filter(|node| !replica_nodes.contains(node)).collect();
-        let Some(to) = rng.choose_random(&candidates) else { return };
+        let same_zone = cluster
+            .members
+            .iter()
+            .filter(|(_, member)| member.zone == cluster.members[&from].zone);
+        let candidates: Vec<NodeId> = same_zone
+            .map(|(node, _)| *node)
+            .filter(|node| !replica_nodes.contains(node))
+            .collect();
+        let Some(to) = rng.choose_random(&candidates) else {
+            return;
+        };
 
         self.nodes[via].spawn_on_runtime(async move {
-            let _ = moves::move_replica(&parts.local, shard, &from.to_string(), &to.to_string()).await;
+            let _ =
+                moves::move_replica(&parts.local, shard, &from.to_string(), &to.to_string()).await;
         });
     }
 
     /// Requests, through the node `via`, that a node be drained, or undrained if it is drained
     /// already.
     pub(crate) fn toggle_node_drain(&mut self, via: usize, node_index: usize) {
-        let (Some(parts), Some(node)) =
-            (self.nodes[via].running_node_components().cloned(), self.nodes[node_index].node_id())
-        else {
+        let (Some(parts), Some(node)) = (
+            self.nodes[via].running_node_components().cloned(),
+            self.nodes[node_index].node_id(),
+        ) else {
             return;
         };
-        let drained =
-            parts.context.cluster.load().as_ref().is_some_and(|cluster| cluster.drained.contains(&node));
+        let drained = parts
+            .context
+            .cluster
+            .load()
+            .as_ref()
+            .is_some_and(|cluster| cluster.drained.contains(&node));
         self.nodes[via].spawn_on_runtime(async move {
             let _ = moves::set_node_drained(&parts.local, &node.to_string(), !drained, true).await;
         });
@@ -881,7 +1079,9 @@ impl World {
     /// Flushes a node's shards and purges all durable entries from its Raft logs, even if another
     /// replica still needs them.
     pub(crate) fn flush_and_purge_raft_logs(&mut self, node_index: usize) {
-        let Some(parts) = self.nodes[node_index].running_node_components().cloned() else { return };
+        let Some(parts) = self.nodes[node_index].running_node_components().cloned() else {
+            return;
+        };
         self.nodes[node_index].spawn_on_runtime(async move {
             // The flush fails on a full disk, in which case the purge is skipped.
             if parts.local.flush_all_shards().is_err() {

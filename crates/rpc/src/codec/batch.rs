@@ -60,13 +60,22 @@ pub(crate) fn encode_write_origin(origin: WriteOrigin) -> u32 {
 /// newer node, counts as external.
 pub(crate) fn decode_write_origin(number: u32) -> WriteOrigin {
     let known = [WriteOrigin::Rule, WriteOrigin::Scrape, WriteOrigin::Import];
-    known.into_iter().find(|origin| encode_write_origin(*origin) == number).unwrap_or_default()
+    known
+        .into_iter()
+        .find(|origin| encode_write_origin(*origin) == number)
+        .unwrap_or_default()
 }
 
 /// Encodes a write batch for sending to a peer. The batch's origin is not included.
 pub fn encode_shard_batch(batch: &ShardBatch) -> Vec<u8> {
-    let mut out = WireEncoder(Vec::with_capacity(64 + batch.series.len() * 3 + batch.samples.len() * 8));
-    out.write_byte(if batch.replicas.is_empty() { VERSION } else { VERSION_WITH_REPLICAS });
+    let mut out = WireEncoder(Vec::with_capacity(
+        64 + batch.series.len() * 3 + batch.samples.len() * 8,
+    ));
+    out.write_byte(if batch.replicas.is_empty() {
+        VERSION
+    } else {
+        VERSION_WITH_REPLICAS
+    });
     let flag = |set: bool, flag: u8| if set { flag } else { 0 };
     out.write_byte(
         flag(batch.tenant.is_some(), TENANT)
@@ -84,7 +93,8 @@ pub fn encode_shard_batch(batch: &ShardBatch) -> Vec<u8> {
     }
     out.write_varint(batch.epoch.0);
     out.write_varint(batch.incarnation);
-    out.0.extend_from_slice(&batch.known_series_checksum.to_le_bytes());
+    out.0
+        .extend_from_slice(&batch.known_series_checksum.to_le_bytes());
     out.write_zigzag(batch.min_timestamp);
     out.write_zigzag(batch.max_timestamp);
     if let Some(mark) = batch.scrape {
@@ -101,7 +111,9 @@ pub fn encode_shard_batch(batch: &ShardBatch) -> Vec<u8> {
     let mut previous = 0;
     for series in &batch.series {
         match series {
-            ShardSeries::Known(SeriesRef(reference)) => out.write_series_ref(&mut previous, *reference),
+            ShardSeries::Known(SeriesRef(reference)) => {
+                out.write_series_ref(&mut previous, *reference)
+            }
             ShardSeries::New { labels, key } => {
                 out.write_byte(REF_ABSENT);
                 out.write_bytes(labels.as_bytes());
@@ -121,7 +133,8 @@ pub fn encode_shard_batch(batch: &ShardBatch) -> Vec<u8> {
         previous_ends = (samples, histograms);
     }
     if !batch.untracked.is_empty() {
-        out.0.extend(batch.untracked.iter().map(|&untracked| u8::from(untracked)));
+        out.0
+            .extend(batch.untracked.iter().map(|&untracked| u8::from(untracked)));
     }
 
     encode_float_samples(&mut out, batch);
@@ -187,11 +200,19 @@ fn encode_float_samples(out: &mut WireEncoder, batch: &ShardBatch) {
 pub fn decode_shard_batch(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     let has_replicas = bytes.first() == Some(&VERSION_WITH_REPLICAS);
     let mut bytes = WireDecoder(bytes);
-    bytes.expect_version(if has_replicas { VERSION_WITH_REPLICAS } else { VERSION })?;
+    bytes.expect_version(if has_replicas {
+        VERSION_WITH_REPLICAS
+    } else {
+        VERSION
+    })?;
     let flags = bytes.read_byte()?;
     let ignores_window = flags & IGNORES_WINDOW != 0;
     let is_delta = flags & DELTA != 0;
-    let mut batch = ShardBatch { ignores_window, is_delta, ..ShardBatch::default() };
+    let mut batch = ShardBatch {
+        ignores_window,
+        is_delta,
+        ..ShardBatch::default()
+    };
 
     if flags & TENANT != 0 {
         batch.tenant = Some(decode_tenant(bytes.read_str()?)?);
@@ -204,17 +225,29 @@ pub fn decode_shard_batch(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     batch.min_timestamp = bytes.read_zigzag()?;
     batch.max_timestamp = bytes.read_zigzag()?;
     if flags & SCRAPE != 0 {
-        batch.scrape = Some(ScrapeMark { target: bytes.read_fixed_u64()?, timestamp: bytes.read_zigzag()? });
+        batch.scrape = Some(ScrapeMark {
+            target: bytes.read_fixed_u64()?,
+            timestamp: bytes.read_zigzag()?,
+        });
     }
     if flags & TOKEN != 0 {
-        let bucket = u16::try_from(bytes.read_varint()?).map_err(|_| Malformed("invalid target bucket"))?;
-        batch.token = Some(FencingToken { bucket, epoch: bytes.read_varint()?, due: bytes.read_zigzag()? });
+        let bucket =
+            u16::try_from(bytes.read_varint()?).map_err(|_| Malformed("invalid target bucket"))?;
+        batch.token = Some(FencingToken {
+            bucket,
+            epoch: bytes.read_varint()?,
+            due: bytes.read_zigzag()?,
+        });
     }
 
     decode_batch_series(&mut bytes, &mut batch)?;
     let (floats, histograms) = decode_sample_end_offsets_per_series(&mut bytes, &mut batch)?;
     if flags & UNTRACKED != 0 {
-        batch.untracked = bytes.read_slice(batch.series.len())?.iter().map(|&byte| byte != 0).collect();
+        batch.untracked = bytes
+            .read_slice(batch.series.len())?
+            .iter()
+            .map(|&byte| byte != 0)
+            .collect();
     }
     if bytes.0.len() < floats * 2 + histograms * 2 {
         return Err(Malformed("a batch declares more samples than it has"));
@@ -228,7 +261,10 @@ pub fn decode_shard_batch(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
         while sample_index < end {
             time = time.wrapping_add(bytes.read_zigzag()?);
             value = bytes.read_xor_float(value)?;
-            batch.samples.push(Sample { timestamp: time, value: f64::from_bits(value) });
+            batch.samples.push(Sample {
+                timestamp: time,
+                value: f64::from_bits(value),
+            });
             sample_index += 1;
         }
     }
@@ -257,11 +293,20 @@ pub fn decode_shard_batch(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     for _ in 0..bytes.read_count(4)? {
         let series = bytes.read_varint_u32()?;
         if series as usize >= batch.series.len() {
-            return Err(Malformed("an exemplar of a series that is not in the batch"));
+            return Err(Malformed(
+                "an exemplar of a series that is not in the batch",
+            ));
         }
         let labels = decode_labels(bytes.read_bytes()?)?;
         let value = f64::from_bits(bytes.read_xor_float(0)?);
-        batch.exemplars.push((series, Exemplar { labels, value, timestamp: bytes.read_zigzag()? }));
+        batch.exemplars.push((
+            series,
+            Exemplar {
+                labels,
+                value,
+                timestamp: bytes.read_zigzag()?,
+            },
+        ));
     }
     for _ in 0..bytes.read_count(4)? {
         batch.metadata.push(bytes.read_metadata()?);
@@ -274,7 +319,10 @@ pub fn decode_shard_batch(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     Ok(batch)
 }
 
-fn decode_ha_replicas(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
+fn decode_ha_replicas(
+    bytes: &mut WireDecoder<'_>,
+    batch: &mut ShardBatch,
+) -> Result<(), Malformed> {
     while batch.replicas.len() < batch.series.len() {
         let run_length = bytes.read_varint_u32()? as usize;
         if run_length > batch.series.len() - batch.replicas.len() {
@@ -289,21 +337,27 @@ fn decode_ha_replicas(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Re
                 name: bytes.read_str()?.to_owned(),
             })),
         };
-        batch.replicas.extend(std::iter::repeat_n(replica, run_length));
+        batch
+            .replicas
+            .extend(std::iter::repeat_n(replica, run_length));
     }
     Ok(())
 }
 
-fn decode_batch_series(bytes: &mut WireDecoder<'_>, batch: &mut ShardBatch) -> Result<(), Malformed> {
+fn decode_batch_series(
+    bytes: &mut WireDecoder<'_>,
+    batch: &mut ShardBatch,
+) -> Result<(), Malformed> {
     let count = bytes.read_count(2)?;
     batch.series.reserve_exact(count);
     let mut previous_ref = 0;
     for _ in 0..count {
         let series = match bytes.read_series_ref(&mut previous_ref)? {
             Some(reference) => ShardSeries::Known(SeriesRef(reference)),
-            None => {
-                ShardSeries::New { labels: decode_labels(bytes.read_bytes()?)?, key: bytes.read_fixed_u64()? }
-            }
+            None => ShardSeries::New {
+                labels: decode_labels(bytes.read_bytes()?)?,
+                key: bytes.read_fixed_u64()?,
+            },
         };
         batch.series.push(series);
     }
@@ -322,7 +376,11 @@ fn decode_sample_end_offsets_per_series(
     for _ in 0..batch.series.len() {
         let number = bytes.read_varint()?;
         let floats = u32::try_from(number >> 1).map_err(|_| too_many())?;
-        let histograms = if number & 1 != 0 { bytes.read_varint_u32()? } else { 0 };
+        let histograms = if number & 1 != 0 {
+            bytes.read_varint_u32()?
+        } else {
+            0
+        };
         totals.0 = totals.0.checked_add(floats).ok_or_else(too_many)?;
         totals.1 = totals.1.checked_add(histograms).ok_or_else(too_many)?;
         batch.ends.push(totals);

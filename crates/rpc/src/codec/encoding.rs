@@ -1,4 +1,5 @@
-//! Encoding of numbers, floats and byte strings: LEB128 varints, zigzag for signed values, floats relative to another float.
+//! Encoding of numbers, floats and byte strings: LEB128 varints, zigzag for signed values, floats
+//! relative to another float.
 
 use model::varint::{self, VarintError};
 
@@ -140,11 +141,19 @@ impl<'a> WireDecoder<'a> {
 
     /// Fails if any input bytes are left over after decoding.
     pub(crate) fn expect_end(&self) -> Result<()> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed("trailing bytes")) }
+        if self.0.is_empty() {
+            Ok(())
+        } else {
+            Err(Malformed("trailing bytes"))
+        }
     }
 
     pub(crate) fn expect_version(&mut self, expected: u8) -> Result<()> {
-        if self.read_byte()? == expected { Ok(()) } else { Err(Malformed("unknown encoding version")) }
+        if self.read_byte()? == expected {
+            Ok(())
+        } else {
+            Err(Malformed("unknown encoding version"))
+        }
     }
 }
 
@@ -221,8 +230,19 @@ mod tests {
     fn wire_decoder_rejects_overlong_and_truncated_values() {
         assert!(WireDecoder(&[0xff; 11]).read_varint().is_err());
         assert!(WireDecoder(&[0xff, 0xff]).read_varint().is_err());
-        assert!(WireDecoder(&[5, 1, 2]).read_count(1).is_err(), "fewer than five bytes remain");
-        assert!(WireDecoder(&[0x17, 1, 2, 3, 4, 5, 6]).read_xor_float(0).is_err(), "one byte is missing");
-        assert!(WireDecoder(&[0x28; 20]).read_xor_float(0).is_err(), "2 zero bytes and 8 others do not fit");
+        assert!(
+            WireDecoder(&[5, 1, 2]).read_count(1).is_err(),
+            "fewer than five bytes remain"
+        );
+        assert!(
+            WireDecoder(&[0x17, 1, 2, 3, 4, 5, 6])
+                .read_xor_float(0)
+                .is_err(),
+            "one byte is missing"
+        );
+        assert!(
+            WireDecoder(&[0x28; 20]).read_xor_float(0).is_err(),
+            "2 zero bytes and 8 others do not fit"
+        );
     }
 }

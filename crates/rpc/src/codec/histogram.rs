@@ -13,11 +13,17 @@ const CUSTOM: u8 = 2;
 impl WireEncoder {
     pub(crate) fn write_histogram(&mut self, histogram: &Histogram) {
         let custom = histogram.custom_values.as_deref();
-        let flags = if histogram.integer { INTEGER } else { 0 } | if custom.is_some() { CUSTOM } else { 0 };
+        let flags =
+            if histogram.integer { INTEGER } else { 0 } | if custom.is_some() { CUSTOM } else { 0 };
         self.write_byte(flags);
         self.write_byte(histogram.reset_hint as u8);
         self.write_byte(histogram.schema as u8);
-        for float in [histogram.zero_threshold, histogram.zero_count, histogram.count, histogram.sum] {
+        for float in [
+            histogram.zero_threshold,
+            histogram.zero_count,
+            histogram.count,
+            histogram.sum,
+        ] {
             self.write_xor_float(0, float.to_bits());
         }
 
@@ -70,7 +76,11 @@ impl WireDecoder<'_> {
         let positive_buckets = self.read_floats()?;
         let negative_spans = self.read_spans()?;
         let negative_buckets = self.read_floats()?;
-        let custom_values = if flags & CUSTOM != 0 { Some(self.read_floats()?.into()) } else { None };
+        let custom_values = if flags & CUSTOM != 0 {
+            Some(self.read_floats()?.into())
+        } else {
+            None
+        };
 
         Ok(Arc::new(Histogram {
             integer: flags & INTEGER != 0,
@@ -92,15 +102,20 @@ impl WireDecoder<'_> {
         let count = self.read_count(2)?;
         let mut spans = Vec::with_capacity(count);
         for _ in 0..count {
-            let offset =
-                i32::try_from(self.read_zigzag()?).map_err(|_| Malformed("a span offset is out of range"))?;
-            spans.push(Span { offset, length: self.read_varint_u32()? });
+            let offset = i32::try_from(self.read_zigzag()?)
+                .map_err(|_| Malformed("a span offset is out of range"))?;
+            spans.push(Span {
+                offset,
+                length: self.read_varint_u32()?,
+            });
         }
         Ok(spans)
     }
 
     fn read_floats(&mut self) -> Result<Vec<f64>, Malformed> {
         let count = self.read_count(1)?;
-        (0..count).map(|_| self.read_xor_float(0).map(f64::from_bits)).collect()
+        (0..count)
+            .map(|_| self.read_xor_float(0).map(f64::from_bits))
+            .collect()
     }
 }

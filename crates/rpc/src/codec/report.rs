@@ -48,7 +48,12 @@ pub type WriteResponse = Result<ShardReport, ShardWriteError>;
 pub fn encode_shard_write_response(response: &WriteResponse) -> Vec<u8> {
     let mut out = WireEncoder(vec![VERSION]);
     match response {
-        Ok(report @ ShardReport { exceeded_limit: Some(text), .. }) => {
+        Ok(
+            report @ ShardReport {
+                exceeded_limit: Some(text),
+                ..
+            },
+        ) => {
             out.write_byte(REPORT_WITH_LIMIT);
             out.write_bytes(text.as_bytes());
             encode_running_totals(&mut out, &report.totals);
@@ -99,12 +104,18 @@ pub fn decode_shard_write_response(bytes: &[u8]) -> Result<WriteResponse, Malfor
         }),
         NOT_LEADER => {
             let leader = bytes.read_fixed_u64()?;
-            Err(ShardWriteError::NotLeader { leader: (leader != 0).then_some(NodeId(leader)) })
+            Err(ShardWriteError::NotLeader {
+                leader: (leader != 0).then_some(NodeId(leader)),
+            })
         }
         UNKNOWN_REFS => Err(ShardWriteError::UnknownRefs),
         NOT_COVERED => Err(ShardWriteError::NotCovered),
-        WRONG_OWNER => Err(ShardWriteError::WrongOwner { epoch: Epoch(bytes.read_varint()?) }),
-        FAILED => Err(ShardWriteError::Failed(status::decode_rpc_failure(bytes.read_bytes()?)?)),
+        WRONG_OWNER => Err(ShardWriteError::WrongOwner {
+            epoch: Epoch(bytes.read_varint()?),
+        }),
+        FAILED => Err(ShardWriteError::Failed(status::decode_rpc_failure(
+            bytes.read_bytes()?,
+        )?)),
         _ => return Err(Malformed("unknown response to a batch")),
     };
 
@@ -123,7 +134,11 @@ fn encode_shard_write_report(out: &mut WireEncoder, report: &ShardReport) {
         }
     }
 
-    let Counts { samples, histograms, exemplars } = report.written;
+    let Counts {
+        samples,
+        histograms,
+        exemplars,
+    } = report.written;
     for number in [samples, histograms, exemplars] {
         out.write_varint(number);
     }
@@ -171,7 +186,14 @@ fn decode_shard_write_report(bytes: &mut WireDecoder<'_>) -> Result<ShardReport,
         rejected.insert(reason, bytes.read_varint()?);
     }
 
-    Ok(ShardReport { incarnation, refs, written, rejections, rejected, ..ShardReport::default() })
+    Ok(ShardReport {
+        incarnation,
+        refs,
+        written,
+        rejections,
+        rejected,
+        ..ShardReport::default()
+    })
 }
 
 fn encode_running_totals(out: &mut WireEncoder, totals: &[RunningTotal]) {
@@ -198,7 +220,11 @@ fn decode_running_totals(bytes: &mut WireDecoder<'_>) -> Result<Vec<RunningTotal
                 value: f64::from_bits(bytes.read_xor_float(0)?),
             },
             start: bytes.read_zigzag()?,
-            histogram: if bytes.read_byte()? == 0 { None } else { Some(bytes.read_histogram()?) },
+            histogram: if bytes.read_byte()? == 0 {
+                None
+            } else {
+                Some(bytes.read_histogram()?)
+            },
         });
     }
     Ok(totals)
@@ -206,11 +232,17 @@ fn decode_running_totals(bytes: &mut WireDecoder<'_>) -> Result<Vec<RunningTotal
 
 fn encode_reject_reason(reason: RejectReason) -> u8 {
     // Every `RejectReason` is in `REASONS`, which a test checks with an exhaustive match.
-    REASONS.iter().position(|known| *known == reason).unwrap_or(REASONS.len()) as u8
+    REASONS
+        .iter()
+        .position(|known| *known == reason)
+        .unwrap_or(REASONS.len()) as u8
 }
 
 fn decode_reject_reason(number: u8) -> Result<RejectReason, Malformed> {
-    REASONS.get(usize::from(number)).copied().ok_or(Malformed("unknown rejection reason"))
+    REASONS
+        .get(usize::from(number))
+        .copied()
+        .ok_or(Malformed("unknown rejection reason"))
 }
 
 #[cfg(test)]

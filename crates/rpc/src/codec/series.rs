@@ -26,7 +26,9 @@ const MAX_RECORD_HISTOGRAMS: usize = 256;
 /// the series.
 pub fn encode_series_record(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize> {
     let mut to = data.timestamps.len().min(from + MAX_RECORD_SAMPLES);
-    let first = data.histograms.partition_point(|(index, _)| (*index as usize) < from);
+    let first = data
+        .histograms
+        .partition_point(|(index, _)| (*index as usize) < from);
     let mut histograms = &data.histograms[first..];
     if let Some((index, _)) = histograms.get(MAX_RECORD_HISTOGRAMS) {
         to = to.min(*index as usize);
@@ -142,7 +144,9 @@ fn decode_series_record(
 
     if flags & HAS_STARTS != 0 {
         if data.starts.len() != from {
-            return Err(Malformed("start timestamps are missing in part of a series"));
+            return Err(Malformed(
+                "start timestamps are missing in part of a series",
+            ));
         }
         let mut previous = 0_i64;
         for _ in 0..count {
@@ -150,7 +154,9 @@ fn decode_series_record(
             data.starts.push(previous);
         }
     } else if !data.starts.is_empty() {
-        return Err(Malformed("start timestamps are missing in part of a series"));
+        return Err(Malformed(
+            "start timestamps are missing in part of a series",
+        ));
     }
 
     if flags & HAS_HISTOGRAMS != 0 {
@@ -161,7 +167,8 @@ fn decode_series_record(
                 return Err(Malformed("a histogram has no matching sample"));
             }
             min_index = index + 1;
-            let index = u32::try_from(from as u64 + index).map_err(|_| Malformed("a series is too long"))?;
+            let index = u32::try_from(from as u64 + index)
+                .map_err(|_| Malformed("a series is too long"))?;
             data.histograms.push((index, bytes.read_histogram()?));
         }
     }

@@ -1,6 +1,7 @@
 //! Converts [`Failure`] errors to and from protobuf messages, bytes and gRPC statuses.
 //!
-//! The gRPC code is only for observers of the wire. Isobar's own code is authoritative and travels in the status details.
+//! The gRPC code is only for observers of the wire. Isobar's own code is authoritative and travels
+//! in the status details.
 
 use std::time::Duration;
 
@@ -27,18 +28,35 @@ const CODES: [Code; 11] = [
 
 /// Converts `failure` to its protobuf message.
 pub(crate) fn failure_to_proto(failure: &Failure) -> wire::Failure {
-    let code = CODES.iter().position(|code| *code == failure.code).unwrap_or(0);
-    let retry =
-        failure.retry_after.map_or(0, |after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX).max(1));
-    wire::Failure { code: code as u32, message: failure.message.clone(), retry_after_ms: retry }
+    let code = CODES
+        .iter()
+        .position(|code| *code == failure.code)
+        .unwrap_or(0);
+    let retry = failure.retry_after.map_or(0, |after| {
+        u64::try_from(after.as_millis()).unwrap_or(u64::MAX).max(1)
+    });
+    wire::Failure {
+        code: code as u32,
+        message: failure.message.clone(),
+        retry_after_ms: retry,
+    }
 }
 
 /// Converts a protobuf message to a failure. An unknown code, sent by a newer node, counts as
 /// internal.
 pub(crate) fn failure_from_proto(failure: wire::Failure) -> Failure {
-    let code = CODES.get(failure.code as usize).copied().unwrap_or(Code::Internal);
-    let retry_after = (failure.retry_after_ms != 0).then(|| Duration::from_millis(failure.retry_after_ms));
-    Failure { code, message: failure.message, retry_after, http_status: None }
+    let code = CODES
+        .get(failure.code as usize)
+        .copied()
+        .unwrap_or(Code::Internal);
+    let retry_after =
+        (failure.retry_after_ms != 0).then(|| Duration::from_millis(failure.retry_after_ms));
+    Failure {
+        code,
+        message: failure.message,
+        retry_after,
+        http_status: None,
+    }
 }
 
 /// Encodes `failure` as protobuf bytes.
@@ -48,7 +66,9 @@ pub fn encode_rpc_failure(failure: &Failure) -> Vec<u8> {
 
 /// Decodes a failure from the output of [`encode_rpc_failure`].
 pub fn decode_rpc_failure(bytes: &[u8]) -> Result<Failure, Malformed> {
-    wire::Failure::decode(bytes).map(failure_from_proto).map_err(|_| Malformed("not a failure"))
+    wire::Failure::decode(bytes)
+        .map(failure_from_proto)
+        .map_err(|_| Malformed("not a failure"))
 }
 
 /// Converts `failure` to a gRPC status.
@@ -73,7 +93,11 @@ pub(crate) fn to_grpc_status(failure: &Failure) -> Status {
         let cut = truncated.message.floor_char_boundary(4096);
         truncated.message.truncate(cut);
     }
-    Status::with_details(code, truncated.message.clone(), encode_rpc_failure(&truncated).into())
+    Status::with_details(
+        code,
+        truncated.message.clone(),
+        encode_rpc_failure(&truncated).into(),
+    )
 }
 
 /// Returns the failure that a peer's service sent in `status`, or `None` if the status came from
@@ -98,14 +122,24 @@ mod tests {
                 retry_after: Some(Duration::from_secs(2)),
                 http_status: None,
             };
-            assert_eq!(decode_rpc_failure(&encode_rpc_failure(&failure)), Ok(failure.clone()));
+            assert_eq!(
+                decode_rpc_failure(&encode_rpc_failure(&failure)),
+                Ok(failure.clone())
+            );
             assert_eq!(from_grpc_status(&to_grpc_status(&failure)), Some(failure));
         }
 
         assert_eq!(from_grpc_status(&Status::unavailable("h2")), None);
-        let newer = wire::Failure { code: 99, message: "x".into(), retry_after_ms: 0 };
+        let newer = wire::Failure {
+            code: 99,
+            message: "x".into(),
+            retry_after_ms: 0,
+        };
         assert_eq!(failure_from_proto(newer), Failure::internal("x"));
         let long = Failure::internal("ä".repeat(10_000));
-        assert_eq!(from_grpc_status(&to_grpc_status(&long)).map(|failure| failure.message.len()), Some(4096));
+        assert_eq!(
+            from_grpc_status(&to_grpc_status(&long)).map(|failure| failure.message.len()),
+            Some(4096)
+        );
     }
 }

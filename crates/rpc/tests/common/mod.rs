@@ -13,8 +13,9 @@ use model::seam::fake::MemorySource;
 use model::seam::{BoxFuture, Counts, SeriesSource, ShardBatch, ShardReport, ShardWriteError};
 use model::{Code, Failure, Labels, LogIndex, NodeId, SeriesRef, ShardId};
 use rpc::{
-    AdmissionKind, Identity, LocalIdentity, Metrics, PeerService, Peers, PeersConfig, ReadRejection,
-    ReadRequirement, Runtimes, Secret, Security, ServeConfig, ServerHandle, SnapshotPartSink, SnapshotParts,
+    AdmissionKind, Identity, LocalIdentity, Metrics, PeerService, Peers, PeersConfig,
+    ReadRejection, ReadRequirement, Runtimes, Secret, Security, ServeConfig, ServerHandle,
+    SnapshotPartSink, SnapshotParts,
 };
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -53,7 +54,10 @@ impl Drop for CountOnDrop {
 impl PeerService for EchoService {
     fn authorize_peer_call(&self, from: NodeId, _kind: AdmissionKind) -> Result<(), Failure> {
         if from.0 == self.removed_node.load(Ordering::SeqCst) {
-            return Err(Failure::unavailable("it was removed", Duration::from_secs(1)));
+            return Err(Failure::unavailable(
+                "it was removed",
+                Duration::from_secs(1),
+            ));
         }
         Ok(())
     }
@@ -89,17 +93,27 @@ impl PeerService for EchoService {
             match shard.0 {
                 1 => Ok(ShardReport {
                     incarnation: 5,
-                    refs: (0..batch.series.len() as u64).map(|n| Some(SeriesRef(n + 10))).collect(),
-                    written: Counts { samples: batch.samples.len() as u64, ..Counts::default() },
+                    refs: (0..batch.series.len() as u64)
+                        .map(|n| Some(SeriesRef(n + 10)))
+                        .collect(),
+                    written: Counts {
+                        samples: batch.samples.len() as u64,
+                        ..Counts::default()
+                    },
                     ..ShardReport::default()
                 }),
-                2 => Err(ShardWriteError::NotLeader { leader: Some(NodeId(77)) }),
+                2 => Err(ShardWriteError::NotLeader {
+                    leader: Some(NodeId(77)),
+                }),
                 _ => Err(ShardWriteError::UnknownRefs),
             }
         })
     }
 
-    fn raft_read_indexes(&self, shards: Vec<ShardId>) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
+    fn raft_read_indexes(
+        &self,
+        shards: Vec<ShardId>,
+    ) -> BoxFuture<'_, Vec<Result<LogIndex, ReadRejection>>> {
         let index = |shard: ShardId| match shard.0 {
             1 => Ok(LogIndex(1234)),
             2 => Err(ReadRejection::NotLeader(None)),
@@ -118,9 +132,10 @@ impl PeerService for EchoService {
                 (Some(series), ReadRequirement::Applied(LogIndex(7))) if shard.0 == 1 => {
                     Ok(Arc::clone(series) as _)
                 }
-                _ => {
-                    Err(Failure::new(Code::NotFound, format!("shard {shard} at {requirement:?} is not here")))
-                }
+                _ => Err(Failure::new(
+                    Code::NotFound,
+                    format!("shard {shard} at {requirement:?} is not here"),
+                )),
             }
         })
     }
@@ -145,7 +160,11 @@ impl PeerService for EchoService {
         })
     }
 
-    fn handle_meta_request(&self, from: &Identity, body: Bytes) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn handle_meta_request(
+        &self,
+        from: &Identity,
+        body: Bytes,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let response = format!("{} {}", from.node.0, String::from_utf8_lossy(&body));
         Box::pin(async move { Ok(response.into_bytes()) })
     }
@@ -184,15 +203,25 @@ pub(crate) struct Node {
 }
 
 pub(crate) fn peer_security_without_tls() -> Security {
-    Security { secret: Secret::new(b"a secret of 16+ bytes").unwrap(), tls: None }
+    Security {
+        secret: Secret::new(b"a secret of 16+ bytes").unwrap(),
+        tls: None,
+    }
 }
 
 pub(crate) fn build_test_node_identity(node: u64) -> LocalIdentity {
-    Arc::new(ArcSwap::from_pointee(Identity { cluster_name: "eu".into(), cluster_id: 9, node: NodeId(node) }))
+    Arc::new(ArcSwap::from_pointee(Identity {
+        cluster_name: "eu".into(),
+        cluster_id: 9,
+        node: NodeId(node),
+    }))
 }
 
 pub(crate) fn current_tokio_runtime_handles() -> Runtimes {
-    Runtimes { raft: Handle::current(), data: Handle::current() }
+    Runtimes {
+        raft: Handle::current(),
+        data: Handle::current(),
+    }
 }
 
 impl Node {
@@ -209,13 +238,23 @@ impl Node {
             Metrics::default(),
         );
 
-        let mut node = Self { identity, service, peers, address, server: None, security };
+        let mut node = Self {
+            identity,
+            service,
+            peers,
+            address,
+            server: None,
+            security,
+        };
         node.start_server(listener);
         node
     }
 
     pub(crate) fn start_server(&mut self, listener: TcpListener) {
-        let config = ServeConfig { handshake_timeout: Duration::from_secs(2), ..ServeConfig::default() };
+        let config = ServeConfig {
+            handshake_timeout: Duration::from_secs(2),
+            ..ServeConfig::default()
+        };
         self.address = listener.local_addr().unwrap().to_string();
         self.server = Some(rpc::start_peer_rpc_server(
             listener,
@@ -249,9 +288,14 @@ pub(crate) fn build_in_memory_test_series(count: usize) -> MemorySource {
     let mut source = MemorySource::new();
     for number in 0..count {
         let labels =
-            Labels::from_pairs([("__name__", "up"), ("instance", &format!("host-{number}"))]).unwrap();
+            Labels::from_pairs([("__name__", "up"), ("instance", &format!("host-{number}"))])
+                .unwrap();
         for minute in 0..60 {
-            source.push(&labels, minute * 60_000, (number * 60) as f64 + minute as f64 / 7.0);
+            source.push(
+                &labels,
+                minute * 60_000,
+                (number * 60) as f64 + minute as f64 / 7.0,
+            );
         }
     }
     source

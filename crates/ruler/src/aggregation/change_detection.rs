@@ -74,10 +74,16 @@ impl Sweep {
                 _ => (first.range.after, SampleDigest::default()),
             };
             let limit = after + self.stride.read_length_aligned_to_interval(interval);
-            let whole = due.iter().map(|bucket| bucket.range).take_while(|range| range.until <= limit);
+            let whole = due
+                .iter()
+                .map(|bucket| bucket.range)
+                .take_while(|range| range.until <= limit);
             let mut tallies = RangeDigests::new([first.range].into_iter().chain(whole.skip(1)));
             tallies.0[0].1 = so_far;
-            let until = tallies.0.last().map_or(limit, |(range, _)| range.until.min(limit));
+            let until = tallies
+                .0
+                .last()
+                .map_or(limit, |(range, _)| range.until.min(limit));
 
             let read_range = TimeRange { after, until };
             let add = move |tallies: &mut RangeDigests, series: &SeriesData, period| {
@@ -88,7 +94,8 @@ impl Sweep {
                 .await
                 .inspect_err(|_| self.stride.shrink_read_length_after_failure(until - after))?;
             let samples = tallies.total_samples() - so_far.samples;
-            self.stride.adapt_read_length_to_sample_count(until - after, samples);
+            self.stride
+                .adapt_read_length_to_sample_count(until - after, samples);
             self.sample_budget -= READ_COST + samples.cast_signed();
 
             if until < first.range.until {

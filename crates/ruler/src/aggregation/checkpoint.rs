@@ -31,7 +31,10 @@ pub(super) struct SampleDigest {
 
 impl SampleDigest {
     pub(super) fn merged_with(self, other: Self) -> Self {
-        Self { samples: self.samples + other.samples, checksum: self.checksum.wrapping_add(other.checksum) }
+        Self {
+            samples: self.samples + other.samples,
+            checksum: self.checksum.wrapping_add(other.checksum),
+        }
     }
 }
 
@@ -42,7 +45,12 @@ pub(super) struct RangeDigests(pub(super) Vec<(TimeRange, SampleDigest)>);
 
 impl RangeDigests {
     pub(super) fn new(ranges: impl IntoIterator<Item = TimeRange>) -> Self {
-        Self(ranges.into_iter().map(|range| (range, SampleDigest::default())).collect())
+        Self(
+            ranges
+                .into_iter()
+                .map(|range| (range, SampleDigest::default()))
+                .collect(),
+        )
     }
 
     /// Adds the samples of `series` that lie in `within` to the digests of their time ranges.
@@ -50,15 +58,23 @@ impl RangeDigests {
         let mut position = 0;
         for row in sample_indexes_in_time_range(series, within) {
             let time = series.timestamps[row];
-            while self.0.get(position).is_some_and(|(range, _)| range.until < time) {
+            while self
+                .0
+                .get(position)
+                .is_some_and(|(range, _)| range.until < time)
+            {
                 position += 1;
             }
-            let Some((_, tally)) = self.0.get_mut(position).filter(|(range, _)| range.after < time) else {
+            let Some((_, tally)) = self
+                .0
+                .get_mut(position)
+                .filter(|(range, _)| range.after < time)
+            else {
                 continue;
             };
             let value = sample_value_at(series, row);
-            let bits =
-                (value.value_or_count().to_bits() ^ time.cast_unsigned()).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let bits = (value.value_or_count().to_bits() ^ time.cast_unsigned())
+                .wrapping_mul(0x9e37_79b9_7f4a_7c15);
             *tally = tally.merged_with(SampleDigest {
                 samples: u64::from(!value.is_stale_marker()),
                 checksum: (bits >> 32) as u32,
@@ -90,7 +106,13 @@ pub(super) struct TimeBucket {
 
 impl TimeBucket {
     pub(super) fn new(range: TimeRange, digest: SampleDigest) -> Self {
-        Self { range, digest, unreported: 0, is_dirty: false, is_incomplete: false }
+        Self {
+            range,
+            digest,
+            unreported: 0,
+            is_dirty: false,
+            is_incomplete: false,
+        }
     }
 
     /// Returns whether some input samples of this time bucket are not reflected in the
@@ -150,7 +172,14 @@ impl Checkpoint {
             let TimeRange { after, until } = bucket.range;
             let SampleDigest { samples, checksum } = bucket.digest;
             let flags = u8::from(bucket.is_dirty) | u8::from(bucket.is_incomplete) << 1;
-            json!([until, until - after, samples, checksum, bucket.unreported, flags])
+            json!([
+                until,
+                until - after,
+                samples,
+                checksum,
+                bucket.unreported,
+                flags
+            ])
         };
 
         let record = json!({
@@ -172,36 +201,44 @@ impl Checkpoint {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let read = || -> serde_json::Result<Self> {
-            let record: Value = serde_json::from_slice(bytes)?;
-            let field = |name: &str| record[name].clone();
-            let buckets: Vec<(i64, i64, u64, u32, u64, u8)> = serde_json::from_value(field("buckets"))?;
-            let buckets =
-                buckets.into_iter().map(|(until, length, samples, checksum, unreported, flags)| TimeBucket {
-                    range: TimeRange { after: until - length, until },
-                    digest: SampleDigest { samples, checksum },
-                    unreported,
-                    is_dirty: flags & 1 != 0,
-                    is_incomplete: flags & 2 != 0,
-                });
+        let read =
+            || -> serde_json::Result<Self> {
+                let record: Value = serde_json::from_slice(bytes)?;
+                let field = |name: &str| record[name].clone();
+                let buckets: Vec<(i64, i64, u64, u32, u64, u8)> =
+                    serde_json::from_value(field("buckets"))?;
+                let buckets = buckets.into_iter().map(
+                    |(until, length, samples, checksum, unreported, flags)| TimeBucket {
+                        range: TimeRange {
+                            after: until - length,
+                            until,
+                        },
+                        digest: SampleDigest { samples, checksum },
+                        unreported,
+                        is_dirty: flags & 1 != 0,
+                        is_incomplete: flags & 2 != 0,
+                    },
+                );
 
-            Ok(Self {
-                selectors: serde_json::from_value(field("selectors"))?,
-                relabeling: field("relabeling"),
-                predecessor_relabeling: serde_json::from_value::<Option<_>>(field("earlier_relabeling"))?
+                Ok(Self {
+                    selectors: serde_json::from_value(field("selectors"))?,
+                    relabeling: field("relabeling"),
+                    predecessor_relabeling: serde_json::from_value::<Option<_>>(field(
+                        "earlier_relabeling",
+                    ))?
                     .unwrap_or_default(),
-                predecessor_selectors: serde_json::from_value(field("earlier"))?,
-                inherited_gap_until: serde_json::from_value(field("inherited_gap_until"))?,
-                start: serde_json::from_value(field("start"))?,
-                history_until: serde_json::from_value(field("history_until"))?,
-                aggregated_until: serde_json::from_value(field("done"))?,
-                settled_until: serde_json::from_value(field("settled"))?,
-                frozen_until: serde_json::from_value(field("frozen"))?,
-                unread_until: serde_json::from_value(field("unread_until"))?,
-                staleness_interval: serde_json::from_value(field("staleness_interval"))?,
-                buckets: buckets.collect(),
-            })
-        };
+                    predecessor_selectors: serde_json::from_value(field("earlier"))?,
+                    inherited_gap_until: serde_json::from_value(field("inherited_gap_until"))?,
+                    start: serde_json::from_value(field("start"))?,
+                    history_until: serde_json::from_value(field("history_until"))?,
+                    aggregated_until: serde_json::from_value(field("done"))?,
+                    settled_until: serde_json::from_value(field("settled"))?,
+                    frozen_until: serde_json::from_value(field("frozen"))?,
+                    unread_until: serde_json::from_value(field("unread_until"))?,
+                    staleness_interval: serde_json::from_value(field("staleness_interval"))?,
+                    buckets: buckets.collect(),
+                })
+            };
         read().map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))
     }
 
@@ -212,7 +249,9 @@ impl Checkpoint {
 
     /// Returns the time buckets that begin at or after `time`.
     pub(super) fn time_buckets_since(&mut self, time: i64) -> &mut [TimeBucket] {
-        let first = self.buckets.partition_point(|bucket| bucket.range.after < time);
+        let first = self
+            .buckets
+            .partition_point(|bucket| bucket.range.after < time);
         &mut self.buckets[first..]
     }
 
@@ -221,7 +260,11 @@ impl Checkpoint {
     /// output samples are never recomputed again.
     pub(super) fn update_input_sample_checksums(&mut self, digests: &[(TimeRange, SampleDigest)]) {
         for (range, digest) in digests {
-            let Some(bucket) = self.buckets.iter_mut().find(|bucket| bucket.range == *range) else {
+            let Some(bucket) = self
+                .buckets
+                .iter_mut()
+                .find(|bucket| bucket.range == *range)
+            else {
                 continue;
             };
             if digest.samples < bucket.digest.samples {
@@ -270,8 +313,14 @@ impl Checkpoint {
             .iter()
             .map(|bucket| !self.can_recompute_aggregates_in_time_bucket(bucket, settle_bound))
             .collect();
-        let buckets = self.buckets.iter_mut().zip(is_final).filter(|(_, is_final)| *is_final);
-        buckets.map(|(bucket, _)| std::mem::take(&mut bucket.unreported)).sum()
+        let buckets = self
+            .buckets
+            .iter_mut()
+            .zip(is_final)
+            .filter(|(_, is_final)| *is_final);
+        buckets
+            .map(|(bucket, _)| std::mem::take(&mut bucket.unreported))
+            .sum()
     }
 
     /// Merges old time buckets, and drops the oldest ones once their input samples have been
@@ -280,7 +329,10 @@ impl Checkpoint {
         let aggregated_until = self.aggregated_until;
         let borders = [self.start, self.frozen_until];
         self.buckets.dedup_by(|newer, older| {
-            let range = TimeRange { after: older.range.after, until: newer.range.until };
+            let range = TimeRange {
+                after: older.range.after,
+                until: newer.range.until,
+            };
             let age = aggregated_until - range.until;
             let period = if age > LONG_PERIOD { LONG_PERIOD } else { DAY };
             let is_merged = older.range.until == newer.range.after
@@ -297,8 +349,9 @@ impl Checkpoint {
         });
 
         if self.history_until.is_none() && self.unread_until == 0 {
-            let is_gone =
-                |bucket: &&TimeBucket| bucket.digest.samples == 0 && bucket.range.until <= self.settled_until;
+            let is_gone = |bucket: &&TimeBucket| {
+                bucket.digest.samples == 0 && bucket.range.until <= self.settled_until
+            };
             let gone = self.buckets.iter().take_while(is_gone).count();
             self.buckets.drain(..gone);
         }
@@ -308,13 +361,21 @@ impl Checkpoint {
 impl Aggregation {
     /// Splits `range` into the ranges of time buckets, in ascending order. The older a bucket is at
     /// `now`, the longer it is.
-    pub(super) fn split_into_time_bucket_ranges(&self, range: TimeRange, now: i64) -> Vec<TimeRange> {
+    pub(super) fn split_into_time_bucket_ranges(
+        &self,
+        range: TimeRange,
+        now: i64,
+    ) -> Vec<TimeRange> {
         let mut ranges = Vec::new();
         let mut until = range.until;
         while until > range.after {
-            let by_age = self.round_down_to_interval_boundary(until - (now - until) / AGE_PER_LENGTH);
+            let by_age =
+                self.round_down_to_interval_boundary(until - (now - until) / AGE_PER_LENGTH);
             let midnight = self.round_down_to_interval_boundary((until - 1).div_euclid(DAY) * DAY);
-            let after = by_age.max(midnight).min(until - self.interval).max(range.after);
+            let after = by_age
+                .max(midnight)
+                .min(until - self.interval)
+                .max(range.after);
             ranges.push(TimeRange { after, until });
             until = after;
         }

@@ -11,7 +11,8 @@ use promql::{Expr, ExprKind};
 use super::checkpoint::Checkpoint;
 use super::store::AggregationStore;
 use super::{
-    Aggregation, DAY, aggregation_output_name_regex, exact_metric_name, hex_hash, selectors_may_overlap,
+    Aggregation, DAY, aggregation_output_name_regex, exact_metric_name, hex_hash,
+    selectors_may_overlap,
 };
 use crate::Group;
 
@@ -29,8 +30,11 @@ impl Aggregation {
                 ".*:.*".to_owned()
             };
             let others = format!("{reports}|ALERTS|ALERTS_FOR_STATE|{recorded}");
-            let narrowed =
-                [&matchers[..], &[Matcher::new(METRIC_NAME, MatchOp::NotRegex, others).ok()?]].concat();
+            let narrowed = [
+                &matchers[..],
+                &[Matcher::new(METRIC_NAME, MatchOp::NotRegex, others).ok()?],
+            ]
+            .concat();
             selectors_may_overlap(matchers, &narrowed).then_some(narrowed)
         };
         self.selectors.iter().filter_map(narrowed).collect()
@@ -40,13 +44,19 @@ impl Aggregation {
     /// through output relabeling.
     pub fn may_read_or_write_series(&self, matchers: &[Matcher]) -> bool {
         !self.output_relabeling.is_empty()
-            || self.input_selectors().iter().any(|own| selectors_may_overlap(own, matchers))
+            || self
+                .input_selectors()
+                .iter()
+                .any(|own| selectors_may_overlap(own, matchers))
     }
 
     /// Returns the key of the aggregation's [`Watermark`] in the ruler's part of the coordination
     /// store.
     pub fn input_expiry_watermark_key(&self, tenant: &TenantId) -> String {
-        format!("watermarks/{}", hex_hash(&format!("{tenant} {}", self.output_settings_hash())))
+        format!(
+            "watermarks/{}",
+            hex_hash(&format!("{tenant} {}", self.output_settings_hash()))
+        )
     }
 
     /// Publishes the time up to which the aggregation's input samples may expire. `recorded` are
@@ -64,24 +74,34 @@ impl Aggregation {
 
         // Metric names that were already exempt from `keep_input_for` stay exempt, so a rule's
         // output is still protected after the rule is removed.
-        let mut watermark = stored.as_deref().and_then(Watermark::decode).unwrap_or_default();
+        let mut watermark = stored
+            .as_deref()
+            .and_then(Watermark::decode)
+            .unwrap_or_default();
         watermark.protected_names.extend(relabeled);
         if self.keep_input_for > 0 {
             let inputs = self.selectors_of_expiring_input_series();
             let may_expire = |name: &&String| {
                 let on_name = |matchers: &Vec<Matcher>| {
-                    matchers.iter().filter(|m| m.name() == METRIC_NAME).all(|m| m.matches(name))
+                    matchers
+                        .iter()
+                        .filter(|m| m.name() == METRIC_NAME)
+                        .all(|m| m.matches(name))
                 };
                 inputs.iter().any(on_name)
             };
-            watermark.protected_names.extend(recorded.iter().filter(may_expire).cloned());
+            watermark
+                .protected_names
+                .extend(recorded.iter().filter(may_expire).cloned());
         }
 
         // Keep a margin of older input samples, because computing a counter's increase needs the
         // sample before the first unaggregated one.
-        let until =
-            checkpoint.earliest_time_with_missing_output().unwrap_or(i64::MAX).min(checkpoint.settled_until)
-                - self.lookback_ms().max(self.staleness_interval);
+        let until = checkpoint
+            .earliest_time_with_missing_output()
+            .unwrap_or(i64::MAX)
+            .min(checkpoint.settled_until)
+            - self.lookback_ms().max(self.staleness_interval);
         watermark.until = until.div_euclid(DAY) * DAY;
 
         let bytes = watermark.encode();
@@ -99,10 +119,9 @@ impl Checkpoint {
         if self.history_until.is_some() {
             return Some(0);
         }
-        let first = self
-            .buckets
-            .iter()
-            .find(|bucket| bucket.has_unaggregated_inputs() || bucket.range.until <= self.unread_until);
+        let first = self.buckets.iter().find(|bucket| {
+            bucket.has_unaggregated_inputs() || bucket.range.until <= self.unread_until
+        });
         first.map(|bucket| bucket.range.after)
     }
 }
@@ -110,18 +129,33 @@ impl Checkpoint {
 /// Calls `visit` with each selector of an expression and how far back it reads, in ms.
 fn visit_selectors(expr: &Expr, outer_lookback: i64, visit: &mut impl FnMut(&[Matcher], i64)) {
     match &expr.kind {
-        ExprKind::Selector(selector) => {
-            visit(&selector.matchers, outer_lookback.saturating_add(selector.modifiers.offset_ms))
-        }
+        ExprKind::Selector(selector) => visit(
+            &selector.matchers,
+            outer_lookback.saturating_add(selector.modifiers.offset_ms),
+        ),
         ExprKind::Matrix(matrix) => {
-            let lookback = matrix.range_ms.saturating_add(matrix.selector.modifiers.offset_ms);
-            visit(&matrix.selector.matchers, outer_lookback.saturating_add(lookback));
+            let lookback = matrix
+                .range_ms
+                .saturating_add(matrix.selector.modifiers.offset_ms);
+            visit(
+                &matrix.selector.matchers,
+                outer_lookback.saturating_add(lookback),
+            );
         }
         ExprKind::Subquery(subquery) => {
-            let lookback = subquery.range_ms.saturating_add(subquery.modifiers.offset_ms);
-            visit_selectors(&subquery.expr, outer_lookback.saturating_add(lookback), visit);
+            let lookback = subquery
+                .range_ms
+                .saturating_add(subquery.modifiers.offset_ms);
+            visit_selectors(
+                &subquery.expr,
+                outer_lookback.saturating_add(lookback),
+                visit,
+            );
         }
-        _ => expr.children().into_iter().for_each(|child| visit_selectors(child, outer_lookback, visit)),
+        _ => expr
+            .children()
+            .into_iter()
+            .for_each(|child| visit_selectors(child, outer_lookback, visit)),
     }
 }
 
@@ -130,19 +164,37 @@ fn visit_selectors(expr: &Expr, outer_lookback: i64, visit: &mut impl FnMut(&[Ma
 pub fn warnings_for_rules_reading_expired_inputs(groups: &[Group]) -> Vec<String> {
     let mut warnings = Vec::new();
     for entry in groups {
-        let Some(spec) = entry.aggregation.as_ref().filter(|spec| spec.keep_input_for > 0) else { continue };
+        let Some(spec) = entry
+            .aggregation
+            .as_ref()
+            .filter(|spec| spec.keep_input_for > 0)
+        else {
+            continue;
+        };
         let inputs = spec.selectors_of_expiring_input_series();
-        let readers =
-            groups.iter().filter(|group| group.tenant == entry.tenant && group.aggregation.is_none());
-        let rules = || readers.clone().flat_map(|group| group.rules.iter().map(move |rule| (group, rule)));
-        let recorded: BTreeSet<&str> =
-            rules().filter(|(_, rule)| !rule.is_alerting()).map(|(_, rule)| rule.name.as_str()).collect();
+        let readers = groups
+            .iter()
+            .filter(|group| group.tenant == entry.tenant && group.aggregation.is_none());
+        let rules = || {
+            readers
+                .clone()
+                .flat_map(|group| group.rules.iter().map(move |rule| (group, rule)))
+        };
+        let recorded: BTreeSet<&str> = rules()
+            .filter(|(_, rule)| !rule.is_alerting())
+            .map(|(_, rule)| rule.name.as_str())
+            .collect();
 
         for (group, rule) in rules() {
             let mut furthest = 0;
             visit_selectors(&rule.tree, group.query_offset, &mut |matchers, lookback| {
-                let is_recorded = exact_metric_name(matchers).is_some_and(|name| recorded.contains(name));
-                if !is_recorded && inputs.iter().any(|input| selectors_may_overlap(input, matchers)) {
+                let is_recorded =
+                    exact_metric_name(matchers).is_some_and(|name| recorded.contains(name));
+                if !is_recorded
+                    && inputs
+                        .iter()
+                        .any(|input| selectors_may_overlap(input, matchers))
+                {
                     furthest = furthest.max(lookback);
                 }
             });

@@ -1,7 +1,8 @@
 //! Decides how much of the first value of a counter is an increase.
 //!
-//! A series can be new to Isobar and its counter old: its labels have changed, a limit has kept it out, or its target ran before
-//! it was first scraped. The first value therefore counts from zero only if it is small, or if there is evidence.
+//! A series can be new to Isobar and its counter old: its labels have changed, a limit has kept it
+//! out, or its target ran before it was first scraped. The first value therefore counts from zero
+//! only if it is small, or if there is evidence.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -64,7 +65,9 @@ impl FirstSample {
         let hash = series.labels.hash128() as u64;
         Self {
             is_old: start_time == ADMITTED_LATE
-                || known_series.iter().any(|(time, hashes)| *time < sample.0 && hashes.contains(&hash)),
+                || known_series
+                    .iter()
+                    .any(|(time, hashes)| *time < sample.0 && hashes.contains(&hash)),
             labels: series.labels.clone(),
             group: group.clone(),
             sample: sample.clone(),
@@ -85,9 +88,18 @@ impl FirstSample {
     ) -> Result<Vec<(Labels, InitialIncrease)>, Failure> {
         let staleness_interval = spec.staleness_interval;
         let max_initial_value = spec.max_initial_value;
-        let earlier = TimeRange { after: read_range.after - staleness_interval, until: read_range.after };
+        let earlier = TimeRange {
+            after: read_range.after - staleness_interval,
+            until: read_range.after,
+        };
         let previous_samples = store
-            .newest_samples(first_samples.iter().map(|first| first.labels.clone()).collect(), earlier)
+            .newest_samples(
+                first_samples
+                    .iter()
+                    .map(|first| first.labels.clone())
+                    .collect(),
+                earlier,
+            )
             .await?;
 
         let (renamed, selectors, oldest) = run_blocking(move || {
@@ -95,26 +107,47 @@ impl FirstSample {
             let mut oldest = read_range.until;
             for first in &mut first_samples {
                 let is_recent = |(time, _): &&Point| first.sample.0 - time <= staleness_interval;
-                first.previous = previous_samples.get(&first.labels).filter(is_recent).cloned();
+                first.previous = previous_samples
+                    .get(&first.labels)
+                    .filter(is_recent)
+                    .cloned();
                 if first.may_continue_renamed_series() {
                     targets.insert(metric_and_target_labels(&first.labels));
                     oldest = oldest.min(first.sample.0);
                 }
             }
-            (RenamedSeries::new(first_samples), selectors_for_series(&mut Vec::from_iter(targets)), oldest)
+            (
+                RenamedSeries::new(first_samples),
+                selectors_for_series(&mut Vec::from_iter(targets)),
+                oldest,
+            )
         })
         .await?;
 
-        let nearby = TimeRange { after: oldest - 3 * MAX_EVIDENCE_DISTANCE, ..read_range };
+        let nearby = TimeRange {
+            after: oldest - 3 * MAX_EVIDENCE_DISTANCE,
+            ..read_range
+        };
         let renamed = store
             .fold_series(selectors, nearby, renamed, |renamed, _, series| {
                 renamed.match_old_series_to_renamed_series(series)
             })
             .await?;
 
-        let origin =
-            move |first: Self| (first.group.clone(), first.into_initial_counter_increase(max_initial_value));
-        run_blocking(move || renamed.into_first_samples().into_iter().map(origin).collect()).await
+        let origin = move |first: Self| {
+            (
+                first.group.clone(),
+                first.into_initial_counter_increase(max_initial_value),
+            )
+        };
+        run_blocking(move || {
+            renamed
+                .into_first_samples()
+                .into_iter()
+                .map(origin)
+                .collect()
+        })
+        .await
     }
 
     pub(super) fn may_continue_renamed_series(&self) -> bool {
@@ -142,9 +175,12 @@ impl FirstSample {
             let elapsed = next_time - time;
             let rate = (next.value_or_count() - value.value_or_count()) / elapsed as f64;
             elapsed <= MAX_EVIDENCE_DISTANCE
-                && value.value_or_count() <= rate * NEW_COUNTER_AGE.max(NEW_COUNTER_SCRAPES * elapsed) as f64
+                && value.value_or_count()
+                    <= rate * NEW_COUNTER_AGE.max(NEW_COUNTER_SCRAPES * elapsed) as f64
         });
-        proof.map_or(InitialIncrease::Unknown(time), |(next_time, _)| InitialIncrease::Zero(next_time, value))
+        proof.map_or(InitialIncrease::Unknown(time), |(next_time, _)| {
+            InitialIncrease::Zero(next_time, value)
+        })
     }
 
     /// Returns the last earlier sample of the series `other`, if this counter appears to continue
@@ -165,7 +201,8 @@ impl FirstSample {
         let next = samples_without_nan_or_infinity(other, row..other.timestamps.len()).next();
         let has_ended = (interval / 2..=MAX_EVIDENCE_DISTANCE).contains(&(time - last.0))
             && next.is_none_or(|(at, _)| at - time > interval / 2);
-        let can_follow = last.1.has_same_type(value) && last.1.value_or_count() <= value.value_or_count();
+        let can_follow =
+            last.1.has_same_type(value) && last.1.value_or_count() <= value.value_or_count();
         (is_regular && has_ended && can_follow).then_some(last)
     }
 

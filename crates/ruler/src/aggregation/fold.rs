@@ -13,7 +13,8 @@ use super::sum::{
     Point, ValueSum, sample_indexes_in_time_range, sample_value_at, samples_without_nan_or_infinity,
 };
 use super::{
-    Aggregation, AggregationOutput as Output, HOUR, MINUTE, initial_checkpoint, labels_match_all_matchers,
+    Aggregation, AggregationOutput as Output, HOUR, MINUTE, initial_checkpoint,
+    labels_match_all_matchers,
 };
 use crate::sample::SampleValue::{self, Float};
 
@@ -40,9 +41,15 @@ pub(super) struct Inputs {
 
 impl Inputs {
     pub(super) fn new(spec: &Aggregation, checkpoint: &Checkpoint) -> Result<Arc<Self>, Failure> {
-        let predecessor_selectors = checkpoint.predecessor_selectors.iter().map(|(text, until)| {
-            Ok((initial_checkpoint::parse_selector_from_aggregation_checkpoint(text)?, *until))
-        });
+        let predecessor_selectors = checkpoint
+            .predecessor_selectors
+            .iter()
+            .map(|(text, until)| {
+                Ok((
+                    initial_checkpoint::parse_selector_from_aggregation_checkpoint(text)?,
+                    *until,
+                ))
+            });
         let predecessor_selectors = predecessor_selectors.collect::<Result<_, Failure>>()?;
         let mut predecessor_relabeling = Vec::new();
         for (encoded, until) in &checkpoint.predecessor_relabeling {
@@ -67,7 +74,13 @@ impl Inputs {
             .iter()
             .filter(move |(_, until)| (self.start..*until).contains(&range.after));
         parts.map(move |(spec, until)| {
-            (spec, TimeRange { after: range.after, until: range.until.min(*until) })
+            (
+                spec,
+                TimeRange {
+                    after: range.after,
+                    until: range.until.min(*until),
+                },
+            )
         })
     }
 
@@ -84,8 +97,11 @@ impl Inputs {
         accumulator: T,
         visit: impl Fn(&mut T, &SeriesData, TimeRange) + Send + 'static,
     ) -> Result<T, Failure> {
-        let mut selectors: Vec<(Vec<Matcher>, TimeRange)> =
-            self.current_selectors.iter().map(|matchers| (matchers.clone(), TimeRange::ALL)).collect();
+        let mut selectors: Vec<(Vec<Matcher>, TimeRange)> = self
+            .current_selectors
+            .iter()
+            .map(|matchers| (matchers.clone(), TimeRange::ALL))
+            .collect();
         let mut earlier: Vec<_> = self
             .predecessor_selectors
             .iter()
@@ -93,12 +109,21 @@ impl Inputs {
             .collect();
         earlier.retain(|(_, until)| range.after.max(self.start) < range.until.min(*until));
         earlier.sort_by_key(|(_, until)| -until);
-        let periods = earlier
-            .into_iter()
-            .map(|(matchers, until)| (matchers.clone(), TimeRange { after: self.start, until: *until }));
+        let periods = earlier.into_iter().map(|(matchers, until)| {
+            (
+                matchers.clone(),
+                TimeRange {
+                    after: self.start,
+                    until: *until,
+                },
+            )
+        });
         selectors.extend(periods);
 
-        let all_matchers = selectors.iter().map(|(matchers, _)| matchers.clone()).collect();
+        let all_matchers = selectors
+            .iter()
+            .map(|(matchers, _)| matchers.clone())
+            .collect();
         let visit_once = move |accumulator: &mut T, position: usize, series: &SeriesData| {
             if !selectors[..position]
                 .iter()
@@ -107,7 +132,9 @@ impl Inputs {
                 visit(accumulator, series, selectors[position].1);
             }
         };
-        store.fold_series(all_matchers, range, accumulator, visit_once).await
+        store
+            .fold_series(all_matchers, range, accumulator, visit_once)
+            .await
     }
 
     /// Returns whether the series with `labels` is new to the aggregation rule: no earlier version
@@ -117,15 +144,17 @@ impl Inputs {
             .predecessor_selectors
             .iter()
             .any(|(matchers, until)| *until > time && labels_match_all_matchers(matchers, labels))
-            || self
-                .predecessor_relabeling
-                .iter()
-                .any(|(spec, until)| *until > time && spec.grouping_labels_of_input(labels).is_none())
+            || self.predecessor_relabeling.iter().any(|(spec, until)| {
+                *until > time && spec.grouping_labels_of_input(labels).is_none()
+            })
     }
 }
 
 pub(super) fn intersect_time_ranges(a: TimeRange, b: TimeRange) -> TimeRange {
-    TimeRange { after: a.after.max(b.after), until: a.until.min(b.until) }
+    TimeRange {
+        after: a.after.max(b.after),
+        until: a.until.min(b.until),
+    }
 }
 
 /// One of `count` partitions into which an aggregation's groups of series are divided by hash.
@@ -136,10 +165,16 @@ pub(super) struct Partition {
 }
 
 impl Partition {
-    pub(super) const ALL: Self = Self { number: 0, count: 1 };
+    pub(super) const ALL: Self = Self {
+        number: 0,
+        count: 1,
+    };
 
     pub(super) fn split_partition_in_two(self) -> [Self; 2] {
-        [self.number, self.number + self.count].map(|number| Self { number, count: self.count * 2 })
+        [self.number, self.number + self.count].map(|number| Self {
+            number,
+            count: self.count * 2,
+        })
     }
 
     fn contains_output_group(self, spec: &Aggregation, group: &Labels) -> bool {
@@ -149,9 +184,12 @@ impl Partition {
         // Groups of input series that write the same output series under different relabelings must
         // fall into the same hash partition, so the low bits of the hash come from the output
         // labels.
-        let output = spec.outputs.first().and_then(|output| spec.output_labels(group, *output));
-        let hash =
-            group.hash128() << u16::BITS | u128::from(output.as_ref().unwrap_or(group).hash128() as u16);
+        let output = spec
+            .outputs
+            .first()
+            .and_then(|output| spec.output_labels(group, *output));
+        let hash = group.hash128() << u16::BITS
+            | u128::from(output.as_ref().unwrap_or(group).hash128() as u16);
         hash % self.count == self.number
     }
 }
@@ -180,15 +218,31 @@ struct SeriesInterval {
 
 impl Cell {
     fn add_series_to_aggregate(&mut self, output: Output, series: &SeriesInterval) {
-        let Some((time, last)) = &series.last else { return };
+        let Some((time, last)) = &series.last else {
+            return;
+        };
         let extreme = |pick: fn(f64, f64) -> f64, value: f64| {
-            let value = self.sum.value.as_ref().map_or(value, |current| pick(current.float_or_zero(), value));
-            ValueSum { value: Some(Float(value)), terms: 1 }
+            let value = self
+                .sum
+                .value
+                .as_ref()
+                .map_or(value, |current| pick(current.float_or_zero(), value));
+            ValueSum {
+                value: Some(Float(value)),
+                terms: 1,
+            }
         };
 
         match output {
-            Output::Total | Output::TotalPrometheus | Output::Increase | Output::IncreasePrometheus => {
-                series.increase.value.iter().for_each(|increase| self.sum.add_value_to_sum(increase));
+            Output::Total
+            | Output::TotalPrometheus
+            | Output::Increase
+            | Output::IncreasePrometheus => {
+                series
+                    .increase
+                    .value
+                    .iter()
+                    .for_each(|increase| self.sum.add_value_to_sum(increase));
             }
             Output::RateSum | Output::RateAvg => {
                 let rate = series
@@ -200,10 +254,16 @@ impl Cell {
             }
             Output::SumSamples | Output::Avg => {
                 let terms = self.sum.terms + series.samples.terms;
-                series.samples.value.iter().for_each(|sum| self.sum.add_value_to_sum(sum));
+                series
+                    .samples
+                    .value
+                    .iter()
+                    .for_each(|sum| self.sum.add_value_to_sum(sum));
                 self.sum.terms = terms;
             }
-            Output::CountSamples => self.sum.add_value_to_sum(&Float(series.samples.terms as f64)),
+            Output::CountSamples => self
+                .sum
+                .add_value_to_sum(&Float(series.samples.terms as f64)),
             Output::CountSeries => self.sum.add_value_to_sum(&Float(1.0)),
             Output::Min | Output::Max => match series.extremes {
                 Some((min, _)) if output == Output::Min => self.sum = extreme(f64::min, min),
@@ -213,7 +273,9 @@ impl Cell {
             Output::Last => {
                 // Samples with equal timestamps are ordered by value, so that `last` does not
                 // depend on the order in which series are visited.
-                let current = self.newest.zip(self.sum.value.as_ref().map(SampleValue::value_or_count));
+                let current = self
+                    .newest
+                    .zip(self.sum.value.as_ref().map(SampleValue::value_or_count));
                 if current < Some((*time, last.value_or_count())) {
                     self.sum.value = Some(last.clone());
                 }
@@ -248,7 +310,9 @@ pub(super) struct OutputGroup {
 
 impl OutputGroup {
     fn accepts_sample_type(&mut self, value: &SampleValue) -> bool {
-        self.zero.get_or_insert_with(|| value.increase_since(value)).has_same_type(value)
+        self.zero
+            .get_or_insert_with(|| value.increase_since(value))
+            .has_same_type(value)
     }
 }
 
@@ -311,14 +375,27 @@ impl AggregatedRange {
         // memory during a read.
         let length = (HOUR / spec.interval).max(1) * spec.interval;
         for after in (range.after..range.until).step_by(length as usize) {
-            let part = TimeRange { after, until: range.until.min(after + length) };
-            let read_range = TimeRange { after: after - spec.lookback_ms(), ..part };
-            let tallied = if after == range.after { read_range } else { part };
+            let part = TimeRange {
+                after,
+                until: range.until.min(after + length),
+            };
+            let read_range = TimeRange {
+                after: after - spec.lookback_ms(),
+                ..part
+            };
+            let tallied = if after == range.after {
+                read_range
+            } else {
+                part
+            };
             let add = move |fold: &mut Self, series: &SeriesData, period: TimeRange| {
-                fold.digests.add_series(series, intersect_time_ranges(tallied, period));
+                fold.digests
+                    .add_series(series, intersect_time_ranges(tallied, period));
                 fold.add_series(series, part, period);
             };
-            fold = inputs.fold_aggregation_input_series(store, read_range, fold, add).await?;
+            fold = inputs
+                .fold_aggregation_input_series(store, read_range, fold, add)
+                .await?;
 
             if fold.exceeds_memory_limit() {
                 return Ok(None);
@@ -331,8 +408,10 @@ impl AggregatedRange {
                     read_range,
                 )
                 .await?;
-                fold =
-                    run_blocking(move || fold.add_counter_increases_of_first_samples(origins, part)).await?;
+                fold = run_blocking(move || {
+                    fold.add_counter_increases_of_first_samples(origins, part)
+                })
+                .await?;
             }
         }
         Ok(Some(fold))
@@ -363,39 +442,60 @@ impl AggregatedRange {
 
         let group = self.groups.entry(labels.clone()).or_insert_with(|| {
             self.cell_count += intervals * spec.outputs.len();
-            let floats = if spec.quantiles.is_empty() { Vec::new() } else { vec![Vec::new(); intervals] };
+            let floats = if spec.quantiles.is_empty() {
+                Vec::new()
+            } else {
+                vec![Vec::new(); intervals]
+            };
             let cells = vec![vec![Cell::default(); intervals]; spec.outputs.len()];
-            OutputGroup { cells, floats, ..OutputGroup::default() }
+            OutputGroup {
+                cells,
+                floats,
+                ..OutputGroup::default()
+            }
         });
         group.is_own |= period == TimeRange::ALL;
-        group.has_added_series |= self.inputs.is_new_aggregation_input(&series.labels, part.after);
+        group.has_added_series |= self
+            .inputs
+            .is_new_aggregation_input(&series.labels, part.after);
 
         let counted = intersect_time_ranges(part, period);
         let rows = sample_indexes_in_time_range(series, counted);
         let mut before = samples_without_nan_or_infinity(series, 0..rows.start).rev();
         let mut previous = before.next();
         if part.after == self.range.after && period.until > part.after {
-            group.newest_before = group.newest_before.max(previous.as_ref().map(|(time, _)| *time));
+            group.newest_before = group
+                .newest_before
+                .max(previous.as_ref().map(|(time, _)| *time));
         }
 
         let is_new = |previous: Option<&Point>, time: i64| {
             previous.is_none_or(|(at, _)| time - at > spec.staleness_interval)
         };
-        let counts_increases = spec.outputs.iter().any(|output| output.sums_counter_increases());
-        let first_sample = |sample: &Point| FirstSample::new(series, sample, &labels, &self.known_series);
-        self.series.extend(counts_increases.then(|| series.labels.hash128() as u64));
+        let counts_increases = spec
+            .outputs
+            .iter()
+            .any(|output| output.sums_counter_increases());
+        let first_sample =
+            |sample: &Point| FirstSample::new(series, sample, &labels, &self.known_series);
+        self.series
+            .extend(counts_increases.then(|| series.labels.hash128() as u64));
         if counts_increases && !rows.is_empty() {
             // A counter's first sample may lie just before the sub-range being read. Collect it
             // anyway, because its value may count as an increase at the time of the counter's next
             // sample.
-            let first = previous.as_ref().filter(|(time, _)| is_new(before.next().as_ref(), *time));
+            let first = previous
+                .as_ref()
+                .filter(|(time, _)| is_new(before.next().as_ref(), *time));
             self.first_samples.extend(first.map(first_sample));
         }
 
         let position_of = |time: i64| ((time - self.range.after - 1) / spec.interval) as usize;
         let mut current = SeriesInterval::default();
         let flush = |group: &mut OutputGroup, current: SeriesInterval| {
-            let Some((time, _)) = current.last else { return };
+            let Some((time, _)) = current.last else {
+                return;
+            };
             for (output, cells) in spec.outputs.iter().zip(&mut group.cells) {
                 cells[position_of(time)].add_series_to_aggregate(*output, &current);
             }
@@ -411,11 +511,18 @@ impl AggregatedRange {
                 self.has_unusable_samples |= value.is_finite();
                 continue;
             }
-            if current.last.as_ref().is_some_and(|(last, _)| position_of(*last) != position_of(time)) {
+            if current
+                .last
+                .as_ref()
+                .is_some_and(|(last, _)| position_of(*last) != position_of(time))
+            {
                 flush(group, std::mem::take(&mut current));
             }
 
-            match previous.as_ref().filter(|previous| !is_new(Some(previous), time)) {
+            match previous
+                .as_ref()
+                .filter(|previous| !is_new(Some(previous), time))
+            {
                 Some((at, before)) => {
                     let increase = value.increase_since(before);
                     current.increase.add_value_to_sum(&increase);
@@ -427,7 +534,9 @@ impl AggregatedRange {
                         current.elapsed += time - at;
                     }
                 }
-                None if counts_increases => self.first_samples.push(first_sample(&(time, value.clone()))),
+                None if counts_increases => self
+                    .first_samples
+                    .push(first_sample(&(time, value.clone()))),
                 None => {}
             }
 
@@ -440,20 +549,31 @@ impl AggregatedRange {
                     self.cell_count += 1;
                 }
             } else {
-                self.ignored_samples +=
-                    u64::from(spec.outputs.iter().any(|output| output.requires_float_samples()));
-                self.has_unusable_samples |=
-                    spec.outputs.iter().all(|output| output.requires_float_samples());
+                self.ignored_samples += u64::from(
+                    spec.outputs
+                        .iter()
+                        .any(|output| output.requires_float_samples()),
+                );
+                self.has_unusable_samples |= spec
+                    .outputs
+                    .iter()
+                    .all(|output| output.requires_float_samples());
             }
             current.last = Some((time, value));
             previous.clone_from(&current.last);
         }
         flush(group, current);
 
-        if let Some(output) = spec.outputs.iter().position(|output| *output == Output::SumLast) {
+        if let Some(output) = spec
+            .outputs
+            .iter()
+            .position(|output| *output == Output::SumLast)
+        {
             for (end, value) in series_values_at_interval_ends(series, counted, spec.interval) {
                 if group.accepts_sample_type(&value) {
-                    group.cells[output][position_of(end)].sum.add_value_to_sum(&value);
+                    group.cells[output][position_of(end)]
+                        .sum
+                        .add_value_to_sum(&value);
                 }
             }
         }
@@ -473,7 +593,9 @@ impl AggregatedRange {
                     continue;
                 }
             };
-            let Some(group) = self.groups.get_mut(&labels).filter(|_| part.contains(time)) else { continue };
+            let Some(group) = self.groups.get_mut(&labels).filter(|_| part.contains(time)) else {
+                continue;
+            };
             if !group.accepts_sample_type(&increase) {
                 continue;
             }
@@ -497,18 +619,25 @@ fn series_values_at_interval_ends(
     range: TimeRange,
     interval: i64,
 ) -> impl Iterator<Item = Point> {
-    sample_indexes_in_time_range(series, TimeRange { after: range.after - GAUGE_LOOKBACK, ..range }).flat_map(
-        move |row| {
-            let time = series.timestamps[row];
-            let value = sample_value_at(series, row);
-            let next = series.timestamps.get(row + 1).copied().unwrap_or(i64::MAX);
-            let first_end = (time.max(range.after + 1) + interval - 1).div_euclid(interval) * interval;
-            let limit = if value.is_finite() {
-                next.min(time + GAUGE_LOOKBACK).min(range.until + 1)
-            } else {
-                first_end
-            };
-            (first_end..limit).step_by(interval as usize).map(move |end| (end, value.clone()))
+    sample_indexes_in_time_range(
+        series,
+        TimeRange {
+            after: range.after - GAUGE_LOOKBACK,
+            ..range
         },
     )
+    .flat_map(move |row| {
+        let time = series.timestamps[row];
+        let value = sample_value_at(series, row);
+        let next = series.timestamps.get(row + 1).copied().unwrap_or(i64::MAX);
+        let first_end = (time.max(range.after + 1) + interval - 1).div_euclid(interval) * interval;
+        let limit = if value.is_finite() {
+            next.min(time + GAUGE_LOOKBACK).min(range.until + 1)
+        } else {
+            first_end
+        };
+        (first_end..limit)
+            .step_by(interval as usize)
+            .map(move |end| (end, value.clone()))
+    })
 }

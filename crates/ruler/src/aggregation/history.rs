@@ -14,27 +14,41 @@ impl Evaluation<'_> {
     /// Checks whether the aggregation's output series already have samples from before the
     /// aggregation existed. If so, all past intervals are aggregated as a backfill, which does not
     /// overwrite stored samples.
-    pub(super) async fn prevent_overwriting_preexisting_aggregation_output(&mut self) -> Result<(), Failure> {
+    pub(super) async fn prevent_overwriting_preexisting_aggregation_output(
+        &mut self,
+    ) -> Result<(), Failure> {
         let start = self.checkpoint.start;
         let aggregated_until = self.checkpoint.aggregated_until;
         if !self.checkpoint.predecessor_selectors.is_empty() || start == aggregated_until {
             return Ok(());
         }
 
-        let last = TimeRange { after: aggregated_until - self.spec.interval, until: aggregated_until };
-        let Some(fold) = self.aggregate_input_series(last, Partition::ALL, Vec::new()).await? else {
+        let last = TimeRange {
+            after: aggregated_until - self.spec.interval,
+            until: aggregated_until,
+        };
+        let Some(fold) = self
+            .aggregate_input_series(last, Partition::ALL, Vec::new())
+            .await?
+        else {
             return Ok(());
         };
         if has_stored_aggregation_output_samples(
             self.store,
             self.spec,
             fold,
-            TimeRange { after: start, until: aggregated_until },
+            TimeRange {
+                after: start,
+                until: aggregated_until,
+            },
         )
         .await?
         {
-            (self.checkpoint.start, self.checkpoint.settled_until, self.checkpoint.frozen_until) =
-                (aggregated_until, aggregated_until, aggregated_until);
+            (
+                self.checkpoint.start,
+                self.checkpoint.settled_until,
+                self.checkpoint.frozen_until,
+            ) = (aggregated_until, aggregated_until, aggregated_until);
             self.checkpoint.buckets.clear();
         }
         Ok(())
@@ -47,7 +61,9 @@ impl Evaluation<'_> {
         time_budget: Duration,
     ) -> Result<(), Failure> {
         if self.checkpoint.history_until.is_none()
-            || !self.spec.are_input_aggregations_backfilled(self.store, self.tenant)?
+            || !self
+                .spec
+                .are_input_aggregations_backfilled(self.store, self.tenant)?
         {
             return Ok(());
         }
@@ -61,19 +77,30 @@ impl Evaluation<'_> {
                     .store
                     .first_day_with_samples(
                         self.inputs.current_selectors(),
-                        TimeRange { after, until: start },
+                        TimeRange {
+                            after,
+                            until: start,
+                        },
                     )
                     .await?;
                 after = day.map_or(start, |day| {
-                    self.spec.round_down_to_interval_boundary(day - 1).max(backfilled_until)
+                    self.spec
+                        .round_down_to_interval_boundary(day - 1)
+                        .max(backfilled_until)
                 });
                 let skipped = TimeRange {
-                    after: if backfilled_until == 0 { after } else { backfilled_until },
+                    after: if backfilled_until == 0 {
+                        after
+                    } else {
+                        backfilled_until
+                    },
                     until: after,
                 };
                 let ranges = self.spec.split_into_time_bucket_ranges(skipped, self.time);
                 self.checkpoint.insert_time_buckets(
-                    ranges.into_iter().map(|range| TimeBucket::new(range, SampleDigest::default())),
+                    ranges
+                        .into_iter()
+                        .map(|range| TimeBucket::new(range, SampleDigest::default())),
                 );
                 self.checkpoint.history_until = Some(after);
             }
@@ -81,7 +108,14 @@ impl Evaluation<'_> {
             if after < start {
                 let mut stride = self.cache.history_stride;
                 let fold = self
-                    .aggregate_next_time_subrange(TimeRange { after, until: start }, &mut stride, &[])
+                    .aggregate_next_time_subrange(
+                        TimeRange {
+                            after,
+                            until: start,
+                        },
+                        &mut stride,
+                        &[],
+                    )
                     .await;
                 self.cache.history_stride = stride;
                 let fold = fold?;
@@ -117,13 +151,18 @@ impl Evaluation<'_> {
 
     /// Writes the aggregated samples of one time subrange of the backfill. Returns whether storage
     /// accepted all of them.
-    async fn write_backfilled_aggregation_samples(&mut self, fold: AggregatedRange) -> Result<bool, Failure> {
+    async fn write_backfilled_aggregation_samples(
+        &mut self,
+        fold: AggregatedRange,
+    ) -> Result<bool, Failure> {
         let range = fold.range;
         let tallies = fold.digests.0.clone();
         let is_unusable = fold.has_unusable_samples;
         self.report.record_input_stats(&fold);
         let mut spans = std::mem::take(&mut self.cache.foreign_spans);
-        let written = self.write_aggregated_series(fold, WritePurpose::History(&mut spans)).await;
+        let written = self
+            .write_aggregated_series(fold, WritePurpose::History(&mut spans))
+            .await;
         self.cache.foreign_spans = spans;
         let written = written?;
         if written.rejection.is_some() {
@@ -134,8 +173,11 @@ impl Evaluation<'_> {
         if written.kept_foreign {
             checkpoint.frozen_until = checkpoint.frozen_until.max(checkpoint.start);
         }
-        let inherited_gap_until =
-            if written.kept_foreign { checkpoint.inherited_gap_until } else { i64::MIN };
+        let inherited_gap_until = if written.kept_foreign {
+            checkpoint.inherited_gap_until
+        } else {
+            i64::MIN
+        };
         checkpoint.insert_time_buckets(tallies.into_iter().map(|(range, tally)| {
             let mut bucket = TimeBucket::new(range, tally);
             let lacks_inputs = written.left_out_series || range.after < inherited_gap_until;

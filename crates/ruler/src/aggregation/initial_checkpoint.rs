@@ -10,7 +10,9 @@ use super::{Aggregation, DAY, exclude_aggregation_outputs, hex_hash, selectors_m
 
 /// Parses a series selector that is stored in an aggregation rule's checkpoint (its persisted
 /// progress).
-pub(super) fn parse_selector_from_aggregation_checkpoint(selector: &str) -> Result<Vec<Matcher>, Failure> {
+pub(super) fn parse_selector_from_aggregation_checkpoint(
+    selector: &str,
+) -> Result<Vec<Matcher>, Failure> {
     let matchers = promql::parse_selector(selector, &ParseOptions::default());
     let invalid = |error| Failure::internal(format!("invalid selector in a checkpoint: {error}"));
     Ok(exclude_aggregation_outputs(&matchers.map_err(invalid)?))
@@ -61,12 +63,24 @@ impl Aggregation {
         let id = self.output_settings_hash();
         let inputs = self.input_selectors();
         let kept = |matchers: &[Matcher]| {
-            Vec::from_iter(matchers.iter().filter(|matcher| self.keeps_label(matcher.name())).cloned())
+            Vec::from_iter(
+                matchers
+                    .iter()
+                    .filter(|matcher| self.keeps_label(matcher.name()))
+                    .cloned(),
+            )
         };
 
         let mut predecessors = Vec::new();
-        for (key, bytes) in store.list_entries_with_key_prefix(&self.checkpoint_key_prefix(tenant))? {
-            if self.siblings.iter().chain([&id]).any(|configured| key.ends_with(configured)) {
+        for (key, bytes) in
+            store.list_entries_with_key_prefix(&self.checkpoint_key_prefix(tenant))?
+        {
+            if self
+                .siblings
+                .iter()
+                .chain([&id])
+                .any(|configured| key.ends_with(configured))
+            {
                 continue;
             }
             let checkpoint = Checkpoint::decode(&bytes)?;
@@ -75,10 +89,11 @@ impl Aggregation {
                 .iter()
                 .map(|text| parse_selector_from_aggregation_checkpoint(text))
                 .collect::<Result<Vec<_>, _>>()?;
-            if selectors
-                .iter()
-                .any(|theirs| inputs.iter().any(|own| selectors_may_overlap(&kept(own), &kept(theirs))))
-            {
+            if selectors.iter().any(|theirs| {
+                inputs
+                    .iter()
+                    .any(|own| selectors_may_overlap(&kept(own), &kept(theirs)))
+            }) {
                 predecessors.push(checkpoint);
             }
         }
@@ -87,11 +102,19 @@ impl Aggregation {
 
     /// Converts an aggregation checkpoint (persisted progress) written by an earlier Isobar
     /// version, which holds only the time up to which the `total` outputs were final.
-    pub(super) fn convert_legacy_checkpoint(&self, bytes: &[u8], time: i64) -> Result<Checkpoint, Failure> {
+    pub(super) fn convert_legacy_checkpoint(
+        &self,
+        bytes: &[u8],
+        time: i64,
+    ) -> Result<Checkpoint, Failure> {
         let (settled_until, _): (i64, serde_json::Value) = serde_json::from_slice(bytes)
             .map_err(|error| Failure::internal(format!("invalid checkpoint: {error}")))?;
         Ok(Checkpoint {
-            selectors: self.selectors.iter().map(|(text, _)| text.clone()).collect(),
+            selectors: self
+                .selectors
+                .iter()
+                .map(|(text, _)| text.clone())
+                .collect(),
             relabeling: self.encode_relabeling(),
             aggregated_until: time - self.interval,
             settled_until: time,
@@ -105,15 +128,25 @@ impl Aggregation {
     }
 
     /// Returns the initial checkpoint for an aggregation whose first evaluation is at `time`.
-    pub(super) fn build_initial_checkpoint(&self, predecessors: &[Checkpoint], time: i64) -> Checkpoint {
+    pub(super) fn build_initial_checkpoint(
+        &self,
+        predecessors: &[Checkpoint],
+        time: i64,
+    ) -> Checkpoint {
         let relabeling = self.encode_relabeling();
-        let aggregated_until =
-            predecessors.iter().map(|other| other.aggregated_until).fold(time - self.interval, i64::max);
+        let aggregated_until = predecessors
+            .iter()
+            .map(|other| other.aggregated_until)
+            .fold(time - self.interval, i64::max);
         let is_succeeded = |old: &Checkpoint| {
             let has_run_after = |new: &Checkpoint| {
-                old.selectors.iter().all(|text| new.predecessor_selectors.iter().any(|(own, _)| own == text))
+                old.selectors
+                    .iter()
+                    .all(|text| new.predecessor_selectors.iter().any(|(own, _)| own == text))
             };
-            predecessors.iter().any(|new| new.aggregated_until > old.aggregated_until && has_run_after(new))
+            predecessors
+                .iter()
+                .any(|new| new.aggregated_until > old.aggregated_until && has_run_after(new))
         };
         let latest = || predecessors.iter().filter(|other| !is_succeeded(other));
 
@@ -129,32 +162,54 @@ impl Aggregation {
         // only if all versions used the same relabeling, which may not be so when rules are merged.
         // Otherwise those samples stay unchanged.
         let has_common_relabeling = |other: &Checkpoint| {
-            !other.relabeling.is_null() && latest().all(|third| third.relabeling == other.relabeling)
+            !other.relabeling.is_null()
+                && latest().all(|third| third.relabeling == other.relabeling)
         };
         let frozen_times = latest().map(|other| {
-            if has_common_relabeling(other) { other.frozen_until } else { other.aggregated_until }
+            if has_common_relabeling(other) {
+                other.frozen_until
+            } else {
+                other.aggregated_until
+            }
         });
-        let start = frozen_times.fold(revisable_from, i64::max).min(aggregated_until);
+        let start = frozen_times
+            .fold(revisable_from, i64::max)
+            .min(aggregated_until);
 
         let mut predecessor_relabeling = Vec::new();
-        if let Some(last) =
-            latest().filter(|other| has_common_relabeling(other)).max_by_key(|other| other.aggregated_until)
+        if let Some(last) = latest()
+            .filter(|other| has_common_relabeling(other))
+            .max_by_key(|other| other.aggregated_until)
         {
             predecessor_relabeling.push((last.relabeling.clone(), last.aggregated_until));
-            predecessor_relabeling
-                .extend(last.predecessor_relabeling.iter().filter(|(_, until)| *until > start).cloned());
+            predecessor_relabeling.extend(
+                last.predecessor_relabeling
+                    .iter()
+                    .filter(|(_, until)| *until > start)
+                    .cloned(),
+            );
             if last.relabeling == relabeling {
                 predecessor_relabeling.remove(0);
             }
         }
 
         let selectors = |other: &Checkpoint| {
-            let own = other.selectors.iter().map(|text| (text.clone(), other.aggregated_until));
+            let own = other
+                .selectors
+                .iter()
+                .map(|text| (text.clone(), other.aggregated_until));
             Vec::from_iter(
-                own.chain(other.predecessor_selectors.iter().filter(|(_, until)| *until > start).cloned()),
+                own.chain(
+                    other
+                        .predecessor_selectors
+                        .iter()
+                        .filter(|(_, until)| *until > start)
+                        .cloned(),
+                ),
             )
         };
-        let mut predecessor_selectors: Vec<(String, i64)> = predecessors.iter().flat_map(selectors).collect();
+        let mut predecessor_selectors: Vec<(String, i64)> =
+            predecessors.iter().flat_map(selectors).collect();
         predecessor_selectors.sort_by(|a, b| b.cmp(a));
         predecessor_selectors.dedup_by(|older, newer| older.0 == newer.0);
 
@@ -163,12 +218,16 @@ impl Aggregation {
                 .buckets
                 .iter()
                 .filter(|bucket| bucket.has_unaggregated_inputs() && bucket.range.after < start);
-            let unfinished = (other.history_until.is_some() && other.start < start).then_some(other.start);
+            let unfinished =
+                (other.history_until.is_some() && other.start < start).then_some(other.start);
             buckets.map(|bucket| bucket.range.until).chain(unfinished)
         });
 
         let ranges = self.split_into_time_bucket_ranges(
-            TimeRange { after: start, until: aggregated_until },
+            TimeRange {
+                after: start,
+                until: aggregated_until,
+            },
             aggregated_until,
         );
         let dirty = |range| {
@@ -178,7 +237,11 @@ impl Aggregation {
         };
 
         Checkpoint {
-            selectors: self.selectors.iter().map(|(text, _)| text.clone()).collect(),
+            selectors: self
+                .selectors
+                .iter()
+                .map(|(text, _)| text.clone())
+                .collect(),
             relabeling,
             predecessor_selectors,
             predecessor_relabeling,

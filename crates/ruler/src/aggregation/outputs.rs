@@ -12,7 +12,9 @@ use super::checkpoint::Checkpoint;
 use super::fold::{AggregatedRange, Cell, OutputGroup};
 use super::store::{AggregationStore, WriteMode, run_blocking};
 use super::sum::{Point, sample_value_at, samples_without_nan_or_infinity};
-use super::{Aggregation, AggregationOutput as Output, DAY, SETTLED_SUFFIX, labels_match_all_matchers};
+use super::{
+    Aggregation, AggregationOutput as Output, DAY, SETTLED_SUFFIX, labels_match_all_matchers,
+};
 use crate::sample::SampleValue::{self, Float};
 
 /// A stream aggregation's cumulative (`total`) output continues from its last value if its input
@@ -100,9 +102,13 @@ fn series_data_to_points(series: &SeriesData) -> Option<Vec<Point>> {
 }
 
 fn time_range_of_finite_samples(series: &SeriesData) -> Option<TimeRange> {
-    let mut times = samples_without_nan_or_infinity(series, 0..series.timestamps.len()).map(|(time, _)| time);
+    let mut times =
+        samples_without_nan_or_infinity(series, 0..series.timestamps.len()).map(|(time, _)| time);
     let first = times.next()?;
-    Some(TimeRange::from_inclusive_bounds(first, times.next_back().unwrap_or(first)))
+    Some(TimeRange::from_inclusive_bounds(
+        first,
+        times.next_back().unwrap_or(first),
+    ))
 }
 
 /// Returns the quantile `phi` by the nearest-rank method, as VictoriaMetrics does.
@@ -118,9 +124,12 @@ fn aggregated_value_for_interval(
 ) -> Option<SampleValue> {
     match output {
         Output::RateAvg | Output::Avg => cell.sum.mean(),
-        Output::Increase | Output::IncreasePrometheus => {
-            cell.sum.value.as_ref().or(zero.filter(|_| cell.newest.is_some())).cloned()
-        }
+        Output::Increase | Output::IncreasePrometheus => cell
+            .sum
+            .value
+            .as_ref()
+            .or(zero.filter(|_| cell.newest.is_some()))
+            .cloned(),
         _ => cell.sum.value.clone(),
     }
 }
@@ -132,40 +141,55 @@ impl Aggregation {
         labels: &Labels,
         mut group: OutputGroup,
     ) -> Vec<ComputedSeries> {
-        group.floats.iter_mut().for_each(|floats| floats.sort_by(f64::total_cmp));
+        group
+            .floats
+            .iter_mut()
+            .for_each(|floats| floats.sort_by(f64::total_cmp));
         let mut computed = Vec::new();
         for (output, cells) in self.outputs.iter().zip(&group.cells) {
             let mut newest = group.newest_before;
-            let is_live =
-                (1..).zip(cells).filter(|_| output.is_running_total()).map(|(number, cell): (i64, _)| {
+            let is_live = (1..).zip(cells).filter(|_| output.is_running_total()).map(
+                |(number, cell): (i64, _)| {
                     newest = newest.max(cell.newest);
                     newest.is_some_and(|newest| {
                         range.after + number * self.interval - newest < self.total_idle_timeout_ms()
                     })
-                });
+                },
+            );
             let is_live: Vec<bool> = is_live.collect();
 
             let mut add = |labels: &Labels, values: Vec<Option<SampleValue>>| {
-                computed.extend(self.output_labels(labels, *output).map(|labels| ComputedSeries {
-                    labels,
-                    output: *output,
-                    has_added_series: group.has_added_series,
-                    zero: group.zero.clone(),
-                    values,
-                    is_live: is_live.clone(),
-                }));
+                computed.extend(
+                    self.output_labels(labels, *output)
+                        .map(|labels| ComputedSeries {
+                            labels,
+                            output: *output,
+                            has_added_series: group.has_added_series,
+                            zero: group.zero.clone(),
+                            values,
+                            is_live: is_live.clone(),
+                        }),
+                );
             };
             if *output == Output::Quantiles {
                 for phi in &self.quantiles {
-                    let values = group.floats.iter().map(|floats| nearest_rank_quantile(floats, *phi));
-                    add(&labels.with_label("quantile", &phi.to_string()), values.collect());
+                    let values = group
+                        .floats
+                        .iter()
+                        .map(|floats| nearest_rank_quantile(floats, *phi));
+                    add(
+                        &labels.with_label("quantile", &phi.to_string()),
+                        values.collect(),
+                    );
                 }
             } else {
                 add(
                     labels,
                     cells
                         .iter()
-                        .map(|cell| aggregated_value_for_interval(*output, cell, group.zero.as_ref()))
+                        .map(|cell| {
+                            aggregated_value_for_interval(*output, cell, group.zero.as_ref())
+                        })
                         .collect(),
                 );
             }
@@ -184,8 +208,11 @@ impl Aggregation {
         let parts = std::mem::take(&mut fold.relabeled_parts);
         let mut computed = self.compute_outputs_without_label_conflicts(fold, written);
         for part in parts {
-            let positions: HashMap<Labels, usize> =
-                computed.iter().map(|series| series.labels.clone()).zip(0..).collect();
+            let positions: HashMap<Labels, usize> = computed
+                .iter()
+                .map(|series| series.labels.clone())
+                .zip(0..)
+                .collect();
             // Discard the label conflicts that arise under the aggregation's earlier relabeling
             // rules. They were reported while those rules were in force.
             for earlier in Arc::clone(&part.spec)
@@ -210,8 +237,11 @@ impl Aggregation {
         fold: AggregatedRange,
         written: &mut WriteOutcome,
     ) -> Vec<ComputedSeries> {
-        let input_names: HashSet<String> =
-            fold.groups.keys().map(|group| group.metric_name().to_owned()).collect();
+        let input_names: HashSet<String> = fold
+            .groups
+            .keys()
+            .map(|group| group.metric_name().to_owned())
+            .collect();
         let groups = fold.groups.into_iter().filter(|(_, group)| group.is_own);
         let mut computed: Vec<ComputedSeries> = groups
             .flat_map(|(labels, group)| {
@@ -234,14 +264,20 @@ impl Aggregation {
             let problem = if duplicates.contains(labels) {
                 "several outputs have the labels"
             } else if input_names.contains(labels.metric_name())
-                || inputs.iter().any(|matchers| labels_match_all_matchers(matchers, labels))
+                || inputs
+                    .iter()
+                    .any(|matchers| labels_match_all_matchers(matchers, labels))
             {
                 "a query would count both the inputs and the relabeled output"
             } else {
-                written.relabeled_names.insert(labels.metric_name().to_owned());
+                written
+                    .relabeled_names
+                    .insert(labels.metric_name().to_owned());
                 return true;
             };
-            written.conflict.get_or_insert_with(|| format!("{problem} {labels:?}"));
+            written
+                .conflict
+                .get_or_insert_with(|| format!("{problem} {labels:?}"));
             false
         });
         computed
@@ -264,7 +300,11 @@ pub(super) async fn has_stored_aggregation_output_samples(
             .collect()
     };
     Ok(!store
-        .read_and_map_series(run_blocking(labels).await?, range, time_range_of_finite_samples)
+        .read_and_map_series(
+            run_blocking(labels).await?,
+            range,
+            time_range_of_finite_samples,
+        )
         .await?
         .is_empty())
 }
@@ -287,11 +327,17 @@ impl ComputedSeries {
     fn overlay_values_of_earlier_relabeling(&mut self, earlier: Self) -> bool {
         let mut differs = false;
         for (own, theirs) in self.values.iter_mut().zip(earlier.values) {
-            differs |=
-                own.as_ref().is_some_and(|own| theirs.as_ref().is_none_or(|theirs| !own.is_close_to(theirs)));
+            differs |= own.as_ref().is_some_and(|own| {
+                theirs
+                    .as_ref()
+                    .is_none_or(|theirs| !own.is_close_to(theirs))
+            });
             *own = theirs;
         }
-        self.is_live.iter_mut().zip(earlier.is_live).for_each(|(own, theirs)| *own = theirs);
+        self.is_live
+            .iter_mut()
+            .zip(earlier.is_live)
+            .for_each(|(own, theirs)| *own = theirs);
         self.zero = self.zero.take().or(earlier.zero);
         differs && self.has_added_series
     }
@@ -314,25 +360,42 @@ impl ComputedSeries {
             lacks_inputs: false,
         };
 
-        let hint = if self.output.is_running_total() { ResetHint::Unknown } else { ResetHint::Gauge };
+        let hint = if self.output.is_running_total() {
+            ResetHint::Unknown
+        } else {
+            ResetHint::Gauge
+        };
         let mut total = stored.base;
         let mut had_value = stored
             .samples
             .first()
             .is_some_and(|(time, value)| *time == range.after && !value.is_stale_marker());
-        let mut rest = stored.samples.into_iter().skip_while(|(time, _)| *time <= range.after).peekable();
+        let mut rest = stored
+            .samples
+            .into_iter()
+            .skip_while(|(time, _)| *time <= range.after)
+            .peekable();
 
         for (position, value) in self.values.into_iter().enumerate() {
             let end = range.after + (position as i64 + 1) * interval;
             let in_interval = std::iter::from_fn(|| rest.next_if(|(time, _)| *time <= end)).last();
-            if stored.foreign_span.is_some_and(|span| span.after < end && end - interval < span.until) {
-                let foreign_value =
-                    in_interval.as_ref().map(|(_, value)| value.clone()).filter(SampleValue::is_finite);
+            if stored
+                .foreign_span
+                .is_some_and(|span| span.after < end && end - interval < span.until)
+            {
+                let foreign_value = in_interval
+                    .as_ref()
+                    .map(|(_, value)| value.clone())
+                    .filter(SampleValue::is_finite);
                 let base = total.as_ref().filter(|_| self.output.is_running_total());
-                let own_value =
-                    value.map(|value| base.and_then(|base| base.checked_add(&value)).unwrap_or(value));
+                let own_value = value.map(|value| {
+                    base.and_then(|base| base.checked_add(&value))
+                        .unwrap_or(value)
+                });
                 let differs = own_value.is_some_and(|own_value| {
-                    foreign_value.as_ref().is_none_or(|foreign_value| !own_value.is_close_to(foreign_value))
+                    foreign_value
+                        .as_ref()
+                        .is_none_or(|foreign_value| !own_value.is_close_to(foreign_value))
                 });
                 difference.lacks_inputs |= differs && self.has_added_series;
                 total = foreign_value.or(total);
@@ -341,7 +404,9 @@ impl ComputedSeries {
                 continue;
             }
 
-            let old = in_interval.filter(|(time, _)| *time == end).map(|(_, value)| value);
+            let old = in_interval
+                .filter(|(time, _)| *time == end)
+                .map(|(_, value)| value);
             let old_value = old.clone().filter(|value| !value.is_stale_marker());
 
             let new = if self.output.is_running_total() {
@@ -353,9 +418,13 @@ impl ComputedSeries {
                         .filter(|total| value.is_none() || total.has_same_type(zero))
                         .or_else(|| Some(zero.clone()));
                 }
-                total = total
-                    .map(|total| value.and_then(|increase| total.checked_add(&increase)).unwrap_or(total));
-                let has_changed = difference.differs_from.is_some() || !difference.missing.is_empty();
+                total = total.map(|total| {
+                    value
+                        .and_then(|increase| total.checked_add(&increase))
+                        .unwrap_or(total)
+                });
+                let has_changed =
+                    difference.differs_from.is_some() || !difference.missing.is_empty();
                 total
                     .clone()
                     .filter(|_| is_live || old_value.is_some() || extend_totals && has_changed)
@@ -385,7 +454,9 @@ impl ComputedSeries {
                 }
                 (None, Some(_)) => {
                     difference.samples.push((end, Float(stale_nan())));
-                    difference.differs_from = difference.differs_from.or(old_value.is_some().then_some(end));
+                    difference.differs_from = difference
+                        .differs_from
+                        .or(old_value.is_some().then_some(end));
                     difference.replaces_value |= old_value.is_some();
                 }
                 (None, None) if had_value => {
@@ -433,7 +504,8 @@ impl OutputWriter<'_> {
             let computed = remaining.split_off(remaining.len().saturating_sub(series_per_write));
             let stored = self.read_stored_series(&computed, range).await?;
             let mut spans = stored.iter().filter_map(|stored| stored.foreign_span);
-            written.kept_foreign |= spans.any(|span| span.after < range.until && range.after < span.until);
+            written.kept_foreign |=
+                spans.any(|span| span.after < range.until && range.after < span.until);
 
             let grid = (range, self.spec.interval);
             let extend_totals = matches!(self.purpose, WritePurpose::Revise);
@@ -441,8 +513,10 @@ impl OutputWriter<'_> {
                 series.diff_with_stored(stored, grid, extend_totals)
             };
             let differences =
-                run_blocking(move || computed.into_iter().zip(stored).map(compare).collect()).await?;
-            self.write_changed_output_series(differences, range, &mut written).await?;
+                run_blocking(move || computed.into_iter().zip(stored).map(compare).collect())
+                    .await?;
+            self.write_changed_output_series(differences, range, &mut written)
+                .await?;
         }
         Ok(written)
     }
@@ -464,33 +538,55 @@ impl OutputWriter<'_> {
             .await?;
 
         let mut bases: HashMap<Labels, SampleValue> = HashMap::new();
-        let totals = || computed.iter().filter(|series| series.output.is_running_total());
+        let totals = || {
+            computed
+                .iter()
+                .filter(|series| series.output.is_running_total())
+        };
         for series in totals() {
-            let first = samples.get(&series.labels).and_then(|samples| samples.first());
+            let first = samples
+                .get(&series.labels)
+                .and_then(|samples| samples.first());
             let base = first.filter(|(time, value)| *time == range.after && value.is_finite());
             bases.extend(base.map(|(_, value)| (series.labels.clone(), value.clone())));
         }
 
-        let idle = totals().filter(|series| series.zero.is_some() && !bases.contains_key(&series.labels));
+        let idle =
+            totals().filter(|series| series.zero.is_some() && !bases.contains_key(&series.labels));
         let idle = idle.map(|series| series.labels.clone()).collect();
         // While older intervals are still being backfilled, a cumulative (`total`) output must not
         // continue from a backfilled value. Later backfilled values would exceed it, which would
         // look like a counter reset.
         let is_ahead_of_history = self.checkpoint.history_until.is_some() && range.after >= start;
-        let oldest = if is_ahead_of_history { start } else { range.after - RESUMES_WITHIN };
-        let latest =
-            store.newest_samples(idle, TimeRange::from_inclusive_bounds(oldest, range.after)).await?;
-        bases.extend(latest.into_iter().map(|(labels, (_, value))| (labels, value)));
+        let oldest = if is_ahead_of_history {
+            start
+        } else {
+            range.after - RESUMES_WITHIN
+        };
+        let latest = store
+            .newest_samples(idle, TimeRange::from_inclusive_bounds(oldest, range.after))
+            .await?;
+        bases.extend(
+            latest
+                .into_iter()
+                .map(|(labels, (_, value))| (labels, value)),
+        );
 
         if range.after == start && !self.checkpoint.predecessor_selectors.is_empty() {
             // Earlier Isobar versions left late-arriving samples out of a `total` output, but
             // included them in a companion series with the suffix `:settled`.
             let settled_labels = |labels: &Labels| {
-                labels.with_label(METRIC_NAME, &format!("{}{SETTLED_SUFFIX}", labels.metric_name()))
+                labels.with_label(
+                    METRIC_NAME,
+                    &format!("{}{SETTLED_SUFFIX}", labels.metric_name()),
+                )
             };
-            let names = totals().map(|series| settled_labels(&series.labels)).collect();
-            let mut latest =
-                store.newest_samples(names, TimeRange::from_inclusive_bounds(start, start)).await?;
+            let names = totals()
+                .map(|series| settled_labels(&series.labels))
+                .collect();
+            let mut latest = store
+                .newest_samples(names, TimeRange::from_inclusive_bounds(start, start))
+                .await?;
             for series in totals() {
                 bases.extend(
                     latest
@@ -501,11 +597,16 @@ impl OutputWriter<'_> {
         }
 
         if let WritePurpose::History(spans) = &mut self.purpose {
-            let unknown: Vec<Labels> = labels().filter(|labels| !spans.contains_key(labels)).collect();
+            let unknown: Vec<Labels> = labels()
+                .filter(|labels| !spans.contains_key(labels))
+                .collect();
             let mut latest = store
                 .read_and_map_series(
                     unknown.clone(),
-                    TimeRange { after: range.after, until: start },
+                    TimeRange {
+                        after: range.after,
+                        until: start,
+                    },
                     time_range_of_finite_samples,
                 )
                 .await?;
@@ -557,9 +658,12 @@ impl OutputWriter<'_> {
         };
         let mut writes = vec![(added, mode)];
 
-        let first_changes = changed
-            .iter()
-            .flat_map(|series| [series.differs_from, series.missing.first().map(|(time, _)| *time)]);
+        let first_changes = changed.iter().flat_map(|series| {
+            [
+                series.differs_from,
+                series.missing.first().map(|(time, _)| *time),
+            ]
+        });
         if let Some(from) = first_changes.flatten().min() {
             written.replaced_series += changed.len();
             let tail = |mut series: SeriesDiff| {
@@ -573,7 +677,10 @@ impl OutputWriter<'_> {
         }
 
         for (series, mode) in writes.into_iter().filter(|(series, _)| !series.is_empty()) {
-            written.samples += series.iter().map(|(_, samples)| samples.len()).sum::<usize>();
+            written.samples += series
+                .iter()
+                .map(|(_, samples)| samples.len())
+                .sum::<usize>();
             let rejection = self.store.write_samples(series, mode).await?;
             written.rejection = written.rejection.take().or(rejection);
         }

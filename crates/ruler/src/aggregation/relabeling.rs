@@ -14,15 +14,32 @@ type StoredRule = (String, Vec<String>, [String; 4], u64);
 
 fn encode_relabel_rule(rule: &Rule) -> Value {
     let config = rule.config();
-    let texts = [&config.separator, &config.regex, &config.target_label, &config.replacement];
-    json!([config.action.as_str(), config.source_labels, texts, config.modulus])
+    let texts = [
+        &config.separator,
+        &config.regex,
+        &config.target_label,
+        &config.replacement,
+    ];
+    json!([
+        config.action.as_str(),
+        config.source_labels,
+        texts,
+        config.modulus
+    ])
 }
 
 fn decode_relabel_rule(stored: StoredRule) -> Result<Rule, Failure> {
     let (action, source_labels, [separator, regex, target_label, replacement], modulus) = stored;
     let action = Action::parse(&action).map_err(invalid_relabeling_error)?;
-    let config =
-        RelabelConfig { source_labels, separator, regex, modulus, target_label, replacement, action };
+    let config = RelabelConfig {
+        source_labels,
+        separator,
+        regex,
+        modulus,
+        target_label,
+        replacement,
+        action,
+    };
     Rule::new(config, NameScheme::Utf8).map_err(invalid_relabeling_error)
 }
 
@@ -45,8 +62,14 @@ impl Aggregation {
             serde_json::from_value(encoded.clone()).map_err(invalid_relabeling_error)?;
         Ok(Self {
             drop_input_labels,
-            input_relabeling: input.into_iter().map(decode_relabel_rule).collect::<Result<_, _>>()?,
-            output_relabeling: output.into_iter().map(decode_relabel_rule).collect::<Result<_, _>>()?,
+            input_relabeling: input
+                .into_iter()
+                .map(decode_relabel_rule)
+                .collect::<Result<_, _>>()?,
+            output_relabeling: output
+                .into_iter()
+                .map(decode_relabel_rule)
+                .collect::<Result<_, _>>()?,
             ..self.clone()
         })
     }

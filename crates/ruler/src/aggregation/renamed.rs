@@ -59,11 +59,17 @@ impl RenameCandidates {
         let index = self.indexes.entry(common).or_insert_with_key(|common| {
             let mut index: HashMap<Labels, Vec<usize>> = HashMap::new();
             for position in &self.positions {
-                index.entry(key(&first_samples[*position].labels, common)).or_default().push(*position);
+                index
+                    .entry(key(&first_samples[*position].labels, common))
+                    .or_default()
+                    .push(*position);
             }
             index
         });
-        index.get(&lookup_key).filter(|same| same.len() <= MAX_REPLICAS).map_or(&[], Vec::as_slice)
+        index
+            .get(&lookup_key)
+            .filter(|same| same.len() <= MAX_REPLICAS)
+            .map_or(&[], Vec::as_slice)
     }
 }
 
@@ -81,18 +87,34 @@ pub(super) struct RenamedSeries {
 impl RenamedSeries {
     pub(super) fn new(first_samples: Vec<FirstSample>) -> Self {
         let mut by_metric: HashMap<String, Vec<RenameCandidates>> = HashMap::new();
-        for (position, first) in
-            first_samples.iter().enumerate().filter(|(_, first)| first.may_continue_renamed_series())
+        for (position, first) in first_samples
+            .iter()
+            .enumerate()
+            .filter(|(_, first)| first.may_continue_renamed_series())
         {
-            let shapes = by_metric.entry(first.labels.metric_name().to_owned()).or_default();
+            let shapes = by_metric
+                .entry(first.labels.metric_name().to_owned())
+                .or_default();
             let shape = label_names(&first.labels);
-            if let Some(candidates) = shapes.iter_mut().find(|candidates| candidates.shape == shape) {
+            if let Some(candidates) = shapes
+                .iter_mut()
+                .find(|candidates| candidates.shape == shape)
+            {
                 candidates.positions.push(position);
             } else if shapes.len() < MAX_SHAPES {
-                shapes.push(RenameCandidates { shape, positions: vec![position], indexes: HashMap::new() });
+                shapes.push(RenameCandidates {
+                    shape,
+                    positions: vec![position],
+                    indexes: HashMap::new(),
+                });
             }
         }
-        Self { first_samples, by_metric, values: HashMap::new(), with_other_value: Vec::new() }
+        Self {
+            first_samples,
+            by_metric,
+            values: HashMap::new(),
+            with_other_value: Vec::new(),
+        }
     }
 
     /// Checks whether a new series of the same metric and target continues the old `series` under
@@ -102,33 +124,54 @@ impl RenamedSeries {
         let shape = label_names(&series.labels);
         // Treat a changed label value as a renamed series only if there is an `instance` label.
         // Without one, the change cannot be distinguished from one pod replacing another.
-        let mut changeable: Vec<(&str, &str)> =
-            labels.iter().filter(|(name, _)| !is_target_label(name)).collect();
+        let mut changeable: Vec<(&str, &str)> = labels
+            .iter()
+            .filter(|(name, _)| !is_target_label(name))
+            .collect();
         changeable.retain(|(name, value)| {
-            let values =
-                self.values.entry((metric_and_target_labels(labels), (*name).to_owned())).or_default();
+            let values = self
+                .values
+                .entry((metric_and_target_labels(labels), (*name).to_owned()))
+                .or_default();
             values.extend((values.len() < 3).then(|| (*value).to_owned()));
             values.len() < 3 && labels.get("instance").is_some()
         });
 
-        for candidates in self.by_metric.get_mut(labels.metric_name()).into_iter().flatten() {
-            let common: LabelNames =
-                shape.iter().filter(|name| candidates.shape.contains(name)).cloned().collect();
+        for candidates in self
+            .by_metric
+            .get_mut(labels.metric_name())
+            .into_iter()
+            .flatten()
+        {
+            let common: LabelNames = shape
+                .iter()
+                .filter(|name| candidates.shape.contains(name))
+                .cloned()
+                .collect();
             if shape == candidates.shape {
                 for (name, _) in &changeable {
-                    let others = common.iter().filter(|other| other != name).cloned().collect();
-                    for position in
-                        candidates.find_candidates_matching_labels(&self.first_samples, labels, others)
-                    {
-                        let last = self.first_samples[*position].find_preceding_sample_in_series(series);
-                        self.with_other_value.extend(last.map(|last| (*position, (*name).to_owned(), last)));
+                    let others = common
+                        .iter()
+                        .filter(|other| other != name)
+                        .cloned()
+                        .collect();
+                    for position in candidates.find_candidates_matching_labels(
+                        &self.first_samples,
+                        labels,
+                        others,
+                    ) {
+                        let last =
+                            self.first_samples[*position].find_preceding_sample_in_series(series);
+                        self.with_other_value
+                            .extend(last.map(|last| (*position, (*name).to_owned(), last)));
                     }
                 }
             } else if common.len() == shape.len().min(candidates.shape.len()) {
                 for position in
                     candidates.find_candidates_matching_labels(&self.first_samples, labels, common)
                 {
-                    if let Some(last) = self.first_samples[*position].find_preceding_sample_in_series(series)
+                    if let Some(last) =
+                        self.first_samples[*position].find_preceding_sample_in_series(series)
                     {
                         self.first_samples[*position].set_previous_sample_if_newer(last);
                     }

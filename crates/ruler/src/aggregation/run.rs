@@ -28,10 +28,16 @@ impl ClusterStore<'_> {
     /// Fails if a long evaluation must stop because of a reload, a shutdown or a takeover by
     /// another node.
     async fn fail_if_stopped_or_taken_over(&self) -> Result<(), Failure> {
-        if self.group.stop.is_cancelled() && self.time_since_evaluation_start() > Duration::from_secs(1) {
+        if self.group.stop.is_cancelled()
+            && self.time_since_evaluation_start() > Duration::from_secs(1)
+        {
             return Err(Failure::internal("the aggregation was stopped"));
         }
-        if !self.group.confirm_evaluation_claim(&mut *self.due.lock().await).await {
+        if !self
+            .group
+            .confirm_evaluation_claim(&mut *self.due.lock().await)
+            .await
+        {
             return Err(aggregation_taken_over_error());
         }
         Ok(())
@@ -45,10 +51,14 @@ fn aggregation_taken_over_error() -> Failure {
 /// Returns the reason why samples were rejected, ignoring samples that are past retention or
 /// already stored.
 fn aggregation_output_rejection_reason(mut report: WriteReport) -> Option<String> {
+    report.examples.retain(|reason, _| {
+        ![RejectReason::TooOld, RejectReason::DuplicateTimestamp].contains(reason)
+    });
     report
         .examples
-        .retain(|reason, _| ![RejectReason::TooOld, RejectReason::DuplicateTimestamp].contains(reason));
-    report.examples.into_values().next().map(|example| format!("outputs were rejected: {example}"))
+        .into_values()
+        .next()
+        .map(|example| format!("outputs were rejected: {example}"))
 }
 
 impl AggregationStore for ClusterStore<'_> {
@@ -62,8 +72,15 @@ impl AggregationStore for ClusterStore<'_> {
         let tenant = &self.group.group.tenant;
         Box::pin(async move {
             self.fail_if_stopped_or_taken_over().await?;
-            let _permit = shared.eval_permits.request_permit(tenant).wait_until_granted().await;
-            shared.queries.scan_series(tenant, selectors, range, visit).await
+            let _permit = shared
+                .eval_permits
+                .request_permit(tenant)
+                .wait_until_granted()
+                .await;
+            shared
+                .queries
+                .scan_series(tenant, selectors, range, visit)
+                .await
         })
     }
 
@@ -72,7 +89,10 @@ impl AggregationStore for ClusterStore<'_> {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
-        self.group.shared.queries.may_have_samples(&self.group.group.tenant, selectors, range)
+        self.group
+            .shared
+            .queries
+            .may_have_samples(&self.group.group.tenant, selectors, range)
     }
 
     fn write_samples(
@@ -81,8 +101,11 @@ impl AggregationStore for ClusterStore<'_> {
         mode: WriteMode,
     ) -> BoxFuture<'_, Result<Option<String>, Failure>> {
         let empty = WriteBatch::new(self.group.group.tenant.clone());
-        let mut batch =
-            WriteBatch { backfill: mode != WriteMode::Append, origin: WriteOrigin::Rule, ..empty };
+        let mut batch = WriteBatch {
+            backfill: mode != WriteMode::Append,
+            origin: WriteOrigin::Rule,
+            ..empty
+        };
         for (labels, points) in series {
             let mut floats = Vec::new();
             let mut histograms = Vec::new();
@@ -102,7 +125,9 @@ impl AggregationStore for ClusterStore<'_> {
                 WriteMode::Replace(range) => sink.replace_samples_in_range(batch, range).await?,
                 WriteMode::Append | WriteMode::Backfill => vec![sink.write(batch).await?],
             };
-            Ok(reports.into_iter().find_map(aggregation_output_rejection_reason))
+            Ok(reports
+                .into_iter()
+                .find_map(aggregation_output_rejection_reason))
         })
     }
 
@@ -110,7 +135,10 @@ impl AggregationStore for ClusterStore<'_> {
         self.group.shared.coordination.get(key)
     }
 
-    fn list_entries_with_key_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+    fn list_entries_with_key_prefix(
+        &self,
+        prefix: &str,
+    ) -> Result<Vec<(String, Vec<u8>)>, Failure> {
         self.group.shared.coordination.list_prefix(prefix)
     }
 
@@ -120,12 +148,25 @@ impl AggregationStore for ClusterStore<'_> {
         expected: Option<Vec<u8>>,
         new_value: Vec<u8>,
     ) -> BoxFuture<'_, Result<(), Failure>> {
-        let changed = self.group.shared.coordination.compare_and_set(key, expected, Some(new_value));
-        Box::pin(async move { changed.await?.then_some(()).ok_or_else(aggregation_taken_over_error) })
+        let changed =
+            self.group
+                .shared
+                .coordination
+                .compare_and_set(key, expected, Some(new_value));
+        Box::pin(async move {
+            changed
+                .await?
+                .then_some(())
+                .ok_or_else(aggregation_taken_over_error)
+        })
     }
 
     fn time_since_evaluation_start(&self) -> Duration {
-        self.group.shared.clock.monotonic_time().saturating_sub(self.started)
+        self.group
+            .shared
+            .clock
+            .monotonic_time()
+            .saturating_sub(self.started)
     }
 }
 
@@ -143,29 +184,49 @@ impl RunningGroup {
         let started_ms = shared.clock.now_ms();
         shared.metrics.evaluations.get_or_create(&self.label).inc();
 
-        let cluster = ClusterStore { group: self, due: tokio::sync::Mutex::new(due), started };
+        let cluster = ClusterStore {
+            group: self,
+            due: tokio::sync::Mutex::new(due),
+            started,
+        };
         let legacy_key = format!("aggregation/{:032x}", self.group.id_hash());
-        let target = EvaluationTarget { spec, tenant, legacy_key: &legacy_key };
+        let target = EvaluationTarget {
+            spec,
+            tenant,
+            legacy_key: &legacy_key,
+        };
         let report = tokio::sync::Mutex::new(Report::default());
 
         let attempt = || async {
             let mut cache = self.aggregation_cache.lock().await;
             let mut report = report.lock().await;
             let checkpoint =
-                evaluate_stream_aggregation(&cluster, target, time, &mut cache, &mut report).await?;
-            let recorded = shared.recorded_names.read().get(tenant).cloned().unwrap_or_default();
+                evaluate_stream_aggregation(&cluster, target, time, &mut cache, &mut report)
+                    .await?;
+            let recorded = shared
+                .recorded_names
+                .read()
+                .get(tenant)
+                .cloned()
+                .unwrap_or_default();
             let names = (&*recorded, std::mem::take(&mut report.relabeled_names));
-            spec.publish_input_expiry_watermark(&cluster, tenant, &checkpoint, names).await?;
+            spec.publish_input_expiry_watermark(&cluster, tenant, &checkpoint, names)
+                .await?;
             Ok(checkpoint)
         };
-        let outcome = self.retry_until_deadline(due.retry_until, None, || Box::pin(attempt())).await;
+        let outcome = self
+            .retry_until_deadline(due.retry_until, None, || Box::pin(attempt()))
+            .await;
 
         let report = report.into_inner();
         self.report_aggregation_stats(&report);
         if let Ok(checkpoint) = &outcome {
             self.report_aggregation_progress(spec, checkpoint, time);
         }
-        let error = outcome.err().map(|failure| failure.to_string()).or(report.output_error);
+        let error = outcome
+            .err()
+            .map(|failure| failure.to_string())
+            .or(report.output_error);
         self.record_rule_health(
             0,
             started_ms,
@@ -179,10 +240,22 @@ impl RunningGroup {
     fn report_aggregation_stats(&self, report: &Report) {
         let metrics = &self.shared.metrics;
         let group = &self.group.name;
-        metrics.late_inputs.get_or_create(&self.label).inc_by(report.late_samples);
-        metrics.ignored_inputs.get_or_create(&self.label).inc_by(report.ignored_samples);
-        metrics.skipped_first_values.get_or_create(&self.label).inc_by(report.skipped_first_values);
-        metrics.revised_outputs.get_or_create(&self.label).inc_by(report.revised_series as u64);
+        metrics
+            .late_inputs
+            .get_or_create(&self.label)
+            .inc_by(report.late_samples);
+        metrics
+            .ignored_inputs
+            .get_or_create(&self.label)
+            .inc_by(report.ignored_samples);
+        metrics
+            .skipped_first_values
+            .get_or_create(&self.label)
+            .inc_by(report.skipped_first_values);
+        metrics
+            .revised_outputs
+            .get_or_create(&self.label)
+            .inc_by(report.revised_series as u64);
 
         if report.late_samples > 0 {
             tracing::warn!(%group, samples = report.late_samples, "input samples arrived too late for an aggregation; raise its settle to include them");
@@ -201,15 +274,26 @@ impl RunningGroup {
             tracing::info!(%group, until = %format_rfc3339(until), "aggregating the existing history");
         }
 
-        let oldest = checkpoint.buckets.first().map_or(time, |bucket| bucket.range.after);
+        let oldest = checkpoint
+            .buckets
+            .first()
+            .map_or(time, |bucket| bucket.range.after);
         let gap = checkpoint
             .earliest_time_with_missing_output()
             .filter(|_| spec.keep_input_for > 0)
             .map(|gap| gap.max(oldest));
-        let days =
-            gap.map_or(0, |gap| ((time - spec.keep_input_for).div_euclid(DAY) - gap.div_euclid(DAY)).max(0));
-        let previous_days = self.shared.metrics.retained_days.get_or_create(&self.label).set(days);
-        if let Some(gap) = gap.filter(|_| days > previous_days && checkpoint.history_until.is_none()) {
+        let days = gap.map_or(0, |gap| {
+            ((time - spec.keep_input_for).div_euclid(DAY) - gap.div_euclid(DAY)).max(0)
+        });
+        let previous_days = self
+            .shared
+            .metrics
+            .retained_days
+            .get_or_create(&self.label)
+            .set(days);
+        if let Some(gap) =
+            gap.filter(|_| days > previous_days && checkpoint.history_until.is_none())
+        {
             tracing::warn!(%group, from = %format_rfc3339(gap), "inputs are kept beyond keep_input_for, because some of them have no stored output");
         }
     }

@@ -57,7 +57,8 @@ pub(super) trait AggregationStore: Send + Sync {
 
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure>;
 
-    fn list_entries_with_key_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure>;
+    fn list_entries_with_key_prefix(&self, prefix: &str)
+    -> Result<Vec<(String, Vec<u8>)>, Failure>;
 
     /// Sets `key` to `new_value`. Fails unless its current value is `expected`.
     fn compare_and_set(
@@ -88,9 +89,13 @@ impl dyn AggregationStore + '_ {
         let result = Arc::new(Mutex::new(Some(accumulator)));
         let shared = Arc::clone(&result);
         let visitor = move |position, series: &SeriesData| {
-            shared.lock().iter_mut().for_each(|accumulator| visit(accumulator, position, series))
+            shared
+                .lock()
+                .iter_mut()
+                .for_each(|accumulator| visit(accumulator, position, series))
         };
-        self.scan_series(selectors, range, Box::new(visitor)).await?;
+        self.scan_series(selectors, range, Box::new(visitor))
+            .await?;
         let result = result.lock().take();
         result.ok_or_else(|| Failure::internal("the result of a scan is missing"))
     }
@@ -106,14 +111,20 @@ impl dyn AggregationStore + '_ {
             return Ok(HashMap::new());
         }
 
-        let (selectors, wanted): (Vec<_>, HashSet<_>) =
-            run_blocking(move || (selectors_for_series(&mut series), series.into_iter().collect())).await?;
+        let (selectors, wanted): (Vec<_>, HashSet<_>) = run_blocking(move || {
+            (
+                selectors_for_series(&mut series),
+                series.into_iter().collect(),
+            )
+        })
+        .await?;
         let keep = move |found: &mut HashMap<Labels, T>, _, series: &SeriesData| {
             if wanted.contains(&series.labels) {
                 found.extend(extract(series).map(|value| (series.labels.clone(), value)));
             }
         };
-        self.fold_series(selectors, range, HashMap::new(), keep).await
+        self.fold_series(selectors, range, HashMap::new(), keep)
+            .await
     }
 
     /// Returns the newest finite sample in `range` for each of `series` that has one.
@@ -142,7 +153,10 @@ impl dyn AggregationStore + '_ {
         let mut last = range.until.div_euclid(DAY);
         while first < last {
             let middle = first.midpoint(last);
-            let older = TimeRange { after: range.after, until: (middle + 1) * DAY - 1 };
+            let older = TimeRange {
+                after: range.after,
+                until: (middle + 1) * DAY - 1,
+            };
             if self.may_have_samples(selectors.to_vec(), older).await? {
                 last = middle;
             } else {
@@ -192,12 +206,16 @@ impl ReadLength {
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::internal(error.to_string()))
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|error| Failure::internal(error.to_string()))
 }
 
 /// Returns selectors that match all of `series`, and few other series.
 pub(super) fn selectors_for_series(series: &mut [Labels]) -> Vec<Vec<Matcher>> {
-    series.sort_unstable_by(|a, b| (a.metric_name(), a.as_bytes()).cmp(&(b.metric_name(), b.as_bytes())));
+    series.sort_unstable_by(|a, b| {
+        (a.metric_name(), a.as_bytes()).cmp(&(b.metric_name(), b.as_bytes()))
+    });
     let metrics = series.chunk_by(|a, b| a.metric_name() == b.metric_name());
     metrics
         .flat_map(|metric| metric.chunks(SERIES_PER_SELECTOR))
@@ -213,12 +231,18 @@ fn selector_matching_given_series(series: &[Labels]) -> Vec<Matcher> {
         values.insert(value);
     }
 
-    let common = by_name.into_iter().filter(|(_, (count, _))| *count == series.len());
+    let common = by_name
+        .into_iter()
+        .filter(|(_, (count, _))| *count == series.len());
     let matchers = common.filter_map(|(name, (_, values))| {
         if values.len() == 1 {
             return Some(Matcher::equal(name, *values.first()?));
         }
-        let pattern = values.into_iter().map(regex::escape).collect::<Vec<_>>().join("|");
+        let pattern = values
+            .into_iter()
+            .map(regex::escape)
+            .collect::<Vec<_>>()
+            .join("|");
         Matcher::new(
             name,
             MatchOp::Regex,

@@ -17,7 +17,10 @@ pub(super) type Point = (i64, SampleValue);
 
 /// Returns the value of the sample at an index of a series. It may be a staleness marker.
 pub(super) fn sample_value_at(series: &SeriesData, row: usize) -> SampleValue {
-    match series.histograms.binary_search_by_key(&row, |(row, _)| *row as usize) {
+    match series
+        .histograms
+        .binary_search_by_key(&row, |(row, _)| *row as usize)
+    {
         Ok(position) => Histogram(Arc::clone(&series.histograms[position].1)),
         Err(_) => Float(series.values[row]),
     }
@@ -58,9 +61,9 @@ impl SampleValue {
     pub(super) fn checked_add(&self, other: &Self) -> Option<Self> {
         match (self, other) {
             (Float(a), Float(b)) => Some(Float(a + b)),
-            (Histogram(a), Histogram(b)) => {
-                Some(Histogram(Arc::new(add_or_subtract_histograms(a, b, false).ok()?)))
-            }
+            (Histogram(a), Histogram(b)) => Some(Histogram(Arc::new(
+                add_or_subtract_histograms(a, b, false).ok()?,
+            ))),
             _ => None,
         }
     }
@@ -69,7 +72,9 @@ impl SampleValue {
     pub(super) fn increase_since(&self, previous: &Self) -> Self {
         match (self, previous) {
             (Float(now), Float(before)) if now >= before => Float(now - before),
-            (Histogram(now), Histogram(before)) if !is_histogram_counter_reset_ignoring_hint(now, before) => {
+            (Histogram(now), Histogram(before))
+                if !is_histogram_counter_reset_ignoring_hint(now, before) =>
+            {
                 add_or_subtract_histograms(now, before, true)
                     .map_or_else(|_| self.clone(), |increase| Histogram(Arc::new(increase)))
             }
@@ -105,7 +110,8 @@ impl SampleValue {
         match (self, other) {
             (Float(a), Float(b)) => equal_within_rounding_error(*a, *b),
             (Histogram(a), Histogram(b)) => {
-                equal_within_rounding_error(a.count, b.count) && equal_within_rounding_error(a.sum, b.sum)
+                equal_within_rounding_error(a.count, b.count)
+                    && equal_within_rounding_error(a.sum, b.sum)
             }
             _ => false,
         }
@@ -137,13 +143,18 @@ impl ValueSum {
     /// Adds a value to the sum. A value of an incompatible type, such as a float in a sum of
     /// histograms, is skipped; the caller has already counted it as ignored.
     pub(super) fn add_value_to_sum(&mut self, term: &SampleValue) {
-        if let Some(sum) = self.value.as_ref().map_or_else(|| Some(term.clone()), |sum| sum.checked_add(term))
+        if let Some(sum) = self
+            .value
+            .as_ref()
+            .map_or_else(|| Some(term.clone()), |sum| sum.checked_add(term))
         {
             (self.value, self.terms) = (Some(sum), self.terms + 1);
         }
     }
 
     pub(super) fn mean(&self) -> Option<SampleValue> {
-        self.value.as_ref().map(|sum| sum.divided_by(self.terms as f64))
+        self.value
+            .as_ref()
+            .map(|sum| sum.divided_by(self.terms as f64))
     }
 }

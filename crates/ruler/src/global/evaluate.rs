@@ -35,7 +35,9 @@ impl RunningGroup {
         shared.metrics.evaluations.get_or_create(&self.label).inc();
 
         let mut previous_state = self.rules[index].lock().0.clone();
-        let result = self.query_across_regions(rule, due, &mut previous_state).await;
+        let result = self
+            .query_across_regions(rule, due, &mut previous_state)
+            .await;
         previous_state.last_eval_time = due.eval_time;
 
         let outcome = match result {
@@ -58,19 +60,32 @@ impl RunningGroup {
                 outcome.state.coverage = coverage;
                 outcome
             }
-            Err(error) => self.outcome_for_failed_global_rule_evaluation(rule, previous_state, due, error),
+            Err(error) => {
+                self.outcome_for_failed_global_rule_evaluation(rule, previous_state, due, error)
+            }
         };
 
         // Extend the end time of firing alerts, so that a slow rule query does not make them expire
         // on arrival at the Alertmanager.
         let period = self.group.interval.max(shared.settings.resend_delay);
-        for alert in outcome.alerts_to_send.iter_mut().filter(|alert| alert.ends_at > alert.evaluated_at) {
-            alert.ends_at = alert.ends_at.max(shared.clock.now_ms() + (VALID_PERIODS - 1) * period);
+        for alert in outcome
+            .alerts_to_send
+            .iter_mut()
+            .filter(|alert| alert.ends_at > alert.evaluated_at)
+        {
+            alert.ends_at = alert
+                .ends_at
+                .max(shared.clock.now_ms() + (VALID_PERIODS - 1) * period);
         }
 
         let took = shared.clock.monotonic_time().saturating_sub(started);
         shared.metrics.duration.observe(took.as_secs_f64());
-        RuleResult { index, started_at: started_ms, duration: took, outcome: Ok(outcome) }
+        RuleResult {
+            index,
+            started_at: started_ms,
+            duration: took,
+            outcome: Ok(outcome),
+        }
     }
 
     /// Evaluates the rule's expression over all regions. Recovered regions count as missing until
@@ -83,9 +98,13 @@ impl RunningGroup {
     ) -> Result<(Vec<Sample>, Coverage), Failure> {
         let time = due.eval_time - self.group.query_offset;
         let is_strict = self.group.scope == RuleScope::Global;
-        let sources =
-            self.shared.global_recordings.read().find_transitive_input_series_of_rule(&self.group, rule);
-        self.mark_regions_caught_up_after_outage(&sources, state, time).await;
+        let sources = self
+            .shared
+            .global_recordings
+            .read()
+            .find_transitive_input_series_of_rule(&self.group, rule);
+        self.mark_regions_caught_up_after_outage(&sources, state, time)
+            .await;
 
         let last_read = time - self.group.interval;
         let attempts = AtomicUsize::new(0);
@@ -99,7 +118,10 @@ impl RunningGroup {
                     .instant_query_over_regions(&self.group.tenant, &rule.expr, time, &depends_on)
                     .await;
                 sources.remove_regions_not_read_by_rule(&mut coverage);
-                outages.lock().record_outage(&coverage.unavailable, &(last_read..self.shared.clock.now_ms()));
+                outages.lock().record_outage(
+                    &coverage.unavailable,
+                    &(last_read..self.shared.clock.now_ms()),
+                );
                 if is_strict && !coverage.unavailable.is_empty() {
                     return Err(Failure::unavailable(coverage.warnings, RETRY_AFTER));
                 }
@@ -107,16 +129,24 @@ impl RunningGroup {
             })
         };
 
-        let (samples, mut coverage) = self.retry_until_deadline(due.retry_until, None, attempt).await?;
+        let (samples, mut coverage) = self
+            .retry_until_deadline(due.retry_until, None, attempt)
+            .await?;
         if attempts.into_inner() > 1 && self.is_in_ingestion_outage(due.eval_time).await {
-            return Err(Failure::unavailable("ingestion was unavailable at this time", Duration::ZERO));
+            return Err(Failure::unavailable(
+                "ingestion was unavailable at this time",
+                Duration::ZERO,
+            ));
         }
 
         self.record_region_outages_between_evaluations(state, &coverage);
-        let lagging = state.outages.lagging_regions(&sources, &coverage.regions, time);
+        let lagging = state
+            .outages
+            .lagging_regions(&sources, &coverage.regions, time);
         if is_strict
-            && let Some(region) =
-                self.find_recovered_region_without_new_samples(&sources, &state.outages, time).await
+            && let Some(region) = self
+                .find_recovered_region_without_new_samples(&sources, &state.outages, time)
+                .await
         {
             let message = format!("region {region} has returned, but has no new samples yet");
             return Err(Failure::unavailable(message, Duration::ZERO));
@@ -130,15 +160,29 @@ impl RunningGroup {
 
     /// Records the region outages since the rule's last evaluation that none of the rule's queries
     /// encountered.
-    fn record_region_outages_between_evaluations(&self, state: &mut RuleState, coverage: &Coverage) {
-        let evidence = state.alerts.values().filter_map(|alert| alert.evidence.as_ref());
-        let mut read_regions: BTreeSet<&String> = evidence.flat_map(|evidence| &evidence.regions).collect();
+    fn record_region_outages_between_evaluations(
+        &self,
+        state: &mut RuleState,
+        coverage: &Coverage,
+    ) {
+        let evidence = state
+            .alerts
+            .values()
+            .filter_map(|alert| alert.evidence.as_ref());
+        let mut read_regions: BTreeSet<&String> =
+            evidence.flat_map(|evidence| &evidence.regions).collect();
         read_regions.extend(state.coverage.with_data.iter().chain(&coverage.with_data));
 
         let own_outage = self.own_outage.lock().clone();
-        for (region, time) in coverage.past_outages.iter().chain(coverage.own_region.iter().zip(&own_outage))
+        for (region, time) in coverage
+            .past_outages
+            .iter()
+            .chain(coverage.own_region.iter().zip(&own_outage))
         {
-            if time.end > state.last_eval_time && state.last_eval_time > 0 && read_regions.contains(region) {
+            if time.end > state.last_eval_time
+                && state.last_eval_time > 0
+                && read_regions.contains(region)
+            {
                 state.outages.record_outage([region], time);
             }
         }
@@ -155,10 +199,19 @@ impl RunningGroup {
         // A failed rule evaluation may hide a region outage. So record an outage of every region
         // that an active alert depends on, unless a recorded outage already explains the failure.
         let now = self.shared.clock.now_ms();
-        let active = state.alerts.values().filter(|alert| alert.state != AlertState::Inactive);
+        let active = state
+            .alerts
+            .values()
+            .filter(|alert| alert.state != AlertState::Inactive);
         let is_explained = !state.outages.is_empty();
-        for evidence in active.filter_map(|alert| alert.evidence.as_ref()).filter(|_| !is_explained) {
-            state.outages.record_outage(&evidence.regions, &(evidence.at - self.group.query_offset..now));
+        for evidence in active
+            .filter_map(|alert| alert.evidence.as_ref())
+            .filter(|_| !is_explained)
+        {
+            state.outages.record_outage(
+                &evidence.regions,
+                &(evidence.at - self.group.query_offset..now),
+            );
         }
 
         state.coverage = Coverage::default();
@@ -176,19 +229,27 @@ impl RuleState {
     /// Describes for the operator which regions the rule's last evaluation lacked. Returns an empty
     /// string if it was complete.
     pub(crate) fn describe_missing_regions(&self) -> String {
-        let Coverage { regions, missing, .. } = &self.coverage;
+        let Coverage {
+            regions, missing, ..
+        } = &self.coverage;
         if missing.is_empty() {
             return String::new();
         }
 
-        let (missing, seen): (Vec<&str>, Vec<&str>) =
-            regions.iter().map(String::as_str).partition(|name| missing.contains(*name));
+        let (missing, seen): (Vec<&str>, Vec<&str>) = regions
+            .iter()
+            .map(String::as_str)
+            .partition(|name| missing.contains(*name));
         let mut text = format!(
             "partial result: with [{}], without [{}] (unavailable or catching up)",
             seen.join(", "),
             missing.join(", ")
         );
-        let unconfirmed = self.alerts.values().filter(|alert| alert.is_alert_state_unconfirmed()).count();
+        let unconfirmed = self
+            .alerts
+            .values()
+            .filter(|alert| alert.is_alert_state_unconfirmed())
+            .count();
         if unconfirmed > 0 {
             text += &format!("; alerts that cannot resolve without them: {unconfirmed}");
         }

@@ -48,14 +48,18 @@ impl Outages {
     ) {
         for region in regions {
             let overlaps = |outage: &&mut Outage| {
-                outage.region == *region && outage.time.start <= time.end && time.start <= outage.time.end
+                outage.region == *region
+                    && outage.time.start <= time.end
+                    && time.start <= outage.time.end
             };
             match self.0.iter_mut().find(overlaps) {
                 Some(outage) if outage.time.end >= time.end => {}
                 Some(outage) => (outage.time.end, outage.caught_up_at) = (time.end, None),
-                None => {
-                    self.0.push(Outage { region: region.clone(), time: time.clone(), caught_up_at: None })
-                }
+                None => self.0.push(Outage {
+                    region: region.clone(),
+                    time: time.clone(),
+                    caught_up_at: None,
+                }),
             }
         }
     }
@@ -100,9 +104,17 @@ impl Outage {
         };
         let region = Matcher::equal(REGION_LABEL, &self.region);
         let queries = sources.selectors.iter().map(|matchers| {
-            let selector = matchers.iter().chain([&region]).map(format_matcher).collect::<Vec<_>>().join(",");
+            let selector = matchers
+                .iter()
+                .chain([&region])
+                .map(format_matcher)
+                .collect::<Vec<_>>()
+                .join(",");
             let before = format!("{{{selector}}} @ {}", self.time.start as f64 / 1000.0);
-            (before, format!("last_over_time({{{selector}}}[{}ms])", time - self.time.end))
+            (
+                before,
+                format!("last_over_time({{{selector}}}[{}ms])", time - self.time.end),
+            )
         });
         queries.collect()
     }
@@ -155,11 +167,9 @@ impl RunningGroup {
         outages: &Outages,
         time: i64,
     ) -> Option<String> {
-        for outage in outages
-            .0
-            .iter()
-            .filter(|outage| outage.caught_up_at.is_none() && time - outage.time.end <= MIN_BACKLOG_WAIT)
-        {
+        for outage in outages.0.iter().filter(|outage| {
+            outage.caught_up_at.is_none() && time - outage.time.end <= MIN_BACKLOG_WAIT
+        }) {
             if time <= outage.time.end {
                 return Some(outage.region.clone());
             }
@@ -170,7 +180,10 @@ impl RunningGroup {
                 .map(|(before, after)| (format!("count({before})"), format!("count({after})")));
             let (before, after): (Vec<_>, Vec<_>) = counts.unzip();
             let query = format!("({}) unless ({})", before.join(" or "), after.join(" or "));
-            if !before.is_empty() && !self.is_query_result_empty_in_region(&outage.region, &query, time).await
+            if !before.is_empty()
+                && !self
+                    .is_query_result_empty_in_region(&outage.region, &query, time)
+                    .await
             {
                 return Some(outage.region.clone());
             }
@@ -184,21 +197,34 @@ impl RunningGroup {
         if query.is_empty() {
             return true;
         }
-        let (result, coverage) =
-            self.queries.instant_query_over_regions(&self.group.tenant, query, time, &|_| true).await;
+        let (result, coverage) = self
+            .queries
+            .instant_query_over_regions(&self.group.tenant, query, time, &|_| true)
+            .await;
         result.is_ok_and(|samples| samples.is_empty()) && !coverage.unavailable.contains(region)
     }
 
     /// Records an outage if this cluster has failed to accept samples since the last evaluation.
     /// Queries cannot detect such an outage.
     pub(super) async fn detect_local_ingestion_outage(&self, eval_time: i64) {
-        let last_eval_time = self.rules.iter().map(|rule| rule.lock().0.last_eval_time).max().unwrap_or(0);
+        let last_eval_time = self
+            .rules
+            .iter()
+            .map(|rule| rule.lock().0.last_eval_time)
+            .max()
+            .unwrap_or(0);
         let times = (last_eval_time.max(eval_time - OWN_CHECK_RANGE)..eval_time)
             .rev()
             .step_by(OWN_CHECK_STEP as usize);
         for time in times.filter(|_| last_eval_time > 0).collect::<Vec<_>>() {
-            if !self.shared.coordination.was_cluster_ingesting_at(time).await {
-                *self.own_outage.lock() = Some(last_eval_time..(time + OWN_CHECK_STEP).min(eval_time));
+            if !self
+                .shared
+                .coordination
+                .was_cluster_ingesting_at(time)
+                .await
+            {
+                *self.own_outage.lock() =
+                    Some(last_eval_time..(time + OWN_CHECK_STEP).min(eval_time));
                 return;
             }
         }

@@ -30,7 +30,14 @@ type Pairs = Vec<(String, String)>;
 /// A stored alert: labels, `active_at`, `keep_firing_since`, the regions that it depends on, those
 /// with partial results, and the time of its last confirmation unless that is the group's last
 /// evaluation.
-type StoredAlert = (Pairs, i64, Option<i64>, BTreeSet<String>, BTreeSet<String>, Option<i64>);
+type StoredAlert = (
+    Pairs,
+    i64,
+    Option<i64>,
+    BTreeSet<String>,
+    BTreeSet<String>,
+    Option<i64>,
+);
 
 fn encode_alert_record(labels: &Labels, alert: &Alert, evidence: &Evidence) -> Vec<u8> {
     let pairs = |labels: &Labels| json!(Vec::from_iter(labels));
@@ -47,7 +54,10 @@ fn encode_alert_record(labels: &Labels, alert: &Alert, evidence: &Evidence) -> V
 }
 
 fn alert_record_without_annotations(record: &[u8]) -> &[u8] {
-    record.split(|byte| *byte == b'\n').next().unwrap_or_default()
+    record
+        .split(|byte| *byte == b'\n')
+        .next()
+        .unwrap_or_default()
 }
 
 /// Decodes a record into the alert as it was after the evaluation at `last_eval_time`.
@@ -57,8 +67,12 @@ fn decode_alert_record(record: &[u8], last_eval_time: i64) -> Option<(Labels, Al
         serde_json::from_slice(line).ok()?;
     let annotations: Pairs = serde_json::from_slice(&record[line.len()..]).ok()?;
 
-    let evidence =
-        Evidence { at: confirmed_at.unwrap_or(last_eval_time), regions, degraded, ..Evidence::default() };
+    let evidence = Evidence {
+        at: confirmed_at.unwrap_or(last_eval_time),
+        regions,
+        degraded,
+        ..Evidence::default()
+    };
     let alert = Alert {
         state: AlertState::Firing,
         keep_firing_since,
@@ -79,28 +93,41 @@ pub(crate) fn key_of_all_regions_evaluated_marker(group: &Group) -> String {
 impl RunningGroup {
     /// Updates the records in the coordination store to match the firing alerts of the rules.
     pub(super) async fn record_firing_alerts(&self, is_complete: bool) {
-        let mut records = BTreeMap::from_iter(
-            is_complete.then(|| (key_of_all_regions_evaluated_marker(&self.group), b"true".to_vec())),
-        );
+        let mut records = BTreeMap::from_iter(is_complete.then(|| {
+            (
+                key_of_all_regions_evaluated_marker(&self.group),
+                b"true".to_vec(),
+            )
+        }));
         for (index, prefix) in alert_record_key_prefix_per_rule(
             &self.group,
             &firing_alerts_key_prefix(&self.group),
             Rule::is_alerting,
         ) {
             let rule = self.rules[index].lock();
-            for (labels, alert) in rule.0.alerts.iter().filter(|(_, alert)| alert.state == AlertState::Firing)
+            for (labels, alert) in rule
+                .0
+                .alerts
+                .iter()
+                .filter(|(_, alert)| alert.state == AlertState::Firing)
             {
-                let record =
-                    alert.evidence.as_ref().map(|evidence| encode_alert_record(labels, alert, evidence));
-                records.extend(record.map(|record| (format!("{prefix}{:032x}", labels.hash128()), record)));
+                let record = alert
+                    .evidence
+                    .as_ref()
+                    .map(|evidence| encode_alert_record(labels, alert, evidence));
+                records.extend(
+                    record.map(|record| (format!("{prefix}{:032x}", labels.hash128()), record)),
+                );
             }
         }
 
         // Records are compared by their first line, which excludes the annotations, because
         // annotations that contain a value change at every evaluation.
-        self.replace_stored_alert_records(&firing_alerts_key_prefix(&self.group), records, |a, b| {
-            alert_record_without_annotations(a) == alert_record_without_annotations(b)
-        })
+        self.replace_stored_alert_records(
+            &firing_alerts_key_prefix(&self.group),
+            records,
+            |a, b| alert_record_without_annotations(a) == alert_record_without_annotations(b),
+        )
         .await;
     }
 
@@ -130,16 +157,23 @@ impl RunningGroup {
             // Keeps only the firing alerts that belong to this rule, because another rule or group
             // may have alerts of the same name.
             let own_alerts: BTreeSet<Labels> =
-                crate::resume::stored_alerts_produced_only_by_rule(group, rule, alert_samples).collect();
-            state
-                .alerts
-                .retain(|labels, alert| alert.state == AlertState::Pending || own_alerts.contains(labels));
+                crate::resume::stored_alerts_produced_only_by_rule(group, rule, alert_samples)
+                    .collect();
+            state.alerts.retain(|labels, alert| {
+                alert.state == AlertState::Pending || own_alerts.contains(labels)
+            });
 
             let is_own = |labels: &&Labels| {
-                own_alerts.contains(&labels.without_label(METRIC_NAME).without_label("alertstate"))
+                own_alerts.contains(
+                    &labels
+                        .without_label(METRIC_NAME)
+                        .without_label("alertstate"),
+                )
             };
-            let current =
-                alert_samples.iter().filter(|(.., value)| !is_stale(*value)).map(|(labels, ..)| labels);
+            let current = alert_samples
+                .iter()
+                .filter(|(.., value)| !is_stale(*value))
+                .map(|(labels, ..)| labels);
             let mut series: BTreeSet<Labels> = current.filter(is_own).cloned().collect();
             series.extend(self.read_recording_rule_series(rule, last_eval_time).await);
             state.series = Arc::new(series);
@@ -150,19 +184,23 @@ impl RunningGroup {
         // Skip the stored records of alerts whose `ALERTS_FOR_STATE` series has a staleness marker.
         // Such alerts have resolved; their records remain because they are deleted only after the
         // marker is written.
-        let markers = alert_samples
-            .iter()
-            .filter(|(labels, _, value)| is_stale(*value) && labels.metric_name() == "ALERTS_FOR_STATE");
+        let markers = alert_samples.iter().filter(|(labels, _, value)| {
+            is_stale(*value) && labels.metric_name() == "ALERTS_FOR_STATE"
+        });
         let ended: BTreeMap<Labels, i64> = markers
             .map(|(labels, at, _)| (labels.without_label(METRIC_NAME), at + group.query_offset))
             .collect();
-        for (index, prefix) in
-            alert_record_key_prefix_per_rule(group, &firing_alerts_key_prefix(&self.group), Rule::is_alerting)
-        {
+        for (index, prefix) in alert_record_key_prefix_per_rule(
+            group,
+            &firing_alerts_key_prefix(&self.group),
+            Rule::is_alerting,
+        ) {
             for (labels, mut alert) in self.read_stored_firing_alerts(&prefix, last_eval_time) {
                 if ended.get(&labels).is_none_or(|at| *at < alert.active_at) {
                     alert.fired_at = Some(
-                        group.firing_start_time(&group.rules[index], alert.active_at).min(last_eval_time),
+                        group
+                            .firing_start_time(&group.rules[index], alert.active_at)
+                            .min(last_eval_time),
                     );
                     states[index].alerts.insert(labels, alert);
                 }
@@ -171,11 +209,16 @@ impl RunningGroup {
 
         let now = self.shared.clock.now_ms();
         for state in &mut states {
-            let all_evidence = state.alerts.values().filter_map(|alert| alert.evidence.as_ref());
-            for evidence in
-                all_evidence.filter(|evidence| now - evidence.at > group.interval + MAX_EVALUATION_GAP)
+            let all_evidence = state
+                .alerts
+                .values()
+                .filter_map(|alert| alert.evidence.as_ref());
+            for evidence in all_evidence
+                .filter(|evidence| now - evidence.at > group.interval + MAX_EVALUATION_GAP)
             {
-                state.outages.record_outage(&evidence.regions, &(evidence.at - group.query_offset..now));
+                state
+                    .outages
+                    .record_outage(&evidence.regions, &(evidence.at - group.query_offset..now));
             }
         }
         states
@@ -203,8 +246,15 @@ impl RunningGroup {
             return Vec::new();
         }
 
-        let mut matchers = vec![Matcher::equal(METRIC_NAME, &rule.name), Matcher::equal(SCOPE_LABEL, GLOBAL)];
-        matchers.extend(rule.labels.iter().map(|(name, text)| Matcher::equal(name, text.as_str())));
+        let mut matchers = vec![
+            Matcher::equal(METRIC_NAME, &rule.name),
+            Matcher::equal(SCOPE_LABEL, GLOBAL),
+        ];
+        matchers.extend(
+            rule.labels
+                .iter()
+                .map(|(name, text)| Matcher::equal(name, text.as_str())),
+        );
         let time = last_eval_time - self.group.query_offset;
 
         match self

@@ -84,10 +84,13 @@ impl Coverage {
         labels: &Labels,
         eval_time: i64,
     ) -> Evidence {
-        let sole_region = labels
-            .get(REGION_LABEL)
-            .filter(|region| self.with_data.contains(*region) && expression_keeps_regions_separate(expr));
-        let regions = sole_region.map_or_else(|| self.with_data.clone(), |region| [region.to_owned()].into());
+        let sole_region = labels.get(REGION_LABEL).filter(|region| {
+            self.with_data.contains(*region) && expression_keeps_regions_separate(expr)
+        });
+        let regions = sole_region.map_or_else(
+            || self.with_data.clone(),
+            |region| [region.to_owned()].into(),
+        );
         let degraded = self.degraded.intersection(&regions).cloned().collect();
         Evidence {
             at: eval_time,
@@ -109,12 +112,16 @@ impl Alert {
                 evidence.degraded.retain(|region| {
                     previous.degraded.contains(region) || !previous.regions.contains(region)
                 });
-                evidence.degraded.extend(previous.degraded.difference(&evidence.regions).cloned());
+                evidence
+                    .degraded
+                    .extend(previous.degraded.difference(&evidence.regions).cloned());
                 evidence.regions.extend(previous.regions.iter().cloned());
             }
             // A firing alert with no list of the regions that it depends on was created by an
             // earlier Isobar version. Assume that it depends on the regions that are missing now.
-            None if self.state == AlertState::Firing => evidence.regions.extend(evidence.missing.clone()),
+            None if self.state == AlertState::Firing => {
+                evidence.regions.extend(evidence.missing.clone())
+            }
             None => {}
         }
 
@@ -130,20 +137,35 @@ impl Alert {
 
     /// Records that the alert is absent from a result. Returns whether that result includes all
     /// regions that the alert depends on.
-    pub(crate) fn try_confirm_alert_resolved(&mut self, coverage: &Coverage, eval_time: i64) -> bool {
-        let unknown = || Evidence { regions: coverage.missing.clone(), ..Evidence::default() };
+    pub(crate) fn try_confirm_alert_resolved(
+        &mut self,
+        coverage: &Coverage,
+        eval_time: i64,
+    ) -> bool {
+        let unknown = || Evidence {
+            regions: coverage.missing.clone(),
+            ..Evidence::default()
+        };
         let previous = self.evidence.clone().unwrap_or_else(unknown);
         let is_as_before = |region: &String| {
             previous.degraded.contains(region) && coverage.degraded.contains(region)
                 || previous.gaps.contains(region) && coverage.gaps.contains(region)
         };
-        if !previous.regions.intersection(&coverage.missing).all(is_as_before) {
+        if !previous
+            .regions
+            .intersection(&coverage.missing)
+            .all(is_as_before)
+        {
             self.mark_alert_state_unconfirmed();
             return false;
         }
 
-        self.evidence =
-            Some(Evidence { at: eval_time, missing: coverage.missing.clone(), is_current: true, ..previous });
+        self.evidence = Some(Evidence {
+            at: eval_time,
+            missing: coverage.missing.clone(),
+            is_current: true,
+            ..previous
+        });
         true
     }
 
@@ -151,7 +173,11 @@ impl Alert {
     /// at once, because Isobar's Alertmanager stops repeating notifications for an unconfirmed
     /// alert.
     pub(crate) fn mark_alert_state_unconfirmed(&mut self) {
-        if let Some(evidence) = self.evidence.as_mut().filter(|evidence| evidence.is_current) {
+        if let Some(evidence) = self
+            .evidence
+            .as_mut()
+            .filter(|evidence| evidence.is_current)
+        {
             evidence.is_current = false;
             self.last_sent_at = None;
         }
@@ -161,7 +187,10 @@ impl Alert {
     /// known.
     pub(crate) fn is_alert_state_unconfirmed(&self) -> bool {
         self.state != AlertState::Inactive
-            && self.evidence.as_ref().is_some_and(|evidence| !evidence.is_current)
+            && self
+                .evidence
+                .as_ref()
+                .is_some_and(|evidence| !evidence.is_current)
     }
 }
 
@@ -170,18 +199,24 @@ fn expression_keeps_regions_separate(expr: &Expr) -> bool {
     let has_region = |names: &[String]| names.iter().any(|name| name == REGION_LABEL);
     let is_per_region = match &expr.kind {
         ExprKind::Aggregate(aggregate) => has_region(&aggregate.grouping) != aggregate.without,
-        ExprKind::Binary(binary) => {
-            binary.matching.as_ref().is_none_or(|matching| has_region(&matching.labels) == matching.on)
-        }
-        ExprKind::Call(call) => {
-            !matches!(call.function.name, "scalar" | "absent" | "absent_over_time" | "info")
-        }
+        ExprKind::Binary(binary) => binary
+            .matching
+            .as_ref()
+            .is_none_or(|matching| has_region(&matching.labels) == matching.on),
+        ExprKind::Call(call) => !matches!(
+            call.function.name,
+            "scalar" | "absent" | "absent_over_time" | "info"
+        ),
         // A string argument may be the name of the region label, which `label_replace` or
         // `count_values` would then overwrite.
         ExprKind::String(text) => text != REGION_LABEL,
         _ => true,
     };
-    is_per_region && expr.children().into_iter().all(expression_keeps_regions_separate)
+    is_per_region
+        && expr
+            .children()
+            .into_iter()
+            .all(expression_keeps_regions_separate)
 }
 
 #[cfg(test)]
@@ -190,10 +225,16 @@ mod tests {
 
     #[test]
     fn alert_depends_only_on_its_own_region_unless_the_expression_combines_regions() {
-        let coverage = Coverage { with_data: ["eu".into(), "us".into()].into(), ..Coverage::default() };
+        let coverage = Coverage {
+            with_data: ["eu".into(), "us".into()].into(),
+            ..Coverage::default()
+        };
         for (expr, regions) in [
             ("up == 0", 1),
-            ("sum by (__region__) (rate(a[5m])) / sum by (__region__) (rate(b[5m])) > 1", 1),
+            (
+                "sum by (__region__) (rate(a[5m])) / sum by (__region__) (rate(b[5m])) > 1",
+                1,
+            ),
             ("max without (pod) (a) and ignoring (job) b", 1),
             ("topk(3, a)", 2),
             ("a > on () group_left sum(a) / 2", 2),
@@ -214,14 +255,26 @@ mod tests {
     #[test]
     fn partial_result_resolves_only_alerts_that_fired_on_partial_results() {
         let lab = || BTreeSet::from(["lab".to_owned()]);
-        let healthy = Coverage { with_data: lab(), ..Coverage::default() };
-        let warning = Coverage { degraded: lab(), missing: lab(), ..healthy.clone() };
-        let down = Coverage { unavailable: lab(), missing: lab(), ..Coverage::default() };
+        let healthy = Coverage {
+            with_data: lab(),
+            ..Coverage::default()
+        };
+        let warning = Coverage {
+            degraded: lab(),
+            missing: lab(),
+            ..healthy.clone()
+        };
+        let down = Coverage {
+            unavailable: lab(),
+            missing: lab(),
+            ..Coverage::default()
+        };
         let tree = promql::parse("a", &promql::ParseOptions::default()).unwrap();
 
-        for (firing, expected) in
-            [([&warning, &warning], [true, true, false]), ([&healthy, &warning], [true, false, false])]
-        {
+        for (firing, expected) in [
+            ([&warning, &warning], [true, true, false]),
+            ([&healthy, &warning], [true, false, false]),
+        ] {
             let mut alert = Alert::new_pending(Labels::empty(), 0.0, 0);
             firing.iter().for_each(|coverage| {
                 alert.confirm_alert_still_active(coverage.region_dependencies_of_sample(

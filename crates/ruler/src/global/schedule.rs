@@ -1,7 +1,8 @@
-//! Evaluates the rules of a global group independently, because any of them may wait long for a region.
+//! Evaluates the rules of a global group independently, because any of them may wait long for a
+//! region.
 //!
-//! A rule waits only for the rules whose output it reads. One that is still running at the next evaluation time keeps
-//! running, and skips evaluations until it has ended.
+//! A rule waits only for the rules whose output it reads. One that is still running at the next
+//! evaluation time keeps running, and skips evaluations until it has ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,12 +37,20 @@ enum RuleStatus {
 impl RunningGroup {
     /// Returns the initial scheduling state of each rule, or an empty list for a local group.
     pub(crate) fn init_global_rule_schedule(&self) -> Vec<ScheduledRule<'_>> {
-        let rules = if self.group.scope == RuleScope::Local { &[] } else { &self.group.rules[..] };
+        let rules = if self.group.scope == RuleScope::Local {
+            &[]
+        } else {
+            &self.group.rules[..]
+        };
         let schedule = |index: usize| {
             let inputs = (0..index)
                 .filter(|earlier| may_read_output_of_rule(&rules[index], &rules[*earlier]))
                 .collect();
-            ScheduledRule { index, inputs, running: None }
+            ScheduledRule {
+                index,
+                inputs,
+                running: None,
+            }
         };
         (0..rules.len()).map(schedule).collect()
     }
@@ -56,14 +65,18 @@ impl RunningGroup {
     ) -> Option<usize> {
         self.detect_local_ingestion_outage(due.eval_time).await;
         let now = self.shared.clock.now_ms();
-        let next_eval_time =
-            Some(due.eval_time + self.group.interval).filter(|next| *next > now).unwrap_or(due.retry_until);
-        let deadline = Instant::now() + Duration::from_millis((next_eval_time - now).max(0).unsigned_abs());
+        let next_eval_time = Some(due.eval_time + self.group.interval)
+            .filter(|next| *next > now)
+            .unwrap_or(due.retry_until);
+        let deadline =
+            Instant::now() + Duration::from_millis((next_eval_time - now).max(0).unsigned_abs());
 
-        let finished: Vec<CancellationToken> = rules.iter().map(|_| CancellationToken::new()).collect();
+        let finished: Vec<CancellationToken> =
+            rules.iter().map(|_| CancellationToken::new()).collect();
         let evaluations = rules.iter_mut().zip(&finished).map(|(rule, token)| async {
             let _guard = token.clone().drop_guard();
-            self.run_rule_until_deadline(rule, (due, deadline), &finished, template_env).await
+            self.run_rule_until_deadline(rule, (due, deadline), &finished, template_env)
+                .await
         });
 
         let mut samples = 0;
@@ -81,11 +94,19 @@ impl RunningGroup {
         let mut is_complete = !is_late;
         for rule in &self.rules {
             let (state, report) = &*rule.lock();
-            unconfirmed += state.alerts.values().filter(|alert| alert.is_alert_state_unconfirmed()).count();
+            unconfirmed += state
+                .alerts
+                .values()
+                .filter(|alert| alert.is_alert_state_unconfirmed())
+                .count();
             is_complete &= report.health == Health::Ok && state.coverage.missing.is_empty();
         }
 
-        self.shared.metrics.unconfirmed_alerts.get_or_create(&self.label).set(unconfirmed as i64);
+        self.shared
+            .metrics
+            .unconfirmed_alerts
+            .get_or_create(&self.label)
+            .set(unconfirmed as i64);
         self.record_firing_alerts(is_complete).await;
         Some(samples)
     }
@@ -102,7 +123,10 @@ impl RunningGroup {
                 Some(running) => running,
                 None => {
                     join_all(rule.inputs.iter().map(|input| finished[*input].cancelled())).await;
-                    (due, self.start_rule_evaluation(rule.index, due, Arc::clone(template_env)))
+                    (
+                        due,
+                        self.start_rule_evaluation(rule.index, due, Arc::clone(template_env)),
+                    )
                 }
             };
             let Ok(result) = timeout_at(deadline, &mut evaluation).await else {
@@ -113,7 +137,9 @@ impl RunningGroup {
             if !self.confirm_evaluation_claim(&mut due).await {
                 return RuleStatus::TakenOver;
             }
-            let samples = self.send_alerts_and_store_samples(vec![result], started, template_env).await;
+            let samples = self
+                .send_alerts_and_store_samples(vec![result], started, template_env)
+                .await;
             if started.eval_time == due.eval_time {
                 return RuleStatus::Stored(samples);
             }

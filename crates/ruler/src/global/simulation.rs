@@ -2,8 +2,9 @@
 //! the same global rules over `eu`, `us` and `za`, while links fail in one direction or become
 //! slow, and regions stop and recover before their senders have delivered their backlog.
 //!
-//! Real: the ruler, the PromQL engine, the merge of recorded series, and the alerting state with its records. Simulated: time,
-//! the network, storage, the fan-out of queries, and the loop that polls the other region.
+//! Real: the ruler, the PromQL engine, the merge of recorded series, and the alerting state with
+//! its records. Simulated: time, the network, storage, the fan-out of queries, and the loop that
+//! polls the other region.
 
 mod invariants;
 mod region;
@@ -18,14 +19,20 @@ use self::world::{END, EVALUATORS, SECOND, World};
 /// Runs the simulation for one seed, and returns its final state, including all notifications that
 /// were sent.
 fn run_global_rules_simulation(seed: u64) -> Arc<World> {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
     runtime.block_on(async {
         let world = Arc::new(World::new(seed));
         let mut processes: [Option<Process>; 2] = [None, None];
         while world.elapsed_ms() < END {
             for (region, process) in EVALUATORS.into_iter().zip(&mut processes) {
-                match (world.is_region_up(region, world.elapsed_ms()), process.is_some()) {
+                match (
+                    world.is_region_up(region, world.elapsed_ms()),
+                    process.is_some(),
+                ) {
                     (true, false) => *process = Some(Process::start(&world, region).await),
                     (false, true) => *process = None,
                     _ => {}
@@ -38,20 +45,37 @@ fn run_global_rules_simulation(seed: u64) -> Arc<World> {
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, reason = "the environment selects the seeds")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the environment selects the seeds"
+)]
 fn no_notification_is_lost_and_no_alert_is_falsely_resolved() {
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let first = number("ISOBAR_SIM_SEED").or(number("ISOBAR_SIM_FIRST")).unwrap_or(0);
-    let count = number("ISOBAR_SIM_SEED").map(|_| 1).or(number("ISOBAR_SIM_SEEDS")).unwrap_or(16);
+    let number = |name: &str| {
+        std::env::var(name)
+            .ok()
+            .map(|text| text.parse::<u64>().unwrap())
+    };
+    let first = number("ISOBAR_SIM_SEED")
+        .or(number("ISOBAR_SIM_FIRST"))
+        .unwrap_or(0);
+    let count = number("ISOBAR_SIM_SEED")
+        .map(|_| 1)
+        .or(number("ISOBAR_SIM_SEEDS"))
+        .unwrap_or(16);
 
     let mut tally = invariants::ScenarioCounts::default();
     for seed in first..first + count {
         let world = run_global_rules_simulation(seed);
-        if let Err(error) = invariants::check_global_alert_notification_invariants(&world, &mut tally) {
+        if let Err(error) =
+            invariants::check_global_alert_notification_invariants(&world, &mut tally)
+        {
             panic!("seed {seed}: {error}\n{}", world.format_simulation_report());
         }
     }
-    assert!(count < 16 || tally.has_exercised_each_scenario_enough(), "{tally:?}");
+    assert!(
+        count < 16 || tally.has_exercised_each_scenario_enough(),
+        "{tally:?}"
+    );
 }
 
 #[test]

@@ -29,7 +29,10 @@ pub(super) struct SourceSeries {
 impl GlobalRecordingRules {
     pub(crate) fn new(groups: &[Group]) -> Self {
         let mut by_metric: BTreeMap<String, Vec<_>> = BTreeMap::new();
-        for group in groups.iter().filter(|group| group.scope != RuleScope::Local) {
+        for group in groups
+            .iter()
+            .filter(|group| group.scope != RuleScope::Local)
+        {
             for rule in group.rules.iter().filter(|rule| !rule.is_alerting()) {
                 by_metric.entry(rule.name.clone()).or_default().push((
                     rule.clone(),
@@ -48,18 +51,29 @@ impl GlobalRecordingRules {
             .iter()
             .filter(|matcher| matcher.name() == REGION_LABEL)
             .all(|matcher| is_equal(&matcher) && matcher.value().is_empty());
-        let name = matchers.iter().filter(is_equal).find(|matcher| matcher.name() == METRIC_NAME);
-        let rules = name.filter(|_| selects_recorded).and_then(|name| self.0.get(name.value()));
+        let name = matchers
+            .iter()
+            .filter(is_equal)
+            .find(|matcher| matcher.name() == METRIC_NAME);
+        let rules = name
+            .filter(|_| selects_recorded)
+            .and_then(|name| self.0.get(name.value()));
 
         let has_labels = |(rule, ..): &&(Rule, u128, i64)| {
             rule.labels.iter().all(|(name, text)| {
-                matchers.iter().all(|matcher| matcher.name() != name || matcher.matches(text.as_str()))
+                matchers
+                    .iter()
+                    .all(|matcher| matcher.name() != name || matcher.matches(text.as_str()))
             })
         };
         rules.into_iter().flatten().filter(has_labels).collect()
     }
 
-    pub(super) fn find_transitive_input_series_of_rule(&self, group: &Group, rule: &Rule) -> SourceSeries {
+    pub(super) fn find_transitive_input_series_of_rule(
+        &self,
+        group: &Group,
+        rule: &Rule,
+    ) -> SourceSeries {
         let mut sources = SourceSeries::default();
         let mut groups = BTreeSet::from([group.id_hash()]);
         let mut rules = vec![rule];
@@ -93,16 +107,29 @@ impl SourceSeries {
         let allows = |matcher: &Matcher| {
             matcher.name() != REGION_LABEL || matcher.value().is_empty() || matcher.matches(label)
         };
-        self.selectors.iter().any(|matchers| matchers.iter().all(allows))
+        self.selectors
+            .iter()
+            .any(|matchers| matchers.iter().all(allows))
     }
 
     /// Removes from `coverage` the regions that the rule's input series cannot come from. They may
     /// be listed because a selector for a recording rule's output is sent to all regions.
     pub(super) fn remove_regions_not_read_by_rule(&self, coverage: &mut Coverage) {
-        let Coverage { labels, own_region, with_data, unavailable, degraded, gaps, missing, .. } = coverage;
+        let Coverage {
+            labels,
+            own_region,
+            with_data,
+            unavailable,
+            degraded,
+            gaps,
+            missing,
+            ..
+        } = coverage;
         let may_depend_on = |region: &String| {
             own_region.as_ref() == Some(region)
-                || labels.get(region).is_none_or(|label| self.may_depend_on_region(label))
+                || labels
+                    .get(region)
+                    .is_none_or(|label| self.may_depend_on_region(label))
         };
         for regions in [with_data, unavailable, degraded, gaps, missing] {
             regions.retain(may_depend_on);
@@ -131,25 +158,36 @@ mod tests {
         let groups = load_rule_groups_from_text(
             "f",
             text,
-            Defaults { interval: 60_000, query_offset: 0 },
+            Defaults {
+                interval: 60_000,
+                query_offset: 0,
+            },
             &Default::default(),
         )
         .unwrap();
-        let groups: Vec<Group> =
-            groups.into_iter().map(|group| group.with_region_scope(RuleScope::Global)).collect();
+        let groups: Vec<Group> = groups
+            .into_iter()
+            .map(|group| group.with_region_scope(RuleScope::Global))
+            .collect();
         let names = ["eu", "us", "za"].map(str::to_owned);
 
         for (index, expected) in [(1, &names[..2]), (2, &names[..])] {
             let mut coverage = Coverage {
                 own_region: Some("eu".into()),
-                labels: names.iter().map(|name| (name.clone(), name.clone())).collect(),
+                labels: names
+                    .iter()
+                    .map(|name| (name.clone(), name.clone()))
+                    .collect(),
                 unavailable: names.clone().into(),
                 ..Coverage::default()
             };
             let sources = GlobalRecordingRules::new(&groups)
                 .find_transitive_input_series_of_rule(&groups[1], &groups[1].rules[index]);
             sources.remove_regions_not_read_by_rule(&mut coverage);
-            assert_eq!((Vec::from_iter(coverage.unavailable), sources.delay), (expected.to_vec(), 120_000));
+            assert_eq!(
+                (Vec::from_iter(coverage.unavailable), sources.delay),
+                (expected.to_vec(), 120_000)
+            );
         }
     }
 }

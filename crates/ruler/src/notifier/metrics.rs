@@ -15,7 +15,9 @@ pub(super) struct AlertmanagerLabel {
 
 impl AlertmanagerLabel {
     pub(super) fn from_url(url: &str) -> Self {
-        Self { alertmanager: url.to_owned() }
+        Self {
+            alertmanager: url.to_owned(),
+        }
     }
 }
 
@@ -43,7 +45,11 @@ impl Metrics {
         };
 
         let counters = [
-            ("prometheus_notifications_sent", "Total number of alerts sent", &metrics.sent),
+            (
+                "prometheus_notifications_sent",
+                "Total number of alerts sent",
+                &metrics.sent,
+            ),
             (
                 "prometheus_notifications_errors",
                 "Total number of sent alerts affected by errors",

@@ -1,4 +1,5 @@
-//! The alerts of an SLO: multi-window burn rates as in Sloth, missing data, and an invalid indicator.
+//! The alerts of an SLO: multi-window burn rates as in Sloth, missing data, and an invalid
+//! indicator.
 
 use super::counting::selector_text;
 use super::filters::format_label_list;
@@ -21,9 +22,18 @@ const WINDOWS: [[[&str; 2]; 2]; 2] = [[["5m", "1h"], ["30m", "6h"]], [["2h", "1d
 /// The values of the `sloth_problem` label, each with its wording in the alert summary.
 const PROBLEMS: [(&str, &str); 4] = [
     ("impossible_ratio", "its error ratio is below 0 or above 1"),
-    ("unmatched_errors", "the labels of its errors match no total"),
-    ("missing_bucket", "some series of its histogram lack the bucket"),
-    ("missing_good_events", "it has traffic, but its good events have no series, which may be an outage"),
+    (
+        "unmatched_errors",
+        "the labels of its errors match no total",
+    ),
+    (
+        "missing_bucket",
+        "some series of its histogram lack the bucket",
+    ),
+    (
+        "missing_good_events",
+        "it has traffic, but its good events have no series, which may be an outage",
+    ),
 ];
 
 const SERVICE: &str = "{{ $labels.sloth_service }}";
@@ -43,15 +53,22 @@ impl SloPeriod {
 
 /// Escapes `text` as an alert template that expands to exactly `text`.
 fn escape_as_template_literal(text: &str) -> String {
-    if text.contains("{{") { format!("{{{{ {} }}}}", golang::quote_go_string(text)) } else { text.to_owned() }
+    if text.contains("{{") {
+        format!("{{{{ {} }}}}", golang::quote_go_string(text))
+    } else {
+        text.to_owned()
+    }
 }
 
 impl Slo {
     pub(super) fn alerting_rules(&self, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
-        let mut rules: Vec<RuleSpec> =
-            (0..SEVERITIES.len()).filter_map(|severity| self.burn_rate_rule(severity, recorder)).collect();
-        if let Some(alert) =
-            self.no_data.as_ref().filter(|_| !recorder.analyzed_sli_query_inputs().traffic.is_empty())
+        let mut rules: Vec<RuleSpec> = (0..SEVERITIES.len())
+            .filter_map(|severity| self.burn_rate_rule(severity, recorder))
+            .collect();
+        if let Some(alert) = self
+            .no_data
+            .as_ref()
+            .filter(|_| !recorder.analyzed_sli_query_inputs().traffic.is_empty())
         {
             rules.extend(self.build_no_data_alerting_rules(alert, recorder));
         }
@@ -62,8 +79,11 @@ impl Slo {
     /// Returns a template that prints the labels of the SLO group that the alert is about, each
     /// preceded by a space.
     fn slo_group_labels_template(&self) -> String {
-        let configured: String =
-            self.labels.keys().map(|name| format!(" {}", golang::quote_go_string(name))).collect();
+        let configured: String = self
+            .labels
+            .keys()
+            .map(|name| format!(" {}", golang::quote_go_string(name)))
+            .collect();
         let is_slo_label = format!(r#"or (match "^(__|sloth_)" $name) (eq $name ""{configured})"#);
         let label = "{{ $name }}={{ $value }}";
         format!(
@@ -73,14 +93,23 @@ impl Slo {
 
     /// Returns the labels and runbook of the SLO's first enabled burn rate alert among
     /// `severities`, for another alert, `name`, that should be routed to the same people.
-    fn inherit_alert_labels_and_runbook(&self, severities: &[usize], name: &str) -> Option<AlertSettings> {
-        let (severity, alert) =
-            severities.iter().find_map(|&severity| Some((severity, self.alerts[severity].as_ref()?)))?;
+    fn inherit_alert_labels_and_runbook(
+        &self,
+        severities: &[usize],
+        name: &str,
+    ) -> Option<AlertSettings> {
+        let (severity, alert) = severities
+            .iter()
+            .find_map(|&severity| Some((severity, self.alerts[severity].as_ref()?)))?;
         let mut labels = string_map_from_pairs(&[(SEVERITY_LABEL, SEVERITIES[severity])]);
         labels.extend(alert.labels.clone());
         let mut annotations = alert.annotations.clone();
         annotations.retain(|name, _| name.starts_with("runbook"));
-        Some(AlertSettings { name: name.to_owned(), labels, annotations })
+        Some(AlertSettings {
+            name: name.to_owned(),
+            labels,
+            annotations,
+        })
     }
 
     /// Builds an alerting rule. `settings` override the default `severity` and `annotations`.
@@ -91,16 +120,28 @@ impl Slo {
         mut annotations: StringMap,
         expr: String,
     ) -> RuleSpec {
-        let url = format!("{{{{ $externalURL }}}}/slos?slo={SLO_ID_LABEL}%3D{}", self.id());
+        let url = format!(
+            "{{{{ $externalURL }}}}/slos?slo={SLO_ID_LABEL}%3D{}",
+            self.id()
+        );
         annotations.insert("slo_url".to_owned(), url);
         if !self.description.is_empty() {
-            annotations.insert("slo_description".to_owned(), escape_as_template_literal(&self.description));
+            annotations.insert(
+                "slo_description".to_owned(),
+                escape_as_template_literal(&self.description),
+            );
         }
         annotations.extend(settings.annotations.clone());
 
         let mut labels = string_map_from_pairs(&[(SEVERITY_LABEL, severity)]);
         labels.extend(settings.labels.clone());
-        RuleSpec { alert: settings.name.clone(), expr, labels, annotations, ..RuleSpec::default() }
+        RuleSpec {
+            alert: settings.name.clone(),
+            expr,
+            labels,
+            annotations,
+            ..RuleSpec::default()
+        }
     }
 
     fn burn_rate_rule(&self, severity: usize, recorder: &Recorder<'_>) -> Option<RuleSpec> {
@@ -111,15 +152,25 @@ impl Slo {
 
         let condition = |(limit, windows): (f64, [&str; 2])| {
             let exceeds = |window| {
-                format!("max without (sloth_window) ({RATIO}{window}{{{slo_matchers}}} > {limit} * {budget})")
+                format!(
+                    "max without (sloth_window) ({RATIO}{window}{{{slo_matchers}}} > {limit} * {budget})"
+                )
             };
             format!("({})", windows.map(exceeds).join(" and "))
         };
-        let conditions: Vec<String> = limits.into_iter().zip(WINDOWS[severity]).map(condition).collect();
+        let conditions: Vec<String> = limits
+            .into_iter()
+            .zip(WINDOWS[severity])
+            .map(condition)
+            .collect();
 
         let annotations = burn_rate_annotations(SEVERITIES[severity], budget);
-        let mut rule =
-            self.build_alerting_rule(settings, SEVERITIES[severity], annotations, conditions.join(" or "));
+        let mut rule = self.build_alerting_rule(
+            settings,
+            SEVERITIES[severity],
+            annotations,
+            conditions.join(" or "),
+        );
         if self.no_data.is_some() {
             extend_rule_to_keep_firing_without_data(&mut rule, recorder);
         }
@@ -129,10 +180,15 @@ impl Slo {
     /// Returns the SLO's no-data alerting rules: a paging alert if all data is missing, and only a
     /// ticket alert if one label group is missing, because groups such as HTTP routes also vanish
     /// when a service restarts.
-    fn build_no_data_alerting_rules(&self, alert: &NoDataAlert, recorder: &Recorder<'_>) -> Vec<RuleSpec> {
+    fn build_no_data_alerting_rules(
+        &self,
+        alert: &NoDataAlert,
+        recorder: &Recorder<'_>,
+    ) -> Vec<RuleSpec> {
         let slo_matchers = &recorder.slo_matchers;
         let service_absent = format!("{ABSENT}{{{slo_matchers}}} == 1");
-        let mut rules = vec![self.build_no_data_alerting_rule(alert, &[0, 1], recorder, service_absent)];
+        let mut rules =
+            vec![self.build_no_data_alerting_rule(alert, &[0, 1], recorder, service_absent)];
         if recorder.analyzed_sli_query_inputs().grouped_query.is_some() {
             let mut rule = self.build_no_data_alerting_rule(alert, &[1], recorder, String::new());
             // Aggregate away the labels that the alerting rule overwrites, because two SLO groups
@@ -155,13 +211,19 @@ impl Slo {
     ) -> RuleSpec {
         let inputs = recorder.analyzed_sli_query_inputs();
         let mut settings = alert.settings.clone();
-        if let Some(mut inherited) = self.inherit_alert_labels_and_runbook(severities, &settings.name) {
+        if let Some(mut inherited) =
+            self.inherit_alert_labels_and_runbook(severities, &settings.name)
+        {
             inherited.labels.extend(settings.labels);
             inherited.annotations.extend(settings.annotations);
             settings = inherited;
         }
 
-        let selectors = inputs.traffic.iter().cloned().chain(inputs.histogram_bucket_selectors().flatten());
+        let selectors = inputs
+            .traffic
+            .iter()
+            .cloned()
+            .chain(inputs.histogram_bucket_selectors().flatten());
         let selectors: Vec<String> = selectors.map(|selector| selector_text(&selector)).collect();
         let summary = format!(
             "The SLO {NAME} of {SERVICE}{} has no data: no series matches {}",
@@ -175,7 +237,10 @@ impl Slo {
             string_map_from_pairs(&[("summary", &summary)]),
             expr,
         );
-        RuleSpec { for_duration: alert.for_duration, ..rule }
+        RuleSpec {
+            for_duration: alert.for_duration,
+            ..rule
+        }
     }
 
     fn build_invalid_sli_alerting_rule(&self, slo_matchers: &str) -> Option<RuleSpec> {
@@ -185,8 +250,10 @@ impl Slo {
                 format!(r#"{{{{ if eq $labels.sloth_problem "{name}" }}}}{text}{{{{ end }}}}"#)
             })
             .concat();
-        let summary =
-            format!("The SLO {NAME} of {SERVICE}{} is invalid: {problem}", self.slo_group_labels_template());
+        let summary = format!(
+            "The SLO {NAME} of {SERVICE}{} is invalid: {problem}",
+            self.slo_group_labels_template()
+        );
         let expr = format!("{INVALID}{{{slo_matchers}}}");
         let rule = self.build_alerting_rule(
             &settings,
@@ -194,7 +261,10 @@ impl Slo {
             string_map_from_pairs(&[("summary", &summary)]),
             expr,
         );
-        Some(RuleSpec { for_duration: INVALID_ALERT_FOR, ..rule })
+        Some(RuleSpec {
+            for_duration: INVALID_ALERT_FOR,
+            ..rule
+        })
     }
 }
 
@@ -203,17 +273,22 @@ impl Slo {
 fn burn_rate_annotations(severity: &str, budget: f64) -> StringMap {
     // Alert templates have no arithmetic, so the template runs a PromQL query to divide the error
     // ratio by the error budget.
-    let divided =
-        format!(r#"{{{{ printf "vector(%g / {budget})" $value | query | first | value | printf "%.1f" }}}}"#);
-    let burn_rate =
-        |unknown: &str| format!("{{{{ if gt $value 0.0 }}}}{divided}{{{{ else }}}}{unknown}{{{{ end }}}}");
+    let divided = format!(
+        r#"{{{{ printf "vector(%g / {budget})" $value | query | first | value | printf "%.1f" }}}}"#
+    );
+    let burn_rate = |unknown: &str| {
+        format!("{{{{ if gt $value 0.0 }}}}{divided}{{{{ else }}}}{unknown}{{{{ end }}}}")
+    };
 
     let headline = format!("{SERVICE} is using the error budget of {NAME} too fast");
     string_map_from_pairs(&[
         ("title", &format!("({severity}) {headline}")),
         (
             "summary",
-            &format!("{headline}: burn rate {}", burn_rate("unknown, as its metrics have disappeared")),
+            &format!(
+                "{headline}: burn rate {}",
+                burn_rate("unknown, as its metrics have disappeared")
+            ),
         ),
         ("burn_rate", &burn_rate("unknown")),
     ])
@@ -221,8 +296,14 @@ fn burn_rate_annotations(severity: &str, budget: f64) -> StringMap {
 
 /// Returns the list of label names that an alert sets, except those that it copies from its series.
 fn format_label_names_set_by_alert(rule: &RuleSpec) -> String {
-    let is_copied = |name: &str, text: &str| text.replace(' ', "") == format!("{{{{$labels.{name}}}}}");
-    format_label_list(rule.labels.iter().filter(|(name, text)| !is_copied(name, text)).map(|(name, _)| name))
+    let is_copied =
+        |name: &str, text: &str| text.replace(' ', "") == format!("{{{{$labels.{name}}}}}");
+    format_label_list(
+        rule.labels
+            .iter()
+            .filter(|(name, text)| !is_copied(name, text))
+            .map(|(name, _)| name),
+    )
 }
 
 /// Extends a burn rate rule to keep firing when a failing service or group stops reporting, which
@@ -233,14 +314,18 @@ fn extend_rule_to_keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recor
     // again once that window has enough.
     let range_ms = 2 * MINUTE;
     let offset_ms = MINUTE;
-    let Some(is_reporting) =
-        recorder.analyzed_sli_query_inputs().build_slo_inputs_present_expr(range_ms, offset_ms)
+    let Some(is_reporting) = recorder
+        .analyzed_sli_query_inputs()
+        .build_slo_inputs_present_expr(range_ms, offset_ms)
     else {
         return;
     };
 
-    let severity =
-        rule.labels.get(SEVERITY_LABEL).map(|severity| golang::quote_go_string(severity)).unwrap_or_default();
+    let severity = rule
+        .labels
+        .get(SEVERITY_LABEL)
+        .map(|severity| golang::quote_go_string(severity))
+        .unwrap_or_default();
     let name = golang::quote_go_string(&rule.alert);
     let slo_matchers = &recorder.slo_matchers;
     let firing = format!(
@@ -252,8 +337,12 @@ fn extend_rule_to_keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recor
     let mut keep_firing_expr = format!("{firing} unless on () {is_reporting}");
     if let Some(missing) = recorder.expr_for_slo_label_sets_without_data(range_ms, offset_ms) {
         let ignored = recorder.slo_label_list();
-        keep_firing_expr =
-            format!("{keep_firing_expr} or {firing} and ignoring (alertname, {ignored}, {added}) {missing}");
+        keep_firing_expr = format!(
+            "{keep_firing_expr} or {firing} and ignoring (alertname, {ignored}, {added}) {missing}"
+        );
     }
-    rule.expr = format!("{} or ignoring (alertname, {added}) ({keep_firing_expr})", rule.expr);
+    rule.expr = format!(
+        "{} or ignoring (alertname, {added}) ({keep_firing_expr})",
+        rule.expr
+    );
 }

@@ -47,7 +47,9 @@ impl Store for ClusterStore<'_> {
         expr: &'a str,
         grid: StepGrid,
     ) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
-        self.running.queries.range_query(&self.running.group.tenant, expr, grid)
+        self.running
+            .queries
+            .range_query(&self.running.group.tenant, expr, grid)
     }
 
     fn query_local_cluster<'a>(
@@ -55,7 +57,10 @@ impl Store for ClusterStore<'_> {
         expr: &'a str,
         grid: StepGrid,
     ) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
-        self.running.shared.queries.range_query(&self.running.group.tenant, expr, grid)
+        self.running
+            .shared
+            .queries
+            .range_query(&self.running.group.tenant, expr, grid)
     }
 
     fn may_have_samples(
@@ -63,19 +68,29 @@ impl Store for ClusterStore<'_> {
         selectors: Vec<Vec<Matcher>>,
         range: TimeRange,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
-        self.running.queries.may_have_samples(&self.running.group.tenant, selectors, range)
+        self.running
+            .queries
+            .may_have_samples(&self.running.group.tenant, selectors, range)
     }
 
     fn has_selective_retention(&self) -> bool {
         // A global SLO also reads other regions, whose retention rules are unknown. Assume that
         // they keep some series longer than others.
         self.running.group.scope != crate::RuleScope::Local
-            || self.running.shared.has_selective_retention.load(Ordering::Relaxed)
+            || self
+                .running
+                .shared
+                .has_selective_retention
+                .load(Ordering::Relaxed)
     }
 
     fn write_backfilled_samples(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
         let empty = WriteBatch::new(self.running.group.tenant.clone());
-        let mut batch = WriteBatch { backfill: true, origin: WriteOrigin::Rule, ..empty };
+        let mut batch = WriteBatch {
+            backfill: true,
+            origin: WriteOrigin::Rule,
+            ..empty
+        };
         for (labels, samples) in change.series {
             batch.push(&labels, samples, []);
         }
@@ -102,12 +117,18 @@ impl Store for ClusterStore<'_> {
 
 impl<'g> ClusterStore<'g> {
     fn new(running: &'g RunningGroup, history: &'g History) -> Self {
-        Self { running, history, has_expired_samples: AtomicBool::new(false) }
+        Self {
+            running,
+            history,
+            has_expired_samples: AtomicBool::new(false),
+        }
     }
 
     /// Returns the group's latest evaluation time that is not in the future.
     fn latest_due_eval_time(&self) -> i64 {
-        self.running.group.eval_time_at_or_before(self.running.shared.clock.now_ms())
+        self.running
+            .group
+            .eval_time_at_or_before(self.running.shared.clock.now_ms())
     }
 
     /// Backfills the whole SLO period unless that is already done. Returns `false` if the backfill
@@ -116,7 +137,12 @@ impl<'g> ClusterStore<'g> {
         let history = self.history;
         let coordination = &self.running.shared.coordination;
         let key = self.running.slo_backfill_state_key();
-        let done_state = format!("{} {}", history.revision, history.period.to_duration_string()).into_bytes();
+        let done_state = format!(
+            "{} {}",
+            history.revision,
+            history.period.to_duration_string()
+        )
+        .into_bytes();
         let mut state = coordination.get(&key)?;
         if state.as_ref() == Some(&done_state) {
             return Ok(true);
@@ -126,14 +152,23 @@ impl<'g> ClusterStore<'g> {
         // far are still correct.
         let revision = format!("{} ", history.revision);
         let has_changed_queries = match &state {
-            Some(state) if *state != DONE_WITHOUT_REVISION => !state.starts_with(revision.as_bytes()),
-            _ => history.has_slo_counts_from_other_query_revision(self, self.latest_due_eval_time()).await?,
+            Some(state) if *state != DONE_WITHOUT_REVISION => {
+                !state.starts_with(revision.as_bytes())
+            }
+            _ => {
+                history
+                    .has_slo_counts_from_other_query_revision(self, self.latest_due_eval_time())
+                    .await?
+            }
         };
         if has_changed_queries {
             // Persist a marker that the SLO's history is being replaced. If this node stops after
             // replacing only the event counts, the next node can tell from nothing else that the
             // series derived from those counts must be replaced too.
-            if !coordination.compare_and_set(key.clone(), state, Some(REPLACING.to_vec())).await? {
+            if !coordination
+                .compare_and_set(key.clone(), state, Some(REPLACING.to_vec()))
+                .await?
+            {
                 return Ok(false);
             }
             state = Some(REPLACING.to_vec());
@@ -148,21 +183,35 @@ impl<'g> ClusterStore<'g> {
             return Ok(false);
         }
 
-        tracing::info!(slo = history.id, samples = updated.samples, "the SLO is backfilled");
+        tracing::info!(
+            slo = history.id,
+            samples = updated.samples,
+            "the SLO is backfilled"
+        );
         // The SLO has no input samples, but older data may yet be imported. The backfill is
         // therefore not recorded as done, and runs again at the next start.
         if !updated.has_inputs {
             return Ok(true);
         }
-        coordination.compare_and_set(key, state, Some(done_state)).await
+        coordination
+            .compare_and_set(key, state, Some(done_state))
+            .await
     }
 
-    async fn backfill_whole_slo_period(&self, has_changed_queries: bool) -> Result<UpdateOutcome, Failure> {
+    async fn backfill_whole_slo_period(
+        &self,
+        has_changed_queries: bool,
+    ) -> Result<UpdateOutcome, Failure> {
         let history = self.history;
         let group = &self.running.group;
         let end = group.last_error_budget_sample_time(self.latest_due_eval_time());
-        let period = TimeRange { after: end - history.period.as_millis(), until: end };
-        let mut start = history.earliest_time_with_complete_slo_inputs(self, period).await?;
+        let period = TimeRange {
+            after: end - history.period.as_millis(),
+            until: end,
+        };
+        let mut start = history
+            .earliest_time_with_complete_slo_inputs(self, period)
+            .await?;
 
         tracing::info!(
             slo = history.id,
@@ -170,10 +219,13 @@ impl<'g> ClusterStore<'g> {
             "backfilling the budget of an SLO"
         );
         let last_day = start.max(end - DAY);
-        let mut updated = self.backfill_slo_time_range(Update::EXACT_COUNTS, last_day, end).await;
+        let mut updated = self
+            .backfill_slo_time_range(Update::EXACT_COUNTS, last_day, end)
+            .await;
         if updated.errors_lost_until.is_none() {
             updated.merge_backfill_outcome(
-                self.backfill_slo_time_range(Update::OldCounts, start, last_day).await,
+                self.backfill_slo_time_range(Update::OldCounts, start, last_day)
+                    .await,
             );
         }
 
@@ -198,8 +250,15 @@ impl<'g> ClusterStore<'g> {
                 position + 1,
                 rules.len()
             );
-            let update = if has_changed_queries { Update::Replace(rule) } else { Update::Fill(rule) };
-            updated.samples += self.backfill_slo_time_range(update, start, end).await.samples;
+            let update = if has_changed_queries {
+                Update::Replace(rule)
+            } else {
+                Update::Fill(rule)
+            };
+            updated.samples += self
+                .backfill_slo_time_range(update, start, end)
+                .await
+                .samples;
         }
         Ok(updated)
     }
@@ -207,23 +266,47 @@ impl<'g> ClusterStore<'g> {
     /// Corrects the counts of the last day for events that evaluations missed: late samples, long
     /// scrape gaps, and skipped evaluations.
     async fn correct_last_day_slo_counts(&self) -> Result<(), Failure> {
-        let Some(eval_time) = self.running.last_eval_time() else { return Ok(()) };
+        let Some(eval_time) = self.running.last_eval_time() else {
+            return Ok(());
+        };
         let end = self.running.group.last_error_budget_sample_time(eval_time);
         let start = self
             .history
-            .earliest_time_with_complete_slo_inputs(self, TimeRange { after: end - DAY, until: end })
+            .earliest_time_with_complete_slo_inputs(
+                self,
+                TimeRange {
+                    after: end - DAY,
+                    until: end,
+                },
+            )
             .await?;
-        let UpdateOutcome { samples, .. } =
-            self.backfill_slo_time_range(Update::Counts { tolerance: CHECK_TOLERANCE }, start, end).await;
+        let UpdateOutcome { samples, .. } = self
+            .backfill_slo_time_range(
+                Update::Counts {
+                    tolerance: CHECK_TOLERANCE,
+                },
+                start,
+                end,
+            )
+            .await;
         if samples > 0 {
-            tracing::info!(slo = self.history.id, samples, "corrected the recent counts of an SLO");
+            tracing::info!(
+                slo = self.history.id,
+                samples,
+                "corrected the recent counts of an SLO"
+            );
         }
         Ok(())
     }
 
     /// Backfills the SLO series that `update` specifies, from `end` back to `start`, one day at a
     /// time. Retries until it succeeds.
-    async fn backfill_slo_time_range(&self, update: Update<'_>, start: i64, mut end: i64) -> UpdateOutcome {
+    async fn backfill_slo_time_range(
+        &self,
+        update: Update<'_>,
+        start: i64,
+        mut end: i64,
+    ) -> UpdateOutcome {
         let shared = &self.running.shared;
         let step = update.step_ms();
         let mut steps = DAY / step;
@@ -231,9 +314,13 @@ impl<'g> ClusterStore<'g> {
         let mut total = UpdateOutcome::default();
 
         while end - start >= step && total.errors_lost_until.is_none() {
-            let grid = StepGrid::for_range_query(end - steps.min((end - start) / step) * step, end, step);
+            let grid =
+                StepGrid::for_range_query(end - steps.min((end - start) / step) * step, end, step);
             let guard = shared.backfill_lock.lock().await;
-            let outcome = self.history.backfill_slo_series(self, &self.running.group, update, grid).await;
+            let outcome = self
+                .history
+                .backfill_slo_series(self, &self.running.group, update, grid)
+                .await;
             drop(guard);
 
             match outcome {
@@ -263,7 +350,9 @@ impl RunningGroup {
     /// Backfills the group's SLO, if it has one, and then corrects its recent counts periodically.
     /// Never returns.
     pub(crate) async fn backfill_slo(&self) -> Infallible {
-        let Some(history) = &self.group.slo else { return std::future::pending().await };
+        let Some(history) = &self.group.slo else {
+            return std::future::pending().await;
+        };
         let mut is_backfilled = false;
         let mut interval = CHECK_INTERVAL.0;
         loop {
@@ -271,7 +360,9 @@ impl RunningGroup {
             let outcome = if is_backfilled {
                 Box::pin(cluster.correct_last_day_slo_counts()).await
             } else {
-                Box::pin(cluster.backfill_slo_if_needed()).await.map(|is_done| is_backfilled = is_done)
+                Box::pin(cluster.backfill_slo_if_needed())
+                    .await
+                    .map(|is_done| is_backfilled = is_done)
             };
             if let Err(error) = outcome {
                 self.shared.metrics.backfill_failures.inc();
@@ -286,11 +377,16 @@ impl RunningGroup {
     /// Deletes the backfill state of a removed SLO, so that it is backfilled again if it is added
     /// back.
     pub(crate) async fn delete_slo_backfill_state(&self) {
-        let Some(history) = &self.group.slo else { return };
+        let Some(history) = &self.group.slo else {
+            return;
+        };
         let coordination = &self.shared.coordination;
         let key = self.slo_backfill_state_key();
-        let deleted =
-            async { coordination.compare_and_set(key.clone(), coordination.get(&key)?, None).await };
+        let deleted = async {
+            coordination
+                .compare_and_set(key.clone(), coordination.get(&key)?, None)
+                .await
+        };
         if let Err(error) = deleted.await {
             tracing::warn!(slo = history.id, %error, "failed to delete the state of a removed SLO");
         }

@@ -43,13 +43,26 @@ fn build_slo_rule_group(sli: &Json) -> Group {
 }
 
 fn build_slo_rule_group_with_alerting(sli: &Json, alerting: &Json) -> Group {
-    let slo = json!({"name": "slo", "objective": 99, "period": "7d", "sli": sli, "alerting": alerting});
+    let slo =
+        json!({"name": "slo", "objective": 99, "period": "7d", "sli": sli, "alerting": alerting});
     let file = json!({"version": "prometheus/v1", "service": "shop", "labels": {"team": "a"}, "slos": [slo]});
     let options = ParseOptions::default();
-    let slos =
-        parse_slos(&file.to_string().replace("[W", "[{{.window}}"), SloPeriod::default(), &options).unwrap();
+    let slos = parse_slos(
+        &file.to_string().replace("[W", "[{{.window}}"),
+        SloPeriod::default(),
+        &options,
+    )
+    .unwrap();
     slos[0]
-        .to_rule_group("f", RuleScope::Local, Defaults { interval: MINUTE, query_offset: 0 }, &options)
+        .to_rule_group(
+            "f",
+            RuleScope::Local,
+            Defaults {
+                interval: MINUTE,
+                query_offset: 0,
+            },
+            &options,
+        )
         .unwrap()
 }
 
@@ -65,7 +78,12 @@ struct MemoryStore {
 
 impl MemoryStore {
     fn insert_sample(&self, labels: &Labels, time: i64, value: SampleValue) {
-        self.series.lock().entry(labels.clone()).or_default().entry(time).or_insert(value);
+        self.series
+            .lock()
+            .entry(labels.clone())
+            .or_default()
+            .entry(time)
+            .or_insert(value);
     }
 
     /// Writes a counter that is scraped in the given minutes after [`START`].
@@ -84,8 +102,9 @@ impl MemoryStore {
     fn expire_samples(&self, metric: &str, before: i64) {
         let exact_labels = parse_labels(metric);
         let mut series = self.series.lock();
-        for (_, samples) in
-            series.iter_mut().filter(|(labels, _)| labels.metric_name() == metric || **labels == exact_labels)
+        for (_, samples) in series
+            .iter_mut()
+            .filter(|(labels, _)| labels.metric_name() == metric || **labels == exact_labels)
         {
             samples.retain(|time, _| *time >= before);
         }
@@ -95,11 +114,16 @@ impl MemoryStore {
         let tree = promql::parse(expr, &ParseOptions::default()).unwrap();
         let mut source = MemorySource::new();
         let series = self.series.lock();
-        for (labels, samples) in series.iter().filter(|(labels, _)| expr.contains(labels.metric_name())) {
+        for (labels, samples) in series
+            .iter()
+            .filter(|(labels, _)| expr.contains(labels.metric_name()))
+        {
             for (time, value) in samples.range(..=grid.last_step_time()) {
                 match value {
                     SampleValue::Float(value) => source.push(labels, *time, *value),
-                    SampleValue::Histogram(value) => source.push_histogram(labels, *time, Arc::clone(value)),
+                    SampleValue::Histogram(value) => {
+                        source.push_histogram(labels, *time, Arc::clone(value))
+                    }
                 }
             }
         }
@@ -109,17 +133,28 @@ impl MemoryStore {
             grid.last_step_time(),
             QueryBudget::unlimited(),
         );
-        engine::evaluate_promql_query(&tree, grid, &source, &EvalContext { is_instant, ..context })
-            .unwrap()
-            .value
+        engine::evaluate_promql_query(
+            &tree,
+            grid,
+            &source,
+            &EvalContext {
+                is_instant,
+                ..context
+            },
+        )
+        .unwrap()
+        .value
     }
 
     fn instant_query(&self, expr: &str, time: i64) -> Vec<crate::Sample> {
-        crate::to_instant_vector(self.run_query(expr, StepGrid::for_instant_query(time), true)).unwrap()
+        crate::to_instant_vector(self.run_query(expr, StepGrid::for_instant_query(time), true))
+            .unwrap()
     }
 
     fn query_first_value(&self, expr: &str, time: i64) -> Option<f64> {
-        self.instant_query(expr, time).first().map(|sample| sample.value.float_or_zero())
+        self.instant_query(expr, time)
+            .first()
+            .map(|sample| sample.value.float_or_zero())
     }
 
     /// Evaluates the rules whose name passes `selected`. Returns the annotations of the firing
@@ -131,19 +166,47 @@ impl MemoryStore {
         time: i64,
         selected: impl Fn(&str) -> bool,
     ) -> BTreeMap<String, Labels> {
-        states.resize(group.rules.len(), RuleState { restored: true, ..RuleState::default() });
-        let template_env = TemplateEnvironment { external_url: "http://isobar".into(), ..Default::default() };
+        states.resize(
+            group.rules.len(),
+            RuleState {
+                restored: true,
+                ..RuleState::default()
+            },
+        );
+        let template_env = TemplateEnvironment {
+            external_url: "http://isobar".into(),
+            ..Default::default()
+        };
 
-        for (rule, state) in group.rules.iter().zip(&mut *states).filter(|(rule, _)| selected(&rule.name)) {
+        for (rule, state) in group
+            .rules
+            .iter()
+            .zip(&mut *states)
+            .filter(|(rule, _)| selected(&rule.name))
+        {
             let result = self.instant_query(&rule.expr, time);
-            let timing = EvaluationTime { eval_time: time, resend_delay: 0, coverage: None };
+            let timing = EvaluationTime {
+                eval_time: time,
+                resend_delay: 0,
+                coverage: None,
+            };
             let mut template_results = TemplateQueryResults::new();
             let outcome = loop {
-                match evaluate_rule(group, rule, state, timing, &result, &template_env, &template_results) {
+                match evaluate_rule(
+                    group,
+                    rule,
+                    state,
+                    timing,
+                    &result,
+                    &template_env,
+                    &template_results,
+                ) {
                     Step::Done(outcome) => break outcome,
                     Step::NeedsQueries(queries) => {
                         template_results.extend(
-                            queries.iter().map(|query| (query.clone(), Ok(self.instant_query(query, time)))),
+                            queries
+                                .iter()
+                                .map(|query| (query.clone(), Ok(self.instant_query(query, time)))),
                         );
                     }
                 }
@@ -151,22 +214,33 @@ impl MemoryStore {
             assert_eq!(outcome.error, None, "{}", rule.name);
 
             *state = outcome.state;
-            state.series = Arc::new(outcome.samples.iter().map(|(labels, _)| labels.clone()).collect());
-            outcome.samples.into_iter().for_each(|(labels, value)| self.insert_sample(&labels, time, value));
+            state.series = Arc::new(
+                outcome
+                    .samples
+                    .iter()
+                    .map(|(labels, _)| labels.clone())
+                    .collect(),
+            );
             outcome
-                .stale_series
-                .iter()
-                .for_each(|labels| self.insert_sample(labels, time, SampleValue::Float(stale_nan())));
+                .samples
+                .into_iter()
+                .for_each(|(labels, value)| self.insert_sample(&labels, time, value));
+            outcome.stale_series.iter().for_each(|labels| {
+                self.insert_sample(labels, time, SampleValue::Float(stale_nan()))
+            });
         }
 
         let alerts = states.iter().flat_map(|state| &state.alerts);
         let firing = alerts.filter(|(_, alert)| alert.state == AlertState::Firing);
         let key = |labels: &Labels| {
-            let values =
-                ["alertname", "sloth_severity", "job"].into_iter().filter_map(|name| labels.get(name));
+            let values = ["alertname", "sloth_severity", "job"]
+                .into_iter()
+                .filter_map(|name| labels.get(name));
             values.collect::<Vec<_>>().join(" ")
         };
-        firing.map(|(labels, alert)| (key(labels), alert.annotations.clone())).collect()
+        firing
+            .map(|(labels, alert)| (key(labels), alert.annotations.clone()))
+            .collect()
     }
 
     /// Evaluates the rules that record an SLO's event and error counts, at the given minutes after
@@ -186,12 +260,20 @@ impl MemoryStore {
         self.backfill_slo_counts_with_update_mode(Update::EXACT_COUNTS, group, end)
     }
 
-    fn backfill_slo_counts_with_update_mode(&self, update: Update<'_>, group: &Group, mut end: i64) -> usize {
+    fn backfill_slo_counts_with_update_mode(
+        &self,
+        update: Update<'_>,
+        group: &Group,
+        mut end: i64,
+    ) -> usize {
         let history = group.slo.as_ref().unwrap();
-        let start = block_on(
-            history
-                .earliest_time_with_complete_slo_inputs(self, TimeRange { after: START - HOUR, until: end }),
-        )
+        let start = block_on(history.earliest_time_with_complete_slo_inputs(
+            self,
+            TimeRange {
+                after: START - HOUR,
+                until: end,
+            },
+        ))
         .unwrap();
         let length = (end - start) / MINUTE / 3 * MINUTE;
 
@@ -200,15 +282,23 @@ impl MemoryStore {
             let grid = StepGrid::for_range_query(start.max(end - length), end, MINUTE);
             let updated = block_on(history.backfill_slo_series(self, group, update, grid)).unwrap();
             samples += updated.samples;
-            end = if updated.errors_lost_until.is_some() { start } else { grid.start };
+            end = if updated.errors_lost_until.is_some() {
+                start
+            } else {
+                grid.start
+            };
         }
         samples
     }
 
     fn error_ratio(&self, group: &Group, window: &str, minute: i64) -> Option<f64> {
-        let rule =
-            group.rules.iter().find(|rule| rule.name.ends_with(&format!("ratio_rate{window}"))).unwrap();
-        self.query_first_value(&rule.expr, START + minute * MINUTE).map(|ratio| (ratio * 1e6).round() / 1e6)
+        let rule = group
+            .rules
+            .iter()
+            .find(|rule| rule.name.ends_with(&format!("ratio_rate{window}")))
+            .unwrap();
+        self.query_first_value(&rule.expr, START + minute * MINUTE)
+            .map(|ratio| (ratio * 1e6).round() / 1e6)
     }
 
     fn remaining_budget(&self, group: &Group, time: i64) -> Option<f64> {
@@ -223,7 +313,9 @@ impl MemoryStore {
 
     #[track_caller]
     fn assert_error_ratio(&self, group: &Group, time: i64, ratio: f64, case: &str) {
-        let actual = self.remaining_budget(group, time).map(|remaining| (1.0 - remaining) * 0.01);
+        let actual = self
+            .remaining_budget(group, time)
+            .map(|remaining| (1.0 - remaining) * 0.01);
         assert!(
             actual.is_some_and(|actual| (actual - ratio).abs() < 1e-9),
             "{case}: {actual:?} instead of {ratio}"
@@ -237,7 +329,9 @@ impl Store for MemoryStore {
         expr: &'a str,
         grid: StepGrid,
     ) -> BoxFuture<'a, Result<Vec<Series>, Failure>> {
-        let Value::Matrix(series) = self.run_query(expr, grid, false) else { panic!("{expr}") };
+        let Value::Matrix(series) = self.run_query(expr, grid, false) else {
+            panic!("{expr}")
+        };
         Box::pin(async { Ok(series) })
     }
 
@@ -255,8 +349,11 @@ impl Store for MemoryStore {
         range: TimeRange,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
         let found = self.series.lock().iter().any(|(labels, samples)| {
-            let matches = |matcher: &Matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default());
-            selectors.iter().any(|matchers| matchers.iter().all(matches))
+            let matches =
+                |matcher: &Matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default());
+            selectors
+                .iter()
+                .any(|matchers| matchers.iter().all(matches))
                 && samples.keys().any(|time| range.contains(*time))
         });
         Box::pin(async move { Ok(found) })
@@ -268,7 +365,9 @@ impl Store for MemoryStore {
 
     fn write_backfilled_samples(&self, change: Change) -> BoxFuture<'_, Result<(), Failure>> {
         for (labels, samples) in change.series {
-            if let (Some(range), Some(stored)) = (change.replaced, self.series.lock().get_mut(&labels)) {
+            if let (Some(range), Some(stored)) =
+                (change.replaced, self.series.lock().get_mut(&labels))
+            {
                 stored.retain(|time, _| !range.contains(*time));
             }
             samples.iter().for_each(|sample| {
@@ -283,13 +382,16 @@ struct Random(u64);
 
 impl Random {
     fn random_below(&mut self, bound: i64) -> i64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as i64 % bound
     }
 }
 
-/// The number of minutes with traffic in [`write_simulated_request_counters`]. The service is idle afterwards, so
-/// that every event is fully counted.
+/// The number of minutes with traffic in [`write_simulated_request_counters`]. The service is idle
+/// afterwards, so that every event is fully counted.
 const BUSY_MINUTES: i64 = 200;
 const ALL_MINUTES: i64 = BUSY_MINUTES + 10;
 
@@ -309,8 +411,12 @@ fn write_simulated_request_counters(
         let mut time = START + random.random_below(SCRAPE_INTERVAL);
         while time < START + ALL_MINUTES * MINUTE {
             for (labels, count) in series.iter().zip(counters) {
-                let histogram =
-                    Histogram { count, zero_count: count, zero_threshold: 1.0, ..Histogram::default() };
+                let histogram = Histogram {
+                    count,
+                    zero_count: count,
+                    zero_threshold: 1.0,
+                    ..Histogram::default()
+                };
                 let value = if is_native {
                     SampleValue::Histogram(histogram.into())
                 } else {
@@ -327,7 +433,11 @@ fn write_simulated_request_counters(
             };
             if scrapes > 1 && random.random_below(2) == 0 {
                 series.iter().for_each(|labels| {
-                    store.insert_sample(labels, time + SCRAPE_INTERVAL, SampleValue::Float(stale_nan()))
+                    store.insert_sample(
+                        labels,
+                        time + SCRAPE_INTERVAL,
+                        SampleValue::Float(stale_nan()),
+                    )
                 });
             }
 
@@ -336,8 +446,16 @@ fn write_simulated_request_counters(
                 && random.random_below(if scrapes > 1 { 3 } else { 60 }) == 0;
             let is_idle = busy_scrapes_left <= 0 || time / (20 * MINUTE) % 3 == 0;
             for code in 0..2 {
-                let max_increase = if restarts { 20 } else { [200, 4][code] * scrapes * scrapes };
-                let added = if is_idle { 0.0 } else { random.random_below(max_increase) as f64 };
+                let max_increase = if restarts {
+                    20
+                } else {
+                    [200, 4][code] * scrapes * scrapes
+                };
+                let added = if is_idle {
+                    0.0
+                } else {
+                    random.random_below(max_increase) as f64
+                };
                 counters[code] = added + if restarts { 0.0 } else { counters[code] };
                 totals[code] += added;
             }
@@ -351,7 +469,12 @@ fn write_simulated_request_counters(
 /// common among Sloth users.
 fn random_sli_error_and_total_queries(random: &mut Random, is_native: bool) -> (String, String) {
     let errors = [FAILED, ALL_MINUS_GOOD][random.random_below(2) as usize];
-    let error_guards = ["Q", "Q or vector(0)", "(Q) OR on() vector(1)", "clamp_min(Q, 0)"];
+    let error_guards = [
+        "Q",
+        "Q or vector(0)",
+        "(Q) OR on() vector(1)",
+        "clamp_min(Q, 0)",
+    ];
     let total_guards = [
         "Q",
         "Q or vector(1)",
@@ -363,7 +486,9 @@ fn random_sli_error_and_total_queries(random: &mut Random, is_native: bool) -> (
 
     let mut guard = |guards: &[&str], query: &str| {
         let query = if is_native {
-            query.replace("sum(", "histogram_count(sum(").replace("]))", "])))")
+            query
+                .replace("sum(", "histogram_count(sum(")
+                .replace("]))", "])))")
         } else {
             query.into()
         };
@@ -372,7 +497,10 @@ fn random_sli_error_and_total_queries(random: &mut Random, is_native: bool) -> (
     let errors = guard(&error_guards, errors);
     let total = guard(&total_guards, TOTAL);
     if random.random_below(3) == 0 {
-        (errors.replace("rate(", "increase("), total.replace("rate(", "increase("))
+        (
+            errors.replace("rate(", "increase("),
+            total.replace("rate(", "increase("),
+        )
     } else {
         (errors, total)
     }
@@ -390,14 +518,26 @@ fn slo_rules_count_every_event_despite_gaps_counter_resets_and_query_fallbacks()
         let end = START + ALL_MINUTES * MINUTE;
 
         store.evaluate_slo_count_rules(&group, -20..=ALL_MINUTES);
-        store.assert_error_ratio(&group, end, true_ratio, &format!("seed {seed}: {errors} / {total}"));
-        assert_eq!(store.backfill_slo_event_counts(&group, end), 0, "seed {seed}");
+        store.assert_error_ratio(
+            &group,
+            end,
+            true_ratio,
+            &format!("seed {seed}: {errors} / {total}"),
+        );
+        assert_eq!(
+            store.backfill_slo_event_counts(&group, end),
+            0,
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
 fn error_budget_gives_the_newest_events_their_full_weight() {
-    let samples = ("sum(sum_over_time(failed[W]))", "sum(count_over_time(failed[W]))");
+    let samples = (
+        "sum(sum_over_time(failed[W]))",
+        "sum(count_over_time(failed[W]))",
+    );
     for (errors, total) in [(FAILED, TOTAL), (ALL_MINUS_GOOD, TOTAL), samples] {
         let store = MemoryStore::default();
         let mut random = Random(1);
@@ -409,11 +549,17 @@ fn error_budget_gives_the_newest_events_their_full_weight() {
         // Evaluate the rules twice a minute, and never at the start of a minute.
         for scrape in 0..30 {
             let time = START + scrape * SCRAPE_INTERVAL + 7_000;
-            let failed = if scrape == 0 { 0.0 } else { random.random_below(100) as f64 / 100.0 };
+            let failed = if scrape == 0 {
+                0.0
+            } else {
+                random.random_below(100) as f64 / 100.0
+            };
             sums = [sums[0] + 1.0 - failed, sums[1] + failed];
-            for (series, value) in
-                [("requests{code='200'}", sums[0]), ("requests{code='500'}", sums[1]), ("failed", failed)]
-            {
+            for (series, value) in [
+                ("requests{code='200'}", sums[0]),
+                ("requests{code='500'}", sums[1]),
+                ("failed", failed),
+            ] {
                 store.insert_sample(&parse_labels(series), time, SampleValue::Float(value));
             }
 
@@ -421,11 +567,20 @@ fn error_budget_gives_the_newest_events_their_full_weight() {
                 name.ends_with(":rate5m") || name == REVISION
             });
             if let Some(true_ratio) = true_ratio {
-                store.assert_error_ratio(&group, time, true_ratio, &format!("{errors} at {scrape}"));
+                store.assert_error_ratio(
+                    &group,
+                    time,
+                    true_ratio,
+                    &format!("{errors} at {scrape}"),
+                );
             }
             // The first sample of a counter does not count as an event.
             let events = scrape as f64 + if (errors, total) == samples { 1.0 } else { 0.0 };
-            true_ratio = if scrape % 2 == 1 { Some(sums[1] / events) } else { true_ratio };
+            true_ratio = if scrape % 2 == 1 {
+                Some(sums[1] / events)
+            } else {
+                true_ratio
+            };
         }
     }
 }
@@ -447,18 +602,33 @@ fn slo_backfill_counts_every_event_regardless_of_previously_recorded_counts() {
             0 => {}
             1 => store.evaluate_slo_count_rules(&group, evaluated),
             2 => store.evaluate_slo_count_rules(
-                &build_event_based_slo_rule_group(&total.replace("requests", "requests{code='200'}"), &total),
+                &build_event_based_slo_rule_group(
+                    &total.replace("requests", "requests{code='200'}"),
+                    &total,
+                ),
                 evaluated,
             ),
             _ => store.evaluate_slo_count_rules(
-                &build_event_based_slo_rule_group(&errors.replace("sum(", "sum by (code) ("), &total),
+                &build_event_based_slo_rule_group(
+                    &errors.replace("sum(", "sum by (code) ("),
+                    &total,
+                ),
                 evaluated,
             ),
         }
 
         store.backfill_slo_event_counts(&group, end);
-        store.assert_error_ratio(&group, end, true_ratio, &format!("seed {seed}: {errors} / {total}"));
-        assert_eq!(store.backfill_slo_event_counts(&group, end), 0, "seed {seed}");
+        store.assert_error_ratio(
+            &group,
+            end,
+            true_ratio,
+            &format!("seed {seed}: {errors} / {total}"),
+        );
+        assert_eq!(
+            store.backfill_slo_event_counts(&group, end),
+            0,
+            "seed {seed}"
+        );
     }
 }
 
@@ -480,18 +650,34 @@ fn slo_query_edit_excludes_old_counts_with_expired_inputs_until_the_edit_is_reve
     let recorded = store.query_first_value(EVENTS, START + 30 * MINUTE);
 
     assert!(
-        block_on(corrected.slo.as_ref().unwrap().has_slo_counts_from_other_query_revision(&store, end))
-            .unwrap()
+        block_on(
+            corrected
+                .slo
+                .as_ref()
+                .unwrap()
+                .has_slo_counts_from_other_query_revision(&store, end)
+        )
+        .unwrap()
     );
     store.backfill_slo_event_counts(&corrected, end);
     store.assert_error_ratio(&corrected, end, 0.01, "corrected");
     assert!(recorded.is_some());
-    assert_eq!(store.query_first_value(EVENTS, START + 30 * MINUTE), recorded);
+    assert_eq!(
+        store.query_first_value(EVENTS, START + 30 * MINUTE),
+        recorded
+    );
 
     store.backfill_slo_event_counts(&first, end);
     store.assert_error_ratio(&first, end, 0.11, "reverted");
     assert!(
-        !block_on(first.slo.as_ref().unwrap().has_slo_counts_from_other_query_revision(&store, end)).unwrap()
+        !block_on(
+            first
+                .slo
+                .as_ref()
+                .unwrap()
+                .has_slo_counts_from_other_query_revision(&store, end)
+        )
+        .unwrap()
     );
 }
 
@@ -501,8 +687,10 @@ fn latency_slo_sees_no_outage_when_bucket_series_expire_before_the_count_series(
     store.scrape_counter("latency_count", 1_380..1_500, 100.0);
     store.scrape_counter("latency_bucket{le='1.0'}", 1_440..1_500, 98.0);
     let total = "sum(rate(latency_count[W]))";
-    let group =
-        build_event_based_slo_rule_group(&format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"), total);
+    let group = build_event_based_slo_rule_group(
+        &format!("{total} - sum(rate(latency_bucket{{le='1'}}[W]))"),
+        total,
+    );
 
     store.backfill_slo_event_counts(&group, START + DAY + HOUR);
     store.assert_error_ratio(&group, START + DAY + HOUR, 0.02, "latency");
@@ -516,22 +704,37 @@ fn slo_errors_are_counted_despite_absent_operands_or_differently_formatted_le_la
     store.scrape_counter("latency_bucket{job='a', le='1.0'}", 0..10, 5.0);
     store.scrape_counter("latency_bucket{job='a', le='1e+06'}", 0..10, 8.0);
     let slow = |bound: &str| {
-        let errors = format!("rate(latency_count[W]) - ignoring (le) rate(latency_bucket{{le{bound}}}[W])");
+        let errors =
+            format!("rate(latency_count[W]) - ignoring (le) rate(latency_bucket{{le{bound}}}[W])");
         build_event_based_slo_rule_group(&errors, "rate(latency_count[W])")
     };
     let raw = r#"1 - sum(rate(requests{code="200"}[W])) / sum(rate(requests[W]))"#;
 
     for (group, ratio) in [
         (build_event_based_slo_rule_group(ALL_MINUS_GOOD, TOTAL), 1.0),
-        (build_event_based_slo_rule_group(&format!("sum(rate(timeouts[W])) + {FAILED}"), TOTAL), 1.0),
-        (build_slo_rule_group(&json!({"raw": {"error_ratio_query": raw}})), 1.0),
+        (
+            build_event_based_slo_rule_group(&format!("sum(rate(timeouts[W])) + {FAILED}"), TOTAL),
+            1.0,
+        ),
+        (
+            build_slo_rule_group(&json!({"raw": {"error_ratio_query": raw}})),
+            1.0,
+        ),
         (slow("='1'"), 0.5),
         (slow("=~'1|2'"), 0.5),
         (slow("='1000000'"), 0.2),
     ] {
-        let rule = group.rules.iter().find(|rule| rule.name.ends_with("ratio_rate5m")).unwrap();
+        let rule = group
+            .rules
+            .iter()
+            .find(|rule| rule.name.ends_with("ratio_rate5m"))
+            .unwrap();
         let actual = store.query_first_value(&rule.expr, START + 9 * MINUTE);
-        assert!(actual.is_some_and(|actual| (actual - ratio).abs() < 1e-9), "{actual:?}: {}", rule.expr);
+        assert!(
+            actual.is_some_and(|actual| (actual - ratio).abs() < 1e-9),
+            "{actual:?}: {}",
+            rule.expr
+        );
     }
 }
 
@@ -547,18 +750,33 @@ fn filtered_out_operand_of_an_slo_query_is_not_treated_as_zero() {
     for (errors, ratio) in [
         ("sum(rate(requests{route='api'}[W]) - rate(good[W]))", 0.1),
         ("sum(rate(requests[W]) - rate(good{route='api'}[W]))", 0.1),
-        ("sum(rate(requests[W]) - on (route) rate(good{route='api'}[W]))", 0.1),
+        (
+            "sum(rate(requests[W]) - on (route) rate(good{route='api'}[W]))",
+            0.1,
+        ),
         ("sum(rate(requests{route='api'}[W]) + rate(good[W]))", 0.9),
         ("sum(rate(requests[W]) - topk(1, rate(good[W])))", 0.0),
         (&format!("{TOTAL} - (sum(rate(good[W])) {never})"), 0.0),
         (&format!("{TOTAL} - (sum(rate(good[W])) > 100)"), 0.0),
-        (&format!("{TOTAL} - sum(rate(good[W]) * on (route) group_left () enabled)"), 0.0),
-        ("(sum(rate(good[W])) or vector(0)) + (sum(rate(good[W])) > 100 or vector(0))", 0.9),
+        (
+            &format!("{TOTAL} - sum(rate(good[W]) * on (route) group_left () enabled)"),
+            0.0,
+        ),
+        (
+            "(sum(rate(good[W])) or vector(0)) + (sum(rate(good[W])) > 100 or vector(0))",
+            0.9,
+        ),
         // In the remaining SLO queries, an operand has no result because its counters have no
         // events, so it counts as zero.
         (&format!("{TOTAL} - sum(rate(old[W]) or rate(new[W]))"), 1.0),
-        (&format!("{TOTAL} - sum(rate(cached[W])) - sum(rate(good[W])) - sum(rate(other[W]))"), 0.1),
-        ("sum(rate(requests{route='api'}[W]) - on (route) rate(cached{route='api'}[W]))", 0.5),
+        (
+            &format!("{TOTAL} - sum(rate(cached[W])) - sum(rate(good[W])) - sum(rate(other[W]))"),
+            0.1,
+        ),
+        (
+            "sum(rate(requests{route='api'}[W]) - on (route) rate(cached{route='api'}[W]))",
+            0.5,
+        ),
     ] {
         assert_eq!(
             store.error_ratio(&build_event_based_slo_rule_group(errors, TOTAL), "5m", 9),
@@ -569,7 +787,11 @@ fn filtered_out_operand_of_an_slo_query_is_not_treated_as_zero() {
 
     let raw = format!("1 - (sum(rate(good[W])) {never}) / {TOTAL}");
     assert_eq!(
-        store.error_ratio(&build_slo_rule_group(&json!({"raw": {"error_ratio_query": raw}})), "5m", 9),
+        store.error_ratio(
+            &build_slo_rule_group(&json!({"raw": {"error_ratio_query": raw}})),
+            "5m",
+            9
+        ),
         None
     );
 }
@@ -587,12 +809,18 @@ fn latency_slo_ignores_events_from_before_its_histogram_bucket_existed() {
         );
         let absent = group.rules.iter().find(|rule| rule.name == ABSENT).unwrap();
 
-        assert_eq!(store.query_first_value(&absent.expr, START + 30 * MINUTE), Some(1.0));
+        assert_eq!(
+            store.query_first_value(&absent.expr, START + 30 * MINUTE),
+            Some(1.0)
+        );
         assert_eq!(
             [30, 62, 66].map(|minute| store.error_ratio(&group, "5m", minute)),
             [None, None, Some(0.001)]
         );
-        assert_eq!([80, 91].map(|minute| store.error_ratio(&group, "30m", minute)), [None, Some(0.001)]);
+        assert_eq!(
+            [80, 91].map(|minute| store.error_ratio(&group, "30m", minute)),
+            [None, Some(0.001)]
+        );
 
         let end = START + 119 * MINUTE;
         store.evaluate_slo_count_rules(&group, 50..70);
@@ -622,7 +850,11 @@ fn slo_backfill_keeps_counts_of_earlier_versions_except_those_from_query_fallbac
         let store = MemoryStore::default();
         let group = build_event_based_slo_rule_group(FAILED, &total.replace('Q', TOTAL));
         for minute in 0..60 {
-            let counts = if minute < 30 { [0.01, 0.002] } else { [0.001, 0.0] };
+            let counts = if minute < 30 {
+                [0.01, 0.002]
+            } else {
+                [0.001, 0.0]
+            };
             for (name, count) in [EVENTS, ERRORS].into_iter().zip(counts) {
                 let series = parse_labels(&format!("{name}{{sloth_id='shop-slo', team='a'}}"));
                 store.insert_sample(&series, START + minute * MINUTE, SampleValue::Float(count));
@@ -639,7 +871,10 @@ fn slo_backfill_keeps_recorded_errors_whose_input_samples_expired() {
     let errors = "sum(rate(failures[W]))";
     let raw = json!({"raw": {"error_ratio_query": format!("{errors} / {TOTAL} or vector(0)")}});
     let end = START + 59 * MINUTE;
-    for group in [build_event_based_slo_rule_group(errors, TOTAL), build_slo_rule_group(&raw)] {
+    for group in [
+        build_event_based_slo_rule_group(errors, TOTAL),
+        build_slo_rule_group(&raw),
+    ] {
         for (update, expired) in [
             (Update::EXACT_COUNTS, &["failures"][..]),
             (Update::EXACT_COUNTS, &["failures", "requests"]),
@@ -648,9 +883,11 @@ fn slo_backfill_keeps_recorded_errors_whose_input_samples_expired() {
             (Update::OldCounts, &["failures{kind='a'}"]),
         ] {
             let store = MemoryStore::default();
-            for (series, per_scrape) in
-                [("requests", 100.0), ("failures{kind='a'}", 9.0), ("failures{kind='b'}", 1.0)]
-            {
+            for (series, per_scrape) in [
+                ("requests", 100.0),
+                ("failures{kind='a'}", 9.0),
+                ("failures{kind='b'}", 1.0),
+            ] {
                 store.scrape_counter(series, 0..60, per_scrape);
             }
 
@@ -658,18 +895,31 @@ fn slo_backfill_keeps_recorded_errors_whose_input_samples_expired() {
             let before = store.remaining_budget(&group, end).unwrap();
             assert!(before < -8.0, "{before}");
 
-            expired.iter().for_each(|metric| store.expire_samples(metric, START + 30 * MINUTE));
+            expired
+                .iter()
+                .for_each(|metric| store.expire_samples(metric, START + 30 * MINUTE));
             store.backfill_slo_counts_with_update_mode(update, &group, end);
-            store.assert_error_ratio(&group, end, (1.0 - before) * 0.01, &format!("{update:?} {expired:?}"));
+            store.assert_error_ratio(
+                &group,
+                end,
+                (1.0 - before) * 0.01,
+                &format!("{update:?} {expired:?}"),
+            );
         }
     }
 }
 
 #[test]
 fn slo_does_not_count_series_that_exist_only_during_failures_as_traffic() {
-    let slices = |errors| build_event_based_slo_rule_group(errors, "count_over_time(vector(1)[W:1m])");
+    let slices =
+        |errors| build_event_based_slo_rule_group(errors, "count_over_time(vector(1)[W:1m])");
     let raw = |ratio: &str| build_slo_rule_group(&json!({"raw": {"error_ratio_query": ratio}}));
-    let has_alert = |group: &Group| group.rules.iter().any(|rule| rule.name == "SLOMetricAbsent");
+    let has_alert = |group: &Group| {
+        group
+            .rules
+            .iter()
+            .any(|rule| rule.name == "SLOMetricAbsent")
+    };
 
     for group in [
         slices("sum(count_over_time(down[W])) or vector(0)"),
@@ -688,7 +938,9 @@ fn slo_does_not_count_series_that_exist_only_during_failures_as_traffic() {
         );
     }
     assert!(has_alert(&slices("count_over_time((max(up) == 0)[W:1m])")));
-    assert!(has_alert(&raw("1 - sum_over_time(up[W]) / count_over_time(up[W])")));
+    assert!(has_alert(&raw(
+        "1 - sum_over_time(up[W]) / count_over_time(up[W])"
+    )));
 }
 
 /// Returns `false` for the SLO rules that are slow to evaluate in unoptimised builds, so that tests
@@ -705,21 +957,39 @@ fn slo_burn_rate_alert_keeps_firing_while_a_failing_service_has_no_data() {
     let group = build_event_based_slo_rule_group(FAILED, "sum(rate(requests[W])) or vector(1)");
     let mut states = Vec::new();
     let mut evaluate_at = |minute: i64| {
-        store.evaluate_rules(&group, &mut states, START + minute * MINUTE, is_slo_rule_fast_to_evaluate)
+        store.evaluate_rules(
+            &group,
+            &mut states,
+            START + minute * MINUTE,
+            is_slo_rule_fast_to_evaluate,
+        )
     };
 
     let firing = evaluate_at(9);
     let page = &firing["Burn page"];
-    assert_eq!(page.get("summary"), Some("shop is using the error budget of slo too fast: burn rate 40.0"));
-    assert_eq!(page.get("slo_url"), Some("http://isobar/slos?slo=sloth_id%3Dshop-slo"));
+    assert_eq!(
+        page.get("summary"),
+        Some("shop is using the error budget of slo too fast: burn rate 40.0")
+    );
+    assert_eq!(
+        page.get("slo_url"),
+        Some("http://isobar/slos?slo=sloth_id%3Dshop-slo")
+    );
     assert!(!firing.contains_key("SLOMetricAbsent page"));
 
     for minute in 10..60 {
         let firing = evaluate_at(minute);
         assert!(firing.contains_key("Burn page"), "{minute}");
-        assert_eq!(firing.contains_key("SLOMetricAbsent page"), minute >= 17, "{minute}");
+        assert_eq!(
+            firing.contains_key("SLOMetricAbsent page"),
+            minute >= 17,
+            "{minute}"
+        );
     }
-    assert_eq!(evaluate_at(60)["Burn page"].get("burn_rate"), Some("unknown"));
+    assert_eq!(
+        evaluate_at(60)["Burn page"].get("burn_rate"),
+        Some("unknown")
+    );
 
     // The service comes back, but has no traffic.
     store.scrape_counter("requests{code='200', instance='new'}", 61..70, 0.0);
@@ -734,18 +1004,36 @@ fn slo_no_data_alert_never_times_out_and_names_the_absent_selectors() {
     let group = build_event_based_slo_rule_group(FAILED, TOTAL);
     let mut states = Vec::new();
 
-    store.evaluate_rules(&group, &mut states, START + 5 * MINUTE, is_slo_rule_fast_to_evaluate);
+    store.evaluate_rules(
+        &group,
+        &mut states,
+        START + 5 * MINUTE,
+        is_slo_rule_fast_to_evaluate,
+    );
     assert!(
         store
-            .evaluate_rules(&group, &mut states, START + 9 * MINUTE, is_slo_rule_fast_to_evaluate)
+            .evaluate_rules(
+                &group,
+                &mut states,
+                START + 9 * MINUTE,
+                is_slo_rule_fast_to_evaluate
+            )
             .is_empty(),
         "an idle service fires no alert"
     );
     let absent = store.instant_query("slo:selector_absent:info", START + 9 * MINUTE);
-    let selectors: Vec<_> = absent.iter().map(|sample| sample.labels.get("sloth_selector")).collect();
+    let selectors: Vec<_> = absent
+        .iter()
+        .map(|sample| sample.labels.get("sloth_selector"))
+        .collect();
     assert_eq!(selectors, [Some(r#"requests{code="500"}"#)]);
 
-    store.evaluate_rules(&group, &mut states, START + 400 * DAY, is_slo_rule_fast_to_evaluate);
+    store.evaluate_rules(
+        &group,
+        &mut states,
+        START + 400 * DAY,
+        is_slo_rule_fast_to_evaluate,
+    );
     let firing = store.evaluate_rules(
         &group,
         &mut states,
@@ -753,7 +1041,10 @@ fn slo_no_data_alert_never_times_out_and_names_the_absent_selectors() {
         is_slo_rule_fast_to_evaluate,
     );
     let summary = firing["SLOMetricAbsent page"].get("summary");
-    assert_eq!(summary, Some("The SLO slo of shop has no data: no series matches requests"));
+    assert_eq!(
+        summary,
+        Some("The SLO slo of shop has no data: no series matches requests")
+    );
 }
 
 #[test]
@@ -761,11 +1052,19 @@ fn sli_is_flagged_invalid_for_impossible_ratios_or_errors_without_a_matching_tot
     let grouped = "sum by (route) (rate(requests[W]))";
     let grouped_errors = "sum by (route) (rate(requests{code='500'}[W]))";
     for (errors, total, problem) in [
-        ("sum(rate(requests[W])) - sum(rate(good[W]))", TOTAL, Some("impossible_ratio")),
+        (
+            "sum(rate(requests[W])) - sum(rate(good[W]))",
+            TOTAL,
+            Some("impossible_ratio"),
+        ),
         ("sum(rate(good[W]))", TOTAL, Some("impossible_ratio")),
         (FAILED, grouped, Some("unmatched_errors")),
         (FAILED, "sum(rate(requests[W])) > 100", None),
-        (FAILED, "count_over_time((sum(rate(requests[2m])) > 100)[W:1m])", None),
+        (
+            FAILED,
+            "count_over_time((sum(rate(requests[2m])) > 100)[W:1m])",
+            None,
+        ),
         (&format!("{grouped_errors} or vector(0)"), grouped, None),
     ] {
         let store = MemoryStore::default();
@@ -778,8 +1077,23 @@ fn sli_is_flagged_invalid_for_impossible_ratios_or_errors_without_a_matching_tot
         let end = START + 25 * MINUTE;
         let firing = store.evaluate_rules(&group, &mut states, end, |_| true);
         let flags = store.instant_query("slo:sli_invalid:info", end);
-        assert_eq!(flags.first().and_then(|flag| flag.labels.get("sloth_problem")), problem, "{errors}");
-        assert_eq!(firing.contains_key("SLOIndicatorInvalid ticket"), problem.is_some(), "{errors}");
-        assert!(store.query_first_value(REMAINING, end).is_none_or(|remaining| remaining <= 1.0), "{errors}");
+        assert_eq!(
+            flags
+                .first()
+                .and_then(|flag| flag.labels.get("sloth_problem")),
+            problem,
+            "{errors}"
+        );
+        assert_eq!(
+            firing.contains_key("SLOIndicatorInvalid ticket"),
+            problem.is_some(),
+            "{errors}"
+        );
+        assert!(
+            store
+                .query_first_value(REMAINING, end)
+                .is_none_or(|remaining| remaining <= 1.0),
+            "{errors}"
+        );
     }
 }

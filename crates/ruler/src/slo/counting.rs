@@ -13,14 +13,29 @@ pub(super) const COUNTED_WINDOW: i64 = 5 * MINUTE;
 
 /// Formats `selector` as PromQL, without a range or modifiers.
 pub(super) fn selector_text(selector: &Selector) -> String {
-    let plain = Selector { modifiers: Modifiers::default(), extended: Extended::None, ..selector.clone() };
-    Expr { kind: ExprKind::Selector(Box::new(plain)), span: Span::default() }.to_string()
+    let plain = Selector {
+        modifiers: Modifiers::default(),
+        extended: Extended::None,
+        ..selector.clone()
+    };
+    Expr {
+        kind: ExprKind::Selector(Box::new(plain)),
+        span: Span::default(),
+    }
+    .to_string()
 }
 
 /// Formats `selector` as a PromQL instant selector, keeping its modifiers.
 pub(super) fn instant_selector_text(selector: &Selector) -> String {
-    let plain = Selector { extended: Extended::None, ..selector.clone() };
-    Expr { kind: ExprKind::Selector(Box::new(plain)), span: Span::default() }.to_string()
+    let plain = Selector {
+        extended: Extended::None,
+        ..selector.clone()
+    };
+    Expr {
+        kind: ExprKind::Selector(Box::new(plain)),
+        span: Span::default(),
+    }
+    .to_string()
 }
 
 /// Returns an expression that applies `function` to the samples of `selector` in a range.
@@ -30,16 +45,36 @@ pub(super) fn build_over_time_function_call(
     range_ms: i64,
     offset_ms: i64,
 ) -> String {
-    format!("{function}({})", range_selector_text(selector, range_ms, offset_ms, Extended::None))
+    format!(
+        "{function}({})",
+        range_selector_text(selector, range_ms, offset_ms, Extended::None)
+    )
 }
 
 /// Formats `selector` as a range selector over `range_ms`, with `offset_ms` added to its own
 /// offset.
-fn range_selector_text(selector: &Selector, range_ms: i64, offset_ms: i64, extended: Extended) -> String {
-    let mut selector = Selector { extended, ..selector.clone() };
+fn range_selector_text(
+    selector: &Selector,
+    range_ms: i64,
+    offset_ms: i64,
+    extended: Extended,
+) -> String {
+    let mut selector = Selector {
+        extended,
+        ..selector.clone()
+    };
     selector.modifiers.offset_ms += offset_ms;
-    let matrix = MatrixSelector { selector, selector_span: Span::default(), range_ms, range_expr: None };
-    Expr { kind: ExprKind::Matrix(Box::new(matrix)), span: Span::default() }.to_string()
+    let matrix = MatrixSelector {
+        selector,
+        selector_span: Span::default(),
+        range_ms,
+        range_expr: None,
+    };
+    Expr {
+        kind: ExprKind::Matrix(Box::new(matrix)),
+        span: Span::default(),
+    }
+    .to_string()
 }
 
 /// Returns an expression that is 1, without labels, if one of `selectors` has a sample in the
@@ -70,7 +105,10 @@ pub(super) fn build_unextrapolated_rate_query(
     let mut query = query.clone();
     rewrite_promql_rates_without_extrapolation(
         &mut query,
-        CallContext { max_gap: Some(max_gap), may_be_histogram: false },
+        CallContext {
+            max_gap: Some(max_gap),
+            may_be_histogram: false,
+        },
         options,
     )?;
     Ok(format!("({query}) < Inf"))
@@ -92,13 +130,18 @@ pub(super) fn build_query_for_uncounted_slo_events(
 /// Replaces each 5-minute event count in an SLO query with half of what its events will still add
 /// to the next four per-minute evaluations. The caller doubles the result. Under steady traffic the
 /// half equals the original count, so thresholds in the query still apply.
-fn rewrite_expr_to_uncounted_slo_events(expr: &mut Expr, options: &ParseOptions) -> Result<(), String> {
+fn rewrite_expr_to_uncounted_slo_events(
+    expr: &mut Expr,
+    options: &ParseOptions,
+) -> Result<(), String> {
     let parts: Option<Vec<String>> = (1..COUNTED_WINDOW / MINUTE)
         .map(|minutes| build_recent_slo_event_count_expr(expr, minutes))
         .collect();
     if let Some(parts) = parts {
-        *expr =
-            parse_promql_expr(&format!("sum without ({OPERAND_LABEL}) ({})", parts.join(" or ")), options)?;
+        *expr = parse_promql_expr(
+            &format!("sum without ({OPERAND_LABEL}) ({})", parts.join(" or ")),
+            options,
+        )?;
         return Ok(());
     }
 
@@ -118,7 +161,9 @@ fn rewrite_expr_to_uncounted_slo_events(expr: &mut Expr, options: &ParseOptions)
 /// from the last `minutes`. Returns `None` unless `count` is `rate`, `increase`, `count_over_time`
 /// or `sum_over_time` over five minutes.
 fn build_recent_slo_event_count_expr(count: &Expr, minutes: i64) -> Option<String> {
-    let ExprKind::Call(call) = &count.kind else { return None };
+    let ExprKind::Call(call) = &count.kind else {
+        return None;
+    };
     let function = call.function.name;
     let (weight, extended) = match function {
         "rate" => (minutes as f64 / 10.0, Extended::Anchored),
@@ -133,12 +178,16 @@ fn build_recent_slo_event_count_expr(count: &Expr, minutes: i64) -> Option<Strin
             matrix.range_ms = minutes * MINUTE;
             matrix.selector.extended = extended;
         }
-        ExprKind::Subquery(subquery) if subquery.range_ms == COUNTED_WINDOW && extended == Extended::None => {
+        ExprKind::Subquery(subquery)
+            if subquery.range_ms == COUNTED_WINDOW && extended == Extended::None =>
+        {
             subquery.range_ms = minutes * MINUTE;
         }
         _ => return None,
     }
-    Some(format!(r#"label_replace({weight} * {function}({range}), "{OPERAND_LABEL}", "{minutes}", "", "")"#))
+    Some(format!(
+        r#"label_replace({weight} * {function}({range}), "{OPERAND_LABEL}", "{minutes}", "", "")"#
+    ))
 }
 
 /// What the enclosing expressions imply for rewriting a `rate` or `increase` call in an SLO query.
@@ -161,19 +210,34 @@ fn rewrite_promql_rates_without_extrapolation(
             let function = call.function.name;
             context.may_be_histogram |= function.starts_with("histogram_");
             if matches!(function, "rate" | "increase")
-                && let [Expr { kind: ExprKind::Matrix(matrix), .. }] = &mut call.args[..]
+                && let [
+                    Expr {
+                        kind: ExprKind::Matrix(matrix),
+                        ..
+                    },
+                ] = &mut call.args[..]
             {
                 // Use an anchored range, because extrapolation would count some counter increments
                 // more often than others.
                 matrix.selector.extended = Extended::Anchored;
-                if let Some(max_gap) = context.max_gap.filter(|_| matrix.range_ms == COUNTED_WINDOW) {
+                if let Some(max_gap) = context
+                    .max_gap
+                    .filter(|_| matrix.range_ms == COUNTED_WINDOW)
+                {
                     let gap = build_counter_increase_across_gap_expr(
                         &matrix.selector,
                         max_gap,
                         context.may_be_histogram,
                     );
-                    let seconds = if function == "rate" { COUNTED_WINDOW / 1000 } else { 1 };
-                    *expr = parse_promql_expr(&format!("({expr} + ({gap}) / {seconds} or {expr})"), options)?;
+                    let seconds = if function == "rate" {
+                        COUNTED_WINDOW / 1000
+                    } else {
+                        1
+                    };
+                    *expr = parse_promql_expr(
+                        &format!("({expr} + ({gap}) / {seconds} or {expr})"),
+                        options,
+                    )?;
                 }
                 return Ok(());
             }
@@ -195,11 +259,15 @@ fn build_counter_increase_across_gap_expr(
 ) -> String {
     let window = range_selector_text(selector, COUNTED_WINDOW, 0, Extended::None);
     let first = format!("first_over_time({window})");
-    let previous =
-        format!("last_over_time({})", range_selector_text(selector, max_gap, COUNTED_WINDOW, Extended::None));
+    let previous = format!(
+        "last_over_time({})",
+        range_selector_text(selector, max_gap, COUNTED_WINDOW, Extended::None)
+    );
 
     let without_reset = if may_be_histogram {
-        let reset = format!("{first} < {previous} or histogram_count({first}) < histogram_count({previous})");
+        let reset = format!(
+            "{first} < {previous} or histogram_count({first}) < histogram_count({previous})"
+        );
         format!("{first} - {previous} unless ({reset})")
     } else {
         format!("{first} - {previous} >= 0")
@@ -210,5 +278,7 @@ fn build_counter_increase_across_gap_expr(
     // earlier sample, or one with the same value. This test works for any lookback delta, and
     // unlike an instant selector it looks past the staleness marker of a failed scrape.
     let anchored = range_selector_text(selector, COUNTED_WINDOW, 0, Extended::Anchored);
-    format!("(({without_reset}) or ({first} and {previous})) and changes({anchored}) == changes({window})")
+    format!(
+        "(({without_reset}) or ({first} and {previous})) and changes({anchored}) == changes({window})"
+    )
 }

@@ -17,7 +17,10 @@ use super::{DAY, MINUTE};
 
 /// Returns an expression for the number of series of `selector` in a window.
 pub(super) fn build_series_count_query(selector: &str, window_ms: i64) -> String {
-    format!("count(present_over_time({selector}[{}]))", model::time::format_duration(window_ms))
+    format!(
+        "count(present_over_time({selector}[{}]))",
+        model::time::format_duration(window_ms)
+    )
 }
 
 /// Returns, for each query step, whether a selector of the SLO now matches fewer series than it did
@@ -38,21 +41,30 @@ pub(super) async fn find_slo_steps_with_missing_series(
 
     let mut is_lost = vec![false; grid.count];
     for series in store.query_local_cluster(series_counts, wider).await? {
-        let Some((selector, matchers)) = parse_selector_label(&series.labels) else { continue };
+        let Some((selector, matchers)) = parse_selector_label(&series.labels) else {
+            continue;
+        };
         let has_errors = series.labels.get(QUERY_LABEL) != Some(TOTAL_QUERY)
-            && errors.iter().any(|errors| selectors_may_overlap(errors, &matchers));
+            && errors
+                .iter()
+                .any(|errors| selectors_may_overlap(errors, &matchers));
 
         // Count the current series over a doubled window, because the recorded count that a query
         // step returns may have been computed up to one lookback delta earlier.
         let current = store
-            .query_range_in_slo_scope(&build_series_count_query(selector, 2 * COUNTED_WINDOW), wider)
+            .query_range_in_slo_scope(
+                &build_series_count_query(selector, 2 * COUNTED_WINDOW),
+                wider,
+            )
             .await?;
-        let current = current
-            .first()
-            .map_or_else(|| vec![None; wider.count], |current| series_values_at_query_steps(current, wider));
+        let current = current.first().map_or_else(
+            || vec![None; wider.count],
+            |current| series_values_at_query_steps(current, wider),
+        );
         let recorded = series_values_at_query_steps(&series, wider);
         for step in (0..grid.count).filter(|step| has_errors || is_same_revision[*step]) {
-            is_lost[step] |= (step..=step + reach).any(|earlier| current[earlier] < recorded[earlier]);
+            is_lost[step] |=
+                (step..=step + reach).any(|earlier| current[earlier] < recorded[earlier]);
         }
     }
     Ok(is_lost)
@@ -75,7 +87,11 @@ fn selectors_may_overlap(left: &[Matcher], other: &[Matcher]) -> bool {
             && required.name() == other.name()
             && !other.matches(required.value())
     };
-    !left.iter().any(|left| other.iter().any(|other| rules_out(left, other) || rules_out(other, left)))
+    !left.iter().any(|left| {
+        other
+            .iter()
+            .any(|other| rules_out(left, other) || rules_out(other, left))
+    })
 }
 
 /// Returns the start of the first day in `range` with samples of `selectors`, but only if the SLO's
@@ -94,13 +110,22 @@ pub(super) async fn first_sample_day_if_slo_traffic_began_earlier(
         return Ok(None);
     }
 
-    let before = |time: i64| TimeRange { after: range.after, until: time - 1 };
+    let before = |time: i64| TimeRange {
+        after: range.after,
+        until: time - 1,
+    };
     let mut day = range.after.div_euclid(DAY) * DAY;
-    while day + DAY <= range.until && !store.may_have_samples(selectors.to_vec(), before(day + DAY)).await? {
+    while day + DAY <= range.until
+        && !store
+            .may_have_samples(selectors.to_vec(), before(day + DAY))
+            .await?
+    {
         day += DAY;
     }
 
-    let has_older_traffic =
-        day > range.after && store.may_have_samples(traffic.to_vec(), before(day)).await?;
+    let has_older_traffic = day > range.after
+        && store
+            .may_have_samples(traffic.to_vec(), before(day))
+            .await?;
     Ok(has_older_traffic.then_some(day))
 }

@@ -5,7 +5,9 @@
 //! filters with the counters of the other operand.
 
 use model::Matcher;
-use promql::ast::{Aggregate, AggregateOp, Binary, BinaryOp, Cardinality, Selector, VectorMatching};
+use promql::ast::{
+    Aggregate, AggregateOp, Binary, BinaryOp, Cardinality, Selector, VectorMatching,
+};
 use promql::{Expr, ExprKind};
 
 use super::indicator::without_parentheses;
@@ -26,8 +28,17 @@ pub(super) fn contains_range_or_subquery(expr: &Expr) -> bool {
 /// Returns the side of a binary operation that counts events. The other side filters, scales or
 /// adds labels.
 pub(super) fn operand_that_counts_slo_events(binary: &Binary) -> &Expr {
-    let rank = |side: &Expr| (!side.all_selectors().is_empty(), contains_range_or_subquery(side));
-    let is_right = match binary.matching.as_ref().map(|matching| matching.cardinality) {
+    let rank = |side: &Expr| {
+        (
+            !side.all_selectors().is_empty(),
+            contains_range_or_subquery(side),
+        )
+    };
+    let is_right = match binary
+        .matching
+        .as_ref()
+        .map(|matching| matching.cardinality)
+    {
         Some(Cardinality::ManyToMany) => false,
         Some(Cardinality::OneToMany) => rank(&binary.rhs) >= rank(&binary.lhs),
         _ => rank(&binary.rhs) > rank(&binary.lhs),
@@ -40,20 +51,34 @@ pub(super) fn collect_event_counter_selectors(expr: &Expr) -> Vec<&Selector> {
     match &expr.kind {
         ExprKind::Selector(selector) => vec![selector],
         ExprKind::Matrix(matrix) => vec![&matrix.selector],
-        ExprKind::Binary(binary) if !matches!(binary.op, BinaryOp::Add | BinaryOp::Sub | BinaryOp::Or) => {
+        ExprKind::Binary(binary)
+            if !matches!(binary.op, BinaryOp::Add | BinaryOp::Sub | BinaryOp::Or) =>
+        {
             collect_event_counter_selectors(operand_that_counts_slo_events(binary))
         }
-        _ => expr.children().into_iter().flat_map(collect_event_counter_selectors).collect(),
+        _ => expr
+            .children()
+            .into_iter()
+            .flat_map(collect_event_counter_selectors)
+            .collect(),
     }
 }
 
 /// Formats a vector matching as `on (…)` or `ignoring (…)`.
 pub(super) fn format_vector_matching(matching: &VectorMatching) -> String {
-    format!("{} ({})", if matching.on { "on" } else { "ignoring" }, format_label_list(&matching.labels))
+    format!(
+        "{} ({})",
+        if matching.on { "on" } else { "ignoring" },
+        format_label_list(&matching.labels)
+    )
 }
 
 pub(super) fn format_label_list<'n>(names: impl IntoIterator<Item = &'n String>) -> String {
-    names.into_iter().map(|name| golang::quote_go_string(name)).collect::<Vec<_>>().join(", ")
+    names
+        .into_iter()
+        .map(|name| golang::quote_go_string(name))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Returns a PromQL suffix, `and … unless …`, for a binary operation in an SLO query. It keeps only
@@ -78,14 +103,19 @@ pub(super) fn build_promql_filter_for_operand_without_events(
     if let ExprKind::Aggregate(aggregate) = &without_parentheses(other).kind
         && !has_promql_aggregation(operand)
     {
-        let aggregate = Aggregate { expr: with_events.clone(), ..(**aggregate).clone() };
+        let aggregate = Aggregate {
+            expr: with_events.clone(),
+            ..(**aggregate).clone()
+        };
         with_events.kind = ExprKind::Aggregate(Box::new(aggregate));
     }
 
     let mut unfiltered = operand.clone();
     remove_promql_filtering_operators(&mut unfiltered);
     let matching = format_vector_matching(matching);
-    Some(format!("and {matching} ({with_events}) unless {matching} ({unfiltered}) > 0"))
+    Some(format!(
+        "and {matching} ({with_events}) unless {matching} ({unfiltered}) > 0"
+    ))
 }
 
 fn has_promql_aggregation(expr: &Expr) -> bool {
@@ -104,13 +134,17 @@ fn remove_promql_filtering_operators(expr: &mut Expr) {
         {
             Some(operand_that_counts_slo_events(binary))
         }
-        ExprKind::Aggregate(aggregate) if is_series_selecting_aggregation(aggregate) => Some(&aggregate.expr),
+        ExprKind::Aggregate(aggregate) if is_series_selecting_aggregation(aggregate) => {
+            Some(&aggregate.expr)
+        }
         _ => None,
     };
     if let Some(filtered) = filtered {
         expr.kind = ExprKind::Paren(Box::new(filtered.clone()));
     }
-    expr.children_mut().into_iter().for_each(remove_promql_filtering_operators);
+    expr.children_mut()
+        .into_iter()
+        .for_each(remove_promql_filtering_operators);
 }
 
 /// A rewrite that replaces the counter selectors of one operand of a binary operation with a
@@ -141,10 +175,17 @@ impl CounterReplacement<'_> {
     }
 
     fn replace_counter_selector(&self, selector: &mut Selector) -> bool {
-        let is_replaced = self.replaced.iter().any(|counter| counter.matchers == selector.matchers);
+        let is_replaced = self
+            .replaced
+            .iter()
+            .any(|counter| counter.matchers == selector.matchers);
         if is_replaced {
-            selector.matchers.retain(|matcher| self.narrowing.contains(&matcher));
-            selector.matchers.extend(self.substitute.matchers.iter().cloned());
+            selector
+                .matchers
+                .retain(|matcher| self.narrowing.contains(&matcher));
+            selector
+                .matchers
+                .extend(self.substitute.matchers.iter().cloned());
             selector.name.clone_from(&self.substitute.name);
         }
         is_replaced
@@ -152,9 +193,10 @@ impl CounterReplacement<'_> {
 
     fn replace_counters_in_operands(&self, binary: &mut Binary) -> bool {
         let mut has_counter = false;
-        for (side, many) in
-            [(&mut binary.lhs, Cardinality::ManyToOne), (&mut binary.rhs, Cardinality::OneToMany)]
-        {
+        for (side, many) in [
+            (&mut binary.lhs, Cardinality::ManyToOne),
+            (&mut binary.rhs, Cardinality::OneToMany),
+        ] {
             if !self.replace_counters_in_expr(side) {
                 continue;
             }

@@ -8,8 +8,8 @@ use promql::ast::{Binary, BinaryOp, Call, Cardinality, Selector, VectorMatching}
 use promql::{Expr, ExprKind, ValueType};
 
 use super::filters::{
-    contains_range_or_subquery, format_label_list, format_vector_matching, is_series_selecting_aggregation,
-    operand_that_counts_slo_events,
+    contains_range_or_subquery, format_label_list, format_vector_matching,
+    is_series_selecting_aggregation, operand_that_counts_slo_events,
 };
 
 /// A callback that maps a selector of an SLO query to a PromQL expression for its relevant series,
@@ -30,14 +30,20 @@ pub(super) fn can_query_result_have_labels(query: &Expr) -> bool {
         }
         _ => {
             query.value_type() != ValueType::Scalar
-                && query.children().into_iter().any(can_query_result_have_labels)
+                && query
+                    .children()
+                    .into_iter()
+                    .any(can_query_result_have_labels)
         }
     }
 }
 
 /// Returns a PromQL expression with one element for each output label set of `query` to which one
 /// of `series` contributes. Only the labels of the elements matter, not their values.
-pub(super) fn build_promql_for_result_label_sets(query: &Expr, series: SeriesExprFn<'_>) -> Option<String> {
+pub(super) fn build_promql_for_result_label_sets(
+    query: &Expr,
+    series: SeriesExprFn<'_>,
+) -> Option<String> {
     match &query.kind {
         _ if query.value_type() == ValueType::Scalar => None,
         ExprKind::Selector(selector) => series(selector),
@@ -67,29 +73,47 @@ fn format_promql_group_aggregation(groups: &str, keeps_labels: bool, labels: &[S
     )
 }
 
-fn build_promql_for_function_call_label_sets(call: &Call, series: SeriesExprFn<'_>) -> Option<String> {
-    let groups =
-        call.args.iter().find_map(|argument| build_promql_for_result_label_sets(argument, series))?;
+fn build_promql_for_function_call_label_sets(
+    call: &Call,
+    series: SeriesExprFn<'_>,
+) -> Option<String> {
+    let groups = call
+        .args
+        .iter()
+        .find_map(|argument| build_promql_for_result_label_sets(argument, series))?;
     match call.function.name {
         name if is_label_setting_function_call(call) => {
-            let other_args: String =
-                call.args.iter().skip(1).map(|argument| format!(", {argument}")).collect();
+            let other_args: String = call
+                .args
+                .iter()
+                .skip(1)
+                .map(|argument| format!(", {argument}"))
+                .collect();
             Some(format!("{name}({groups}{other_args})"))
         }
-        "histogram_quantile" | "histogram_fraction" => Some(format!("group without (le) ({groups})")),
+        "histogram_quantile" | "histogram_fraction" => {
+            Some(format!("group without (le) ({groups})"))
+        }
         "absent" | "absent_over_time" => None,
         _ => Some(groups),
     }
 }
 
-fn build_promql_for_binary_op_label_sets(binary: &Binary, series: SeriesExprFn<'_>) -> Option<String> {
+fn build_promql_for_binary_op_label_sets(
+    binary: &Binary,
+    series: SeriesExprFn<'_>,
+) -> Option<String> {
     let Binary { lhs, rhs, .. } = binary;
     let Some(matching) = &binary.matching else {
         return build_promql_for_result_label_sets(operand_that_counts_slo_events(binary), series);
     };
     let sides = match (binary.op, matching.cardinality) {
-        (_, Cardinality::ManyToOne) => return build_promql_for_join_label_sets(lhs, rhs, matching, series),
-        (_, Cardinality::OneToMany) => return build_promql_for_join_label_sets(rhs, lhs, matching, series),
+        (_, Cardinality::ManyToOne) => {
+            return build_promql_for_join_label_sets(lhs, rhs, matching, series);
+        }
+        (_, Cardinality::OneToMany) => {
+            return build_promql_for_join_label_sets(rhs, lhs, matching, series);
+        }
         (BinaryOp::Add | BinaryOp::Or, _)
             if contains_range_or_subquery(lhs) == contains_range_or_subquery(rhs) =>
         {
@@ -97,12 +121,18 @@ fn build_promql_for_binary_op_label_sets(binary: &Binary, series: SeriesExprFn<'
         }
         // Take the output label sets of an SLO's error ratio from its divisor: the error series may
         // not exist, but the total does.
-        (BinaryOp::Div, _) if contains_range_or_subquery(rhs) && !rhs.all_selectors().is_empty() => vec![rhs],
+        (BinaryOp::Div, _)
+            if contains_range_or_subquery(rhs) && !rhs.all_selectors().is_empty() =>
+        {
+            vec![rhs]
+        }
         _ => vec![operand_that_counts_slo_events(binary)],
     };
 
-    let groups: Vec<String> =
-        sides.into_iter().filter_map(|side| build_promql_for_result_label_sets(side, series)).collect();
+    let groups: Vec<String> = sides
+        .into_iter()
+        .filter_map(|side| build_promql_for_result_label_sets(side, series))
+        .collect();
     let groups = (!groups.is_empty()).then(|| format!("({})", groups.join(" or ")))?;
     Some(if binary.op.is_set_operator() {
         groups
@@ -128,5 +158,8 @@ fn build_promql_for_join_label_sets(
     } else {
         build_promql_for_result_label_sets(one, series)?
     };
-    Some(format!("({groups} * {} group_left ({included}) ({one}))", format_vector_matching(matching)))
+    Some(format!(
+        "({groups} * {} group_left ({included}) ({one}))",
+        format_vector_matching(matching)
+    ))
 }

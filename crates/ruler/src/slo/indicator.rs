@@ -14,7 +14,8 @@ use super::filters::collect_event_counter_selectors;
 use super::groups::can_query_result_have_labels;
 use super::inputs::{Inputs, service_liveness_selectors};
 use super::operands::{
-    default_absent_sli_operands_to_zero, is_sum_or_difference_of_event_counts, may_filter_out_series,
+    default_absent_sli_operands_to_zero, is_sum_or_difference_of_event_counts,
+    may_filter_out_series,
 };
 
 #[allow(clippy::expect_used, reason = "the pattern is a constant")]
@@ -117,9 +118,10 @@ impl Indicator<String> {
     ) -> Result<(Indicator<Expr>, QueryAnalysis), String> {
         let parse = |template: &str| parse_slo_query_template(template, window, options);
         let original = match self {
-            Self::Events { errors, total } => {
-                Indicator::Events { errors: parse(errors)?, total: parse(total)? }
-            }
+            Self::Events { errors, total } => Indicator::Events {
+                errors: parse(errors)?,
+                total: parse(total)?,
+            },
             Self::Ratio(ratio) => Indicator::Ratio(parse(ratio)?),
         };
 
@@ -130,7 +132,11 @@ impl Indicator<String> {
             // Keep a fallback such as `or vector(0)` in a ratio query: it decides how an idle
             // window counts, which is the author's choice.
             if role != Role::Ratio {
-                remove_default_value_fallbacks_from_slo_query(query, role, &mut analysis.inventing_guards);
+                remove_default_value_fallbacks_from_slo_query(
+                    query,
+                    role,
+                    &mut analysis.inventing_guards,
+                );
             }
         }
         analysis.record_slo_query_selectors(&original, &indicator);
@@ -140,7 +146,9 @@ impl Indicator<String> {
         }
         if model::time::parse_duration(window).is_ok_and(|window_ms| window_ms == COUNTED_WINDOW) {
             for (_, query) in indicator.slo_queries_with_roles_mut() {
-                analysis.inputs.exclude_series_lacking_histogram_buckets(query, options)?;
+                analysis
+                    .inputs
+                    .exclude_series_lacking_histogram_buckets(query, options)?;
             }
         }
         Ok((indicator, analysis))
@@ -149,10 +157,16 @@ impl Indicator<String> {
 
 impl QueryAnalysis {
     /// Records the selectors that the queries read, before further rewrites add more.
-    fn record_slo_query_selectors(&mut self, original: &Indicator<Expr>, unguarded: &Indicator<Expr>) {
+    fn record_slo_query_selectors(
+        &mut self,
+        original: &Indicator<Expr>,
+        unguarded: &Indicator<Expr>,
+    ) {
         for (key, query) in unguarded.queries_with_slo_file_keys() {
             self.selectors.extend(
-                deduplicate_selectors(query.all_selectors()).into_iter().map(|selector| (key, selector)),
+                deduplicate_selectors(query.all_selectors())
+                    .into_iter()
+                    .map(|selector| (key, selector)),
             );
         }
 
@@ -164,10 +178,14 @@ impl QueryAnalysis {
             Indicator::Ratio(ratio) => (ratio, ratio),
         };
         self.is_ratio_filtered = may_filter_out_series(errors) || may_filter_out_series(total);
-        self.error_counters = collect_event_counter_selectors(errors).into_iter().cloned().collect();
+        self.error_counters = collect_event_counter_selectors(errors)
+            .into_iter()
+            .cloned()
+            .collect();
         self.inputs.traffic = service_liveness_selectors(original, unguarded);
-        self.inputs.grouped_query =
-            (!self.inputs.traffic.is_empty() && can_query_result_have_labels(total)).then(|| total.clone());
+        self.inputs.grouped_query = (!self.inputs.traffic.is_empty()
+            && can_query_result_have_labels(total))
+        .then(|| total.clone());
     }
 }
 
@@ -175,7 +193,10 @@ impl QueryAnalysis {
 pub(super) fn deduplicate_selectors(selectors: Vec<(&Selector, Option<i64>)>) -> Vec<Selector> {
     let mut unique: Vec<Selector> = Vec::new();
     for (selector, _) in selectors {
-        if !unique.iter().any(|existing| existing.matchers == selector.matchers) {
+        if !unique
+            .iter()
+            .any(|existing| existing.matchers == selector.matchers)
+        {
             unique.push(selector.clone());
         }
     }
@@ -212,9 +233,17 @@ fn widen_le_and_quantile_matchers(expr: &mut Expr) {
     let selector = match &mut expr.kind {
         ExprKind::Selector(selector) => &mut **selector,
         ExprKind::Matrix(matrix) => &mut matrix.selector,
-        _ => return expr.children_mut().into_iter().for_each(widen_le_and_quantile_matchers),
+        _ => {
+            return expr
+                .children_mut()
+                .into_iter()
+                .for_each(widen_le_and_quantile_matchers);
+        }
     };
-    for matcher in selector.matchers.iter_mut().filter(|matcher| matches!(matcher.name(), "le" | "quantile"))
+    for matcher in selector
+        .matchers
+        .iter_mut()
+        .filter(|matcher| matches!(matcher.name(), "le" | "quantile"))
     {
         if let Some(widened) = matcher_for_all_number_formats(matcher) {
             *matcher = widened;
@@ -227,16 +256,24 @@ fn widen_le_and_quantile_matchers(expr: &mut Expr) {
 fn matcher_for_all_number_formats(matcher: &Matcher) -> Option<Matcher> {
     let mut spellings: Vec<String> = match matcher.match_op() {
         MatchOp::Equal => vec![matcher.value().to_owned()],
-        MatchOp::Regex => matcher.value().split('|').map(|bound| bound.replace('\\', "")).collect(),
+        MatchOp::Regex => matcher
+            .value()
+            .split('|')
+            .map(|bound| bound.replace('\\', ""))
+            .collect(),
         MatchOp::NotEqual | MatchOp::NotRegex => return None,
     };
-    let bounds: Vec<f64> = spellings.iter().map(|bound| bound.parse().ok()).collect::<Option<_>>()?;
+    let bounds: Vec<f64> = spellings
+        .iter()
+        .map(|bound| bound.parse().ok())
+        .collect::<Option<_>>()?;
 
     let original_count = spellings.len();
     for bound in bounds.into_iter().filter(|bound| bound.is_finite()) {
         let with_point = (bound.fract() == 0.0).then(|| format!("{}.0", format_float(bound)));
-        for spelling in
-            [format_float(bound), format_float_in_go_g_format(bound)].into_iter().chain(with_point)
+        for spelling in [format_float(bound), format_float_in_go_g_format(bound)]
+            .into_iter()
+            .chain(with_point)
         {
             if !spellings.contains(&spelling) {
                 spellings.push(spelling);
@@ -247,14 +284,21 @@ fn matcher_for_all_number_formats(matcher: &Matcher) -> Option<Matcher> {
         return None;
     }
 
-    let alternatives: Vec<String> = spellings.iter().map(|spelling| regex::escape(spelling)).collect();
+    let alternatives: Vec<String> = spellings
+        .iter()
+        .map(|spelling| regex::escape(spelling))
+        .collect();
     Matcher::new(matcher.name(), MatchOp::Regex, alternatives.join("|")).ok()
 }
 
 /// Removes from an SLO's query the fallbacks, such as `or vector(1)`, that protect it against an
 /// empty result or a division by zero. The rules generated for the SLO handle both cases
 /// themselves.
-fn remove_default_value_fallbacks_from_slo_query(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
+fn remove_default_value_fallbacks_from_slo_query(
+    expr: &mut Expr,
+    role: Role,
+    inventing: &mut Vec<Guard>,
+) {
     while let Some((guarded, guard)) = split_off_outermost_fallback(expr, role) {
         inventing.extend(guard);
         *expr = guarded;
@@ -276,9 +320,9 @@ fn remove_default_value_fallbacks_from_slo_query(expr: &mut Expr, role: Role, in
         _ => false,
     };
     if adds_up_operands {
-        expr.children_mut()
-            .into_iter()
-            .for_each(|child| remove_default_value_fallbacks_from_slo_query(child, role, inventing));
+        expr.children_mut().into_iter().for_each(|child| {
+            remove_default_value_fallbacks_from_slo_query(child, role, inventing)
+        });
     }
 }
 
@@ -287,11 +331,11 @@ fn remove_default_value_fallbacks_from_slo_query(expr: &mut Expr, role: Role, in
 fn remove_fallbacks_from_sum_operands(expr: &mut Expr, role: Role, inventing: &mut Vec<Guard>) {
     let mut unguarded = expr.clone();
     let mut removed = Vec::new();
-    unguarded
-        .children_mut()
-        .into_iter()
-        .for_each(|operand| remove_default_value_fallbacks_from_slo_query(operand, role, &mut removed));
-    if matches!(&unguarded.kind, ExprKind::Binary(binary) if is_sum_or_difference_of_event_counts(binary)) {
+    unguarded.children_mut().into_iter().for_each(|operand| {
+        remove_default_value_fallbacks_from_slo_query(operand, role, &mut removed)
+    });
+    if matches!(&unguarded.kind, ExprKind::Binary(binary) if is_sum_or_difference_of_event_counts(binary))
+    {
         *expr = unguarded;
         inventing.extend(removed);
     }
@@ -300,38 +344,55 @@ fn remove_fallbacks_from_sum_operands(expr: &mut Expr, role: Role, inventing: &m
 /// If the outermost operation of an SLO's query is a fallback such as `or vector(1)`, returns the
 /// expression without it, and also the fallback if its value would count as events.
 fn split_off_outermost_fallback(expr: &Expr, role: Role) -> Option<(Expr, Option<Guard>)> {
-    let inventing = |text: String, value: Option<f64>| Some(Guard { text, value: value.unwrap_or(1.0) });
+    let inventing = |text: String, value: Option<f64>| {
+        Some(Guard {
+            text,
+            value: value.unwrap_or(1.0),
+        })
+    };
     let (guarded, guard) = match &expr.kind {
         ExprKind::Call(call) if call.function.name == "clamp_min" => {
-            let minimum =
-                call.args.get(1).and_then(promql_constant_value).filter(|minimum| *minimum > 0.0)?;
-            (call.args.first()?, inventing(format!("clamp_min(…, {minimum})"), Some(minimum)))
+            let minimum = call
+                .args
+                .get(1)
+                .and_then(promql_constant_value)
+                .filter(|minimum| *minimum > 0.0)?;
+            (
+                call.args.first()?,
+                inventing(format!("clamp_min(…, {minimum})"), Some(minimum)),
+            )
         }
         ExprKind::Binary(binary) if !binary.return_bool => {
             let Binary { lhs, rhs, .. } = &**binary;
             match binary.op {
                 BinaryOp::Or if is_always_zero(rhs) => (lhs, None),
-                BinaryOp::Or if is_absent_call_or_selector_free_expr(rhs) => {
-                    (lhs, inventing(format!("or {rhs}"), promql_constant_value(rhs)))
-                }
+                BinaryOp::Or if is_absent_call_or_selector_free_expr(rhs) => (
+                    lhs,
+                    inventing(format!("or {rhs}"), promql_constant_value(rhs)),
+                ),
                 BinaryOp::Gt | BinaryOp::Ne
                     if role == Role::Total && promql_constant_value(rhs) == Some(0.0) =>
                 {
                     (lhs, None)
                 }
-                BinaryOp::Add if role == Role::Total && promql_constant_value(rhs).is_some() => {
-                    (lhs, inventing(format!("+ {rhs}"), promql_constant_value(rhs)))
-                }
+                BinaryOp::Add if role == Role::Total && promql_constant_value(rhs).is_some() => (
+                    lhs,
+                    inventing(format!("+ {rhs}"), promql_constant_value(rhs)),
+                ),
                 _ => return None,
             }
         }
         _ => return None,
     };
 
-    let counts_events = guarded.value_type() == ValueType::Vector && !guarded.all_selectors().is_empty();
+    let counts_events =
+        guarded.value_type() == ValueType::Vector && !guarded.all_selectors().is_empty();
     // The parentheses preserve the precedence of an argument that replaces its function call.
     let guarded = match expr.kind {
-        ExprKind::Call(_) => Expr { kind: ExprKind::Paren(Box::new(guarded.clone())), span: expr.span },
+        ExprKind::Call(_) => Expr {
+            kind: ExprKind::Paren(Box::new(guarded.clone())),
+            span: expr.span,
+        },
         _ => guarded.clone(),
     };
     counts_events.then_some((guarded, guard))

@@ -29,9 +29,16 @@ pub(super) struct Inputs {
 impl Inputs {
     /// Returns a PromQL expression that is 1, without labels, if the SLO's input series have
     /// samples in the range. Returns `None` if that cannot be determined.
-    pub(super) fn build_slo_inputs_present_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
+    pub(super) fn build_slo_inputs_present_expr(
+        &self,
+        range_ms: i64,
+        offset_ms: i64,
+    ) -> Option<String> {
         let reports = |selector| {
-            format!("group({})", self.build_series_with_samples_expr(selector, range_ms, offset_ms))
+            format!(
+                "group({})",
+                self.build_series_with_samples_expr(selector, range_ms, offset_ms)
+            )
         };
         let traffic: Vec<String> = self.traffic.iter().map(reports).collect();
         let mut tests = vec![(!traffic.is_empty()).then(|| format!("({})", traffic.join(" or ")))?];
@@ -44,21 +51,38 @@ impl Inputs {
 
     /// Returns a PromQL expression with the label sets by which the SLO is grouped, for those that
     /// have samples in the range. Returns `None` if the SLO is not grouped.
-    pub(super) fn build_slo_groups_with_samples_expr(&self, range_ms: i64, offset_ms: i64) -> Option<String> {
-        let reporting =
-            |selector: &Selector| Some(self.build_series_with_samples_expr(selector, range_ms, offset_ms));
+    pub(super) fn build_slo_groups_with_samples_expr(
+        &self,
+        range_ms: i64,
+        offset_ms: i64,
+    ) -> Option<String> {
+        let reporting = |selector: &Selector| {
+            Some(self.build_series_with_samples_expr(selector, range_ms, offset_ms))
+        };
         build_promql_for_result_label_sets(self.grouped_query.as_ref()?, &reporting)
     }
 
-    fn build_series_with_samples_expr(&self, selector: &Selector, range_ms: i64, offset_ms: i64) -> String {
-        let series = build_over_time_function_call("present_over_time", selector, range_ms, offset_ms);
-        self.restrict_to_series_with_histogram_buckets(&series, selector).unwrap_or(series)
+    fn build_series_with_samples_expr(
+        &self,
+        selector: &Selector,
+        range_ms: i64,
+        offset_ms: i64,
+    ) -> String {
+        let series =
+            build_over_time_function_call("present_over_time", selector, range_ms, offset_ms);
+        self.restrict_to_series_with_histogram_buckets(&series, selector)
+            .unwrap_or(series)
     }
 
     /// Returns the selectors of the histogram bucket series, with one list for each operand of the
     /// SLO's queries that reads buckets.
     pub(super) fn histogram_bucket_selectors(&self) -> impl Iterator<Item = Vec<Selector>> {
-        self.buckets.iter().map(|buckets| buckets.iter().flat_map(|bucket| bucket.bounds.clone()).collect())
+        self.buckets.iter().map(|buckets| {
+            buckets
+                .iter()
+                .flat_map(|bucket| bucket.bounds.clone())
+                .collect()
+        })
     }
 
     /// Returns a PromQL expression for the SLO's input series that lack one of the histogram
@@ -67,8 +91,14 @@ impl Inputs {
         &self,
         selected: impl Fn(&Bucket) -> bool,
     ) -> Option<String> {
-        let buckets = self.buckets.iter().flatten().filter(|bucket| selected(bucket));
-        let series: Vec<String> = buckets.map(Bucket::promql_for_series_lacking_bucket).collect();
+        let buckets = self
+            .buckets
+            .iter()
+            .flatten()
+            .filter(|bucket| selected(bucket));
+        let series: Vec<String> = buckets
+            .map(Bucket::promql_for_series_lacking_bucket)
+            .collect();
         (!series.is_empty()).then(|| format!("({})", series.join(" or ")))
     }
 
@@ -86,17 +116,26 @@ impl Inputs {
             .and_then(|query| build_promql_for_result_label_sets(query, &lacking))
         {
             Some(groups) => Some(format!("group without ({BOUND_LABEL}) ({groups})")),
-            None => Some(format!("group({})", self.build_series_lacking_histogram_buckets_expr(|_| true)?)),
+            None => Some(format!(
+                "group({})",
+                self.build_series_lacking_histogram_buckets_expr(|_| true)?
+            )),
         }
     }
 
     /// Restricts `series`, an expression over `selector`, to the series that have the histogram
     /// buckets that the SLO reads. Returns `None` if they need no bucket.
-    fn restrict_to_series_with_histogram_buckets(&self, series: &str, selector: &Selector) -> Option<String> {
+    fn restrict_to_series_with_histogram_buckets(
+        &self,
+        series: &str,
+        selector: &Selector,
+    ) -> Option<String> {
         let lacking = self.build_series_lacking_histogram_buckets_expr(|bucket| {
             bucket.excludes_selected_series_when_missing(selector)
         })?;
-        Some(format!("({series} unless ignoring ({BOUND_LABEL}) {lacking})"))
+        Some(format!(
+            "({series} unless ignoring ({BOUND_LABEL}) {lacking})"
+        ))
     }
 
     /// Rewrites an SLO query whose range is [`COUNTED_WINDOW`] (the window of the error budget's
@@ -106,12 +145,16 @@ impl Inputs {
         query: &mut Expr,
         options: &ParseOptions,
     ) -> Result<(), String> {
-        let replacement = query.children().into_iter().find_map(|argument| match &argument.kind {
-            ExprKind::Matrix(matrix) => {
-                self.restrict_to_series_with_histogram_buckets(&query.to_string(), &matrix.selector)
-            }
-            _ => None,
-        });
+        let replacement = query
+            .children()
+            .into_iter()
+            .find_map(|argument| match &argument.kind {
+                ExprKind::Matrix(matrix) => self.restrict_to_series_with_histogram_buckets(
+                    &query.to_string(),
+                    &matrix.selector,
+                ),
+                _ => None,
+            });
         if let Some(replacement) = replacement {
             *query = parse_promql_expr(&replacement, options)?;
             return Ok(());
@@ -125,7 +168,11 @@ impl Inputs {
     /// Wraps the SLO expression `expr` so that it has no result if a histogram bucket is missing in
     /// the window. Without the bucket, the requests of that time must count as unknown instead of
     /// failed.
-    pub(super) fn wrap_expr_with_histogram_bucket_check(&self, mut expr: String, window_ms: i64) -> String {
+    pub(super) fn wrap_expr_with_histogram_bucket_check(
+        &self,
+        mut expr: String,
+        window_ms: i64,
+    ) -> String {
         for bounds in self.histogram_bucket_selectors() {
             if let Some(exists) = build_has_samples_expr(&bounds, window_ms, 0) {
                 expr = format!("({expr}) and on () {exists}");
@@ -141,8 +188,10 @@ impl Inputs {
         // buckets; queries over `COUNTED_WINDOW` exclude the affected series individually.
         if window_ms > COUNTED_WINDOW {
             for bucket in self.buckets.iter().flatten() {
-                expr =
-                    format!("({expr}) unless on () {}", bucket.promql_for_series_with_bucket_gaps(window_ms));
+                expr = format!(
+                    "({expr}) unless on () {}",
+                    bucket.promql_for_series_with_bucket_gaps(window_ms)
+                );
             }
         }
         expr
@@ -190,21 +239,30 @@ pub(super) fn service_liveness_selectors(
 /// Returns whether `expr` contains a fallback such as `or vector(0)`.
 fn has_promql_constant_fallback(expr: &Expr) -> bool {
     matches!(&expr.kind, ExprKind::Binary(binary) if binary.op == BinaryOp::Or && binary.rhs.all_selectors().is_empty())
-        || expr.children().into_iter().any(has_promql_constant_fallback)
+        || expr
+            .children()
+            .into_iter()
+            .any(has_promql_constant_fallback)
 }
 
 /// Returns whether the SLO error query `errors` counts every sample as a failure, so that a healthy
 /// service has no samples.
 fn slo_error_query_counts_all_samples_as_failures(errors: &Expr) -> bool {
     let is_alerts = |selector: &Selector| {
-        selector.matchers.iter().any(|matcher| matcher.name() == "__name__" && matcher.value() == "ALERTS")
+        selector
+            .matchers
+            .iter()
+            .any(|matcher| matcher.name() == "__name__" && matcher.value() == "ALERTS")
     };
     match &errors.kind {
         ExprKind::Selector(selector) => is_alerts(selector),
         ExprKind::Matrix(matrix) => is_alerts(&matrix.selector),
         ExprKind::Call(call)
             if matches!(call.function.name, "count_over_time" | "present_over_time")
-                && matches!(call.args.first().map(|range| &range.kind), Some(ExprKind::Matrix(_))) =>
+                && matches!(
+                    call.args.first().map(|range| &range.kind),
+                    Some(ExprKind::Matrix(_))
+                ) =>
         {
             true
         }
@@ -214,6 +272,9 @@ fn slo_error_query_counts_all_samples_as_failures(errors: &Expr) -> bool {
         ExprKind::Binary(binary) if binary.op == BinaryOp::Div => {
             slo_error_query_counts_all_samples_as_failures(&binary.lhs)
         }
-        _ => errors.children().into_iter().any(slo_error_query_counts_all_samples_as_failures),
+        _ => errors
+            .children()
+            .into_iter()
+            .any(slo_error_query_counts_all_samples_as_failures),
     }
 }

@@ -14,11 +14,13 @@ use model::{Failure, Labels, Matcher, Sample, StepGrid, TimeRange, stale_nan};
 use promql::ParseOptions;
 
 use super::counting::{COUNTED_WINDOW, build_has_samples_expr, build_unextrapolated_rate_query};
-use super::expiry::{find_slo_steps_with_missing_series, first_sample_day_if_slo_traffic_began_earlier};
+use super::expiry::{
+    find_slo_steps_with_missing_series, first_sample_day_if_slo_traffic_began_earlier,
+};
 use super::indicator::Indicator;
 use super::rules::{
-    ABSENT, COVERAGE, ERRORS, EVENTS, GROUP_ABSENT, INVALID, LONG_WINDOWS, PENDING_ERRORS, PENDING_EVENTS,
-    RATIO, REVISION, SELECTOR_ABSENT, SELECTOR_SERIES, SHORT_WINDOWS,
+    ABSENT, COVERAGE, ERRORS, EVENTS, GROUP_ABSENT, INVALID, LONG_WINDOWS, PENDING_ERRORS,
+    PENDING_EVENTS, RATIO, REVISION, SELECTOR_ABSENT, SELECTOR_SERIES, SHORT_WINDOWS,
 };
 use super::{DAY, MINUTE, SLO_ID_LABEL, Slo, SloPeriod};
 use crate::{Group, Rule, RuleScope};
@@ -95,11 +97,17 @@ pub(super) enum Update<'r> {
 }
 
 impl Update<'_> {
-    pub(super) const EXACT_COUNTS: Self = Self::Counts { tolerance: ROUNDING_TOLERANCE };
+    pub(super) const EXACT_COUNTS: Self = Self::Counts {
+        tolerance: ROUNDING_TOLERANCE,
+    };
 
     /// Returns the interval between the written samples, in ms.
     pub(super) fn step_ms(self) -> i64 {
-        if matches!(self, Self::Counts { .. } | Self::OldCounts) { MINUTE } else { 5 * MINUTE }
+        if matches!(self, Self::Counts { .. } | Self::OldCounts) {
+            MINUTE
+        } else {
+            5 * MINUTE
+        }
     }
 }
 
@@ -166,18 +174,27 @@ pub(crate) struct History {
 
 impl History {
     pub(super) fn new(slo: &Slo, scope: RuleScope, options: &ParseOptions) -> Result<Self, String> {
-        let (indicator, findings) = slo.indicator.normalize_slo_queries_for_window("5m", options)?;
+        let (indicator, findings) = slo
+            .indicator
+            .normalize_slo_queries_for_window("5m", options)?;
         let mut counts = match &indicator {
             Indicator::Events { errors, total } => vec![
-                (EVENTS.to_owned(), build_unextrapolated_rate_query(total, MAX_GAP, options)?),
-                (ERRORS.to_owned(), build_unextrapolated_rate_query(errors, MAX_GAP, options)?),
+                (
+                    EVENTS.to_owned(),
+                    build_unextrapolated_rate_query(total, MAX_GAP, options)?,
+                ),
+                (
+                    ERRORS.to_owned(),
+                    build_unextrapolated_rate_query(errors, MAX_GAP, options)?,
+                ),
             ],
             Indicator::Ratio(ratio) => vec![(format!("{RATIO}5m"), format!("({ratio}) < Inf"))],
         };
 
         for (_, expr) in &mut counts {
-            *expr =
-                findings.inputs.wrap_expr_with_histogram_bucket_check(std::mem::take(expr), COUNTED_WINDOW);
+            *expr = findings
+                .inputs
+                .wrap_expr_with_histogram_bucket_check(std::mem::take(expr), COUNTED_WINDOW);
         }
 
         let presences: Vec<String> = findings
@@ -187,22 +204,48 @@ impl History {
                 build_has_samples_expr(std::slice::from_ref(selector), SAMPLE_REACH, COUNTED_WINDOW)
             })
             .collect();
-        let scope_value = if scope == RuleScope::Local { "" } else { GLOBAL };
+        let scope_value = if scope == RuleScope::Local {
+            ""
+        } else {
+            GLOBAL
+        };
 
         Ok(Self {
             id: slo.id(),
             period: slo.period,
             revision: slo.sli_queries_hash(options)?,
-            guard_values: findings.inventing_guards.iter().map(|guard| guard.value).collect(),
+            guard_values: findings
+                .inventing_guards
+                .iter()
+                .map(|guard| guard.value)
+                .collect(),
             matchers: slo.slo_series_matchers(scope),
-            local_matchers: format!("{SLO_ID_LABEL}={:?}, {SCOPE_LABEL}={scope_value:?}", slo.id()),
+            local_matchers: format!(
+                "{SLO_ID_LABEL}={:?}, {SCOPE_LABEL}={scope_value:?}",
+                slo.id()
+            ),
             counts,
             is_ratio: matches!(indicator, Indicator::Ratio(_)),
-            inputs_present_expr: findings.inputs.build_slo_inputs_present_expr(SAMPLE_REACH, 0),
+            inputs_present_expr: findings
+                .inputs
+                .build_slo_inputs_present_expr(SAMPLE_REACH, 0),
             all_inputs_present_expr: (!presences.is_empty()).then(|| presences.join(" and ")),
-            traffic: findings.inputs.traffic.into_iter().map(|selector| selector.matchers).collect(),
-            errors_present_expr: build_has_samples_expr(&findings.error_counters, COUNTED_WINDOW, 0),
-            errors: findings.error_counters.into_iter().map(|selector| selector.matchers).collect(),
+            traffic: findings
+                .inputs
+                .traffic
+                .into_iter()
+                .map(|selector| selector.matchers)
+                .collect(),
+            errors_present_expr: build_has_samples_expr(
+                &findings.error_counters,
+                COUNTED_WINDOW,
+                0,
+            ),
+            errors: findings
+                .error_counters
+                .into_iter()
+                .map(|selector| selector.matchers)
+                .collect(),
             subtrahends: findings.subtrahends,
         })
     }
@@ -213,12 +256,22 @@ impl History {
         let is_derived = |rule: &&Rule| {
             // Error ratios over long windows are not backfilled: each sample would read up to three
             // days of raw samples, and only alerts use them.
-            let is_long = rule.name.strip_prefix(RATIO).is_some_and(|window| LONG_WINDOWS.contains(&window));
+            let is_long = rule
+                .name
+                .strip_prefix(RATIO)
+                .is_some_and(|window| LONG_WINDOWS.contains(&window));
             let is_count = [REVISION, SELECTOR_SERIES].contains(&rule.name.as_str())
                 || self.counts.iter().any(|(name, _)| *name == rule.name);
-            let is_status =
-                [ABSENT, GROUP_ABSENT, SELECTOR_ABSENT, INVALID, COVERAGE, PENDING_ERRORS, PENDING_EVENTS]
-                    .contains(&rule.name.as_str());
+            let is_status = [
+                ABSENT,
+                GROUP_ABSENT,
+                SELECTOR_ABSENT,
+                INVALID,
+                COVERAGE,
+                PENDING_ERRORS,
+                PENDING_EVENTS,
+            ]
+            .contains(&rule.name.as_str());
             !(rule.is_alerting() || is_long || is_count || is_status)
         };
         group.rules.iter().filter(is_derived).collect()
@@ -231,10 +284,19 @@ impl History {
         store: &dyn Store,
         end: i64,
     ) -> Result<bool, Failure> {
-        let recorded = format!("{REVISION}{{{}}}[{}]", self.local_matchers, self.period.to_duration_string());
-        let expr =
-            format!("min_over_time({recorded}) != {0} or max_over_time({recorded}) != {0}", self.revision);
-        Ok(!store.query_local_cluster(&expr, StepGrid::for_range_query(end, end, MINUTE)).await?.is_empty())
+        let recorded = format!(
+            "{REVISION}{{{}}}[{}]",
+            self.local_matchers,
+            self.period.to_duration_string()
+        );
+        let expr = format!(
+            "min_over_time({recorded}) != {0} or max_over_time({recorded}) != {0}",
+            self.revision
+        );
+        Ok(!store
+            .query_local_cluster(&expr, StepGrid::for_range_query(end, end, MINUTE))
+            .await?
+            .is_empty())
     }
 
     /// Returns the earliest time in `range` from which all input series of the SLO are still
@@ -245,18 +307,26 @@ impl History {
         store: &dyn Store,
         range: TimeRange,
     ) -> Result<i64, Failure> {
-        let mut first_day =
-            first_sample_day_if_slo_traffic_began_earlier(store, &self.subtrahends, &self.traffic, range)
-                .await?;
+        let mut first_day = first_sample_day_if_slo_traffic_began_earlier(
+            store,
+            &self.subtrahends,
+            &self.traffic,
+            range,
+        )
+        .await?;
 
         // If the samples of the SLO's error counter begin right at midnight, where retention cuts
         // off, older ones have probably expired. The counter can also start with the first error,
         // but rarely at exactly that time.
         if store.has_selective_retention()
             && let Some(has_errors) = &self.errors_present_expr
-            && let Some(day) =
-                first_sample_day_if_slo_traffic_began_earlier(store, &self.errors, &self.traffic, range)
-                    .await?
+            && let Some(day) = first_sample_day_if_slo_traffic_began_earlier(
+                store,
+                &self.errors,
+                &self.traffic,
+                range,
+            )
+            .await?
         {
             let time = day + COUNTED_WINDOW;
             if !store
@@ -281,7 +351,8 @@ impl History {
     ) -> Result<UpdateOutcome, Failure> {
         let (updated, change) = match update {
             Update::Counts { .. } | Update::OldCounts => {
-                self.plan_slo_count_corrections(store, group, update, grid).await?
+                self.plan_slo_count_corrections(store, group, update, grid)
+                    .await?
             }
             Update::Fill(rule) | Update::Replace(rule) => {
                 let mut computed = evaluate_recording_rule_over_range(
@@ -300,10 +371,20 @@ impl History {
                         grid,
                     )
                 } else {
-                    fill_uncomputed_query_steps_from_stored_series(&mut computed, &stored, &is_known);
+                    fill_uncomputed_query_steps_from_stored_series(
+                        &mut computed,
+                        &stored,
+                        &is_known,
+                    );
                     plan_backfill_of_differing_samples(&computed, &stored, grid, ROUNDING_TOLERANCE)
                 };
-                (UpdateOutcome { has_inputs: is_known.contains(&true), ..UpdateOutcome::default() }, change)
+                (
+                    UpdateOutcome {
+                        has_inputs: is_known.contains(&true),
+                        ..UpdateOutcome::default()
+                    },
+                    change,
+                )
             }
         };
 
@@ -317,8 +398,10 @@ impl History {
     /// Returns the expression of `rule`, restricted so that constants and fallbacks such as
     /// `or vector(0)` produce no values before the SLO has input data.
     fn backfill_expr_for_derived_slo_rule(&self, rule: &Rule) -> String {
-        let reads_inputs =
-            rule.name.strip_prefix(RATIO).is_some_and(|window| SHORT_WINDOWS.contains(&window));
+        let reads_inputs = rule
+            .name
+            .strip_prefix(RATIO)
+            .is_some_and(|window| SHORT_WINDOWS.contains(&window));
         match &self.inputs_present_expr {
             Some(inputs_present) if reads_inputs && self.is_ratio => {
                 format!("({}) and on () {inputs_present}", rule.expr)
@@ -345,7 +428,10 @@ impl History {
         grid: StepGrid,
     ) -> Result<(UpdateOutcome, Change), Failure> {
         let find_rule = |name: &str| {
-            let rule = group.rules.iter().find(|rule| rule.name == name && !rule.is_alerting());
+            let rule = group
+                .rules
+                .iter()
+                .find(|rule| rule.name == name && !rule.is_alerting());
             rule.ok_or_else(|| Failure::internal(format!("the SLO has no rule {name}")))
         };
         let revision_rule = find_rule(REVISION)?;
@@ -368,8 +454,9 @@ impl History {
         for (name, expr) in &self.counts {
             stored.extend(self.read_recorded_series(store, name, grid).await?);
             if has_inputs {
-                computed
-                    .extend(evaluate_recording_rule_over_range(store, find_rule(name)?, expr, grid).await?);
+                computed.extend(
+                    evaluate_recording_rule_over_range(store, find_rule(name)?, expr, grid).await?,
+                );
             }
         }
 
@@ -383,11 +470,15 @@ impl History {
                 .all(|revision| revision as u64 == self.revision)
         };
         let is_same_revision: Vec<bool> = (0..grid.count).map(is_same_revision).collect();
-        let mut series_counts = self.read_recorded_series(store, SELECTOR_SERIES, grid).await?;
+        let mut series_counts = self
+            .read_recorded_series(store, SELECTOR_SERIES, grid)
+            .await?;
 
         let mut errors_lost_until = None;
         if has_inputs {
-            let recounted = (0..grid.count).filter(|step| is_known[*step] && has_counts[*step]).collect();
+            let recounted = (0..grid.count)
+                .filter(|step| is_known[*step] && has_counts[*step])
+                .collect();
             let recount = Recount {
                 computed: &computed,
                 stored: &stored,
@@ -395,19 +486,30 @@ impl History {
                 steps: recounted,
                 grid,
             };
-            let lost =
-                self.find_steps_with_lost_slo_input_samples(store, update, recount, &series_counts).await?;
+            let lost = self
+                .find_steps_with_lost_slo_input_samples(store, update, recount, &series_counts)
+                .await?;
             lost.iter().for_each(|step| is_known[*step] = false);
 
             // Do not recompute the SLO counts of earlier steps either: skipping only the minutes
             // with lost error samples would make the time around them look error-free.
-            if let Some(last) = lost.into_iter().filter(|step| !is_same_revision[*step]).max() {
+            if let Some(last) = lost
+                .into_iter()
+                .filter(|step| !is_same_revision[*step])
+                .max()
+            {
                 is_known[..last].fill(false);
                 errors_lost_until = Some(grid.time_at_step(last));
             }
 
-            for rule in group.rules.iter().filter(|rule| rule.name == SELECTOR_SERIES) {
-                computed.extend(evaluate_recording_rule_over_range(store, rule, &rule.expr, grid).await?);
+            for rule in group
+                .rules
+                .iter()
+                .filter(|rule| rule.name == SELECTOR_SERIES)
+            {
+                computed.extend(
+                    evaluate_recording_rule_over_range(store, rule, &rule.expr, grid).await?,
+                );
             }
         }
 
@@ -421,19 +523,38 @@ impl History {
 
         // Record which revision of the SLO's queries produced the counts that have no revision yet,
         // so that a later edit of the queries can exclude them from the error budget.
-        let revision_series =
-            revision_rule.recording_rule_output_labels(&Labels::empty()).map_err(Failure::invalid)?;
-        let revisions = computed.entry(revision_series).or_insert_with(|| vec![None; grid.count]);
+        let revision_series = revision_rule
+            .recording_rule_output_labels(&Labels::empty())
+            .map_err(Failure::invalid)?;
+        let revisions = computed
+            .entry(revision_series)
+            .or_insert_with(|| vec![None; grid.count]);
         for step in (0..grid.count).filter(|step| has_counts[*step] && !has_revision[*step]) {
-            let is_invented = self.guard_values.contains(&sum_metric_over_steps(&stored, EVENTS, &[step]))
-                && sum_metric_over_steps(&stored, ERRORS, &[step]) == 0.0;
-            revisions[step].get_or_insert(if is_invented { NO_REVISION } else { self.revision as f64 });
+            let is_invented =
+                self.guard_values
+                    .contains(&sum_metric_over_steps(&stored, EVENTS, &[step]))
+                    && sum_metric_over_steps(&stored, ERRORS, &[step]) == 0.0;
+            revisions[step].get_or_insert(if is_invented {
+                NO_REVISION
+            } else {
+                self.revision as f64
+            });
         }
 
-        let tolerance =
-            if let Update::Counts { tolerance } = update { tolerance } else { ROUNDING_TOLERANCE };
-        let updated = UpdateOutcome { has_inputs, samples: 0, errors_lost_until };
-        Ok((updated, plan_backfill_of_differing_samples(&computed, &stored, grid, tolerance)))
+        let tolerance = if let Update::Counts { tolerance } = update {
+            tolerance
+        } else {
+            ROUNDING_TOLERANCE
+        };
+        let updated = UpdateOutcome {
+            has_inputs,
+            samples: 0,
+            errors_lost_until,
+        };
+        Ok((
+            updated,
+            plan_backfill_of_differing_samples(&computed, &stored, grid, tolerance),
+        ))
     }
 
     /// Returns the query steps at which input samples that the SLO once counted are no longer
@@ -445,16 +566,30 @@ impl History {
         recount: Recount<'_>,
         series_counts: &Columns,
     ) -> Result<Vec<usize>, Failure> {
-        let Recount { computed, stored, is_same_revision, steps, grid } = recount;
+        let Recount {
+            computed,
+            stored,
+            is_same_revision,
+            steps,
+            grid,
+        } = recount;
         let counts_selector = format!("{SELECTOR_SERIES}{{{}}}", self.local_matchers);
-        let has_lost_series =
-            find_slo_steps_with_missing_series(store, &counts_selector, &self.errors, is_same_revision, grid)
-                .await?;
+        let has_lost_series = find_slo_steps_with_missing_series(
+            store,
+            &counts_selector,
+            &self.errors,
+            is_same_revision,
+            grid,
+        )
+        .await?;
         let (mut lost, mut others): (Vec<usize>, Vec<usize>) =
             steps.into_iter().partition(|step| has_lost_series[*step]);
 
-        let same_revision_steps: Vec<usize> =
-            others.iter().copied().filter(|step| is_same_revision[*step]).collect();
+        let same_revision_steps: Vec<usize> = others
+            .iter()
+            .copied()
+            .filter(|step| is_same_revision[*step])
+            .collect();
         if matches!(update, Update::OldCounts)
             && self.are_recomputed_slo_counts_below_recorded(computed, stored, &same_revision_steps)
         {
@@ -466,7 +601,8 @@ impl History {
         let has_series_counts = mask_of_query_steps_with_values(series_counts, grid);
         others.retain(|step| is_same_revision[*step] || !has_series_counts[*step]);
         lost.extend(
-            self.find_steps_with_lost_slo_error_samples(store, computed, stored, others, grid).await?,
+            self.find_steps_with_lost_slo_error_samples(store, computed, stored, others, grid)
+                .await?,
         );
         Ok(lost)
     }
@@ -503,7 +639,11 @@ impl History {
         mut steps: Vec<usize>,
         grid: StepGrid,
     ) -> Result<Vec<usize>, Failure> {
-        let errors = if self.is_ratio { format!("{RATIO}5m") } else { ERRORS.to_owned() };
+        let errors = if self.is_ratio {
+            format!("{RATIO}5m")
+        } else {
+            ERRORS.to_owned()
+        };
         steps.retain(|step| {
             is_recomputed_count_below_recorded(
                 sum_metric_over_steps(computed, &errors, &[*step]),
@@ -511,7 +651,11 @@ impl History {
                 ROUNDING_TOLERANCE,
             )
         });
-        if let Some(expr) = self.all_inputs_present_expr.as_ref().filter(|_| !steps.is_empty()) {
+        if let Some(expr) = self
+            .all_inputs_present_expr
+            .as_ref()
+            .filter(|_| !steps.is_empty())
+        {
             for series in store.query_range_in_slo_scope(expr, grid).await? {
                 let is_complete = series_values_at_query_steps(&series, grid);
                 steps.retain(|step| is_complete[*step].is_none());
@@ -528,10 +672,17 @@ impl History {
         name: &str,
         grid: StepGrid,
     ) -> Result<Columns, Failure> {
-        let stored = store.query_local_cluster(&format!("{name}{{{}}}", self.local_matchers), grid).await?;
+        let stored = store
+            .query_local_cluster(&format!("{name}{{{}}}", self.local_matchers), grid)
+            .await?;
         Ok(stored
             .iter()
-            .map(|series| (series.labels.clone(), series_values_at_query_steps(series, grid)))
+            .map(|series| {
+                (
+                    series.labels.clone(),
+                    series_values_at_query_steps(series, grid),
+                )
+            })
             .collect())
     }
 }
@@ -545,11 +696,18 @@ async fn evaluate_recording_rule_over_range(
 ) -> Result<Columns, Failure> {
     let mut columns = Columns::new();
     for series in store.query_range_in_slo_scope(expr, grid).await? {
-        let labels = rule.recording_rule_output_labels(&series.labels).map_err(Failure::invalid)?;
+        let labels = rule
+            .recording_rule_output_labels(&series.labels)
+            .map_err(Failure::invalid)?;
         // Result series that differ only in a label that the rule overwrites can follow each other
         // in time, so they are merged.
-        let merged = columns.entry(labels).or_insert_with(|| vec![None; grid.count]);
-        for (existing, value) in merged.iter_mut().zip(series_values_at_query_steps(&series, grid)) {
+        let merged = columns
+            .entry(labels)
+            .or_insert_with(|| vec![None; grid.count]);
+        for (existing, value) in merged
+            .iter_mut()
+            .zip(series_values_at_query_steps(&series, grid))
+        {
             *existing = existing.or(value);
         }
     }
@@ -558,20 +716,29 @@ async fn evaluate_recording_rule_over_range(
 
 pub(super) fn series_values_at_query_steps(series: &Series, grid: StepGrid) -> Vec<Option<f64>> {
     let mut points = series.floats.iter().peekable();
-    let value_at =
-        |step| points.next_if(|point| point.timestamp == grid.time_at_step(step)).map(|point| point.value);
+    let value_at = |step| {
+        points
+            .next_if(|point| point.timestamp == grid.time_at_step(step))
+            .map(|point| point.value)
+    };
     (0..grid.count).map(value_at).collect()
 }
 
 /// Returns, for each step, whether any series has a value.
 fn mask_of_query_steps_with_values(columns: &Columns, grid: StepGrid) -> Vec<bool> {
-    (0..grid.count).map(|step| columns.values().any(|values| values[step].is_some())).collect()
+    (0..grid.count)
+        .map(|step| columns.values().any(|values| values[step].is_some()))
+        .collect()
 }
 
 /// Returns the sum of all series of the metric `name` over `steps`.
 fn sum_metric_over_steps(columns: &Columns, name: &str, steps: &[usize]) -> f64 {
-    let series = columns.iter().filter(|(labels, _)| labels.metric_name() == name);
-    series.flat_map(|(_, values)| steps.iter().filter_map(|step| values[*step])).sum()
+    let series = columns
+        .iter()
+        .filter(|(labels, _)| labels.metric_name() == name);
+    series
+        .flat_map(|(_, values)| steps.iter().filter_map(|step| values[*step]))
+        .sum()
 }
 
 fn is_recomputed_count_below_recorded(recounted: f64, recorded: f64, tolerance: f64) -> bool {
@@ -586,7 +753,9 @@ fn fill_uncomputed_query_steps_from_stored_series(
     is_known: &[bool],
 ) {
     for labels in stored.keys() {
-        computed.entry(labels.clone()).or_insert_with(|| vec![None; is_known.len()]);
+        computed
+            .entry(labels.clone())
+            .or_insert_with(|| vec![None; is_known.len()]);
     }
     for (labels, values) in computed {
         let kept = stored.get(labels);
@@ -597,15 +766,29 @@ fn fill_uncomputed_query_steps_from_stored_series(
 }
 
 /// Returns a change that writes the values of `computed` at the steps that have no stored value.
-fn plan_backfill_of_missing_samples(computed: &Columns, has_stored_value: &[bool], grid: StepGrid) -> Change {
+fn plan_backfill_of_missing_samples(
+    computed: &Columns,
+    has_stored_value: &[bool],
+    grid: StepGrid,
+) -> Change {
     let samples = |values: &[Option<f64>]| -> Vec<Sample> {
         let empty_steps = (0..grid.count).filter(|step| !has_stored_value[*step]);
         empty_steps
-            .filter_map(|step| Some(Sample { timestamp: grid.time_at_step(step), value: values[step]? }))
+            .filter_map(|step| {
+                Some(Sample {
+                    timestamp: grid.time_at_step(step),
+                    value: values[step]?,
+                })
+            })
             .collect()
     };
-    let series = computed.iter().map(|(labels, values)| (labels.clone(), samples(values)));
-    Change { series: series.filter(|(_, samples)| !samples.is_empty()).collect(), replaced: None }
+    let series = computed
+        .iter()
+        .map(|(labels, values)| (labels.clone(), samples(values)));
+    Change {
+        series: series.filter(|(_, samples)| !samples.is_empty()).collect(),
+        replaced: None,
+    }
 }
 
 /// Returns the first and last step at which two series differ, or `None` if they are equal within
@@ -617,12 +800,18 @@ fn first_and_last_step_where_series_differ(
 ) -> Option<(usize, usize)> {
     let distance = |step: usize| match (computed[step], stored[step]) {
         (Some(computed), Some(stored)) if computed.to_bits() == stored.to_bits() => 0.0,
-        (Some(computed), Some(stored)) if (computed - stored).is_finite() => (computed - stored).abs(),
+        (Some(computed), Some(stored)) if (computed - stored).is_finite() => {
+            (computed - stored).abs()
+        }
         (None, None) => 0.0,
         _ => f64::INFINITY,
     };
-    let size: f64 =
-        computed.iter().flatten().filter(|value| value.is_finite()).map(|value| value.abs()).sum();
+    let size: f64 = computed
+        .iter()
+        .flatten()
+        .filter(|value| value.is_finite())
+        .map(|value| value.abs())
+        .sum();
     if (0..computed.len()).map(distance).sum::<f64>() <= tolerance * size {
         return None;
     }
@@ -648,7 +837,9 @@ fn plan_backfill_of_differing_samples(
 
     for (labels, values) in computed {
         let stored_values = stored.get(labels).unwrap_or(&no_values);
-        if let Some((from, to)) = first_and_last_step_where_series_differ(values, stored_values, tolerance) {
+        if let Some((from, to)) =
+            first_and_last_step_where_series_differ(values, stored_values, tolerance)
+        {
             changed.push((labels, values));
             (first, last) = (first.min(from), last.max(to));
             replaces |= stored_values[..=to].iter().any(Option::is_some);
@@ -663,16 +854,27 @@ fn plan_backfill_of_differing_samples(
     let samples = |values: &[Option<f64>]| {
         let mut samples = Vec::new();
         for step in first..=last {
-            let may_see_earlier_sample = if step == first { replaces } else { values[step - 1].is_some() };
+            let may_see_earlier_sample = if step == first {
+                replaces
+            } else {
+                values[step - 1].is_some()
+            };
             let value = values[step].or_else(|| may_see_earlier_sample.then(stale_nan));
-            samples.extend(value.map(|value| Sample { timestamp: grid.time_at_step(step), value }));
+            samples.extend(value.map(|value| Sample {
+                timestamp: grid.time_at_step(step),
+                value,
+            }));
         }
         samples
     };
     Change {
-        series: changed.into_iter().map(|(labels, values)| (labels.clone(), samples(values))).collect(),
-        replaced: replaces
-            .then(|| TimeRange::from_inclusive_bounds(grid.time_at_step(first), grid.time_at_step(last))),
+        series: changed
+            .into_iter()
+            .map(|(labels, values)| (labels.clone(), samples(values)))
+            .collect(),
+        replaced: replaces.then(|| {
+            TimeRange::from_inclusive_bounds(grid.time_at_step(first), grid.time_at_step(last))
+        }),
     }
 }
 

@@ -60,7 +60,10 @@ const MAX_GAP: i64 = HOUR;
 const RATIO_TOLERANCE: f64 = 0.01;
 
 pub(super) fn string_map_from_pairs(pairs: &[(&str, &str)]) -> StringMap {
-    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    pairs
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+        .collect()
 }
 
 /// Returns the expression `errors / total`. Absent errors count as zero, and without traffic there
@@ -73,7 +76,11 @@ impl Slo {
     /// Returns the matchers for the SLO's own series. Those of a global SLO exclude other regions,
     /// which may have a local SLO with the same id.
     pub(super) fn slo_series_matchers(&self, scope: RuleScope) -> String {
-        let region = if scope == RuleScope::Local { "" } else { r#", __region__="""# };
+        let region = if scope == RuleScope::Local {
+            ""
+        } else {
+            r#", __region__="""#
+        };
         format!("{SLO_ID_LABEL}={:?}{region}", self.id())
     }
 
@@ -87,15 +94,23 @@ impl Slo {
     pub(super) fn sli_queries_hash(&self, options: &ParseOptions) -> Result<u64, String> {
         let mut queries = Labels::empty();
         for (key, template) in self.indicator.queries_with_slo_file_keys() {
-            queries =
-                queries.with_label(key, &parse_slo_query_template(template, "5m", options)?.to_string());
+            queries = queries.with_label(
+                key,
+                &parse_slo_query_template(template, "5m", options)?.to_string(),
+            );
         }
         Ok((queries.hash128() >> 88) as u64 + 1)
     }
 
     /// Expands the SLO to its recording and alerting rules, as they would appear in a rule file.
-    pub fn to_group_spec(&self, scope: RuleScope, options: &ParseOptions) -> Result<GroupSpec, String> {
-        let (indicator, analysis) = self.indicator.normalize_slo_queries_for_window("5m", options)?;
+    pub fn to_group_spec(
+        &self,
+        scope: RuleScope,
+        options: &ParseOptions,
+    ) -> Result<GroupSpec, String> {
+        let (indicator, analysis) = self
+            .indicator
+            .normalize_slo_queries_for_window("5m", options)?;
         let mut recorder = Recorder {
             slo: self,
             analysis: &analysis,
@@ -116,7 +131,11 @@ impl Slo {
         let alerts = self.alerting_rules(&recorder);
         let mut rules = recorder.rules;
         rules.extend(alerts);
-        Ok(GroupSpec { name: format!("sloth-slo-{}", self.id()), rules, ..GroupSpec::default() })
+        Ok(GroupSpec {
+            name: format!("sloth-slo-{}", self.id()),
+            rules,
+            ..GroupSpec::default()
+        })
     }
 
     /// Builds the rule group that evaluates and backfills the SLO.
@@ -133,10 +152,16 @@ impl Slo {
             defaults.interval = MINUTE;
         }
 
-        let rules = RuleFile { groups: vec![self.to_group_spec(scope, options)?] };
+        let rules = RuleFile {
+            groups: vec![self.to_group_spec(scope, options)?],
+        };
         let group = Group::from_rule_file(file, &rules, defaults, options)?.swap_remove(0);
         let history = History::new(self, scope, options)?;
-        Ok(Group { slo: Some(Arc::new(history)), ..group }.with_region_scope(scope))
+        Ok(Group {
+            slo: Some(Arc::new(history)),
+            ..group
+        }
+        .with_region_scope(scope))
     }
 }
 
@@ -165,15 +190,28 @@ impl Recorder<'_> {
             ("sloth_slo", &slo.name),
         ]));
         labels.extend(string_map_from_pairs(extra_labels));
-        self.rules.push(RuleSpec { record: name.to_owned(), expr, labels, ..RuleSpec::default() });
+        self.rules.push(RuleSpec {
+            record: name.to_owned(),
+            expr,
+            labels,
+            ..RuleSpec::default()
+        });
     }
 
     /// Returns an expression for the SLO's metric `name` without the labels from the SLO's `labels`
     /// setting. Editing that setting starts new series, which must not reset the error budget.
     fn recorded_metric_expr(&self, name: &str) -> String {
-        let configured: Vec<String> =
-            self.slo.labels.keys().map(|name| golang::quote_go_string(name)).collect();
-        format!("max without ({}) ({name}{{{}}})", configured.join(", "), self.slo_matchers)
+        let configured: Vec<String> = self
+            .slo
+            .labels
+            .keys()
+            .map(|name| golang::quote_go_string(name))
+            .collect();
+        format!(
+            "max without ({}) ({name}{{{}}})",
+            configured.join(", "),
+            self.slo_matchers
+        )
     }
 
     fn error_ratio_expr(&self, window: &str) -> String {
@@ -194,7 +232,8 @@ impl Recorder<'_> {
     /// Returns the names of the labels that the SLO adds to the labels of its query results, as a
     /// PromQL label list.
     pub(super) fn slo_label_list(&self) -> String {
-        let generated = [SLO_ID_LABEL, "sloth_service", "sloth_slo", "sloth_window"].map(str::to_owned);
+        let generated =
+            [SLO_ID_LABEL, "sloth_service", "sloth_slo", "sloth_window"].map(str::to_owned);
         format_label_list(self.slo.labels.keys().chain(&generated))
     }
 
@@ -205,8 +244,9 @@ impl Recorder<'_> {
         if self.scope == RuleScope::Local {
             return format!("max without ({slo_labels}) ({expr})");
         }
-        let renamed =
-            format!(r#"label_replace({expr}, "{SOURCE_REGION_LABEL}", "$1", "{REGION_LABEL}", "(.+)")"#);
+        let renamed = format!(
+            r#"label_replace({expr}, "{SOURCE_REGION_LABEL}", "$1", "{REGION_LABEL}", "(.+)")"#
+        );
         format!("max without ({slo_labels}, {REGION_LABEL}) ({renamed})")
     }
 
@@ -215,7 +255,9 @@ impl Recorder<'_> {
     fn label_groups_with_data_expr(&self) -> String {
         match self.slo.indicator {
             Indicator::Events { .. } => self.slo_metric_expr_for_current_query_revision(EVENTS),
-            Indicator::Ratio(_) => self.slo_metric_expr_for_current_query_revision(&format!("{RATIO}5m")),
+            Indicator::Ratio(_) => {
+                self.slo_metric_expr_for_current_query_revision(&format!("{RATIO}5m"))
+            }
         }
     }
 
@@ -223,11 +265,17 @@ impl Recorder<'_> {
     /// subqueries weight each minute equally, however often it was evaluated.
     fn error_ratio_from_recorded_series_expr(&self, window: &str) -> String {
         if matches!(self.slo.indicator, Indicator::Ratio(_)) {
-            return format!("avg_over_time({}[{window}:1m])", self.label_groups_with_data_expr());
+            return format!(
+                "avg_over_time({}[{window}:1m])",
+                self.label_groups_with_data_expr()
+            );
         }
 
         let at_last_minute = |name| {
-            format!("last_over_time({}[1m:1m])", self.slo_metric_expr_for_current_query_revision(name))
+            format!(
+                "last_over_time({}[1m:1m])",
+                self.slo_metric_expr_for_current_query_revision(name)
+            )
         };
         let sum = |name, pending| {
             let minutes = format!(
@@ -243,14 +291,18 @@ impl Recorder<'_> {
                 at_last_minute(PENDING_EVENTS)
             );
             let pending = format!("{} or {first}", at_last_minute(pending));
-            let pending = format!(r#"label_replace({pending}, "{OPERAND_LABEL}", "pending", "", "")"#);
+            let pending =
+                format!(r#"label_replace({pending}, "{OPERAND_LABEL}", "pending", "", "")"#);
             format!("sum without ({OPERAND_LABEL}) ({minutes} or {pending})")
         };
         build_error_ratio_promql(&sum(ERRORS, PENDING_ERRORS), &sum(EVENTS, PENDING_EVENTS))
     }
 
     fn no_data_alert_window_ms(&self) -> i64 {
-        self.slo.no_data.as_ref().map_or(NO_DATA_WINDOW, |alert| alert.window)
+        self.slo
+            .no_data
+            .as_ref()
+            .map_or(NO_DATA_WINDOW, |alert| alert.window)
     }
 
     /// Returns an expression that is 1 for each label set of the SLO that had data recently but has
@@ -260,12 +312,17 @@ impl Recorder<'_> {
         range_ms: i64,
         offset_ms: i64,
     ) -> Option<String> {
-        let timeout = self.slo.no_data.as_ref().map_or(GROUP_TIMEOUT, |alert| alert.group_timeout);
+        let timeout = self
+            .slo
+            .no_data
+            .as_ref()
+            .map_or(GROUP_TIMEOUT, |alert| alert.group_timeout);
         let reporting = self
             .analyzed_sli_query_inputs()
             .build_slo_groups_with_samples_expr(range_ms, offset_ms)
             .filter(|_| timeout > 0)?;
-        let recently = model::time::format_duration(self.no_data_alert_window_ms().saturating_add(timeout));
+        let recently =
+            model::time::format_duration(self.no_data_alert_window_ms().saturating_add(timeout));
         let recent_groups = self.wrap_expr_in_slo_group_aggregation(&format!(
             "present_over_time({}[{recently}:1m])",
             self.label_groups_with_data_expr()
@@ -290,11 +347,19 @@ impl Recorder<'_> {
         options: &ParseOptions,
     ) -> Result<(), String> {
         if let Indicator::Events { errors, total } = indicator {
-            for (name, pending, query) in [(EVENTS, PENDING_EVENTS, total), (ERRORS, PENDING_ERRORS, errors)]
-            {
+            for (name, pending, query) in [
+                (EVENTS, PENDING_EVENTS, total),
+                (ERRORS, PENDING_ERRORS, errors),
+            ] {
                 let rates = [
-                    (name, build_unextrapolated_rate_query(query, MAX_GAP, options)?),
-                    (pending, build_query_for_uncounted_slo_events(query, options)?),
+                    (
+                        name,
+                        build_unextrapolated_rate_query(query, MAX_GAP, options)?,
+                    ),
+                    (
+                        pending,
+                        build_query_for_uncounted_slo_events(query, options)?,
+                    ),
                 ];
                 for (name, rates) in rates {
                     self.add_recording_rule(
@@ -312,31 +377,45 @@ impl Recorder<'_> {
 
     fn add_windowed_error_ratio_rules(&mut self, options: &ParseOptions) -> Result<(), String> {
         for window in SHORT_WINDOWS.into_iter().chain(LONG_WINDOWS) {
-            let window_ratio = match self.slo.indicator.normalize_slo_queries_for_window(window, options)?.0 {
+            let window_ratio = match self
+                .slo
+                .indicator
+                .normalize_slo_queries_for_window(window, options)?
+                .0
+            {
                 Indicator::Events { errors, total } => {
                     build_error_ratio_promql(&errors.to_string(), &total.to_string())
                 }
                 Indicator::Ratio(ratio) => format!("({ratio}) < Inf"),
             };
 
-            let window_ms = model::time::parse_duration(window).map_err(|error| error.to_string())?;
+            let window_ms =
+                model::time::parse_duration(window).map_err(|error| error.to_string())?;
             let mut expr = self
                 .analyzed_sli_query_inputs()
                 .wrap_expr_with_histogram_bucket_check(window_ratio.clone(), window_ms);
             // If the range window starts before the latency SLO's histogram bucket existed, fall
             // back to the ratio of the SLO's recorded error and event counts in that window.
             if window_ms > COUNTED_WINDOW && !self.analyzed_sli_query_inputs().buckets.is_empty() {
-                let mut recorded_ratio = self
-                    .wrap_expr_in_slo_group_aggregation(&self.error_ratio_from_recorded_series_expr(window));
+                let mut recorded_ratio = self.wrap_expr_in_slo_group_aggregation(
+                    &self.error_ratio_from_recorded_series_expr(window),
+                );
                 if self.analysis.is_ratio_filtered {
                     recorded_ratio = format!(
                         "{recorded_ratio} and {}",
                         self.wrap_expr_in_slo_group_aggregation(&window_ratio)
                     );
                 }
-                expr = format!("{} or {recorded_ratio}", self.wrap_expr_in_slo_group_aggregation(&expr));
+                expr = format!(
+                    "{} or {recorded_ratio}",
+                    self.wrap_expr_in_slo_group_aggregation(&expr)
+                );
             }
-            self.add_recording_rule(&format!("{RATIO}{window}"), expr, &[("sloth_window", window)]);
+            self.add_recording_rule(
+                &format!("{RATIO}{window}"),
+                expr,
+                &[("sloth_window", window)],
+            );
         }
         Ok(())
     }
@@ -365,10 +444,17 @@ impl Recorder<'_> {
         );
         // Drop a negative error ratio (more good events than total events), which would show as a
         // budget above 100 %.
-        let burn_rate =
-            format!("({} >= {}) / {budget}", self.error_ratio_expr(&period), self.min_valid_ratio());
+        let burn_rate = format!(
+            "({} >= {}) / {budget}",
+            self.error_ratio_expr(&period),
+            self.min_valid_ratio()
+        );
         self.add_recording_rule("slo:period_burn_rate:ratio", burn_rate.clone(), &[]);
-        self.add_recording_rule("slo:period_error_budget_remaining:ratio", format!("1 - {burn_rate}"), &[]);
+        self.add_recording_rule(
+            "slo:period_error_budget_remaining:ratio",
+            format!("1 - {burn_rate}"),
+            &[],
+        );
     }
 
     fn add_slo_metadata_rules(&mut self) {
@@ -393,12 +479,15 @@ impl Recorder<'_> {
     fn add_no_data_rules(&mut self) {
         // The rule that detects missing data reads only the SLO's input series, not its recorded
         // ones, so it works however long ago the service was last seen.
-        if let Some(present) =
-            self.analyzed_sli_query_inputs().build_slo_inputs_present_expr(self.no_data_alert_window_ms(), 0)
+        if let Some(present) = self
+            .analyzed_sli_query_inputs()
+            .build_slo_inputs_present_expr(self.no_data_alert_window_ms(), 0)
         {
             self.add_recording_rule(ABSENT, format!("0 * {present} or vector(1)"), &[]);
         }
-        if let Some(missing) = self.expr_for_slo_label_sets_without_data(self.no_data_alert_window_ms(), 0) {
+        if let Some(missing) =
+            self.expr_for_slo_label_sets_without_data(self.no_data_alert_window_ms(), 0)
+        {
             self.add_recording_rule(GROUP_ABSENT, missing, &[]);
         }
     }
@@ -412,10 +501,16 @@ impl Recorder<'_> {
                 build_series_count_query(&text, COUNTED_WINDOW),
                 &labels,
             );
-            if let Some(present) =
-                build_has_samples_expr(std::slice::from_ref(selector), self.no_data_alert_window_ms(), 0)
-            {
-                self.add_recording_rule(SELECTOR_ABSENT, format!("vector(1) unless {present}"), &labels);
+            if let Some(present) = build_has_samples_expr(
+                std::slice::from_ref(selector),
+                self.no_data_alert_window_ms(),
+                0,
+            ) {
+                self.add_recording_rule(
+                    SELECTOR_ABSENT,
+                    format!("vector(1) unless {present}"),
+                    &labels,
+                );
             }
         }
     }
@@ -427,11 +522,20 @@ impl Recorder<'_> {
             format!("{ratio} < {lowest} or {ratio} > {highest}")
         };
         let recent = outside("1h", -RATIO_TOLERANCE);
-        let whole_period = outside(&self.slo.period.to_duration_string(), self.min_valid_ratio());
+        let whole_period = outside(
+            &self.slo.period.to_duration_string(),
+            self.min_valid_ratio(),
+        );
         let impossible = format!("group without (sloth_window) ({recent} or {whole_period})");
-        self.add_recording_rule(INVALID, impossible, &[("sloth_problem", "impossible_ratio")]);
+        self.add_recording_rule(
+            INVALID,
+            impossible,
+            &[("sloth_problem", "impossible_ratio")],
+        );
 
-        if matches!(self.slo.indicator, Indicator::Events { .. }) && !self.analysis.is_total_filtered {
+        if matches!(self.slo.indicator, Indicator::Events { .. })
+            && !self.analysis.is_total_filtered
+        {
             let unmatched = format!(
                 "group({} > 0 unless {})",
                 self.recorded_metric_expr(ERRORS),
@@ -443,7 +547,10 @@ impl Recorder<'_> {
         // Do not report the SLI as invalid if it has no data at all; the SLO's no-data alert covers
         // that case.
         let with_data = format!("unless on () {ABSENT}{{{}}} == 1", self.slo_matchers);
-        if let Some(lacking) = self.analyzed_sli_query_inputs().build_slo_groups_lacking_buckets_expr() {
+        if let Some(lacking) = self
+            .analyzed_sli_query_inputs()
+            .build_slo_groups_lacking_buckets_expr()
+        {
             self.add_recording_rule(
                 INVALID,
                 format!("{lacking} {with_data}"),
@@ -457,7 +564,11 @@ impl Recorder<'_> {
             };
             let absent = self.analysis.absent_subtrahends.join(" or ");
             let uncounted = format!("({absent}) unless on () {errors} {with_data}");
-            self.add_recording_rule(INVALID, uncounted, &[("sloth_problem", "missing_good_events")]);
+            self.add_recording_rule(
+                INVALID,
+                uncounted,
+                &[("sloth_problem", "missing_good_events")],
+            );
         }
     }
 }

@@ -98,8 +98,10 @@ pub fn parse_rule_unit_test_file(text: &str) -> Result<TestFile, Vec<String>> {
             "fuzzy_compare" => file.fuzzy = decoder.decode_bool(value),
             "tests" => {
                 let groups = decoder.list_items(value, "[]main.testGroup");
-                file.groups =
-                    groups.iter().map(|group| read_rule_unit_test_group(&mut decoder, group)).collect();
+                file.groups = groups
+                    .iter()
+                    .map(|group| read_rule_unit_test_group(&mut decoder, group))
+                    .collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }
@@ -113,12 +115,19 @@ pub fn parse_rule_unit_test_file(text: &str) -> Result<TestFile, Vec<String>> {
     if let Some(name) = first_duplicate_name(&file.order) {
         errors.push(format!("group name repeated in evaluation order: {name}"));
     }
-    if errors.is_empty() { Ok(file) } else { Err(errors) }
+    if errors.is_empty() {
+        Ok(file)
+    } else {
+        Err(errors)
+    }
 }
 
 fn read_yaml_float(decoder: &mut Decoder, node: &Node) -> f64 {
     let text = node.scalar_text().unwrap_or("a mapping or list");
-    match node.as_float().or_else(|| model::number::parse_float(text).ok()) {
+    match node
+        .as_float()
+        .or_else(|| model::number::parse_float(text).ok())
+    {
         Some(value) => value,
         None if node.kind == Kind::Null => 0.0,
         None => {
@@ -137,16 +146,24 @@ fn read_rule_unit_test_group(decoder: &mut Decoder, node: &Node) -> TestGroup {
             "interval" => group.interval = decoder.decode_duration(value),
             "input_series" => {
                 let series = decoder.list_items(value, "[]main.series");
-                group.series =
-                    series.iter().map(|series| read_unit_test_input_series(decoder, series)).collect();
+                group.series = series
+                    .iter()
+                    .map(|series| read_unit_test_input_series(decoder, series))
+                    .collect();
             }
             "alert_rule_test" => {
                 let tests = decoder.list_items(value, "[]main.alertTestCase");
-                group.alerts = tests.iter().map(|test| read_alert_rule_test_case(decoder, test)).collect();
+                group.alerts = tests
+                    .iter()
+                    .map(|test| read_alert_rule_test_case(decoder, test))
+                    .collect();
             }
             "promql_expr_test" => {
                 let tests = decoder.list_items(value, "[]main.promqlTestCase");
-                group.exprs = tests.iter().map(|test| read_promql_expr_test_case(decoder, test)).collect();
+                group.exprs = tests
+                    .iter()
+                    .map(|test| read_promql_expr_test_case(decoder, test))
+                    .collect();
             }
             "external_labels" => {
                 let labels = decoder.decode_string_map(value);
@@ -166,7 +183,11 @@ fn read_yaml_timestamp(decoder: &mut Decoder, node: &Node) -> i64 {
         return 0;
     }
     let text = node.scalar_text().unwrap_or_default();
-    let seconds = || model::number::parse_float(text).ok().filter(|seconds| seconds.abs() < 9e15);
+    let seconds = || {
+        model::number::parse_float(text)
+            .ok()
+            .filter(|seconds| seconds.abs() < 9e15)
+    };
     match model::time::parse_rfc3339(text)
         .or_else(|| seconds().map(|seconds| (seconds * 1000.0).round() as i64))
     {
@@ -174,7 +195,10 @@ fn read_yaml_timestamp(decoder: &mut Decoder, node: &Node) -> i64 {
         None => {
             decoder.record_invalid_value(
                 node,
-                format!("cannot parse {} to a valid timestamp", golang::quote_go_string(text)),
+                format!(
+                    "cannot parse {} to a valid timestamp",
+                    golang::quote_go_string(text)
+                ),
             );
             0
         }
@@ -203,7 +227,10 @@ fn read_alert_rule_test_case(decoder: &mut Decoder, node: &Node) -> AlertTest {
             "alertname" => test.name = decoder.decode_string(value),
             "exp_alerts" => {
                 let alerts = decoder.list_items(value, "[]main.alert");
-                test.expected = alerts.iter().map(|alert| read_expected_alert(decoder, alert)).collect();
+                test.expected = alerts
+                    .iter()
+                    .map(|alert| read_expected_alert(decoder, alert))
+                    .collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }
@@ -236,8 +263,10 @@ fn read_promql_expr_test_case(decoder: &mut Decoder, node: &Node) -> ExprTest {
             "eval_time" => test.eval_time = decoder.decode_duration(value),
             "exp_samples" => {
                 let samples = decoder.list_items(value, "[]main.sample");
-                test.expected =
-                    samples.iter().map(|sample| read_unit_test_expected_sample(decoder, sample)).collect();
+                test.expected = samples
+                    .iter()
+                    .map(|sample| read_unit_test_expected_sample(decoder, sample))
+                    .collect();
             }
             _ => decoder.record_unknown_field(key, TYPE),
         }

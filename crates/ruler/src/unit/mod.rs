@@ -11,11 +11,15 @@ use std::sync::Arc;
 use model::seam::fake::MemorySource;
 use model::seam::{Clock, QueryBudget, SelectRequest};
 use model::time::format_duration;
-use model::{Histogram, Labels, METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange, is_stale, stale_nan};
+use model::{
+    Histogram, Labels, METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange, is_stale, stale_nan,
+};
 use promql::series::SeriesValue;
 use promql::{ParseOptions, parse_metric, parse_series_description};
 
-pub use file::{AlertTest, ExpectedSample, ExprTest, TestFile, TestGroup, parse_rule_unit_test_file};
+pub use file::{
+    AlertTest, ExpectedSample, ExprTest, TestFile, TestGroup, parse_rule_unit_test_file,
+};
 pub use text::histogram_literal;
 
 use crate::evaluation::{AlertState, EvaluationTime, Step, evaluate_rule};
@@ -38,7 +42,12 @@ pub trait Engine {
     ) -> Result<Vec<Sample>, String>;
 
     /// Returns the sum of two native histograms, or `a - b` if `subtract` is set.
-    fn combine_histograms(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String>;
+    fn combine_histograms(
+        &self,
+        a: &Histogram,
+        b: &Histogram,
+        subtract: bool,
+    ) -> Result<Histogram, String>;
 }
 
 /// The result of a test group: its name or number, and its failure messages.
@@ -70,18 +79,36 @@ pub fn run_rule_unit_tests(
     options: &ParseOptions,
 ) -> Vec<TestGroupResult> {
     let mut results = Vec::new();
-    for (index, group) in
-        tests.groups.iter().enumerate().filter(|(_, group)| (test_options.selected)(&group.name))
+    for (index, group) in tests
+        .groups
+        .iter()
+        .enumerate()
+        .filter(|(_, group)| (test_options.selected)(&group.name))
     {
-        let name = if group.name.is_empty() { format!("unnamed#{index}") } else { group.name.clone() };
-        let interval = if group.interval > 0 { group.interval } else { tests.interval };
-        let defaults = Defaults { interval, query_offset: 0 };
+        let name = if group.name.is_empty() {
+            format!("unnamed#{index}")
+        } else {
+            group.name.clone()
+        };
+        let interval = if group.interval > 0 {
+            group.interval
+        } else {
+            tests.interval
+        };
+        let defaults = Defaults {
+            interval,
+            query_offset: 0,
+        };
 
         let mut groups = Vec::new();
         for (path, scope) in files {
             let file = path.to_string_lossy();
-            let with_file_name =
-                |errors: Vec<String>| errors.into_iter().map(|e| format!("{file}: {e}")).collect::<Vec<_>>();
+            let with_file_name = |errors: Vec<String>| {
+                errors
+                    .into_iter()
+                    .map(|e| format!("{file}: {e}"))
+                    .collect::<Vec<_>>()
+            };
             let parsed = read(path)
                 .map_err(|e| vec![e])
                 .and_then(|text| crate::parse_rule_file(&text, test_options.lenient, options));
@@ -89,7 +116,11 @@ pub fn run_rule_unit_tests(
                 Group::from_rule_file(&file, &rules, defaults, options).map_err(|e| vec![e])
             }) {
                 Ok(loaded) if *scope == RuleScope::Local => groups.extend(loaded),
-                Ok(loaded) => groups.extend(loaded.into_iter().map(Group::into_global_group_for_unit_tests)),
+                Ok(loaded) => groups.extend(
+                    loaded
+                        .into_iter()
+                        .map(Group::into_global_group_for_unit_tests),
+                ),
                 Err(load_errors) => {
                     results.push((name, load_errors));
                     return results;
@@ -100,7 +131,11 @@ pub fn run_rule_unit_tests(
         // Sort the rule groups by their position in `group_eval_order`. Groups that it does not
         // list get position 0.
         groups.sort_by_key(|group| {
-            tests.order.iter().position(|name| *name == group.name).map_or(0, |index| index)
+            tests
+                .order
+                .iter()
+                .position(|name| *name == group.name)
+                .map_or(0, |index| index)
         });
 
         let log_debug = |text: String| {
@@ -108,7 +143,12 @@ pub fn run_rule_unit_tests(
                 print(text);
             }
         };
-        let now = || test_options.debug.map(|(clock, _)| clock.monotonic_time()).unwrap_or_default();
+        let now = || {
+            test_options
+                .debug
+                .map(|(clock, _)| clock.monotonic_time())
+                .unwrap_or_default()
+        };
         let started = now();
         log_debug(format!("Starting test {name}"));
 
@@ -118,15 +158,21 @@ pub fn run_rule_unit_tests(
                 let errors = runner.run_test_group();
                 if test_options.debug.is_some() {
                     let (time, data) = runner.dump_series();
-                    log_debug(format!("Dump of all data (input_series and rules) at {time}:\n{data}"));
+                    log_debug(format!(
+                        "Dump of all data (input_series and rules) at {time}:\n{data}"
+                    ));
                 }
                 errors
             }
             Err(error) => vec![error],
         };
 
-        let elapsed_ns = i64::try_from(now().saturating_sub(started).as_nanos()).unwrap_or(i64::MAX);
-        log_debug(format!("Test {name} finished, took {}", golang::format_go_duration(elapsed_ns)));
+        let elapsed_ns =
+            i64::try_from(now().saturating_sub(started).as_nanos()).unwrap_or(i64::MAX);
+        log_debug(format!(
+            "Test {name} finished, took {}",
+            golang::format_go_duration(elapsed_ns)
+        ));
         results.push((name, errors));
     }
     results
@@ -185,10 +231,11 @@ impl<'a> TestRunner<'a> {
 
         for (series, values) in &group.series {
             let text = format!("{series} {values}");
-            let parsed =
-                parse_series_description(&text, options).map_err(|error| format!("{text}: {error}"))?;
-            let mut combine =
-                |a: &Histogram, b: &Histogram, subtract: bool| engine.combine_histograms(a, b, subtract);
+            let parsed = parse_series_description(&text, options)
+                .map_err(|error| format!("{text}: {error}"))?;
+            let mut combine = |a: &Histogram, b: &Histogram, subtract: bool| {
+                engine.combine_histograms(a, b, subtract)
+            };
             for (index, value) in parsed
                 .expand_series_notation_with_limit(needed_samples, &mut combine)
                 .map_err(|error| format!("{series}: {error}"))?
@@ -198,10 +245,16 @@ impl<'a> TestRunner<'a> {
                 let value = match value {
                     SeriesValue::Omitted => continue,
                     SeriesValue::Float(value) => SampleValue::Float(value),
-                    SeriesValue::Histogram { histogram, .. } => SampleValue::Histogram((*histogram).into()),
+                    SeriesValue::Histogram { histogram, .. } => {
+                        SampleValue::Histogram((*histogram).into())
+                    }
                 };
                 let timestamp = group.start + index as i64 * interval;
-                pending_samples.push(PendingSample { labels: parsed.labels.clone(), timestamp, value });
+                pending_samples.push(PendingSample {
+                    labels: parsed.labels.clone(),
+                    timestamp,
+                    value,
+                });
             }
         }
         pending_samples.sort_by_key(|sample| std::cmp::Reverse(sample.timestamp));
@@ -211,7 +264,10 @@ impl<'a> TestRunner<'a> {
             group,
             // Mark the alert state as already restored, so that `ALERTS` is written from the first
             // evaluation.
-            states: groups.iter().map(|group| GroupState::new(group, true)).collect(),
+            states: groups
+                .iter()
+                .map(|group| GroupState::new(group, true))
+                .collect(),
             groups,
             engine,
             options,
@@ -234,12 +290,21 @@ impl<'a> TestRunner<'a> {
         let end = self.group.last_eval_time() / 1000 + 1;
         let request = SelectRequest {
             tenant: TenantId::anonymous(),
-            matchers: Matcher::new(METRIC_NAME, MatchOp::NotEqual, "").into_iter().collect(),
-            range: TimeRange::from_inclusive_bounds(self.group.start, self.group.start + end * 1000),
+            matchers: Matcher::new(METRIC_NAME, MatchOp::NotEqual, "")
+                .into_iter()
+                .collect(),
+            range: TimeRange::from_inclusive_bounds(
+                self.group.start,
+                self.group.start + end * 1000,
+            ),
             budget: QueryBudget::unlimited(),
         };
-        let data = text::format_series(&self.data, &request).unwrap_or_else(|failure| failure.to_string());
-        (golang::format_go_duration(end.saturating_mul(1_000_000_000)), data)
+        let data =
+            text::format_series(&self.data, &request).unwrap_or_else(|failure| failure.to_string());
+        (
+            golang::format_go_duration(end.saturating_mul(1_000_000_000)),
+            data,
+        )
     }
 
     fn append_sample(&mut self, labels: &Labels, timestamp: i64, value: &SampleValue) {
@@ -250,17 +315,25 @@ impl<'a> TestRunner<'a> {
             }
             SampleValue::Histogram(histogram) => {
                 // Set the counter reset hint as storage would.
-                let reset_hint = histogram
-                    .derive_counter_reset_hint(self.last_histograms.get(labels).map(|newest| &**newest));
-                let histogram = Arc::new(Histogram { reset_hint, ..(**histogram).clone() });
-                self.last_histograms.insert(labels.clone(), Arc::clone(&histogram));
+                let reset_hint = histogram.derive_counter_reset_hint(
+                    self.last_histograms.get(labels).map(|newest| &**newest),
+                );
+                let histogram = Arc::new(Histogram {
+                    reset_hint,
+                    ..(**histogram).clone()
+                });
+                self.last_histograms
+                    .insert(labels.clone(), Arc::clone(&histogram));
                 self.data.push_histogram(labels, timestamp, histogram);
             }
         }
     }
 
     fn load_samples_until(&mut self, time: i64) {
-        while let Some(sample) = self.pending_samples.pop_if(|sample| sample.timestamp <= time) {
+        while let Some(sample) = self
+            .pending_samples
+            .pop_if(|sample| sample.timestamp <= time)
+        {
             self.append_sample(&sample.labels, sample.timestamp, &sample.value);
         }
     }
@@ -313,13 +386,19 @@ impl<'a> TestRunner<'a> {
                 if let Err(error) = self.evaluate_and_store_rule(index, rule, time) {
                     let name = &self.groups[index].rules[rule].name;
                     let time = golang::format_go_duration(time.saturating_mul(1_000_000));
-                    self.errors.push(format!("    rule: {name}, time: {time}, err: {error}"));
+                    self.errors
+                        .push(format!("    rule: {name}, time: {time}, err: {error}"));
                 }
             }
         }
     }
 
-    fn evaluate_and_store_rule(&mut self, group: usize, rule: usize, time: i64) -> Result<(), String> {
+    fn evaluate_and_store_rule(
+        &mut self,
+        group: usize,
+        rule: usize,
+        time: i64,
+    ) -> Result<(), String> {
         let interval = self.tests.interval;
         let spec = &self.groups[group];
         let result = self.engine.evaluate_instant(
@@ -329,7 +408,11 @@ impl<'a> TestRunner<'a> {
             interval,
         )?;
 
-        let timing = EvaluationTime { eval_time: time, resend_delay: 0, coverage: None };
+        let timing = EvaluationTime {
+            eval_time: time,
+            resend_delay: 0,
+            coverage: None,
+        };
         let mut template_results = TemplateQueryResults::new();
         let outcome = loop {
             let state = &self.states[group].rules[rule];
@@ -345,7 +428,9 @@ impl<'a> TestRunner<'a> {
                 Step::Done(outcome) => break outcome,
                 Step::NeedsQueries(queries) => {
                     for query in queries {
-                        let query_result = self.engine.evaluate_instant(&self.data, &query, time, interval);
+                        let query_result = self
+                            .engine
+                            .evaluate_instant(&self.data, &query, time, interval);
                         template_results.insert(query, query_result);
                     }
                 }
@@ -358,7 +443,13 @@ impl<'a> TestRunner<'a> {
             return Err(error);
         }
 
-        state.series = Arc::new(outcome.samples.iter().map(|(labels, _)| labels.clone()).collect());
+        state.series = Arc::new(
+            outcome
+                .samples
+                .iter()
+                .map(|(labels, _)| labels.clone())
+                .collect(),
+        );
         for (labels, value) in &outcome.samples {
             self.append_sample(labels, outcome.timestamp, value);
         }
@@ -381,16 +472,17 @@ impl<'a> TestRunner<'a> {
             .map(|(labels, alert)| (labels.clone(), alert.annotations.clone()))
             .collect();
 
-        let to_label_sets = |(labels, annotations): &(BTreeMap<String, String>, BTreeMap<String, String>)| {
-            let mut labels = labels.clone();
-            labels.insert("alertname".into(), test.name.clone());
-            // Building the label sets cannot fail on duplicates, since mapping keys are unique. It
-            // fails for an empty label name, which is invalid.
-            (
-                Labels::from_pairs(&labels).unwrap_or_default(),
-                Labels::from_pairs(annotations).unwrap_or_default(),
-            )
-        };
+        let to_label_sets =
+            |(labels, annotations): &(BTreeMap<String, String>, BTreeMap<String, String>)| {
+                let mut labels = labels.clone();
+                labels.insert("alertname".into(), test.name.clone());
+                // Building the label sets cannot fail on duplicates, since mapping keys are unique. It
+                // fails for an empty label name, which is invalid.
+                (
+                    Labels::from_pairs(&labels).unwrap_or_default(),
+                    Labels::from_pairs(annotations).unwrap_or_default(),
+                )
+            };
         let mut expected: Vec<(Labels, Labels)> = test.expected.iter().map(to_label_sets).collect();
 
         got.sort();
@@ -410,7 +502,10 @@ impl<'a> TestRunner<'a> {
                 ),
             };
             let at = format_duration(test.eval_time);
-            self.errors.push(format!("{name}    alertname: {}, time: {at}, \n        {details}", test.name));
+            self.errors.push(format!(
+                "{name}    alertname: {}, time: {at}, \n        {details}",
+                test.name
+            ));
         }
     }
 
@@ -420,13 +515,20 @@ impl<'a> TestRunner<'a> {
             golang::quote_go_string(&test.expr),
             format_duration(test.eval_time)
         );
-        let got = match self.engine.evaluate_instant(&self.data, &test.expr, time, self.tests.interval) {
-            Ok(got) => got,
-            Err(error) => return self.errors.push(format!("{prefix}, err: {error}")),
-        };
+        let got =
+            match self
+                .engine
+                .evaluate_instant(&self.data, &test.expr, time, self.tests.interval)
+            {
+                Ok(got) => got,
+                Err(error) => return self.errors.push(format!("{prefix}, err: {error}")),
+            };
 
-        let expected: Result<Vec<Sample>, String> =
-            test.expected.iter().map(|sample| self.parse_expected_sample(sample)).collect();
+        let expected: Result<Vec<Sample>, String> = test
+            .expected
+            .iter()
+            .map(|sample| self.parse_expected_sample(sample))
+            .collect();
         let mut expected = match expected {
             Ok(expected) => expected,
             Err(error) => return self.errors.push(format!("{prefix}, err: {error}")),
@@ -437,35 +539,46 @@ impl<'a> TestRunner<'a> {
         expected.sort_by(|a, b| a.labels.cmp(&b.labels));
         let fuzzy = self.tests.fuzzy;
         let is_equal = got.len() == expected.len()
-            && got
-                .iter()
-                .zip(&expected)
-                .all(|(a, b)| a.labels == b.labels && are_sample_values_equal(&a.value, &b.value, fuzzy));
+            && got.iter().zip(&expected).all(|(a, b)| {
+                a.labels == b.labels && are_sample_values_equal(&a.value, &b.value, fuzzy)
+            });
         if !is_equal {
             let expected = text::format_samples(&expected);
             let got = text::format_samples(&got);
-            self.errors.push(format!("{prefix},\n        exp: {expected}\n        got: {got}"));
+            self.errors.push(format!(
+                "{prefix},\n        exp: {expected}\n        got: {got}"
+            ));
         }
     }
 
     fn parse_expected_sample(&self, sample: &ExpectedSample) -> Result<Sample, String> {
-        let with_labels =
-            |error: String| format!("labels {}: {error}", golang::quote_go_string(&sample.labels));
+        let with_labels = |error: String| {
+            format!(
+                "labels {}: {error}",
+                golang::quote_go_string(&sample.labels)
+            )
+        };
         let labels = match sample.labels.trim() {
             "" | "{}" => Labels::empty(),
-            text => parse_metric(text, self.options).map_err(|error| with_labels(error.to_string()))?,
+            text => {
+                parse_metric(text, self.options).map_err(|error| with_labels(error.to_string()))?
+            }
         };
         if sample.histogram.is_empty() {
-            return Ok(Sample { labels, value: SampleValue::Float(sample.value) });
+            return Ok(Sample {
+                labels,
+                value: SampleValue::Float(sample.value),
+            });
         }
 
         let parsed = parse_series_description(&format!("{{}} {}", sample.histogram), self.options)
             .map_err(|e| with_labels(e.to_string()))?;
         match parsed.items.as_slice() {
             [item] if item.count == 1 => match &item.first {
-                SeriesValue::Histogram { histogram, .. } => {
-                    Ok(Sample { labels, value: SampleValue::Histogram((**histogram).clone().into()) })
-                }
+                SeriesValue::Histogram { histogram, .. } => Ok(Sample {
+                    labels,
+                    value: SampleValue::Histogram((**histogram).clone().into()),
+                }),
                 _ => Err(with_labels("expected histogram, got a float".into())),
             },
             items => Err(with_labels(format!(

@@ -16,7 +16,8 @@ impl Engine for Promql {
         time: i64,
         interval: i64,
     ) -> Result<Vec<Sample>, String> {
-        let tree = promql::parse(expr, &ParseOptions::default()).map_err(|error| error.to_string())?;
+        let tree =
+            promql::parse(expr, &ParseOptions::default()).map_err(|error| error.to_string())?;
         let ctx = EvalContext {
             subquery_step_ms: interval,
             ..EvalContext::for_instant_query(TenantId::anonymous(), time, QueryBudget::unlimited())
@@ -25,27 +26,43 @@ impl Engine for Promql {
             .map_err(|error| error.to_string())?;
 
         match result.value {
-            Value::Scalar(point) => {
-                Ok(vec![Sample { labels: Labels::empty(), value: SampleValue::Float(point.value) }])
-            }
+            Value::Scalar(point) => Ok(vec![Sample {
+                labels: Labels::empty(),
+                value: SampleValue::Float(point.value),
+            }]),
             Value::Vector(samples) => {
                 let value = |value| match value {
                     Found::Float(value) => SampleValue::Float(value),
                     Found::Histogram(histogram) => SampleValue::Histogram(histogram),
                 };
-                Ok(samples.into_iter().map(|s| Sample { labels: s.labels, value: value(s.value) }).collect())
+                Ok(samples
+                    .into_iter()
+                    .map(|s| Sample {
+                        labels: s.labels,
+                        value: value(s.value),
+                    })
+                    .collect())
             }
             _ => Err("rule result is not a vector or scalar".into()),
         }
     }
 
-    fn combine_histograms(&self, a: &Histogram, b: &Histogram, subtract: bool) -> Result<Histogram, String> {
+    fn combine_histograms(
+        &self,
+        a: &Histogram,
+        b: &Histogram,
+        subtract: bool,
+    ) -> Result<Histogram, String> {
         histograms::add_or_subtract_histograms(a, b, subtract).map_err(|error| error.to_string())
     }
 }
 
-const RUN_ALL: TestOptions<'_> =
-    TestOptions { selected: &|_| true, lenient: false, diff: false, debug: None };
+const RUN_ALL: TestOptions<'_> = TestOptions {
+    selected: &|_| true,
+    lenient: false,
+    diff: false,
+    debug: None,
+};
 
 const RULES: &str = r#"
 groups:
@@ -107,7 +124,10 @@ tests:
     eval_time: 4m
     exp_samples: [{labels: '{}', value: NaN}]
 "#;
-    assert_eq!(run_rule_unit_tests_and_collect_failures(tests), Vec::<String>::new());
+    assert_eq!(
+        run_rule_unit_tests_and_collect_failures(tests),
+        Vec::<String>::new()
+    );
 }
 
 #[test]
@@ -162,7 +182,11 @@ tests:
     let debug_lines = std::cell::RefCell::new(Vec::new());
     let clock = model::seam::fake::ManualClock::new(0);
     let log_debug = |text| debug_lines.borrow_mut().push(text);
-    let test_options = TestOptions { diff: true, debug: Some((&clock, &log_debug)), ..RUN_ALL };
+    let test_options = TestOptions {
+        diff: true,
+        debug: Some((&clock, &log_debug)),
+        ..RUN_ALL
+    };
     let read = |_: &PathBuf| Ok(RULES.to_owned());
 
     let results = run_rule_unit_tests(
@@ -194,7 +218,8 @@ tests:
         debug_lines[1]
     );
     assert!(
-        debug_lines[1].contains("{__name__=\"up\", instance=\"a\"} =>\n0 @[0]\n0 @[60000]\n0 @[120000]"),
+        debug_lines[1]
+            .contains("{__name__=\"up\", instance=\"a\"} =>\n0 @[0]\n0 @[60000]\n0 @[120000]"),
         "{}",
         debug_lines[1]
     );
@@ -214,15 +239,22 @@ tests:
     eval_time: 1m
     exp_samples: [{labels: h, histogram: '{{schema:1 count:3 sum:4 offset:1 counter_reset_hint:not_reset buckets:[1 0 2]}}'}]
 "#;
-    assert_eq!(run_rule_unit_tests_and_collect_failures(tests), Vec::<String>::new());
+    assert_eq!(
+        run_rule_unit_tests_and_collect_failures(tests),
+        Vec::<String>::new()
+    );
 }
 
 #[test]
 fn rule_unit_test_file_errors_include_the_line_number() {
     let errors = parse_rule_unit_test_file("tests:\n- input: []\n").unwrap_err();
-    assert_eq!(errors, ["yaml: unmarshal errors:\n  line 2: field input not found in type main.testGroup"]);
+    assert_eq!(
+        errors,
+        ["yaml: unmarshal errors:\n  line 2: field input not found in type main.testGroup"]
+    );
 
-    let errors = parse_rule_unit_test_file("tests:\n- interval: 1x\ngroup_eval_order: [a, a]\n").unwrap_err();
+    let errors = parse_rule_unit_test_file("tests:\n- interval: 1x\ngroup_eval_order: [a, a]\n")
+        .unwrap_err();
     assert!(errors[0].starts_with("2:13: unknown unit"), "{errors:?}");
     assert_eq!(errors[1], "group name repeated in evaluation order: a");
 

@@ -24,9 +24,18 @@ pub fn histogram_literal(h: &Histogram) -> String {
     number("z_bucket", h.zero_count);
     number("z_bucket_w", h.zero_threshold);
 
-    let list = |values: &[f64]| values.iter().map(|value| general(*value)).collect::<Vec<_>>().join(" ");
+    let list = |values: &[f64]| {
+        values
+            .iter()
+            .map(|value| general(*value))
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
     if h.has_custom_buckets() {
-        parts.push(format!("custom_values:[{}]", list(h.custom_values.as_deref().unwrap_or_default())));
+        parts.push(format!(
+            "custom_values:[{}]",
+            list(h.custom_values.as_deref().unwrap_or_default())
+        ));
     }
     match h.reset_hint {
         ResetHint::Unknown => {}
@@ -35,9 +44,10 @@ pub fn histogram_literal(h: &Histogram) -> String {
         ResetHint::Gauge => parts.push("counter_reset_hint:gauge".into()),
     }
 
-    for (prefix, spans, buckets) in
-        [("", &h.positive_spans, &h.positive_buckets), ("n_", &h.negative_spans, &h.negative_buckets)]
-    {
+    for (prefix, spans, buckets) in [
+        ("", &h.positive_spans, &h.positive_buckets),
+        ("n_", &h.negative_spans, &h.negative_buckets),
+    ] {
         let (offset, buckets) = merge_histogram_bucket_spans(spans, buckets);
         if !buckets.is_empty() {
             if offset != 0 {
@@ -65,13 +75,23 @@ fn merge_histogram_bucket_spans(spans: &[Span], buckets: &[f64]) -> (i64, Vec<f6
         }
     }
 
-    let Some((first, last)) = non_empty.first().map(|f| f.0).zip(non_empty.last().map(|l| l.0)) else {
+    let Some((first, last)) = non_empty
+        .first()
+        .map(|f| f.0)
+        .zip(non_empty.last().map(|l| l.0))
+    else {
         return (0, Vec::new());
     };
     // Histograms in tests are normally small. To bound memory, a very wide one is printed without
     // its empty buckets.
-    let Some(length) = usize::try_from(last - first + 1).ok().filter(|length| *length < 100_000) else {
-        return (first, non_empty.into_iter().map(|(_, value)| value).collect());
+    let Some(length) = usize::try_from(last - first + 1)
+        .ok()
+        .filter(|length| *length < 100_000)
+    else {
+        return (
+            first,
+            non_empty.into_iter().map(|(_, value)| value).collect(),
+        );
     };
 
     let mut out = vec![0.0; length];
@@ -114,7 +134,10 @@ pub(super) fn format_alert_diff(expected: &[(Labels, Labels)], got: &[(Labels, L
     for index in 0..expected.len().max(got.len()) {
         out.push_str("\n                {");
         for (name, field) in [
-            ("Labels", (|alert| &alert.0) as fn(&(Labels, Labels)) -> &Labels),
+            (
+                "Labels",
+                (|alert| &alert.0) as fn(&(Labels, Labels)) -> &Labels,
+            ),
             ("Annotations", |alert| &alert.1),
         ] {
             let a = expected.get(index).map_or(&no_labels, field);
@@ -130,11 +153,20 @@ pub(super) fn format_alert_diff(expected: &[(Labels, Labels)], got: &[(Labels, L
                 let line = match (a.get(name), b.get(name)) {
                     (Some(a), Some(b)) if a == b => format!("{}: {}", quoted(name), quoted(a)),
                     (Some(a), Some(b)) => {
-                        format!("{}: {yellow}{} => {}{plain}", quoted(name), quoted(a), quoted(b))
+                        format!(
+                            "{}: {yellow}{} => {}{plain}",
+                            quoted(name),
+                            quoted(a),
+                            quoted(b)
+                        )
                     }
                     (Some(a), None) => format!("{red}{}: {}{plain}", quoted(name), quoted(a)),
                     (None, b) => {
-                        format!("{green}{}: {}{plain}", quoted(name), quoted(b.unwrap_or_default()))
+                        format!(
+                            "{green}{}: {}{plain}",
+                            quoted(name),
+                            quoted(b.unwrap_or_default())
+                        )
                     }
                 };
                 let _ = write!(out, "\n                        {line}");
@@ -148,17 +180,27 @@ pub(super) fn format_alert_diff(expected: &[(Labels, Labels)], got: &[(Labels, L
 }
 
 /// Formats the series that `request` selects, with all their samples.
-pub(super) fn format_series(data: &dyn SeriesSource, request: &SelectRequest) -> Result<String, Failure> {
+pub(super) fn format_series(
+    data: &dyn SeriesSource,
+    request: &SelectRequest,
+) -> Result<String, Failure> {
     let mut selected = data.select(request)?;
     let mut current = SeriesData::default();
     let mut formatted = Vec::new();
     while selected.next_series(&mut current)? {
         let mut histograms = current.histograms.iter().peekable();
-        let samples =
-            current.timestamps.iter().zip(&current.values).enumerate().map(|(row, (timestamp, value))| {
-                let histogram = histograms.next_if(|(histogram_row, _)| *histogram_row as usize == row);
-                let value =
-                    histogram.map_or_else(|| general(*value), |(_, histogram)| histogram_literal(histogram));
+        let samples = current
+            .timestamps
+            .iter()
+            .zip(&current.values)
+            .enumerate()
+            .map(|(row, (timestamp, value))| {
+                let histogram =
+                    histograms.next_if(|(histogram_row, _)| *histogram_row as usize == row);
+                let value = histogram.map_or_else(
+                    || general(*value),
+                    |(_, histogram)| histogram_literal(histogram),
+                );
                 format!("\n{value} @[{timestamp}]")
             });
         let samples: String = samples.collect();
@@ -190,6 +232,8 @@ fn format_float_in_scientific_notation(value: f64) -> String {
     }
     let text = format!("{value:E}");
     let (digits, power) = text.split_once('E').unwrap_or((&text, "0"));
-    let (sign, power) = power.strip_prefix('-').map_or(('+', power), |power| ('-', power));
+    let (sign, power) = power
+        .strip_prefix('-')
+        .map_or(('+', power), |power| ('-', power));
     format!("{digits}E{sign}{power:0>2}")
 }

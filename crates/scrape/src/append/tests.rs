@@ -46,7 +46,8 @@ impl Fixture {
 
         let mut lines = Vec::new();
         for series in &out.series {
-            let region = &self.cache.label_bytes()[series.labels.start as usize..series.labels.end as usize];
+            let region =
+                &self.cache.label_bytes()[series.labels.start as usize..series.labels.end as usize];
             let labels = Labels::from_canonical_bytes(region).unwrap();
             let pairs: Vec<String> = labels
                 .iter()
@@ -54,11 +55,18 @@ impl Fixture {
                 .map(|(n, v)| format!("{n}={v}"))
                 .collect();
             for sample in &out.samples[series.samples.start as usize..series.samples.end as usize] {
-                let timestamp_suffix =
-                    if sample.timestamp == NOW { String::new() } else { format!("@{}", sample.timestamp) };
+                let timestamp_suffix = if sample.timestamp == NOW {
+                    String::new()
+                } else {
+                    format!("@{}", sample.timestamp)
+                };
                 let untracked = if series.untracked { " untracked" } else { "" };
                 let exemplars = series.exemplars.len();
-                let exemplars = if exemplars > 0 { format!(" +{exemplars}") } else { String::new() };
+                let exemplars = if exemplars > 0 {
+                    format!(" +{exemplars}")
+                } else {
+                    String::new()
+                };
                 lines.push(format!(
                     "{} {}{timestamp_suffix}{untracked}{exemplars}",
                     pairs.join(","),
@@ -70,16 +78,27 @@ impl Fixture {
                 let exemplars = series.exemplars.len();
                 let schema = h.schema;
                 let buckets = h.positive_buckets.len();
-                lines.push(format!("{} {schema}/{}/{buckets} +{exemplars}", pairs.join(","), h.count));
+                lines.push(format!(
+                    "{} {schema}/{}/{buckets} +{exemplars}",
+                    pairs.join(","),
+                    h.count
+                ));
             }
         }
 
-        let error = result.as_ref().err().map(|e| format!(" {e}")).unwrap_or_default();
+        let error = result
+            .as_ref()
+            .err()
+            .map(|e| format!(" {e}"))
+            .unwrap_or_default();
         let skipped = match (out.duplicates, out.out_of_bounds) {
             (0, 0) => String::new(),
             (d, b) => format!(" dup={d} far={b}"),
         };
-        lines.push(format!("{}/{}/{}{skipped}{error}", out.scraped, out.after_relabelling, out.series_added));
+        lines.push(format!(
+            "{}/{}/{}{skipped}{error}",
+            out.scraped, out.after_relabelling, out.series_added
+        ));
         self.cache.finish_scrape(result.is_ok());
         lines
     }
@@ -97,14 +116,30 @@ fn scrape_series_added_counts_only_series_absent_from_the_previous_scrape() {
     let body = "# TYPE a counter\na{x=\"1\"} 1\na{x=\"2\"} 2\nb 3\n";
     assert_eq!(
         fixture.scrape_and_format(body),
-        ["__name__=a,x=1 1", "__name__=a,x=2 2", "__name__=b 3", "3/3/3"]
+        [
+            "__name__=a,x=1 1",
+            "__name__=a,x=2 2",
+            "__name__=b 3",
+            "3/3/3"
+        ]
     );
     assert_eq!(
         fixture.scrape_and_format(body),
-        ["__name__=a,x=1 1", "__name__=a,x=2 2", "__name__=b 3", "3/3/0"]
+        [
+            "__name__=a,x=1 1",
+            "__name__=a,x=2 2",
+            "__name__=b 3",
+            "3/3/0"
+        ]
     );
-    assert_eq!(fixture.scrape_and_format("c 1\nb 3\n"), ["__name__=c 1", "__name__=b 3", "2/2/1"]);
-    assert_eq!(fixture.scrape_and_format("a{x=\"1\"} 1\n"), ["__name__=a,x=1 1", "1/1/1"]);
+    assert_eq!(
+        fixture.scrape_and_format("c 1\nb 3\n"),
+        ["__name__=c 1", "__name__=b 3", "2/2/1"]
+    );
+    assert_eq!(
+        fixture.scrape_and_format("a{x=\"1\"} 1\n"),
+        ["__name__=a,x=1 1", "1/1/1"]
+    );
 }
 
 #[test]
@@ -116,7 +151,10 @@ fn colliding_labels_get_exported_prefix_unless_honoured() {
         "__name__=m,exported_exported_job=own,exported_instance=i2,exported_job=older 1"
     );
     let mut fixture = Fixture::new(|job| job.honor_labels = true);
-    assert_eq!(fixture.scrape_and_format(body)[0], "__name__=m,exported_job=older,instance=i2,job=own 1");
+    assert_eq!(
+        fixture.scrape_and_format(body)[0],
+        "__name__=m,exported_job=older,instance=i2,job=own 1"
+    );
 }
 
 #[test]
@@ -126,7 +164,10 @@ fn empty_scraped_label_suppresses_target_label_with_honor_labels() {
         let mut fixture = Fixture::new(|job| job.honor_labels = honor);
         assert_eq!(fixture.scrape_and_format(body)[0], "__name__=m,x=1 1");
         let labels = Labels::from_canonical_bytes(fixture.cache.label_bytes()).unwrap();
-        (labels.get("job").map(str::to_owned), labels.get("instance").map(str::to_owned))
+        (
+            labels.get("job").map(str::to_owned),
+            labels.get("instance").map(str::to_owned),
+        )
     };
     assert_eq!(labels(true), (None, Some("i".into())));
     assert_eq!(labels(false), (Some("j".into()), Some("i".into())));
@@ -160,15 +201,24 @@ fn type_and_unit_are_added_as_labels() {
 fn exposed_timestamps_follow_job_settings() {
     let body = "a 1 5000\na 2 6000\nb 1\nfar 1 9999999999\n";
     let mut fixture = Fixture::new(|_| ());
-    let want =
-        ["__name__=a 1@5000 untracked", "__name__=a 2@6000 untracked", "__name__=b 1", "4/4/2 dup=0 far=1"];
+    let want = [
+        "__name__=a 1@5000 untracked",
+        "__name__=a 2@6000 untracked",
+        "__name__=b 1",
+        "4/4/2 dup=0 far=1",
+    ];
     assert_eq!(fixture.scrape_and_format(body), want);
     let mut fixture = Fixture::new(|job| job.track_timestamps_staleness = true);
     assert_eq!(fixture.scrape_and_format(body)[0], "__name__=a 1@5000");
     let mut fixture = Fixture::new(|job| job.honor_timestamps = false);
     assert_eq!(
         fixture.scrape_and_format(body),
-        ["__name__=a 1", "__name__=b 1", "__name__=far 1", "4/4/3 dup=1 far=0"]
+        [
+            "__name__=a 1",
+            "__name__=b 1",
+            "__name__=far 1",
+            "4/4/3 dup=1 far=0"
+        ]
     );
 }
 
@@ -181,29 +231,49 @@ fn metric_relabelling_drops_and_renames_series() {
                     (vec!["__name__".into()], "go_.*".into(), Action::Drop);
             }),
             build_relabel_rule(|r| {
-                (r.source_labels, r.target_label, r.regex, r.replacement) =
-                    (vec!["__name__".into()], "__name__".into(), "old_(.*)".into(), "new_$1".into());
+                (r.source_labels, r.target_label, r.regex, r.replacement) = (
+                    vec!["__name__".into()],
+                    "__name__".into(),
+                    "old_(.*)".into(),
+                    "new_$1".into(),
+                );
             }),
         ];
     });
 
     let body = "go_gc 1\nold_x 2\n";
-    assert_eq!(fixture.scrape_and_format(body), ["__name__=new_x 2", "2/1/1"]);
-    assert_eq!(fixture.scrape_and_format(body), ["__name__=new_x 2", "2/1/0"]);
+    assert_eq!(
+        fixture.scrape_and_format(body),
+        ["__name__=new_x 2", "2/1/1"]
+    );
+    assert_eq!(
+        fixture.scrape_and_format(body),
+        ["__name__=new_x 2", "2/1/0"]
+    );
 
     let mut fixture = Fixture::new(|job| {
-        job.metric_relabel =
-            vec![build_relabel_rule(|r| (r.regex, r.action) = ("__name__".into(), Action::LabelDrop))];
+        job.metric_relabel = vec![build_relabel_rule(|r| {
+            (r.regex, r.action) = ("__name__".into(), Action::LabelDrop)
+        })];
     });
-    assert_eq!(fixture.scrape_and_format("a 1\n"), ["1/0/0 missing metric name (__name__ label)"]);
+    assert_eq!(
+        fixture.scrape_and_format("a 1\n"),
+        ["1/0/0 missing metric name (__name__ label)"]
+    );
 }
 
 #[test]
 fn sample_and_label_limits_fail_the_scrape() {
     let mut fixture = Fixture::new(|job| job.sample_limit = 2);
-    assert_eq!(fixture.scrape_and_format("a 1\nb 1\n").last().unwrap(), "2/2/2");
     assert_eq!(
-        fixture.scrape_and_format("a 1\nb 1\nc 1\nd 1\n").last().unwrap(),
+        fixture.scrape_and_format("a 1\nb 1\n").last().unwrap(),
+        "2/2/2"
+    );
+    assert_eq!(
+        fixture
+            .scrape_and_format("a 1\nb 1\nc 1\nd 1\n")
+            .last()
+            .unwrap(),
         "4/4/0 sample limit exceeded"
     );
 
@@ -216,13 +286,19 @@ fn sample_and_label_limits_fail_the_scrape() {
 
     let mut fixture = Fixture::new(|job| job.label_name_length_limit = 8);
     assert_eq!(
-        fixture.scrape_and_format("a{too_long_a_name=\"1\"} 1\n").last().unwrap(),
+        fixture
+            .scrape_and_format("a{too_long_a_name=\"1\"} 1\n")
+            .last()
+            .unwrap(),
         "1/0/0 label_name_length_limit exceeded (metric: a, label name: too_long_a_name, length: 15, limit: 8)"
     );
 
     let mut fixture = Fixture::new(|job| job.label_value_length_limit = 3);
     assert_eq!(
-        fixture.scrape_and_format("a{x=\"12345\"} 1\n").last().unwrap(),
+        fixture
+            .scrape_and_format("a{x=\"12345\"} 1\n")
+            .last()
+            .unwrap(),
         "1/0/0 label_value_length_limit exceeded (metric: a, label name: x, value: \"12345\", length: 5, limit: 3)"
     );
 }
@@ -230,7 +306,10 @@ fn sample_and_label_limits_fail_the_scrape() {
 #[test]
 fn legacy_name_scheme_rejects_utf8_names() {
     let body = "{\"a.b\",\"x.y\"=\"1\"} 1\n";
-    assert_eq!(Fixture::new(|_| ()).scrape_and_format(body)[0], "__name__=a.b,x.y=1 1");
+    assert_eq!(
+        Fixture::new(|_| ()).scrape_and_format(body)[0],
+        "__name__=a.b,x.y=1 1"
+    );
     let mut fixture = Fixture::new(|job| job.name_scheme = NameScheme::Legacy);
     assert!(fixture.scrape_and_format(body)[0].contains("invalid metric name or label names"));
 }
@@ -247,9 +326,15 @@ fn openmetrics_exemplars_and_metadata_are_ingested() {
     let mut fixture = Fixture::new(|_| ());
     fixture.format = OpenMetrics;
     let body = "# TYPE req counter\n# UNIT req \n# HELP req Requests.\nreq_total 5 # {id=\"x\"} 1\n# EOF\n";
-    assert_eq!(fixture.scrape_and_format(body), ["__name__=req_total 5 +1", "1/1/1"]);
+    assert_eq!(
+        fixture.scrape_and_format(body),
+        ["__name__=req_total 5 +1", "1/1/1"]
+    );
     let metadata = fixture.cache.take_unsent_metadata();
-    assert_eq!((metadata[0].family.as_str(), metadata[0].help.as_str()), ("req", "Requests."));
+    assert_eq!(
+        (metadata[0].family.as_str(), metadata[0].help.as_str()),
+        ("req", "Requests.")
+    );
     assert!(fixture.scrape_and_format("a 1\n")[0].len() > 3);
     fixture.format = Prometheus;
     assert_eq!(
@@ -302,7 +387,12 @@ fn protobuf_histograms_follow_native_histogram_settings_and_limits() {
     };
 
     assert_eq!(scrape(true, |_| ()), ["__name__=h 8/100/100 +0", "1/1/1"]);
-    let classic = ["__name__=h_count 100", "__name__=h_sum 0", "__name__=h_bucket,le=+Inf 100", "3/3/3"];
+    let classic = [
+        "__name__=h_count 100",
+        "__name__=h_sum 0",
+        "__name__=h_bucket,le=+Inf 100",
+        "3/3/3",
+    ];
     assert_eq!(scrape(false, |_| ()), classic);
     let limit = |job: &mut JobConfig| job.native_histogram_bucket_limit = 30;
     assert_eq!(scrape(true, limit)[0], "__name__=h 6/100/26 +0");
@@ -313,10 +403,17 @@ fn protobuf_histograms_follow_native_histogram_settings_and_limits() {
 
     let mut fixture = Fixture::new(|_| ());
     fixture.format = Protobuf;
-    fixture.histograms = HistogramOptions { native: true, keep_classic: false, convert: true };
+    fixture.histograms = HistogramOptions {
+        native: true,
+        keep_classic: false,
+        convert: true,
+    };
     fixture.cache.begin_scrape();
-    let body =
-        [encode_histogram_family(&hundred_bucket_histogram()), encode_histogram_family(&[0x08, 1])].concat();
+    let body = [
+        encode_histogram_family(&hundred_bucket_histogram()),
+        encode_histogram_family(&[0x08, 1]),
+    ]
+    .concat();
     let input = ScrapeInput {
         body: &body,
         format: Protobuf,
@@ -328,8 +425,14 @@ fn protobuf_histograms_follow_native_histogram_settings_and_limits() {
 
     let (out, result) = parse_scrape_into_samples(&input, &fixture.job, &mut fixture.cache);
     result.unwrap();
-    assert_eq!((out.histograms.len(), out.duplicates, out.starts.len()), (1, 1, 0));
-    assert_eq!(fixture.cache.take_unsent_metadata()[0].kind, MetricKind::Histogram);
+    assert_eq!(
+        (out.histograms.len(), out.duplicates, out.starts.len()),
+        (1, 1, 0)
+    );
+    assert_eq!(
+        fixture.cache.take_unsent_metadata()[0].kind,
+        MetricKind::Histogram
+    );
     assert!(
         scrape(true, |_| ()).len() == 2
             && fixture.scrape_and_format([9, 1])[0].contains("length beyond the end")
@@ -360,13 +463,22 @@ fn classic_histograms_are_converted_to_custom_buckets() {
     let body = "# TYPE h histogram\nh_bucket{le=\"1\"} 2\nh_bucket{le=\"+Inf\"} 5\nh_sum 7\nh_count 5\n# TYPE g gauge\ng 1\n";
     let mut fixture = Fixture::new(|_| ());
     fixture.histograms.convert = true;
-    assert_eq!(fixture.scrape_and_format(body), ["__name__=h -53/5/2 +0", "__name__=g 1", "2/2/2"]);
-    assert_eq!(fixture.scrape_and_format(body), ["__name__=h -53/5/2 +0", "__name__=g 1", "2/2/0"]);
+    assert_eq!(
+        fixture.scrape_and_format(body),
+        ["__name__=h -53/5/2 +0", "__name__=g 1", "2/2/2"]
+    );
+    assert_eq!(
+        fixture.scrape_and_format(body),
+        ["__name__=h -53/5/2 +0", "__name__=g 1", "2/2/0"]
+    );
     fixture.histograms.keep_classic = true;
     let kept = fixture.scrape_and_format(body);
     assert_eq!(kept.len(), 7, "{kept:?}");
     assert_eq!(kept[4], "__name__=h -53/5/2 +0");
     let mut fixture = Fixture::new(|job| job.native_histogram_bucket_limit = 1);
     fixture.histograms.convert = true;
-    assert_eq!(fixture.scrape_and_format(body), ["__name__=g 1", "2/2/1 histogram bucket limit exceeded"]);
+    assert_eq!(
+        fixture.scrape_and_format(body),
+        ["__name__=g 1", "2/2/1 histogram bucket limit exceeded"]
+    );
 }

@@ -39,23 +39,50 @@ struct Fixture {
 
 impl Fixture {
     fn new(buffer_bytes: usize, is_down: bool) -> Self {
-        let storage = Arc::new(MockStorage { is_down: is_down.into(), ..MockStorage::default() });
+        let storage = Arc::new(MockStorage {
+            is_down: is_down.into(),
+            ..MockStorage::default()
+        });
         let forwarded = Arc::new(RecordingSink::default());
-        let options = Options { buffer_bytes, forward: Some(forwarded.clone()), ..Options::default() };
+        let options = Options {
+            buffer_bytes,
+            forward: Some(forwarded.clone()),
+            ..Options::default()
+        };
         let clock = Arc::new(ManualClock::new(0));
         let manager = Manager::new(options, storage.clone(), clock, &mut Registry::default());
-        Self { storage, forwarded, manager }
+        Self {
+            storage,
+            forwarded,
+            manager,
+        }
     }
 
     /// Delivers a scrape with `series_count` series. A scrape without series marks the target as
     /// ended.
-    async fn deliver_test_scrape(&self, target: u64, timestamp: i64, series_count: usize) -> Delivery {
+    async fn deliver_test_scrape(
+        &self,
+        target: u64,
+        timestamp: i64,
+        series_count: usize,
+    ) -> Delivery {
         let mut batch = WriteBatch::new(TenantId::anonymous());
         batch.scrape = Some(ScrapeMark { target, timestamp });
-        batch.token = Some(FencingToken { bucket: 1, epoch: 2, due: timestamp });
+        batch.token = Some(FencingToken {
+            bucket: 1,
+            epoch: 2,
+            due: timestamp,
+        });
         for number in 0..series_count {
             let labels = Labels::from_pairs([("__name__", format!("m{number}"))]).unwrap();
-            batch.push(&labels, [Sample { timestamp, value: 1.0 }], []);
+            batch.push(
+                &labels,
+                [Sample {
+                    timestamp,
+                    value: 1.0,
+                }],
+                [],
+            );
         }
         store_and_forward_scraped_samples(
             &self.manager.shared_scrape_state_for_tests(),
@@ -69,19 +96,37 @@ impl Fixture {
     async fn end_mock_storage_outage(&self) {
         self.storage.is_down.store(false, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(self.manager.shared_scrape_state_for_tests().metrics.buffer_bytes.get(), 0);
+        assert_eq!(
+            self.manager
+                .shared_scrape_state_for_tests()
+                .metrics
+                .buffer_bytes
+                .get(),
+            0
+        );
     }
 
     fn dropped_count(&self, reason: DropReason) -> u64 {
-        self.manager.shared_scrape_state_for_tests().metrics.dropped_scrapes_counter(reason).get()
+        self.manager
+            .shared_scrape_state_for_tests()
+            .metrics
+            .dropped_scrapes_counter(reason)
+            .get()
     }
 }
 
 /// Returns the timestamps of the scrapes of `target`, and asserts that each batch kept its fencing
 /// token.
 fn scrape_timestamps(batches: &[WriteBatch], target: u64) -> Vec<i64> {
-    assert!(batches.iter().all(|batch| batch.token.unwrap().due == batch.scrape.unwrap().timestamp));
-    let marks = batches.iter().filter_map(|batch| batch.scrape).filter(|mark| mark.target == target);
+    assert!(
+        batches
+            .iter()
+            .all(|batch| batch.token.unwrap().due == batch.scrape.unwrap().timestamp)
+    );
+    let marks = batches
+        .iter()
+        .filter_map(|batch| batch.scrape)
+        .filter(|mark| mark.target == target);
     marks.map(|mark| mark.timestamp).collect()
 }
 
@@ -90,7 +135,10 @@ async fn buffered_scrapes_are_forwarded_immediately_and_stored_later_in_order() 
     let fixture = Fixture::new(1 << 20, true);
     for timestamp in 0..30 {
         for target in [1, 2] {
-            assert!(matches!(fixture.deliver_test_scrape(target, timestamp, 3).await, Delivery::Buffered(_)));
+            assert!(matches!(
+                fixture.deliver_test_scrape(target, timestamp, 3).await,
+                Delivery::Buffered(_)
+            ));
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -98,18 +146,33 @@ async fn buffered_scrapes_are_forwarded_immediately_and_stored_later_in_order() 
     let expected: Vec<i64> = (0..30).collect();
     let forwarded = fixture.forwarded.take_batches();
     assert_eq!(
-        (scrape_timestamps(&forwarded, 1), scrape_timestamps(&forwarded, 2)),
+        (
+            scrape_timestamps(&forwarded, 1),
+            scrape_timestamps(&forwarded, 2)
+        ),
         (expected.clone(), expected.clone())
     );
     assert!(
         fixture.storage.stored.take_batches().is_empty()
-            && fixture.manager.shared_scrape_state_for_tests().metrics.write_failures.get() > 0
+            && fixture
+                .manager
+                .shared_scrape_state_for_tests()
+                .metrics
+                .write_failures
+                .get()
+                > 0
     );
 
     fixture.end_mock_storage_outage().await;
     let stored = fixture.storage.stored.take_batches();
-    assert_eq!((scrape_timestamps(&stored, 1), scrape_timestamps(&stored, 2)), (expected.clone(), expected));
-    assert!(fixture.forwarded.take_batches().is_empty(), "nothing is forwarded twice");
+    assert_eq!(
+        (scrape_timestamps(&stored, 1), scrape_timestamps(&stored, 2)),
+        (expected.clone(), expected)
+    );
+    assert!(
+        fixture.forwarded.take_batches().is_empty(),
+        "nothing is forwarded twice"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -118,7 +181,15 @@ async fn full_scrape_buffer_counts_dropped_scrapes_and_keeps_the_end_of_target_m
     for timestamp in 0..50 {
         fixture.deliver_test_scrape(1, timestamp, 20).await;
     }
-    assert!(fixture.manager.shared_scrape_state_for_tests().metrics.buffer_bytes.get() <= 20_000);
+    assert!(
+        fixture
+            .manager
+            .shared_scrape_state_for_tests()
+            .metrics
+            .buffer_bytes
+            .get()
+            <= 20_000
+    );
 
     fixture.deliver_test_scrape(1, 50, 0).await;
     assert_eq!(fixture.forwarded.take_batches().len(), 51);
@@ -135,14 +206,35 @@ async fn full_scrape_buffer_counts_dropped_scrapes_and_keeps_the_end_of_target_m
 #[tokio::test(start_paused = true)]
 async fn a_fenced_scrape_is_not_forwarded_and_a_rejected_one_is_not_retried() {
     let fixture = Fixture::new(1 << 20, false);
-    let fenced = WriteReport { rejected: [(RejectReason::Fenced, 1)].into(), ..WriteReport::default() };
+    let fenced = WriteReport {
+        rejected: [(RejectReason::Fenced, 1)].into(),
+        ..WriteReport::default()
+    };
     fixture.storage.stored.set_next_result(Ok(fenced));
-    assert!(matches!(fixture.deliver_test_scrape(1, 0, 1).await, Delivery::Fenced));
-    fixture.storage.stored.set_next_result(Err(Failure::invalid("never")));
-    assert!(matches!(fixture.deliver_test_scrape(1, 1, 1).await, Delivery::Dropped(_)));
-    assert!(matches!(fixture.deliver_test_scrape(1, 2, 1).await, Delivery::Stored(_)));
-    assert_eq!(scrape_timestamps(&fixture.storage.stored.take_batches(), 1), [0, 1, 2]);
-    assert_eq!(scrape_timestamps(&fixture.forwarded.take_batches(), 1), [1, 2]);
+    assert!(matches!(
+        fixture.deliver_test_scrape(1, 0, 1).await,
+        Delivery::Fenced
+    ));
+    fixture
+        .storage
+        .stored
+        .set_next_result(Err(Failure::invalid("never")));
+    assert!(matches!(
+        fixture.deliver_test_scrape(1, 1, 1).await,
+        Delivery::Dropped(_)
+    ));
+    assert!(matches!(
+        fixture.deliver_test_scrape(1, 2, 1).await,
+        Delivery::Stored(_)
+    ));
+    assert_eq!(
+        scrape_timestamps(&fixture.storage.stored.take_batches(), 1),
+        [0, 1, 2]
+    );
+    assert_eq!(
+        scrape_timestamps(&fixture.forwarded.take_batches(), 1),
+        [1, 2]
+    );
     assert_eq!(fixture.dropped_count(DropReason::Rejected), 1);
 }
 
@@ -150,13 +242,22 @@ async fn a_fenced_scrape_is_not_forwarded_and_a_rejected_one_is_not_retried() {
 async fn shutdown_flushes_the_scrape_buffer_and_counts_unstored_scrapes() {
     for (is_down, stored, dropped) in [(false, 4, 0), (true, 0, 3)] {
         let fixture = Fixture::new(1 << 20, is_down);
-        fixture.storage.stored.set_next_result(Err(Failure::unavailable("no leader", Duration::ZERO)));
+        fixture
+            .storage
+            .stored
+            .set_next_result(Err(Failure::unavailable("no leader", Duration::ZERO)));
         for timestamp in 0..3 {
-            assert!(matches!(fixture.deliver_test_scrape(1, timestamp, 1).await, Delivery::Buffered(_)));
+            assert!(matches!(
+                fixture.deliver_test_scrape(1, timestamp, 1).await,
+                Delivery::Buffered(_)
+            ));
         }
         fixture.manager.shutdown().await;
         assert_eq!(
-            (fixture.storage.stored.take_batches().len(), fixture.dropped_count(DropReason::Shutdown)),
+            (
+                fixture.storage.stored.take_batches().len(),
+                fixture.dropped_count(DropReason::Shutdown)
+            ),
             (stored, dropped)
         );
     }

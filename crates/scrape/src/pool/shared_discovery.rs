@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use topology::buckets::BUCKETS;
 
 use super::target_updates::{
-    self, RemovedTarget, TargetChanges, TargetsRequest, TargetsResponse, checksum_of_scrape_target_hashes,
-    node_local_target_hash,
+    self, RemovedTarget, TargetChanges, TargetsRequest, TargetsResponse,
+    checksum_of_scrape_target_hashes, node_local_target_hash,
 };
 use super::{Pool, State};
 use crate::peer_request::{PeerRequest, VERSION};
@@ -88,7 +88,8 @@ impl Pool {
                             .await;
                     }
                     DiscoveryNode::Pending
-                        if pending_since.get_or_insert_with(Instant::now).elapsed() < FALLBACK_TIMEOUT =>
+                        if pending_since.get_or_insert_with(Instant::now).elapsed()
+                            < FALLBACK_TIMEOUT =>
                     {
                         tokio::time::sleep(NOT_READY_POLL_INTERVAL).await;
                     }
@@ -134,9 +135,14 @@ impl Pool {
     /// Queries the nodes that are preferred over this one for running discovery, until one of them
     /// supplies the targets.
     async fn select_discovery_node(&self, store: &dyn CoordinationStore) -> DiscoveryNode {
-        let Some(order) = self.discovery_nodes_by_preference(store) else { return DiscoveryNode::Pending };
+        let Some(order) = self.discovery_nodes_by_preference(store) else {
+            return DiscoveryNode::Pending;
+        };
         let mut is_settled = true;
-        for node in order.into_iter().take_while(|node| *node != store.node_id()) {
+        for node in order
+            .into_iter()
+            .take_while(|node| *node != store.node_id())
+        {
             match self.sync_targets_from_peer(store, node).await {
                 Some(true) => {
                     self.delegate_discovery_to_node(node);
@@ -146,15 +152,25 @@ impl Pool {
                 None => is_settled = false,
             }
         }
-        if is_settled { DiscoveryNode::Local } else { DiscoveryNode::Pending }
+        if is_settled {
+            DiscoveryNode::Local
+        } else {
+            DiscoveryNode::Pending
+        }
     }
 
     /// If this node has started service discovery but lacks the full target list, fetches the list
     /// from the peers that follow it in the order of preference for running discovery, so that
     /// scraping need not wait for the discovery results.
     async fn fetch_initial_targets_from_peers(&self, store: &dyn CoordinationStore) {
-        let order = self.discovery_nodes_by_preference(store).unwrap_or_default();
-        for node in order.into_iter().skip_while(|node| *node != store.node_id()).skip(1) {
+        let order = self
+            .discovery_nodes_by_preference(store)
+            .unwrap_or_default();
+        for node in order
+            .into_iter()
+            .skip_while(|node| *node != store.node_id())
+            .skip(1)
+        {
             if self.state.lock().has_all_targets
                 || self.sync_targets_from_peer(store, node).await == Some(true)
             {
@@ -170,13 +186,17 @@ impl Pool {
         node: NodeId,
         max_wait: Duration,
     ) -> TargetsRequest {
-        let order = self.discovery_nodes_by_preference(store).unwrap_or_default();
-        let is_next = order.iter().skip_while(|other| **other != node).nth(1) == Some(&store.node_id());
+        let order = self
+            .discovery_nodes_by_preference(store)
+            .unwrap_or_default();
+        let is_next =
+            order.iter().skip_while(|other| **other != node).nth(1) == Some(&store.node_id());
         let state = self.state.lock();
         let owned_buckets = self.shared.share.owned_buckets();
         let local_buckets = || {
-            let is_local =
-                |bucket: &u16| owned_buckets.target_owner(self.id, *bucket) == Some(store.node_id());
+            let is_local = |bucket: &u16| {
+                owned_buckets.target_owner(self.id, *bucket) == Some(store.node_id())
+            };
             (0..BUCKETS as u16).filter(is_local).collect()
         };
 
@@ -195,14 +215,21 @@ impl Pool {
 
     /// Updates this node's scrape targets from the peer `node`. Returns `Some(true)` on success,
     /// `Some(false)` if the peer cannot supply them, and `None` if it may be able to soon.
-    async fn sync_targets_from_peer(&self, store: &dyn CoordinationStore, node: NodeId) -> Option<bool> {
+    async fn sync_targets_from_peer(
+        &self,
+        store: &dyn CoordinationStore,
+        node: NodeId,
+    ) -> Option<bool> {
         {
             let mut state = self.state.lock();
             if state.discovery_fingerprint.is_some() {
-                let discovered =
-                    state.discovered.iter().map(|(key, discovered)| (discovered.hash, Some(*key)));
-                state.received =
-                    discovered.chain(state.removed.iter().map(|removed| (removed.hash, None))).collect();
+                let discovered = state
+                    .discovered
+                    .iter()
+                    .map(|(key, discovered)| (discovered.hash, Some(*key)));
+                state.received = discovered
+                    .chain(state.removed.iter().map(|removed| (removed.hash, None)))
+                    .collect();
             }
         }
 
@@ -224,7 +251,8 @@ impl Pool {
                     return Some(true);
                 }
                 TargetsResponse::ChecksumMismatch => {
-                    request.known_hashes = Some(self.state.lock().received.keys().copied().collect())
+                    request.known_hashes =
+                        Some(self.state.lock().received.keys().copied().collect())
                 }
                 TargetsResponse::Changes(changes) => {
                     self.apply_target_changes(changes, request.buckets.is_none());
@@ -259,7 +287,8 @@ impl Pool {
     /// Responds to a peer's request: immediately if its targets differ, otherwise after a change or
     /// the long-poll timeout.
     pub(crate) async fn handle_targets_request(&self, request: &TargetsRequest) -> TargetsResponse {
-        let deadline = Instant::now() + Duration::from_millis(request.max_wait_ms).min(LONG_POLL_TIMEOUT);
+        let deadline =
+            Instant::now() + Duration::from_millis(request.max_wait_ms).min(LONG_POLL_TIMEOUT);
         let mut changes = self.changes.subscribe();
 
         loop {
@@ -291,7 +320,10 @@ impl Pool {
         let runtime = tokio::runtime::Handle::current();
         let sources = tokio::task::spawn_blocking(move || {
             let _entered = runtime.enter();
-            job.discovery.iter().map(|discovery| Source::new(discovery, &context)).collect()
+            job.discovery
+                .iter()
+                .map(|discovery| Source::new(discovery, &context))
+                .collect()
         });
 
         // The blocking task fails only when the process is exiting.
@@ -311,13 +343,22 @@ impl Pool {
             (state.dropped, state.dropped_count) = (Vec::new(), 0);
         }
         state.discovery_node = Some(discovery_node);
-        state.discovered.values_mut().for_each(|entry| entry.is_from_peer = true);
+        state
+            .discovered
+            .values_mut()
+            .for_each(|entry| entry.is_from_peer = true);
     }
 
     /// Applies scrape target changes from a peer. `has_all_targets` is true if they cover all of
     /// the job's targets, not only some hash buckets.
     fn apply_target_changes(&self, changes: TargetChanges, has_all_targets: bool) {
-        let TargetChanges { forced_error, obsolete_hashes, node_local, added, removed } = changes;
+        let TargetChanges {
+            forced_error,
+            obsolete_hashes,
+            node_local,
+            added,
+            removed,
+        } = changes;
         let job = self.job_config();
         let now = self.shared.clock.monotonic_time();
         let mut guard = self.state.lock();
@@ -333,7 +374,9 @@ impl Pool {
         for discovered in node_local {
             let hash = node_local_target_hash(&discovered);
             let target = rebuild_loopback_target_for_this_node(&discovered, &job);
-            state.received.insert(hash, target.as_ref().map(|target| target.key));
+            state
+                .received
+                .insert(hash, target.as_ref().map(|target| target.key));
             if let Some(target) = target {
                 self.upsert_target(state, target, hash, true);
             }
@@ -347,9 +390,13 @@ impl Pool {
         // Start new targets before removing old ones, so that the series of a changed target are
         // not marked stale.
         self.reconcile_scrape_target_ownership(state);
-        let obsolete: HashMap<u64, Option<u64>> =
-            obsolete_hashes.into_iter().filter_map(|hash| state.received.remove_entry(&hash)).collect();
-        state.removed.retain(|target| !obsolete.contains_key(&target.hash));
+        let obsolete: HashMap<u64, Option<u64>> = obsolete_hashes
+            .into_iter()
+            .filter_map(|hash| state.received.remove_entry(&hash))
+            .collect();
+        state
+            .removed
+            .retain(|target| !obsolete.contains_key(&target.hash));
         let is_obsolete = |key: &u64, hash: u64| obsolete.get(&hash) == Some(&Some(*key));
         let ended_keys: Vec<u64> = state
             .discovered
@@ -360,7 +407,9 @@ impl Pool {
         self.retain_targets(state, |key, entry| !is_obsolete(key, entry.hash));
 
         for target in removed {
-            let Some(bucket) = self.scrape_sharding_bucket_of_target(&target) else { continue };
+            let Some(bucket) = self.scrape_sharding_bucket_of_target(&target) else {
+                continue;
+            };
             let removed_target = RemovedTarget::new(&target, bucket, now);
             state.received.insert(removed_target.hash, None);
             state.removed.push(removed_target);
@@ -371,7 +420,11 @@ impl Pool {
 
         state.has_all_targets = has_all_targets;
         self.update_target_gauge(state);
-        self.shared.metrics.syncs.get_or_create(&self.job_label()).inc();
+        self.shared
+            .metrics
+            .syncs
+            .get_or_create(&self.job_label())
+            .inc();
         drop(guard);
         self.changes.send_modify(|count| *count += 1);
     }

@@ -1,5 +1,5 @@
-//! Target updates from the node that runs discovery: each peer receives only changes, and only for targets that it may
-//! scrape.
+//! Target updates from the node that runs discovery: each peer receives only changes, and only for
+//! targets that it may scrape.
 //!
 //! Both sides identify a target by a hash of its content. They compare the sums of the hashes first
 //! and then the hashes, so an update does not depend on which node sent the previous one.
@@ -57,7 +57,14 @@ impl Wire for TargetsRequest {
     fn read_from(input: &mut &[u8]) -> Option<Self> {
         let (job, fingerprint, checksum) = Wire::read_from(input)?;
         let (buckets, known_hashes, max_wait_ms) = Wire::read_from(input)?;
-        Some(Self { job, fingerprint, buckets, checksum, known_hashes, max_wait_ms })
+        Some(Self {
+            job,
+            fingerprint,
+            buckets,
+            checksum,
+            known_hashes,
+            max_wait_ms,
+        })
     }
 }
 
@@ -107,8 +114,13 @@ impl Wire for TargetsResponse {
         };
 
         kind.write_to(out);
-        if let Self::Changes(TargetChanges { forced_error, obsolete_hashes, node_local, added, removed }) =
-            self
+        if let Self::Changes(TargetChanges {
+            forced_error,
+            obsolete_hashes,
+            node_local,
+            added,
+            removed,
+        }) = self
         {
             forced_error.write_to(out);
             obsolete_hashes.write_to(out);
@@ -127,7 +139,13 @@ impl Wire for TargetsResponse {
             4 => {
                 let (forced_error, obsolete_hashes, node_local) = Wire::read_from(input)?;
                 let (added, removed) = Wire::read_from(input)?;
-                Self::Changes(TargetChanges { forced_error, obsolete_hashes, node_local, added, removed })
+                Self::Changes(TargetChanges {
+                    forced_error,
+                    obsolete_hashes,
+                    node_local,
+                    added,
+                    removed,
+                })
             }
             _ => return None,
         })
@@ -140,8 +158,16 @@ impl Wire for Target {
         self.labels.write_to(out);
         self.discovered.lock().write_to(out);
         self.url.write_to(out);
-        (self.interval.as_millis() as u64, self.timeout.as_millis() as u64).write_to(out);
-        let HistogramOptions { native, keep_classic, convert } = self.histograms;
+        (
+            self.interval.as_millis() as u64,
+            self.timeout.as_millis() as u64,
+        )
+            .write_to(out);
+        let HistogramOptions {
+            native,
+            keep_classic,
+            convert,
+        } = self.histograms;
         (u8::from(native) | u8::from(keep_classic) << 1 | u8::from(convert) << 2).write_to(out);
         self.unsupported_reason.write_to(out);
     }
@@ -199,13 +225,21 @@ pub(super) struct RemovedTarget {
 impl RemovedTarget {
     pub(super) fn new(target: &Arc<Target>, bucket: u16, now: Duration) -> Self {
         let expires_at = now + 3 * target.interval + REMOVED_TARGET_GRACE_PERIOD;
-        Self { target: Arc::clone(target), bucket, hash: !scrape_target_content_hash(target), expires_at }
+        Self {
+            target: Arc::clone(target),
+            bucket,
+            hash: !scrape_target_content_hash(target),
+            expires_at,
+        }
     }
 }
 
 /// Returns an order-independent checksum of a node's target hashes and of `forced_error`, the error
 /// with which all scrapes of the job fail.
-pub(super) fn checksum_of_scrape_target_hashes(hashes: impl Iterator<Item = u64>, forced_error: &str) -> u64 {
+pub(super) fn checksum_of_scrape_target_hashes(
+    hashes: impl Iterator<Item = u64>,
+    forced_error: &str,
+) -> u64 {
     hashes.fold(xxh3_64(forced_error.as_bytes()), u64::wrapping_add)
 }
 
@@ -214,7 +248,10 @@ impl Pool {
     pub(super) fn build_targets_response(&self, request: &TargetsRequest) -> TargetsResponse {
         let state = self.state.lock();
         if request.fingerprint != self.job_config_fingerprint()
-            || state.source_health.iter().any(|health| health.has_been_failing_for(SOURCE_FAILURE_TIMEOUT))
+            || state
+                .source_health
+                .iter()
+                .any(|health| health.has_been_failing_for(SOURCE_FAILURE_TIMEOUT))
         {
             return TargetsResponse::Unavailable;
         }
@@ -229,21 +266,36 @@ impl Pool {
             }
         }
 
-        let State { discovered, removed, .. } = &*state;
+        let State {
+            discovered,
+            removed,
+            ..
+        } = &*state;
         let discovered = || {
-            discovered
-                .values()
-                .filter(|discovered| discovered.bucket.is_none_or(|bucket| is_requested[usize::from(bucket)]))
+            discovered.values().filter(|discovered| {
+                discovered
+                    .bucket
+                    .is_none_or(|bucket| is_requested[usize::from(bucket)])
+            })
         };
-        let removed = || removed.iter().filter(|target| is_requested[usize::from(target.bucket)]);
-        let hashes =
-            || discovered().map(|discovered| discovered.hash).chain(removed().map(|target| target.hash));
+        let removed = || {
+            removed
+                .iter()
+                .filter(|target| is_requested[usize::from(target.bucket)])
+        };
+        let hashes = || {
+            discovered()
+                .map(|discovered| discovered.hash)
+                .chain(removed().map(|target| target.hash))
+        };
         let forced_error = self.pool_shared.job_wide_scrape_error().unwrap_or_default();
         if checksum_of_scrape_target_hashes(hashes(), &forced_error) == request.checksum {
             return TargetsResponse::Unchanged;
         }
 
-        let Some(peer_hashes) = &request.known_hashes else { return TargetsResponse::ChecksumMismatch };
+        let Some(peer_hashes) = &request.known_hashes else {
+            return TargetsResponse::ChecksumMismatch;
+        };
         let peer_hashes: HashSet<u64> = peer_hashes.iter().copied().collect();
         let local_hashes: HashSet<u64> = hashes().collect();
         let mut changes = TargetChanges {
@@ -252,10 +304,13 @@ impl Pool {
             ..TargetChanges::default()
         };
 
-        for discovered in discovered().filter(|discovered| !peer_hashes.contains(&discovered.hash)) {
+        for discovered in discovered().filter(|discovered| !peer_hashes.contains(&discovered.hash))
+        {
             match discovered.bucket {
                 Some(_) => changes.added.push(Arc::clone(&discovered.target)),
-                None => changes.node_local.push(discovered.target.discovered.lock().clone()),
+                None => changes
+                    .node_local
+                    .push(discovered.target.discovered.lock().clone()),
             }
         }
         let removed = removed().filter(|target| !peer_hashes.contains(&target.hash));

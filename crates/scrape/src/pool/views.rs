@@ -32,8 +32,11 @@ impl Pool {
     /// Returns the active targets, sorted by URL and labels.
     pub(crate) fn active_targets(&self) -> Vec<TargetStatus> {
         let state = self.state.lock();
-        let mut list: Vec<TargetStatus> =
-            state.active.values().map(|active| self.active_target_status(active)).collect();
+        let mut list: Vec<TargetStatus> = state
+            .active
+            .values()
+            .map(|active| self.active_target_status(active))
+            .collect();
         list.sort_by(|a, b| (&a.scrape_url, &a.labels).cmp(&(&b.scrape_url, &b.labels)));
         list
     }
@@ -43,29 +46,35 @@ impl Pool {
     pub(crate) fn owned_targets(&self) -> Vec<TargetStatus> {
         let state = self.state.lock();
         let owned_buckets = self.shared.share.owned_buckets();
-        let job_node_count = owned_buckets.nodes_with_job(self.id).map(|nodes| nodes.len());
+        let job_node_count = owned_buckets
+            .nodes_with_job(self.id)
+            .map(|nodes| nodes.len());
 
-        let to_status = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
-            let status = match state.active.get(key) {
-                Some(active) => self.active_target_status(active),
-                None if bucket.is_some_and(|bucket| {
-                    owned_buckets.target_ownership(self.id, bucket) == Ownership::Pending
-                }) =>
-                {
-                    self.target_status(target, &Health::default())
-                }
-                None => return None,
-            };
+        let to_status =
+            |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
+                let status = match state.active.get(key) {
+                    Some(active) => self.active_target_status(active),
+                    None if bucket.is_some_and(|bucket| {
+                        owned_buckets.target_ownership(self.id, bucket) == Ownership::Pending
+                    }) =>
+                    {
+                        self.target_status(target, &Health::default())
+                    }
+                    None => return None,
+                };
 
-            let reason = match (bucket, job_node_count) {
-                (None, _) => "loopback address: each node scrapes its own".to_owned(),
-                (Some(bucket), None) => format!("owns bucket {bucket}"),
-                (Some(bucket), Some(n)) => {
-                    format!("owns bucket {bucket} among the {n} nodes that have the job")
-                }
+                let reason = match (bucket, job_node_count) {
+                    (None, _) => "loopback address: each node scrapes its own".to_owned(),
+                    (Some(bucket), None) => format!("owns bucket {bucket}"),
+                    (Some(bucket), Some(n)) => {
+                        format!("owns bucket {bucket} among the {n} nodes that have the job")
+                    }
+                };
+                Some(TargetStatus {
+                    node_reason: reason,
+                    ..status
+                })
             };
-            Some(TargetStatus { node_reason: reason, ..status })
-        };
 
         state.discovered.iter().filter_map(to_status).collect()
     }
@@ -74,11 +83,15 @@ impl Pool {
     pub(crate) fn targets_of_other_nodes(&self) -> Vec<(Option<NodeId>, TargetStatus)> {
         let state = self.state.lock();
         let owned_buckets = self.shared.share.owned_buckets();
-        let others = state.discovered.iter().filter(|(key, _)| !state.active.contains_key(*key));
-        let with_owner = |(_, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
-            let owner = owned_buckets.target_owner(self.id, (*bucket)?);
-            Some((owner, self.target_status(target, &Health::default())))
-        };
+        let others = state
+            .discovered
+            .iter()
+            .filter(|(key, _)| !state.active.contains_key(*key));
+        let with_owner =
+            |(_, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
+                let owner = owned_buckets.target_owner(self.id, (*bucket)?);
+                Some((owner, self.target_status(target, &Health::default())))
+            };
         others.filter_map(with_owner).collect()
     }
 
@@ -88,18 +101,29 @@ impl Pool {
     pub(crate) fn samples_per_minute_by_target(&self) -> Vec<(u16, Result<u64, u64>)> {
         let state = self.state.lock();
         let owned_buckets = self.shared.share.owned_buckets();
-        let target_load = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
-            let samples = match state.active.get(key) {
-                Some(active) => active.health.lock().samples,
-                // The target is being reassigned to this node, and has no measured sample count
-                // yet.
-                None if owned_buckets.target_ownership(self.id, (*bucket)?) == Ownership::Pending => None,
-                None => return None,
+        let target_load =
+            |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
+                let samples = match state.active.get(key) {
+                    Some(active) => active.health.lock().samples,
+                    // The target is being reassigned to this node, and has no measured sample count
+                    // yet.
+                    None if owned_buckets.target_ownership(self.id, (*bucket)?)
+                        == Ownership::Pending =>
+                    {
+                        None
+                    }
+                    None => return None,
+                };
+                let scrapes_per_hour =
+                    3_600_000 / target.interval.as_millis().clamp(1, 3_600_000) as u64;
+                let cost = |samples: u64| {
+                    ((samples + SCRAPE_OVERHEAD_SAMPLES) * scrapes_per_hour / 60).max(1)
+                };
+                Some((
+                    (*bucket)?,
+                    samples.map(cost).ok_or_else(|| cost(ESTIMATED_SAMPLES)),
+                ))
             };
-            let scrapes_per_hour = 3_600_000 / target.interval.as_millis().clamp(1, 3_600_000) as u64;
-            let cost = |samples: u64| ((samples + SCRAPE_OVERHEAD_SAMPLES) * scrapes_per_hour / 60).max(1);
-            Some(((*bucket)?, samples.map(cost).ok_or_else(|| cost(ESTIMATED_SAMPLES))))
-        };
         state.discovered.iter().filter_map(target_load).collect()
     }
 
@@ -115,7 +139,10 @@ impl Pool {
             discovered_labels: redact_secrets_in_labels(&target.discovered.lock()),
             labels: target.labels.clone(),
             scrape_pool: self.pool_shared.name.clone(),
-            global_url: self.shared.options.externally_reachable_url(&target.redacted_url()),
+            global_url: self
+                .shared
+                .options
+                .externally_reachable_url(&target.redacted_url()),
             scrape_url: target.redacted_url(),
             health: match (never_scraped, health.error.is_empty()) {
                 (true, _) => "unknown",
@@ -135,8 +162,12 @@ impl Pool {
     /// Returns the metric metadata of the active targets, sorted by target labels.
     pub(crate) fn target_metadata(&self) -> Vec<(Labels, Vec<Arc<MetricMetadata>>)> {
         let state = self.state.lock();
-        let with_metadata =
-            |active: &ActiveTarget| (active.target.labels.clone(), active.health.lock().metadata.clone());
+        let with_metadata = |active: &ActiveTarget| {
+            (
+                active.target.labels.clone(),
+                active.health.lock().metadata.clone(),
+            )
+        };
         let mut list: Vec<_> = state.active.values().map(with_metadata).collect();
         list.sort_by(|a, b| a.0.cmp(&b.0));
         list
@@ -151,9 +182,20 @@ impl Pool {
             if replacement == config.replacement {
                 return Some(rule.clone());
             }
-            Rule::new(RelabelConfig { replacement, ..config.clone() }, NameScheme::Utf8).ok()
+            Rule::new(
+                RelabelConfig {
+                    replacement,
+                    ..config.clone()
+                },
+                NameScheme::Utf8,
+            )
+            .ok()
         };
-        self.job_config().relabel.iter().filter_map(redact).collect()
+        self.job_config()
+            .relabel
+            .iter()
+            .filter_map(redact)
+            .collect()
     }
 
     /// Returns the retained dropped targets, and the total number of dropped targets.
@@ -165,6 +207,9 @@ impl Pool {
             health: "unknown",
             ..TargetStatus::default()
         };
-        (state.dropped.iter().map(status).collect(), state.dropped_count)
+        (
+            state.dropped.iter().map(status).collect(),
+            state.dropped_count,
+        )
     }
 }

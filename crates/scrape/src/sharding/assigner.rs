@@ -25,7 +25,10 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) type BucketLoads = Vec<(u16, u64, u8)>;
 
 /// Assigns targets to nodes whenever this node is elected to do so, until the scraper is shut down.
-pub(crate) async fn run_scrape_target_assigner(shared: Arc<Shared>, store: Arc<dyn CoordinationStore>) {
+pub(crate) async fn run_scrape_target_assigner(
+    shared: Arc<Shared>,
+    store: Arc<dyn CoordinationStore>,
+) {
     let mut changes = store.subscribe_changes();
     let mut loads = vec![0; BUCKETS];
     let mut last_poll = None;
@@ -74,16 +77,27 @@ pub(super) async fn publish_scrape_target_assignments(
     loads: &[u64],
 ) -> Result<bool, Failure> {
     let jobs = read_scrape_jobs_by_node(store)?;
-    let current_bytes = store.read_keys_with_prefix(TABLE_KEY)?.into_iter().next().map(|(_, bytes)| bytes);
+    let current_bytes = store
+        .read_keys_with_prefix(TABLE_KEY)?
+        .into_iter()
+        .next()
+        .map(|(_, bytes)| bytes);
     // A target assignment table that cannot be decoded is replaced.
-    let table = current_bytes.as_deref().and_then(AssignmentTable::decode).unwrap_or_default();
-    let Some(next) = table.reassign_scrape_target_buckets(&jobs, loads, shared.clock.now_ms()) else {
+    let table = current_bytes
+        .as_deref()
+        .and_then(AssignmentTable::decode)
+        .unwrap_or_default();
+    let Some(next) = table.reassign_scrape_target_buckets(&jobs, loads, shared.clock.now_ms())
+    else {
         return Ok(false);
     };
     // Publish with compare-and-swap. An assignment derived from an outdated one would give the
     // targets' owners outdated epochs (fencing numbers), and storage would permanently reject their
     // scrapes.
-    if !store.compare_and_swap(TABLE_KEY.to_owned(), current_bytes, next.encode()).await? {
+    if !store
+        .compare_and_swap(TABLE_KEY.to_owned(), current_bytes, next.encode())
+        .await?
+    {
         return Ok(false);
     }
     tracing::info!(nodes = jobs.len(), "reassigned scrape targets");
@@ -96,8 +110,10 @@ fn read_scrape_jobs_by_node(store: &dyn CoordinationStore) -> Result<JobsByNode,
     let peers = store.reachable_nodes();
     let mut jobs_by_node = JobsByNode::new();
     for (key, value) in store.read_keys_with_prefix(JOBS_KEY_PREFIX)? {
-        let node =
-            key.strip_prefix(JOBS_KEY_PREFIX).and_then(|node| u64::from_str_radix(node, 16).ok()).map(NodeId);
+        let node = key
+            .strip_prefix(JOBS_KEY_PREFIX)
+            .and_then(|node| u64::from_str_radix(node, 16).ok())
+            .map(NodeId);
         let jobs: Option<Vec<u64>> = decode_with_version_byte(JOBS_VERSION, &value);
         if let (Some(node), Some(jobs)) = (node, jobs)
             && !jobs.is_empty()
@@ -116,22 +132,33 @@ async fn fetch_scrape_load_per_target_bucket(
     previous: &[u64],
 ) -> Option<Vec<u64>> {
     let requests = store.reachable_nodes().into_iter().map(|node| async move {
-        let response =
-            tokio::time::timeout(RPC_TIMEOUT, store.send_request(node, PeerRequest::Loads.encode()))
-                .await
-                .ok()?
-                .ok()?;
+        let response = tokio::time::timeout(
+            RPC_TIMEOUT,
+            store.send_request(node, PeerRequest::Loads.encode()),
+        )
+        .await
+        .ok()?
+        .ok()?;
         decode_with_version_byte::<BucketLoads>(crate::peer_request::VERSION, &response)
     });
-    let responses: Vec<BucketLoads> = join_all(requests).await.into_iter().collect::<Option<_>>()?;
+    let responses: Vec<BucketLoads> = join_all(requests)
+        .await
+        .into_iter()
+        .collect::<Option<_>>()?;
 
     let mut loads = vec![0; BUCKETS];
     for (bucket, load, is_measured) in responses.into_iter().flatten() {
         let bucket = usize::from(bucket);
-        let (Some(sum), Some(previous)) = (loads.get_mut(bucket), previous.get(bucket)) else { continue };
+        let (Some(sum), Some(previous)) = (loads.get_mut(bucket), previous.get(bucket)) else {
+            continue;
+        };
         // A node that has just taken over a bucket of targets can only estimate its scrape load, so
         // keep the previous value.
-        *sum += if is_measured == 0 && *previous > 0 { *previous } else { load };
+        *sum += if is_measured == 0 && *previous > 0 {
+            *previous
+        } else {
+            load
+        };
     }
     Some(loads)
 }

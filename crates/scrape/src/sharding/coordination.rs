@@ -1,4 +1,5 @@
-//! The scrapers' interface to the cluster. `server` implements it over the coordination store of `replication`.
+//! The scrapers' interface to the cluster. `server` implements it over the coordination store of
+//! `replication`.
 
 use model::seam::{BoxFuture, Fence};
 use model::{Failure, NodeId};
@@ -32,11 +33,15 @@ pub trait CoordinationStore: Send + Sync {
 
     /// Stores `value` under a key that no other node writes, such as the key of this node's job
     /// list.
-    fn write_key_owned_by_node(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>>;
+    fn write_key_owned_by_node(
+        &self,
+        key: String,
+        value: Vec<u8>,
+    ) -> BoxFuture<'_, Result<(), Failure>>;
 
     /// Stores `value` under `key` if the current value is still `expected`, and returns whether it
-    /// did. Used by the node that assigns targets, because [`CoordinationStore::read_keys_with_prefix`] may
-    /// lag behind even this node's own writes.
+    /// did. Used by the node that assigns targets, because
+    /// [`CoordinationStore::read_keys_with_prefix`] may lag behind even this node's own writes.
     fn compare_and_swap(
         &self,
         key: String,
@@ -55,7 +60,11 @@ pub trait CoordinationStore: Send + Sync {
 
     /// Sends a request to another node, which handles it with
     /// [`crate::Manager::handle_peer_request`].
-    fn send_request(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
+    fn send_request(
+        &self,
+        node: NodeId,
+        request: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>>;
 
     /// Notifies the other nodes that this node no longer scrapes.
     fn announce_scraping_stopped(&self) -> BoxFuture<'_, ()>;

@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::NodeId;
 use model::wire::{decode_with_version_byte, encode_with_version_byte};
-use topology::buckets::{BUCKETS, assign_target_buckets_to_nodes, preferred_scraper_for_target_bucket};
+use topology::buckets::{
+    BUCKETS, assign_target_buckets_to_nodes, preferred_scraper_for_target_bucket,
+};
 
 /// The encoding version of the table that assigns scrape targets to nodes.
 const VERSION: u8 = 1;
@@ -84,7 +86,8 @@ impl AssignmentTable {
             let owns_among = |job_nodes: &&Vec<NodeId>| {
                 self.owner_among_job_nodes(Some(*job_nodes), *bucket) == Some(node)
             };
-            self.owner_among_job_nodes(None, *bucket) == Some(node) || node_sets.iter().any(owns_among)
+            self.owner_among_job_nodes(None, *bucket) == Some(node)
+                || node_sets.iter().any(owns_among)
         };
         (0..self.owners.len() as u16).filter(is_owned).collect()
     }
@@ -104,8 +107,13 @@ impl AssignmentTable {
         }
 
         let all_jobs: BTreeSet<u64> = jobs.values().flatten().copied().collect();
-        let nodes_with_job =
-            |job: &u64| nodes.iter().copied().filter(|node| jobs[node].contains(job)).collect::<Vec<_>>();
+        let nodes_with_job = |job: &u64| {
+            nodes
+                .iter()
+                .copied()
+                .filter(|node| jobs[node].contains(job))
+                .collect::<Vec<_>>()
+        };
         let partial_jobs = all_jobs
             .iter()
             .map(|job| (*job, nodes_with_job(job)))
@@ -118,16 +126,36 @@ impl AssignmentTable {
 
         // The fencing epoch is at least the current time in ms, so that epochs keep increasing even
         // if the assignment table was lost.
-        let newest = self.since.iter().map(|since| since.epoch).max().unwrap_or(0);
+        let newest = self
+            .since
+            .iter()
+            .map(|since| since.epoch)
+            .max()
+            .unwrap_or(0);
         let epoch = (newest + 1).max(now_ms.unsigned_abs());
         // The first assignment of scrape targets needs no handover delay, since no node has scraped
         // them before.
-        let from = if self.owners.is_empty() { now_ms } else { now_ms + HANDOVER_DELAY_MS };
+        let from = if self.owners.is_empty() {
+            now_ms
+        } else {
+            now_ms + HANDOVER_DELAY_MS
+        };
         let since = vec![OwnedSince { epoch, from }; BUCKETS];
-        let mut next = Self { nodes, owners, since, partial_jobs };
+        let mut next = Self {
+            nodes,
+            owners,
+            since,
+            partial_jobs,
+        };
 
-        let jobs: BTreeSet<&u64> = self.partial_jobs.keys().chain(next.partial_jobs.keys()).collect();
-        let cases = jobs.into_iter().map(|job| (self.partial_jobs.get(job), next.partial_jobs.get(job)));
+        let jobs: BTreeSet<&u64> = self
+            .partial_jobs
+            .keys()
+            .chain(next.partial_jobs.keys())
+            .collect();
+        let cases = jobs
+            .into_iter()
+            .map(|job| (self.partial_jobs.get(job), next.partial_jobs.get(job)));
         let cases: BTreeSet<(JobNodes<'_>, JobNodes<'_>)> = cases.chain([(None, None)]).collect();
         let keeps_owner = |bucket: u16| {
             let same = |(old, new): &(JobNodes<'_>, JobNodes<'_>)| {
@@ -148,23 +176,43 @@ impl AssignmentTable {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let times: Vec<OwnedSince> =
-            self.since.iter().copied().collect::<BTreeSet<_>>().into_iter().collect();
+        let times: Vec<OwnedSince> = self
+            .since
+            .iter()
+            .copied()
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect();
         let rows = self.owners.iter().zip(&self.since).map(|(owner, since)| {
             let node = self.nodes.binary_search(owner).unwrap_or(0) as u16;
             (node, times.binary_search(since).unwrap_or(0) as u16)
         });
         let rows: Vec<(u16, u16)> = rows.collect();
-        let times: Vec<(u64, i64)> = times.iter().map(|since| (since.epoch, since.from)).collect();
-        encode_with_version_byte(VERSION, &((self.nodes.clone(), times), rows, self.partial_jobs.clone()))
+        let times: Vec<(u64, i64)> = times
+            .iter()
+            .map(|since| (since.epoch, since.from))
+            .collect();
+        encode_with_version_byte(
+            VERSION,
+            &((self.nodes.clone(), times), rows, self.partial_jobs.clone()),
+        )
     }
 
     /// Decodes the table that assigns scrape targets to nodes. Returns `None` if it is corrupt or
     /// has another encoding version.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        type EncodedTable = ((Vec<NodeId>, Vec<(u64, i64)>), Vec<(u16, u16)>, BTreeMap<u64, Vec<NodeId>>);
-        let ((nodes, times), rows, partial_jobs): EncodedTable = decode_with_version_byte(VERSION, bytes)?;
-        let mut table = Self { nodes, partial_jobs, ..Self::default() };
+        type EncodedTable = (
+            (Vec<NodeId>, Vec<(u64, i64)>),
+            Vec<(u16, u16)>,
+            BTreeMap<u64, Vec<NodeId>>,
+        );
+        let ((nodes, times), rows, partial_jobs): EncodedTable =
+            decode_with_version_byte(VERSION, bytes)?;
+        let mut table = Self {
+            nodes,
+            partial_jobs,
+            ..Self::default()
+        };
         for (node, time) in rows {
             let (epoch, from) = *times.get(usize::from(time))?;
             table.owners.push(*table.nodes.get(usize::from(node))?);
@@ -183,19 +231,38 @@ mod tests {
     const C: NodeId = NodeId(0xcccc_9abc);
 
     fn build_scrape_jobs_by_node(entries: &[(NodeId, &[u64])]) -> JobsByNode {
-        entries.iter().map(|(node, jobs)| (*node, jobs.iter().copied().collect())).collect()
+        entries
+            .iter()
+            .map(|(node, jobs)| (*node, jobs.iter().copied().collect()))
+            .collect()
     }
 
-    fn count_target_buckets_owned_by_node(table: &AssignmentTable, job: u64, node: NodeId) -> usize {
-        (0..BUCKETS as u16).filter(|bucket| table.target_owner(job, *bucket) == Some(node)).count()
+    fn count_target_buckets_owned_by_node(
+        table: &AssignmentTable,
+        job: u64,
+        node: NodeId,
+    ) -> usize {
+        (0..BUCKETS as u16)
+            .filter(|bucket| table.target_owner(job, *bucket) == Some(node))
+            .count()
     }
 
     #[test]
     fn only_reassigned_scrape_target_buckets_get_a_new_fencing_epoch() {
         let first = AssignmentTable::default()
-            .reassign_scrape_target_buckets(&build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1])]), &[], 1000)
+            .reassign_scrape_target_buckets(
+                &build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1])]),
+                &[],
+                1000,
+            )
             .unwrap();
-        assert_eq!(first.bucket_ownership_start(5), Some(OwnedSince { epoch: 1000, from: 1000 }));
+        assert_eq!(
+            first.bucket_ownership_start(5),
+            Some(OwnedSince {
+                epoch: 1000,
+                from: 1000
+            })
+        );
         assert_eq!(
             first.reassign_scrape_target_buckets(
                 &build_scrape_jobs_by_node(&[(A, &[1]), (B, &[1])]),
@@ -215,9 +282,15 @@ mod tests {
             .unwrap();
         for bucket in 0..BUCKETS as u16 {
             let moved = first.target_owner(1, bucket) != second.target_owner(1, bucket);
-            assert!(!moved || second.target_owner(1, bucket) == Some(C), "buckets move only to the new node");
+            assert!(
+                !moved || second.target_owner(1, bucket) == Some(C),
+                "buckets move only to the new node"
+            );
             let since = if moved {
-                OwnedSince { epoch: 1001, from: 500 + HANDOVER_DELAY_MS }
+                OwnedSince {
+                    epoch: 1001,
+                    from: 500 + HANDOVER_DELAY_MS,
+                }
             } else {
                 first.bucket_ownership_start(bucket).unwrap()
             };
@@ -225,7 +298,10 @@ mod tests {
         }
         assert!((1200..1500).contains(&count_target_buckets_owned_by_node(&second, 1, C)));
 
-        assert_eq!(AssignmentTable::decode(&second.encode()), Some(second.clone()));
+        assert_eq!(
+            AssignmentTable::decode(&second.encode()),
+            Some(second.clone())
+        );
         assert_eq!(
             second.reassign_scrape_target_buckets(&JobsByNode::new(), &[], 3000),
             None,
@@ -256,7 +332,10 @@ mod tests {
                 && count_target_buckets_owned_by_node(&table, 2, C) > 1500
         );
         assert_eq!(table.nodes_with_job(2), Some(&[A, C][..]));
-        assert_eq!((table.nodes_with_job(1), table.buckets_owned_by(C).len()), (None, BUCKETS));
+        assert_eq!(
+            (table.nodes_with_job(1), table.buckets_owned_by(C).len()),
+            (None, BUCKETS)
+        );
 
         // Scrape job 2 is added to node B. Only the target buckets in which that job moves to B get
         // a new fencing epoch.
@@ -268,7 +347,8 @@ mod tests {
             )
             .unwrap();
         for bucket in 0..BUCKETS as u16 {
-            let is_new = next.bucket_ownership_start(bucket) != table.bucket_ownership_start(bucket);
+            let is_new =
+                next.bucket_ownership_start(bucket) != table.bucket_ownership_start(bucket);
             assert_eq!(is_new, next.target_owner(2, bucket) == Some(B));
             assert_eq!(next.target_owner(1, bucket), table.target_owner(1, bucket));
         }

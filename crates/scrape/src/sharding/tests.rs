@@ -16,7 +16,11 @@ use super::*;
 use crate::config::{Config, JobConfig};
 use crate::{Manager, Options};
 
-pub(crate) const NODES: [NodeId; 3] = [NodeId(0xa1b2_c3d4), NodeId(0xb5a6_9788), NodeId(0xc0ff_ee11)];
+pub(crate) const NODES: [NodeId; 3] = [
+    NodeId(0xa1b2_c3d4),
+    NodeId(0xb5a6_9788),
+    NodeId(0xc0ff_ee11),
+];
 pub(crate) const TARGETS: usize = 30;
 
 /// The state of the mock cluster, shared by all its nodes.
@@ -58,7 +62,11 @@ impl CoordinationStore for MockStore {
     }
 
     fn member_names(&self) -> Vec<(NodeId, String)> {
-        NODES.into_iter().zip(["a", "b", "c"]).map(|(node, name)| (node, name.to_owned())).collect()
+        NODES
+            .into_iter()
+            .zip(["a", "b", "c"])
+            .map(|(node, name)| (node, name.to_owned()))
+            .collect()
     }
 
     fn target_assigner_node(&self) -> Option<NodeId> {
@@ -70,12 +78,23 @@ impl CoordinationStore for MockStore {
     }
 
     fn read_keys_with_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let table = self.0.stale_snapshot.lock().clone().unwrap_or_else(|| self.0.table.lock().clone());
+        let table = self
+            .0
+            .stale_snapshot
+            .lock()
+            .clone()
+            .unwrap_or_else(|| self.0.table.lock().clone());
         let pairs = table.iter().filter(|(key, _)| key.starts_with(prefix));
-        Ok(pairs.map(|(key, value)| (key.clone(), value.clone())).collect())
+        Ok(pairs
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect())
     }
 
-    fn write_key_owned_by_node(&self, key: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn write_key_owned_by_node(
+        &self,
+        key: String,
+        value: Vec<u8>,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
         self.0.table.lock().insert(key, value);
         self.0.changes.send_modify(|count| *count += 1);
         Box::pin(std::future::ready(Ok(())))
@@ -89,7 +108,13 @@ impl CoordinationStore for MockStore {
     ) -> BoxFuture<'_, Result<bool, Failure>> {
         Box::pin(async move {
             let is_current = self.0.table.lock().get(&key) == expected.as_ref();
-            if is_current { self.write_key_owned_by_node(key, value).await.map(|()| true) } else { Ok(false) }
+            if is_current {
+                self.write_key_owned_by_node(key, value)
+                    .await
+                    .map(|()| true)
+            } else {
+                Ok(false)
+            }
         })
     }
 
@@ -107,15 +132,27 @@ impl CoordinationStore for MockStore {
         })
     }
 
-    fn send_request(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+    fn send_request(
+        &self,
+        node: NodeId,
+        request: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let manager = self.0.managers.lock().get(&node).and_then(Weak::upgrade);
         let stopped_error = || Failure::unavailable("the node is gone", RETRY_DELAY);
-        Box::pin(async move { manager.ok_or_else(stopped_error)?.handle_peer_request(&request).await })
+        Box::pin(async move {
+            manager
+                .ok_or_else(stopped_error)?
+                .handle_peer_request(&request)
+                .await
+        })
     }
 
     fn announce_scraping_stopped(&self) -> BoxFuture<'_, ()> {
-        let remaining: Vec<NodeId> =
-            self.reachable_nodes().into_iter().filter(|node| *node != self.1).collect();
+        let remaining: Vec<NodeId> = self
+            .reachable_nodes()
+            .into_iter()
+            .filter(|node| *node != self.1)
+            .collect();
         self.0.set_peers(&remaining);
         Box::pin(std::future::ready(()))
     }
@@ -129,8 +166,11 @@ struct ChannelSink(NodeId, mpsc::UnboundedSender<RecordedWrite>);
 impl SampleSink for ChannelSink {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         let floats = model::seam::fake::RecordingSink::float_samples(&batch);
-        let instance =
-            floats.first().and_then(|(labels, ..)| labels.get("instance")).unwrap_or("").to_owned();
+        let instance = floats
+            .first()
+            .and_then(|(labels, ..)| labels.get("instance"))
+            .unwrap_or("")
+            .to_owned();
         // A send error is ignored, because the test may have dropped the receiver.
         let _ = self.1.send((self.0, instance, batch.token));
         Box::pin(async { Ok(WriteReport::default()) })
@@ -171,7 +211,10 @@ impl TestCluster {
         for (index, node) in NODES.into_iter().enumerate() {
             let sink = Arc::new(ChannelSink(node, sender.clone()));
             let clock = Arc::new(SystemClock::new());
-            let options = Options { user_agent: format!("node{index}"), ..Options::default() };
+            let options = Options {
+                user_agent: format!("node{index}"),
+                ..Options::default()
+            };
             let manager = Arc::new(Manager::new(options, sink, clock, &mut Registry::default()));
             state.managers.lock().insert(node, Arc::downgrade(&manager));
             manager.enable_sharding(Arc::new(MockStore(Arc::clone(&state), node)));
@@ -186,7 +229,11 @@ impl TestCluster {
             node.apply_config(Config { jobs: vec![job] }).await.unwrap();
         }
 
-        Self { state, nodes, written }
+        Self {
+            state,
+            nodes,
+            written,
+        }
     }
 
     /// Waits until the latest writers of the targets are exactly `nodes`. Returns the number of
@@ -200,8 +247,9 @@ impl TestCluster {
             loop {
                 let (node, target, token) = self.written.recv().await.expect("the scrapers run");
                 let token = token.expect("a sharded write has a fencing token");
-                let covers_token =
-                    |fence: &Fence| fence.epoch == token.epoch && fence.buckets.contains(&token.bucket);
+                let covers_token = |fence: &Fence| {
+                    fence.epoch == token.epoch && fence.buckets.contains(&token.bucket)
+                };
                 assert!(
                     self.state.fences.lock().iter().any(covers_token),
                     "the fence is installed before the write"
@@ -213,7 +261,9 @@ impl TestCluster {
                     owners.insert(target, node);
                 }
                 let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
-                owners.values().for_each(|node| *counts.entry(*node).or_default() += 1);
+                owners
+                    .values()
+                    .for_each(|node| *counts.entry(*node).or_default() += 1);
                 if owners.len() == TARGETS && counts.keys().eq(nodes) {
                     return counts;
                 }
@@ -234,7 +284,10 @@ async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
 
     cluster.state.set_peers(&NODES[..2]);
     let counts = cluster.wait_until_targets_scraped_by(&NODES[..2]).await;
-    assert!(counts.values().all(|count| *count <= TARGETS * 23 / 40 + 1), "{counts:?}");
+    assert!(
+        counts.values().all(|count| *count <= TARGETS * 23 / 40 + 1),
+        "{counts:?}"
+    );
     // The removed node stops scraping solely because the table that assigns targets to nodes has
     // changed.
     assert!(cluster.nodes[2].active_targets().is_empty());
@@ -244,14 +297,21 @@ async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
     for node in &cluster.nodes[..2] {
         let targets = node.targets_on_all_nodes().await;
         assert_eq!(
-            (targets.active.len(), targets.pools.len(), targets.notes.len()),
+            (
+                targets.active.len(),
+                targets.pools.len(),
+                targets.notes.len()
+            ),
             (TARGETS, 1, 1),
             "{:?}",
             targets.notes
         );
         assert!(targets.notes[0].contains("node c is unreachable"));
         assert!(
-            targets.active.iter().all(|target| ["a", "b"].contains(&target.node.as_str())),
+            targets
+                .active
+                .iter()
+                .all(|target| ["a", "b"].contains(&target.node.as_str())),
             "{:?}",
             targets.active
         );
@@ -263,7 +323,9 @@ async fn targets_are_sharded_and_move_when_nodes_leave_and_join() {
     // Leaving completes only once the other nodes have taken over the targets.
     cluster.nodes[1].hand_over_targets().await;
     assert!(cluster.nodes[1].active_targets().is_empty());
-    cluster.wait_until_targets_scraped_by(&[NODES[0], NODES[2]]).await;
+    cluster
+        .wait_until_targets_scraped_by(&[NODES[0], NODES[2]])
+        .await;
 
     for node in &cluster.nodes {
         node.shutdown().await;
@@ -287,7 +349,9 @@ async fn fencing_off_former_scrapers_is_retried_for_an_unresponsive_shard() {
             cluster.written.recv().await.expect("the scrapers run");
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), owns_all_targets).await.expect("one node owns all targets");
+    tokio::time::timeout(Duration::from_secs(30), owns_all_targets)
+        .await
+        .expect("one node owns all targets");
 
     cluster.state.fence_fails.store(false, Ordering::Relaxed);
     let fence_installed = async {
@@ -295,7 +359,9 @@ async fn fencing_off_former_scrapers_is_retried_for_an_unresponsive_shard() {
             cluster.written.recv().await.expect("the scrapers run");
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), fence_installed).await.expect("the fence is installed");
+    tokio::time::timeout(Duration::from_secs(30), fence_installed)
+        .await
+        .expect("the fence is installed");
 
     for node in &cluster.nodes {
         node.shutdown().await;
@@ -317,11 +383,13 @@ async fn scrape_fencing_epochs_never_decrease_after_reading_a_stale_assignment_t
     for peers in [&NODES[..2], &remaining] {
         let before = table();
         state.set_peers(peers);
-        assigner::publish_scrape_target_assignments(&shared, &store, &[]).await.unwrap();
+        assigner::publish_scrape_target_assignments(&shared, &store, &[])
+            .await
+            .unwrap();
         let after = table();
         assert!(
-            (0..4096)
-                .all(|bucket| after.bucket_ownership_start(bucket) >= before.bucket_ownership_start(bucket))
+            (0..4096).all(|bucket| after.bucket_ownership_start(bucket)
+                >= before.bucket_ownership_start(bucket))
         );
     }
 

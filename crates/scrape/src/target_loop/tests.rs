@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use discovery::TargetGroup;
 use formats::negotiate::ScrapeProtocol;
 use http_client::test_server::{
-    self, Server, http_200_response, prometheus_text_format_response, response_whose_body_never_arrives,
-    response_with_endless_body, response_with_gzipped_body,
+    self, Server, http_200_response, prometheus_text_format_response,
+    response_whose_body_never_arrives, response_with_endless_body, response_with_gzipped_body,
 };
 use model::Labels;
 use model::seam::WriteBatch;
@@ -29,16 +29,26 @@ impl Fixture {
     fn new(host: &str, configure: impl FnOnce(&mut JobConfig)) -> Self {
         let mut job = JobConfig::new("j");
         configure(&mut job);
-        let group = TargetGroup { targets: vec![host.into()], ..TargetGroup::default() };
-        let TargetOutcome::Kept(target) =
-            build_scrape_targets_from_group(&group, &job).remove(0).ok().unwrap()
+        let group = TargetGroup {
+            targets: vec![host.into()],
+            ..TargetGroup::default()
+        };
+        let TargetOutcome::Kept(target) = build_scrape_targets_from_group(&group, &job)
+            .remove(0)
+            .ok()
+            .unwrap()
         else {
             panic!("expected relabelling to keep the target")
         };
 
         let sink = Arc::new(RecordingSink::default());
         let clock = Arc::new(ManualClock::new(5000));
-        let manager = Manager::new(Options::default(), sink.clone(), clock, &mut Registry::default());
+        let manager = Manager::new(
+            Options::default(),
+            sink.clone(),
+            clock,
+            &mut Registry::default(),
+        );
         let shared = manager.shared_scrape_state_for_tests();
         let pool = PoolShared::for_tests(&job, &shared);
 
@@ -51,7 +61,11 @@ impl Fixture {
             health: Arc::default(),
             stop: CancellationToken::new(),
         };
-        Self { sink, scraper: Scraper::new(&target_loop).unwrap(), _manager: manager }
+        Self {
+            sink,
+            scraper: Scraper::new(&target_loop).unwrap(),
+            _manager: manager,
+        }
     }
 
     async fn scrape_into_batch(&mut self, timestamp: i64) -> WriteBatch {
@@ -66,11 +80,18 @@ impl Fixture {
     async fn scrape_as_text(&mut self) -> String {
         let batch = self.scrape_into_batch(7000).await;
         assert_eq!(batch.scrape.unwrap().timestamp, 7000);
-        let rendered = RecordingSink::float_samples(&batch).into_iter().map(|(labels, timestamp, value)| {
-            assert_eq!((timestamp, labels.get("job")), (7000, Some("j")));
-            let name = labels.metric_name();
-            if name == "scrape_duration_seconds" { name.to_owned() } else { format!("{name} {value}") }
-        });
+        let rendered =
+            RecordingSink::float_samples(&batch)
+                .into_iter()
+                .map(|(labels, timestamp, value)| {
+                    assert_eq!((timestamp, labels.get("job")), (7000, Some("j")));
+                    let name = labels.metric_name();
+                    if name == "scrape_duration_seconds" {
+                        name.to_owned()
+                    } else {
+                        format!("{name} {value}")
+                    }
+                });
         rendered.collect::<Vec<_>>().join(", ")
     }
 
@@ -84,17 +105,28 @@ const REPORT_DOWN: &str = "up 0, scrape_duration_seconds, scrape_samples_scraped
 
 #[tokio::test]
 async fn successful_scrape_writes_samples_and_report() {
-    let server = Server::start(|_| prometheus_text_format_response("# HELP a A.\na 1\nb{x=\"1\"} 2\n")).await;
+    let server =
+        Server::start(|_| prometheus_text_format_response("# HELP a A.\na 1\nb{x=\"1\"} 2\n"))
+            .await;
     let mut fixture = Fixture::new(&server.host_and_port(), |job| job.scheme = "http".into());
     let batch = fixture.scrape_into_batch(7000).await;
     let floats = RecordingSink::float_samples(&batch);
     let labels = |pairs: &[(&str, &str)]| {
         let host = server.host_and_port();
-        Labels::from_pairs(pairs.iter().copied().chain([("job", "j"), ("instance", host.as_str())])).unwrap()
+        Labels::from_pairs(
+            pairs
+                .iter()
+                .copied()
+                .chain([("job", "j"), ("instance", host.as_str())]),
+        )
+        .unwrap()
     };
 
     assert_eq!(floats[0], (labels(&[("__name__", "a")]), 7000, 1.0));
-    assert_eq!(floats[1], (labels(&[("__name__", "b"), ("x", "1")]), 7000, 2.0));
+    assert_eq!(
+        floats[1],
+        (labels(&[("__name__", "b"), ("x", "1")]), 7000, 2.0)
+    );
     assert_eq!(floats[2], (labels(&[("__name__", "up")]), 7000, 1.0));
     assert_eq!(batch.metadata[0].help, "A.");
 
@@ -108,7 +140,10 @@ async fn successful_scrape_writes_samples_and_report() {
     let requests = server.take_requests();
     assert_eq!(requests[0].uri, "/metrics");
     assert_eq!(requests[0].header("accept-encoding"), "gzip");
-    assert_eq!(requests[0].header("x-prometheus-scrape-timeout-seconds"), "10");
+    assert_eq!(
+        requests[0].header("x-prometheus-scrape-timeout-seconds"),
+        "10"
+    );
     assert!(requests[0].header("user-agent").starts_with("isobar/"));
     assert!(
         requests[0]
@@ -137,12 +172,22 @@ async fn failed_scrape_writes_only_report_series() {
     let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     assert!(fixture.scrape_as_text().await.starts_with("a 1, up 1"));
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
-    assert_eq!(fixture.last_error(), "server returned HTTP status 500 Internal Server Error");
+    assert_eq!(
+        fixture.last_error(),
+        "server returned HTTP status 500 Internal Server Error"
+    );
 
     let broken = fixture.scrape_as_text().await;
-    assert!(broken.starts_with("up 0") && broken.contains("scrape_samples_scraped 1"), "{broken}");
+    assert!(
+        broken.starts_with("up 0") && broken.contains("scrape_samples_scraped 1"),
+        "{broken}"
+    );
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
-    assert!(fixture.last_error().contains("unsupported Content-Type \"text/html\""));
+    assert!(
+        fixture
+            .last_error()
+            .contains("unsupported Content-Type \"text/html\"")
+    );
 
     assert!(
         fixture.scrape_as_text().await.starts_with("up 1"),
@@ -154,10 +199,17 @@ async fn failed_scrape_writes_only_report_series() {
 
 #[tokio::test]
 async fn unreachable_target_is_reported_down() {
-    let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let address = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
     let mut fixture = Fixture::new(&address.to_string(), |_| ());
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
-    assert!(fixture.last_error().contains("refused"), "{}", fixture.last_error());
+    assert!(
+        fixture.last_error().contains("refused"),
+        "{}",
+        fixture.last_error()
+    );
 }
 
 #[tokio::test]
@@ -178,7 +230,9 @@ async fn endless_gzip_bomb_and_stalled_bodies_fail_the_scrape() {
         });
         let values = fixture.scrape_as_text().await;
         assert!(
-            values.ends_with("scrape_timeout_seconds 10, scrape_sample_limit 0, scrape_body_size_bytes -1"),
+            values.ends_with(
+                "scrape_timeout_seconds 10, scrape_sample_limit 0, scrape_body_size_bytes -1"
+            ),
             "{values}"
         );
         assert_eq!(fixture.last_error(), "body size limit exceeded");
@@ -189,7 +243,11 @@ async fn endless_gzip_bomb_and_stalled_bodies_fail_the_scrape() {
         job.timeout = Duration::from_millis(50);
     });
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
-    assert!(fixture.last_error().ends_with("context deadline exceeded"), "{}", fixture.last_error());
+    assert!(
+        fixture.last_error().ends_with("context deadline exceeded"),
+        "{}",
+        fixture.last_error()
+    );
 }
 
 #[tokio::test]
@@ -200,7 +258,10 @@ async fn oversized_target_is_read_in_full_only_after_backoff() {
     let body_size = Arc::clone(&size);
     let server = Server::start(move |_| {
         server_count.fetch_add(1, Ordering::Relaxed);
-        prometheus_text_format_response(format!("a 1\n{}\n", "#".repeat(body_size.load(Ordering::Relaxed))))
+        prometheus_text_format_response(format!(
+            "a 1\n{}\n",
+            "#".repeat(body_size.load(Ordering::Relaxed))
+        ))
     })
     .await;
 
@@ -215,7 +276,10 @@ async fn oversized_target_is_read_in_full_only_after_backoff() {
         assert_eq!(fixture.last_error(), "body size limit exceeded");
     }
     assert!(fixture.scrape_as_text().await.starts_with("a 1, up 1"));
-    assert!(fixture.scrape_as_text().await.starts_with("a 1, up 1"), "the backoff has ended");
+    assert!(
+        fixture.scrape_as_text().await.starts_with("a 1, up 1"),
+        "the backoff has ended"
+    );
 
     // A small body is accepted immediately, even during the backoff.
     size.store(4 << 20, Ordering::Relaxed);
@@ -249,7 +313,10 @@ async fn job_settings_are_applied_to_the_request() {
     let request = server.take_requests().remove(0);
     assert_eq!(request.uri, "/probe?module=x+y");
     assert_eq!(request.header("accept-encoding"), "identity");
-    assert_eq!(request.header("accept"), "text/plain;version=0.0.4;q=0.6,*/*;q=0.5");
+    assert_eq!(
+        request.header("accept"),
+        "text/plain;version=0.0.4;q=0.6,*/*;q=0.5"
+    );
     assert_eq!(request.header("x-prometheus-scrape-timeout-seconds"), "2.5");
 
     let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
@@ -273,7 +340,9 @@ async fn exceeding_sample_limit_fails_the_scrape_but_reports_sample_counts() {
 
 #[tokio::test]
 async fn large_body_parsed_on_blocking_thread_gives_same_result() {
-    let body: String = (0..20_000).map(|i| format!("m{{i=\"{i}\"}} {i}\n")).collect();
+    let body: String = (0..20_000)
+        .map(|i| format!("m{{i=\"{i}\"}} {i}\n"))
+        .collect();
     let server = Server::start(move |_| prometheus_text_format_response(body.clone())).await;
     let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
     for added in [20_000.0, 0.0] {
@@ -304,11 +373,19 @@ const NATIVE_HISTOGRAM_BODY: &[u8] =
 
 #[tokio::test]
 async fn native_histograms_are_requested_and_stored() {
-    assert_eq!(NATIVE_HISTOGRAM_BODY.len(), usize::from(NATIVE_HISTOGRAM_BODY[0]) + 1);
+    assert_eq!(
+        NATIVE_HISTOGRAM_BODY.len(),
+        usize::from(NATIVE_HISTOGRAM_BODY[0]) + 1
+    );
     let server = Server::start(|request| {
-        let accepts_protobuf = request.header("accept").starts_with("application/vnd.google.protobuf;");
+        let accepts_protobuf = request
+            .header("accept")
+            .starts_with("application/vnd.google.protobuf;");
         if accepts_protobuf {
-            http_200_response("application/vnd.google.protobuf; encoding=delimited", NATIVE_HISTOGRAM_BODY)
+            http_200_response(
+                "application/vnd.google.protobuf; encoding=delimited",
+                NATIVE_HISTOGRAM_BODY,
+            )
         } else {
             prometheus_text_format_response("h_count 2\n")
         }
@@ -322,20 +399,34 @@ async fn native_histograms_are_requested_and_stored() {
     let batch = fixture.scrape_into_batch(7000).await;
     assert_eq!(fixture.last_error(), "");
     let (timestamp, histogram) = &batch.histograms[0];
-    assert_eq!((*timestamp, histogram.count, histogram.sum, histogram.schema), (7000, 2.0, 3.0, 0));
+    assert_eq!(
+        (*timestamp, histogram.count, histogram.sum, histogram.schema),
+        (7000, 2.0, 3.0, 0)
+    );
     assert_eq!(histogram.positive_buckets, [2.0]);
-    assert_eq!((batch.series[0].histograms.clone(), batch.series[0].samples.len()), (0..1, 0));
+    assert_eq!(
+        (
+            batch.series[0].histograms.clone(),
+            batch.series[0].samples.len()
+        ),
+        (0..1, 0)
+    );
 
     // Without `scrape_native_histograms`, the body is parsed as a classic histogram, with its start
     // timestamp.
-    let mut fixture =
-        Fixture::new(&server.host_and_port(), |job| job.protocols = ScrapeProtocol::PROTOBUF_FIRST.to_vec());
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| {
+        job.protocols = ScrapeProtocol::PROTOBUF_FIRST.to_vec()
+    });
     let batch = fixture.scrape_into_batch(7000).await;
     assert_eq!(batch.histograms.len(), 0);
     assert_eq!(batch.starts, [5000, 5000, 5000, 0, 0, 0, 0, 0]);
-    let names =
-        RecordingSink::float_samples(&batch).into_iter().map(|(labels, ..)| labels.metric_name().to_owned());
-    assert_eq!(names.take(4).collect::<Vec<_>>(), ["h_count", "h_sum", "h_bucket", "up"]);
+    let names = RecordingSink::float_samples(&batch)
+        .into_iter()
+        .map(|(labels, ..)| labels.metric_name().to_owned());
+    assert_eq!(
+        names.take(4).collect::<Vec<_>>(),
+        ["h_count", "h_sum", "h_bucket", "up"]
+    );
 
     // `scrape_native_histograms` is read from the target's labels, so relabelling can change it.
     let mut fixture = Fixture::new(&server.host_and_port(), |job| {
@@ -345,7 +436,8 @@ async fn native_histograms_are_requested_and_stored() {
             replacement: "true".into(),
             ..model::relabel::RelabelConfig::default()
         };
-        job.relabel = vec![model::relabel::Rule::new(config, model::relabel::NameScheme::Utf8).unwrap()];
+        job.relabel =
+            vec![model::relabel::Rule::new(config, model::relabel::NameScheme::Utf8).unwrap()];
     });
     assert_eq!(fixture.scrape_into_batch(7000).await.histograms.len(), 1);
 }
@@ -355,14 +447,24 @@ async fn truncated_protobuf_body_fails_the_scrape() {
     let count = AtomicUsize::new(0);
     let server = Server::start(move |_| match count.fetch_add(1, Ordering::SeqCst) {
         0 => http_200_response("application/vnd.google.protobuf", NATIVE_HISTOGRAM_BODY),
-        _ => http_200_response("application/vnd.google.protobuf", &NATIVE_HISTOGRAM_BODY[..20]),
+        _ => http_200_response(
+            "application/vnd.google.protobuf",
+            &NATIVE_HISTOGRAM_BODY[..20],
+        ),
     })
     .await;
     let mut fixture = Fixture::new(&server.host_and_port(), |_| ());
-    assert!(fixture.scrape_as_text().await.starts_with("h_count 2, h_sum 3, h_bucket 2, up 1"));
+    assert!(
+        fixture
+            .scrape_as_text()
+            .await
+            .starts_with("h_count 2, h_sum 3, h_bucket 2, up 1")
+    );
     assert_eq!(fixture.scrape_as_text().await, REPORT_DOWN);
     assert!(
-        fixture.last_error().contains("length beyond the end in metric family"),
+        fixture
+            .last_error()
+            .contains("length beyond the end in metric family"),
         "{}",
         fixture.last_error()
     );
@@ -377,7 +479,9 @@ async fn rejected_samples_appear_in_target_warning() {
     .await;
     let warning = |fixture: &Fixture| fixture.scraper.health.lock().warning.clone();
 
-    let mut fixture = Fixture::new(&server.host_and_port(), |job| job.metrics_path = "/twice".into());
+    let mut fixture = Fixture::new(&server.host_and_port(), |job| {
+        job.metrics_path = "/twice".into()
+    });
     assert!(fixture.scrape_as_text().await.starts_with("a 1, b 3, up 1"));
     assert_eq!(
         warning(&fixture),
@@ -409,7 +513,9 @@ async fn rejected_samples_appear_in_target_warning() {
     fixture.scrape_into_batch(8000).await;
     assert_eq!(warning(&fixture), "");
 
-    fixture.sink.set_next_result(Err(model::Failure::invalid("no room")));
+    fixture
+        .sink
+        .set_next_result(Err(model::Failure::invalid("no room")));
     fixture.scrape_into_batch(9000).await;
     assert_eq!(
         (warning(&fixture).as_str(), fixture.last_error().as_str()),

@@ -1,5 +1,5 @@
-//! Agent mode: scrapes, accepts remote write and OTLP, and only forwards samples. It has no storage, belongs to no cluster
-//! and evaluates nothing.
+//! Agent mode: scrapes, accepts remote write and OTLP, and only forwards samples. It has no
+//! storage, belongs to no cluster and evaluates nothing.
 
 use std::fs::File;
 use std::sync::{Arc, OnceLock};
@@ -14,8 +14,8 @@ use query::Frontend;
 
 use super::no_store::NoStore;
 use super::node::{
-    Signals, api_settings, external_url_for_targets_page, query_config_from_flags, self_scrape_metrics,
-    url_path,
+    Signals, api_settings, external_url_for_targets_page, query_config_from_flags,
+    self_scrape_metrics, url_path,
 };
 use super::remote_write::RemoteWriteRole;
 use super::standalone::{self, Components, Mode};
@@ -39,12 +39,19 @@ impl Mode for Agent {
     ) -> Result<(), String> {
         config::check_agent_config(loaded)?;
         start::merge_prometheus_operator_objects(&self.operator, loaded, &self.parse_options);
-        let endpoints = self.remote_write.build_remote_write_transports(&loaded.remote_write)?;
+        let endpoints = self
+            .remote_write
+            .build_remote_write_transports(&loaded.remote_write)?;
         reload_web()?;
         // Configure the remote-write endpoints before starting the scrapes that produce their
         // samples.
-        self.remote_write.activate_remote_write_endpoints(endpoints).await?;
-        self.scraper.apply_config(loaded.scrape.clone()).await.map_err(|error| error.to_string())?;
+        self.remote_write
+            .activate_remote_write_endpoints(endpoints)
+            .await?;
+        self.scraper
+            .apply_config(loaded.scrape.clone())
+            .await
+            .map_err(|error| error.to_string())?;
         self.operator.set_config(loaded.isobar.operator.as_ref());
         Ok(())
     }
@@ -67,15 +74,21 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
     let delta_mode = enabled.otlp_delta_mode(true).map_err(anyhow::Error::msg)?;
     settings.delta_mode = delta_mode;
     if enabled.otlp_accumulate {
-        tracing::warn!("feature otlp-deltatocumulative has no effect on an agent: it rejects OTLP deltas");
+        tracing::warn!(
+            "feature otlp-deltatocumulative has no effect on an agent: it rejects OTLP deltas"
+        );
     }
 
     let signals = Signals::install_handlers()?;
     let _lock = lock_agent_dir(&flags)?;
 
     let mut registry = Registry::default();
-    let remote_write =
-        RemoteWriteRole::new(&flags, (flags.agent_dir.join("queue"), None), &clock, &mut registry);
+    let remote_write = RemoteWriteRole::new(
+        &flags,
+        (flags.agent_dir.join("queue"), None),
+        &clock,
+        &mut registry,
+    );
     let sink = remote_write.storing_remote_write_sink(None, settings.default_tenant.clone());
 
     let final_registry: Arc<OnceLock<Arc<Registry>>> = Arc::default();
@@ -88,22 +101,57 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
         type_and_unit_labels: settings.type_and_unit_labels,
         ..scrape::Options::default()
     };
-    let scraper =
-        Arc::new(scrape::Manager::new(options, Arc::clone(&sink), Arc::clone(&clock), &mut registry));
+    let scraper = Arc::new(scrape::Manager::new(
+        options,
+        Arc::clone(&sink),
+        Arc::clone(&clock),
+        &mut registry,
+    ));
 
     let mut queries = query_config_from_flags(&flags, enabled);
     queries.active_file = None;
-    let frontend = Frontend::new(Arc::new(NoStore::Agent), queries, Arc::clone(&clock), &mut registry);
-    let operator = Operator::new(&operator::SCRAPE_KINDS, scraper.discovery_context().clone(), &mut registry);
+    let frontend = Frontend::new(
+        Arc::new(NoStore::Agent),
+        queries,
+        Arc::clone(&clock),
+        &mut registry,
+    );
+    let operator = Operator::new(
+        &operator::SCRAPE_KINDS,
+        scraper.discovery_context().clone(),
+        &mut registry,
+    );
     let parse_options = frontend.config().parser;
-    let agent = Arc::new(Agent { scraper: Arc::clone(&scraper), remote_write, operator, parse_options });
+    let agent = Arc::new(Agent {
+        scraper: Arc::clone(&scraper),
+        remote_write,
+        operator,
+        parse_options,
+    });
 
-    tracing::info!(retention = model::time::format_duration(flags.queue_age.0), "retention policy");
+    tracing::info!(
+        retention = model::time::format_duration(flags.queue_age.0),
+        "retention policy"
+    );
     let federation = Arc::new(query::Federation::new(Arc::new(NoStore::Agent)));
-    let components =
-        Components { settings, frontend, federation, sink, scraper, registry, final_registry, clock };
-    Box::pin(standalone::serve_until_stopped(Arc::clone(&agent), flags, startup, components, signals))
-        .await?;
+    let components = Components {
+        settings,
+        frontend,
+        federation,
+        sink,
+        scraper,
+        registry,
+        final_registry,
+        clock,
+    };
+    Box::pin(standalone::serve_until_stopped(
+        Arc::clone(&agent),
+        flags,
+        startup,
+        components,
+        signals,
+    ))
+    .await?;
 
     agent.remote_write.shutdown().await;
     tracing::info!("stopped; unsent samples are sent after the next start");

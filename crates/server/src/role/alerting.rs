@@ -1,4 +1,5 @@
-//! Alerting on a node: reads alertmanager.yml and its templates, accepts the alerts of rules and sends notifications.
+//! Alerting on a node: reads alertmanager.yml and its templates, accepts the alerts of rules and
+//! sends notifications.
 //!
 //! `crates/alert` decides when to notify; this module connects that crate to the configuration
 //! files and the HTTP client.
@@ -69,7 +70,10 @@ impl Alerting {
         clock: &Arc<dyn Clock>,
         registry: &mut Registry,
     ) -> Self {
-        let senders = Arc::new(Senders::new(Arc::clone(clock), http_client::Firewall::default()));
+        let senders = Arc::new(Senders::new(
+            Arc::clone(clock),
+            http_client::Firewall::default(),
+        ));
         let dependencies = AlertingDependencies {
             transport: Arc::clone(&senders) as _,
             store: Arc::new(ReplicatedStateStore::new(coordinator.clone(), may_alert)),
@@ -87,16 +91,35 @@ impl Alerting {
             Arc::clone(&inbox).run_alert_delivery_loop(alerting.clone(), lease_holder),
         ));
 
-        if !flags.external_url.is_empty() && external_url(flags) != flags.external_url.trim_end_matches('/') {
+        if !flags.external_url.is_empty()
+            && external_url(flags) != flags.external_url.trim_end_matches('/')
+        {
             tracing::warn!(links = %external_url(flags), "--web.external-url is not a URL; links use a corrected one");
         }
 
         let external_labels = Arc::default();
         let stopping = stop.child_token();
-        let tenants =
-            tenants::TenantConfigs::new(coordinator.clone(), alerting.clone(), clock, flags.tenancy);
-        tokio::spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&tenants).watch_changes()));
-        Self { alerting, senders, tenants, coordinator, inbox, stop, has_role, external_labels, stopping }
+        let tenants = tenants::TenantConfigs::new(
+            coordinator.clone(),
+            alerting.clone(),
+            clock,
+            flags.tenancy,
+        );
+        tokio::spawn(
+            stop.clone()
+                .run_until_cancelled_owned(Arc::clone(&tenants).watch_changes()),
+        );
+        Self {
+            alerting,
+            senders,
+            tenants,
+            coordinator,
+            inbox,
+            stop,
+            has_role,
+            external_labels,
+            stopping,
+        }
     }
 
     /// Shares the notifications of global alerts with the other regions, until the node stops.
@@ -126,7 +149,10 @@ impl Alerting {
     pub(super) fn set_global_alert_names(&self, names: BTreeSet<String>) {
         self.alerting.with_global_alerts_locked(|global| {
             if global.names != names {
-                *global = alert::GlobalAlerts { names, standby: alert::Standby::default() };
+                *global = alert::GlobalAlerts {
+                    names,
+                    standby: alert::Standby::default(),
+                };
             }
         });
     }
@@ -174,7 +200,8 @@ impl Alerting {
 
         let clients = self.senders.build_notification_http_clients(&config)?;
         let digest = drift::alertmanager_digest(loaded, &config.templates);
-        let external_labels = Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default();
+        let external_labels =
+            Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default();
         Ok(PreparedAlerting {
             config,
             templates,
@@ -185,35 +212,49 @@ impl Alerting {
         })
     }
 
-    /// Activates an alerting configuration that `load_and_validate_alertmanager_config` has validated.
+    /// Activates an alerting configuration that `load_and_validate_alertmanager_config` has
+    /// validated.
     pub(super) fn apply_config(&self, prepared: PreparedAlerting) {
-        self.tenants.refresh_tenant_alertmanager_configs(Some(&prepared.limits));
+        self.tenants
+            .refresh_tenant_alertmanager_configs(Some(&prepared.limits));
         self.senders.set_notification_http_clients(prepared.clients);
-        self.alerting.apply_config(prepared.config, prepared.templates);
-        self.external_labels.store(Some(Arc::new(prepared.external_labels)));
+        self.alerting
+            .apply_config(prepared.config, prepared.templates);
+        self.external_labels
+            .store(Some(Arc::new(prepared.external_labels)));
     }
 
     /// Activates a validated alerting configuration for Isobar's built-in alerts only, without
     /// making this node a candidate for the alerting lease.
     pub(super) fn apply_config_to_built_in_alerts(&self, prepared: PreparedAlerting) {
-        self.tenants.refresh_tenant_alertmanager_configs(Some(&prepared.limits));
+        self.tenants
+            .refresh_tenant_alertmanager_configs(Some(&prepared.limits));
         self.senders.set_notification_http_clients(prepared.clients);
-        self.alerting.apply_config_for_built_in_alerts(prepared.config, prepared.templates);
-        self.external_labels.store(Some(Arc::new(prepared.external_labels)));
+        self.alerting
+            .apply_config_for_built_in_alerts(prepared.config, prepared.templates);
+        self.external_labels
+            .store(Some(Arc::new(prepared.external_labels)));
     }
 
     /// Serves alerts and silences from this node's replica of the meta group.
     pub(super) async fn serve_alerts_from_local_replica(&self) -> Result<(), Failure> {
         let coordinator = self.coordinator.clone();
         let read = move || {
-            let records = coordinator.list_entries_with_key_prefix(state_store::PREFIX)?.into_iter();
+            let records = coordinator
+                .list_entries_with_key_prefix(state_store::PREFIX)?
+                .into_iter();
             Ok::<_, Failure>(
-                records.map(|(key, value)| (key[state_store::PREFIX.len()..].to_vec(), value)).collect(),
+                records
+                    .map(|(key, value)| (key[state_store::PREFIX.len()..].to_vec(), value))
+                    .collect(),
             )
         };
-        let records =
-            tokio::task::spawn_blocking(read).await.map_err(|e| Failure::internal(e.to_string()))??;
-        self.alerting.load_read_only_alerting_state(Some(records)).await;
+        let records = tokio::task::spawn_blocking(read)
+            .await
+            .map_err(|e| Failure::internal(e.to_string()))??;
+        self.alerting
+            .load_read_only_alerting_state(Some(records))
+            .await;
         Ok(())
     }
 
@@ -229,7 +270,9 @@ impl Alerting {
     /// Queues alerts from rules for the holder of the alerting lease. They usually arrive there
     /// before this returns.
     pub(super) async fn submit_alerts(&self, alerts: Vec<Alert>) {
-        self.inbox.queue_alerts_and_await_delivery(alerts, &self.alerting).await;
+        self.inbox
+            .queue_alerts_and_await_delivery(alerts, &self.alerting)
+            .await;
     }
 
     /// Stops alerting. Notifications in flight get a few seconds to finish.

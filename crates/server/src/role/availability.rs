@@ -44,12 +44,18 @@ impl Spans {
     /// Returns whether the last availability period is still ongoing at `now`, allowing for the
     /// tolerated gap.
     fn is_last_availability_period_ongoing(&self, now: i64) -> bool {
-        self.0.back().is_some_and(|(_, last)| (now - last).abs() <= TOLERATED_GAP_MS)
+        self.0
+            .back()
+            .is_some_and(|(_, last)| (now - last).abs() <= TOLERATED_GAP_MS)
     }
 
     /// Records that ingestion is available at `now`.
     fn record_ingestion_available(&mut self, now: i64) {
-        match self.is_last_availability_period_ongoing(now).then(|| self.0.back_mut()).flatten() {
+        match self
+            .is_last_availability_period_ongoing(now)
+            .then(|| self.0.back_mut())
+            .flatten()
+        {
             Some((_, last)) => *last = now.max(*last),
             None => {
                 // Discard availability periods that lie in the future: they were recorded while the
@@ -64,7 +70,10 @@ impl Spans {
     /// Returns the availability periods as of `now`. An ongoing period is assumed to continue.
     fn availability_periods_as_of(&self, now: i64) -> Vec<(i64, i64)> {
         let mut spans = Vec::from(self.0.clone());
-        if let Some((_, last)) = spans.last_mut().filter(|_| self.is_last_availability_period_ongoing(now)) {
+        if let Some((_, last)) = spans
+            .last_mut()
+            .filter(|_| self.is_last_availability_period_ongoing(now))
+        {
             *last = now + TOLERATED_GAP_MS;
         }
         spans
@@ -72,7 +81,9 @@ impl Spans {
 }
 
 fn any_period_contains_time(spans: &[(i64, i64)], time: i64) -> bool {
-    spans.iter().any(|(first, last)| (*first..=*last).contains(&time))
+    spans
+        .iter()
+        .any(|(first, last)| (*first..=*last).contains(&time))
 }
 
 /// The periods of ingestion availability that this node has observed, and those that the other
@@ -98,7 +109,9 @@ impl Availability {
             local_spans: Mutex::default(),
             peer_spans: tokio::sync::Mutex::default(),
         });
-        replication.coordinator().register_peer_request_handler(HANDLER_NAME, Arc::clone(&availability) as _);
+        replication
+            .coordinator()
+            .register_peer_request_handler(HANDLER_NAME, Arc::clone(&availability) as _);
         tokio::spawn(Arc::clone(&availability).poll_ingestion_availability(notifications));
         availability
     }
@@ -107,22 +120,34 @@ impl Availability {
         let mut checks_without_quorum = 0u32;
         while let Some(replication) = self.replication.upgrade() {
             let now = self.clock.now_ms();
-            let is_open = self.local_spans.lock().is_last_availability_period_ongoing(now);
+            let is_open = self
+                .local_spans
+                .lock()
+                .is_last_availability_period_ongoing(now);
             // After an outage, a new availability period starts only once the shards have leaders.
             if replication.can_ingest() && (is_open || replication.is_caught_up()) {
                 self.local_spans.lock().record_ingestion_available(now);
             }
 
-            checks_without_quorum =
-                if replication.has_lost_quorum() { checks_without_quorum.saturating_add(1) } else { 0 };
-            notifications.set_banner_active(QUORUM_LOST, checks_without_quorum >= BANNER_AFTER, now);
+            checks_without_quorum = if replication.has_lost_quorum() {
+                checks_without_quorum.saturating_add(1)
+            } else {
+                0
+            };
+            notifications.set_banner_active(
+                QUORUM_LOST,
+                checks_without_quorum >= BANNER_AFTER,
+                now,
+            );
             drop(replication);
             tokio::time::sleep(OBSERVE_INTERVAL).await;
         }
     }
 
     fn local_availability_periods(&self) -> Vec<(i64, i64)> {
-        self.local_spans.lock().availability_periods_as_of(self.clock.now_ms())
+        self.local_spans
+            .lock()
+            .availability_periods_as_of(self.clock.now_ms())
     }
 
     /// Returns whether any node observed that ingestion was available at `time`, in ms.
@@ -136,18 +161,26 @@ impl Availability {
             && let Some(replication) = self.replication.upgrade()
         {
             let coordinator = replication.coordinator();
-            let members =
-                replication.member_names().into_iter().filter(|(node, _)| *node != replication.node_id());
+            let members = replication
+                .member_names()
+                .into_iter()
+                .filter(|(node, _)| *node != replication.node_id());
             // A node that does not respond contributes no availability periods.
             let responses = members.map(|(node, _)| {
                 let response = tokio::time::timeout(
                     TIMEOUT,
                     coordinator.send_request_to_node(node, HANDLER_NAME, Vec::new()),
                 );
-                async { serde_json::from_slice::<Vec<(i64, i64)>>(&response.await.ok()?.ok()?).ok() }
+                async {
+                    serde_json::from_slice::<Vec<(i64, i64)>>(&response.await.ok()?.ok()?).ok()
+                }
             });
-            let spans =
-                join_all(responses.collect::<Vec<_>>()).await.into_iter().flatten().flatten().collect();
+            let spans = join_all(responses.collect::<Vec<_>>())
+                .await
+                .into_iter()
+                .flatten()
+                .flatten()
+                .collect();
             *peer_spans = (spans, self.clock.now_ms());
         }
 
@@ -171,11 +204,19 @@ mod tests {
     #[test]
     fn only_a_gap_longer_than_an_election_is_an_outage() {
         let mut spans = Spans::default();
-        [1_000, 1_500, 4_000].into_iter().for_each(|now| spans.record_ingestion_available(now));
-        assert!(any_period_contains_time(&spans.availability_periods_as_of(6_000), 5_500));
+        [1_000, 1_500, 4_000]
+            .into_iter()
+            .for_each(|now| spans.record_ingestion_available(now));
+        assert!(any_period_contains_time(
+            &spans.availability_periods_as_of(6_000),
+            5_500
+        ));
         // A process that resumes after a freeze reports the outage even before its next
         // observation.
-        assert!(!any_period_contains_time(&spans.availability_periods_as_of(40_000), 5_500));
+        assert!(!any_period_contains_time(
+            &spans.availability_periods_as_of(40_000),
+            5_500
+        ));
         spans.record_ingestion_available(40_000);
         let seen = [500, 3_000, 39_000, 40_500]
             .map(|at| any_period_contains_time(&spans.availability_periods_as_of(41_000), at));

@@ -1,4 +1,5 @@
-//! A standalone frontend: queries the regions of `isobar.federation`. It has no data directory and no peers.
+//! A standalone frontend: queries the regions of `isobar.federation`. It has no data directory and
+//! no peers.
 
 use std::sync::Arc;
 
@@ -31,8 +32,11 @@ impl Mode for StandaloneFrontend {
         config::validate_query_frontend_config(loaded)?;
         reload_web()?;
         let log = loaded.global.query_log.as_deref();
-        self.frontend.set_query_log(log).map_err(|error| format!("global.query_log_file: {error}"))?;
-        self.frontend.set_subquery_step(loaded.global.evaluation_interval);
+        self.frontend
+            .set_query_log(log)
+            .map_err(|error| format!("global.query_log_file: {error}"))?;
+        self.frontend
+            .set_subquery_step(loaded.global.evaluation_interval);
         self.frontend.set_tenant_limits(&loaded.isobar.limits);
         self.regions.apply_region_configs(&loaded.isobar.regions);
         Ok(())
@@ -49,11 +53,27 @@ pub(super) async fn run_frontend(mut flags: ServeFlags) -> Result<()> {
     let signals = Signals::install_handlers()?;
     let mut registry = Registry::default();
     let store = || Arc::new(NoStore::Frontend);
-    let queries = query::Config { active_file: None, ..query_config_from_flags(&flags, startup.enabled) };
+    let queries = query::Config {
+        active_file: None,
+        ..query_config_from_flags(&flags, startup.enabled)
+    };
     let frontend = Frontend::new(store(), queries, Arc::clone(&clock), &mut registry);
-    let local = LocalCluster { name: None, id: Arc::new(|| None) };
-    let tenancy = Tenancy { is_enabled: settings.tenancy_enabled, default: settings.default_tenant.clone() };
-    let regions = Regions::new(store(), local, tenancy, frontend.config(), &clock, &mut registry);
+    let local = LocalCluster {
+        name: None,
+        id: Arc::new(|| None),
+    };
+    let tenancy = Tenancy {
+        is_enabled: settings.tenancy_enabled,
+        default: settings.default_tenant.clone(),
+    };
+    let regions = Regions::new(
+        store(),
+        local,
+        tenancy,
+        frontend.config(),
+        &clock,
+        &mut registry,
+    );
 
     // A standalone query frontend scrapes nothing: its scrape manager gets no jobs, so it lists no
     // targets of its own.

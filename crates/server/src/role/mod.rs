@@ -1,5 +1,5 @@
-//! The modes of a process: a cluster `node` with some or all `roles`, an `agent`, which only forwards
-//! samples, or a standalone `frontend`, which only queries regions.
+//! The modes of a process: a cluster `node` with some or all `roles`, an `agent`, which only
+//! forwards samples, or a standalone `frontend`, which only queries regions.
 
 mod agent;
 mod alerting;
@@ -66,9 +66,13 @@ pub fn run_server(flags: ServeFlags) -> anyhow::Result<()> {
         .build()?;
 
     let result = if roles.agent {
-        runtime.block_on(agent::run_agent(flags)).map(|()| node::ExitReason::Stopped)
+        runtime
+            .block_on(agent::run_agent(flags))
+            .map(|()| node::ExitReason::Stopped)
     } else if roles.is_query_only() && flags.cluster.join.is_empty() {
-        runtime.block_on(frontend::run_frontend(flags)).map(|()| node::ExitReason::Stopped)
+        runtime
+            .block_on(frontend::run_frontend(flags))
+            .map(|()| node::ExitReason::Stopped)
     } else {
         runtime.block_on(node::run_node(flags, roles))
     };

@@ -1,11 +1,12 @@
-//! The responses of an agent or a standalone frontend to HTTP requests that need storage or a cluster.
+//! The responses of an agent or a standalone frontend to HTTP requests that need storage or a
+//! cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::seam::{
-    BoxFuture, ClusterStatus, ClusterView, ReadLevel, SampleSink, SeriesSource, ShardReader, StorageStatus,
-    StorageView, WriteBatch, WriteReport,
+    BoxFuture, ClusterStatus, ClusterView, ReadLevel, SampleSink, SeriesSource, ShardReader,
+    StorageStatus, StorageView, WriteBatch, WriteReport,
 };
 use model::{Code, Failure, Matcher, NodeId, ShardId, TenantId, TimeRange};
 
@@ -29,14 +30,20 @@ impl NoStore {
     }
 
     fn reject_request<T: Send + 'static>(self) -> BoxFuture<'static, Result<T, Failure>> {
-        Box::pin(std::future::ready(Err(Failure::new(Code::Execution, self.rejection_message()))))
+        Box::pin(std::future::ready(Err(Failure::new(
+            Code::Execution,
+            self.rejection_message(),
+        ))))
     }
 }
 
 impl SampleSink for NoStore {
     /// Rejects the write with a retryable error, so that a misdirected sender keeps its samples.
     fn write(&self, _: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
-        Box::pin(std::future::ready(Err(Failure::new(Code::Unavailable, self.rejection_message()))))
+        Box::pin(std::future::ready(Err(Failure::new(
+            Code::Unavailable,
+            self.rejection_message(),
+        ))))
     }
 }
 
@@ -47,7 +54,11 @@ impl ShardReader for NoStore {
         vec![ShardId(0)]
     }
 
-    fn snapshot(&self, _: ShardId, _: ReadLevel) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
+    fn snapshot(
+        &self,
+        _: ShardId,
+        _: ReadLevel,
+    ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
         self.reject_request()
     }
 }
@@ -59,7 +70,11 @@ impl StorageView for NoStore {
         _: usize,
     ) -> BoxFuture<'a, Result<StorageStatus, Failure>> {
         Box::pin(async {
-            Ok(StorageStatus { min_time: i64::MAX, max_time: i64::MIN, ..StorageStatus::default() })
+            Ok(StorageStatus {
+                min_time: i64::MAX,
+                max_time: i64::MIN,
+                ..StorageStatus::default()
+            })
         })
     }
 
@@ -89,7 +104,11 @@ impl ClusterView for NoStore {
             node: NodeId(0),
             waits_for: format!(
                 "nothing: {} belongs to no cluster",
-                if *self == Self::Agent { "an agent" } else { "a standalone frontend" }
+                if *self == Self::Agent {
+                    "an agent"
+                } else {
+                    "a standalone frontend"
+                }
             ),
             members: Vec::new(),
             shards: Vec::new(),
@@ -100,7 +119,10 @@ impl ClusterView for NoStore {
         }))
     }
 
-    fn change_cluster_settings(&self, _: Vec<(String, String)>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn change_cluster_settings(
+        &self,
+        _: Vec<(String, String)>,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
         self.reject_request()
     }
 

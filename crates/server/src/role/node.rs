@@ -1,8 +1,8 @@
 //! A cluster node: its wiring, and the order of startup and shutdown.
 //!
-//! Startup: flags → configuration → listeners (so that a port in use fails immediately) → data directory, WAL and groups →
-//! ingest, query, scraping → HTTP. Shutdown: not ready → scraping, which peers take over → HTTP (requests in flight finish)
-//! → groups flush and close.
+//! Startup: flags → configuration → listeners (so that a port in use fails immediately) → data
+//! directory, WAL and groups → ingest, query, scraping → HTTP. Shutdown: not ready → scraping,
+//! which peers take over → HTTP (requests in flight finish) → groups flush and close.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -104,13 +104,21 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     // Check for a Prometheus data directory first: the Prometheus that owns it may still hold the
     // port, and a stateless node would open a subdirectory.
     replication::data_dir::reject_prometheus_dir(&flags.data_dir)?;
-    let Startup { enabled, web, listeners, initial_fingerprint, mut loaded } =
-        start::bind_ports_and_load_config(&mut flags)?;
+    let Startup {
+        enabled,
+        web,
+        listeners,
+        initial_fingerprint,
+        mut loaded,
+    } = start::bind_ports_and_load_config(&mut flags)?;
     let external_path = url_path(&flags.external_url);
     let type_and_unit_labels = enabled.engine.type_and_unit_labels;
     let delta_mode = enabled.otlp_delta_mode(false).map_err(anyhow::Error::msg)?;
-    let settings =
-        Settings { type_and_unit_labels, delta_mode, ..api_settings(&flags, &external_path, &loaded)? };
+    let settings = Settings {
+        type_and_unit_labels,
+        delta_mode,
+        ..api_settings(&flags, &external_path, &loaded)?
+    };
     flags.tenancy = settings.tenancy_enabled;
 
     let mut registry = Registry::default();
@@ -143,7 +151,13 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         cache_bytes: flags.sizes.resolve_sizes().series_cache as usize,
         ..ingest::Limits::default()
     };
-    let ingest = Ingest::new(writer, replication.shard_map(), limits, Arc::clone(&clock), &mut registry);
+    let ingest = Ingest::new(
+        writer,
+        replication.shard_map(),
+        limits,
+        Arc::clone(&clock),
+        &mut registry,
+    );
     let ingest = Arc::new(ingest);
     ingest.set_max_connections(flags.max_connections);
     // Apply the HA settings before the first write, which would otherwise be stored with its
@@ -165,14 +179,23 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     let remote_write = Arc::new(RemoteWriteRole::new(&flags, queue, &clock, &mut registry));
     // Set up remote write now, so that samples that arrive before the configuration is applied are
     // forwarded too.
-    let endpoints = remote_write.build_remote_write_transports(&loaded.remote_write).or_else(|error| {
-        loaded = start::load_last_good_config(&flags, &web, error)?;
-        restore_guard.restrict_config_for_restore_drill(&mut loaded);
-        remote_write.build_remote_write_transports(&loaded.remote_write).map_err(anyhow::Error::msg)
-    })?;
-    remote_write.activate_remote_write_endpoints(endpoints).await.map_err(anyhow::Error::msg)?;
-    let sink = remote_write
-        .storing_remote_write_sink(Some(Arc::clone(&ingest) as _), settings.default_tenant.clone());
+    let endpoints = remote_write
+        .build_remote_write_transports(&loaded.remote_write)
+        .or_else(|error| {
+            loaded = start::load_last_good_config(&flags, &web, error)?;
+            restore_guard.restrict_config_for_restore_drill(&mut loaded);
+            remote_write
+                .build_remote_write_transports(&loaded.remote_write)
+                .map_err(anyhow::Error::msg)
+        })?;
+    remote_write
+        .activate_remote_write_endpoints(endpoints)
+        .await
+        .map_err(anyhow::Error::msg)?;
+    let sink = remote_write.storing_remote_write_sink(
+        Some(Arc::clone(&ingest) as _),
+        settings.default_tenant.clone(),
+    );
 
     let frontend = Frontend::new(reader, queries, Arc::clone(&clock), &mut registry);
     frontend.set_tenant_limits(&loaded.isobar.limits);
@@ -191,14 +214,23 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         ..scrape::Options::default()
     };
     let scrape_sink = restore_guard.wrap_sink_to_detect_new_samples(Arc::clone(&ingest) as _);
-    let scraper = Arc::new(scrape::Manager::new(options, scrape_sink, Arc::clone(&clock), &mut registry));
+    let scraper = Arc::new(scrape::Manager::new(
+        options,
+        scrape_sink,
+        Arc::clone(&clock),
+        &mut registry,
+    ));
     let scraping = ScrapeCoordination::new(&replication);
     scraper.enable_sharding(Arc::clone(&scraping) as _);
 
     let (readiness, notifications): (Arc<Readiness>, Arc<Notifications>) = Default::default();
     let status_outputs = (Arc::clone(&readiness), Arc::clone(&notifications));
-    let compared_roles =
-        drift::Roles { store: roles.store, scrape: roles.scrape, rule: roles.rule, alert: roles.alert };
+    let compared_roles = drift::Roles {
+        store: roles.store,
+        scrape: roles.scrape,
+        rule: roles.rule,
+        alert: roles.alert,
+    };
     let config_comparison = ConfigComparison::new(
         &replication,
         &flags.external_url,
@@ -207,7 +239,13 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         status_outputs,
         &mut registry,
     );
-    let regions = build_queryable_regions(&replication, frontend.config(), &settings, &clock, &mut registry);
+    let regions = build_queryable_regions(
+        &replication,
+        frontend.config(),
+        &settings,
+        &clock,
+        &mut registry,
+    );
     let cluster = ClusterServices {
         federation: regions.shard_reader(),
         coordinator: replication.coordinator(),
@@ -223,8 +261,19 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     };
 
     let tenant = settings.default_tenant.clone();
-    let rule_sink = rule_sink::RuleSink { inner: Arc::clone(&sink), replication: Arc::clone(&replication) };
-    let rules = Rules::new(&flags, roles, &frontend, Arc::new(rule_sink), cluster, tenant, &mut registry);
+    let rule_sink = rule_sink::RuleSink {
+        inner: Arc::clone(&sink),
+        replication: Arc::clone(&replication),
+    };
+    let rules = Rules::new(
+        &flags,
+        roles,
+        &frontend,
+        Arc::new(rule_sink),
+        cluster,
+        tenant,
+        &mut registry,
+    );
     let rules = Arc::new(rules.map_err(anyhow::Error::msg)?);
 
     let node = Arc::new(RunningNode {
@@ -242,7 +291,11 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
         rules: Arc::clone(&rules),
         remote_write: Arc::clone(&remote_write),
         frontend: frontend.clone(),
-        operator: Operator::new(&operator::Kind::ALL, scraper.discovery_context().clone(), &mut registry),
+        operator: Operator::new(
+            &operator::Kind::ALL,
+            scraper.discovery_context().clone(),
+            &mut registry,
+        ),
         regions,
         statefulset,
         backups: BackupScheduler::new(
@@ -264,7 +317,14 @@ pub(super) async fn run_node(mut flags: ServeFlags, roles: Roles) -> Result<Exit
     let parts = api_state::ApiComponents::new(&node, registry, sink, settings, start_ms);
     // Setting the final registry cannot fail, because the cell is set only here.
     let _ = final_registry.set(Arc::clone(&parts.registry));
-    Box::pin(serve_until_exit(&node, parts, listeners, signals, horizon_known)).await
+    Box::pin(serve_until_exit(
+        &node,
+        parts,
+        listeners,
+        signals,
+        horizon_known,
+    ))
+    .await
 }
 
 /// Returns the StatefulSet that `flags` name, if any. Its size replaces
@@ -273,13 +333,16 @@ async fn connect_to_kubernetes_statefulset(
     flags: &mut ClusterFlags,
     registry: &mut Registry,
 ) -> Result<Option<StatefulSet>> {
-    let options = flags.statefulset.clone().map(|(namespace, name)| StatefulSetOptions {
-        namespace,
-        name,
-        pod: flags.node_name.clone().unwrap_or_default(),
-        kubeconfig: flags.kubeconfig.clone(),
-        bootstrap_expect: flags.bootstrap_expect,
-    });
+    let options = flags
+        .statefulset
+        .clone()
+        .map(|(namespace, name)| StatefulSetOptions {
+            namespace,
+            name,
+            pod: flags.node_name.clone().unwrap_or_default(),
+            kubeconfig: flags.kubeconfig.clone(),
+            bootstrap_expect: flags.bootstrap_expect,
+        });
     let Some(set) = StatefulSet::from_options_and_register_metrics(options, registry).await? else {
         return Ok(None);
     };
@@ -301,7 +364,13 @@ async fn serve_until_exit(
     signals: Signals,
     horizon_known: tokio::sync::oneshot::Receiver<()>,
 ) -> Result<ExitReason> {
-    let RunningNode { flags, web, rules, replication, .. } = &**node;
+    let RunningNode {
+        flags,
+        web,
+        rules,
+        replication,
+        ..
+    } = &**node;
     let metrics = parts.metrics.clone();
     let readiness = Arc::clone(&parts.readiness);
     let stop = parts.stop.clone();
@@ -310,7 +379,10 @@ async fn serve_until_exit(
 
     let drained = CancellationToken::new();
     let server = start::spawn_http_server(listeners, state, metrics, flags, web, &drained);
-    let first_address = flags.listen.first().map_or(String::new(), SocketAddr::to_string);
+    let first_address = flags
+        .listen
+        .first()
+        .map_or(String::new(), SocketAddr::to_string);
     tracing::info!(address = %first_address, "serving HTTP; not ready yet");
     // Notify systemd before the node is ready: a cluster node waits for its peers, and the command
     // that starts the service must not block that long.
@@ -321,9 +393,14 @@ async fn serve_until_exit(
             () = wait_until_raft_groups_catch_up(replication) => {}
             never = rules.enable_quorum_loss_alert_if_startup_is_slow(&node.current, &node.scraper) => match never {},
         }
-        node.config_comparison.publish_tenancy_settings_at_startup().await;
+        node.config_comparison
+            .publish_tenancy_settings_at_startup()
+            .await;
         node.apply_config_at_startup().await?;
-        if tokio::time::timeout(retention::HORIZON_TIMEOUT, horizon_known).await.is_err() {
+        if tokio::time::timeout(retention::HORIZON_TIMEOUT, horizon_known)
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 "too few members report their time; samples of any age are accepted until they do"
             );
@@ -334,14 +411,21 @@ async fn serve_until_exit(
             replication,
         );
         readiness.set_lifecycle_state(ReadyState::Ready);
-        let addresses = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
+        let addresses = flags
+            .listen
+            .iter()
+            .map(SocketAddr::to_string)
+            .collect::<Vec<_>>()
+            .join(",");
         tracing::info!(address = %first_address, all = %addresses, "ready to serve");
         anyhow::Ok(())
     };
 
     let backup_schedule = || node.current.load().isobar.backup.clone();
     let resized = OptionFuture::from(
-        node.statefulset.as_ref().map(|set| set.reconcile_members_periodically(replication)),
+        node.statefulset
+            .as_ref()
+            .map(|set| set.reconcile_members_periodically(replication)),
     );
     let outcome = tokio::select! {
         Some(()) = resized => Ok(ExitReason::Restart),
@@ -359,7 +443,9 @@ async fn serve_until_exit(
     let will_restart = matches!(outcome, Ok(ExitReason::Restart));
     match node.shut_down(server, &drained, will_restart).await {
         // A corrupt database cannot be flushed, and its data is not needed.
-        Err(error) if will_restart => tracing::warn!(error = %format!("{error:#}"), "shutdown was not clean"),
+        Err(error) if will_restart => {
+            tracing::warn!(error = %format!("{error:#}"), "shutdown was not clean")
+        }
         result => result?,
     }
     outcome
@@ -371,7 +457,9 @@ async fn serve_until_exit(
 async fn wait_until_raft_groups_catch_up(replication: &Replication) {
     while !replication.wait_caught_up(Duration::from_secs(2)).await {
         let progress = replication.startup_progress();
-        if progress.waiting_reason.is_empty() && progress.ready + progress.failed.len() >= progress.groups {
+        if progress.waiting_reason.is_empty()
+            && progress.ready + progress.failed.len() >= progress.groups
+        {
             for (group, reason) in &progress.failed {
                 tracing::error!(%group, %reason, "failed to start a Raft group; its data is not served");
             }
@@ -465,10 +553,22 @@ fn build_queryable_regions(
         MembershipState::Member { cluster_id, .. } => Some(cluster_id),
         MembershipState::Empty | MembershipState::Bootstrapping(_) => None,
     });
-    let local = query::LocalCluster { name: settings.region.clone(), id };
-    let tenancy =
-        query::Tenancy { is_enabled: settings.tenancy_enabled, default: settings.default_tenant.clone() };
-    query::Regions::new(Arc::clone(local_cluster) as _, local, tenancy, queries, clock, registry)
+    let local = query::LocalCluster {
+        name: settings.region.clone(),
+        id,
+    };
+    let tenancy = query::Tenancy {
+        is_enabled: settings.tenancy_enabled,
+        default: settings.default_tenant.clone(),
+    };
+    query::Regions::new(
+        Arc::clone(local_cluster) as _,
+        local,
+        tenancy,
+        queries,
+        clock,
+        registry,
+    )
 }
 
 /// Returns `global.external_labels` as a label set. The set is empty if the node queries several
@@ -489,16 +589,21 @@ pub(super) fn api_settings(
     let default_tenant = loaded.isobar.default_tenant.clone().filter(|_| tenancy);
     let cors_origin = match flags.cors_origin.as_str() {
         "" => None,
-        pattern => {
-            Some(Regex::compile_anchored(pattern).map_err(|e| anyhow::anyhow!("--web.cors.origin: {e}"))?)
-        }
+        pattern => Some(
+            Regex::compile_anchored(pattern)
+                .map_err(|e| anyhow::anyhow!("--web.cors.origin: {e}"))?,
+        ),
     };
     let prefix = flags.route_prefix.as_deref().unwrap_or(external_path);
 
     Ok(Settings {
         route_prefix: normalize_path(prefix),
         external_path: external_path.to_owned(),
-        region: flags.region.clone().or_else(|| loaded.isobar.region.clone()).filter(|name| !name.is_empty()),
+        region: flags
+            .region
+            .clone()
+            .or_else(|| loaded.isobar.region.clone())
+            .filter(|name| !name.is_empty()),
         cors_origin,
         lifecycle_enabled: flags.enable_lifecycle,
         admin_enabled: flags.enable_admin_api,
@@ -510,8 +615,12 @@ pub(super) fn api_settings(
             .max(usize::try_from(flags.query_length.0)?.saturating_mul(4)),
         max_read_samples: flags.read_samples,
         max_read_frame_bytes: flags.read_frame_bytes,
-        write_limits: formats::RequestLimits { max_bytes: usize::try_from(flags.max_write_size.0)? },
-        max_writes_held_bytes: Settings::default().max_writes_held_bytes.max(16 * flags.max_write_size.0),
+        write_limits: formats::RequestLimits {
+            max_bytes: usize::try_from(flags.max_write_size.0)?,
+        },
+        max_writes_held_bytes: Settings::default()
+            .max_writes_held_bytes
+            .max(16 * flags.max_write_size.0),
         ..Settings::default()
     })
 }
@@ -521,9 +630,12 @@ pub(super) fn self_scrape_metrics(registry: &Arc<OnceLock<Arc<Registry>>>) -> sc
     let registry = Arc::clone(registry);
     scrape::OwnMetrics::new(move |accept| {
         let registry = registry.get().ok_or("the node is starting")?;
-        let (content_type, text) =
-            api::encode_own_metrics(registry, accept).map_err(|e| format!("error writing metrics: {e}"))?;
-        Ok(scrape::SelfScrapeResponse { content_type: content_type.into(), body: text.into_bytes() })
+        let (content_type, text) = api::encode_own_metrics(registry, accept)
+            .map_err(|e| format!("error writing metrics: {e}"))?;
+        Ok(scrape::SelfScrapeResponse {
+            content_type: content_type.into(),
+            body: text.into_bytes(),
+        })
     })
 }
 
@@ -533,19 +645,28 @@ pub(super) fn external_url_for_targets_page(flags: &ServeFlags) -> Option<scrape
     let (scheme, rest) = flags.external_url.split_once("://")?;
     let host = rest.split('/').next().unwrap_or(rest).to_owned();
     let own_port = flags.listen.first().map_or(9090, SocketAddr::port);
-    Some(scrape::ExternalUrl { scheme: scheme.to_owned(), host, own_port })
+    Some(scrape::ExternalUrl {
+        scheme: scheme.to_owned(),
+        host,
+        own_port,
+    })
 }
 
 /// Returns the path of a URL, normalized by [`normalize_path`].
 pub(super) fn url_path(url: &str) -> String {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    rest.find('/').map_or(String::new(), |at| normalize_path(&rest[at..]))
+    rest.find('/')
+        .map_or(String::new(), |at| normalize_path(&rest[at..]))
 }
 
 /// Returns `path` with a leading and without a trailing slash. The root becomes an empty string.
 fn normalize_path(path: &str) -> String {
     let path = path.trim_matches('/');
-    if path.is_empty() { String::new() } else { format!("/{path}") }
+    if path.is_empty() {
+        String::new()
+    } else {
+        format!("/{path}")
+    }
 }
 
 /// The subdirectory of the data directory in which a stateless node keeps its cluster state. It is
@@ -559,7 +680,12 @@ fn replication_config(
     default_tenant: &TenantId,
 ) -> Result<replication::ReplicationConfig> {
     let dir = &flags.data_dir;
-    if !roles.store && dir.join("NODE").try_exists().context("checking the data directory")? {
+    if !roles.store
+        && dir
+            .join("NODE")
+            .try_exists()
+            .context("checking the data directory")?
+    {
         anyhow::bail!(
             "--role={}: {} holds the data of a storage node; start it with `store` among its roles, or use another \
              --storage.tsdb.path",
@@ -570,7 +696,11 @@ fn replication_config(
 
     let sizes = flags.sizes.resolve_sizes();
     let mut config = replication::ReplicationConfig {
-        data_dir: if roles.store { dir.clone() } else { dir.join(STATELESS_DIR) },
+        data_dir: if roles.store {
+            dir.clone()
+        } else {
+            dir.join(STATELESS_DIR)
+        },
         is_storage_node: roles.store,
         cluster_name: flags.cluster.name.clone(),
         node_name: flags.cluster.node_name.clone().unwrap_or_default(),
@@ -641,7 +771,10 @@ pub(super) fn collect_process_runtime_info(start_ms: i64) -> RuntimeInfo {
     RuntimeInfo {
         start_ms,
         working_dir: std::env::current_dir().map_or(String::new(), |d| d.display().to_string()),
-        hostname: std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned(),
+        hostname: std::fs::read_to_string("/proc/sys/kernel/hostname")
+            .unwrap_or_default()
+            .trim()
+            .to_owned(),
         threads: std::thread::available_parallelism().map_or(1, usize::from),
         ..RuntimeInfo::default()
     }
@@ -650,37 +783,78 @@ pub(super) fn collect_process_runtime_info(start_ms: i64) -> RuntimeInfo {
 /// Returns the flags as `/api/v1/status/flags` reports them.
 pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
     let duration = |millis: Millis| model::time::format_duration(millis.0);
-    let listen = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
-    let config = flags.config_file.as_ref().map_or(String::new(), |f| f.display().to_string());
+    let listen = flags
+        .listen
+        .iter()
+        .map(SocketAddr::to_string)
+        .collect::<Vec<_>>()
+        .join(",");
+    let config = flags
+        .config_file
+        .as_ref()
+        .map_or(String::new(), |f| f.display().to_string());
 
     [
         ("config.file", config),
         ("config.auto-reload", flags.auto_reload.to_string()),
-        ("config.auto-reload-interval", duration(flags.auto_reload_interval)),
+        (
+            "config.auto-reload-interval",
+            duration(flags.auto_reload_interval),
+        ),
         ("storage.tsdb.path", flags.data_dir.display().to_string()),
-        ("storage.tsdb.retention.time", duration(flags.retention.unwrap_or(Millis(0)))),
+        (
+            "storage.tsdb.retention.time",
+            duration(flags.retention.unwrap_or(Millis(0))),
+        ),
         (
             "storage.tsdb.retention.size",
             model::size::format_byte_size(flags.retention_size.map_or(0, |bytes| bytes.0)),
         ),
         ("storage.agent.path", flags.agent_dir.display().to_string()),
-        ("storage.agent.retention.max-time", duration(flags.queue_age)),
-        ("storage.agent.retention.size", model::size::format_byte_size(flags.queue_size.0)),
+        (
+            "storage.agent.retention.max-time",
+            duration(flags.queue_age),
+        ),
+        (
+            "storage.agent.retention.size",
+            model::size::format_byte_size(flags.queue_size.0),
+        ),
         ("storage.min-free", flags.min_free.0.to_string()),
         ("storage.scrub-interval", duration(flags.scrub_interval)),
         ("storage.format", flags.storage_format.to_string()),
         ("web.listen-address", listen),
         ("web.external-url", flags.external_url.clone()),
-        ("web.route-prefix", flags.route_prefix.clone().unwrap_or_default()),
-        ("web.config.file", flags.web_config.as_ref().map_or(String::new(), |f| f.display().to_string())),
-        ("storage.remote.read-sample-limit", flags.read_samples.to_string()),
-        ("storage.remote.read-concurrent-limit", flags.read_concurrency.to_string()),
-        ("storage.remote.read-max-bytes-in-frame", flags.read_frame_bytes.to_string()),
+        (
+            "web.route-prefix",
+            flags.route_prefix.clone().unwrap_or_default(),
+        ),
+        (
+            "web.config.file",
+            flags
+                .web_config
+                .as_ref()
+                .map_or(String::new(), |f| f.display().to_string()),
+        ),
+        (
+            "storage.remote.read-sample-limit",
+            flags.read_samples.to_string(),
+        ),
+        (
+            "storage.remote.read-concurrent-limit",
+            flags.read_concurrency.to_string(),
+        ),
+        (
+            "storage.remote.read-max-bytes-in-frame",
+            flags.read_frame_bytes.to_string(),
+        ),
         ("web.enable-lifecycle", flags.enable_lifecycle.to_string()),
         ("web.enable-admin-api", flags.enable_admin_api.to_string()),
         ("web.cors.origin", flags.cors_origin.clone()),
         ("web.max-connections", flags.max_connections.to_string()),
-        ("web.max-write-request-size", model::size::format_byte_size(flags.max_write_size.0)),
+        (
+            "web.max-write-request-size",
+            model::size::format_byte_size(flags.max_write_size.0),
+        ),
         ("web.read-timeout", duration(flags.read_timeout)),
         ("enable-feature", flags.features.join(",")),
         ("query.timeout", duration(flags.query_timeout)),
@@ -690,10 +864,22 @@ pub(super) fn flag_values(flags: &ServeFlags) -> BTreeMap<String, String> {
         ("query.max-length", flags.query_length.0.to_string()),
         ("query.max-depth", flags.query_depth.to_string()),
         ("query.max-operators", flags.query_operators.to_string()),
-        ("rules.alert.for-outage-tolerance", duration(flags.rules_outage_tolerance)),
-        ("rules.alert.for-grace-period", duration(flags.rules_grace_period)),
-        ("rules.alert.resend-delay", duration(flags.rules_resend_delay)),
-        ("rules.max-concurrent-evals", flags.rules_concurrency.to_string()),
+        (
+            "rules.alert.for-outage-tolerance",
+            duration(flags.rules_outage_tolerance),
+        ),
+        (
+            "rules.alert.for-grace-period",
+            duration(flags.rules_grace_period),
+        ),
+        (
+            "rules.alert.resend-delay",
+            duration(flags.rules_resend_delay),
+        ),
+        (
+            "rules.max-concurrent-evals",
+            flags.rules_concurrency.to_string(),
+        ),
         ("agent", flags.agent.to_string()),
         ("region", flags.region.clone().unwrap_or_default()),
         ("role", flags.role.clone()),

@@ -10,11 +10,18 @@ use tokio::net::TcpListener;
 pub(super) async fn bind_peer_port(flags: &ServeFlags) -> Result<Peering> {
     let cluster = &flags.cluster;
     check_peer_security(cluster)?;
-    let listener = TcpListener::bind(cluster.peer_listen).await.with_context(|| {
-        format!("listening for other nodes on {} (--cluster.listen-address)", cluster.peer_listen)
-    })?;
+    let listener = TcpListener::bind(cluster.peer_listen)
+        .await
+        .with_context(|| {
+            format!(
+                "listening for other nodes on {} (--cluster.listen-address)",
+                cluster.peer_listen
+            )
+        })?;
 
-    let bound = listener.local_addr().context("the address of the peer port")?;
+    let bound = listener
+        .local_addr()
+        .context("the address of the peer port")?;
     let advertise = match &cluster.advertise {
         Some(address) => address.clone(),
         None if bound.ip().is_unspecified() && !cluster.join.is_empty() => bail!(
@@ -33,24 +40,39 @@ pub(super) async fn bind_peer_port(flags: &ServeFlags) -> Result<Peering> {
         None => PeerSecret::None,
     };
     let tls = match (&cluster.tls_cert, &cluster.tls_key, &cluster.tls_ca) {
-        (Some(cert), Some(key), Some(ca)) => {
-            Some(PeerTls { cert: cert.clone(), key: key.clone(), ca: ca.clone() })
-        }
+        (Some(cert), Some(key), Some(ca)) => Some(PeerTls {
+            cert: cert.clone(),
+            key: key.clone(),
+            ca: ca.clone(),
+        }),
         _ => None,
     };
 
     tracing::info!(address = %bound, advertised = %advertise, "listening for other nodes");
     let Bytes(snapshot_bytes_per_second) = cluster.snapshot_rate;
     let replace = cluster.replace;
-    Ok(Peering { listener, advertise, secret, tls, snapshot_bytes_per_second, replace })
+    Ok(Peering {
+        listener,
+        advertise,
+        secret,
+        tls,
+        snapshot_bytes_per_second,
+        replace,
+    })
 }
 
 /// Returns whether HTTP clients must present a password or a certificate.
 fn requires_client_auth(flags: &ServeFlags) -> Result<bool> {
-    let Some(file) = &flags.web_config else { return Ok(false) };
+    let Some(file) = &flags.web_config else {
+        return Ok(false);
+    };
     let web = config::load_web_config(file)?;
     let settings = web.settings();
-    Ok(settings.requires_credentials() || settings.tls.as_ref().is_some_and(|tls| !tls.client_ca.is_empty()))
+    Ok(settings.requires_credentials()
+        || settings
+            .tls
+            .as_ref()
+            .is_some_and(|tls| !tls.client_ca.is_empty()))
 }
 
 fn check_peer_security(cluster: &ClusterFlags) -> Result<()> {
@@ -82,15 +104,20 @@ mod tests {
     use clap::Parser as _;
 
     fn parse_cluster_flags(args: &[&str]) -> ClusterFlags {
-        ServeFlags::try_parse_from(std::iter::once("isobar").chain(args.iter().copied())).unwrap().cluster
+        ServeFlags::try_parse_from(std::iter::once("isobar").chain(args.iter().copied()))
+            .unwrap()
+            .cluster
     }
 
     #[test]
     fn non_loopback_peer_address_requires_a_secret_and_tls_or_the_insecure_flag() {
         assert!(check_peer_security(&parse_cluster_flags(&[])).is_ok());
         let public = "--cluster.listen-address=0.0.0.0:9095";
-        let error_for =
-            |args: &[&str]| check_peer_security(&parse_cluster_flags(args)).unwrap_err().to_string();
+        let error_for = |args: &[&str]| {
+            check_peer_security(&parse_cluster_flags(args))
+                .unwrap_err()
+                .to_string()
+        };
         assert!(error_for(&[public]).contains("--cluster.secret-file"));
         assert!(error_for(&[public, "--cluster.secret-file=s"]).contains("--cluster.insecure"));
         assert!(
@@ -101,7 +128,11 @@ mod tests {
             ]))
             .is_ok()
         );
-        let tls = ["--cluster.tls.cert-file=c", "--cluster.tls.key-file=k", "--cluster.tls.ca-file=a"];
+        let tls = [
+            "--cluster.tls.cert-file=c",
+            "--cluster.tls.key-file=k",
+            "--cluster.tls.ca-file=a",
+        ];
         assert!(
             check_peer_security(&parse_cluster_flags(
                 &[&[public, "--cluster.secret-file=s"], &tls[..]].concat()

@@ -24,7 +24,10 @@ pub(super) fn configure_allocators() {
     // RocksDB uses the system allocator, which by default retains ever larger blocks once it has
     // freed one. (If jemalloc replaced it, tools that shift the clock could not be preloaded into
     // the binary.)
-    #[allow(unsafe_code, reason = "mallopt has no safe wrapper; it takes only two integers")]
+    #[allow(
+        unsafe_code,
+        reason = "mallopt has no safe wrapper; it takes only two integers"
+    )]
     // SAFETY: `mallopt` may be called at any time, from any thread.
     let is_set = unsafe { libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES) } == 1;
     if !is_set {
@@ -33,7 +36,9 @@ pub(super) fn configure_allocators() {
 
     // jemalloc releases large buffers immediately only if it has allocated one before its
     // background threads start.
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(LARGE_ALLOCATION_BYTES)));
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(
+        LARGE_ALLOCATION_BYTES,
+    )));
     if let Err(error) = tikv_jemalloc_ctl::background_thread::write(true) {
         tracing::warn!(%error, "freed memory is returned to the system only during further allocations");
     }
@@ -45,9 +50,14 @@ pub(super) fn purge_unused_jemalloc_pages() {
 
     // The arena index 4096 is jemalloc's `MALLCTL_ARENAS_ALL`, which selects all arenas.
     let command = c"arena.4096.purge";
-    #[allow(unsafe_code, reason = "tikv-jemalloc-ctl cannot send a command without a value")]
+    #[allow(
+        unsafe_code,
+        reason = "tikv-jemalloc-ctl cannot send a command without a value"
+    )]
     // SAFETY: the name ends with a zero byte, and the command neither reads nor writes a value.
-    let code = unsafe { tikv_jemalloc_sys::mallctl(command.as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
+    let code = unsafe {
+        tikv_jemalloc_sys::mallctl(command.as_ptr(), null_mut(), null_mut(), null_mut(), 0)
+    };
     if code != 0 {
         tracing::warn!(code, "failed to return freed query memory to the system");
     }
@@ -59,7 +69,10 @@ pub(super) fn restart_process() -> std::io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_else(|| "isobar".into());
     // `/proc/self/exe` is the binary that was started, even if the file has since been replaced.
-    std::process::Command::new("/proc/self/exe").arg0(name).args(arguments).exec()
+    std::process::Command::new("/proc/self/exe")
+        .arg0(name)
+        .args(arguments)
+        .exec()
 }
 
 /// The outcome of the last configuration load.
@@ -89,7 +102,10 @@ impl ReloadState {
     /// Returns whether the last configuration load succeeded, and the time of the last successful
     /// load in ms.
     pub(super) fn last_reload_status(&self) -> (bool, i64) {
-        (self.successful.load(Ordering::Relaxed), self.last_success_ms.load(Ordering::Relaxed))
+        (
+            self.successful.load(Ordering::Relaxed),
+            self.last_success_ms.load(Ordering::Relaxed),
+        )
     }
 }
 
@@ -125,13 +141,25 @@ impl ProcessStats {
     fn read_process_stats_from_procfs() -> Self {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let stat = text("/proc/self/stat");
-        let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or("").split_whitespace().collect();
-        let field = |index: usize| fields.get(index).and_then(|f| f.parse::<u64>().ok()).unwrap_or(0);
+        let fields: Vec<&str> = stat
+            .rsplit(')')
+            .next()
+            .unwrap_or("")
+            .split_whitespace()
+            .collect();
+        let field = |index: usize| {
+            fields
+                .get(index)
+                .and_then(|f| f.parse::<u64>().ok())
+                .unwrap_or(0)
+        };
 
         // Read the resident memory from `status`, because `stat` counts it in pages, whose size
         // depends on the kernel.
         let status = text("/proc/self/status");
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
+        let resident = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
         let resident_kib = resident.and_then(|kib| kib.parse::<u64>().ok());
 
         let limits = text("/proc/self/limits");
@@ -146,7 +174,9 @@ impl ProcessStats {
             virtual_bytes: field(20),
             threads: field(17),
             open_files: std::fs::read_dir("/proc/self/fd").map_or(0, |d| d.count() as u64),
-            max_files: max_files.and_then(|l| l.split_whitespace().nth(3)?.parse().ok()).unwrap_or(0),
+            max_files: max_files
+                .and_then(|l| l.split_whitespace().nth(3)?.parse().ok())
+                .unwrap_or(0),
         }
     }
 }
@@ -155,8 +185,8 @@ impl ProcessStats {
 /// them.
 fn jemalloc_allocated_bytes() -> u64 {
     // jemalloc caches its statistics until the epoch is advanced.
-    let allocated =
-        tikv_jemalloc_ctl::epoch::advance().and_then(|_| tikv_jemalloc_ctl::stats::allocated::read());
+    let allocated = tikv_jemalloc_ctl::epoch::advance()
+        .and_then(|_| tikv_jemalloc_ctl::stats::allocated::read());
     allocated.map_or(0, |bytes| bytes as u64)
 }
 
@@ -173,16 +203,32 @@ impl Collector for ProcessMetrics {
 
         let (successful, last_ms) = self.reload.last_reload_status();
         let gauges: [(&str, &str, f64); 10] = [
-            ("process_resident_memory_bytes", "Resident memory", stats.resident_bytes as f64),
+            (
+                "process_resident_memory_bytes",
+                "Resident memory",
+                stats.resident_bytes as f64,
+            ),
             (
                 "isobar_memory_allocated_bytes",
                 "Memory allocated by the process, excluding the database",
                 stats.allocated_bytes as f64,
             ),
-            ("process_virtual_memory_bytes", "Virtual memory", stats.virtual_bytes as f64),
+            (
+                "process_virtual_memory_bytes",
+                "Virtual memory",
+                stats.virtual_bytes as f64,
+            ),
             ("process_threads", "Threads", stats.threads as f64),
-            ("process_open_fds", "Open file descriptors", stats.open_files as f64),
-            ("process_max_fds", "Maximum number of open file descriptors", stats.max_files as f64),
+            (
+                "process_open_fds",
+                "Open file descriptors",
+                stats.open_files as f64,
+            ),
+            (
+                "process_max_fds",
+                "Maximum number of open file descriptors",
+                stats.max_files as f64,
+            ),
             (
                 "process_start_time_seconds",
                 "Start time of the process, as a Unix timestamp",

@@ -56,12 +56,17 @@ impl RemoteWriteRole {
 
         // The remote write queue uses the cluster-wide clock, because nodes compare with each other
         // the times at which they received samples.
-        let queue_clock = cluster.map_or_else(|| Arc::clone(clock), |cluster| cluster.cluster_wall_clock());
+        let queue_clock =
+            cluster.map_or_else(|| Arc::clone(clock), |cluster| cluster.cluster_wall_clock());
         let remote = RemoteWriter::new(limits, peer_cluster, queue_clock, registry);
         if let Some(cluster) = cluster {
             peers::register_remote_write_rpc_handlers(&cluster.coordinator(), &remote);
         }
-        Self { remote, clock: Arc::clone(clock), endpoints: Mutex::default() }
+        Self {
+            remote,
+            clock: Arc::clone(clock),
+            endpoints: Mutex::default(),
+        }
     }
 
     /// Returns a sink that writes to `store` and also forwards the samples of `tenant`. Without a
@@ -88,19 +93,25 @@ impl RemoteWriteRole {
         let existing = self.endpoints.lock().clone();
         let prepare_endpoint =
             |config: &RemoteWrite| -> Result<(RemoteWrite, Arc<EndpointTransport>), String> {
-                let transport =
-                    match existing.iter().find(|(existing_config, _)| existing_config == config) {
-                        Some((_, transport)) => Arc::clone(transport),
-                        None => {
-                            let transport = EndpointTransport::new(config, &self.clock);
-                            Arc::new(transport.map_err(|error| {
-                                format!("remote_write to {}: {error}", config.settings.url)
-                            })?)
-                        }
-                    };
+                let transport = match existing
+                    .iter()
+                    .find(|(existing_config, _)| existing_config == config)
+                {
+                    Some((_, transport)) => Arc::clone(transport),
+                    None => {
+                        let transport = EndpointTransport::new(config, &self.clock);
+                        Arc::new(transport.map_err(|error| {
+                            format!("remote_write to {}: {error}", config.settings.url)
+                        })?)
+                    }
+                };
                 Ok((config.clone(), transport))
             };
-        configs.iter().map(prepare_endpoint).collect::<Result<_, String>>().map(PreparedEndpoints)
+        configs
+            .iter()
+            .map(prepare_endpoint)
+            .collect::<Result<_, String>>()
+            .map(PreparedEndpoints)
     }
 
     /// Activates the prepared remote-write endpoints, which receive all samples from now on.
@@ -146,19 +157,28 @@ impl EndpointTransport {
         }
 
         let mut redactor = Redactor::new([config.url.expose()], &config.http);
-        config.headers.iter().for_each(|(_, value)| redactor.add_secret(value.expose()));
+        config
+            .headers
+            .iter()
+            .for_each(|(_, value)| redactor.add_secret(value.expose()));
         let header = |(name, value): &(String, Secret)| secret_header(name, value.expose());
         Ok(Self {
             client,
             url: config.url.clone(),
             redactor,
-            headers: config.headers.iter().map(header).collect::<Result<_, _>>()?,
+            headers: config
+                .headers
+                .iter()
+                .map(header)
+                .collect::<Result<_, _>>()?,
             timeout: config.timeout,
         })
     }
 
     fn build_request_headers(&self, request: &Request) -> Vec<(HeaderName, HeaderValue)> {
-        let Request { version, attempt, .. } = request;
+        let Request {
+            version, attempt, ..
+        } = request;
         let content_type = version.content_type();
         let mut headers = vec![
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
@@ -170,7 +190,10 @@ impl EndpointTransport {
         ];
 
         if *attempt > 0 {
-            headers.push((HeaderName::from_static("retry-attempt"), HeaderValue::from(*attempt)));
+            headers.push((
+                HeaderName::from_static("retry-attempt"),
+                HeaderValue::from(*attempt),
+            ));
         }
         headers.extend(self.headers.iter().cloned());
         headers
@@ -197,18 +220,26 @@ impl remote::Transport for EndpointTransport {
                 response_limit: MAX_RESPONSE_BYTES,
                 timeout: self.timeout,
             };
-            let delivered = self.client.send_request_ignoring_body_errors(outbound).await;
+            let delivered = self
+                .client
+                .send_request_ignoring_body_errors(outbound)
+                .await;
             let (response, credentials) =
                 delivered.map_err(|error| self.redactor.redact_secrets(&error.to_string()))?;
 
             let mut text = String::from_utf8_lossy(&response.body).into_owned();
             if !text.is_empty() {
                 let mut redactor = self.redactor.clone();
-                credentials.iter().for_each(|secret| redactor.add_secret(secret.expose()));
+                credentials
+                    .iter()
+                    .for_each(|secret| redactor.add_secret(secret.expose()));
                 text = redactor.redact_secrets(&text);
             }
 
-            let retry_after = response.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+            let retry_after = response
+                .headers
+                .get(RETRY_AFTER)
+                .and_then(|value| value.to_str().ok());
             Ok(EndpointResponse {
                 status: response.status,
                 retry_after: retry_after.unwrap_or_default().to_owned(),
@@ -224,7 +255,13 @@ impl remote::Transport for EndpointTransport {
 fn parse_written_count_headers(headers: &HeaderMap) -> Option<[u64; 3]> {
     let names = ["samples", "histograms", "exemplars"];
     let values = names.map(|kind| headers.get(format!("x-prometheus-remote-write-{kind}-written")));
-    let number =
-        |value: Option<&HeaderValue>| value.and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
-    values.iter().any(Option::is_some).then(|| values.map(number))
+    let number = |value: Option<&HeaderValue>| {
+        value
+            .and_then(|value| value.to_str().ok()?.parse().ok())
+            .unwrap_or(0)
+    };
+    values
+        .iter()
+        .any(Option::is_some)
+        .then(|| values.map(number))
 }

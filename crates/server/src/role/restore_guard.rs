@@ -30,8 +30,7 @@ use ruler::notifier::Alertmanagers;
 use self::hold::{AlertFacts, NotificationHold};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const DRILL_BANNER: &str =
-    "This cluster is a restore drill: it sends no notifications, forwards no samples and makes no backups.";
+const DRILL_BANNER: &str = "This cluster is a restore drill: it sends no notifications, forwards no samples and makes no backups.";
 /// The web UI banner shown while notifications are held after a restore. It names no tenants,
 /// because all tenants see it.
 const HOLD_BANNER: &str = "This cluster was restored: each tenant's notifications are held until its samples arrive again \
@@ -58,8 +57,11 @@ impl RestoreGuard {
         registry: &mut Registry,
     ) -> Arc<Self> {
         let clock = replication.cluster_wall_clock();
-        let hold =
-            NotificationHold::new(settings.default_tenant.clone(), settings.tenancy_enabled, clock.now_ms());
+        let hold = NotificationHold::new(
+            settings.default_tenant.clone(),
+            settings.tenancy_enabled,
+            clock.now_ms(),
+        );
         let guard = Self {
             replication: Arc::downgrade(replication),
             clock,
@@ -143,15 +145,25 @@ impl RestoreGuard {
         match self.restore_mode() {
             None => false,
             Some(RestoreMode::Drill) => true,
-            Some(RestoreMode::Hold) => self.hold.read().should_hold_notification(alert, self.clock.now_ms()),
+            Some(RestoreMode::Hold) => self
+                .hold
+                .read()
+                .should_hold_notification(alert, self.clock.now_ms()),
         }
     }
 
     /// Sets the rule groups of all tenants, and the global `scrape_interval` in ms. If
     /// `is_complete` is false, groups may be missing, so this node does not release the
     /// notifications held after a restore.
-    pub(super) fn set_rules(&self, groups: &[ruler::Group], scrape_interval: i64, is_complete: bool) {
-        self.hold.write().compute_hold_delays_from_alerting_rules(groups, scrape_interval);
+    pub(super) fn set_rules(
+        &self,
+        groups: &[ruler::Group],
+        scrape_interval: i64,
+        is_complete: bool,
+    ) {
+        self.hold
+            .write()
+            .compute_hold_delays_from_alerting_rules(groups, scrape_interval);
         self.has_all_rules.store(is_complete, Ordering::Relaxed);
     }
 
@@ -167,9 +179,18 @@ impl RestoreGuard {
     ) -> Infallible {
         loop {
             let mode = self.restore_mode();
-            let note = mode.map(|mode| if mode == RestoreMode::Drill { DRILL_BANNER } else { HOLD_BANNER });
+            let note = mode.map(|mode| {
+                if mode == RestoreMode::Drill {
+                    DRILL_BANNER
+                } else {
+                    HOLD_BANNER
+                }
+            });
             if replication.set_cluster_status_message("restore", note) {
-                tracing::warn!("{}", note.unwrap_or("notifications are no longer held after the restore"));
+                tracing::warn!(
+                    "{}",
+                    note.unwrap_or("notifications are no longer held after the restore")
+                );
             }
             banners.replace_banners_of_topic(
                 "restore",
@@ -180,8 +201,9 @@ impl RestoreGuard {
 
             if mode != Some(RestoreMode::Hold) {
                 self.held_tenants.clear();
-            } else if let Err(error) =
-                self.update_tenants_with_held_notifications(replication, evaluates_rules).await
+            } else if let Err(error) = self
+                .update_tenants_with_held_notifications(replication, evaluates_rules)
+                .await
             {
                 tracing::warn!(%error, "failed to update which tenants' notifications are held; will retry");
             }
@@ -216,13 +238,18 @@ impl RestoreGuard {
 
         self.held_tenants.clear();
         for tenant in self.hold.read().tenants_awaiting_samples() {
-            self.held_tenants.get_or_create(&[("tenant", tenant.to_string())]).set(1);
+            self.held_tenants
+                .get_or_create(&[("tenant", tenant.to_string())])
+                .set(1);
         }
 
         for (tenant, since) in unrecorded {
             let key = format!("{prefix}{tenant}").into_bytes();
             if coordinator
-                .compare_and_set(vec![(key.clone(), None)], vec![(key, Some(since.to_string().into_bytes()))])
+                .compare_and_set(
+                    vec![(key.clone(), None)],
+                    vec![(key, Some(since.to_string().into_bytes()))],
+                )
                 .await?
             {
                 tracing::info!(%tenant, "samples arrive again after the restore; the tenant's notifications resume");
@@ -234,7 +261,9 @@ impl RestoreGuard {
             && self.hold.read().can_release_all_notifications(now)
         {
             let off = vec![(RestoreMode::SETTING.to_owned(), "off".to_owned())];
-            Operator(Arc::clone(replication)).change_cluster_settings(off).await?;
+            Operator(Arc::clone(replication))
+                .change_cluster_settings(off)
+                .await?;
         }
         Ok(())
     }

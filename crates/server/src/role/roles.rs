@@ -28,10 +28,24 @@ impl Roles {
     /// Derives the roles from the flags. The error names the offending flag.
     pub(super) fn from_flags(flags: &ServeFlags) -> Result<Self, String> {
         let joins_cluster = !flags.cluster.join.is_empty();
-        let mut roles = Self { store: false, scrape: false, rule: false, alert: false, agent: flags.agent };
+        let mut roles = Self {
+            store: false,
+            scrape: false,
+            rule: false,
+            alert: false,
+            agent: flags.agent,
+        };
         for word in flags.role.split(',').map(str::trim) {
             match word {
-                "all" => roles = Self { store: true, scrape: true, rule: true, alert: true, ..roles },
+                "all" => {
+                    roles = Self {
+                        store: true,
+                        scrape: true,
+                        rule: true,
+                        alert: true,
+                        ..roles
+                    }
+                }
                 "store" => roles.store = true,
                 "scrape" => roles.scrape = true,
                 "rule" => roles.rule = true,
@@ -75,18 +89,44 @@ mod tests {
 
     #[test]
     fn role_flag_is_parsed_and_invalid_combinations_are_rejected() {
-        let all = Roles { store: true, scrape: true, rule: true, alert: true, agent: false };
+        let all = Roles {
+            store: true,
+            scrape: true,
+            rule: true,
+            alert: true,
+            agent: false,
+        };
         assert_eq!(parse_roles(&[]), Ok(all));
         assert_eq!(
             parse_roles(&["--role=store,query"]),
-            Ok(Roles { scrape: false, rule: false, alert: false, ..all })
+            Ok(Roles {
+                scrape: false,
+                rule: false,
+                alert: false,
+                ..all
+            })
         );
 
         let join = "--cluster.join=h:9095";
-        let none = Roles { store: false, scrape: false, rule: false, alert: false, agent: false };
-        assert_eq!(parse_roles(&["--role=scrape", join]), Ok(Roles { scrape: true, ..none }));
+        let none = Roles {
+            store: false,
+            scrape: false,
+            rule: false,
+            alert: false,
+            agent: false,
+        };
+        assert_eq!(
+            parse_roles(&["--role=scrape", join]),
+            Ok(Roles {
+                scrape: true,
+                ..none
+            })
+        );
         assert_eq!(parse_roles(&["--role=query", join]), Ok(none));
-        assert!(parse_roles(&["--role=scrape"]).unwrap().agent && parse_roles(&["--agent"]).unwrap().agent);
+        assert!(
+            parse_roles(&["--role=scrape"]).unwrap().agent
+                && parse_roles(&["--agent"]).unwrap().agent
+        );
 
         for (args, expected) in [
             (&["--agent", join][..], "instead of --agent"),

@@ -1,7 +1,8 @@
-//! Rules on a node: reads their files, runs their queries, writes their samples, and passes their alerts to `alerting` and
-//! to external Alertmanagers.
+//! Rules on a node: reads their files, runs their queries, writes their samples, and passes their
+//! alerts to `alerting` and to external Alertmanagers.
 //!
-//! `crates/ruler` evaluates rules; this module connects it to queries, storage and peers (`coordination`).
+//! `crates/ruler` evaluates rules; this module connects it to queries, storage and peers
+//! (`coordination`).
 
 pub(super) mod coordination;
 mod file_aliases;
@@ -110,7 +111,10 @@ impl RunningGroups {
         let aliases = self.register_rule_file_aliases(config).await;
         let sources = aliases.cluster_wide_rule_file_names(&config.files);
         let with_identity = |group: &Group| {
-            let source = sources.get(group.file.as_str()).unwrap_or(&group.file).clone();
+            let source = sources
+                .get(group.file.as_str())
+                .unwrap_or(&group.file)
+                .clone();
             group.clone().with_rule_file_id(source)
         };
         let mut groups: Vec<Group> = config.groups.iter().map(with_identity).collect();
@@ -140,9 +144,13 @@ impl RunningGroups {
             group
         }));
 
-        self.restore_guard.set_rules(&groups, config.scrape_interval, is_complete);
-        self.manager.set_has_per_series_retention(config.has_selective_retention);
-        self.manager.replace_running_rule_groups(groups, config.template_env.clone()).await;
+        self.restore_guard
+            .set_rules(&groups, config.scrape_interval, is_complete);
+        self.manager
+            .set_has_per_series_retention(config.has_selective_retention);
+        self.manager
+            .replace_running_rule_groups(groups, config.template_env.clone())
+            .await;
     }
 
     /// Registers this node's rule files in the coordination store, and returns the cluster-wide
@@ -156,7 +164,9 @@ impl RunningGroups {
         for _ in 0..tries {
             match file_aliases::register_rule_file_aliases(&self.coordinator, &config.files).await {
                 Ok(recorded) => (aliases, config.is_recorded) = recorded,
-                Err(error) => tracing::error!(%error, "failed to read the identities of rule files"),
+                Err(error) => {
+                    tracing::error!(%error, "failed to read the identities of rule files")
+                }
             }
             if config.is_recorded || tokio::time::Instant::now() >= deadline {
                 break;
@@ -168,7 +178,10 @@ impl RunningGroups {
 
     /// Reapplies the rule groups whenever any node changes the stored groups or the cluster-wide
     /// names of rule files, until this node stops.
-    async fn reload_rule_groups_on_change(running: std::sync::Weak<Self>, coordinator: Coordinator) {
+    async fn reload_rule_groups_on_change(
+        running: std::sync::Weak<Self>,
+        coordinator: Coordinator,
+    ) {
         let mut changes = coordinator.watch_coordination_store_changes();
         let mut applied_version = None;
         while changes.changed().await.is_ok()
@@ -228,7 +241,14 @@ impl Rules {
         };
 
         let external_url = external_url(flags);
-        let alerting = Alerting::new(flags, roles.alert, may_alert, coordinator.clone(), &clock, registry);
+        let alerting = Alerting::new(
+            flags,
+            roles.alert,
+            may_alert,
+            coordinator.clone(),
+            &clock,
+            registry,
+        );
         let options = frontend.config().parser;
         let queries = Arc::new(queries::RuleQueries::new(
             frontend,
@@ -237,10 +257,14 @@ impl Rules {
             registry,
         ));
 
-        let limits =
-            ruler::notifier::Limits { queue_capacity: flags.alert_queue, max_batch_size: flags.alert_batch };
-        let external_alertmanagers = Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
-        restore_guard.install_notification_hold(&alerting.alerting_api_handle(), &external_alertmanagers);
+        let limits = ruler::notifier::Limits {
+            queue_capacity: flags.alert_queue,
+            max_batch_size: flags.alert_batch,
+        };
+        let external_alertmanagers =
+            Arc::new(Alertmanagers::new(limits, Arc::clone(&clock), registry));
+        restore_guard
+            .install_notification_hold(&alerting.alerting_api_handle(), &external_alertmanagers);
         quorum_alert::start_quorum_watcher(
             &alerting,
             &external_alertmanagers,
@@ -256,7 +280,8 @@ impl Rules {
             external_url: external_url.clone(),
         };
         let coordination = Arc::new(
-            RuleCoordination::new(coordinator.clone(), availability).map_err(|error| error.message)?,
+            RuleCoordination::new(coordinator.clone(), availability)
+                .map_err(|error| error.message)?,
         );
         let coordination_store = Arc::clone(&coordination) as _;
         let manager = ruler::Manager::new(
@@ -282,10 +307,17 @@ impl Rules {
 
         let global_groups = Arc::new(GlobalGroups::new(&running.manager));
         alerting.start_region_sync(federation, Arc::clone(&global_groups), registry);
-        tokio::spawn(RunningGroups::reload_rule_groups_on_change(Arc::downgrade(&running), coordinator));
+        tokio::spawn(RunningGroups::reload_rule_groups_on_change(
+            Arc::downgrade(&running),
+            coordinator,
+        ));
 
-        let config_dir =
-            flags.config_path().as_deref().and_then(Path::parent).map(Path::to_owned).unwrap_or_default();
+        let config_dir = flags
+            .config_path()
+            .as_deref()
+            .and_then(Path::parent)
+            .map(Path::to_owned)
+            .unwrap_or_default();
         let evaluates_rules = roles.rule;
         Ok(Self {
             running,
@@ -352,12 +384,22 @@ impl Rules {
         for warning in groups.iter().flat_map(Group::region_label_warnings) {
             tracing::warn!("{warning}");
         }
-        let aggregations = loaded.isobar.aggregations.iter().map(|entry| entry.to_rule_group(&self.tenant));
-        let groups = groups.into_iter().map(|group| Ok(group.with_tenant(self.tenant.clone())));
+        let aggregations = loaded
+            .isobar
+            .aggregations
+            .iter()
+            .map(|entry| entry.to_rule_group(&self.tenant));
+        let groups = groups
+            .into_iter()
+            .map(|group| Ok(group.with_tenant(self.tenant.clone())));
         let groups = groups.chain(aggregations).collect::<Result<_, _>>()?;
 
-        let notifier = self.external_alertmanagers.validate_config_and_build_clients(&loaded.alerting)?;
-        let alerting = self.alerting.load_and_validate_alertmanager_config(loaded)?;
+        let notifier = self
+            .external_alertmanagers
+            .validate_config_and_build_clients(&loaded.alerting)?;
+        let alerting = self
+            .alerting
+            .load_and_validate_alertmanager_config(loaded)?;
         let external_labels = Labels::from_pairs(global.external_labels.iter()).unwrap_or_default();
         let template_env = TemplateEnvironment {
             external_url: self.external_url.clone(),
@@ -365,9 +407,15 @@ impl Rules {
             format_histogram: Some(ruler::unit::histogram_literal),
         };
 
-        let generated = loaded.rule_texts.iter().map(|(title, _)| RuleFile::without_file_on_disk(title));
-        let files =
-            files.iter().map(|file| RuleFile::from_path(file, &self.config_dir)).chain(generated).collect();
+        let generated = loaded
+            .rule_texts
+            .iter()
+            .map(|(title, _)| RuleFile::without_file_on_disk(title));
+        let files = files
+            .iter()
+            .map(|file| RuleFile::from_path(file, &self.config_dir))
+            .chain(generated)
+            .collect();
         let retention_rules = loaded.isobar.retention_rules(&self.tenant);
         Ok(PreparedRules {
             config: RuleConfig {
@@ -376,7 +424,9 @@ impl Rules {
                 is_recorded: false,
                 defaults,
                 scrape_interval: global.scrape_interval,
-                has_selective_retention: retention_rules.iter().any(|rule| !rule.matchers.is_empty()),
+                has_selective_retention: retention_rules
+                    .iter()
+                    .any(|rule| !rule.matchers.is_empty()),
                 template_env,
             },
             notifier,
@@ -388,21 +438,36 @@ impl Rules {
     /// validated.
     pub(super) async fn apply_config(&self, prepared: PreparedRules, scraper: &scrape::Manager) {
         // Configure the destinations of alerts before the rules that produce them.
-        self.external_alertmanagers.apply_config(prepared.notifier, scraper.discovery_context());
+        self.external_alertmanagers
+            .apply_config(prepared.notifier, scraper.discovery_context());
         self.running.summary.lock().alertmanager = prepared.alerting.digest.clone();
-        self.running.stored.limits.store(Arc::clone(&prepared.alerting.limits));
+        self.running
+            .stored
+            .limits
+            .store(Arc::clone(&prepared.alerting.limits));
 
-        let global = prepared.config.groups.iter().filter(|group| group.scope != RuleScope::Local);
-        self.global_groups.set_global_alerting_rule_groups(global.clone().cloned().collect());
-        let alerts = global.flat_map(|group| group.rules.iter()).filter(|rule| rule.is_alerting());
-        self.alerting.set_global_alert_names(alerts.map(|rule| rule.name.clone()).collect());
+        let global = prepared
+            .config
+            .groups
+            .iter()
+            .filter(|group| group.scope != RuleScope::Local);
+        self.global_groups
+            .set_global_alerting_rule_groups(global.clone().cloned().collect());
+        let alerts = global
+            .flat_map(|group| group.rules.iter())
+            .filter(|rule| rule.is_alerting());
+        self.alerting
+            .set_global_alert_names(alerts.map(|rule| rule.name.clone()).collect());
         self.alerting.apply_config(prepared.alerting);
 
         let mut config = self.running.config.lock().await;
-        self.running.load_groups_into_rule_manager(config.insert(prepared.config)).await;
+        self.running
+            .load_groups_into_rule_manager(config.insert(prepared.config))
+            .await;
         drop(config);
         if self.evaluates_rules {
-            self.coordination.register_as_rule_evaluator(&self.running.manager);
+            self.coordination
+                .register_as_rule_evaluator(&self.running.manager);
         }
     }
 
@@ -437,7 +502,11 @@ impl ruler::AlertSink for AlertForwarder {
     fn send_alerts(&self, outgoing: Vec<OutgoingAlert>) -> BoxFuture<'_, ()> {
         let outgoing = self.external_alertmanagers.relabel_alerts(outgoing);
         let link = |rule_alert: &OutgoingAlert| {
-            format!("{}/graph?g0.expr={}&g0.tab=1", self.external_url, golang::query_escape(&rule_alert.expr))
+            format!(
+                "{}/graph?g0.expr={}&g0.tab=1",
+                self.external_url,
+                golang::query_escape(&rule_alert.expr)
+            )
         };
         self.external_alertmanagers.enqueue_alerts(&outgoing, link);
 
@@ -451,8 +520,19 @@ impl ruler::AlertSink for AlertForwarder {
             timeout: false,
             owner: rule_alert.owner.map(|tenant| tenant.to_string()),
             evidence: rule_alert.evidence.map(
-                |ruler::Evidence { at, regions, missing, is_current, .. }| {
-                    Box::new(alert::Evidence { at, regions, missing, is_current })
+                |ruler::Evidence {
+                     at,
+                     regions,
+                     missing,
+                     is_current,
+                     ..
+                 }| {
+                    Box::new(alert::Evidence {
+                        at,
+                        regions,
+                        missing,
+                        is_current,
+                    })
                 },
             ),
             expiry: if rule_alert.ends_at > rule_alert.evaluated_at {

@@ -1,4 +1,5 @@
-//! Distributed scraping: implements the cluster interface of `scrape` over the coordination store of `replication`.
+//! Distributed scraping: implements the cluster interface of `scrape` over the coordination store
+//! of `replication`.
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -34,7 +35,12 @@ impl ScrapeCoordination {
     pub(super) fn new(replication: &Arc<Replication>) -> Arc<Self> {
         let coordinator = replication.coordinator();
         let peers = coordinator.watch_lease_participants(LEASE_NAME);
-        Arc::new(Self { replication: Arc::clone(replication), coordinator, peers, lease: OnceLock::new() })
+        Arc::new(Self {
+            replication: Arc::clone(replication),
+            coordinator,
+            peers,
+            lease: OnceLock::new(),
+        })
     }
 
     /// Registers this node as a participant in scraping. `scraper` responds to the requests of
@@ -71,7 +77,11 @@ impl scrape::CoordinationStore for ScrapeCoordination {
     }
 
     fn reachable_nodes(&self) -> Vec<NodeId> {
-        self.peers.borrow().iter().map(|participant| participant.node).collect()
+        self.peers
+            .borrow()
+            .iter()
+            .map(|participant| participant.node)
+            .collect()
     }
 
     fn member_names(&self) -> Vec<(NodeId, String)> {
@@ -87,12 +97,21 @@ impl scrape::CoordinationStore for ScrapeCoordination {
     }
 
     fn read_keys_with_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let pairs = self.coordinator.list_entries_with_key_prefix(&scrape_coordination_key(prefix))?;
+        let pairs = self
+            .coordinator
+            .list_entries_with_key_prefix(&scrape_coordination_key(prefix))?;
         let name = |key: Vec<u8>| String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
-        Ok(pairs.into_iter().map(|(key, value)| (name(key), value)).collect())
+        Ok(pairs
+            .into_iter()
+            .map(|(key, value)| (name(key), value))
+            .collect())
     }
 
-    fn write_key_owned_by_node(&self, name: String, value: Vec<u8>) -> BoxFuture<'_, Result<(), Failure>> {
+    fn write_key_owned_by_node(
+        &self,
+        name: String,
+        value: Vec<u8>,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
         Box::pin(async move {
             let key = scrape_coordination_key(&name);
             let before = self.coordinator.get(&key)?;
@@ -100,7 +119,8 @@ impl scrape::CoordinationStore for ScrapeCoordination {
                 .coordinator
                 .compare_and_set(vec![(key.clone(), before)], vec![(key, Some(value))])
                 .await?;
-            let conflict = || Failure::unavailable(format!("{name} was changed concurrently"), RETRY_AFTER);
+            let conflict =
+                || Failure::unavailable(format!("{name} was changed concurrently"), RETRY_AFTER);
             is_applied.then_some(()).ok_or_else(conflict)
         })
     }
@@ -125,8 +145,15 @@ impl scrape::CoordinationStore for ScrapeCoordination {
         Box::pin(self.replication.fence_former_scrape_owners(fence))
     }
 
-    fn send_request(&self, node: NodeId, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.coordinator.send_request_to_node(node, LEASE_NAME, request))
+    fn send_request(
+        &self,
+        node: NodeId,
+        request: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
+        Box::pin(
+            self.coordinator
+                .send_request_to_node(node, LEASE_NAME, request),
+        )
     }
 
     fn announce_scraping_stopped(&self) -> BoxFuture<'_, ()> {
@@ -147,7 +174,11 @@ impl Responder for ScrapeResponder {
     fn respond(&self, request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let stopping = || Failure::unavailable("the node is stopping", RETRY_AFTER);
-            self.0.upgrade().ok_or_else(stopping)?.handle_peer_request(&request).await
+            self.0
+                .upgrade()
+                .ok_or_else(stopping)?
+                .handle_peer_request(&request)
+                .await
         })
     }
 }

@@ -71,8 +71,10 @@ impl<M: Mode> Standalone<M> {
     /// Reloads the configuration file, all or nothing.
     async fn reload_config(&self) -> Result<(), String> {
         let outcome = self.load_and_apply_config().await;
-        self.reload_state.record_reload_outcome(&outcome, self.clock.now_ms());
-        self.notifications.set_banner_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
+        self.reload_state
+            .record_reload_outcome(&outcome, self.clock.now_ms());
+        self.notifications
+            .set_banner_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
         match &outcome {
             Ok(()) => tracing::info!("configuration loaded"),
             Err(error) => {
@@ -106,9 +108,12 @@ impl<M: Mode> Standalone<M> {
             if self.flags.auto_reload
                 && let Some(file) = self.flags.config_path()
             {
-                let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
-                config::reload_config_on_change(file, initial_fingerprint, interval, || self.reload_config())
-                    .await;
+                let interval =
+                    Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
+                config::reload_config_on_change(file, initial_fingerprint, interval, || {
+                    self.reload_config()
+                })
+                .await;
             }
             std::future::pending::<()>().await;
         };
@@ -119,11 +124,10 @@ impl<M: Mode> Standalone<M> {
                 let _ = self.reload_config().await;
             }
         };
-        let objects = OptionFuture::from(
-            self.mode
-                .kubernetes_object_watcher()
-                .map(|operator| operator.watch_objects_and_report_rejections(|| self.reload_config())),
-        );
+        let objects =
+            OptionFuture::from(self.mode.kubernetes_object_watcher().map(|operator| {
+                operator.watch_objects_and_report_rejections(|| self.reload_config())
+            }));
 
         tokio::select! {
             () = changes => {}
@@ -134,7 +138,10 @@ impl<M: Mode> Standalone<M> {
 }
 
 /// Serves HTTP until the process receives a request to stop.
-#[allow(clippy::too_many_lines, reason = "this function wires up a standalone process, in order")]
+#[allow(
+    clippy::too_many_lines,
+    reason = "this function wires up a standalone process, in order"
+)]
 pub(super) async fn serve_until_stopped<M: Mode>(
     mode: Arc<M>,
     flags: ServeFlags,
@@ -142,9 +149,23 @@ pub(super) async fn serve_until_stopped<M: Mode>(
     components: Components,
     signals: Signals,
 ) -> Result<()> {
-    let Startup { enabled, web, listeners, initial_fingerprint, loaded } = startup;
-    let Components { settings, frontend, federation, sink, scraper, mut registry, final_registry, clock } =
-        components;
+    let Startup {
+        enabled,
+        web,
+        listeners,
+        initial_fingerprint,
+        loaded,
+    } = startup;
+    let Components {
+        settings,
+        frontend,
+        federation,
+        sink,
+        scraper,
+        mut registry,
+        final_registry,
+        clock,
+    } = components;
     let start_ms = clock.now_ms();
     let delta_mode = settings.delta_mode;
     let running = Arc::new(Standalone {
@@ -189,11 +210,19 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         settings,
         build: super::build_info(),
         flags: flag_values(&flags),
-        inactive_settings: build_getter_on_active_config(&running, |loaded| loaded.inactive_keys.clone()),
+        inactive_settings: build_getter_on_active_config(&running, |loaded| {
+            loaded.inactive_keys.clone()
+        }),
         config_text: build_getter_on_active_config(&running, |loaded| loaded.to_yaml().to_owned()),
         pool_config: {
             let running = Arc::clone(&running);
-            Arc::new(move |pool| running.current.load().scrape_job_yaml(pool).map(str::to_owned))
+            Arc::new(move |pool| {
+                running
+                    .current
+                    .load()
+                    .scrape_job_yaml(pool)
+                    .map(str::to_owned)
+            })
         },
         external_labels: build_getter_on_active_config(&running, external_labels),
         web: Arc::clone(&web),
@@ -205,15 +234,20 @@ pub(super) async fn serve_until_stopped<M: Mode>(
         recent_queries: Arc::default(),
         recover: None,
         usage: None,
-        ui: Some(super::ui::new_web_ui_content_provider(build_getter_on_active_config(&running, |loaded| {
-            loaded.isobar.ui.clone()
-        }))),
+        ui: Some(super::ui::new_web_ui_content_provider(
+            build_getter_on_active_config(&running, |loaded| loaded.isobar.ui.clone()),
+        )),
         otlp_settings: {
             let type_and_unit_labels = enabled.engine.type_and_unit_labels;
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
             build_getter_on_active_config(&running, move |loaded| {
                 let otlp = loaded.otlp.clone();
-                Arc::new(api::OtlpSettings { lookback, type_and_unit_labels, delta_mode, ..otlp })
+                Arc::new(api::OtlpSettings {
+                    lookback,
+                    type_and_unit_labels,
+                    delta_mode,
+                    ..otlp
+                })
             })
         },
         runtime_info: {
@@ -249,18 +283,29 @@ pub(super) async fn serve_until_stopped<M: Mode>(
     let server = start::spawn_http_server(listeners, state, metrics, &flags, &web, &drained);
     readiness.set_lifecycle_state(ReadyState::Ready);
     systemd::notify_service_manager("READY=1");
-    let addresses = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>();
+    let addresses = flags
+        .listen
+        .iter()
+        .map(SocketAddr::to_string)
+        .collect::<Vec<_>>();
     tracing::info!(address = %addresses.first().map_or("", String::as_str), all = %addresses.join(","), "ready to serve in {} mode", M::NAME);
-    running.reload_until_stopped(signals, &stop, initial_fingerprint).await;
+    running
+        .reload_until_stopped(signals, &stop, initial_fingerprint)
+        .await;
 
     tracing::info!("stopping: no new scrapes and requests");
     readiness.set_lifecycle_state(ReadyState::Stopping);
     systemd::notify_service_manager("STOPPING=1");
-    running.notifications.set_banner_active(STOPPING, true, clock.now_ms());
+    running
+        .notifications
+        .set_banner_active(STOPPING, true, clock.now_ms());
     scraper.shutdown().await;
     running.notifications.close_notification_streams();
     drained.cancel();
-    server.await.context("the HTTP server")?.context("the HTTP server")?;
+    server
+        .await
+        .context("the HTTP server")?
+        .context("the HTTP server")?;
 
     Ok(())
 }

@@ -72,10 +72,14 @@ pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Start
     let mut listeners = Vec::new();
     for address in &flags.listen {
         listeners.push(
-            api::listen::bind_tcp_listener(*address).with_context(|| format!("listening on {address}"))?,
+            api::listen::bind_tcp_listener(*address)
+                .with_context(|| format!("listening on {address}"))?,
         );
     }
-    flags.listen = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
+    flags.listen = listeners
+        .iter()
+        .filter_map(|listener| listener.local_addr().ok())
+        .collect();
     log_startup_summary(flags, &web);
 
     flags.auto_reload |= enabled.auto_reload;
@@ -89,7 +93,13 @@ pub(super) fn bind_ports_and_load_config(flags: &mut ServeFlags) -> Result<Start
         tracing::warn!(setting = %line, "not active yet");
     }
 
-    Ok(Startup { enabled, web, listeners, initial_fingerprint, loaded })
+    Ok(Startup {
+        enabled,
+        web,
+        listeners,
+        initial_fingerprint,
+        loaded,
+    })
 }
 
 /// Loads the last good configuration of a storage node whose files failed with `error`. Fails with
@@ -102,7 +112,8 @@ pub(super) fn load_last_good_config(
     let file = flags
         .config_path()
         .filter(|_| Roles::from_flags(flags).is_ok_and(|roles| roles.store && !roles.agent));
-    let Some(saved) = file.and_then(|file| ConfigSources::load_last_good_config(&flags.data_dir, &file))
+    let Some(saved) =
+        file.and_then(|file| ConfigSources::load_last_good_config(&flags.data_dir, &file))
     else {
         anyhow::bail!(error);
     };
@@ -112,24 +123,42 @@ pub(super) fn load_last_good_config(
 }
 
 fn log_startup_summary(flags: &ServeFlags, web: &WebSource) {
-    let config_file = flags.config_path().map_or("built-in".to_owned(), |path| path.display().to_string());
+    let config_file = flags
+        .config_path()
+        .map_or("built-in".to_owned(), |path| path.display().to_string());
     let is_agent = Roles::from_flags(flags).is_ok_and(|roles| roles.agent);
-    let data_dir = if is_agent { &flags.agent_dir } else { &flags.data_dir };
-    let data_dir =
-        match Roles::from_flags(flags).is_ok_and(Roles::is_query_only) && flags.cluster.join.is_empty() {
-            true => "none".into(),
-            false => std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
-        };
+    let data_dir = if is_agent {
+        &flags.agent_dir
+    } else {
+        &flags.data_dir
+    };
+    let data_dir = match Roles::from_flags(flags).is_ok_and(Roles::is_query_only)
+        && flags.cluster.join.is_empty()
+    {
+        true => "none".into(),
+        false => std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.clone()),
+    };
 
     let url = match flags.listen.first() {
         Some(address) if flags.external_url.is_empty() => {
-            let scheme = if web.load().tls_config().is_some() { "https" } else { "http" };
+            let scheme = if web.load().tls_config().is_some() {
+                "https"
+            } else {
+                "http"
+            };
             let host = if address.ip().is_unspecified() {
                 format!("localhost:{}", address.port())
             } else {
                 address.to_string()
             };
-            format!("{scheme}://{host}/{}", flags.route_prefix.as_deref().unwrap_or("").trim_matches('/'))
+            format!(
+                "{scheme}://{host}/{}",
+                flags
+                    .route_prefix
+                    .as_deref()
+                    .unwrap_or("")
+                    .trim_matches('/')
+            )
         }
         _ => flags.external_url.clone(),
     };
@@ -154,11 +183,19 @@ pub(super) fn spawn_http_server(
     };
     let tls: Option<TlsSource> = web.load().tls_config().map(|first| -> TlsSource {
         let web = Arc::clone(web);
-        Arc::new(move || web.load().tls_config().unwrap_or_else(|| Arc::clone(&first)))
+        Arc::new(move || {
+            web.load()
+                .tls_config()
+                .unwrap_or_else(|| Arc::clone(&first))
+        })
     });
 
     if let Some(file) = flags.web_config.clone() {
-        tokio::spawn(web::watch_web_config_files(file, Arc::clone(web), drained.clone()));
+        tokio::spawn(web::watch_web_config_files(
+            file,
+            Arc::clone(web),
+            drained.clone(),
+        ));
     }
     tokio::spawn(api::serve_listeners(
         listeners,

@@ -1,4 +1,5 @@
-//! Provides the web UI with its files, settings and dashboards. Dashboards are read on request: a broken one never blocks a reload.
+//! Provides the web UI with its files, settings and dashboards. Dashboards are read on request: a
+//! broken one never blocks a reload.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,10 @@ struct Ui {
 pub(super) fn new_web_ui_content_provider(
     config: Arc<dyn Fn() -> UiConfig + Send + Sync>,
 ) -> Arc<dyn UiSource> {
-    Arc::new(Ui { config, config_map_cache: Mutex::default() })
+    Arc::new(Ui {
+        config,
+        config_map_cache: Mutex::default(),
+    })
 }
 
 impl UiSource for Ui {
@@ -59,29 +63,42 @@ impl UiSource for Ui {
 }
 
 impl Ui {
-    async fn dashboards_from_config_maps(&self, config: &DashboardConfigMaps) -> Vec<DashboardFile> {
+    async fn dashboards_from_config_maps(
+        &self,
+        config: &DashboardConfigMaps,
+    ) -> Vec<DashboardFile> {
         let mut cache = self.config_map_cache.lock().await;
         if let Some((_, files)) = cache.as_ref().filter(|(at, _)| at.elapsed() < MAX_AGE) {
             return files.clone();
         }
 
         let mut files = Vec::new();
-        for namespace in
-            if config.namespaces.is_empty() { vec![String::new()] } else { config.namespaces.clone() }
-        {
+        for namespace in if config.namespaces.is_empty() {
+            vec![String::new()]
+        } else {
+            config.namespaces.clone()
+        } {
             match list_dashboards(config, &namespace).await {
                 Ok(found) => files.extend(found),
                 Err(error) => {
                     // Keep the cached dashboards, because they are needed most while the Kubernetes
                     // API server is down.
                     tracing::warn!(%error, "failed to list the ConfigMaps with dashboards; keeping the last known ones");
-                    let prefix =
-                        if namespace.is_empty() { String::new() } else { format!("ConfigMap {namespace}/") };
+                    let prefix = if namespace.is_empty() {
+                        String::new()
+                    } else {
+                        format!("ConfigMap {namespace}/")
+                    };
                     let cached = cache.iter().flat_map(|(_, files)| files);
                     files.extend(
-                        cached.filter(|file| file.text.is_ok() && file.source.starts_with(&prefix)).cloned(),
+                        cached
+                            .filter(|file| file.text.is_ok() && file.source.starts_with(&prefix))
+                            .cloned(),
                     );
-                    files.push(DashboardFile { source: "ConfigMaps".into(), text: Err(error.to_string()) });
+                    files.push(DashboardFile {
+                        source: "ConfigMaps".into(),
+                        text: Err(error.to_string()),
+                    });
                 }
             }
         }
@@ -99,7 +116,10 @@ async fn list_dashboards(
     } else {
         format!("/namespaces/{}", percent_encode(namespace))
     };
-    let path = format!("/api/v1{scope}/configmaps?labelSelector={}", percent_encode(&config.selector));
+    let path = format!(
+        "/api/v1{scope}/configmaps?labelSelector={}",
+        percent_encode(&config.selector)
+    );
     let list = ApiClient::new(&config.access)?.get(&path).await?;
 
     let mut files = Vec::new();
@@ -107,12 +127,24 @@ async fn list_dashboards(
         let [namespace, name] =
             ["namespace", "name"].map(|key| item["metadata"][key].as_str().unwrap_or_default());
         for field in ["data", "binaryData"] {
-            files.extend(item[field].as_object().into_iter().flatten().map(|(key, value)| {
-                let text = value.as_str().filter(|_| field == "data" && key.ends_with(".json"));
-                let text =
-                    text.map(Arc::from).ok_or_else(|| "only keys of data that end in .json are read".into());
-                DashboardFile { source: format!("ConfigMap {namespace}/{name}/{key}"), text }
-            }));
+            files.extend(
+                item[field]
+                    .as_object()
+                    .into_iter()
+                    .flatten()
+                    .map(|(key, value)| {
+                        let text = value
+                            .as_str()
+                            .filter(|_| field == "data" && key.ends_with(".json"));
+                        let text = text
+                            .map(Arc::from)
+                            .ok_or_else(|| "only keys of data that end in .json are read".into());
+                        DashboardFile {
+                            source: format!("ConfigMap {namespace}/{name}/{key}"),
+                            text,
+                        }
+                    }),
+            );
         }
     }
     Ok(files)

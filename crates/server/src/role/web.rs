@@ -1,4 +1,5 @@
-//! The web configuration at run time: loaded at startup, and reloaded when its file or a file that it names changes.
+//! The web configuration at run time: loaded at startup, and reloaded when its file or a file that
+//! it names changes.
 //!
 //! If a reload fails, the previous configuration stays active and the reason is logged.
 
@@ -36,8 +37,13 @@ pub(super) fn reload_web_config(file: Option<&Path>, web: &WebSource) -> Result<
     let Some(file) = file else { return Ok(false) };
     let loaded = config::load_web_config(file).map_err(|error| error.to_string());
     let needs_file_name = loaded.is_ok();
-    api::web::apply_reloaded_config(web, loaded)
-        .map_err(|error| if needs_file_name { format!("{}: {error}", file.display()) } else { error })
+    api::web::apply_reloaded_config(web, loaded).map_err(|error| {
+        if needs_file_name {
+            format!("{}: {error}", file.display())
+        } else {
+            error
+        }
+    })
 }
 
 /// The modification time, size and inode of a file, which reveal a change without reading it.
@@ -49,7 +55,10 @@ fn web_config_file_fingerprints(file: &Path) -> Vec<(PathBuf, FileFingerprint)> 
         let metadata = std::fs::metadata(path).ok()?;
         Some((metadata.modified().ok()?, metadata.len(), metadata.ino()))
     };
-    config::web_config_files(file).into_iter().map(|path| (path.clone(), fingerprint(&path))).collect()
+    config::web_config_files(file)
+        .into_iter()
+        .map(|path| (path.clone(), fingerprint(&path)))
+        .collect()
 }
 
 /// Reloads the web configuration whenever one of its files changes, until `stop` is cancelled.

@@ -65,7 +65,10 @@ impl PartCache {
             .build()
             .expect("both capacities are set");
         let (hasher, lifecycle) = Default::default();
-        Self { parts: Cache::with_options(options, SizeWeighter, hasher, lifecycle), misses: misses.clone() }
+        Self {
+            parts: Cache::with_options(options, SizeWeighter, hasher, lifecycle),
+            misses: misses.clone(),
+        }
     }
 
     /// Returns the cached value. On a miss, calls `load`, which returns the value and its size in
@@ -75,7 +78,11 @@ impl PartCache {
         key: PartKey,
         load: impl FnOnce() -> Result<(T, usize), StorageError>,
     ) -> Result<Arc<T>, StorageError> {
-        if let Some(cached) = self.parts.get(&key).and_then(|(value, _)| value.downcast().ok()) {
+        if let Some(cached) = self
+            .parts
+            .get(&key)
+            .and_then(|(value, _)| value.downcast().ok())
+        {
             return Ok(cached);
         }
 
@@ -115,7 +122,10 @@ impl DayCache {
 
     /// Evicts everything that is cached for the given day files or indexes, which no longer exist.
     pub(crate) fn evict_cached_day_files_and_indexes(&self, owners: &[u128]) {
-        for cache in [&self.indexes, &self.blocks].into_iter().filter(|_| !owners.is_empty()) {
+        for cache in [&self.indexes, &self.blocks]
+            .into_iter()
+            .filter(|_| !owners.is_empty())
+        {
             cache.parts.retain(|(owner, _), _| !owners.contains(owner));
         }
     }

@@ -19,7 +19,9 @@ pub fn fuzz_decoders(data: &[u8]) {
     for is_increase in [false, true] {
         let mut reader = Reader::new(data);
         let mut samples = SeriesData::default();
-        let Ok(mut timeline) = reader.read_bytes().and_then(Timeline::decode) else { return };
+        let Ok(mut timeline) = reader.read_bytes().and_then(Timeline::decode) else {
+            return;
+        };
         windows.is_increase = is_increase;
         if timeline
             .read_samples(

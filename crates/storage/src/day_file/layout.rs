@@ -7,7 +7,8 @@ use librocksdb_sys::zstd;
 
 use super::{SeriesLocation, VERSION};
 use crate::codec::{
-    DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_signed_varint, put_varint,
+    DecodeError, Reader, decode_checksummed_record, encode_checksummed_record, put_signed_varint,
+    put_varint,
 };
 
 /// The number of series in one page of a day file's series table, which maps each series to the
@@ -25,7 +26,10 @@ pub(super) fn encode_compressed_checksummed_block(contents: &[u8]) -> Vec<u8> {
     let frame = zstd::compress(contents, contents.len() - contents.len() / 32);
     let frame = frame.filter(|frame| contents.len() <= frame.len() * MAX_COMPRESSION_RATIO);
     let mut body = Vec::with_capacity(contents.len() + 8);
-    put_varint(&mut body, frame.as_ref().map_or(0, |_| contents.len() as u64));
+    put_varint(
+        &mut body,
+        frame.as_ref().map_or(0, |_| contents.len() as u64),
+    );
     body.extend_from_slice(frame.as_deref().unwrap_or(contents));
     encode_checksummed_record(VERSION, &body)
 }
@@ -49,7 +53,11 @@ pub(super) fn encode_day_file_trailer(directory_offset: u64) -> Vec<u8> {
 pub(super) fn decode_day_file_trailer(trailer: &[u8]) -> Result<u64, DecodeError> {
     let mut reader = Reader::new(decode_checksummed_record(VERSION, trailer)?);
     let offset = reader.read_u64()?;
-    if reader.remaining_bytes() == MAGIC { Ok(offset) } else { Err(reader.invalid_field("magic number")) }
+    if reader.remaining_bytes() == MAGIC {
+        Ok(offset)
+    } else {
+        Err(reader.invalid_field("magic number"))
+    }
 }
 
 /// A decompressed block of a day file, with the byte range of each record in it.
@@ -70,11 +78,19 @@ impl RecordBlock {
             let end = contents.len() - reader.remaining_len();
             records.push(end - len..end);
         }
-        Ok(Self { first_record: record_numbers.start, contents, records })
+        Ok(Self {
+            first_record: record_numbers.start,
+            contents,
+            records,
+        })
     }
 
     pub(super) fn get(&self, record: u32) -> Option<&[u8]> {
-        self.contents.get(self.records.get(record.checked_sub(self.first_record)? as usize)?.clone())
+        self.contents.get(
+            self.records
+                .get(record.checked_sub(self.first_record)? as usize)?
+                .clone(),
+        )
     }
 
     pub(super) fn decompressed_len(&self) -> usize {
@@ -98,12 +114,20 @@ pub(super) struct TableEntry {
 pub(super) fn encode_series_table_page(entries: impl Iterator<Item = TableEntry>) -> Vec<u8> {
     let mut out = Vec::new();
     let mut previous = [0; 4];
-    for TableEntry { location: (source, slot, reference), record } in entries {
-        let numbers = [source.into(), slot.into(), reference.cast_signed(), record.into()];
-        numbers
-            .iter()
-            .zip(previous)
-            .for_each(|(number, previous)| put_signed_varint(&mut out, number.wrapping_sub(previous)));
+    for TableEntry {
+        location: (source, slot, reference),
+        record,
+    } in entries
+    {
+        let numbers = [
+            source.into(),
+            slot.into(),
+            reference.cast_signed(),
+            record.into(),
+        ];
+        numbers.iter().zip(previous).for_each(|(number, previous)| {
+            put_signed_varint(&mut out, number.wrapping_sub(previous))
+        });
         previous = numbers;
     }
     out
@@ -119,7 +143,10 @@ pub(super) fn decode_series_table_page(record: &[u8]) -> Result<Vec<TableEntry>,
         }
         let [source, slot, reference, record] = numbers;
         let location = (source as u32, slot as u32, reference.cast_unsigned());
-        entries.push(TableEntry { location, record: record as u32 });
+        entries.push(TableEntry {
+            location,
+            record: record as u32,
+        });
     }
     Ok(entries)
 }
@@ -161,12 +188,18 @@ impl FileDirectory {
         block_index: usize,
     ) -> Option<(Range<u32>, Range<u64>)> {
         let end = self.block_ends.get(block_index)?;
-        let start = block_index.checked_sub(1).map_or((0, 0), |before| self.block_ends[before]);
+        let start = block_index
+            .checked_sub(1)
+            .map_or((0, 0), |before| self.block_ends[before]);
         Some((start.0..end.0, start.1..end.1))
     }
 
     pub(super) fn find_tenant(&self, number: u32) -> Option<&TenantEntry> {
-        self.tenants.get(self.tenants.binary_search_by_key(&number, |tenant| tenant.number).ok()?)
+        self.tenants.get(
+            self.tenants
+                .binary_search_by_key(&number, |tenant| tenant.number)
+                .ok()?,
+        )
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
@@ -182,7 +215,9 @@ impl FileDirectory {
 
         put_varint(&mut out, self.n_series.into());
         for ((source, slot), record) in &self.pages {
-            [source, slot, record].into_iter().for_each(|number| put_varint(&mut out, (*number).into()));
+            [source, slot, record]
+                .into_iter()
+                .for_each(|number| put_varint(&mut out, (*number).into()));
         }
         for tenant in &self.tenants {
             put_varint(&mut out, tenant.number.into());
@@ -218,8 +253,13 @@ impl FileDirectory {
 
         directory.n_series = reader.read_varint32("series")?;
         for _ in 0..(directory.n_series as usize).div_ceil(PAGE_SERIES) {
-            let first = (reader.read_varint32("source")?, reader.read_varint32("slot")?);
-            directory.pages.push((first, reader.read_varint32("record")?));
+            let first = (
+                reader.read_varint32("source")?,
+                reader.read_varint32("slot")?,
+            );
+            directory
+                .pages
+                .push((first, reader.read_varint32("record")?));
         }
 
         while !reader.is_empty() {

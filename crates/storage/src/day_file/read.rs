@@ -31,14 +31,17 @@ impl DayFile {
     }
 
     fn get_or_load_block_directory(&self) -> Result<Arc<FileDirectory>, StorageError> {
-        self.shard.cache.indexes.get_or_load((self.record.id.hash, DIRECTORY_KEY), || {
-            let directory = self.read_block_directory()?;
-            if (directory.shard, directory.day) != (self.shard.shard.0, self.day) {
-                return Err(self.report_corruption(&"it belongs to another shard or day"));
-            }
-            let bytes = directory.memory_bytes();
-            Ok((directory, bytes))
-        })
+        self.shard
+            .cache
+            .indexes
+            .get_or_load((self.record.id.hash, DIRECTORY_KEY), || {
+                let directory = self.read_block_directory()?;
+                if (directory.shard, directory.day) != (self.shard.shard.0, self.day) {
+                    return Err(self.report_corruption(&"it belongs to another shard or day"));
+                }
+                let bytes = directory.memory_bytes();
+                Ok((directory, bytes))
+            })
     }
 
     fn locate_block(
@@ -62,8 +65,11 @@ impl DayFile {
         let readahead_bytes = directory
             .record_and_byte_ranges_of_block(block_index + readahead_blocks)
             .map_or(0, |(_, bytes)| bytes.end - end);
-        RecordBlock::decode(&self.read_at(start, (end - start) as usize, readahead_bytes)?, records)
-            .map_err(|error| self.report_corruption(&format!("block at offset {start}: {error}")))
+        RecordBlock::decode(
+            &self.read_at(start, (end - start) as usize, readahead_bytes)?,
+            records,
+        )
+        .map_err(|error| self.report_corruption(&format!("block at offset {start}: {error}")))
     }
 
     /// Reads a record that has a block of the day file to itself.
@@ -81,26 +87,45 @@ impl DayFile {
 
     /// Returns the numbers of the tenants that have series in the file.
     pub(crate) fn tenant_numbers(&self) -> Result<Vec<u32>, StorageError> {
-        Ok(self.get_or_load_block_directory()?.tenants.iter().map(|tenant| tenant.number).collect())
+        Ok(self
+            .get_or_load_block_directory()?
+            .tenants
+            .iter()
+            .map(|tenant| tenant.number)
+            .collect())
     }
 
     /// Returns the timestamp of a tenant's oldest sample.
     pub(crate) fn min_time(&self, tenant: u32) -> Result<Option<i64>, StorageError> {
-        Ok(self.get_or_load_block_directory()?.find_tenant(tenant).map(|tenant| tenant.min_time))
+        Ok(self
+            .get_or_load_block_directory()?
+            .find_tenant(tenant)
+            .map(|tenant| tenant.min_time))
     }
 
     /// Loads the label index of a tenant. Returns `None` if the tenant has no series in the file.
     pub(crate) fn load_index(&self, tenant: u32) -> Result<Option<Arc<LoadedIndex>>, StorageError> {
         let directory = self.get_or_load_block_directory()?;
-        let Some(record) = directory.find_tenant(tenant).map(|tenant| tenant.index_record) else {
+        let Some(record) = directory
+            .find_tenant(tenant)
+            .map(|tenant| tenant.index_record)
+        else {
             return Ok(None);
         };
         let load = || {
             let index = SealedIndex::open(self.read_single_record_block(&directory, record)?)
                 .map_err(|error| self.report_corruption(&error))?;
-            Ok(LoadedIndex { index, locations: Vec::new() }.with_memory_size())
+            Ok(LoadedIndex {
+                index,
+                locations: Vec::new(),
+            }
+            .with_memory_size())
         };
-        self.shard.cache.indexes.get_or_load((self.record.id.hash, record.into()), load).map(Some)
+        self.shard
+            .cache
+            .indexes
+            .get_or_load((self.record.id.hash, record.into()), load)
+            .map(Some)
     }
 
     /// Reads up to `len` bytes at `offset`, verifying the checksums of all blocks that they
@@ -114,8 +139,12 @@ impl DayFile {
         let size = self.record.id.size;
         let (offset, until) = (offset.min(size), offset.saturating_add(len).min(size));
 
-        let first_block = directory.block_ends.partition_point(|(_, end)| *end <= offset);
-        let start = first_block.checked_sub(1).map_or(0, |before| directory.block_ends[before].1);
+        let first_block = directory
+            .block_ends
+            .partition_point(|(_, end)| *end <= offset);
+        let start = first_block
+            .checked_sub(1)
+            .map_or(0, |before| directory.block_ends[before].1);
         let mut bounds = vec![start];
         for end in directory.block_ends[first_block..]
             .iter()
@@ -129,17 +158,22 @@ impl DayFile {
         }
 
         let bytes = self.read_at(start, (bounds[bounds.len() - 1] - start) as usize, 0)?;
-        let slice = |from: u64, until: u64| &bytes[(from - start) as usize..(until - start) as usize];
+        let slice =
+            |from: u64, until: u64| &bytes[(from - start) as usize..(until - start) as usize];
         for block in bounds.windows(2) {
-            decode_checksummed_record(VERSION, slice(block[0], block[1]))
-                .map_err(|error| self.report_corruption(&format!("block at offset {}: {error}", block[0])))?;
+            decode_checksummed_record(VERSION, slice(block[0], block[1])).map_err(|error| {
+                self.report_corruption(&format!("block at offset {}: {error}", block[0]))
+            })?;
         }
         Ok(slice(offset, until).to_vec())
     }
 
     /// Evicts the file from the OS page cache, so that the next reads come from the disk.
     pub(crate) fn evict_from_os_cache(&self) -> Result<(), StorageError> {
-        self.shard.files.evict_from_os_cache(&self.name).map_err(|error| self.classify_read_error(&error))
+        self.shard
+            .files
+            .evict_from_os_cache(&self.name)
+            .map_err(|error| self.classify_read_error(&error))
     }
 }
 
@@ -163,14 +197,21 @@ impl BlockCursor {
         directory: &FileDirectory,
         record: u32,
     ) -> Result<&[u8], StorageError> {
-        if self.block.as_ref().is_none_or(|block| block.get(record).is_none()) {
+        if self
+            .block
+            .as_ref()
+            .is_none_or(|block| block.get(record).is_none())
+        {
             let block_index = directory.block_index_of(record);
             if block_index != self.sequential_run.end {
                 (self.sequential_run.start, self.requested_until) = (block_index, 0);
             }
             self.sequential_run.end = block_index + 1;
 
-            let key = (file.record.id.hash, file.locate_block(directory, block_index)?.0.start.into());
+            let key = (
+                file.record.id.hash,
+                file.locate_block(directory, block_index)?.0.start.into(),
+            );
             self.block = Some(file.shard.cache.blocks.get_or_load(key, || {
                 // Read ahead at most half as many blocks as were read sequentially, which bounds
                 // the wasted I/O.
@@ -185,7 +226,11 @@ impl BlockCursor {
                 Ok((block, bytes))
             })?);
         }
-        Ok(self.block.as_ref().and_then(|block| block.get(record)).unwrap_or_default())
+        Ok(self
+            .block
+            .as_ref()
+            .and_then(|block| block.get(record))
+            .unwrap_or_default())
     }
 }
 
@@ -232,42 +277,72 @@ impl DayReader {
     }
 
     fn load_series_table_page(&mut self, page_index: usize) -> Result<&[TableEntry], StorageError> {
-        let Self { file, directory, page, .. } = self;
-        if page.as_ref().is_none_or(|(loaded_index, _)| *loaded_index != page_index) {
-            let Some((_, record)) = directory.pages.get(page_index).copied() else { return Ok(&[]) };
-            let entries =
-                file.shard.cache.blocks.get_or_load((file.record.id.hash, record.into()), || {
-                    let entries =
-                        layout::decode_series_table_page(&file.read_single_record_block(directory, record)?);
+        let Self {
+            file,
+            directory,
+            page,
+            ..
+        } = self;
+        if page
+            .as_ref()
+            .is_none_or(|(loaded_index, _)| *loaded_index != page_index)
+        {
+            let Some((_, record)) = directory.pages.get(page_index).copied() else {
+                return Ok(&[]);
+            };
+            let entries = file.shard.cache.blocks.get_or_load(
+                (file.record.id.hash, record.into()),
+                || {
+                    let entries = layout::decode_series_table_page(
+                        &file.read_single_record_block(directory, record)?,
+                    );
                     let entries = entries.map_err(|error| file.report_corruption(&error))?;
                     let bytes = size_of_val(&*entries);
                     Ok((entries, bytes))
-                })?;
+                },
+            )?;
             *page = Some((page_index, entries));
         }
         Ok(page.as_ref().map_or(&[], |(_, entries)| entries))
     }
 
     /// Returns the storage location of the series whose number in the label index is `ordinal`.
-    pub(crate) fn locate_series_by_ordinal(&mut self, ordinal: u32) -> Result<SeriesLocation, StorageError> {
+    pub(crate) fn locate_series_by_ordinal(
+        &mut self,
+        ordinal: u32,
+    ) -> Result<SeriesLocation, StorageError> {
         let entry = self
             .load_series_table_page(ordinal as usize / PAGE_SERIES)?
             .get(ordinal as usize % PAGE_SERIES)
             .copied();
-        Ok(entry.ok_or_else(|| self.file.report_corruption(&"a series is missing from its table"))?.location)
+        Ok(entry
+            .ok_or_else(|| {
+                self.file
+                    .report_corruption(&"a series is missing from its table")
+            })?
+            .location)
     }
 
-    fn find_series_record_number(&mut self, location: SeriesLocation) -> Result<Option<u32>, StorageError> {
+    fn find_series_record_number(
+        &mut self,
+        location: SeriesLocation,
+    ) -> Result<Option<u32>, StorageError> {
         if self.absent.contains(&location) {
             return Ok(None);
         }
 
         let pages = &self.directory.pages;
-        let next_page = pages.partition_point(|(first, _)| *first <= (location.0, location.1)).max(1);
-        let end = pages.get(next_page).map_or((u32::MAX, 0, 0), |((source, slot), _)| (*source, *slot, 0));
+        let next_page = pages
+            .partition_point(|(first, _)| *first <= (location.0, location.1))
+            .max(1);
+        let end = pages
+            .get(next_page)
+            .map_or((u32::MAX, 0, 0), |((source, slot), _)| (*source, *slot, 0));
         let next_position = self.next_position;
         let page = self.load_series_table_page(next_page - 1)?;
-        let is_at_next_position = page.get(next_position).is_some_and(|entry| entry.location == location);
+        let is_at_next_position = page
+            .get(next_position)
+            .is_some_and(|entry| entry.location == location);
         let position = if is_at_next_position {
             next_position
         } else {
@@ -285,13 +360,25 @@ impl DayReader {
     }
 
     /// Returns a series' share of the compressed size of its block, in bytes.
-    pub(crate) fn compressed_series_bytes(&mut self, location: SeriesLocation) -> Result<u64, StorageError> {
-        let Some(record) = self.find_series_record_number(location)? else { return Ok(0) };
-        let record_bytes =
-            self.series_cursor.read_day_file_record(&self.file, &self.directory, record)?.len() as u64;
-        let block_bytes =
-            self.series_cursor.block.as_ref().map_or(0, |block| block.decompressed_len()) as u64;
-        let (_, stored) = self.file.locate_block(&self.directory, self.directory.block_index_of(record))?;
+    pub(crate) fn compressed_series_bytes(
+        &mut self,
+        location: SeriesLocation,
+    ) -> Result<u64, StorageError> {
+        let Some(record) = self.find_series_record_number(location)? else {
+            return Ok(0);
+        };
+        let record_bytes = self
+            .series_cursor
+            .read_day_file_record(&self.file, &self.directory, record)?
+            .len() as u64;
+        let block_bytes = self
+            .series_cursor
+            .block
+            .as_ref()
+            .map_or(0, |block| block.decompressed_len()) as u64;
+        let (_, stored) = self
+            .file
+            .locate_block(&self.directory, self.directory.block_index_of(record))?;
         Ok((record_bytes * (stored.end - stored.start)).div_ceil(block_bytes.max(1)))
     }
 
@@ -313,9 +400,11 @@ impl DayReader {
         let mut selected = 0.0;
         let mut total = 0.0;
         for page in 0..directory.pages.len() {
-            for (ordinal, entry) in ((page * PAGE_SERIES) as u32..).zip(self.load_series_table_page(page)?) {
-                let Some((records, bytes)) =
-                    directory.record_and_byte_ranges_of_block(directory.block_index_of(entry.record))
+            for (ordinal, entry) in
+                ((page * PAGE_SERIES) as u32..).zip(self.load_series_table_page(page)?)
+            {
+                let Some((records, bytes)) = directory
+                    .record_and_byte_ranges_of_block(directory.block_index_of(entry.record))
                 else {
                     continue;
                 };
@@ -339,7 +428,9 @@ impl DayReader {
         windows: Option<&Windows>,
         out: &mut SeriesData,
     ) -> Result<(), StorageError> {
-        let Some(record) = self.find_series_record_number(location)? else { return Ok(()) };
+        let Some(record) = self.find_series_record_number(location)? else {
+            return Ok(());
+        };
         let Self {
             file,
             directory,
@@ -351,14 +442,21 @@ impl DayReader {
         } = self;
         let mut reader = Reader::new(series.read_day_file_record(file, directory, record)?);
 
-        let timeline_record =
-            reader.read_varint32("timeline").map_err(|error| file.report_corruption(&error))?;
+        let timeline_record = reader
+            .read_varint32("timeline")
+            .map_err(|error| file.report_corruption(&error))?;
         let (_, timeline) = match timeline {
             Some(cached) if cached.0 == timeline_record => cached,
             _ => {
-                let decoded =
-                    Timeline::decode(timelines.read_day_file_record(file, directory, timeline_record)?);
-                timeline.insert((timeline_record, decoded.map_err(|error| file.report_corruption(&error))?))
+                let decoded = Timeline::decode(timelines.read_day_file_record(
+                    file,
+                    directory,
+                    timeline_record,
+                )?);
+                timeline.insert((
+                    timeline_record,
+                    decoded.map_err(|error| file.report_corruption(&error))?,
+                ))
             }
         };
 
@@ -387,22 +485,42 @@ impl SeriesScan {
         for tenant in tenants {
             indexes.extend(file.load_index(*tenant)?.map(|index| (*tenant, index)));
         }
-        Ok(Self { ordinals: 0..reader.series_count(), reader, indexes })
+        Ok(Self {
+            ordinals: 0..reader.series_count(),
+            reader,
+            indexes,
+        })
     }
 
     /// Returns the location of the next series without advancing.
-    pub(crate) fn peek_next_series_location(&mut self) -> Result<Option<SeriesLocation>, StorageError> {
-        self.ordinals.clone().next().map(|ordinal| self.reader.locate_series_by_ordinal(ordinal)).transpose()
+    pub(crate) fn peek_next_series_location(
+        &mut self,
+    ) -> Result<Option<SeriesLocation>, StorageError> {
+        self.ordinals
+            .clone()
+            .next()
+            .map(|ordinal| self.reader.locate_series_by_ordinal(ordinal))
+            .transpose()
     }
 
     /// Returns the next series and replaces the contents of `out` with its samples. After an error,
     /// the scan continues with the following series.
-    pub(crate) fn next(&mut self, out: &mut SeriesData) -> Result<Option<SeriesIdentity>, StorageError> {
-        let Some(ordinal) = self.ordinals.next() else { return Ok(None) };
+    pub(crate) fn next(
+        &mut self,
+        out: &mut SeriesData,
+    ) -> Result<Option<SeriesIdentity>, StorageError> {
+        let Some(ordinal) = self.ordinals.next() else {
+            return Ok(None);
+        };
         let file = &self.reader.file;
-        let position =
-            self.indexes.iter().position(|(_, loaded)| loaded.index.all_series().contains(ordinal));
-        self.indexes.swap(0, position.ok_or_else(|| file.report_corruption(&"a series has no labels"))?);
+        let position = self
+            .indexes
+            .iter()
+            .position(|(_, loaded)| loaded.index.all_series().contains(ordinal));
+        self.indexes.swap(
+            0,
+            position.ok_or_else(|| file.report_corruption(&"a series has no labels"))?,
+        );
         let (tenant, loaded) = &self.indexes[0];
         let labels = loaded
             .index
@@ -412,7 +530,12 @@ impl SeriesScan {
 
         let location = self.reader.locate_series_by_ordinal(ordinal)?;
         out.clear();
-        self.reader.read_samples(location, TimeRange::ALL, None, out)?;
-        Ok(Some(SeriesIdentity { tenant: *tenant, labels, location }))
+        self.reader
+            .read_samples(location, TimeRange::ALL, None, out)?;
+        Ok(Some(SeriesIdentity {
+            tenant: *tenant,
+            labels,
+            location,
+        }))
     }
 }

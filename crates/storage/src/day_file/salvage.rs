@@ -1,4 +1,5 @@
-//! Salvages the day files of a closed store: a corrupt file is replaced by one with its intact series.
+//! Salvages the day files of a closed store: a corrupt file is replaced by one with its intact
+//! series.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +23,11 @@ pub(crate) type RecordedFile = (ShardId, i64, FileRecord);
 fn open_day_file(kv: &dyn Kv, (shard, day, record): RecordedFile) -> Arc<DayFile> {
     let metrics = Metrics::default();
     let cache = DayCache::new(CACHE_BYTES, CACHE_BYTES, &metrics);
-    DayFile::new(&ShardFiles::new(shard, kv.day_files(), cache, metrics.corruptions), day, record)
+    DayFile::new(
+        &ShardFiles::new(shard, kv.day_files(), cache, metrics.corruptions),
+        day,
+        record,
+    )
 }
 
 /// Verifies the checksums of a day file. With `repair`, a corrupt file is rewritten, and the
@@ -34,9 +39,10 @@ pub(crate) fn verify_and_salvage_day_file(
 ) -> Result<Option<SalvagedRecord>, StorageError> {
     let file = open_day_file(kv, recorded);
     let mut offsets = (0..file.record.id.size.max(1)).step_by(STEP_BYTES as usize);
-    let mut reason = match offsets
-        .try_for_each(|offset| file.read_checksum_verified_bytes(offset, STEP_BYTES).map(drop))
-    {
+    let mut reason = match offsets.try_for_each(|offset| {
+        file.read_checksum_verified_bytes(offset, STEP_BYTES)
+            .map(drop)
+    }) {
         Err(StorageError::Corrupt { message, .. }) => message,
         verified => return verified.map(|()| None),
     };
@@ -50,26 +56,40 @@ pub(crate) fn verify_and_salvage_day_file(
         let key = day_file_key(file.day, recorded.0);
         let mut batch = Batch::default();
         match id {
-            Some(id) => batch.put(Family::Index, key, FileRecord { id, ..file.record }.encode()),
+            Some(id) => batch.put(
+                Family::Index,
+                key,
+                FileRecord { id, ..file.record }.encode(),
+            ),
             None => batch.delete(Family::Index, key),
         }
         kv.write(batch)?;
         kv.flush()?;
 
         if id != Some(file.record.id) && kv.day_files().file_size(&file.name).is_ok() {
-            let renamed = kv.day_files().rename_durably(&file.name, &format!("corrupt_{}.old", file.name));
+            let renamed = kv
+                .day_files()
+                .rename_durably(&file.name, &format!("corrupt_{}.old", file.name));
             renamed.map_err(|error| {
                 StorageError::from_io_error(format!("rename day file {}", file.name), &error)
             })?;
         }
     }
 
-    Ok(Some(SalvagedRecord { name: format!("day file {}", file.name), reason, moved: repair }))
+    Ok(Some(SalvagedRecord {
+        name: format!("day file {}", file.name),
+        reason,
+        moved: repair,
+    }))
 }
 
 /// Maps a corruption error to `None`.
 fn none_if_corrupt<T>(result: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
-    if matches!(result, Err(StorageError::Corrupt { .. })) { Ok(None) } else { result.map(Some) }
+    if matches!(result, Err(StorageError::Corrupt { .. })) {
+        Ok(None)
+    } else {
+        result.map(Some)
+    }
 }
 
 /// Copies the intact series to a new file. Returns its id and the number of lost series, which is
@@ -77,7 +97,9 @@ fn none_if_corrupt<T>(result: Result<T, StorageError>) -> Result<Option<T>, Stor
 fn copy_intact_series_to_new_day_file(
     file: &Arc<DayFile>,
 ) -> Result<(Option<FileId>, Option<u64>), StorageError> {
-    let Some(all_tenants) = none_if_corrupt(file.tenant_numbers())? else { return Ok((None, None)) };
+    let Some(all_tenants) = none_if_corrupt(file.tenant_numbers())? else {
+        return Ok((None, None));
+    };
     let mut tenants = Vec::new();
     for tenant in all_tenants {
         tenants.extend(none_if_corrupt(file.load_index(tenant))?.map(|_| tenant));
@@ -104,12 +126,20 @@ pub(crate) fn find_day_files_missing_from_database(
     recorded: &[RecordedFile],
 ) -> Result<Vec<RecordedFile>, StorageError> {
     let list_error = |error| StorageError::from_io_error("list day files".to_owned(), &error);
-    let mut days: BTreeSet<_> = recorded.iter().map(|(shard, day, _)| (*shard, *day)).collect();
+    let mut days: BTreeSet<_> = recorded
+        .iter()
+        .map(|(shard, day, _)| (*shard, *day))
+        .collect();
     let mut found = Vec::new();
     for name in kv.day_files().list_file_names("").map_err(list_error)? {
-        let Some((shard, day, hash)) = parse_file_name(&name) else { continue };
+        let Some((shard, day, hash)) = parse_file_name(&name) else {
+            continue;
+        };
         if days.insert((shard, day)) {
-            let id = FileId { hash, size: kv.day_files().file_size(&name).map_err(list_error)? };
+            let id = FileId {
+                hash,
+                size: kv.day_files().file_size(&name).map_err(list_error)?,
+            };
             found.push((shard, day, FileRecord { id, sequence: 0 }));
         }
     }

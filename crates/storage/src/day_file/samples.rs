@@ -42,9 +42,14 @@ pub(super) fn encode_shared_timestamps(timestamps: &[i64], encoder: &mut Encoder
     put_varint(&mut out, timestamps.len() as u64);
     for chunk in timestamps.chunks(CHUNK_ROWS) {
         for timestamp in [chunk[0], chunk[chunk.len() - 1]] {
-            put_signed_varint(&mut out, timestamp.wrapping_sub(std::mem::replace(&mut last, timestamp)));
+            put_signed_varint(
+                &mut out,
+                timestamp.wrapping_sub(std::mem::replace(&mut last, timestamp)),
+            );
         }
-        write_with_length_prefix(&mut out, |part| encoder.encode_timestamp_column(chunk, part));
+        write_with_length_prefix(&mut out, |part| {
+            encoder.encode_timestamp_column(chunk, part)
+        });
     }
     out
 }
@@ -60,7 +65,9 @@ pub(super) fn encode_series_as_day_file_chunks(
     let mut body = Vec::new();
     let mut from = 0;
     for (number, chunk) in timeline.chunks(CHUNK_ROWS).enumerate() {
-        let rows = from..data.timestamps.partition_point(|timestamp| Some(timestamp) <= chunk.last());
+        let rows = from..data
+            .timestamps
+            .partition_point(|timestamp| Some(timestamp) <= chunk.last());
         from = rows.end;
         body.clear();
         let next_timestamp = timeline.get((number + 1) * CHUNK_ROWS);
@@ -91,7 +98,9 @@ fn encode_day_file_chunk(
         let position = |timestamp: &i64| chunk.partition_point(|other| other < timestamp) as i64;
         let positions: Vec<i64> = data.timestamps[rows.clone()].iter().map(position).collect();
         put_varint(out, positions.len() as u64);
-        write_with_length_prefix(out, |part| encoder.encode_timestamp_column(&positions, part));
+        write_with_length_prefix(out, |part| {
+            encoder.encode_timestamp_column(&positions, part)
+        });
     } else if data.histograms.is_empty()
         && rows.len() > 2
         && data.timestamps.get(rows.end) == next
@@ -99,12 +108,20 @@ fn encode_day_file_chunk(
     {
         flags |= RISING;
         if next.is_none() {
-            let last = values.last().filter(|last| last.to_bits() != values[0].to_bits()).copied();
-            write_with_length_prefix(out, |part| _ = encoder.encode_float_column(last.as_slice(), part));
+            let last = values
+                .last()
+                .filter(|last| last.to_bits() != values[0].to_bits())
+                .copied();
+            write_with_length_prefix(out, |part| {
+                _ = encoder.encode_float_column(last.as_slice(), part)
+            });
         }
     }
 
-    let histograms_before = |row: usize| data.histograms.partition_point(|(at, _)| (*at as usize) < row);
+    let histograms_before = |row: usize| {
+        data.histograms
+            .partition_point(|(at, _)| (*at as usize) < row)
+    };
     let histograms = &data.histograms[histograms_before(rows.start)..histograms_before(rows.end)];
     if !histograms.is_empty() {
         flags |= HISTOGRAMS;
@@ -115,13 +132,23 @@ fn encode_day_file_chunk(
         // Zero the placeholder floats at the positions of histogram samples. They are meaningless,
         // and depend on how a replica has split the samples into storage pages, so the replicas'
         // files would otherwise differ.
-        positions.iter().for_each(|at| values.to_mut()[*at as usize] = 0.0);
+        positions
+            .iter()
+            .for_each(|at| values.to_mut()[*at as usize] = 0.0);
         put_varint(out, positions.len() as u64);
-        write_with_length_prefix(out, |part| encoder.encode_timestamp_column(&positions, part));
-        write_with_length_prefix(out, |part| encoder.encode_histogram_column(&histograms, part));
+        write_with_length_prefix(out, |part| {
+            encoder.encode_timestamp_column(&positions, part)
+        });
+        write_with_length_prefix(out, |part| {
+            encoder.encode_histogram_column(&histograms, part)
+        });
     }
 
-    if let Some(starts) = data.starts.get(rows).filter(|starts| starts.iter().any(|start| *start != 0)) {
+    if let Some(starts) = data
+        .starts
+        .get(rows)
+        .filter(|starts| starts.iter().any(|start| *start != 0))
+    {
         flags |= STARTS;
         write_with_length_prefix(out, |part| encoder.encode_timestamp_column(starts, part));
     }
@@ -166,7 +193,14 @@ impl Timeline {
             last = first.wrapping_add(reader.read_signed_varint()?);
             let rows = remaining_rows.min(CHUNK_ROWS);
             let encoded = reader.read_bytes()?.to_vec();
-            chunks.push(TimeChunk { first, last, rows, encoded, timestamps: Vec::new(), in_windows: None });
+            chunks.push(TimeChunk {
+                first,
+                last,
+                rows,
+                encoded,
+                timestamps: Vec::new(),
+                in_windows: None,
+            });
             remaining_rows -= rows;
         }
         Ok(Self(chunks))
@@ -182,7 +216,10 @@ impl Timeline {
         out: &mut SeriesData,
     ) -> Result<(), SamplesError> {
         for chunk_index in 0..self.0.len() {
-            let next_chunk_start = self.0.get(chunk_index + 1).map(|next_chunk_start| next_chunk_start.first);
+            let next_chunk_start = self
+                .0
+                .get(chunk_index + 1)
+                .map(|next_chunk_start| next_chunk_start.first);
             let chunk = &mut self.0[chunk_index];
             let flags = reader.read_varint()?;
             let mut body = Reader::new(reader.take_bytes((flags >> FLAG_BITS) as usize)?);
@@ -194,8 +231,9 @@ impl Timeline {
                 continue;
             }
 
-            let last_value =
-                (flags & RISING != 0 && next_chunk_start.is_none()).then(|| body.read_bytes()).transpose()?;
+            let last_value = (flags & RISING != 0 && next_chunk_start.is_none())
+                .then(|| body.read_bytes())
+                .transpose()?;
             let end = next_chunk_start.unwrap_or(chunk.last);
             let can_use_summary = flags & RISING != 0
                 && range.contains(chunk.first)
@@ -205,8 +243,8 @@ impl Timeline {
                 });
             if can_use_summary {
                 chunk.read_first_sample_and_count_rest(flags, body, last_value, out)?;
-            } else if let Some(windows) =
-                windows.filter(|windows| flags & (SPARSE | HISTOGRAMS | STARTS) == 0 && windows.has_gaps())
+            } else if let Some(windows) = windows
+                .filter(|windows| flags & (SPARSE | HISTOGRAMS | STARTS) == 0 && windows.has_gaps())
             {
                 chunk.read_samples_in_windows(&body, range, windows, out)?;
             } else {
@@ -243,7 +281,11 @@ impl TimeChunk {
             Some(column) => chunk::decode_float_column(column, 1, &mut out.values)?,
         }
         out.timestamps.extend(last_value.map(|_| self.last));
-        out.omitted.push((self.first, self.rows.saturating_sub(1 + usize::from(last_value.is_some()))));
+        out.omitted.push((
+            self.first,
+            self.rows
+                .saturating_sub(1 + usize::from(last_value.is_some())),
+        ));
         Ok(())
     }
 
@@ -263,8 +305,11 @@ impl TimeChunk {
                 // cache, whereas a separate scratch buffer for each day file would not be.
                 let old_len = out.timestamps.len();
                 chunk::decode_timestamp_column(&self.encoded, self.rows, &mut out.timestamps)?;
-                let selected =
-                    find_timestamp_ranges_in_query_windows(&out.timestamps[old_len..], range, windows);
+                let selected = find_timestamp_ranges_in_query_windows(
+                    &out.timestamps[old_len..],
+                    range,
+                    windows,
+                );
                 out.timestamps.truncate(old_len);
                 if !selected.1.is_sorted_by(|a, b| a < b) {
                     return Err(body.invalid_field("order of timestamps").into());
@@ -273,7 +318,12 @@ impl TimeChunk {
             }
         };
         out.timestamps.extend_from_slice(timestamps);
-        Ok(chunk::decode_float_column_ranges(body.remaining_bytes(), self.rows, runs, &mut out.values)?)
+        Ok(chunk::decode_float_column_ranges(
+            body.remaining_bytes(),
+            self.rows,
+            runs,
+            &mut out.values,
+        )?)
     }
 
     fn read_samples_in_range(
@@ -281,7 +331,10 @@ impl TimeChunk {
         flags: u64,
         mut body: Reader<'_>,
         range: TimeRange,
-        ChunkScratch { timestamps, numbers }: &mut ChunkScratch,
+        ChunkScratch {
+            timestamps,
+            numbers,
+        }: &mut ChunkScratch,
         out: &mut SeriesData,
     ) -> Result<(), SamplesError> {
         if self.timestamps.is_empty() {
@@ -297,7 +350,9 @@ impl TimeChunk {
             &self.timestamps
         } else {
             decode_sample_indexes_in_chunk(&mut body, self.rows, timestamps)?;
-            timestamps.iter_mut().for_each(|position| *position = self.timestamps[*position as usize]);
+            timestamps
+                .iter_mut()
+                .for_each(|position| *position = self.timestamps[*position as usize]);
             timestamps
         };
         let rows = index_range_in_time_range(timestamps, range);
@@ -307,10 +362,14 @@ impl TimeChunk {
             decode_sample_indexes_in_chunk(&mut body, timestamps.len(), numbers)?;
             let mut histograms = Vec::new();
             chunk::decode_histogram_column(body.read_bytes()?, numbers.len(), &mut histograms)?;
-            let within =
-                numbers.iter().map(|at| *at as usize).zip(histograms).filter(|(at, _)| rows.contains(at));
-            out.histograms
-                .extend(within.map(|(at, histogram)| ((old_len + at - rows.start) as u32, histogram)));
+            let within = numbers
+                .iter()
+                .map(|at| *at as usize)
+                .zip(histograms)
+                .filter(|(at, _)| rows.contains(at));
+            out.histograms.extend(
+                within.map(|(at, histogram)| ((old_len + at - rows.start) as u32, histogram)),
+            );
         }
 
         if flags & STARTS != 0 {
@@ -321,7 +380,12 @@ impl TimeChunk {
         }
 
         out.timestamps.extend_from_slice(&timestamps[rows.clone()]);
-        Ok(chunk::decode_float_column_range(body.remaining_bytes(), timestamps.len(), rows, &mut out.values)?)
+        Ok(chunk::decode_float_column_range(
+            body.remaining_bytes(),
+            timestamps.len(),
+            rows,
+            &mut out.values,
+        )?)
     }
 }
 
@@ -335,7 +399,9 @@ fn decode_sample_indexes_in_chunk(
     let count = body.read_varint()? as usize;
     positions.clear();
     chunk::decode_timestamp_column(body.read_bytes()?, count, positions)?;
-    if !positions.is_sorted_by(|a, b| a < b) || !positions.iter().all(|at| (0..rows as i64).contains(at)) {
+    if !positions.is_sorted_by(|a, b| a < b)
+        || !positions.iter().all(|at| (0..rows as i64).contains(at))
+    {
         return Err(body.invalid_field("positions").into());
     }
     Ok(())
@@ -343,7 +409,10 @@ fn decode_sample_indexes_in_chunk(
 
 fn index_range_in_time_range(timestamps: &[i64], range: TimeRange) -> Range<usize> {
     let start = timestamps.partition_point(|timestamp| *timestamp <= range.after);
-    start..timestamps.partition_point(|timestamp| *timestamp <= range.until).max(start)
+    start
+        ..timestamps
+            .partition_point(|timestamp| *timestamp <= range.until)
+            .max(start)
 }
 
 /// Returns the index ranges of the `timestamps` that lie in both `range` and one of the query's
@@ -359,14 +428,18 @@ fn find_timestamp_ranges_in_query_windows(
         .first()
         .and_then(|timestamp| windows.first_window_ending_at_or_after(*timestamp))
     {
-        let start =
-            rows.start + timestamps[rows.clone()].partition_point(|timestamp| *timestamp <= window.after);
+        let start = rows.start
+            + timestamps[rows.clone()].partition_point(|timestamp| *timestamp <= window.after);
         rows.start = start
-            + timestamps[start..rows.end].iter().take_while(|timestamp| **timestamp <= window.until).count();
+            + timestamps[start..rows.end]
+                .iter()
+                .take_while(|timestamp| **timestamp <= window.until)
+                .count();
         runs.push(start..rows.start);
     }
 
     let mut within = Vec::with_capacity(runs.iter().map(Range::len).sum());
-    runs.iter().for_each(|run| within.extend_from_slice(&timestamps[run.clone()]));
+    runs.iter()
+        .for_each(|run| within.extend_from_slice(&timestamps[run.clone()]));
     (runs, within)
 }

@@ -5,7 +5,9 @@ use model::seam::{SeriesData, Windows};
 use model::{Labels, TimeRange};
 use proptest::prelude::*;
 
-use super::samples::{ChunkScratch, Timeline, encode_series_as_day_file_chunks, encode_shared_timestamps};
+use super::samples::{
+    ChunkScratch, Timeline, encode_series_as_day_file_chunks, encode_shared_timestamps,
+};
 use super::*;
 use crate::kv::MemoryFiles;
 use crate::metrics::Metrics;
@@ -13,9 +15,15 @@ use crate::metrics::Metrics;
 /// Generates a list of timestamps with jitter, and a counter series over them with a few resets,
 /// gaps and NaNs.
 fn arbitrary_counter_series() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
-    (1usize..2500, prop::collection::vec((0usize..2500, 0u8..3), 0..4), 0u32..3).prop_map(
-        |(rows, events, slope)| {
-            let timeline: Vec<i64> = (0..rows as i64).map(|row| row * 10 + row * row % 3).collect();
+    (
+        1usize..2500,
+        prop::collection::vec((0usize..2500, 0u8..3), 0..4),
+        0u32..3,
+    )
+        .prop_map(|(rows, events, slope)| {
+            let timeline: Vec<i64> = (0..rows as i64)
+                .map(|row| row * 10 + row * row % 3)
+                .collect();
             let mut data = SeriesData::default();
             let mut value = 5.0;
             // Move half of the resets, gaps and NaNs to chunk boundaries, which are the interesting
@@ -25,20 +33,33 @@ fn arbitrary_counter_series() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
                     *event_kind == kind && row == if at % 2 == 0 { at / 480 * 480 } else { *at }
                 })
             };
-            for (row, timestamp) in timeline.iter().enumerate().filter(|(row, _)| !has_event(*row, 0)) {
-                value = if has_event(row, 1) { 0.0 } else { value + f64::from(slope) * 0.1 };
+            for (row, timestamp) in timeline
+                .iter()
+                .enumerate()
+                .filter(|(row, _)| !has_event(*row, 0))
+            {
+                value = if has_event(row, 1) {
+                    0.0
+                } else {
+                    value + f64::from(slope) * 0.1
+                };
                 data.timestamps.push(*timestamp);
-                data.values.push(if has_event(row, 2) { f64::NAN } else { value });
+                data.values
+                    .push(if has_event(row, 2) { f64::NAN } else { value });
             }
             (timeline, data)
-        },
-    )
+        })
 }
 
-fn encode_day_file_timestamps_and_series((timeline, data): &(Vec<i64>, SeriesData)) -> [Vec<u8>; 2] {
+fn encode_day_file_timestamps_and_series(
+    (timeline, data): &(Vec<i64>, SeriesData),
+) -> [Vec<u8>; 2] {
     let mut series = Vec::new();
     encode_series_as_day_file_chunks(data, timeline, &mut Encoder::new(), &mut series);
-    [encode_shared_timestamps(timeline, &mut Encoder::new()), series]
+    [
+        encode_shared_timestamps(timeline, &mut Encoder::new()),
+        series,
+    ]
 }
 
 fn decode_series_samples(
@@ -49,15 +70,25 @@ fn decode_series_samples(
     let mut out = SeriesData::default();
     Timeline::decode(timeline)
         .ok()?
-        .read_samples(Reader::new(series), (range, windows), &mut ChunkScratch::default(), &mut out)
+        .read_samples(
+            Reader::new(series),
+            (range, windows),
+            &mut ChunkScratch::default(),
+            &mut out,
+        )
         .ok()?;
     Some(out)
 }
 
 fn samples_in_time_range(data: &SeriesData, window: TimeRange) -> Vec<(i64, u64)> {
-    let samples =
-        data.timestamps.iter().zip(&data.values).map(|(timestamp, value)| (*timestamp, value.to_bits()));
-    samples.filter(|(timestamp, _)| window.contains(*timestamp)).collect()
+    let samples = data
+        .timestamps
+        .iter()
+        .zip(&data.values)
+        .map(|(timestamp, value)| (*timestamp, value.to_bits()));
+    samples
+        .filter(|(timestamp, _)| window.contains(*timestamp))
+        .collect()
 }
 
 /// Returns the inputs of `increase`: the number of samples, the first and last sample, and the
@@ -70,8 +101,18 @@ fn samples_needed_by_increase(data: &SeriesData, window: TimeRange) -> (usize, V
         .filter(|(timestamp, _)| window.contains(*timestamp))
         .map(|(_, count)| count)
         .sum();
-    let drops = samples.windows(2).filter(|pair| !pair.is_sorted_by_key(|(_, bits)| f64::from_bits(*bits)));
-    (samples.len() + omitted, drops.flatten().chain(samples.first()).chain(samples.last()).copied().collect())
+    let drops = samples
+        .windows(2)
+        .filter(|pair| !pair.is_sorted_by_key(|(_, bits)| f64::from_bits(*bits)));
+    (
+        samples.len() + omitted,
+        drops
+            .flatten()
+            .chain(samples.first())
+            .chain(samples.last())
+            .copied()
+            .collect(),
+    )
 }
 
 proptest! {
@@ -118,7 +159,10 @@ fn day_file_reads_skip_samples_outside_query_windows_or_not_needed_by_increase()
     let encoded = encode_day_file_timestamps_and_series(&(data.timestamps.clone(), data));
     let read = |windows| decode_series_samples(&encoded, TimeRange::ALL, Some(&windows)).unwrap();
 
-    assert_eq!(read(Windows::new((100, 1100), 1000, 2).unwrap()).values, [99.0, 100.0, 1099.0, 1100.0]);
+    assert_eq!(
+        read(Windows::new((100, 1100), 1000, 2).unwrap()).values,
+        [99.0, 100.0, 1099.0, 1100.0]
+    );
     let mut whole = Windows::new((2000, 2000), 0, 2000).unwrap();
     whole.is_increase = true;
     assert_eq!(read(whole).values, [1.0, 481.0, 961.0, 1440.0]);
@@ -149,13 +193,26 @@ fn format_md_example_matches_writer_and_reader() {
 
     let mut writer = DayWriter::new(&shard, 0).unwrap();
     writer.add_series(&series, &data).unwrap();
-    let file =
-        DayFile::new(&shard, 0, FileRecord { id: writer.finish_day_file().unwrap().unwrap(), sequence: 0 });
+    let file = DayFile::new(
+        &shard,
+        0,
+        FileRecord {
+            id: writer.finish_day_file().unwrap().unwrap(),
+            sequence: 0,
+        },
+    );
     let bytes = file.read_checksum_verified_bytes(0, u64::MAX).unwrap();
-    assert!(bytes == crate::page::example::read_example_bytes_from_format_doc("day file"), "{bytes:02x?}");
+    assert!(
+        bytes == crate::page::example::read_example_bytes_from_format_doc("day file"),
+        "{bytes:02x?}"
+    );
 
     let mut read = SeriesData::default();
-    let found = SeriesScan::new(&file, &[0]).unwrap().next(&mut read).unwrap().unwrap();
+    let found = SeriesScan::new(&file, &[0])
+        .unwrap()
+        .next(&mut read)
+        .unwrap()
+        .unwrap();
     assert_eq!(
         (found.labels, found.location, read.timestamps, read.values),
         (series.labels, series.location, data.timestamps, data.values)

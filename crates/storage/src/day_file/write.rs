@@ -12,7 +12,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::layout::{self, FileDirectory, PAGE_SERIES, TableEntry, TenantEntry};
 use super::{
-    FileId, SeriesIdentity, ShardFiles, day_file_name, format_day_as_date, samples, shard_file_name_prefix,
+    FileId, SeriesIdentity, ShardFiles, day_file_name, format_day_as_date, samples,
+    shard_file_name_prefix,
 };
 use crate::StorageError;
 use crate::codec::{put_length_prefixed_bytes, put_varint};
@@ -119,13 +120,24 @@ impl BlockWriter {
 impl DayWriter {
     /// Creates a writer of a day file. At most one writer per shard and day may exist at a time.
     pub(crate) fn new(shard: &Arc<ShardFiles>, day: i64) -> Result<Self, StorageError> {
-        let directory = FileDirectory { shard: shard.shard.0, day, ..FileDirectory::default() };
+        let directory = FileDirectory {
+            shard: shard.shard.0,
+            day,
+            ..FileDirectory::default()
+        };
         let writer = Self {
             shard: Arc::clone(shard),
             temp_files: ["tmp", "runs"].map(|kind| {
-                format!("{}{}.{kind}", shard_file_name_prefix(shard.shard), format_day_as_date(day))
+                format!(
+                    "{}{}.{kind}",
+                    shard_file_name_prefix(shard.shard),
+                    format_day_as_date(day)
+                )
             }),
-            output: BlockWriter { directory, ..BlockWriter::default() },
+            output: BlockWriter {
+                directory,
+                ..BlockWriter::default()
+            },
             encoder: Encoder::new(),
             timelines: VecDeque::new(),
             metrics: BTreeMap::new(),
@@ -148,8 +160,14 @@ impl DayWriter {
         series: &SeriesIdentity,
         data: &SeriesData,
     ) -> Result<u64, StorageError> {
-        let Some(oldest) = data.timestamps.first() else { return Ok(0) };
-        if self.series.last().is_some_and(|last| last.entry.location.0 != series.location.0) {
+        let Some(oldest) = data.timestamps.first() else {
+            return Ok(0);
+        };
+        if self
+            .series
+            .last()
+            .is_some_and(|last| last.entry.location.0 != series.location.0)
+        {
             self.timelines.clear();
         }
 
@@ -157,7 +175,12 @@ impl DayWriter {
         let (timeline, timestamps) = &self.timelines[0];
         let start = self.run.len();
         put_varint(&mut self.run, (*timeline).into());
-        samples::encode_series_as_day_file_chunks(data, timestamps, &mut self.encoder, &mut self.run);
+        samples::encode_series_as_day_file_chunks(
+            data,
+            timestamps,
+            &mut self.encoder,
+            &mut self.run,
+        );
         let record = &self.run[start..];
 
         let name = (series.tenant, series.labels.metric_name().to_owned());
@@ -165,15 +188,25 @@ impl DayWriter {
         self.metric_bytes.resize(self.metrics.len(), 0);
         self.metric_bytes[metric] += record.len();
 
-        let (index, min_time) =
-            self.tenants.entry(series.tenant).or_insert_with(|| (MemIndex::new(), *oldest));
+        let (index, min_time) = self
+            .tenants
+            .entry(series.tenant)
+            .or_insert_with(|| (MemIndex::new(), *oldest));
         index.insert(self.series.len() as u32, &series.labels);
         *min_time = (*min_time).min(*oldest);
 
-        let entry = TableEntry { location: series.location, record: 0 };
+        let entry = TableEntry {
+            location: series.location,
+            record: 0,
+        };
         let size = record.len() as u64;
         let bytes = start as u64..start as u64 + size;
-        self.series.push(PendingSeries { entry, metric, bytes, checksum: crc32c::crc32c(record) });
+        self.series.push(PendingSeries {
+            entry,
+            metric,
+            bytes,
+            checksum: crc32c::crc32c(record),
+        });
 
         if self.run.len() >= RUN_BYTES {
             self.spill_sorted_series_to_temp_file()?;
@@ -185,29 +218,41 @@ impl DayWriter {
     /// Moves a cached timestamp list (timeline) that contains all of `timestamps` to the front of
     /// the cache, and creates one if there is none.
     fn find_or_create_shared_timestamp_list(&mut self, timestamps: &[i64]) {
-        let equal = self.timelines.iter().position(|(_, candidate)| candidate == timestamps);
+        let equal = self
+            .timelines
+            .iter()
+            .position(|(_, candidate)| candidate == timestamps);
         let found = equal.or_else(|| {
             self.timelines
                 .iter()
                 .position(|(_, candidate)| is_subset_of_sorted_timestamps(timestamps, candidate))
         });
-        let timeline = found.and_then(|at| self.timelines.remove(at)).unwrap_or_else(|| {
-            let mut kept_timestamps = 0;
-            self.timelines.truncate(MAX_SHARED_TIMELINES);
-            self.timelines.retain(|(_, candidate)| {
-                kept_timestamps += candidate.len();
-                kept_timestamps <= MAX_SHARED_TIMESTAMPS
+        let timeline = found
+            .and_then(|at| self.timelines.remove(at))
+            .unwrap_or_else(|| {
+                let mut kept_timestamps = 0;
+                self.timelines.truncate(MAX_SHARED_TIMELINES);
+                self.timelines.retain(|(_, candidate)| {
+                    kept_timestamps += candidate.len();
+                    kept_timestamps <= MAX_SHARED_TIMESTAMPS
+                });
+                let record = samples::encode_shared_timestamps(timestamps, &mut self.encoder);
+                (
+                    self.output
+                        .append_record_to_block(&record, TIMELINE_BLOCK_BYTES),
+                    timestamps.to_vec(),
+                )
             });
-            let record = samples::encode_shared_timestamps(timestamps, &mut self.encoder);
-            (self.output.append_record_to_block(&record, TIMELINE_BLOCK_BYTES), timestamps.to_vec())
-        });
         self.timelines.push_front(timeline);
     }
 
     /// Returns the indexes of the added series from `first` on, sorted by tenant and metric name.
     fn series_indexes_sorted_by_metric(&self, first: usize) -> Vec<usize> {
         let mut ranks = vec![0; self.metrics.len()];
-        self.metrics.values().enumerate().for_each(|(rank, metric)| ranks[*metric] = rank);
+        self.metrics
+            .values()
+            .enumerate()
+            .for_each(|(rank, metric)| ranks[*metric] = rank);
         let mut order: Vec<usize> = (first..self.series.len()).collect();
         order.sort_by_key(|at| ranks[self.series[*at].metric]);
         order
@@ -223,7 +268,10 @@ impl DayWriter {
         }
         self.run.clear();
         self.spilled = (self.series.len(), self.spilled.1 + sorted.len() as u64);
-        self.shard.files.append(&self.temp_files[1], &sorted).map_err(|error| self.wrap_write_error(&error))
+        self.shard
+            .files
+            .append(&self.temp_files[1], &sorted)
+            .map_err(|error| self.wrap_write_error(&error))
     }
 
     /// Writes about `max_bytes` of the added series to the day file in metric order, and returns
@@ -251,7 +299,12 @@ impl DayWriter {
             }
 
             let records = if is_spilled(first) {
-                let read = self.shard.files.read_range(&self.temp_files[1], start, (end - start) as usize, 0);
+                let read = self.shard.files.read_range(
+                    &self.temp_files[1],
+                    start,
+                    (end - start) as usize,
+                    0,
+                );
                 read.map_err(|error| self.wrap_write_error(&error))?
             } else {
                 self.run[start as usize..end as usize].to_vec()
@@ -285,7 +338,9 @@ impl DayWriter {
         if metric_bytes > 0 && self.output.block.len() + metric_bytes > SHARED_BLOCK_BYTES {
             self.output.end_block();
         }
-        series.entry.record = self.output.append_record_to_block(record, SERIES_BLOCK_BYTES);
+        series.entry.record = self
+            .output
+            .append_record_to_block(record, SERIES_BLOCK_BYTES);
         self.flush_if_buffered_at_least(WRITE_BYTES)
     }
 
@@ -316,13 +371,24 @@ impl DayWriter {
                 .serialize_index_into(&mut sealed)
                 .map_err(|error| model::Failure::internal(error.to_string()))?;
             let index = output.append_record_to_block(&sealed, 0);
-            output.directory.tenants.push(TenantEntry { number, index_record: index, min_time });
+            output.directory.tenants.push(TenantEntry {
+                number,
+                index_record: index,
+                min_time,
+            });
         }
 
         output.append_bytes(
-            &[output.directory.encode(), layout::encode_day_file_trailer(output.size)].concat(),
+            &[
+                output.directory.encode(),
+                layout::encode_day_file_trailer(output.size),
+            ]
+            .concat(),
         );
-        let id = FileId { hash: output.hasher.digest128(), size: output.size };
+        let id = FileId {
+            hash: output.hasher.digest128(),
+            size: output.size,
+        };
         self.flush_if_buffered_at_least(0)?;
         let name = day_file_name(self.shard.shard, self.output.directory.day, id);
         self.shard
@@ -337,7 +403,10 @@ impl DayWriter {
             return Ok(());
         }
         let bytes = std::mem::take(&mut self.output.unwritten);
-        self.shard.files.append(&self.temp_files[0], &bytes).map_err(|error| self.wrap_write_error(&error))
+        self.shard
+            .files
+            .append(&self.temp_files[0], &bytes)
+            .map_err(|error| self.wrap_write_error(&error))
     }
 
     fn remove_temp_files(&self) -> Result<(), StorageError> {
@@ -362,7 +431,10 @@ impl Drop for DayWriter {
 
 /// Returns whether `timeline` contains all of `timestamps`. Both must be ascending.
 fn is_subset_of_sorted_timestamps(timestamps: &[i64], timeline: &[i64]) -> bool {
-    let mut rest =
-        timeline[timeline.partition_point(|candidate| Some(candidate) < timestamps.first())..].iter();
-    timestamps.iter().all(|timestamp| rest.find(|candidate| *candidate >= timestamp) == Some(timestamp))
+    let mut rest = timeline
+        [timeline.partition_point(|candidate| Some(candidate) < timestamps.first())..]
+        .iter();
+    timestamps
+        .iter()
+        .all(|timestamp| rest.find(|candidate| *candidate >= timestamp) == Some(timestamp))
 }

@@ -25,7 +25,10 @@ pub(crate) fn encode_histogram(base: Option<&Histogram>, histogram: &Histogram, 
         chunk::encode_histogram_bucket_layout(histogram, out);
     }
     let numbers: Vec<u64> = histogram_value_bits(histogram).collect();
-    let bases = base.map_or_else(|| vec![0; numbers.len()], |base| histogram_value_bits(base).collect());
+    let bases = base.map_or_else(
+        || vec![0; numbers.len()],
+        |base| histogram_value_bits(base).collect(),
+    );
     values::encode_floats_as_deltas(&bases, &numbers, &mut ValueScratch::default(), out);
 }
 
@@ -40,11 +43,14 @@ pub(crate) fn decode_histogram(
         (base.clone(), histogram_value_bits(base).collect())
     } else {
         let rest = reader.remaining_bytes();
-        let (histogram, layout_len) =
-            chunk::decode_histogram_bucket_layout(rest, MAX_BUCKETS.min(rest.len().saturating_mul(8)))
-                .map_err(|_| reader.invalid_field("layout of a histogram"))?;
+        let (histogram, layout_len) = chunk::decode_histogram_bucket_layout(
+            rest,
+            MAX_BUCKETS.min(rest.len().saturating_mul(8)),
+        )
+        .map_err(|_| reader.invalid_field("layout of a histogram"))?;
         reader.take_bytes(layout_len)?;
-        let bases = vec![0; 3 + histogram.positive_buckets.len() + histogram.negative_buckets.len()];
+        let bases =
+            vec![0; 3 + histogram.positive_buckets.len() + histogram.negative_buckets.len()];
         (histogram, bases)
     };
 
@@ -59,8 +65,18 @@ pub(crate) fn decode_histogram(
     let mut numbers = Vec::with_capacity(bases.len());
     values::decode_floats_from_deltas(reader, &bases, &mut numbers)?;
     let mut numbers = numbers.into_iter().map(f64::from_bits);
-    let Histogram { zero_count, count, sum, positive_buckets, negative_buckets, .. } = &mut histogram;
-    let fields = [zero_count, count, sum].into_iter().chain(positive_buckets).chain(negative_buckets);
+    let Histogram {
+        zero_count,
+        count,
+        sum,
+        positive_buckets,
+        negative_buckets,
+        ..
+    } = &mut histogram;
+    let fields = [zero_count, count, sum]
+        .into_iter()
+        .chain(positive_buckets)
+        .chain(negative_buckets);
     for (field, number) in fields.zip(&mut numbers) {
         *field = number;
     }
@@ -99,8 +115,12 @@ pub(crate) mod tests {
                 1 => Just(model::stale_nan()),
             ]
         };
-        let side =
-            || (prop::collection::vec(arbitrary_bucket_span(), 0..4), prop::collection::vec(number(), 0..12));
+        let side = || {
+            (
+                prop::collection::vec(arbitrary_bucket_span(), 0..4),
+                prop::collection::vec(number(), 0..12),
+            )
+        };
         let bounds = prop::option::weighted(0.3, prop::collection::vec(number(), 0..5));
         let hint = prop_oneof![
             Just(ResetHint::Unknown),
@@ -110,41 +130,57 @@ pub(crate) mod tests {
         ];
         let fixed = (any::<bool>(), hint, prop_oneof![-4i8..9, Just(-53i8)]);
 
-        (fixed, number(), number(), number(), number(), side(), side(), bounds).prop_map(
-            |(
-                (integer, reset_hint, schema),
-                zero_threshold,
-                zero_count,
-                count,
-                sum,
-                positive,
-                negative,
-                bounds,
-            )| {
-                Histogram {
-                    integer,
-                    reset_hint,
-                    schema,
+        (
+            fixed,
+            number(),
+            number(),
+            number(),
+            number(),
+            side(),
+            side(),
+            bounds,
+        )
+            .prop_map(
+                |(
+                    (integer, reset_hint, schema),
                     zero_threshold,
                     zero_count,
                     count,
                     sum,
-                    positive_spans: positive.0,
-                    positive_buckets: positive.1,
-                    negative_spans: negative.0,
-                    negative_buckets: negative.1,
-                    custom_values: bounds.map(Arc::from),
-                }
-            },
-        )
+                    positive,
+                    negative,
+                    bounds,
+                )| {
+                    Histogram {
+                        integer,
+                        reset_hint,
+                        schema,
+                        zero_threshold,
+                        zero_count,
+                        count,
+                        sum,
+                        positive_spans: positive.0,
+                        positive_buckets: positive.1,
+                        negative_spans: negative.0,
+                        negative_buckets: negative.1,
+                        custom_values: bounds.map(Arc::from),
+                    }
+                },
+            )
     }
 
-    fn assert_histogram_encoding_round_trips(base: Option<&Histogram>, histogram: &Histogram) -> usize {
+    fn assert_histogram_encoding_round_trips(
+        base: Option<&Histogram>,
+        histogram: &Histogram,
+    ) -> usize {
         let mut bytes = Vec::new();
         encode_histogram(base, histogram, &mut bytes);
         let mut reader = Reader::new(&bytes);
         let decoded = decode_histogram(&mut reader, base).unwrap();
-        assert!(decoded.is_bitwise_equal(histogram), "{decoded:?}\n{histogram:?}");
+        assert!(
+            decoded.is_bitwise_equal(histogram),
+            "{decoded:?}\n{histogram:?}"
+        );
         assert!(reader.is_empty());
         bytes.len()
     }
@@ -170,12 +206,18 @@ pub(crate) mod tests {
             schema: 3,
             count: 1000.0,
             sum: 123.0,
-            positive_spans: vec![Span { offset: 0, length: 20 }],
+            positive_spans: vec![Span {
+                offset: 0,
+                length: 20,
+            }],
             positive_buckets: vec![50.0; 20],
             ..Histogram::default()
         };
         let mut second = first.clone();
         (second.count, second.sum, second.positive_buckets[7]) = (1001.0, 124.0, 51.0);
-        assert_eq!(assert_histogram_encoding_round_trips(Some(&first), &second), 1 + 3 + 2 + 3);
+        assert_eq!(
+            assert_histogram_encoding_round_trips(Some(&first), &second),
+            1 + 3 + 2 + 3
+        );
     }
 }

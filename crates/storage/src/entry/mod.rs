@@ -1,10 +1,11 @@
 //! A shard's log entries and their encoding, as used by the log, the replication stream and replay.
 //!
-//! An entry is {version, kind, checksum} and a body. The body of a *write* defines new sources and series in full. For every
-//! batch it then has the scrape mark, planned rejections, metadata, start timestamps, rows, histograms and exemplars. It
-//! ends with a hash of all decoded values, which detects an encoder and a decoder whose states differ. The other kinds are
-//! single decisions: delete, retention floors, eviction, retirement, range, fence. `shard/write/apply.rs` applies entries, and `FORMAT.md`
-//! specifies the bytes.
+//! An entry is {version, kind, checksum} and a body. The body of a *write* defines new sources and
+//! series in full. For every batch it then has the scrape mark, planned rejections, metadata, start
+//! timestamps, rows, histograms and exemplars. It ends with a hash of all decoded values, which
+//! detects an encoder and a decoder whose states differ. The other kinds are single decisions:
+//! delete, retention floors, eviction, retirement, range, fence. `shard/write/apply.rs` applies
+//! entries, and `FORMAT.md` specifies the bytes.
 
 mod histogram;
 mod records;
@@ -28,7 +29,11 @@ pub(crate) use values::decode_floats_from_deltas as decode_values;
 
 /// Appends the sample `values` (float bits), each encoded relative to the reference value at the
 /// same position in `bases`. Both slices have the same length.
-pub(crate) fn encode_sample_values_relative_to_bases(bases: &[u64], values: &[u64], out: &mut Vec<u8>) {
+pub(crate) fn encode_sample_values_relative_to_bases(
+    bases: &[u64],
+    values: &[u64],
+    out: &mut Vec<u8>,
+) {
     values::encode_floats_as_deltas(bases, values, &mut values::ValueScratch::default(), out);
 }
 
@@ -243,7 +248,8 @@ impl WriteBuilder {
     }
 
     pub(crate) fn into_entry_bytes(mut self, header: &EntryHeader) -> Vec<u8> {
-        let mut out = Vec::with_capacity(self.sources.len() + self.series.len() + self.batches.len() + 64);
+        let mut out =
+            Vec::with_capacity(self.sources.len() + self.series.len() + self.batches.len() + 64);
         out.resize(PREFIX_BYTES, 0);
         header.encode_into(&mut out);
 
@@ -257,7 +263,8 @@ impl WriteBuilder {
         }
 
         out.extend_from_slice(
-            &mix_number_into_hash(self.rows.rows_checksum(), self.records.histogram_checksum()).to_le_bytes(),
+            &mix_number_into_hash(self.rows.rows_checksum(), self.records.histogram_checksum())
+                .to_le_bytes(),
         );
         fill_in_log_entry_version_and_checksum(out, EntryKind::Write)
     }
@@ -340,7 +347,10 @@ impl Decision {
             }
             Self::Retire { sources, closed } => {
                 for ids in [sources, closed] {
-                    put_refs(&mut out, &ids.iter().map(|id| u64::from(*id)).collect::<Vec<_>>());
+                    put_refs(
+                        &mut out,
+                        &ids.iter().map(|id| u64::from(*id)).collect::<Vec<_>>(),
+                    );
                 }
                 EntryKind::Retire
             }
@@ -374,7 +384,9 @@ pub(crate) fn decode_retention_deletion_end_time(bytes: &[u8]) -> Option<i64> {
         return None;
     }
     match decode_log_entry(bytes) {
-        Ok((_, Entry::Decision(Decision::Delete { refs, until, .. }))) if refs.is_empty() => Some(until),
+        Ok((_, Entry::Decision(Decision::Delete { refs, until, .. }))) if refs.is_empty() => {
+            Some(until)
+        }
         _ => None,
     }
 }
@@ -393,9 +405,11 @@ pub(crate) fn decode_last_deleted_series_ref(bytes: &[u8]) -> Option<u64> {
 /// Verifies the version and checksum of the log entry in `bytes`, and decodes everything that
 /// precedes its batches.
 pub(crate) fn decode_log_entry(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeError> {
-    let (Some(&[version, kind]), Some(checksum), Some(body)) =
-        (bytes.first_chunk::<2>(), bytes.get(2..PREFIX_BYTES), bytes.get(PREFIX_BYTES..))
-    else {
+    let (Some(&[version, kind]), Some(checksum), Some(body)) = (
+        bytes.first_chunk::<2>(),
+        bytes.get(2..PREFIX_BYTES),
+        bytes.get(PREFIX_BYTES..),
+    ) else {
         return Err(DecodeError::Truncated(bytes.len()));
     };
     if version != format_version_for_entry_kind(kind) {
@@ -408,17 +422,28 @@ pub(crate) fn decode_log_entry(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>),
     let mut reader = Reader::new(body);
     let header = EntryHeader::decode_from(&mut reader)?;
     if kind == EntryKind::Write as u8 {
-        return Ok((header, Entry::Write(WriteReader::decode_source_and_series_definitions(reader)?)));
+        return Ok((
+            header,
+            Entry::Write(WriteReader::decode_source_and_series_definitions(reader)?),
+        ));
     }
 
     let decision = if kind == EntryKind::Delete as u8 {
         let after = reader.read_signed_varint()?;
         let until = reader.read_signed_varint()?;
-        Decision::Delete { refs: read_delta_encoded_id_list(&mut reader)?, after, until }
+        Decision::Delete {
+            refs: read_delta_encoded_id_list(&mut reader)?,
+            after,
+            until,
+        }
     } else if kind == EntryKind::Retention as u8 {
-        Decision::Retention { floor: reader.read_signed_varint()? }
+        Decision::Retention {
+            floor: reader.read_signed_varint()?,
+        }
     } else if kind == EntryKind::Evict as u8 {
-        Decision::Evict { refs: read_delta_encoded_id_list(&mut reader)? }
+        Decision::Evict {
+            refs: read_delta_encoded_id_list(&mut reader)?,
+        }
     } else if kind == EntryKind::Range as u8 {
         Decision::Range {
             epoch: reader.read_varint()?,
@@ -448,12 +473,20 @@ fn read_scrape_ownership_fence(reader: &mut Reader<'_>) -> Result<Fence, DecodeE
     let epoch = reader.read_varint()?;
     let from = reader.read_signed_varint()?;
     let count = reader.read_count(1)?;
-    let buckets = (0..count).map(|_| read_scrape_target_bucket_number(reader)).collect::<Result<_, _>>()?;
-    Ok(Fence { buckets, epoch, from })
+    let buckets = (0..count)
+        .map(|_| read_scrape_target_bucket_number(reader))
+        .collect::<Result<_, _>>()?;
+    Ok(Fence {
+        buckets,
+        epoch,
+        from,
+    })
 }
 
 /// Reads the number of a bucket of scrape targets.
-pub(crate) fn read_scrape_target_bucket_number(reader: &mut Reader<'_>) -> Result<u16, DecodeError> {
+pub(crate) fn read_scrape_target_bucket_number(
+    reader: &mut Reader<'_>,
+) -> Result<u16, DecodeError> {
     u16::try_from(reader.read_varint()?).map_err(|_| reader.invalid_field("bucket"))
 }
 
@@ -492,7 +525,11 @@ impl<'a> WriteReader<'a> {
         for _ in 0..n_sources {
             let id = reader.read_varint32("source")?;
             let tenant = reader.read_str()?.to_owned();
-            sources.push(SourceDef { id, tenant, key: reader.read_u128()? });
+            sources.push(SourceDef {
+                id,
+                tenant,
+                key: reader.read_u128()?,
+            });
         }
 
         let n_series = reader.read_count(4)?;
@@ -503,11 +540,22 @@ impl<'a> WriteReader<'a> {
             let slot = reader.read_varint32("slot")?;
             let labels = Labels::from_canonical_bytes(reader.read_bytes()?)
                 .map_err(|_: LabelError| reader.invalid_field("labels"))?;
-            series.push(SeriesDef { reference, source, slot, labels });
+            series.push(SeriesDef {
+                reference,
+                source,
+                slot,
+                labels,
+            });
         }
 
         let n_batches = reader.read_count(4)?;
-        Ok(Self { sources, series, n_batches, reader, records: RecordReader::default() })
+        Ok(Self {
+            sources,
+            series,
+            n_batches,
+            reader,
+            records: RecordReader::default(),
+        })
     }
 
     /// Reads the header of the next batch and the number of rows that follow it.
@@ -534,10 +582,20 @@ impl<'a> WriteReader<'a> {
                 let mut slots = || -> Result<Vec<SlotId>, DecodeError> {
                     let count = reader.read_count(2)?;
                     (0..count)
-                        .map(|_| Ok((reader.read_varint32("source")?, reader.read_varint32("slot")?)))
+                        .map(|_| {
+                            Ok((
+                                reader.read_varint32("source")?,
+                                reader.read_varint32("slot")?,
+                            ))
+                        })
                         .collect()
                 };
-                Some(ScrapeMarkRecord { target, timestamp, present: slots()?, untracked: slots()? })
+                Some(ScrapeMarkRecord {
+                    target,
+                    timestamp,
+                    present: slots()?,
+                    untracked: slots()?,
+                })
             }
             _ => return Err(reader.invalid_field("mark")),
         };
@@ -557,7 +615,17 @@ impl<'a> WriteReader<'a> {
 
         let starts = read_start_timestamps(reader)?;
         let n_rows = reader.read_count(4)?;
-        Ok((BatchHeader { already_applied, rejected, mark, metadata, tenant, starts }, n_rows))
+        Ok((
+            BatchHeader {
+                already_applied,
+                rejected,
+                mark,
+                metadata,
+                tenant,
+                starts,
+            },
+            n_rows,
+        ))
     }
 
     /// Returns the reader from which the current batch's rows are read.
@@ -595,7 +663,9 @@ impl<'a> WriteReader<'a> {
     pub(crate) fn verify_hash_and_finish(mut self, rows_hash: u64) -> Result<(), DecodeError> {
         let stored_hash = self.reader.read_u64()?;
         if stored_hash != mix_number_into_hash(rows_hash, self.records.histogram_checksum()) {
-            return Err(self.reader.invalid_field("check hash: the decoded values differ"));
+            return Err(self
+                .reader
+                .invalid_field("check hash: the decoded values differ"));
         }
         if !self.reader.is_empty() {
             return Err(self.reader.invalid_field("trailing bytes"));
@@ -608,15 +678,28 @@ impl<'a> WriteReader<'a> {
 mod tests {
     use super::*;
 
-    const HEADER: EntryHeader = EntryHeader { epoch: 3, incarnation: 9, plan: 2, now_ms: 1_000 };
+    const HEADER: EntryHeader = EntryHeader {
+        epoch: 3,
+        incarnation: 9,
+        plan: 2,
+        now_ms: 1_000,
+    };
 
     #[test]
     fn log_entries_other_than_writes_round_trip() {
         for decision in [
-            Decision::Delete { refs: vec![3, 7, 900], after: i64::MIN, until: 5 },
+            Decision::Delete {
+                refs: vec![3, 7, 900],
+                after: i64::MIN,
+                until: 5,
+            },
             Decision::Retention { floor: -4 },
             Decision::Evict { refs: vec![] },
-            Decision::Range { epoch: 2, first: 0, last: u64::MAX },
+            Decision::Range {
+                epoch: 2,
+                first: 0,
+                last: u64::MAX,
+            },
         ] {
             let bytes = decision.encode(&HEADER);
             let (header, Entry::Decision(decoded)) = decode_log_entry(&bytes).unwrap() else {
@@ -629,10 +712,22 @@ mod tests {
     #[test]
     fn every_flipped_bit_in_a_log_entry_is_detected() {
         let mut builder = WriteBuilder::default();
-        builder.add_target_source_definition(&SourceDef { id: 1, tenant: "t".into(), key: 77 });
+        builder.add_target_source_definition(&SourceDef {
+            id: 1,
+            tenant: "t".into(),
+            key: 77,
+        });
         let labels = Labels::from_pairs([("__name__", "up")]).unwrap();
-        builder.add_series_definition(&SeriesDef { reference: 5, source: 1, slot: 0, labels });
-        builder.finish_write_batch(&BatchHeader { tenant: "t".into(), ..BatchHeader::default() });
+        builder.add_series_definition(&SeriesDef {
+            reference: 5,
+            source: 1,
+            slot: 0,
+            labels,
+        });
+        builder.finish_write_batch(&BatchHeader {
+            tenant: "t".into(),
+            ..BatchHeader::default()
+        });
         let bytes = builder.into_entry_bytes(&HEADER);
         assert!(decode_log_entry(&bytes).is_ok());
 

@@ -36,24 +36,41 @@ pub(crate) struct RowStarts {
 impl RowStarts {
     /// Returns the smallest representation of the start timestamps `starts`, or `None` if no sample
     /// has one. `inherited` has the start timestamp of the newest stored sample of each series.
-    pub(crate) fn from_start_timestamps(row: u32, starts: &[i64], inherited: Option<&[i64]>) -> Option<Self> {
+    pub(crate) fn from_start_timestamps(
+        row: u32,
+        starts: &[i64],
+        inherited: Option<&[i64]>,
+    ) -> Option<Self> {
         let list_differing = |differs: &dyn Fn(usize, i64) -> bool| -> Vec<(u32, i64)> {
-            let differing = starts.iter().enumerate().filter(|(at, start)| differs(*at, **start));
+            let differing = starts
+                .iter()
+                .enumerate()
+                .filter(|(at, start)| differs(*at, **start));
             differing.map(|(at, start)| (at as u32, *start)).collect()
         };
 
-        let absolute = Self { row, inherit: false, listed: list_differing(&|_, start| start != 0) };
+        let absolute = Self {
+            row,
+            inherit: false,
+            listed: list_differing(&|_, start| start != 0),
+        };
         if absolute.listed.is_empty() {
             return None;
         }
 
-        let Some(inherited) = inherited else { return Some(absolute) };
+        let Some(inherited) = inherited else {
+            return Some(absolute);
+        };
         let relative = Self {
             row,
             inherit: true,
             listed: list_differing(&|at, start| inherited.get(at) != Some(&start)),
         };
-        Some(if relative.listed.len() < absolute.listed.len() { relative } else { absolute })
+        Some(if relative.listed.len() < absolute.listed.len() {
+            relative
+        } else {
+            absolute
+        })
     }
 
     /// Computes the start timestamp of the sample of each series in `slots`. `inherited` returns
@@ -73,7 +90,10 @@ impl RowStarts {
 
         for (position, start) in &self.listed {
             let target = out.get_mut(*position as usize);
-            *target.ok_or(DecodeError::Invalid { what: "position of a start timestamp", at: 0 })? = *start;
+            *target.ok_or(DecodeError::Invalid {
+                what: "position of a start timestamp",
+                at: 0,
+            })? = *start;
         }
         Ok(())
     }
@@ -117,7 +137,12 @@ impl RecordEncoder {
     /// which the log entry will be applied.
     pub(crate) fn push_histogram(&mut self, record: &HistogramRecord, applied: Option<&Histogram>) {
         self.n_histograms += 1;
-        let HistogramRecord { slot, timestamp, start, histogram } = record;
+        let HistogramRecord {
+            slot,
+            timestamp,
+            start,
+            histogram,
+        } = record;
         let out = &mut self.histograms;
         put_varint(out, u64::from(slot.0));
         put_varint(out, u64::from(slot.1));
@@ -125,7 +150,9 @@ impl RecordEncoder {
         put_signed_varint(out, start.wrapping_sub(self.last_timestamp_and_start.1));
         self.last_timestamp_and_start = (*timestamp, *start);
 
-        let previous = self.previous_histograms.insert(*slot, Arc::clone(histogram));
+        let previous = self
+            .previous_histograms
+            .insert(*slot, Arc::clone(histogram));
         let (kind, base) = match (&previous, applied) {
             (Some(previous), _) => (BASE_ENTRY, Some(&**previous)),
             (None, Some(applied)) => (BASE_APPLIED, Some(applied)),
@@ -142,7 +169,12 @@ impl RecordEncoder {
         let out = &mut self.exemplars;
         put_varint(out, u64::from(slot.0));
         put_varint(out, u64::from(slot.1));
-        put_signed_varint(out, exemplar.timestamp.wrapping_sub(self.last_exemplar_timestamp));
+        put_signed_varint(
+            out,
+            exemplar
+                .timestamp
+                .wrapping_sub(self.last_exemplar_timestamp),
+        );
         self.last_exemplar_timestamp = exemplar.timestamp;
         out.extend_from_slice(&exemplar.value.to_bits().to_le_bytes());
         put_length_prefixed_bytes(out, exemplar.labels.as_bytes());
@@ -163,7 +195,12 @@ impl RecordEncoder {
     pub(super) fn drain_start_timestamps_into(&mut self, out: &mut Vec<u8>) {
         put_varint(out, self.starts.len() as u64);
         let mut last_row = 0;
-        for RowStarts { row, inherit, listed } in self.starts.drain(..) {
+        for RowStarts {
+            row,
+            inherit,
+            listed,
+        } in self.starts.drain(..)
+        {
             put_varint(out, u64::from(row - last_row));
             last_row = row;
             out.push(u8::from(inherit));
@@ -211,9 +248,18 @@ impl RecordReader {
         reader: &mut Reader<'_>,
         applied: impl Fn(SlotId) -> Option<Arc<Histogram>>,
     ) -> Result<HistogramRecord, DecodeError> {
-        let slot = (reader.read_varint32("source")?, reader.read_varint32("slot")?);
-        let timestamp = self.last_timestamp_and_start.0.wrapping_add(reader.read_signed_varint()?);
-        let start = self.last_timestamp_and_start.1.wrapping_add(reader.read_signed_varint()?);
+        let slot = (
+            reader.read_varint32("source")?,
+            reader.read_varint32("slot")?,
+        );
+        let timestamp = self
+            .last_timestamp_and_start
+            .0
+            .wrapping_add(reader.read_signed_varint()?);
+        let start = self
+            .last_timestamp_and_start
+            .1
+            .wrapping_add(reader.read_signed_varint()?);
         self.last_timestamp_and_start = (timestamp, start);
 
         let base = match reader.read_u8()? {
@@ -223,9 +269,15 @@ impl RecordReader {
             _ => return Err(reader.invalid_field("base of a histogram")),
         };
         let histogram = Arc::new(decode_histogram(reader, base.as_deref())?);
-        self.previous_histograms.insert(slot, Arc::clone(&histogram));
+        self.previous_histograms
+            .insert(slot, Arc::clone(&histogram));
 
-        let record = HistogramRecord { slot, timestamp, start, histogram };
+        let record = HistogramRecord {
+            slot,
+            timestamp,
+            start,
+            histogram,
+        };
         self.histogram_checksum =
             mix_number_into_hash(self.histogram_checksum, hash_histogram_record(&record));
         Ok(record)
@@ -235,22 +287,38 @@ impl RecordReader {
         &mut self,
         reader: &mut Reader<'_>,
     ) -> Result<(SlotId, Exemplar), DecodeError> {
-        let slot = (reader.read_varint32("source")?, reader.read_varint32("slot")?);
-        let timestamp = self.last_exemplar_timestamp.wrapping_add(reader.read_signed_varint()?);
+        let slot = (
+            reader.read_varint32("source")?,
+            reader.read_varint32("slot")?,
+        );
+        let timestamp = self
+            .last_exemplar_timestamp
+            .wrapping_add(reader.read_signed_varint()?);
         self.last_exemplar_timestamp = timestamp;
         let value = f64::from_bits(reader.read_u64()?);
         let labels = Labels::from_canonical_bytes(reader.read_bytes()?)
             .map_err(|_| reader.invalid_field("labels of an exemplar"))?;
-        Ok((slot, Exemplar { labels, value, timestamp }))
+        Ok((
+            slot,
+            Exemplar {
+                labels,
+                value,
+                timestamp,
+            },
+        ))
     }
 }
 
 /// Decodes the output of [`RecordEncoder::drain_start_timestamps_into`].
-pub(super) fn read_start_timestamps(reader: &mut Reader<'_>) -> Result<Vec<RowStarts>, DecodeError> {
+pub(super) fn read_start_timestamps(
+    reader: &mut Reader<'_>,
+) -> Result<Vec<RowStarts>, DecodeError> {
     let mut rows = Vec::new();
     let mut row = 0u32;
     for _ in 0..reader.read_count(3)? {
-        row = row.checked_add(reader.read_varint32("row")?).ok_or_else(|| reader.invalid_field("row"))?;
+        row = row
+            .checked_add(reader.read_varint32("row")?)
+            .ok_or_else(|| reader.invalid_field("row"))?;
         let inherit = match reader.read_u8()? {
             0 => false,
             1 => true,
@@ -263,11 +331,17 @@ pub(super) fn read_start_timestamps(reader: &mut Reader<'_>) -> Result<Vec<RowSt
         let mut start = 0i64;
         for _ in 0..count {
             let step = reader.read_varint32("position")?;
-            position = position.checked_add(step).ok_or_else(|| reader.invalid_field("position"))?;
+            position = position
+                .checked_add(step)
+                .ok_or_else(|| reader.invalid_field("position"))?;
             start = start.wrapping_add(reader.read_signed_varint()?);
             listed.push((position, start));
         }
-        rows.push(RowStarts { row, inherit, listed });
+        rows.push(RowStarts {
+            row,
+            inherit,
+            listed,
+        });
     }
     Ok(rows)
 }
@@ -278,7 +352,10 @@ fn hash_histogram_record(record: &HistogramRecord) -> u64 {
     encode_histogram(None, &record.histogram, &mut bytes);
     let packed_slot = u64::from(record.slot.0) << 32 | u64::from(record.slot.1);
     mix_number_into_hash(
-        mix_number_into_hash(mix_number_into_hash(xxh3_64(&bytes), packed_slot), record.timestamp as u64),
+        mix_number_into_hash(
+            mix_number_into_hash(xxh3_64(&bytes), packed_slot),
+            record.timestamp as u64,
+        ),
         record.start as u64,
     )
 }
@@ -359,7 +436,10 @@ mod tests {
     fn unchanged_start_timestamps_are_not_stored_explicitly() {
         let same = RowStarts::from_start_timestamps(4, &[5, 5, 6], Some(&[5, 5, 6])).unwrap();
         assert_eq!((same.inherit, same.listed.len()), (true, 0));
-        assert_eq!(RowStarts::from_start_timestamps(4, &[0, 0], Some(&[5, 5])), None);
+        assert_eq!(
+            RowStarts::from_start_timestamps(4, &[0, 0], Some(&[5, 5])),
+            None
+        );
         let fresh = RowStarts::from_start_timestamps(0, &[5, 0], None).unwrap();
         assert_eq!((fresh.inherit, fresh.listed), (false, vec![(0, 5)]));
     }

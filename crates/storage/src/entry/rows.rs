@@ -146,8 +146,9 @@ impl RowEncoder {
 
     /// Adds the start timestamps of the most recently added row to the checksum.
     pub(crate) fn add_start_timestamps_to_checksum(&mut self, starts: &[i64]) {
-        self.rows_checksum =
-            starts.iter().fold(self.rows_checksum, |check, start| mix_number_into_hash(check, *start as u64));
+        self.rows_checksum = starts.iter().fold(self.rows_checksum, |check, start| {
+            mix_number_into_hash(check, *start as u64)
+        });
     }
 
     /// Moves the encoded sample rows of the current write batch into `out`, preceded by their
@@ -172,13 +173,18 @@ impl RowEncoder {
 impl RowHeader {
     /// Reads the header of the next row of samples. `last_timestamp` is that of the previous row in
     /// the log entry, or 0 for the first row.
-    pub(crate) fn decode(reader: &mut Reader<'_>, last_timestamp: i64) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(
+        reader: &mut Reader<'_>,
+        last_timestamp: i64,
+    ) -> Result<Self, DecodeError> {
         let source = reader.read_varint32("source")?;
         let timestamp = last_timestamp.wrapping_add(reader.read_signed_varint()?);
         let flags = reader.read_u8()?;
         let base = match flags & 3 {
             0 => Base::Absolute,
-            1 => Base::Applied { revision: reader.read_varint()? },
+            1 => Base::Applied {
+                revision: reader.read_varint()?,
+            },
             2 => Base::Previous,
             _ => return Err(reader.invalid_field("base of a row")),
         };
@@ -211,7 +217,9 @@ impl RowHeader {
                         .checked_add(reader.read_varint32("slot")?)
                         .ok_or_else(|| reader.invalid_field("slot"))?;
                     slots.push(slot);
-                    next = slot.checked_add(1).ok_or_else(|| reader.invalid_field("slot"))?;
+                    next = slot
+                        .checked_add(1)
+                        .ok_or_else(|| reader.invalid_field("slot"))?;
                 }
                 RowSet::Slots(slots)
             }
@@ -223,12 +231,19 @@ impl RowHeader {
                 if count as usize > reader.remaining_len().saturating_mul(8) {
                     return Err(reader.invalid_field("slot count"));
                 }
-                let end = first.checked_add(count).ok_or_else(|| reader.invalid_field("slot"))?;
+                let end = first
+                    .checked_add(count)
+                    .ok_or_else(|| reader.invalid_field("slot"))?;
                 RowSet::Slots((first..end).collect())
             }
             _ => return Err(reader.invalid_field("slot set of a row")),
         };
-        Ok(Self { source, timestamp, base, set })
+        Ok(Self {
+            source,
+            timestamp,
+            base,
+            set,
+        })
     }
 }
 

@@ -41,7 +41,11 @@ pub(crate) fn encode_floats_as_deltas(
             out[bitmap_at + i / 8] |= 1 << (i % 8);
             let (code, bytes) = encode_float_delta(base, value);
             scratch.codes.push(code);
-            push_le_uint(&mut scratch.payload, bytes, usize::from(PAYLOAD_LENGTHS[usize::from(code)]));
+            push_le_uint(
+                &mut scratch.payload,
+                bytes,
+                usize::from(PAYLOAD_LENGTHS[usize::from(code)]),
+            );
         }
     }
 
@@ -68,7 +72,9 @@ pub(crate) fn decode_floats_from_deltas(
             out.push(base);
             continue;
         }
-        let Some(pair) = codes.get(n_decoded / 2) else { return Err(reader.invalid_field("changed bit")) };
+        let Some(pair) = codes.get(n_decoded / 2) else {
+            return Err(reader.invalid_field("changed bit"));
+        };
         let code = pair >> (4 * (n_decoded % 2)) & 15;
         n_decoded += 1;
         out.push(decode_float_delta(
@@ -98,9 +104,10 @@ fn encode_float_delta(base: u64, value: u64) -> (u8, u64) {
             _ => {}
         }
     } else {
-        if let (Some(from), Some(to)) =
-            (as_scaled_integer(base_float, 1e3), as_scaled_integer(value_float, 1e3))
-        {
+        if let (Some(from), Some(to)) = (
+            as_scaled_integer(base_float, 1e3),
+            as_scaled_integer(value_float, 1e3),
+        ) {
             let delta = zigzag(to - from);
             match significant_byte_count(delta) {
                 0..=1 => return (5, delta),
@@ -109,9 +116,10 @@ fn encode_float_delta(base: u64, value: u64) -> (u8, u64) {
                 _ => {}
             }
         }
-        if let (Some(from), Some(to)) =
-            (as_scaled_integer(base_float, 1e6), as_scaled_integer(value_float, 1e6))
-        {
+        if let (Some(from), Some(to)) = (
+            as_scaled_integer(base_float, 1e6),
+            as_scaled_integer(value_float, 1e6),
+        ) {
             let delta = zigzag(to - from);
             match significant_byte_count(delta) {
                 0..=3 => return (8, delta),
@@ -164,7 +172,8 @@ fn as_scaled_integer(value: f64, scale: f64) -> Option<i64> {
     // 0.5, then truncates towards zero.
     let product = value * scale;
     let int = (product + 0.5f64.next_down().copysign(product)) as i64;
-    (product.abs() < MAX_EXACT_INTEGER && (int as f64 / scale).to_bits() == value.to_bits()).then_some(int)
+    (product.abs() < MAX_EXACT_INTEGER && (int as f64 / scale).to_bits() == value.to_bits())
+        .then_some(int)
 }
 
 #[cfg(test)]
@@ -213,7 +222,10 @@ mod tests {
     #[test]
     fn small_float_deltas_encode_compactly() {
         let bits = |v: f64| v.to_bits();
-        assert_eq!(assert_float_deltas_round_trip(&[bits(10.0); 8], &[bits(10.0); 8]), 1);
+        assert_eq!(
+            assert_float_deltas_round_trip(&[bits(10.0); 8], &[bits(10.0); 8]),
+            1
+        );
         assert_eq!(
             assert_float_deltas_round_trip(&[bits(10.0), bits(7.5)], &[bits(12.0), bits(7.625)]),
             1 + 1 + 1 + 1

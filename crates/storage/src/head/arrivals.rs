@@ -33,7 +33,9 @@ impl Head {
         if timestamp >= clock.saturating_sub(DELAYED_MS) {
             return;
         }
-        self.day_arrivals.0.insert(day_number_of_timestamp(timestamp), clock);
+        self.day_arrivals
+            .0
+            .insert(day_number_of_timestamp(timestamp), clock);
         let source = &mut self.sources[source];
         source.arrivals.resize(source.slots.len(), i64::MIN);
         for slot in slots {
@@ -43,7 +45,12 @@ impl Head {
 
     /// Returns whether, at `clock`, `day` has been over for `window_ms` and has had no delayed
     /// sample for [`QUIET_MS`].
-    pub(crate) fn has_day_stopped_receiving_samples(&self, day: i64, window_ms: i64, clock: i64) -> bool {
+    pub(crate) fn has_day_stopped_receiving_samples(
+        &self,
+        day: i64,
+        window_ms: i64,
+        clock: i64,
+    ) -> bool {
         let arrived = self.day_arrivals.0.get(&day);
         day < day_number_of_timestamp(clock.saturating_sub(window_ms))
             && arrived.is_none_or(|at| clock.abs_diff(*at) >= QUIET_MS.unsigned_abs())
@@ -60,7 +67,10 @@ impl Head {
         let last = source.slots[slot].last_timestamp;
         match source.arrivals.get(slot) {
             Some(&arrived) if arrived > last && !is_far_future(arrived, self.clock) => {
-                if self.day_arrivals.has_import_moved_past_day(day_number_of_timestamp(last), arrived) {
+                if self
+                    .day_arrivals
+                    .has_import_moved_past_day(day_number_of_timestamp(last), arrived)
+                {
                     last
                 } else {
                     arrived
@@ -83,7 +93,13 @@ impl DayArrivals {
     /// Returns whether an import has moved on to later days, so that a series whose newest sample
     /// is in `day` and arrived at time `arrived` will not get more samples.
     fn has_import_moved_past_day(&self, day: i64, arrived: i64) -> bool {
-        let last_nearby_arrival = self.0.range(day..=day + 1).map(|(_, at)| *at).fold(arrived, i64::max);
-        self.0.range(day + 2..).any(|(_, at)| *at >= last_nearby_arrival.saturating_add(QUIET_MS))
+        let last_nearby_arrival = self
+            .0
+            .range(day..=day + 1)
+            .map(|(_, at)| *at)
+            .fold(arrived, i64::max);
+        self.0
+            .range(day + 2..)
+            .any(|(_, at)| *at >= last_nearby_arrival.saturating_add(QUIET_MS))
     }
 }

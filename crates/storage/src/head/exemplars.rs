@@ -1,9 +1,10 @@
 //! The exemplars of a shard, in arrival order.
 //!
-//! Replicas must agree on whether an exemplar is new, a duplicate or out of order (by the rules of upstream's
-//! `tsdb/exemplar.go`), so that is decided from the tenant's last [`WINDOW`], regardless of a node's memory. Which exemplars
-//! queries see is local to each node: all shards share one limit, and at that limit the source with the most exemplars drops
-//! its oldest, so that a busy target does not evict those of others.
+//! Replicas must agree on whether an exemplar is new, a duplicate or out of order (by the rules of
+//! upstream's `tsdb/exemplar.go`), so that is decided from the tenant's last [`WINDOW`], regardless
+//! of a node's memory. Which exemplars queries see is local to each node: all shards share one
+//! limit, and at that limit the source with the most exemplars drops its oldest, so that a busy
+//! target does not evict those of others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,7 +26,11 @@ pub(crate) struct ExemplarBudget {
 
 impl ExemplarBudget {
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { max: AtomicUsize::new(max), used: AtomicUsize::new(0), shards: AtomicUsize::new(0) })
+        Arc::new(Self {
+            max: AtomicUsize::new(max),
+            used: AtomicUsize::new(0),
+            shards: AtomicUsize::new(0),
+        })
     }
 
     /// Changes the node-wide exemplar limit. Shards above their share drop exemplars on their next
@@ -99,7 +104,9 @@ struct StoredExemplar {
 
 impl TenantExemplars {
     fn remove(&mut self, number: u64) {
-        let Some(stored) = self.by_number.remove(&number) else { return };
+        let Some(stored) = self.by_number.remove(&number) else {
+            return;
+        };
         let series_ref = stored.numbered.series_ref;
         if let Some(numbers) = self.by_series.get_mut(&series_ref) {
             if let Ok(at) = numbers.binary_search(&number) {
@@ -125,7 +132,9 @@ impl Default for Exemplars {
 
 impl Drop for Exemplars {
     fn drop(&mut self) {
-        self.budget.used.fetch_sub(self.n_visible, Ordering::Relaxed);
+        self.budget
+            .used
+            .fetch_sub(self.n_visible, Ordering::Relaxed);
         self.budget.shards.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -136,7 +145,14 @@ impl Exemplars {
         let tenants = BTreeMap::new();
         let visible = HashMap::new();
         let by_size = BTreeSet::new();
-        Self { tenants, visible, by_size, n_visible: 0, removed: Vec::new(), budget }
+        Self {
+            tenants,
+            visible,
+            by_size,
+            n_visible: 0,
+            removed: Vec::new(),
+            budget,
+        }
     }
 
     /// Classifies `exemplar` of series `series_ref`. It is a duplicate if the series has an equal
@@ -148,11 +164,18 @@ impl Exemplars {
         series_ref: u64,
         exemplar: &Exemplar,
     ) -> ExemplarDecision {
-        let Some(tenant_exemplars) = self.tenants.get(&tenant) else { return ExemplarDecision::New };
-        let Some(numbers) = tenant_exemplars.by_series.get(&series_ref) else { return ExemplarDecision::New };
+        let Some(tenant_exemplars) = self.tenants.get(&tenant) else {
+            return ExemplarDecision::New;
+        };
+        let Some(numbers) = tenant_exemplars.by_series.get(&series_ref) else {
+            return ExemplarDecision::New;
+        };
         let window_start = tenant_exemplars.oldest_exemplar_number_checked_for_duplicates();
         let newest_first = || {
-            let in_window = numbers.iter().rev().take_while(move |number| **number >= window_start);
+            let in_window = numbers
+                .iter()
+                .rev()
+                .take_while(move |number| **number >= window_start);
             in_window
                 .filter_map(|number| tenant_exemplars.by_number.get(number))
                 .map(|stored| &stored.numbered.exemplar)
@@ -163,16 +186,25 @@ impl Exemplars {
                 && other.value.to_bits() == exemplar.value.to_bits()
                 && other.labels == exemplar.labels
         };
-        if newest_first().take_while(|other| other.timestamp >= exemplar.timestamp).any(is_same) {
+        if newest_first()
+            .take_while(|other| other.timestamp >= exemplar.timestamp)
+            .any(is_same)
+        {
             return ExemplarDecision::Duplicate;
         }
 
-        let Some(newest) = newest_first().next() else { return ExemplarDecision::New };
+        let Some(newest) = newest_first().next() else {
+            return ExemplarDecision::New;
+        };
         let is_older = exemplar.timestamp < newest.timestamp
             || exemplar.timestamp == newest.timestamp
                 && (exemplar.value < newest.value
                     || exemplar.value == newest.value && exemplar.labels < newest.labels);
-        if is_older { ExemplarDecision::OutOfOrder } else { ExemplarDecision::New }
+        if is_older {
+            ExemplarDecision::OutOfOrder
+        } else {
+            ExemplarDecision::New
+        }
     }
 
     /// Adds a new exemplar to the series `series_ref` and returns the exemplar's sequence number.
@@ -184,7 +216,14 @@ impl Exemplars {
         exemplar: Exemplar,
     ) -> u64 {
         let number = self.tenants.entry(tenant).or_default().next_number;
-        self.insert_numbered_exemplar((tenant, source), NumberedExemplar { number, series_ref, exemplar });
+        self.insert_numbered_exemplar(
+            (tenant, source),
+            NumberedExemplar {
+                number,
+                series_ref,
+                exemplar,
+            },
+        );
         number
     }
 
@@ -192,14 +231,29 @@ impl Exemplars {
         let tenant_exemplars = self.tenants.entry(owner.0).or_default();
         let number = numbered.number;
         tenant_exemplars.next_number = number + 1;
-        tenant_exemplars.by_series.entry(numbered.series_ref).or_default().push_back(number);
-        tenant_exemplars.by_number.insert(number, StoredExemplar { numbered, is_visible: true });
+        tenant_exemplars
+            .by_series
+            .entry(numbered.series_ref)
+            .or_default()
+            .push_back(number);
+        tenant_exemplars.by_number.insert(
+            number,
+            StoredExemplar {
+                numbered,
+                is_visible: true,
+            },
+        );
 
         // Removes the exemplar that is now too old for duplicate and order checks, unless it is
         // still visible to queries.
-        let expired = tenant_exemplars.oldest_exemplar_number_checked_for_duplicates().checked_sub(1);
+        let expired = tenant_exemplars
+            .oldest_exemplar_number_checked_for_duplicates()
+            .checked_sub(1);
         if let Some(expired) = expired.filter(|expired| {
-            tenant_exemplars.by_number.get(expired).is_some_and(|stored| !stored.is_visible)
+            tenant_exemplars
+                .by_number
+                .get(expired)
+                .is_some_and(|stored| !stored.is_visible)
         }) {
             tenant_exemplars.remove(expired);
             self.removed.push((owner.0, expired));
@@ -215,13 +269,16 @@ impl Exemplars {
     /// one of the source (the series of one target) that has the most.
     pub(crate) fn drop_exemplars_over_limit(&mut self) {
         while self.budget.must_shard_drop_exemplars(self.n_visible) {
-            let Some((_, owner)) = self.by_size.last().copied() else { return };
+            let Some((_, owner)) = self.by_size.last().copied() else {
+                return;
+            };
             let mut oldest = None;
             self.update_visible_exemplars(owner, |numbers| oldest = numbers.pop_front());
             self.n_visible -= 1;
             self.budget.used.fetch_sub(1, Ordering::Relaxed);
 
-            let (Some(number), Some(tenant_exemplars)) = (oldest, self.tenants.get_mut(&owner.0)) else {
+            let (Some(number), Some(tenant_exemplars)) = (oldest, self.tenants.get_mut(&owner.0))
+            else {
                 continue;
             };
             if number < tenant_exemplars.oldest_exemplar_number_checked_for_duplicates() {
@@ -246,7 +303,11 @@ impl Exemplars {
 
     /// Returns the exemplar with `number`, if it is still stored.
     pub(crate) fn get(&self, tenant: u32, number: u64) -> Option<&NumberedExemplar> {
-        self.tenants.get(&tenant)?.by_number.get(&number).map(|stored| &stored.numbered)
+        self.tenants
+            .get(&tenant)?
+            .by_number
+            .get(&number)
+            .map(|stored| &stored.numbered)
     }
 
     /// Returns the visible exemplars of `tenant` with timestamps in `range`, in arrival order.
@@ -255,9 +316,14 @@ impl Exemplars {
         tenant: u32,
         range: TimeRange,
     ) -> impl Iterator<Item = &NumberedExemplar> {
-        let stored_exemplars =
-            self.tenants.get(&tenant).into_iter().flat_map(|exemplars| exemplars.by_number.values());
-        let visible = stored_exemplars.filter(|stored| stored.is_visible).map(|stored| &stored.numbered);
+        let stored_exemplars = self
+            .tenants
+            .get(&tenant)
+            .into_iter()
+            .flat_map(|exemplars| exemplars.by_number.values());
+        let visible = stored_exemplars
+            .filter(|stored| stored.is_visible)
+            .map(|stored| &stored.numbered);
         visible.filter(move |numbered| range.contains(numbered.exemplar.timestamp))
     }
 
@@ -274,7 +340,11 @@ impl Exemplars {
 
     /// Loads all exemplars of a tenant, in any order, each with the id of its source (the series of
     /// one target).
-    pub(crate) fn load_tenant_exemplars(&mut self, tenant: u32, mut exemplars: Vec<(u32, NumberedExemplar)>) {
+    pub(crate) fn load_tenant_exemplars(
+        &mut self,
+        tenant: u32,
+        mut exemplars: Vec<(u32, NumberedExemplar)>,
+    ) {
         exemplars.sort_by_key(|(_, numbered)| numbered.number);
         for (source, numbered) in exemplars {
             self.insert_numbered_exemplar((tenant, source), numbered);
@@ -287,7 +357,11 @@ impl Exemplars {
             let exemplar_bytes = |stored: &StoredExemplar| {
                 size_of::<StoredExemplar>() + stored.numbered.exemplar.labels.as_bytes().len() + 40
             };
-            tenant_bytes.by_number.values().map(exemplar_bytes).sum::<usize>()
+            tenant_bytes
+                .by_number
+                .values()
+                .map(exemplar_bytes)
+                .sum::<usize>()
                 + tenant_bytes.by_series.capacity() * 48
         };
         self.tenants.values().map(tenant_bytes).sum()
@@ -301,18 +375,28 @@ mod tests {
     use super::*;
 
     fn exemplar_with_id(timestamp: i64, value: f64, id: &str) -> Exemplar {
-        Exemplar { labels: Labels::from_pairs([("id", id)]).unwrap(), value, timestamp }
+        Exemplar {
+            labels: Labels::from_pairs([("id", id)]).unwrap(),
+            value,
+            timestamp,
+        }
     }
 
     fn visible_exemplar_timestamps(exemplars: &Exemplars, tenant: u32) -> Vec<i64> {
-        exemplars.visible_exemplars_in_range(tenant, TimeRange::ALL).map(|n| n.exemplar.timestamp).collect()
+        exemplars
+            .visible_exemplars_in_range(tenant, TimeRange::ALL)
+            .map(|n| n.exemplar.timestamp)
+            .collect()
     }
 
     #[test]
     fn duplicate_and_out_of_order_exemplars_are_detected() {
         let mut exemplars = Exemplars::default();
         let first = exemplar_with_id(10, 1.0, "a");
-        assert_eq!(exemplars.classify_exemplar(0, 7, &first), ExemplarDecision::New);
+        assert_eq!(
+            exemplars.classify_exemplar(0, 7, &first),
+            ExemplarDecision::New
+        );
         exemplars.append_exemplar(0, 1, 7, first.clone());
         exemplars.append_exemplar(0, 1, 7, exemplar_with_id(20, 5.0, "b"));
 
@@ -337,7 +421,10 @@ mod tests {
             exemplars.classify_exemplar(0, 7, &exemplar_with_id(20, 5.0, "a")),
             ExemplarDecision::OutOfOrder
         );
-        assert_eq!(exemplars.classify_exemplar(0, 7, &exemplar_with_id(20, 6.0, "a")), ExemplarDecision::New);
+        assert_eq!(
+            exemplars.classify_exemplar(0, 7, &exemplar_with_id(20, 6.0, "a")),
+            ExemplarDecision::New
+        );
         assert_eq!(
             exemplars.classify_exemplar(0, 8, &first),
             ExemplarDecision::New,
@@ -358,9 +445,14 @@ mod tests {
         for i in 0..WINDOW as i64 * 2 {
             let reference = (i % 7) as u64;
             let next = exemplar_with_id(i / 3, 0.0, "x");
-            let decisions: Vec<ExemplarDecision> =
-                replicas.iter().map(|e| e.classify_exemplar(0, reference, &next)).collect();
-            assert!(decisions.iter().all(|j| *j == decisions[0]), "{i}: {decisions:?}");
+            let decisions: Vec<ExemplarDecision> = replicas
+                .iter()
+                .map(|e| e.classify_exemplar(0, reference, &next))
+                .collect();
+            assert!(
+                decisions.iter().all(|j| *j == decisions[0]),
+                "{i}: {decisions:?}"
+            );
             if decisions[0] == ExemplarDecision::New {
                 for e in &mut replicas {
                     e.append_exemplar(0, 1, reference, next.clone());
@@ -377,7 +469,10 @@ mod tests {
             for i in 0..WINDOW as i64 {
                 e.append_exemplar(0, 1, 1, exemplar_with_id(i, 0.0, "x"));
             }
-            assert_eq!(e.classify_exemplar(0, 99, &exemplar_with_id(5, 0.0, "x")), ExemplarDecision::New);
+            assert_eq!(
+                e.classify_exemplar(0, 99, &exemplar_with_id(5, 0.0, "x")),
+                ExemplarDecision::New
+            );
         }
         assert_eq!(
             visible_exemplar_timestamps(&replicas[1], 0).len() as u64,
@@ -406,7 +501,10 @@ mod tests {
         exemplars.drop_exemplars_over_limit();
         other.drop_exemplars_over_limit();
         assert_eq!(
-            (visible_exemplar_timestamps(&exemplars, 0).len(), visible_exemplar_timestamps(&other, 0).len()),
+            (
+                visible_exemplar_timestamps(&exemplars, 0).len(),
+                visible_exemplar_timestamps(&other, 0).len()
+            ),
             (50, 50)
         );
 
@@ -414,7 +512,10 @@ mod tests {
         exemplars.drop_exemplars_over_limit();
         other.drop_exemplars_over_limit();
         assert_eq!(
-            (visible_exemplar_timestamps(&exemplars, 0).len(), visible_exemplar_timestamps(&other, 0).len()),
+            (
+                visible_exemplar_timestamps(&exemplars, 0).len(),
+                visible_exemplar_timestamps(&other, 0).len()
+            ),
             (5, 5)
         );
 
@@ -432,14 +533,22 @@ mod tests {
             exemplars.append_exemplar(0, 0, u64::from(i >= 2), exemplar_with_id(i, 0.0, "x"));
         }
 
-        let mut stored: Vec<(u32, NumberedExemplar)> =
-            exemplars.visible_exemplars_in_range(0, TimeRange::ALL).map(|n| (0, n.clone())).collect();
+        let mut stored: Vec<(u32, NumberedExemplar)> = exemplars
+            .visible_exemplars_in_range(0, TimeRange::ALL)
+            .map(|n| (0, n.clone()))
+            .collect();
         stored.reverse();
         let mut loaded = Exemplars::default();
         loaded.load_tenant_exemplars(0, stored);
 
-        assert_eq!(visible_exemplar_timestamps(&loaded, 0), visible_exemplar_timestamps(&exemplars, 0));
-        assert_eq!(loaded.append_exemplar(0, 0, 9, exemplar_with_id(1, 1.0, "y")), WINDOW + 3);
+        assert_eq!(
+            visible_exemplar_timestamps(&loaded, 0),
+            visible_exemplar_timestamps(&exemplars, 0)
+        );
+        assert_eq!(
+            loaded.append_exemplar(0, 0, 9, exemplar_with_id(1, 1.0, "y")),
+            WINDOW + 3
+        );
         assert_eq!(
             loaded.classify_exemplar(0, 0, &exemplar_with_id(-5, 0.0, "x")),
             ExemplarDecision::New,

@@ -1,8 +1,9 @@
 //! Fencing of scrape writes: records, for each bucket of scrape targets, the epochs of the nodes
 //! that most recently took over scraping it and the times at which they did.
 //!
-//! A frozen or partitioned scraper may write long after another has taken over its targets. Its writes are rejected from the
-//! time at which the new owner began; scrapes that were due earlier are still accepted.
+//! A frozen or partitioned scraper may write long after another has taken over its targets. Its
+//! writes are rejected from the time at which the new owner began; scrapes that were due earlier
+//! are still accepted.
 
 use std::collections::BTreeMap;
 
@@ -24,14 +25,20 @@ impl Fences {
     /// newer owner had taken over its bucket of targets by the time it was due.
     pub(crate) fn is_fencing_token_outdated(&self, token: &FencingToken) -> bool {
         let fences = self.buckets.get(&token.bucket);
-        fences.into_iter().flatten().any(|(epoch, from)| *epoch > token.epoch && token.due >= *from)
+        fences
+            .into_iter()
+            .flatten()
+            .any(|(epoch, from)| *epoch > token.epoch && token.due >= *from)
     }
 
     /// Returns whether `fence` or a stricter one is already recorded.
     pub(crate) fn contains_scrape_fence(&self, fence: &Fence) -> bool {
         let is_fenced = |bucket: &u16| {
             let fences = self.buckets.get(bucket);
-            fences.into_iter().flatten().any(|(epoch, from)| *epoch == fence.epoch && *from <= fence.from)
+            fences
+                .into_iter()
+                .flatten()
+                .any(|(epoch, from)| *epoch == fence.epoch && *from <= fence.from)
         };
         fence.buckets.iter().all(is_fenced)
     }
@@ -54,9 +61,9 @@ impl Fences {
 
     /// Returns the bucket, epoch and start time of each fence, ascending.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u16, u64, i64)> + '_ {
-        self.buckets
-            .iter()
-            .flat_map(|(bucket, fences)| fences.iter().map(|(epoch, from)| (*bucket, *epoch, *from)))
+        self.buckets.iter().flat_map(|(bucket, fences)| {
+            fences.iter().map(|(epoch, from)| (*bucket, *epoch, *from))
+        })
     }
 }
 
@@ -65,11 +72,19 @@ mod tests {
     use super::*;
 
     fn example_scrape_ownership_fence(epoch: u64, from: i64) -> Fence {
-        Fence { buckets: vec![7], epoch, from }
+        Fence {
+            buckets: vec![7],
+            epoch,
+            from,
+        }
     }
 
     fn is_scrape_rejected(fences: &Fences, epoch: u64, due: i64) -> bool {
-        fences.is_fencing_token_outdated(&FencingToken { bucket: 7, epoch, due })
+        fences.is_fencing_token_outdated(&FencingToken {
+            bucket: 7,
+            epoch,
+            due,
+        })
     }
 
     #[test]
@@ -83,7 +98,11 @@ mod tests {
                 && !is_scrape_rejected(&fences, 5, 100)
         );
         assert!(
-            !fences.is_fencing_token_outdated(&FencingToken { bucket: 8, epoch: 0, due: 1000 }),
+            !fences.is_fencing_token_outdated(&FencingToken {
+                bucket: 8,
+                epoch: 0,
+                due: 1000
+            }),
             "another bucket"
         );
         // A scraper whose epoch is below those of both fences is rejected from the start time of

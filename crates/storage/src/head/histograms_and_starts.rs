@@ -65,7 +65,11 @@ impl Extras {
     /// Records that the newest sample of the series at `slot` is a float. Its value is not stored
     /// here.
     pub(crate) fn record_float_sample(&mut self, slot: u32, timestamp: i64, start: i64) {
-        if start == 0 && self.histograms_and_start_timestamps_of_series(slot).is_none() {
+        if start == 0
+            && self
+                .histograms_and_start_timestamps_of_series(slot)
+                .is_none()
+        {
             return;
         }
         let state = self.histograms_and_start_timestamps_of_series_mut(slot);
@@ -90,13 +94,16 @@ impl Extras {
 
     /// Returns the newest sample of the series at `slot` if it is a histogram.
     pub(crate) fn newest_histogram(&self, slot: u32) -> Option<&Arc<Histogram>> {
-        self.histograms_and_start_timestamps_of_series(slot)?.newest_histogram.as_ref()
+        self.histograms_and_start_timestamps_of_series(slot)?
+            .newest_histogram
+            .as_ref()
     }
 
     /// Returns the start timestamp of the newest sample of the series at `slot`, or 0 if it is
     /// unknown.
     pub(crate) fn newest_start_timestamp(&self, slot: u32) -> i64 {
-        self.histograms_and_start_timestamps_of_series(slot).map_or(0, |state| state.start)
+        self.histograms_and_start_timestamps_of_series(slot)
+            .map_or(0, |state| state.start)
     }
 
     /// Returns the start timestamp of the unsealed sample at `timestamp` of the series at `slot`,
@@ -104,14 +111,23 @@ impl Extras {
     pub(crate) fn start_timestamp_at(&self, slot: u32, timestamp: i64) -> i64 {
         let change = self
             .histograms_and_start_timestamps_of_series(slot)
-            .and_then(|state| state.start_changes.iter().rfind(|(from, _)| *from <= timestamp));
+            .and_then(|state| {
+                state
+                    .start_changes
+                    .iter()
+                    .rfind(|(from, _)| *from <= timestamp)
+            });
         change.map_or(0, |(_, start)| *start)
     }
 
     /// Returns the unsealed histogram at `timestamp` of the series at `slot`.
     pub(crate) fn histogram_at(&self, slot: u32, timestamp: i64) -> Option<&Arc<Histogram>> {
-        let histograms = &self.histograms_and_start_timestamps_of_series(slot)?.histograms;
-        let position = histograms.binary_search_by_key(&timestamp, |(t, _)| *t).ok()?;
+        let histograms = &self
+            .histograms_and_start_timestamps_of_series(slot)?
+            .histograms;
+        let position = histograms
+            .binary_search_by_key(&timestamp, |(t, _)| *t)
+            .ok()?;
         Some(&histograms[position].1)
     }
 
@@ -123,16 +139,27 @@ impl Extras {
         from: usize,
         out: &mut SeriesData,
     ) {
-        let Some(state) = self.histograms_and_start_timestamps_of_series(slot) else { return };
-        let (Some(first), Some(last)) = (out.timestamps.get(from).copied(), out.timestamps.last().copied())
-        else {
+        let Some(state) = self.histograms_and_start_timestamps_of_series(slot) else {
+            return;
+        };
+        let (Some(first), Some(last)) = (
+            out.timestamps.get(from).copied(),
+            out.timestamps.last().copied(),
+        ) else {
             return;
         };
 
         let skipped = state.histograms.partition_point(|(t, _)| *t < first);
         let mut row = from;
-        for (timestamp, histogram) in state.histograms[skipped..].iter().take_while(|(t, _)| *t <= last) {
-            while out.timestamps.get(row).is_some_and(|row_timestamp| row_timestamp < timestamp) {
+        for (timestamp, histogram) in state.histograms[skipped..]
+            .iter()
+            .take_while(|(t, _)| *t <= last)
+        {
+            while out
+                .timestamps
+                .get(row)
+                .is_some_and(|row_timestamp| row_timestamp < timestamp)
+            {
                 row += 1;
             }
             if out.timestamps.get(row) == Some(timestamp) {
@@ -145,8 +172,10 @@ impl Extras {
             let mut next = 0;
             let mut start = 0;
             for row_timestamp in &out.timestamps[from..] {
-                while let Some((_, changed)) =
-                    state.start_changes.get(next).filter(|(t, _)| t <= row_timestamp)
+                while let Some((_, changed)) = state
+                    .start_changes
+                    .get(next)
+                    .filter(|(t, _)| t <= row_timestamp)
                 {
                     start = *changed;
                     next += 1;
@@ -160,7 +189,9 @@ impl Extras {
     /// `slots`.
     pub(crate) fn remove_histograms(&mut self, slots: &[u64], range: &RangeInclusive<i64>) {
         for slot in iter_set_bits(slots) {
-            let Some(state) = self.slots.get_mut(slot as usize) else { break };
+            let Some(state) = self.slots.get_mut(slot as usize) else {
+                break;
+            };
             if let Some(state) = state {
                 state.histograms.retain(|(t, _)| !range.contains(t));
             }
@@ -173,10 +204,21 @@ impl Extras {
     pub(crate) fn clone_with_only_newest_samples(&self) -> Self {
         let newest_only = |state: &SlotExtras| {
             let newest_histogram = state.newest_histogram.clone();
-            Box::new(SlotExtras { start: state.start, newest_histogram, ..SlotExtras::default() })
+            Box::new(SlotExtras {
+                start: state.start,
+                newest_histogram,
+                ..SlotExtras::default()
+            })
         };
-        let slots = self.slots.iter().map(|state| state.as_deref().map(newest_only)).collect();
-        Self { slots, open_bytes: 0 }
+        let slots = self
+            .slots
+            .iter()
+            .map(|state| state.as_deref().map(newest_only))
+            .collect();
+        Self {
+            slots,
+            open_bytes: 0,
+        }
     }
 
     /// Returns whether the unsealed histograms use so much memory that they must be sealed into
@@ -189,20 +231,31 @@ impl Extras {
     /// of its newest sample. This state is persisted with the in-memory samples.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, i64, Option<&Histogram>)> {
         (0u32..).zip(&self.slots).filter_map(|(slot, state)| {
-            state.as_ref().map(|s| (slot, s.start, s.newest_histogram.as_deref()))
+            state
+                .as_ref()
+                .map(|s| (slot, s.start, s.newest_histogram.as_deref()))
         })
     }
 
     /// Restores the start timestamp and histogram of the newest sample of the series at `slot`, as
     /// persisted from [`Extras::iter`].
-    pub(crate) fn load_newest_sample(&mut self, slot: u32, start: i64, newest: Option<Arc<Histogram>>) {
+    pub(crate) fn load_newest_sample(
+        &mut self,
+        slot: u32,
+        start: i64,
+        newest: Option<Arc<Histogram>>,
+    ) {
         let state = self.histograms_and_start_timestamps_of_series_mut(slot);
         (state.start, state.newest_histogram) = (start, newest);
     }
 
     /// Restores the histograms and start timestamps of the unsealed samples of the series at
     /// `slot`.
-    pub(crate) fn load_unsealed_histograms_and_start_timestamps(&mut self, slot: u32, data: &SeriesData) {
+    pub(crate) fn load_unsealed_histograms_and_start_timestamps(
+        &mut self,
+        slot: u32,
+        data: &SeriesData,
+    ) {
         let has_only_floats = data.histograms.is_empty() && data.starts.is_empty();
         if has_only_floats
             && self
@@ -228,8 +281,14 @@ impl Extras {
     }
 
     fn recompute_unsealed_histogram_bytes(&mut self) {
-        let histograms = self.slots.iter().flatten().flat_map(|state| &state.histograms);
-        self.open_bytes = histograms.map(|(_, histogram)| histogram.memory_bytes()).sum();
+        let histograms = self
+            .slots
+            .iter()
+            .flatten()
+            .flat_map(|state| &state.histograms);
+        self.open_bytes = histograms
+            .map(|(_, histogram)| histogram.memory_bytes())
+            .sum();
     }
 
     /// Returns the approximate memory use in bytes.
@@ -238,10 +297,18 @@ impl Extras {
             size_of::<SlotExtras>()
                 + state.start_changes.capacity() * 16
                 + state.histograms.capacity() * 16
-                + state.newest_histogram.as_ref().map_or(0, |h| h.memory_bytes())
+                + state
+                    .newest_histogram
+                    .as_ref()
+                    .map_or(0, |h| h.memory_bytes())
         };
         self.slots.capacity() * 8
-            + self.slots.iter().flatten().map(|state| slot_bytes(state)).sum::<usize>()
+            + self
+                .slots
+                .iter()
+                .flatten()
+                .map(|state| slot_bytes(state))
+                .sum::<usize>()
             + self.open_bytes
     }
 }
@@ -251,7 +318,10 @@ mod tests {
     use super::*;
 
     fn histogram_with_count(count: f64) -> Arc<Histogram> {
-        Arc::new(Histogram { count, ..Histogram::default() })
+        Arc::new(Histogram {
+            count,
+            ..Histogram::default()
+        })
     }
 
     fn zero_valued_samples(timestamps: &[i64]) -> SeriesData {
@@ -267,7 +337,9 @@ mod tests {
         let mut extras = Extras::default();
         extras.record_float_sample(0, 5, 0);
         assert!(
-            extras.histograms_and_start_timestamps_of_series(0).is_none(),
+            extras
+                .histograms_and_start_timestamps_of_series(0)
+                .is_none(),
             "plain floats allocate no extras"
         );
 
@@ -275,12 +347,21 @@ mod tests {
         extras.append_histogram(3, 20, histogram_with_count(2.0), 7);
         extras.record_float_sample(3, 30, 7);
         extras.record_float_sample(3, 40, 0);
-        assert_eq!((extras.newest_histogram(3).is_none(), extras.newest_start_timestamp(3)), (true, 0));
+        assert_eq!(
+            (
+                extras.newest_histogram(3).is_none(),
+                extras.newest_start_timestamp(3)
+            ),
+            (true, 0)
+        );
 
         let mut out = zero_valued_samples(&[1, 10, 20, 30, 40]);
         extras.attach_histograms_and_start_timestamps(3, 1, &mut out);
         assert_eq!(
-            out.histograms.iter().map(|(at, h)| (*at, h.count)).collect::<Vec<_>>(),
+            out.histograms
+                .iter()
+                .map(|(at, h)| (*at, h.count))
+                .collect::<Vec<_>>(),
             [(1, 1.0), (2, 2.0)]
         );
         assert_eq!(out.starts, [0, 7, 7, 7, 0]);
@@ -295,7 +376,10 @@ mod tests {
         assert_eq!(extras.open_bytes, histogram_with_count(0.0).memory_bytes());
 
         let mut extras = extras.clone_with_only_newest_samples();
-        assert_eq!((extras.histogram_at(3, 10).is_none(), extras.open_bytes), (true, 0));
+        assert_eq!(
+            (extras.histogram_at(3, 10).is_none(), extras.open_bytes),
+            (true, 0)
+        );
         extras.append_histogram(3, 50, histogram_with_count(9.0), 7);
         let mut after = zero_valued_samples(&[50]);
         extras.attach_histograms_and_start_timestamps(3, 0, &mut after);

@@ -1,4 +1,5 @@
-//! Type, help and unit of metric families. Senders may disagree about a family, so each distinct entry is kept.
+//! Type, help and unit of metric families. Senders may disagree about a family, so each distinct
+//! entry is kept.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,9 @@ pub(crate) struct MetadataTable {
 
 impl MetadataTable {
     pub(crate) fn metadata_of_metric_family(&self, tenant: u32, family: &str) -> &[MetricMetadata] {
-        self.families.get(&(tenant, family.to_owned())).map_or(&[], Vec::as_slice)
+        self.families
+            .get(&(tenant, family.to_owned()))
+            .map_or(&[], Vec::as_slice)
     }
 
     pub(crate) fn metadata_of_tenant(&self, tenant: u32) -> impl Iterator<Item = &MetricMetadata> {
@@ -36,16 +39,21 @@ impl MetadataTable {
     }
 
     pub(crate) fn contains(&self, tenant: u32, item: &MetricMetadata) -> bool {
-        self.metadata_of_metric_family(tenant, &item.family).contains(item)
+        self.metadata_of_metric_family(tenant, &item.family)
+            .contains(item)
     }
 
     /// Adds a metadata entry to its metric family, and returns whether the table changed.
     pub(crate) fn add_metric_metadata(&mut self, tenant: u32, item: MetricMetadata) -> bool {
         let existing = self.metadata_of_metric_family(tenant, &item.family);
-        if existing.contains(&item) || (existing.is_empty() && self.families.len() >= MAX_FAMILIES) {
+        if existing.contains(&item) || (existing.is_empty() && self.families.len() >= MAX_FAMILIES)
+        {
             return false;
         }
-        let entries = self.families.entry((tenant, item.family.clone())).or_default();
+        let entries = self
+            .families
+            .entry((tenant, item.family.clone()))
+            .or_default();
         *self.counts.entry(tenant).or_default() += usize::from(entries.len() < MAX_ENTRIES);
         entries.truncate(MAX_ENTRIES - 1);
         entries.reserve_exact(1);
@@ -63,7 +71,10 @@ impl MetadataTable {
     ) {
         let count = self.counts.entry(tenant).or_default();
         *count += entries.len();
-        *count -= self.families.insert((tenant, family.to_owned()), entries).map_or(0, |old| old.len());
+        *count -= self
+            .families
+            .insert((tenant, family.to_owned()), entries)
+            .map_or(0, |old| old.len());
     }
 }
 
@@ -73,13 +84,25 @@ mod tests {
 
     #[test]
     fn metric_family_keeps_its_newest_distinct_metadata_entries() {
-        let item =
-            |help: usize| MetricMetadata { family: "a".into(), help: help.to_string(), ..Default::default() };
+        let item = |help: usize| MetricMetadata {
+            family: "a".into(),
+            help: help.to_string(),
+            ..Default::default()
+        };
         let mut table = MetadataTable::default();
         assert!((0..12).all(|help| table.add_metric_metadata(1, item(help))));
         assert!(!table.add_metric_metadata(1, item(5)));
-        assert_eq!(table.metadata_of_metric_family(1, "a"), (2..12).rev().map(item).collect::<Vec<_>>());
-        assert_eq!([0, 1, 2].map(|tenant| table.metadata_of_tenant(tenant).count()), [0, 10, 0]);
-        assert_eq!([0, 1, 2].map(|tenant| table.entry_count(tenant)), [0, 10, 0]);
+        assert_eq!(
+            table.metadata_of_metric_family(1, "a"),
+            (2..12).rev().map(item).collect::<Vec<_>>()
+        );
+        assert_eq!(
+            [0, 1, 2].map(|tenant| table.metadata_of_tenant(tenant).count()),
+            [0, 10, 0]
+        );
+        assert_eq!(
+            [0, 1, 2].map(|tenant| table.entry_count(tenant)),
+            [0, 10, 0]
+        );
     }
 }

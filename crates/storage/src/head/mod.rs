@@ -17,8 +17,8 @@
 //! | `fences.rs` | which scrapers may no longer write |
 //! | `arrivals.rs` | when imported and other delayed samples arrived |
 //!
-//! Everything here is a function of the log: nothing reads a clock, and no result depends on the order of a hash map.
-//! `shard/persist.rs` describes how it is stored and loaded.
+//! Everything here is a function of the log: nothing reads a clock, and no result depends on the
+//! order of a hash map. `shard/persist.rs` describes how it is stored and loaded.
 
 pub(crate) mod arrivals;
 pub(crate) mod exemplars;
@@ -178,7 +178,13 @@ pub(crate) struct Changes {
 impl Head {
     pub(crate) fn new(exemplar_budget: Arc<ExemplarBudget>) -> Self {
         let exemplars = Exemplars::new(exemplar_budget);
-        Self { next_ref: 1, floor: i64::MIN, clock: i64::MIN, exemplars, ..Self::default() }
+        Self {
+            next_ref: 1,
+            floor: i64::MIN,
+            clock: i64::MIN,
+            exemplars,
+            ..Self::default()
+        }
     }
 
     /// Returns whether `series_ref` is so far beyond all assigned refs that it must be corrupt.
@@ -192,7 +198,10 @@ impl Head {
         if let Some(number) = self.find_tenant(name) {
             return Ok(number);
         }
-        let tenant = TenantId::new(name).map_err(|_| DecodeError::Invalid { what: "tenant", at: 0 })?;
+        let tenant = TenantId::new(name).map_err(|_| DecodeError::Invalid {
+            what: "tenant",
+            at: 0,
+        })?;
         self.tenants.push(tenant);
         self.indexes.push(Arc::default());
         Ok(self.tenants.len() as u32 - 1)
@@ -200,12 +209,16 @@ impl Head {
 
     /// Returns the position of `tenant` in `tenants` and its label index, if it ever had a series.
     pub(crate) fn tenant_label_index(&self, tenant: &TenantId) -> Option<(u32, Arc<SharedIndex>)> {
-        self.find_tenant(tenant.as_str()).map(|at| (at, Arc::clone(&self.indexes[at as usize])))
+        self.find_tenant(tenant.as_str())
+            .map(|at| (at, Arc::clone(&self.indexes[at as usize])))
     }
 
     /// Returns the position of tenant `name` in `tenants`, if it ever had a series.
     pub(crate) fn find_tenant(&self, name: &str) -> Option<u32> {
-        self.tenants.iter().position(|t| t.as_str() == name).map(|at| at as u32)
+        self.tenants
+            .iter()
+            .position(|t| t.as_str() == name)
+            .map(|at| at as u32)
     }
 
     /// Marks a source (the series of one target) as changed since the last flush.
@@ -221,7 +234,11 @@ impl Head {
     /// Returns the shard's current time after applying a log entry with leader time `now_ms`. The
     /// time does not go back for small clock skew, but is reset if it was far in the future.
     pub(crate) fn shard_time_after_log_entry(&self, now_ms: i64) -> i64 {
-        if is_far_future(self.clock, now_ms) { now_ms } else { self.clock.max(now_ms) }
+        if is_far_future(self.clock, now_ms) {
+            now_ms
+        } else {
+            self.clock.max(now_ms)
+        }
     }
 
     /// Advances the shard's current time and, once per minute of it, closes tiles (in-memory sample
@@ -237,7 +254,9 @@ impl Head {
             let source = &self.sources[id];
             // Use the absolute time difference as the age, so that tiles (in-memory sample blocks)
             // opened while the clock was wrongly in the future are closed too.
-            if source.tile.is_some() && self.clock.abs_diff(source.tile_opened_at) >= MAX_TILE_AGE_MS {
+            if source.tile.is_some()
+                && self.clock.abs_diff(source.tile_opened_at) >= MAX_TILE_AGE_MS
+            {
                 self.close_open_sample_tile(id, index);
                 // After downtime, any log entry can advance the shard's clock past midnight and
                 // close the last tiles (in-memory sample blocks) of past days. Record that those
@@ -294,8 +313,12 @@ impl Head {
         tile: &Arc<Tile>,
         pages: Vec<BuiltPage>,
     ) -> bool {
-        let source = self.sources.get_mut(id).filter(|_| self.closed_queue.front() == Some(&id));
-        let Some(source) = source.filter(|s| s.closed.first().is_some_and(|c| Arc::ptr_eq(&c.tile, tile)))
+        let source = self
+            .sources
+            .get_mut(id)
+            .filter(|_| self.closed_queue.front() == Some(&id));
+        let Some(source) =
+            source.filter(|s| s.closed.first().is_some_and(|c| Arc::ptr_eq(&c.tile, tile)))
         else {
             return false;
         };
@@ -314,7 +337,12 @@ impl Head {
 
     /// Adds an exemplar to the series identified by `source` and `slot`, unless it is a duplicate
     /// or older than the series' newest exemplar.
-    pub(crate) fn add_exemplar(&mut self, source: u32, slot: u32, exemplar: Exemplar) -> ExemplarDecision {
+    pub(crate) fn add_exemplar(
+        &mut self,
+        source: u32,
+        slot: u32,
+        exemplar: Exemplar,
+    ) -> ExemplarDecision {
         let state = &self.sources[source];
         let tenant = state.tenant;
         let sid = state.slots[slot as usize].series;
@@ -325,9 +353,13 @@ impl Head {
         }
 
         let series_ref = self.series.series_ref(sid);
-        let decision = self.exemplars.classify_exemplar(tenant, series_ref, &exemplar);
+        let decision = self
+            .exemplars
+            .classify_exemplar(tenant, series_ref, &exemplar);
         if decision == ExemplarDecision::New {
-            let number = self.exemplars.append_exemplar(tenant, source, series_ref, exemplar);
+            let number = self
+                .exemplars
+                .append_exemplar(tenant, source, series_ref, exemplar);
             self.changes.exemplars.push((tenant, number));
         }
         decision
@@ -336,28 +368,39 @@ impl Head {
     /// Applies a deletion: removes the samples from open tiles (in-memory sample blocks) and from
     /// the out-of-order samples in memory, and adds a tombstone for the rest.
     pub(crate) fn delete_samples(&mut self, index: u64, refs: Vec<u64>, range: TimeRange) {
-        let series_in_memory = refs.iter().filter_map(|reference| self.series.find_any_by_ref(*reference));
-        let mut slot_ids: Vec<(u32, u32)> =
-            series_in_memory.map(|sid| self.series.series_location_in_head(sid)).collect();
+        let series_in_memory = refs
+            .iter()
+            .filter_map(|reference| self.series.find_any_by_ref(*reference));
+        let mut slot_ids: Vec<(u32, u32)> = series_in_memory
+            .map(|sid| self.series.series_location_in_head(sid))
+            .collect();
         slot_ids.sort_unstable();
 
         let mut bits = Vec::new();
         for source_slots in slot_ids.chunk_by(|a, b| a.0 == b.0) {
             bits.clear();
-            source_slots.iter().for_each(|(_, slot)| set_bit(&mut bits, *slot));
+            source_slots
+                .iter()
+                .for_each(|(_, slot)| set_bit(&mut bits, *slot));
             let source = source_slots[0].0;
             self.mark_target_source_unflushed(source);
             self.sources[source].remove_samples(&bits, range);
         }
 
-        Arc::make_mut(&mut self.tombstones).push(Tombstone { index, range, refs: refs.into() });
+        Arc::make_mut(&mut self.tombstones).push(Tombstone {
+            index,
+            range,
+            refs: refs.into(),
+        });
         self.changes.tombstones.push(index);
     }
 
     /// Returns whether a tombstone hides the sample of series `series_ref` at `timestamp` on a page
     /// sealed at log index `sequence`.
     pub(crate) fn is_sample_deleted(&self, series_ref: u64, sequence: u64, timestamp: i64) -> bool {
-        self.tombstones.iter().any(|t| t.hides_sample(series_ref, sequence, timestamp))
+        self.tombstones
+            .iter()
+            .any(|t| t.hides_sample(series_ref, sequence, timestamp))
     }
 
     /// Evicts series from the head and records `now` as the eviction time. They accept no more
@@ -366,7 +409,9 @@ impl Head {
         self.evicted_at = Some(now);
         self.changes.n_evicted += refs.len();
         for series_ref in refs {
-            let Some(sid) = self.series.find_active_by_ref(*series_ref) else { continue };
+            let Some(sid) = self.series.find_active_by_ref(*series_ref) else {
+                continue;
+            };
             let (source, slot) = self.series.series_location_in_head(sid);
             self.mark_target_source_unflushed(source);
             self.sources[source].n_evicted += 1;
@@ -380,7 +425,8 @@ impl Head {
     /// Returns whether it is time to propose the log entry that finalizes the last series
     /// evictions.
     pub(crate) fn should_finalize_series_evictions(&self, now: i64) -> bool {
-        self.evicted_at.is_some_and(|at| now >= at.saturating_add(EVICTION_FINALIZE_DELAY_MS))
+        self.evicted_at
+            .is_some_and(|at| now >= at.saturating_add(EVICTION_FINALIZE_DELAY_MS))
     }
 
     /// Finalizes the series evictions before the log entry at `index`. No later entry refers to
@@ -393,17 +439,23 @@ impl Head {
             if source.n_evicted == 0 {
                 continue;
             }
-            let Some((tile_start, _)) = source.tile.as_ref().and_then(|tile| tile.time_range()) else {
+            let Some((tile_start, _)) = source.tile.as_ref().and_then(|tile| tile.time_range())
+            else {
                 continue;
             };
 
             let mut n_in_tile = 0;
             let mut n_evicted = 0;
-            for slot in source.slots.iter().filter(|slot| slot.last_timestamp >= tile_start) {
+            for slot in source
+                .slots
+                .iter()
+                .filter(|slot| slot.last_timestamp >= tile_start)
+            {
                 n_in_tile += 1;
                 // Series that have left memory count as evicted, so that all replicas reach the
                 // same count.
-                n_evicted += usize::from(slot.series == NO_SERIES || self.series.is_evicted(slot.series));
+                n_evicted +=
+                    usize::from(slot.series == NO_SERIES || self.series.is_evicted(slot.series));
             }
 
             if n_evicted > 0 && n_evicted * 4 >= n_in_tile {
@@ -414,7 +466,8 @@ impl Head {
 
     /// Finds the active series of `tenant` with `labels`, whose hash is `hash`.
     pub(crate) fn find_series(&self, tenant: u32, hash: u128, labels: &Labels) -> Option<u32> {
-        self.series.find_by_hash(tenant, hash, |sid| self.series_labels(sid) == *labels)
+        self.series
+            .find_by_hash(tenant, hash, |sid| self.series_labels(sid) == *labels)
     }
 
     /// Returns the labels of the series at position `sid` of the series table.
@@ -425,7 +478,11 @@ impl Head {
     /// Returns the approximate memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.series.memory_bytes()
-            + self.indexes.iter().map(|index| index.memory_bytes()).sum::<usize>()
+            + self
+                .indexes
+                .iter()
+                .map(|index| index.memory_bytes())
+                .sum::<usize>()
             + self.sources.iter().map(Source::memory_bytes).sum::<usize>()
             + self.source_by_key.capacity() * 28
             + self.exemplars.memory_bytes()

@@ -39,7 +39,11 @@ impl OutOfOrderSample {
             out.starts.resize(row, 0);
             out.starts.push(start);
         }
-        if let Some(histogram) = self.extras.as_ref().and_then(|extras| extras.histogram.as_ref()) {
+        if let Some(histogram) = self
+            .extras
+            .as_ref()
+            .and_then(|extras| extras.histogram.as_ref())
+        {
             out.histograms.push((row as u32, Arc::clone(histogram)));
         }
     }
@@ -57,14 +61,17 @@ pub(crate) struct OutOfOrderSamples {
 
 impl OutOfOrderSamples {
     pub(crate) fn push(&mut self, sample: OutOfOrderSample) {
-        self.first_position.entry((sample.slot, sample.timestamp)).or_insert(self.samples.len() as u32);
+        self.first_position
+            .entry((sample.slot, sample.timestamp))
+            .or_insert(self.samples.len() as u32);
         self.samples.push(sample);
     }
 
     /// Returns the first sample that arrived for the series in `slot` at `timestamp`. It wins over
     /// later duplicates.
     pub(crate) fn get(&self, slot: u32, timestamp: i64) -> Option<&OutOfOrderSample> {
-        self.samples.get(*self.first_position.get(&(slot, timestamp))? as usize)
+        self.samples
+            .get(*self.first_position.get(&(slot, timestamp))? as usize)
     }
 
     /// Returns the samples in arrival order.
@@ -78,12 +85,16 @@ impl OutOfOrderSamples {
         keep: impl Fn(&OutOfOrderSample) -> bool,
     ) -> Option<Arc<Self>> {
         let mut kept = Self::default();
-        self.samples.iter().filter(|sample| keep(sample)).for_each(|sample| kept.push(sample.clone()));
+        self.samples
+            .iter()
+            .filter(|sample| keep(sample))
+            .for_each(|sample| kept.push(sample.clone()));
         (!kept.samples.is_empty()).then(|| Arc::new(kept))
     }
 
     /// Returns the approximate memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.samples.capacity() * size_of::<OutOfOrderSample>() + self.first_position.capacity() * 25
+        self.samples.capacity() * size_of::<OutOfOrderSample>()
+            + self.first_position.capacity() * 25
     }
 }

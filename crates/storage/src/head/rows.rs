@@ -62,21 +62,35 @@ pub(crate) fn append_sample_row_to_head(
             continue;
         }
 
-        debug_assert!(state.last_timestamp != NEVER, "every timestamp is greater than NEVER");
+        debug_assert!(
+            state.last_timestamp != NEVER,
+            "every timestamp is greater than NEVER"
+        );
         #[cfg(feature = "seeded_bugs")]
         if scratch.appends_twice && timestamp == state.last_timestamp && bits == state.bits {
             outcome.written += 1;
-            source.get_or_open_head_tile(clock).append_duplicate_sample(timestamp, (slot, bits));
+            source
+                .get_or_open_head_tile(clock)
+                .append_duplicate_sample(timestamp, (slot, bits));
             continue;
         }
         match source.find_recent_sample(slot, timestamp) {
             Some(old) if old.equals_float(bits) => outcome.written += 1,
-            Some(_) => outcome.rejected.push((slot, RejectReason::DuplicateTimestamp)),
+            Some(_) => outcome
+                .rejected
+                .push((slot, RejectReason::DuplicateTimestamp)),
             None => {
                 outcome.written += 1;
                 outcome.out_of_order += 1;
-                let start = starts.map_or(0, |starts| start_timestamp_for_series_slot(slot, slots, starts));
-                let extras = (start != 0).then(|| Arc::new(OutOfOrderExtras { histogram: None, start }));
+                let start = starts.map_or(0, |starts| {
+                    start_timestamp_for_series_slot(slot, slots, starts)
+                });
+                let extras = (start != 0).then(|| {
+                    Arc::new(OutOfOrderExtras {
+                        histogram: None,
+                        start,
+                    })
+                });
                 source.push_out_of_order_sample(OutOfOrderSample {
                     slot,
                     timestamp,
@@ -91,14 +105,18 @@ pub(crate) fn append_sample_row_to_head(
     outcome.written += scratch.cells.len() as u64;
     if !scratch.cells.is_empty() {
         let n_slots = source.slots.len();
-        source.get_or_open_head_tile(clock).insert_samples_at_timestamp(timestamp, n_slots, &scratch.cells);
+        source
+            .get_or_open_head_tile(clock)
+            .insert_samples_at_timestamp(timestamp, n_slots, &scratch.cells);
         if starts.is_some() || source.extras.is_some() {
             let extras = source.histograms_and_start_timestamps_mut();
             for (slot, _) in &scratch.cells {
                 extras.record_float_sample(
                     *slot,
                     timestamp,
-                    starts.map_or(0, |starts| start_timestamp_for_series_slot(*slot, slots, starts)),
+                    starts.map_or(0, |starts| {
+                        start_timestamp_for_series_slot(*slot, slots, starts)
+                    }),
                 );
             }
         }
@@ -106,7 +124,9 @@ pub(crate) fn append_sample_row_to_head(
 
     source.revision += 1;
     source.last_row_slots.clear();
-    source.last_row_slots.resize(slots.last().map_or(0, |last| *last as usize / 64 + 1), 0);
+    source
+        .last_row_slots
+        .resize(slots.last().map_or(0, |last| *last as usize / 64 + 1), 0);
     for slot in slots {
         source.last_row_slots[*slot as usize / 64] |= 1 << (slot % 64);
     }
@@ -114,12 +134,17 @@ pub(crate) fn append_sample_row_to_head(
 }
 
 fn start_timestamp_for_series_slot(slot: u32, slots: &[u32], starts: &[i64]) -> i64 {
-    slots.binary_search(&slot).ok().and_then(|at| starts.get(at)).copied().unwrap_or(0)
+    slots
+        .binary_search(&slot)
+        .ok()
+        .and_then(|at| starts.get(at))
+        .copied()
+        .unwrap_or(0)
 }
 
-/// Applies a histogram under the rules of [`append_sample_row_to_head`], and returns whether it is out of order. An
-/// in-order histogram is stored with its counter reset hint ([`Histogram::derive_counter_reset_hint`]), because a
-/// reader may not see the previous sample.
+/// Applies a histogram under the rules of [`append_sample_row_to_head`], and returns whether it is
+/// out of order. An in-order histogram is stored with its counter reset hint
+/// ([`Histogram::derive_counter_reset_hint`]), because a reader may not see the previous sample.
 pub(crate) fn append_histogram_to_head(
     source: &mut Source,
     (slot, timestamp): (u32, i64),
@@ -132,14 +157,21 @@ pub(crate) fn append_histogram_to_head(
         state.last_timestamp = timestamp;
         // A stale histogram sets the series' latest float value to the staleness marker, because
         // staleness checks read only that value.
-        state.bits = if histogram.is_stale() { STALE_NAN_BITS } else { 0 };
+        state.bits = if histogram.is_stale() {
+            STALE_NAN_BITS
+        } else {
+            0
+        };
         let cell = (slot, state.bits);
         source.slots_with_newest_deleted.remove(&slot);
         let n_slots = source.slots.len();
-        source.get_or_open_head_tile(clock).insert_samples_at_timestamp(timestamp, n_slots, &[cell]);
+        source
+            .get_or_open_head_tile(clock)
+            .insert_samples_at_timestamp(timestamp, n_slots, &[cell]);
 
         let extras = source.histograms_and_start_timestamps_mut();
-        let hint = histogram.derive_counter_reset_hint(extras.newest_histogram(slot).map(|newest| &**newest));
+        let hint = histogram
+            .derive_counter_reset_hint(extras.newest_histogram(slot).map(|newest| &**newest));
         // The computed counter reset hint replaces the sender's, except that a sender's `Reset` is
         // kept over `Unknown`.
         if hint != histogram.reset_hint
@@ -155,7 +187,10 @@ pub(crate) fn append_histogram_to_head(
         Some(old) if old.equals_histogram(&histogram) => Ok(false),
         Some(_) => Err(RejectReason::DuplicateTimestamp),
         None => {
-            let extras = Some(Arc::new(OutOfOrderExtras { histogram: Some(histogram), start }));
+            let extras = Some(Arc::new(OutOfOrderExtras {
+                histogram: Some(histogram),
+                start,
+            }));
             source.push_out_of_order_sample(OutOfOrderSample {
                 slot,
                 timestamp,

@@ -42,7 +42,10 @@ fn series_table_hash(hash: [u64; 2], tenant: u32) -> u64 {
 impl SeriesTable {
     /// Creates an empty table with capacity for `series` active series.
     pub(crate) fn with_capacity(series: usize) -> Self {
-        Self { by_hash: HashTable::with_capacity(series), ..Self::default() }
+        Self {
+            by_hash: HashTable::with_capacity(series),
+            ..Self::default()
+        }
     }
 
     /// Adds a series. The caller must ensure that its ref and labels are new.
@@ -80,11 +83,20 @@ impl SeriesTable {
         evicted: bool,
     ) -> u32 {
         let hash = split_hash_into_u64_halves(labels.hash128());
-        let series = Series { hash, series_ref, source, slot, tenant, evicted };
+        let series = Series {
+            hash,
+            series_ref,
+            source,
+            slot,
+            tenant,
+            evicted,
+        };
         let sid = self.series.insert(series);
         let block = series_ref as usize / REF_BLOCK_LEN;
         let offset = series_ref as usize % REF_BLOCK_LEN;
-        self.by_ref.entry(block).or_insert_with(|| Box::new([NONE; REF_BLOCK_LEN]))[offset] = sid;
+        self.by_ref
+            .entry(block)
+            .or_insert_with(|| Box::new([NONE; REF_BLOCK_LEN]))[offset] = sid;
         sid
     }
 
@@ -101,19 +113,24 @@ impl SeriesTable {
             let series = &self.series[*sid];
             series.hash == hash && series.tenant == tenant && has_same_labels(*sid)
         };
-        self.by_hash.find(series_table_hash(hash, tenant), is_match).copied()
+        self.by_hash
+            .find(series_table_hash(hash, tenant), is_match)
+            .copied()
     }
 
     /// Returns the position of the active series with this ref.
     #[inline]
     pub(crate) fn find_active_by_ref(&self, series_ref: u64) -> Option<u32> {
-        self.find_any_by_ref(series_ref).filter(|sid| !self.series[*sid].evicted)
+        self.find_any_by_ref(series_ref)
+            .filter(|sid| !self.series[*sid].evicted)
     }
 
     /// Returns the position of the series with this ref, even if it is evicted.
     #[inline]
     pub(crate) fn find_any_by_ref(&self, series_ref: u64) -> Option<u32> {
-        let block = self.by_ref.get(&(usize::try_from(series_ref).ok()? / REF_BLOCK_LEN))?;
+        let block = self
+            .by_ref
+            .get(&(usize::try_from(series_ref).ok()? / REF_BLOCK_LEN))?;
         Some(block[series_ref as usize % REF_BLOCK_LEN]).filter(|sid| *sid != NONE)
     }
 
@@ -152,7 +169,10 @@ impl SeriesTable {
         series.evicted = true;
         let hash = series.hash;
         let tenant = series.tenant;
-        if let Ok(entry) = self.by_hash.find_entry(series_table_hash(hash, tenant), |other| *other == sid) {
+        if let Ok(entry) = self
+            .by_hash
+            .find_entry(series_table_hash(hash, tenant), |other| *other == sid)
+        {
             entry.remove();
         }
         self.n_active -= 1;
@@ -160,7 +180,9 @@ impl SeriesTable {
 
     /// Removes an evicted series, so that its position can be reused.
     pub(crate) fn remove(&mut self, sid: u32) {
-        let Some(series) = self.series.remove(sid) else { return };
+        let Some(series) = self.series.remove(sid) else {
+            return;
+        };
         debug_assert!(series.evicted, "only evicted series are removed");
         let series_ref = series.series_ref as usize;
         if let Some(block) = self.by_ref.get_mut(&(series_ref / REF_BLOCK_LEN)) {
@@ -224,7 +246,10 @@ mod tests {
 
         table.evict(5);
         assert_eq!(
-            (table.find_by_hash(0, labels(5).hash128(), |_| true), table.find_active_by_ref(6)),
+            (
+                table.find_by_hash(0, labels(5).hash128(), |_| true),
+                table.find_active_by_ref(6)
+            ),
             (None, None)
         );
         assert_eq!(table.active_series_count(), 1_999);

@@ -3,7 +3,8 @@
 
 /// Returns whether the bitmap `bits` contains the series index `slot`.
 pub(crate) fn has_bit(bits: &[u64], slot: u32) -> bool {
-    bits.get(slot as usize / 64).is_some_and(|word| word >> (slot % 64) & 1 == 1)
+    bits.get(slot as usize / 64)
+        .is_some_and(|word| word >> (slot % 64) & 1 == 1)
 }
 
 /// Adds the series index `slot` to the bitmap `bits`.

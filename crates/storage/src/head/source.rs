@@ -40,7 +40,12 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    pub(crate) const EMPTY: Self = Self { last_timestamp: NEVER, bits: 0, series: NO_SERIES, target: 0 };
+    pub(crate) const EMPTY: Self = Self {
+        last_timestamp: NEVER,
+        bits: 0,
+        series: NO_SERIES,
+        target: 0,
+    };
 
     /// Returns whether this entry in a target's list of series was ever used for a series, even if
     /// that series has since been evicted from memory.
@@ -73,7 +78,9 @@ pub(crate) struct LazyPage {
 impl LazyPage {
     /// Parses the page on first use and shares the reader between queries.
     pub(crate) fn get_or_open_page_reader(&self) -> Result<SharedPage, PageError> {
-        self.opened.get_or_init(|| PageReader::open(Arc::clone(&self.bytes)).map(Arc::new)).clone()
+        self.opened
+            .get_or_init(|| PageReader::open(Arc::clone(&self.bytes)).map(Arc::new))
+            .clone()
     }
 }
 
@@ -90,7 +97,10 @@ pub(crate) struct ClosedTile {
 impl ClosedTile {
     /// Returns a view of the buffered samples, with their histograms and start timestamps.
     pub(crate) fn samples(&self) -> OpenSamples<'_> {
-        OpenSamples { tile: &self.tile, extras: self.extras.as_deref() }
+        OpenSamples {
+            tile: &self.tile,
+            extras: self.extras.as_deref(),
+        }
     }
 
     /// Returns the metadata for the storage pages that are built from these samples.
@@ -105,9 +115,14 @@ impl ClosedTile {
         for day in self.tile.days_with_samples() {
             let range = day * DAY_MS..=day * DAY_MS + (DAY_MS - 1);
             let slots = self.tile.n_series_slots();
-            encode_samples_into_pages(self.samples(), slots, &range, self.page_meta(), scratch, |page| {
-                pages.push(page)
-            });
+            encode_samples_into_pages(
+                self.samples(),
+                slots,
+                &range,
+                self.page_meta(),
+                scratch,
+                |page| pages.push(page),
+            );
         }
         pages
     }
@@ -225,27 +240,47 @@ impl Source {
         }
         let sparse = self.next_tile_is_sparse;
         let slots = self.slots.len();
-        let tile = self.tile.get_or_insert_with(|| Arc::new(Tile::new(sparse, slots)));
+        let tile = self
+            .tile
+            .get_or_insert_with(|| Arc::new(Tile::new(sparse, slots)));
         Arc::make_mut(tile)
     }
 
     /// Closes the open tile (buffer of recent samples) to further writes. Returns `false` if there
     /// was none.
     pub(crate) fn close_head_tile(&mut self, sequence: u64) -> bool {
-        let Some(tile) = self.tile.take() else { return false };
+        let Some(tile) = self.tile.take() else {
+            return false;
+        };
         self.next_tile_is_sparse = tile.next_tile_is_sparse();
-        let carried_over =
-            self.extras.as_ref().map(|extras| Arc::new(extras.clone_with_only_newest_samples()));
+        let carried_over = self
+            .extras
+            .as_ref()
+            .map(|extras| Arc::new(extras.clone_with_only_newest_samples()));
         let extras = std::mem::replace(&mut self.extras, carried_over);
-        self.closed.push(ClosedTile { tile, extras, sequence });
+        self.closed.push(ClosedTile {
+            tile,
+            extras,
+            sequence,
+        });
         true
     }
 
     /// Replaces the oldest closed tile (sample buffer) with the `pages` encoded from it, and
     /// returns their total size in bytes.
-    pub(crate) fn replace_oldest_sample_buffer_with_encoded_pages(&mut self, pages: Vec<BuiltPage>) -> u64 {
+    pub(crate) fn replace_oldest_sample_buffer_with_encoded_pages(
+        &mut self,
+        pages: Vec<BuiltPage>,
+    ) -> u64 {
         let mut total_bytes = 0;
-        for BuiltPage { group, day, min_time, max_time, bytes } in pages {
+        for BuiltPage {
+            group,
+            day,
+            min_time,
+            max_time,
+            bytes,
+        } in pages
+        {
             total_bytes += bytes.len() as u64;
             self.sealed.push(SealedPage {
                 group,
@@ -253,7 +288,10 @@ impl Source {
                 min_time,
                 max_time,
                 number: self.n_sealed_pages,
-                content: Arc::new(LazyPage { bytes, opened: OnceLock::new() }),
+                content: Arc::new(LazyPage {
+                    bytes,
+                    opened: OnceLock::new(),
+                }),
             });
             self.n_sealed_pages += 1;
         }
@@ -269,7 +307,10 @@ impl Source {
     /// pages.
     pub(crate) fn is_head_tile_full(&self) -> bool {
         self.tile.as_ref().is_some_and(|tile| tile.is_full())
-            || self.extras.as_ref().is_some_and(|extras| extras.has_reached_histogram_memory_limit())
+            || self
+                .extras
+                .as_ref()
+                .is_some_and(|extras| extras.has_reached_histogram_memory_limit())
     }
 
     /// Returns the histograms and start timestamps for writing, and creates them if needed.
@@ -285,14 +326,16 @@ impl Source {
         let extras = self.extras.as_deref();
         if state.last_timestamp == timestamp && !self.slots_with_newest_deleted.contains(&slot) {
             let histogram = extras.and_then(|extras| extras.newest_histogram(slot));
-            return Some(
-                histogram.map_or(StoredSample::Float(state.bits), |h| StoredSample::Histogram(Arc::clone(h))),
-            );
+            return Some(histogram.map_or(StoredSample::Float(state.bits), |h| {
+                StoredSample::Histogram(Arc::clone(h))
+            }));
         }
 
         let bits = self.tile.as_ref()?.get_sample_bits(slot, timestamp)?;
         let histogram = extras.and_then(|extras| extras.histogram_at(slot, timestamp));
-        Some(histogram.map_or(StoredSample::Float(bits), |h| StoredSample::Histogram(Arc::clone(h))))
+        Some(histogram.map_or(StoredSample::Float(bits), |h| {
+            StoredSample::Histogram(Arc::clone(h))
+        }))
     }
 
     /// Adds an out-of-order sample.
@@ -307,7 +350,8 @@ impl Source {
         let newest = |slot: &u32| self.slots.get(*slot as usize).map(|s| s.last_timestamp);
         let is_newest_deleted =
             |slot: &u32| newest(slot).is_some_and(|last| last != NEVER && range.contains(last));
-        self.slots_with_newest_deleted.extend(iter_set_bits(slots).filter(is_newest_deleted));
+        self.slots_with_newest_deleted
+            .extend(iter_set_bits(slots).filter(is_newest_deleted));
 
         if let Some(tile) = &mut self.tile {
             Arc::make_mut(tile).remove_samples(slots, &inclusive_range);
@@ -334,7 +378,11 @@ impl Source {
                 .iter()
                 .map(|p| size_of::<(SealedPage, LazyPage)>() + p.content.bytes.len())
                 .sum::<usize>()
-            + self.closed.iter().map(|c| c.tile.memory_bytes()).sum::<usize>()
+            + self
+                .closed
+                .iter()
+                .map(|c| c.tile.memory_bytes())
+                .sum::<usize>()
             + self.out_of_order.as_ref().map_or(0, |l| l.memory_bytes())
     }
 }
@@ -357,9 +405,15 @@ pub(crate) struct OpenSamples<'a> {
 
 impl OpenSamples<'_> {
     /// Appends to `out` the samples of the series with index `slot` that lie in `range`, ascending.
-    pub(crate) fn read_series(&self, slot: u32, range: &std::ops::RangeInclusive<i64>, out: &mut SeriesData) {
+    pub(crate) fn read_series(
+        &self,
+        slot: u32,
+        range: &std::ops::RangeInclusive<i64>,
+        out: &mut SeriesData,
+    ) {
         let from = out.timestamps.len();
-        self.tile.read_series(slot, range, &mut out.timestamps, &mut out.values);
+        self.tile
+            .read_series(slot, range, &mut out.timestamps, &mut out.values);
         if let Some(extras) = self.extras {
             extras.attach_histograms_and_start_timestamps(slot, from, out);
         }
@@ -401,10 +455,10 @@ pub(crate) fn encode_samples_into_pages(
                     &mut data.values,
                 );
                 if data.timestamps.len() > MAX_ROWS {
-                    next_page_start = Some(
-                        next_page_start
-                            .map_or(data.timestamps[MAX_ROWS], |c| c.min(data.timestamps[MAX_ROWS])),
-                    );
+                    next_page_start =
+                        Some(next_page_start.map_or(data.timestamps[MAX_ROWS], |c| {
+                            c.min(data.timestamps[MAX_ROWS])
+                        }));
                 }
             }
 
@@ -421,7 +475,10 @@ pub(crate) fn encode_samples_into_pages(
                         starts: &data.starts,
                     };
                     let added = builder.add_series(&input);
-                    debug_assert!(added.is_ok(), "the samples of a tile satisfy the constraints of a page");
+                    debug_assert!(
+                        added.is_ok(),
+                        "the samples of a tile satisfy the constraints of a page"
+                    );
                 }
             }
 

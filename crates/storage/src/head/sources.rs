@@ -102,21 +102,31 @@ impl Head {
     pub(crate) fn retire_target_if_all_series_evicted(&mut self, id: u32, index: u64) {
         let has_ended = |sid: u32| sid == NO_SERIES || self.series.is_evicted(sid);
         if !self.sources.exists_and_is_not_retired(id)
-            || !self.sources[id].slots.iter().all(|slot| has_ended(slot.series))
+            || !self.sources[id]
+                .slots
+                .iter()
+                .all(|slot| has_ended(slot.series))
         {
             return;
         }
 
         self.close_open_sample_tile(id, index);
         for slot in &mut self.sources[id].slots {
-            self.targets.release_target_ownership_of_series(std::mem::take(&mut slot.target));
+            self.targets
+                .release_target_ownership_of_series(std::mem::take(&mut slot.target));
         }
         self.mark_scrape_source_retired(id);
         self.changes.retired = true;
     }
 
     pub(crate) fn mark_scrape_source_retired(&mut self, id: u32) {
-        let Some(key) = self.sources.get(id).map(|source| (source.tenant, source.key)) else { return };
+        let Some(key) = self
+            .sources
+            .get(id)
+            .map(|source| (source.tenant, source.key))
+        else {
+            return;
+        };
         if self.source_by_key.get(&key) == Some(&id) {
             self.source_by_key.remove(&key);
         }

@@ -38,18 +38,29 @@ pub(crate) struct Targets {
 impl Targets {
     /// Returns the timestamp of the newest scrape of target `id`.
     pub(crate) fn last_scrape_time(&self, id: u64) -> Option<i64> {
-        self.by_id.get(&id).map(|at| self.targets[*at as usize - 1].last_scrape)
+        self.by_id
+            .get(&id)
+            .map(|at| self.targets[*at as usize - 1].last_scrape)
     }
 
     /// Returns the sources (groups of series with the same tenant, job and instance) in which
     /// scrape target `id` may own series.
-    pub(crate) fn series_group_ids_of_scrape_target(&self, id: u64) -> impl Iterator<Item = u32> + '_ {
-        self.by_id.get(&id).into_iter().flat_map(|at| self.targets[*at as usize - 1].sources.iter().copied())
+    pub(crate) fn series_group_ids_of_scrape_target(
+        &self,
+        id: u64,
+    ) -> impl Iterator<Item = u32> + '_ {
+        self.by_id
+            .get(&id)
+            .into_iter()
+            .flat_map(|at| self.targets[*at as usize - 1].sources.iter().copied())
     }
 
     /// Returns the number, id and newest scrape timestamp of each target, ordered by number.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u32, u64, i64)> + '_ {
-        (1..).zip(&self.targets).filter(|(_, t)| t.n_slots > 0).map(|(at, t)| (at, t.id, t.last_scrape))
+        (1..)
+            .zip(&self.targets)
+            .filter(|(_, t)| t.n_slots > 0)
+            .map(|(at, t)| (at, t.id, t.last_scrape))
     }
 
     /// Restores a persisted scrape target under its previous number.
@@ -57,7 +68,11 @@ impl Targets {
         while (self.targets.len() as u32) < number {
             self.targets.push(Target::default());
         }
-        self.targets[number as usize - 1] = Target { id, last_scrape, ..Target::default() };
+        self.targets[number as usize - 1] = Target {
+            id,
+            last_scrape,
+            ..Target::default()
+        };
         self.by_id.insert(id, number);
     }
 
@@ -65,7 +80,10 @@ impl Targets {
     /// to write) one series of the series group `source`. Must be called after all targets are
     /// loaded, in ascending order of `source`. Returns `false` if `number` is out of range.
     pub(crate) fn restore_target_ownership_of_series(&mut self, number: u32, source: u32) -> bool {
-        let Some(target) = (number as usize).checked_sub(1).and_then(|at| self.targets.get_mut(at)) else {
+        let Some(target) = (number as usize)
+            .checked_sub(1)
+            .and_then(|at| self.targets.get_mut(at))
+        else {
             return false;
         };
         target.n_slots += 1;
@@ -78,8 +96,11 @@ impl Targets {
     /// Finishes loading by freeing the numbers of the targets that own no slot. The lowest number
     /// is last in the free list.
     pub(crate) fn free_unused_target_numbers_after_load(&mut self) {
-        self.free_numbers =
-            (1..).zip(&self.targets).filter(|(_, t)| t.n_slots == 0).map(|(at, _)| at).collect();
+        self.free_numbers = (1..)
+            .zip(&self.targets)
+            .filter(|(_, t)| t.n_slots == 0)
+            .map(|(at, _)| at)
+            .collect();
         self.free_numbers.reverse();
         for number in &self.free_numbers {
             let id = self.targets[*number as usize - 1].id;
@@ -92,7 +113,9 @@ impl Targets {
     /// Records that scrape target `number` no longer owns one of its series. Does nothing for 0,
     /// which stands for no target.
     pub(crate) fn release_target_ownership_of_series(&mut self, number: u32) {
-        let Some(index) = (number as usize).checked_sub(1) else { return };
+        let Some(index) = (number as usize).checked_sub(1) else {
+            return;
+        };
         let target = &mut self.targets[index];
         target.n_slots -= 1;
         if target.n_slots == 0 {
@@ -113,7 +136,11 @@ impl Targets {
             self.targets.push(Target::default());
             self.targets.len() as u32
         });
-        self.targets[number as usize - 1] = Target { id, last_scrape: i64::MIN, ..Target::default() };
+        self.targets[number as usize - 1] = Target {
+            id,
+            last_scrape: i64::MIN,
+            ..Target::default()
+        };
         self.by_id.insert(id, number);
         number
     }
@@ -122,7 +149,8 @@ impl Targets {
     /// a wrong clock put far ahead of `clock`, the newest leader time in the applied log entries,
     /// is ignored.
     pub(crate) fn is_newest_scrape(&self, id: u64, timestamp: i64, clock: i64) -> bool {
-        self.last_scrape_time(id).is_none_or(|last| last < timestamp || is_far_future(last, clock))
+        self.last_scrape_time(id)
+            .is_none_or(|last| last < timestamp || is_far_future(last, clock))
     }
 
     /// Records a complete scrape of target `id` at `timestamp`, and returns the slots of the series
@@ -151,7 +179,9 @@ impl Targets {
         for (source, bits) in seen {
             let mut has_slots = false;
             for slot in iter_set_bits(bits) {
-                let Some(state) = sources[*source].slots.get_mut(slot as usize) else { continue };
+                let Some(state) = sources[*source].slots.get_mut(slot as usize) else {
+                    continue;
+                };
                 n_seen += 1;
                 has_slots = true;
                 if state.target != number {
@@ -170,9 +200,14 @@ impl Targets {
         if self.targets[number as usize - 1].n_slots != n_seen {
             let mut owned_sources = Vec::new();
             for source in std::mem::take(&mut self.targets[number as usize - 1].sources) {
-                let bits = seen.iter().find(|(s, _)| *s == source).map_or(&[][..], |(_, bits)| bits);
+                let bits = seen
+                    .iter()
+                    .find(|(s, _)| *s == source)
+                    .map_or(&[][..], |(_, bits)| bits);
                 let mut owns_slots = false;
-                let Some(source_state) = sources.get_mut(source) else { continue };
+                let Some(source_state) = sources.get_mut(source) else {
+                    continue;
+                };
                 for (slot, state) in (0u32..).zip(&mut source_state.slots) {
                     if state.target != number {
                         continue;
@@ -228,7 +263,10 @@ mod tests {
 
         let mut targets = Targets::default();
         let both = [(0, vec![0b111, 1]), (1, vec![1])];
-        assert_eq!(targets.record_scrape(9, (100, 100), &both, &mut sources), []);
+        assert_eq!(
+            targets.record_scrape(9, (100, 100), &both, &mut sources),
+            []
+        );
         assert_eq!(
             targets.record_scrape(9, (115, 115), &[(0, vec![0b101])], &mut sources),
             [(0, 1), (0, 64), (1, 0)]
@@ -251,7 +289,14 @@ mod tests {
         );
         assert_eq!(targets.last_scrape_time(9), None);
         assert_eq!(targets.iter().collect::<Vec<_>>(), [(2, 7, 116)]);
-        assert_eq!(targets.record_scrape(11, (140, 140), &[(1, vec![2])], &mut sources), []);
-        assert_eq!(targets.iter().map(|t| t.0).collect::<Vec<_>>(), [1, 2], "numbers are reused");
+        assert_eq!(
+            targets.record_scrape(11, (140, 140), &[(1, vec![2])], &mut sources),
+            []
+        );
+        assert_eq!(
+            targets.iter().map(|t| t.0).collect::<Vec<_>>(),
+            [1, 2],
+            "numbers are reused"
+        );
     }
 }

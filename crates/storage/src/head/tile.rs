@@ -67,7 +67,10 @@ impl Tile {
     /// Creates an empty tile (buffer of unsealed samples) for a target with `n_slots` series.
     pub(crate) fn new(is_sparse: bool, n_slots: usize) -> Self {
         if is_sparse {
-            Self::Sparse(SparseTile { newest: vec![0; n_slots], ..SparseTile::default() })
+            Self::Sparse(SparseTile {
+                newest: vec![0; n_slots],
+                ..SparseTile::default()
+            })
         } else {
             Self::Dense(DenseTile {
                 stride: n_slots,
@@ -80,7 +83,12 @@ impl Tile {
     /// Adds samples that share one timestamp. Each must be newer than the samples of its series,
     /// and `cells` must be sorted by series slot. `n_slots` is the number of slots of the target's
     /// series.
-    pub(crate) fn insert_samples_at_timestamp(&mut self, timestamp: i64, n_slots: usize, cells: &[Cell]) {
+    pub(crate) fn insert_samples_at_timestamp(
+        &mut self,
+        timestamp: i64,
+        n_slots: usize,
+        cells: &[Cell],
+    ) {
         if let Self::Dense(dense) = self {
             match dense.search_row_by_timestamp(timestamp) {
                 Err(_) if dense.is_mostly_empty() => *self = Self::Sparse(dense.to_sparse()),
@@ -138,15 +146,22 @@ impl Tile {
                 }
 
                 let first = dense.timestamps.partition_point(|t| t < range.start());
-                let rows = first..dense.timestamps.partition_point(|t| t <= range.end()).max(first);
+                let rows = first
+                    ..dense
+                        .timestamps
+                        .partition_point(|t| t <= range.end())
+                        .max(first);
                 if dense.n_samples == dense.timestamps.len() * dense.stride {
                     timestamps.extend_from_slice(&dense.timestamps[rows.clone()]);
-                    values.extend(rows.map(|row| f64::from_bits(dense.values[row * dense.stride + slot])));
+                    values.extend(
+                        rows.map(|row| f64::from_bits(dense.values[row * dense.stride + slot])),
+                    );
                     return;
                 }
 
                 for row in rows {
-                    if dense.present[row * dense.words_per_row + slot / 64] >> (slot % 64) & 1 == 1 {
+                    if dense.present[row * dense.words_per_row + slot / 64] >> (slot % 64) & 1 == 1
+                    {
                         timestamps.push(dense.timestamps[row]);
                         values.push(f64::from_bits(dense.values[row * dense.stride + slot]));
                     }
@@ -154,7 +169,9 @@ impl Tile {
             }
             Self::Sparse(sparse) => {
                 let from = timestamps.len();
-                for sample in sparse.samples_newest_first(slot).take_while(|s| s.timestamp >= *range.start())
+                for sample in sparse
+                    .samples_newest_first(slot)
+                    .take_while(|s| s.timestamp >= *range.start())
                 {
                     if range.contains(&sample.timestamp) {
                         timestamps.push(sample.timestamp);
@@ -188,9 +205,12 @@ impl Tile {
                 }
             }
             Self::Sparse(sparse) => {
-                let mut rebuilt =
-                    SparseTile { newest: vec![0; sparse.newest.len()], ..SparseTile::default() };
-                let is_deleted = |s: &SparseSample| has_bit(slots, s.slot) && range.contains(&s.timestamp);
+                let mut rebuilt = SparseTile {
+                    newest: vec![0; sparse.newest.len()],
+                    ..SparseTile::default()
+                };
+                let is_deleted =
+                    |s: &SparseSample| has_bit(slots, s.slot) && range.contains(&s.timestamp);
                 for s in sparse.samples.iter().filter(|s| !is_deleted(s)) {
                     rebuilt.push(s.slot, s.timestamp, s.bits);
                 }
@@ -204,11 +224,13 @@ impl Tile {
         match self {
             Self::Dense(dense) => {
                 let rows = dense.timestamps.len();
-                rows >= MAX_ROWS || rows >= TARGET_ROWS && dense.n_samples >= TARGET_ROWS / 2 * dense.stride
+                rows >= MAX_ROWS
+                    || rows >= TARGET_ROWS && dense.n_samples >= TARGET_ROWS / 2 * dense.stride
             }
             Self::Sparse(sparse) => {
                 sparse.samples.len() >= MAX_SPARSE_SAMPLES
-                    || sparse.samples.len() >= (TARGET_ROWS * sparse.n_active_slots).max(TARGET_ROWS * 16)
+                    || sparse.samples.len()
+                        >= (TARGET_ROWS * sparse.n_active_slots).max(TARGET_ROWS * 16)
             }
         }
     }
@@ -221,7 +243,8 @@ impl Tile {
             Self::Sparse(sparse) => {
                 // The next tile uses the sparse layout if this tile's samples have more than
                 // `max_timestamps` distinct timestamps, so counting stops there.
-                let Some(max_timestamps) = (sparse.samples.len() * 4).checked_div(sparse.n_active_slots)
+                let Some(max_timestamps) =
+                    (sparse.samples.len() * 4).checked_div(sparse.n_active_slots)
                 else {
                     return false;
                 };
@@ -262,7 +285,10 @@ impl Tile {
         };
 
         match self {
-            Self::Dense(dense) => dense.timestamps.iter().for_each(|timestamp| add(*timestamp)),
+            Self::Dense(dense) => dense
+                .timestamps
+                .iter()
+                .for_each(|timestamp| add(*timestamp)),
             Self::Sparse(sparse) => sparse.samples.iter().for_each(|s| add(s.timestamp)),
         }
         days.sort_unstable();
@@ -325,7 +351,8 @@ impl Tile {
     pub(crate) fn memory_bytes(&self) -> usize {
         match self {
             Self::Dense(dense) => {
-                (dense.timestamps.capacity() + dense.values.capacity() + dense.present.capacity()) * 8
+                (dense.timestamps.capacity() + dense.values.capacity() + dense.present.capacity())
+                    * 8
             }
             Self::Sparse(sparse) => sparse.samples.capacity() * 24 + sparse.newest.capacity() * 4,
         }
@@ -342,8 +369,8 @@ impl DenseTile {
     }
 
     fn get_sample_bits_in_row(&self, row: usize, slot: usize) -> Option<u64> {
-        let present =
-            slot < self.stride && self.present[row * self.words_per_row + slot / 64] >> (slot % 64) & 1 == 1;
+        let present = slot < self.stride
+            && self.present[row * self.words_per_row + slot / 64] >> (slot % 64) & 1 == 1;
         present.then(|| self.values[row * self.stride + slot])
     }
 
@@ -365,7 +392,11 @@ impl DenseTile {
             self.reserve_space_for_sample_row();
             self.timestamps.insert(at, timestamp);
             insert_zeros(&mut self.values, at * self.stride, self.stride);
-            insert_zeros(&mut self.present, at * self.words_per_row, self.words_per_row);
+            insert_zeros(
+                &mut self.present,
+                at * self.words_per_row,
+                self.words_per_row,
+            );
             at
         });
 
@@ -399,15 +430,20 @@ impl DenseTile {
         for row in 0..rows {
             values.extend_from_slice(&self.values[row * self.stride..(row + 1) * self.stride]);
             values.resize((row + 1) * stride, 0);
-            present
-                .extend_from_slice(&self.present[row * self.words_per_row..(row + 1) * self.words_per_row]);
+            present.extend_from_slice(
+                &self.present[row * self.words_per_row..(row + 1) * self.words_per_row],
+            );
             present.resize((row + 1) * words, 0);
         }
-        (self.stride, self.words_per_row, self.values, self.present) = (stride, words, values, present);
+        (self.stride, self.words_per_row, self.values, self.present) =
+            (stride, words, values, present);
     }
 
     fn to_sparse(&self) -> SparseTile {
-        let mut sparse = SparseTile { newest: vec![0; self.stride], ..SparseTile::default() };
+        let mut sparse = SparseTile {
+            newest: vec![0; self.stride],
+            ..SparseTile::default()
+        };
         for (row, timestamp) in self.timestamps.iter().enumerate() {
             for slot in 0..self.stride {
                 if let Some(bits) = self.get_sample_bits_in_row(row, slot) {
@@ -436,7 +472,12 @@ impl SparseTile {
         }
         let previous = self.newest[index];
         self.n_active_slots += usize::from(previous == 0);
-        self.samples.push(SparseSample { timestamp, bits, slot, previous });
+        self.samples.push(SparseSample {
+            timestamp,
+            bits,
+            slot,
+            previous,
+        });
         self.newest[index] = self.samples.len() as u32;
     }
 
@@ -462,7 +503,10 @@ mod tests {
         let mut timestamps = Vec::new();
         let mut values = Vec::new();
         tile.read_series(slot, &(i64::MIN..=i64::MAX), &mut timestamps, &mut values);
-        timestamps.into_iter().zip(values.into_iter().map(f64::to_bits)).collect()
+        timestamps
+            .into_iter()
+            .zip(values.into_iter().map(f64::to_bits))
+            .collect()
     }
 
     proptest! {

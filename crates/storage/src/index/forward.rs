@@ -27,7 +27,8 @@ impl Block {
                 take_varint(&mut rest);
             }
             *offset = self.bytes.len() as u32;
-            self.bytes.extend_from_slice(&series[..series.len() - rest.len()]);
+            self.bytes
+                .extend_from_slice(&series[..series.len() - rest.len()]);
         }
         self.n_removed = 0;
     }
@@ -55,7 +56,12 @@ impl ForwardIndex {
             self.blocks.resize_with(block + 1, || None);
         }
         let block = self.blocks[block].get_or_insert_with(|| {
-            Box::new(Block { offsets: [ABSENT; BLOCK_LEN], bytes: Vec::new(), n_live: 0, n_removed: 0 })
+            Box::new(Block {
+                offsets: [ABSENT; BLOCK_LEN],
+                bytes: Vec::new(),
+                n_live: 0,
+                n_removed: 0,
+            })
         });
 
         block.offsets[offset] = block.bytes.len() as u32;
@@ -76,7 +82,9 @@ impl ForwardIndex {
     /// Removes the label pairs of series `ordinal`.
     pub(super) fn remove(&mut self, ordinal: u32) {
         let (block_index, offset) = forward_index_position_of_series(ordinal);
-        let Some(slot) = self.blocks.get_mut(block_index) else { return };
+        let Some(slot) = self.blocks.get_mut(block_index) else {
+            return;
+        };
         let Some(block) = slot else { return };
         if block.offsets[offset] != ABSENT {
             block.offsets[offset] = ABSENT;
@@ -96,7 +104,9 @@ impl ForwardIndex {
     pub(super) fn label_pair_numbers(&self, ordinal: u32) -> impl Iterator<Item = u32> + '_ {
         let (block, offset) = forward_index_position_of_series(ordinal);
         let block = self.blocks.get(block).and_then(Option::as_deref);
-        let mut rest = block.map_or(&[][..], |b| b.bytes.get(b.offsets[offset] as usize..).unwrap_or(&[]));
+        let mut rest = block.map_or(&[][..], |b| {
+            b.bytes.get(b.offsets[offset] as usize..).unwrap_or(&[])
+        });
         let mut remaining = take_varint(&mut rest).unwrap_or(0);
         std::iter::from_fn(move || {
             remaining = remaining.checked_sub(1)?;
@@ -106,7 +116,11 @@ impl ForwardIndex {
 
     /// Returns the approximate heap memory use in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        let blocks = self.blocks.iter().flatten().map(|b| size_of::<Block>() + b.bytes.capacity());
+        let blocks = self
+            .blocks
+            .iter()
+            .flatten()
+            .map(|b| size_of::<Block>() + b.bytes.capacity());
         self.blocks.capacity() * size_of::<usize>() + blocks.sum::<usize>()
     }
 }

@@ -65,7 +65,8 @@ impl LabelPair {
     /// Adds the series with the ordinals `first..=last` to the postings of this label pair.
     fn add_ordinal_range_to_postings(&mut self, first: u32, last: u32) {
         let was_empty = matches!(self.postings, Postings::None);
-        self.postings.insert_consecutive_series_ordinals(first..=last);
+        self.postings
+            .insert_consecutive_series_ordinals(first..=last);
         if was_empty || first > self.last.saturating_add(1) {
             self.tail_run_start = first;
         }
@@ -121,7 +122,14 @@ impl MemIndex {
             }
         }
 
-        self.forward.insert(ordinal, if overflow.is_empty() { &pairs[..len] } else { &overflow });
+        self.forward.insert(
+            ordinal,
+            if overflow.is_empty() {
+                &pairs[..len]
+            } else {
+                &overflow
+            },
+        );
         self.count_inserts_and_optimize_bitmaps_if_due(1);
     }
 
@@ -145,8 +153,10 @@ impl MemIndex {
                     runs.push((pair, ordinal));
                     numbers.push(self.intern_label_pair(pair.0, pair.1));
                 } else if runs[len].0 != pair {
-                    self.pairs[numbers[len]].add_ordinal_range_to_postings(runs[len].1, ordinal - 1);
-                    (runs[len], numbers[len]) = ((pair, ordinal), self.intern_label_pair(pair.0, pair.1));
+                    self.pairs[numbers[len]]
+                        .add_ordinal_range_to_postings(runs[len].1, ordinal - 1);
+                    (runs[len], numbers[len]) =
+                        ((pair, ordinal), self.intern_label_pair(pair.0, pair.1));
                 }
                 len += 1;
             }
@@ -167,7 +177,9 @@ impl MemIndex {
 
     fn count_inserts_and_optimize_bitmaps_if_due(&mut self, n_series: u64) {
         self.inserts_since_optimize += n_series;
-        if self.inserts_since_optimize >= 1024 && self.inserts_since_optimize * 4 >= self.all_series.len() {
+        if self.inserts_since_optimize >= 1024
+            && self.inserts_since_optimize * 4 >= self.all_series.len()
+        {
             self.optimize_bitmaps();
         }
     }
@@ -209,15 +221,17 @@ impl MemIndex {
             let pair = &mut self.pairs[number];
             pair.postings.remove_all(&ordinals);
             if let Some(span) = pair.postings.as_postings_view().ordinal_range() {
-                (pair.first, pair.tail_run_start, pair.last) = (*span.start(), *span.end(), *span.end());
+                (pair.first, pair.tail_run_start, pair.last) =
+                    (*span.start(), *span.end(), *span.end());
             } else {
                 let hash = hash_label_pair(
                     &self.hasher,
                     pair.name,
                     &self.names[pair.name as usize].values[pair.value],
                 );
-                if let Ok(entry) =
-                    self.pair_numbers.find_entry(widen_hash_to_64_bits(hash), |(_, n)| *n == number)
+                if let Ok(entry) = self
+                    .pair_numbers
+                    .find_entry(widen_hash_to_64_bits(hash), |(_, n)| *n == number)
                 {
                     entry.remove();
                 }
@@ -231,13 +245,18 @@ impl MemIndex {
         for name in names {
             let values = &mut self.names[name as usize].values;
             if values.retain(|number| self.pairs.get(number).is_some()) {
-                values.iter().for_each(|value| self.pairs[value.pair].value = value);
+                values
+                    .iter()
+                    .for_each(|value| self.pairs[value.pair].value = value);
             }
         }
 
         self.pairs.free_empty_blocks();
-        if self.pair_numbers.capacity() > 1024 && self.pair_numbers.capacity() / 4 > self.pair_numbers.len() {
-            self.pair_numbers.shrink_to_fit(|(hash, _)| widen_hash_to_64_bits(*hash));
+        if self.pair_numbers.capacity() > 1024
+            && self.pair_numbers.capacity() / 4 > self.pair_numbers.len()
+        {
+            self.pair_numbers
+                .shrink_to_fit(|(hash, _)| widen_hash_to_64_bits(*hash));
         }
     }
 
@@ -255,7 +274,9 @@ impl MemIndex {
     }
 
     fn labels_from_label_pair_ids(&self, pairs: impl Iterator<Item = u32>) -> Labels {
-        Labels::from_sorted_pairs(pairs.map(|number| self.label_name_and_value(&self.pairs[number])))
+        Labels::from_sorted_pairs(
+            pairs.map(|number| self.label_name_and_value(&self.pairs[number])),
+        )
     }
 
     /// Returns the label name and value of `pair`.
@@ -267,9 +288,14 @@ impl MemIndex {
 
     /// Returns a function that reads the labels of an existing series: all labels, or only those in
     /// `names`.
-    pub(crate) fn series_labels_lookup_fn(&self, names: Option<&[String]>) -> impl FnMut(u32) -> Labels + '_ {
+    pub(crate) fn series_labels_lookup_fn(
+        &self,
+        names: Option<&[String]>,
+    ) -> impl FnMut(u32) -> Labels + '_ {
         let numbers = |names: &[String]| {
-            let existing_names = names.iter().filter_map(|name| self.name_numbers.get(name.as_str()));
+            let existing_names = names
+                .iter()
+                .filter_map(|name| self.name_numbers.get(name.as_str()));
             let mut numbers: Vec<u32> = existing_names.copied().collect();
             numbers.sort_unstable();
             numbers
@@ -282,7 +308,9 @@ impl MemIndex {
         let mut last_pairs = Vec::new();
         let mut last_labels = Labels::empty();
         move |ordinal| {
-            let Some(wanted) = &wanted else { return self.series_labels(ordinal) };
+            let Some(wanted) = &wanted else {
+                return self.series_labels(ordinal);
+            };
             pairs.clear();
             let is_wanted = |pair: &u32| wanted.binary_search(&self.pairs[*pair].name).is_ok();
             pairs.extend(self.forward.label_pair_numbers(ordinal).filter(is_wanted));
@@ -298,13 +326,17 @@ impl MemIndex {
     /// the memory accesses run in parallel rather than one by one.
     pub(crate) fn prefetch_label_pairs(&self, ordinals: impl Iterator<Item = u32>) {
         std::hint::black_box(
-            ordinals.filter_map(|ordinal| self.forward.label_pair_numbers(ordinal).next()).max(),
+            ordinals
+                .filter_map(|ordinal| self.forward.label_pair_numbers(ordinal).next())
+                .max(),
         );
     }
 
     /// Returns the number of values of label `name`.
     pub(crate) fn n_label_values(&self, name: &str) -> usize {
-        self.name_numbers.get(name).map_or(0, |number| self.names[*number as usize].values.len())
+        self.name_numbers
+            .get(name)
+            .map_or(0, |number| self.names[*number as usize].values.len())
     }
 
     /// Appends the serialized form of the index, which [`super::SealedIndex`] reads.
@@ -317,7 +349,9 @@ impl MemIndex {
     }
 
     pub(super) fn label_names_in_use(&self) -> impl Iterator<Item = (u32, &LabelName)> {
-        (0..).zip(&self.names).filter(|(_, name)| name.values.len() > 0)
+        (0..)
+            .zip(&self.names)
+            .filter(|(_, name)| name.values.len() > 0)
     }
 
     pub(super) fn all_series_ids_bitmap(&self) -> &RoaringBitmap {
@@ -335,13 +369,19 @@ impl MemIndex {
 
     /// Returns the id of the label pair with this name and value, and interns the pair if it is
     /// new.
-    #[allow(clippy::cast_possible_truncation, reason = "2^32 pairs would not fit into memory")]
+    #[allow(
+        clippy::cast_possible_truncation,
+        reason = "2^32 pairs would not fit into memory"
+    )]
     fn intern_label_pair(&mut self, name: &str, value: &str) -> u32 {
         let name_number = match self.name_numbers.get(name) {
             Some(number) => *number,
             None => {
                 let number = self.names.len() as u32;
-                self.names.push(LabelName { text: name.into(), values: LabelValues::default() });
+                self.names.push(LabelName {
+                    text: name.into(),
+                    values: LabelValues::default(),
+                });
                 self.name_numbers.insert(name.into(), number);
                 number
             }
@@ -363,17 +403,23 @@ impl MemIndex {
         });
         let entry = (pair_hash, number);
         self.pair_numbers
-            .insert_unique(widen_hash_to_64_bits(pair_hash), entry, |(hash, _)| widen_hash_to_64_bits(*hash));
+            .insert_unique(widen_hash_to_64_bits(pair_hash), entry, |(hash, _)| {
+                widen_hash_to_64_bits(*hash)
+            });
         number
     }
 
     /// Returns the id of the interned label pair with this name and value. `hash` must come from
     /// [`hash_label_pair`].
     fn find_label_pair(&self, hash: u32, name: u32, value: &str) -> Option<u32> {
-        let is_same_pair = |pair: &LabelPair| pair.name == name && self.label_name_and_value(pair).1 == value;
-        let is_match =
-            |(stored_hash, number): &(u32, u32)| *stored_hash == hash && is_same_pair(&self.pairs[*number]);
-        self.pair_numbers.find(widen_hash_to_64_bits(hash), is_match).map(|(_, number)| *number)
+        let is_same_pair =
+            |pair: &LabelPair| pair.name == name && self.label_name_and_value(pair).1 == value;
+        let is_match = |(stored_hash, number): &(u32, u32)| {
+            *stored_hash == hash && is_same_pair(&self.pairs[*number])
+        };
+        self.pair_numbers
+            .find(widen_hash_to_64_bits(hash), is_match)
+            .map(|(_, number)| *number)
     }
 }
 
@@ -389,7 +435,11 @@ impl IndexView for MemIndex {
     }
 
     fn find_label_name_number(&self, name: &str) -> Result<Option<u32>, IndexError> {
-        Ok(self.name_numbers.get(name).copied().filter(|n| self.names[*n as usize].values.len() > 0))
+        Ok(self
+            .name_numbers
+            .get(name)
+            .copied()
+            .filter(|n| self.names[*n as usize].values.len() > 0))
     }
 
     fn visit_label_names(&self, visit: &mut dyn FnMut(u32, &str)) -> Result<(), IndexError> {
@@ -405,7 +455,11 @@ impl IndexView for MemIndex {
         Ok(self.names[name as usize].values.len())
     }
 
-    fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError> {
+    fn find_postings(
+        &self,
+        name: u32,
+        value: &str,
+    ) -> Result<Option<PostingsView<'_>>, IndexError> {
         let found = self.find_label_pair(hash_label_pair(&self.hasher, name, value), name, value);
         Ok(found.map(|number| self.pairs[number].postings.as_postings_view()))
     }
@@ -418,7 +472,9 @@ impl IndexView for MemIndex {
     ) -> Result<(), IndexError> {
         let values = &self.names[name as usize].values;
         for value in values.values_with_prefix(prefix) {
-            if !visit(&values[value], &|| Ok(self.pairs[value.pair].postings.as_postings_view()))? {
+            if !visit(&values[value], &|| {
+                Ok(self.pairs[value.pair].postings.as_postings_view())
+            })? {
                 break;
             }
         }
@@ -450,19 +506,28 @@ impl IndexView for MemIndex {
             if let Some(set) = within {
                 candidates.extend(batch.iter().map(pair_of).map(|pair| (pair, pair.last)));
                 candidates.retain_mut(|(pair, last)| {
-                    set.range(pair.first..=*last).next_back().map(|series| *last = series).is_some()
+                    set.range(pair.first..=*last)
+                        .next_back()
+                        .map(|series| *last = series)
+                        .is_some()
                 });
                 candidates.retain(|(pair, _)| is_wanted(&values[pair.value]));
             } else {
                 wanted_values.extend(batch.iter().filter(|value| is_wanted(&values[**value])));
-                candidates.extend(wanted_values.drain(..).map(pair_of).map(|pair| (pair, pair.last)));
+                candidates.extend(
+                    wanted_values
+                        .drain(..)
+                        .map(pair_of)
+                        .map(|pair| (pair, pair.last)),
+                );
             }
 
             for (pair, last) in candidates.drain(..) {
                 let series = match within {
-                    Some(set) if last < pair.tail_run_start => {
-                        pair.postings.as_postings_view().last_series_ordinal_in_intersection(set)
-                    }
+                    Some(set) if last < pair.tail_run_start => pair
+                        .postings
+                        .as_postings_view()
+                        .last_series_ordinal_in_intersection(set),
                     _ => Some(last),
                 };
                 found.add_label_name_or_value(&values[pair.value], series);
@@ -476,7 +541,9 @@ impl IndexView for MemIndex {
     }
 
     fn label_value_text(&self, _name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
-        Ok(Cow::Borrowed(self.label_name_and_value(&self.pairs[value]).1))
+        Ok(Cow::Borrowed(
+            self.label_name_and_value(&self.pairs[value]).1,
+        ))
     }
 
     fn visit_series_label_pairs(
@@ -488,8 +555,13 @@ impl IndexView for MemIndex {
         let mut pairs = Vec::new();
         for ordinal in within {
             pairs.clear();
-            pairs.extend(self.forward.label_pair_numbers(ordinal).map(|n| (self.pairs[n].name, n)));
-            if (!pairs.is_empty() || self.all_series.contains(ordinal)) && !visit(ordinal, &pairs)? {
+            pairs.extend(
+                self.forward
+                    .label_pair_numbers(ordinal)
+                    .map(|n| (self.pairs[n].name, n)),
+            );
+            if (!pairs.is_empty() || self.all_series.contains(ordinal)) && !visit(ordinal, &pairs)?
+            {
                 break;
             }
         }
@@ -541,11 +613,18 @@ impl SeriesIndex for MemIndex {
     }
 
     fn get_labels(&self, ordinal: u32) -> Result<Option<Labels>, IndexError> {
-        Ok(self.all_series.contains(ordinal).then(|| self.series_labels(ordinal)))
+        Ok(self
+            .all_series
+            .contains(ordinal)
+            .then(|| self.series_labels(ordinal)))
     }
 
     fn memory_bytes(&self) -> usize {
-        let postings = self.pairs.iter().map(|pair| pair.postings.memory_bytes()).sum::<usize>()
+        let postings = self
+            .pairs
+            .iter()
+            .map(|pair| pair.postings.memory_bytes())
+            .sum::<usize>()
             + self.pairs.memory_bytes();
         let names: usize = self
             .names

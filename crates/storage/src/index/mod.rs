@@ -1,4 +1,5 @@
-//! The label index of the series of one shard, tenant and (when sealed) partition: label pairs → ordinals, and back.
+//! The label index of the series of one shard, tenant and (when sealed) partition: label pairs →
+//! ordinals, and back.
 //!
 //! Ordinals are `u32`s that the caller assigns. Matchers have Prometheus's semantics: an absent
 //! label is the empty string, so a matcher that accepts it also accepts series without the label.

@@ -88,7 +88,9 @@ impl Postings {
             return ids.len();
         }
         match ids {
-            PostingsView::Few(few) => few.iter().filter(|id| !excluded.contains(**id)).count() as u64,
+            PostingsView::Few(few) => {
+                few.iter().filter(|id| !excluded.contains(**id)).count() as u64
+            }
             PostingsView::Many(many) => many.len() - many.intersection_len(excluded),
         }
     }
@@ -170,7 +172,9 @@ impl PostingsView<'_> {
     /// Returns the series that are both in the postings and in `set`.
     pub(super) fn intersect(&self, set: &RoaringBitmap) -> RoaringBitmap {
         match self {
-            Self::Few(few) => collect_ids_into_bitmap(few.iter().copied().filter(|id| set.contains(*id))),
+            Self::Few(few) => {
+                collect_ids_into_bitmap(few.iter().copied().filter(|id| set.contains(*id)))
+            }
             Self::Many(many) => &**many & set,
         }
     }
@@ -181,8 +185,14 @@ impl PostingsView<'_> {
         // last ordinal of `set` within the range of the postings.
         let last = set.range(self.ordinal_range()?).next_back()?;
         match self {
-            Self::Few(few) => few.iter().rev().copied().find(|id| *id <= last && set.contains(*id)),
-            Self::Many(many) if many.len() < set.len() => many.range(..=last).rfind(|id| set.contains(*id)),
+            Self::Few(few) => few
+                .iter()
+                .rev()
+                .copied()
+                .find(|id| *id <= last && set.contains(*id)),
+            Self::Many(many) if many.len() < set.len() => {
+                many.range(..=last).rfind(|id| set.contains(*id))
+            }
             Self::Many(many) => set.range(..=last).rfind(|id| many.contains(*id)),
         }
     }
@@ -213,7 +223,11 @@ pub(super) struct PostingsUnion<'w> {
 impl<'w> PostingsUnion<'w> {
     /// Creates an empty union of postings, restricted to the series `within` if that is set.
     pub(super) fn new(within: Option<&'w RoaringBitmap>) -> Self {
-        Self { within, few: Vec::new(), many: RoaringBitmap::new() }
+        Self {
+            within,
+            few: Vec::new(),
+            many: RoaringBitmap::new(),
+        }
     }
 
     pub(super) fn add_postings(&mut self, ids: &PostingsView<'_>) {
@@ -222,7 +236,9 @@ impl<'w> PostingsUnion<'w> {
         if let (Some(set), Some(span)) = (self.within, ids.ordinal_range())
             && set.range(span.clone()).take(POINT_LOOKUP_LIMIT).count() < POINT_LOOKUP_LIMIT
         {
-            return self.few.extend(set.range(span).filter(|id| ids.contains(*id)));
+            return self
+                .few
+                .extend(set.range(span).filter(|id| ids.contains(*id)));
         }
         match ids {
             PostingsView::Few(few) => self.few.extend_from_slice(few),
@@ -253,7 +269,9 @@ mod tests {
         let stretch = (0u32..3, 65_200u32..65_800, length, 1usize..3);
         (prop::collection::vec(stretch, 0..8), any::<bool>()).prop_map(|(stretches, optimized)| {
             let ids = |(container, first, length, step)| {
-                (first..first + length).step_by(step).map(move |id| id + (container << 16))
+                (first..first + length)
+                    .step_by(step)
+                    .map(move |id| id + (container << 16))
             };
             let mut set: RoaringBitmap = stretches.into_iter().flat_map(ids).collect();
             if optimized {

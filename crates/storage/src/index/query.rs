@@ -1,7 +1,7 @@
 //! Evaluates matchers and label name and value queries, on both in-memory and sealed indexes.
 //!
-//! Semantics are those of Prometheus (`tsdb/querier.go`, `PostingsForMatchers`): series that satisfy every matcher,
-//! where an absent label is the empty string.
+//! Semantics are those of Prometheus (`tsdb/querier.go`, `PostingsForMatchers`): series that
+//! satisfy every matcher, where an absent label is the empty string.
 
 use std::borrow::Cow;
 
@@ -16,8 +16,8 @@ use super::{IndexError, TermsWithSeries};
 
 /// A callback that receives a label value and a function that loads its postings. Returns whether
 /// to continue.
-pub(super) type ValueVisitor<'a, 'i> =
-    dyn FnMut(&str, &dyn Fn() -> Result<PostingsView<'i>, IndexError>) -> Result<bool, IndexError> + 'a;
+pub(super) type ValueVisitor<'a, 'i> = dyn FnMut(&str, &dyn Fn() -> Result<PostingsView<'i>, IndexError>) -> Result<bool, IndexError>
+    + 'a;
 
 /// A callback that receives a series' number in the index and its labels, as pairs of
 /// index-specific name and value numbers ordered by name. Returns whether to continue.
@@ -40,7 +40,8 @@ pub(super) trait IndexView {
     /// Returns how many distinct values the label with the number `name` has.
     fn label_value_count(&self, name: u32) -> Result<usize, IndexError>;
     /// Returns the series that have this label pair.
-    fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError>;
+    fn find_postings(&self, name: u32, value: &str)
+    -> Result<Option<PostingsView<'_>>, IndexError>;
     /// Visits the values of label `name` that start with `prefix`, in mostly ascending order.
     fn visit_label_values<'s>(
         &'s self,
@@ -59,7 +60,10 @@ pub(super) trait IndexView {
         let mut found = TermsWithSeries::default();
         self.visit_label_values(name, "", &mut |value, ids| {
             if is_wanted(value) {
-                found.add_label_name_or_value(value, highest_series_ordinal_in_postings(&ids()?, within));
+                found.add_label_name_or_value(
+                    value,
+                    highest_series_ordinal_in_postings(&ids()?, within),
+                );
             }
             Ok(true)
         })?;
@@ -143,7 +147,9 @@ pub(super) fn select_series_by_matchers<V: IndexView>(
     for (matcher, name) in requiring_label {
         result = Some(match result {
             Some(set) if set.is_empty() => return Ok(set),
-            Some(set) if is_matching_per_series_cheaper_than_postings(view, &set, matcher, name)? => {
+            Some(set)
+                if is_matching_per_series_cheaper_than_postings(view, &set, matcher, name)? =>
+            {
                 filter_series_by_matcher(view, &set, matcher, name)?
             }
             Some(set) => select_series_by_label_value(view, matcher, name, true, Some(&set))?,
@@ -185,7 +191,9 @@ fn is_matching_per_series_cheaper_than_postings<V: IndexView>(
         // Count the label values with the prefix only if the result could change the choice.
         // Counting may compare the prefix with every unsorted value, which is not worth it when
         // only a handful of series are to be filtered.
-        ValueBound::Prefix(prefix) if !prefix.is_empty() && (cost..cost * 32).contains(&n_values) => {
+        ValueBound::Prefix(prefix)
+            if !prefix.is_empty() && (cost..cost * 32).contains(&n_values) =>
+        {
             let mut count = 0;
             view.visit_label_values(name, prefix, &mut |_, _| {
                 count += 1;
@@ -255,7 +263,9 @@ fn select_series_by_label_value<V: IndexView>(
         }
         ValueBound::Prefix(prefix) if wants_expression_matches => (prefix, false),
         ValueBound::Anything if wants_expression_matches => ("", true),
-        ValueBound::One | ValueBound::Set(_) | ValueBound::Prefix(_) | ValueBound::Anything => ("", false),
+        ValueBound::One | ValueBound::Set(_) | ValueBound::Prefix(_) | ValueBound::Anything => {
+            ("", false)
+        }
     };
 
     view.visit_label_values(name, prefix, &mut |value, ids| {
@@ -278,16 +288,20 @@ pub(super) fn find_label_names_or_values_with_example_series<V: IndexView>(
     let Terms::ValuesOf(name) = terms else {
         return label_names_with_example_series(view, within, is_wanted);
     };
-    let Some(name) = view.find_label_name_number(name)? else { return Ok(TermsWithSeries::default()) };
+    let Some(name) = view.find_label_name_number(name)? else {
+        return Ok(TermsWithSeries::default());
+    };
     let n_values = view.label_value_count(name)? as u64;
     let Some(small_set) = within.filter(|set| set.len() * V::PAIRS_COST < n_values) else {
         return view.label_values_with_highest_series_ordinal(name, within, is_wanted);
     };
 
     let mut found = TermsWithSeries::default();
-    for (value, series) in highest_series_ordinal_per_label(view, small_set, |(pair_name, value)| {
-        (*pair_name == name).then_some(*value)
-    })? {
+    for (value, series) in
+        highest_series_ordinal_per_label(view, small_set, |(pair_name, value)| {
+            (*pair_name == name).then_some(*value)
+        })?
+    {
         let value = view.label_value_text(name, value)?;
         found.add_label_name_or_value(&value, is_wanted(&value).then_some(series));
     }
@@ -307,8 +321,13 @@ fn label_names_with_example_series<V: IndexView>(
         .transpose()?;
 
     let mut found = TermsWithSeries::default();
-    for (number, name) in sorted_label_names(view)?.into_iter().filter(|(_, name)| is_wanted(name)) {
-        let mut series = last_by_name.as_ref().and_then(|last_by_name| last_by_name.get(&number).copied());
+    for (number, name) in sorted_label_names(view)?
+        .into_iter()
+        .filter(|(_, name)| is_wanted(name))
+    {
+        let mut series = last_by_name
+            .as_ref()
+            .and_then(|last_by_name| last_by_name.get(&number).copied());
         if last_by_name.is_none() {
             view.visit_label_values(number, "", &mut |_, ids| {
                 series = highest_series_ordinal_in_postings(&ids()?, within);
@@ -320,8 +339,14 @@ fn label_names_with_example_series<V: IndexView>(
     Ok(found)
 }
 
-fn highest_series_ordinal_in_postings(ids: &PostingsView<'_>, within: Option<&RoaringBitmap>) -> Option<u32> {
-    within.map_or_else(|| ids.last(), |set| ids.last_series_ordinal_in_intersection(set))
+fn highest_series_ordinal_in_postings(
+    ids: &PostingsView<'_>,
+    within: Option<&RoaringBitmap>,
+) -> Option<u32> {
+    within.map_or_else(
+        || ids.last(),
+        |set| ids.last_series_ordinal_in_intersection(set),
+    )
 }
 
 /// Reads the labels of each series in `small_set`. `key_of` maps a label pair to a key, such as its
@@ -333,7 +358,12 @@ fn highest_series_ordinal_per_label<V: IndexView>(
 ) -> Result<HashMap<u32, u32>, IndexError> {
     let mut last = HashMap::new();
     view.visit_series_label_pairs(small_set, &mut |ordinal, pairs| {
-        last.extend(pairs.iter().filter_map(&key_of).map(|number| (number, ordinal)));
+        last.extend(
+            pairs
+                .iter()
+                .filter_map(&key_of)
+                .map(|number| (number, ordinal)),
+        );
         Ok(true)
     })?;
     Ok(last)
@@ -350,9 +380,14 @@ pub(super) fn series_with_label_name_or_value<V: IndexView>(
         Terms::Names => (term, None),
         Terms::ValuesOf(name) => (name, Some(term)),
     };
-    let Some(name) = view.find_label_name_number(name)? else { return Ok(RoaringBitmap::new()) };
+    let Some(name) = view.find_label_name_number(name)? else {
+        return Ok(RoaringBitmap::new());
+    };
     if let Some(value) = value {
-        return Ok(view.find_postings(name, value)?.map(PostingsView::into_bitmap).unwrap_or_default());
+        return Ok(view
+            .find_postings(name, value)?
+            .map(PostingsView::into_bitmap)
+            .unwrap_or_default());
     }
 
     let mut union = PostingsUnion::new(None);
@@ -372,16 +407,27 @@ fn sorted_label_names<V: IndexView>(view: &V) -> Result<Vec<(u32, String)>, Inde
 
 /// Returns a digest of all label names and values. The values of a name are not read if they exceed
 /// the digest's limit.
-pub(super) fn summarize_label_names_and_values<V: IndexView>(view: &V) -> Result<Digest, IndexError> {
+pub(super) fn summarize_label_names_and_values<V: IndexView>(
+    view: &V,
+) -> Result<Digest, IndexError> {
     let mut digest = Digest::default();
     for (number, name) in sorted_label_names(view)? {
-        let is_within_limit = view.label_value_count(number)? <= Digest::max_listed_label_values(&name);
+        let is_within_limit =
+            view.label_value_count(number)? <= Digest::max_listed_label_values(&name);
         let values = is_within_limit
             .then(|| {
-                find_label_names_or_values_with_example_series(view, Terms::ValuesOf(&name), None, &|_| true)
+                find_label_names_or_values_with_example_series(
+                    view,
+                    Terms::ValuesOf(&name),
+                    None,
+                    &|_| true,
+                )
             })
             .transpose()?;
-        digest.add_label_values(name, values.map(|values| values.terms.iter().map(str::to_owned).collect()));
+        digest.add_label_values(
+            name,
+            values.map(|values| values.terms.iter().map(str::to_owned).collect()),
+        );
     }
     Ok(digest)
 }

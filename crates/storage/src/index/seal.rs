@@ -40,7 +40,10 @@ pub(super) const SINGLE: u64 = 1;
 pub(super) const LIST: u64 = 2;
 
 /// Serializes `index` as a sealed index and appends it to `out`.
-pub(super) fn serialize_immutable_label_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), IndexError> {
+pub(super) fn serialize_immutable_label_index(
+    index: &MemIndex,
+    out: &mut Vec<u8>,
+) -> Result<(), IndexError> {
     let start = out.len();
     let mut block = vec![0; HEADER_LEN];
 
@@ -61,7 +64,10 @@ pub(super) fn serialize_immutable_label_index(index: &MemIndex, out: &mut Vec<u8
 
         let values = name.values.to_sorted();
         let groups = block.len();
-        block.resize(groups + GROUP_ENTRY_LEN * values.len().div_ceil(VALUES_PER_GROUP), 0);
+        block.resize(
+            groups + GROUP_ENTRY_LEN * values.len().div_ceil(VALUES_PER_GROUP),
+            0,
+        );
         for (group, group_values) in values.chunks(VALUES_PER_GROUP).enumerate() {
             let entry = groups + GROUP_ENTRY_LEN * group;
             let values_offset = try_convert_to_u32(block.len())?;
@@ -70,11 +76,17 @@ pub(super) fn serialize_immutable_label_index(index: &MemIndex, out: &mut Vec<u8
 
             let mut previous: &[u8] = &[];
             for (index_in_group, value) in group_values.iter().enumerate() {
-                value_numbers
-                    .insert(value.pair, try_convert_to_u32(group * VALUES_PER_GROUP + index_in_group)?);
+                value_numbers.insert(
+                    value.pair,
+                    try_convert_to_u32(group * VALUES_PER_GROUP + index_in_group)?,
+                );
                 let pair = index.label_pair_by_id(value.pair);
                 let value = name.values[*value].as_bytes();
-                let shared = previous.iter().zip(value).take_while(|(a, b)| a == b).count();
+                let shared = previous
+                    .iter()
+                    .zip(value)
+                    .take_while(|(a, b)| a == b)
+                    .count();
                 varint::push_varint(&mut block, shared as u64);
                 varint::push_varint(&mut block, (value.len() - shared) as u64);
                 block.extend_from_slice(&value[shared..]);
@@ -92,7 +104,13 @@ pub(super) fn serialize_immutable_label_index(index: &MemIndex, out: &mut Vec<u8
 
     let mut shapes: HashMap<Vec<u32>, u32> = HashMap::new();
     let mut shape_bytes = Vec::new();
-    let forward = encode_forward_index(index, &name_numbers, &value_numbers, &mut shapes, &mut shape_bytes)?;
+    let forward = encode_forward_index(
+        index,
+        &name_numbers,
+        &value_numbers,
+        &mut shapes,
+        &mut shape_bytes,
+    )?;
     let all_series = index.all_series_ids_bitmap();
     let mut header = vec![
         try_convert_to_u32(names.len())?,
@@ -188,7 +206,9 @@ fn encode_forward_index(
             None => {
                 let number = try_convert_to_u32(shapes.len())?;
                 varint::push_varint(shape_bytes, shape.len() as u64);
-                shape.iter().for_each(|name| varint::push_varint(shape_bytes, u64::from(*name)));
+                shape
+                    .iter()
+                    .for_each(|name| varint::push_varint(shape_bytes, u64::from(*name)));
                 shapes.insert(shape.clone(), number);
                 number
             }
@@ -206,7 +226,9 @@ fn encode_forward_index(
             }
         } else {
             varint::push_varint(&mut out, u64::from(number) + 1);
-            values.iter().for_each(|value| varint::push_varint(&mut out, u64::from(*value)));
+            values
+                .iter()
+                .for_each(|value| varint::push_varint(&mut out, u64::from(*value)));
         }
         previous_shape = number;
         previous_values.clone_from(&values);

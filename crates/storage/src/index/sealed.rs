@@ -12,7 +12,8 @@ use roaring::RoaringBitmap;
 use super::postings::PostingsView;
 use super::query::{self, IndexView};
 use super::seal::{
-    BITMAP, GROUP_ENTRY_LEN, HEADER_LEN, LIST, NAME_LEN, SERIES_PER_GROUP, SINGLE, VALUES_PER_GROUP, VERSION,
+    BITMAP, GROUP_ENTRY_LEN, HEADER_LEN, LIST, NAME_LEN, SERIES_PER_GROUP, SINGLE,
+    VALUES_PER_GROUP, VERSION,
 };
 use super::{IndexError, SeriesIndex, TermsWithSeries};
 
@@ -64,7 +65,11 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         let postings_offset = header_field(4)?;
         let forward_offset = header_field(5)?;
         let all_offset = header_field(6)?;
-        let all_series = deserialize_bitmap(block.get(all_offset..).ok_or(IndexError::Format("offset"))?)?;
+        let all_series = deserialize_bitmap(
+            block
+                .get(all_offset..)
+                .ok_or(IndexError::Format("offset"))?,
+        )?;
         let ordered = shapes_offset <= postings_offset
             && postings_offset <= forward_offset
             && forward_offset <= all_offset;
@@ -76,20 +81,32 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
             return Err(IndexError::Format("header"));
         }
 
-        let mut reader = Reader { bytes: block, offset: shapes_offset };
+        let mut reader = Reader {
+            bytes: block,
+            offset: shapes_offset,
+        };
         let mut shapes = Vec::with_capacity(n_shapes);
         for _ in 0..n_shapes {
             let len = reader.read_u32_varint()?;
             if len as usize > n_names {
                 return Err(IndexError::Format("shape"));
             }
-            let shape: Vec<u32> = (0..len).map(|_| reader.read_u32_varint()).collect::<Result<_, _>>()?;
+            let shape: Vec<u32> = (0..len)
+                .map(|_| reader.read_u32_varint())
+                .collect::<Result<_, _>>()?;
             if shape.iter().any(|name| *name as usize >= n_names) {
                 return Err(IndexError::Format("shape"));
             }
             shapes.push(shape);
         }
-        Ok(Self { all_series, shapes, n_names, postings_offset, forward_offset, bytes })
+        Ok(Self {
+            all_series,
+            shapes,
+            n_names,
+            postings_offset,
+            forward_offset,
+            bytes,
+        })
     }
 
     /// Returns the number of series.
@@ -111,10 +128,19 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
             return Err(IndexError::Format("name number"));
         }
         let entry = HEADER_LEN + NAME_LEN * number;
-        let field = |i: usize| read_u32_at(self.serialized_bytes(), entry + 4 * i).map(|n| n as usize);
-        let text = Reader { bytes: self.serialized_bytes(), offset: field(0)? }.take_bytes(field(1)?)?;
+        let field =
+            |i: usize| read_u32_at(self.serialized_bytes(), entry + 4 * i).map(|n| n as usize);
+        let text = Reader {
+            bytes: self.serialized_bytes(),
+            offset: field(0)?,
+        }
+        .take_bytes(field(1)?)?;
         let text = std::str::from_utf8(text).map_err(|_| IndexError::Format("label name"))?;
-        Ok(NameEntry { text, n_values: field(2)?, groups_offset: field(3)? })
+        Ok(NameEntry {
+            text,
+            n_values: field(2)?,
+            groups_offset: field(3)?,
+        })
     }
 
     /// Returns a reader at the start of the prefix-compressed group number `group` among the sorted
@@ -128,9 +154,15 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         let offset = read_u32_at(self.serialized_bytes(), entry)? as usize;
         let postings_offset =
             self.postings_offset + read_u32_at(self.serialized_bytes(), entry + 4)? as usize;
-        let remaining = name.n_values.saturating_sub(VALUES_PER_GROUP * group).min(VALUES_PER_GROUP);
+        let remaining = name
+            .n_values
+            .saturating_sub(VALUES_PER_GROUP * group)
+            .min(VALUES_PER_GROUP);
         Ok(GroupReader {
-            reader: Reader { bytes: self.serialized_bytes(), offset },
+            reader: Reader {
+                bytes: self.serialized_bytes(),
+                offset,
+            },
             postings_offset,
             remaining,
             text: Vec::new(),
@@ -139,7 +171,11 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
 
     /// Returns the number of the prefix-compressed group of sorted label values that would contain
     /// `value`. All values at or after `value` are in this group or later ones.
-    fn find_label_value_group(&self, name: NameEntry<'_>, value: &str) -> Result<usize, IndexError> {
+    fn find_label_value_group(
+        &self,
+        name: NameEntry<'_>,
+        value: &str,
+    ) -> Result<usize, IndexError> {
         let mut low = 0;
         let mut high = name.n_values.div_ceil(VALUES_PER_GROUP);
         while high - low > 1 {
@@ -159,7 +195,11 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
         match location {
             PostingsLocation::Single(ordinal) => Ok(PostingsView::Few(Cow::Owned(vec![ordinal]))),
             PostingsLocation::Stored { kind, at, len } => {
-                let bytes = Reader { bytes: self.serialized_bytes(), offset: at }.take_bytes(len)?;
+                let bytes = Reader {
+                    bytes: self.serialized_bytes(),
+                    offset: at,
+                }
+                .take_bytes(len)?;
                 if kind == BITMAP {
                     return Ok(PostingsView::Many(Cow::Owned(deserialize_bitmap(bytes)?)));
                 }
@@ -168,8 +208,9 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
                 let mut ids = Vec::with_capacity(len);
                 let mut last = 0u32;
                 while reader.offset < bytes.len() {
-                    last =
-                        last.checked_add(reader.read_u32_varint()?).ok_or(IndexError::Format("ordinal"))?;
+                    last = last
+                        .checked_add(reader.read_u32_varint()?)
+                        .ok_or(IndexError::Format("ordinal"))?;
                     ids.push(last);
                 }
                 Ok(PostingsView::Few(Cow::Owned(ids)))
@@ -208,15 +249,16 @@ impl GroupReader<'_> {
             return Err(IndexError::Format("label value"));
         }
         self.text.truncate(prefix_len);
-        self.text.extend_from_slice(self.reader.take_bytes(suffix_len)?);
+        self.text
+            .extend_from_slice(self.reader.take_bytes(suffix_len)?);
 
         let packed = self.reader.read_varint()?;
         let kind = packed & 3;
         let rest = packed >> 2;
         let location = match kind {
-            SINGLE => {
-                PostingsLocation::Single(u32::try_from(rest).map_err(|_| IndexError::Format("ordinal"))?)
-            }
+            SINGLE => PostingsLocation::Single(
+                u32::try_from(rest).map_err(|_| IndexError::Format("ordinal"))?,
+            ),
             BITMAP | LIST => {
                 let len = usize::try_from(rest).map_err(|_| IndexError::Format("length"))?;
                 let at = self.postings_offset;
@@ -265,9 +307,14 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
         Ok(self.read_label_name_entry(name as usize)?.n_values)
     }
 
-    fn find_postings(&self, name: u32, value: &str) -> Result<Option<PostingsView<'_>>, IndexError> {
+    fn find_postings(
+        &self,
+        name: u32,
+        value: &str,
+    ) -> Result<Option<PostingsView<'_>>, IndexError> {
         let name = self.read_label_name_entry(name as usize)?;
-        let mut values = self.open_label_value_group(name, self.find_label_value_group(name, value)?)?;
+        let mut values =
+            self.open_label_value_group(name, self.find_label_value_group(name, value)?)?;
         while let Some(location) = values.next_label_value()? {
             if values.text.as_slice() == value.as_bytes() {
                 return self.read_postings(location).map(Some);
@@ -283,7 +330,9 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
         visit: &mut query::ValueVisitor<'_, 's>,
     ) -> Result<(), IndexError> {
         let name = self.read_label_name_entry(name as usize)?;
-        for group in self.find_label_value_group(name, prefix)?..name.n_values.div_ceil(VALUES_PER_GROUP) {
+        for group in
+            self.find_label_value_group(name, prefix)?..name.n_values.div_ceil(VALUES_PER_GROUP)
+        {
             let mut values = self.open_label_value_group(name, group)?;
             while let Some(location) = values.next_label_value()? {
                 let text = values.current_label_value()?;
@@ -305,12 +354,18 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
 
     fn label_value_text(&self, name: u32, value: u32) -> Result<Cow<'_, str>, IndexError> {
         let value = value as usize;
-        let mut values = self
-            .open_label_value_group(self.read_label_name_entry(name as usize)?, value / VALUES_PER_GROUP)?;
+        let mut values = self.open_label_value_group(
+            self.read_label_name_entry(name as usize)?,
+            value / VALUES_PER_GROUP,
+        )?;
         for _ in 0..=value % VALUES_PER_GROUP {
-            values.next_label_value()?.ok_or(IndexError::Format("value number"))?;
+            values
+                .next_label_value()?
+                .ok_or(IndexError::Format("value number"))?;
         }
-        String::from_utf8(values.text).map(Cow::Owned).map_err(|_| IndexError::Format("label value"))
+        String::from_utf8(values.text)
+            .map(Cow::Owned)
+            .map_err(|_| IndexError::Format("label value"))
     }
 
     fn visit_series_label_pairs(
@@ -319,7 +374,10 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
         visit: &mut query::PairsVisitor<'_>,
     ) -> Result<(), IndexError> {
         let block = self.serialized_bytes();
-        let mut reader = Reader { bytes: block, offset: 0 };
+        let mut reader = Reader {
+            bytes: block,
+            offset: 0,
+        };
         let mut pairs: Vec<(u32, u32)> = Vec::new();
         let mut shape = 0usize;
         // The position, in the forward index, of the series that `reader` decodes next.
@@ -334,8 +392,8 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
                 .map_err(|_| IndexError::Format("ordinal"))?;
             if next_row > row || next_row / SERIES_PER_GROUP != row / SERIES_PER_GROUP {
                 let group = row / SERIES_PER_GROUP;
-                reader.offset =
-                    self.forward_offset + read_u32_at(block, self.forward_offset + 4 * group)? as usize;
+                reader.offset = self.forward_offset
+                    + read_u32_at(block, self.forward_offset + 4 * group)? as usize;
                 next_row = group * SERIES_PER_GROUP;
             }
 
@@ -343,14 +401,20 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
                 let tag = reader.read_u32_varint()? as usize;
                 if tag > 0 {
                     shape = tag - 1;
-                    let names = self.shapes.get(shape).ok_or(IndexError::Format("shape number"))?;
+                    let names = self
+                        .shapes
+                        .get(shape)
+                        .ok_or(IndexError::Format("shape number"))?;
                     pairs.clear();
                     for name in names {
                         pairs.push((*name, reader.read_u32_varint()?));
                     }
                 } else {
                     if next_row % SERIES_PER_GROUP == 0
-                        || self.shapes.get(shape).is_none_or(|s| s.len() != pairs.len())
+                        || self
+                            .shapes
+                            .get(shape)
+                            .is_none_or(|s| s.len() != pairs.len())
                     {
                         return Err(IndexError::Format("shape number"));
                     }
@@ -422,15 +486,24 @@ impl<B: AsRef<[u8]>> SeriesIndex for SealedIndex<B> {
                         decoded.push((*pair, value));
                     }
                 }
-                push_label_pair(&mut bytes, self.read_label_name_entry(pair.0 as usize)?.text, &decoded[i].1);
+                push_label_pair(
+                    &mut bytes,
+                    self.read_label_name_entry(pair.0 as usize)?.text,
+                    &decoded[i].1,
+                );
             }
-            let labels = Labels::from_canonical_bytes(&bytes).map_err(|_| IndexError::Format("label set"))?;
+            let labels = Labels::from_canonical_bytes(&bytes)
+                .map_err(|_| IndexError::Format("label set"))?;
             Ok(visit(ordinal, labels))
         })
     }
 
     fn memory_bytes(&self) -> usize {
-        let shapes: usize = self.shapes.iter().map(|shape| 24 + 4 * shape.capacity()).sum();
+        let shapes: usize = self
+            .shapes
+            .iter()
+            .map(|shape| 24 + 4 * shape.capacity())
+            .sum();
         self.serialized_bytes().len() + self.all_series.serialized_size() + shapes
     }
 }
@@ -440,7 +513,10 @@ fn deserialize_bitmap(bytes: &[u8]) -> Result<RoaringBitmap, IndexError> {
 }
 
 fn read_u32_at(bytes: &[u8], offset: usize) -> Result<u32, IndexError> {
-    let word = bytes.get(offset..).and_then(|rest| rest.first_chunk()).ok_or(IndexError::Format("offset"))?;
+    let word = bytes
+        .get(offset..)
+        .and_then(|rest| rest.first_chunk())
+        .ok_or(IndexError::Format("offset"))?;
     Ok(u32::from_le_bytes(*word))
 }
 
@@ -452,21 +528,25 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn take_bytes(&mut self, len: usize) -> Result<&'a [u8], IndexError> {
-        let end = self.offset.checked_add(len).filter(|end| *end <= self.bytes.len());
+        let end = self
+            .offset
+            .checked_add(len)
+            .filter(|end| *end <= self.bytes.len());
         let end = end.ok_or(IndexError::Format("length"))?;
-        let part = self.bytes.get(self.offset..end).ok_or(IndexError::Format("offset"))?;
+        let part = self
+            .bytes
+            .get(self.offset..end)
+            .ok_or(IndexError::Format("offset"))?;
         self.offset = end;
         Ok(part)
     }
 
     fn read_varint(&mut self) -> Result<u64, IndexError> {
-        let (value, len) =
-            varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| {
-                match error {
-                    VarintError::Truncated => IndexError::Format("length"),
-                    VarintError::Overflow => IndexError::Format("varint"),
-                }
-            })?;
+        let (value, len) = varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default())
+            .map_err(|error| match error {
+            VarintError::Truncated => IndexError::Format("length"),
+            VarintError::Overflow => IndexError::Format("varint"),
+        })?;
         self.offset += len;
         Ok(value)
     }

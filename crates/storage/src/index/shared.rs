@@ -31,7 +31,9 @@ impl SharedIndex {
     /// Adds the series `ordinal`, which must be new.
     pub(crate) fn insert(&self, ordinal: u32, labels: &Labels) {
         if let Some(index) = self.index.try_write() {
-            return self.insert_backlog_into_index(index).insert(ordinal, labels);
+            return self
+                .insert_backlog_into_index(index)
+                .insert(ordinal, labels);
         }
         let mut backlog = self.backlog.lock();
         backlog.insert(ordinal, labels.clone());
@@ -74,7 +76,9 @@ impl SharedIndex {
     /// readers.
     pub(crate) fn series_labels(&self, ordinal: u32) -> Labels {
         let backlogged = self.backlog.lock().get(&ordinal).cloned();
-        backlogged.or_else(|| self.index.read_recursive().get_labels(ordinal).ok()?).unwrap_or_default()
+        backlogged
+            .or_else(|| self.index.read_recursive().get_labels(ordinal).ok()?)
+            .unwrap_or_default()
     }
 
     /// Appends the canonical bytes of the labels of series `ordinal`.
@@ -82,13 +86,21 @@ impl SharedIndex {
         let backlogged = self.backlog.lock().get(&ordinal).cloned();
         match backlogged {
             Some(labels) => out.extend_from_slice(labels.as_bytes()),
-            None => self.index.read_recursive().append_encoded_series_labels(ordinal, out),
+            None => self
+                .index
+                .read_recursive()
+                .append_encoded_series_labels(ordinal, out),
         }
     }
 
     /// Returns the approximate memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let backlog_bytes: usize = self.backlog.lock().values().map(|labels| labels.as_bytes().len()).sum();
+        let backlog_bytes: usize = self
+            .backlog
+            .lock()
+            .values()
+            .map(|labels| labels.as_bytes().len())
+            .sum();
         backlog_bytes + self.index.read_recursive().memory_bytes()
     }
 
@@ -106,7 +118,9 @@ impl SharedIndex {
         mut index: RwLockWriteGuard<'i, MemIndex>,
     ) -> RwLockWriteGuard<'i, MemIndex> {
         let backlog = std::mem::take(&mut *self.backlog.lock());
-        backlog.iter().for_each(|(ordinal, labels)| index.insert(*ordinal, labels));
+        backlog
+            .iter()
+            .for_each(|(ordinal, labels)| index.insert(*ordinal, labels));
         index
     }
 }
@@ -139,21 +153,35 @@ mod tests {
         shared.append_label_bytes(1, &mut bytes);
         assert_eq!(
             (shared.series_labels(1), &bytes[..]),
-            (test_labels_for_series_ordinal(1), test_labels_for_series_ordinal(1).as_bytes())
+            (
+                test_labels_for_series_ordinal(1),
+                test_labels_for_series_ordinal(1).as_bytes()
+            )
         );
-        assert_eq!(shared.read_lock_index().get_labels(1), Ok(Some(test_labels_for_series_ordinal(1))));
+        assert_eq!(
+            shared.read_lock_index().get_labels(1),
+            Ok(Some(test_labels_for_series_ordinal(1)))
+        );
         assert!(!shared.has_unindexed_series());
 
         let shared = shared_index_with_one_pending_series();
         shared.remove_all(&RoaringBitmap::from_iter([1]));
-        assert_eq!((shared.series_labels(1), shared.read_lock_index().len()), (Labels::empty(), 1));
+        assert_eq!(
+            (shared.series_labels(1), shared.read_lock_index().len()),
+            (Labels::empty(), 1)
+        );
     }
 
     #[test]
     fn query_on_a_shared_thread_does_not_block_to_index_pending_series() {
         let shared = shared_index_with_one_pending_series();
         let budget = QueryBudget::unlimited();
-        let len = || shared.read_lock_index_with_query_budget(&budget).map(|index| index.len()).ok();
+        let len = || {
+            shared
+                .read_lock_index_with_query_budget(&budget)
+                .map(|index| index.len())
+                .ok()
+        };
         assert_eq!(budget.try_run_on_shared_thread(10, len), None);
         assert_eq!(len(), Some(2));
         assert_eq!(budget.try_run_on_shared_thread(10, len), Some(Some(2)));
@@ -181,7 +209,10 @@ mod tests {
                 std::thread::yield_now();
             }
             assert_eq!(shared.backlog.lock().len(), MAX_BACKLOG);
-            assert_eq!(shared.index.try_read_recursive().map(|index| index.len()), Some(0));
+            assert_eq!(
+                shared.index.try_read_recursive().map(|index| index.len()),
+                Some(0)
+            );
 
             drop(first_reader);
             while !writer.is_finished() {

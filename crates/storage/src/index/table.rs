@@ -1,4 +1,5 @@
-//! The labels of many series as numbers, so that a label is decoded and hashed once per index, not once per series.
+//! The labels of many series as numbers, so that a label is decoded and hashed once per index, not
+//! once per series.
 
 use std::ops::Range;
 
@@ -54,11 +55,15 @@ impl LabelTable {
 
     /// Returns a hash that identifies the label set represented by the label numbers in `row`.
     pub fn label_set_hash(&self, row: &[u32]) -> u64 {
-        row.iter().fold(0, |sum, number| sum.wrapping_add(self.labels[*number as usize].hash))
+        row.iter().fold(0, |sum, number| {
+            sum.wrapping_add(self.labels[*number as usize].hash)
+        })
     }
 
     pub(crate) fn series_label_numbers(&self, index: usize) -> &[u32] {
-        &self.cells[index.checked_sub(1).map_or(0, |before| self.row_ends[before])..self.row_ends[index]]
+        &self.cells[index
+            .checked_sub(1)
+            .map_or(0, |before| self.row_ends[before])..self.row_ends[index]]
     }
 
     /// Adds the labels of these head series to the table, one row per series. May be called
@@ -103,10 +108,18 @@ impl LabelTable {
             Ok(true)
         })?;
 
-        if self.row_ends.len() == expected_rows { Ok(()) } else { Err(IndexError::Format("ordinal")) }
+        if self.row_ends.len() == expected_rows {
+            Ok(())
+        } else {
+            Err(IndexError::Format("ordinal"))
+        }
     }
 
-    fn intern_label(&mut self, index: &impl IndexView, pair: (u32, u32)) -> Result<u32, IndexError> {
+    fn intern_label(
+        &mut self,
+        index: &impl IndexView,
+        pair: (u32, u32),
+    ) -> Result<u32, IndexError> {
         let vacant = match self.label_numbers.entry(pair) {
             Entry::Occupied(occupied) => return Ok(*occupied.get()),
             Entry::Vacant(vacant) => vacant,
@@ -114,7 +127,10 @@ impl LabelTable {
 
         let text = index.label_name_text(pair.0)?;
         let value = index.label_value_text(pair.0, pair.1)?;
-        let name = *self.name_numbers.entry_ref(text).or_insert(self.names.len());
+        let name = *self
+            .name_numbers
+            .entry_ref(text)
+            .or_insert(self.names.len());
         if name == self.names.len() {
             self.names.push(text.to_owned());
         }
@@ -122,7 +138,11 @@ impl LabelTable {
         let start = self.values.len();
         let hash = xxh3_64_with_seed(value.as_bytes(), xxh3_64(text.as_bytes()));
         self.values.push_str(&value);
-        self.labels.push(TableLabel { name, hash, value: start..self.values.len() });
+        self.labels.push(TableLabel {
+            name,
+            hash,
+            value: start..self.values.len(),
+        });
         Ok(*vacant.insert(self.labels.len() as u32 - 1))
     }
 }

@@ -12,8 +12,16 @@ use super::{IndexError, MemIndex, SealedIndex, SeriesIndex};
 type Model = BTreeMap<u32, Labels>;
 
 fn select_series_by_linear_scan(model: &Model, matchers: &[Matcher]) -> RoaringBitmap {
-    let satisfies = |labels: &Labels| matchers.iter().all(|m| m.matches(labels.get(m.name()).unwrap_or("")));
-    model.iter().filter(|(_, labels)| satisfies(labels)).map(|(ordinal, _)| *ordinal).collect()
+    let satisfies = |labels: &Labels| {
+        matchers
+            .iter()
+            .all(|m| m.matches(labels.get(m.name()).unwrap_or("")))
+    };
+    model
+        .iter()
+        .filter(|(_, labels)| satisfies(labels))
+        .map(|(ordinal, _)| *ordinal)
+        .collect()
 }
 
 fn sorted_label_names_or_values(
@@ -21,21 +29,44 @@ fn sorted_label_names_or_values(
     terms: Terms<'_>,
     within: Option<&RoaringBitmap>,
 ) -> Vec<String> {
-    let mut sorted = Vec::from(&index.find_label_names_or_values(terms, within, &|_| true).unwrap().terms);
+    let mut sorted = Vec::from(
+        &index
+            .find_label_names_or_values(terms, within, &|_| true)
+            .unwrap()
+            .terms,
+    );
     sorted.sort();
     sorted
 }
 
-fn assert_label_index_matches_linear_scan(index: &dyn SeriesIndex, model: &Model, matchers: &[Matcher]) {
+fn assert_label_index_matches_linear_scan(
+    index: &dyn SeriesIndex,
+    model: &Model,
+    matchers: &[Matcher],
+) {
     let expected = select_series_by_linear_scan(model, matchers);
-    assert_eq!(index.select_series(matchers).unwrap(), expected, "{matchers:?}");
+    assert_eq!(
+        index.select_series(matchers).unwrap(),
+        expected,
+        "{matchers:?}"
+    );
     assert_eq!(*index.all_series(), model.keys().copied().collect());
 
     for within in [None, Some(&expected)] {
-        let selected: Vec<&Labels> =
-            model.iter().filter(|(o, _)| within.is_none_or(|w| w.contains(**o))).map(|(_, l)| l).collect();
-        let names: BTreeSet<&str> = selected.iter().flat_map(|l| l.iter()).map(|(n, _)| n).collect();
-        assert_eq!(sorted_label_names_or_values(index, Terms::Names, within), Vec::from_iter(names));
+        let selected: Vec<&Labels> = model
+            .iter()
+            .filter(|(o, _)| within.is_none_or(|w| w.contains(**o)))
+            .map(|(_, l)| l)
+            .collect();
+        let names: BTreeSet<&str> = selected
+            .iter()
+            .flat_map(|l| l.iter())
+            .map(|(n, _)| n)
+            .collect();
+        assert_eq!(
+            sorted_label_names_or_values(index, Terms::Names, within),
+            Vec::from_iter(names)
+        );
         for name in ["__name__", "a", "b", "nothing"] {
             let values: BTreeSet<&str> = selected.iter().filter_map(|l| l.get(name)).collect();
             assert_eq!(
@@ -46,7 +77,9 @@ fn assert_label_index_matches_linear_scan(index: &dyn SeriesIndex, model: &Model
         }
 
         for terms in [Terms::Names, Terms::ValuesOf("a")] {
-            let found = index.find_label_names_or_values(terms, within, &|term| term != "v1").unwrap();
+            let found = index
+                .find_label_names_or_values(terms, within, &|term| term != "v1")
+                .unwrap();
             assert_eq!(found.terms.len(), found.series.len());
             for (term, example_series) in found.terms.iter().zip(found.series) {
                 let has_term = |labels: &Labels| match terms {
@@ -59,8 +92,10 @@ fn assert_label_index_matches_linear_scan(index: &dyn SeriesIndex, model: &Model
                         && within.is_none_or(|w| w.contains(example_series))
                 );
                 if matchers.is_empty() {
-                    let expected_series =
-                        model.iter().filter(|(_, labels)| has_term(labels)).map(|(ordinal, _)| *ordinal);
+                    let expected_series = model
+                        .iter()
+                        .filter(|(_, labels)| has_term(labels))
+                        .map(|(ordinal, _)| *ordinal);
                     assert_eq!(
                         index.series_with_label_name_or_value(terms, term).unwrap(),
                         expected_series.collect(),
@@ -80,12 +115,19 @@ fn assert_label_index_matches_linear_scan(index: &dyn SeriesIndex, model: &Model
             true
         })
         .unwrap();
-    let expected: Model =
-        model.iter().filter(|(o, _)| expected.contains(**o)).map(|(o, l)| (*o, l.clone())).collect();
+    let expected: Model = model
+        .iter()
+        .filter(|(o, _)| expected.contains(**o))
+        .map(|(o, l)| (*o, l.clone()))
+        .collect();
     assert_eq!(labels, expected);
 }
 
-fn assert_mem_and_sealed_index_match_scan(index: &MemIndex, model: &Model, queries: &[Vec<Matcher>]) {
+fn assert_mem_and_sealed_index_match_scan(
+    index: &MemIndex,
+    model: &Model,
+    queries: &[Vec<Matcher>],
+) {
     let mut block = Vec::new();
     index.serialize_index_into(&mut block).unwrap();
     let sealed = SealedIndex::open(&block).unwrap();
@@ -106,7 +148,10 @@ fn assert_mem_and_sealed_index_match_scan(index: &MemIndex, model: &Model, queri
         match SealedIndex::open(&corrupted) {
             Err(IndexError::Version(_)) => assert!(is_version_byte),
             Err(_) => {}
-            Ok(_) => assert!((1..4).contains(&offset), "a flipped bit at {offset} was not detected"),
+            Ok(_) => assert!(
+                (1..4).contains(&offset),
+                "a flipped bit at {offset} was not detected"
+            ),
         }
     }
 }
@@ -115,30 +160,52 @@ fn arbitrary_matcher() -> impl Strategy<Value = Matcher> {
     let name = prop::sample::select(vec!["__name__", "a", "b", "c", "nothing"]);
     let plain = prop::sample::select(vec!["", "v1", "v12", "v3", "w4", "up", "node_7"]);
     let expression = prop::sample::select(vec![
-        "", ".*", ".+", "v1", "v1|v3", "(v1|w4)", "v.*", "v1.*|w.*", "[vw]1?", "|v1", "v1?", "no|.*7",
-        "v\\d+", "(?i)V1",
+        "", ".*", ".+", "v1", "v1|v3", "(v1|w4)", "v.*", "v1.*|w.*", "[vw]1?", "|v1", "v1?",
+        "no|.*7", "v\\d+", "(?i)V1",
     ]);
     prop_oneof![
         (name.clone(), prop::bool::ANY, plain).prop_map(|(name, negated, value)| {
-            Matcher::new(name, if negated { MatchOp::NotEqual } else { MatchOp::Equal }, value).unwrap()
+            Matcher::new(
+                name,
+                if negated {
+                    MatchOp::NotEqual
+                } else {
+                    MatchOp::Equal
+                },
+                value,
+            )
+            .unwrap()
         }),
         (name, prop::bool::ANY, expression).prop_map(|(name, negated, value)| {
-            Matcher::new(name, if negated { MatchOp::NotRegex } else { MatchOp::Regex }, value).unwrap()
+            Matcher::new(
+                name,
+                if negated {
+                    MatchOp::NotRegex
+                } else {
+                    MatchOp::Regex
+                },
+                value,
+            )
+            .unwrap()
         }),
     ]
 }
 
 fn arbitrary_labels() -> impl Strategy<Value = Labels> {
     let value = || prop_oneof![3 => (0u32..20).prop_map(|v| format!("v{v}")), 1 => (0u32..9).prop_map(|v| format!("w{v}"))];
-    (0u32..12, prop::option::of(value()), prop::option::of(value()), prop::option::of(0u32..3)).prop_map(
-        |(name, a, b, c)| {
+    (
+        0u32..12,
+        prop::option::of(value()),
+        prop::option::of(value()),
+        prop::option::of(0u32..3),
+    )
+        .prop_map(|(name, a, b, c)| {
             let mut pairs = vec![("__name__", format!("node_{name}"))];
             pairs.extend(a.map(|v| ("a", v)));
             pairs.extend(b.map(|v| ("b", v)));
             pairs.extend(c.map(|v| ("c", v.to_string())));
             Labels::from_pairs(pairs).unwrap()
-        },
-    )
+        })
 }
 
 proptest! {
@@ -201,24 +268,44 @@ fn large_label_index_lookups_match_a_linear_scan() {
 
     let matcher = |name: &str, op, value: &str| Matcher::new(name, op, value).unwrap();
     let queries = [
-        vec![matcher("__name__", MatchOp::Equal, "metric_7"), matcher("job", MatchOp::Equal, "node")],
-        vec![matcher("__name__", MatchOp::Equal, "metric_7"), matcher("b", MatchOp::Regex, ".*7.*")],
-        vec![matcher("__name__", MatchOp::Equal, "metric_7"), matcher("b", MatchOp::NotRegex, ".*7.*")],
-        vec![matcher("a", MatchOp::Regex, "host-00.*"), matcher("__name__", MatchOp::NotEqual, "metric_1")],
+        vec![
+            matcher("__name__", MatchOp::Equal, "metric_7"),
+            matcher("job", MatchOp::Equal, "node"),
+        ],
+        vec![
+            matcher("__name__", MatchOp::Equal, "metric_7"),
+            matcher("b", MatchOp::Regex, ".*7.*"),
+        ],
+        vec![
+            matcher("__name__", MatchOp::Equal, "metric_7"),
+            matcher("b", MatchOp::NotRegex, ".*7.*"),
+        ],
+        vec![
+            matcher("a", MatchOp::Regex, "host-00.*"),
+            matcher("__name__", MatchOp::NotEqual, "metric_1"),
+        ],
         vec![matcher("b", MatchOp::Regex, "unique-1.*")],
         vec![matcher("job", MatchOp::NotEqual, "node")],
-        vec![matcher("job", MatchOp::Equal, "node"), matcher("none", MatchOp::Equal, "")],
+        vec![
+            matcher("job", MatchOp::Equal, "node"),
+            matcher("none", MatchOp::Equal, ""),
+        ],
         vec![],
     ];
     assert_mem_and_sealed_index_match_scan(&index, &model, &queries);
 
     let bytes = index.memory_bytes();
-    assert!(bytes < 9000 * 300, "{bytes} bytes for 9000 series that each have a unique value");
+    assert!(
+        bytes < 9000 * 300,
+        "{bytes} bytes for 9000 series that each have a unique value"
+    );
 
     // Remove enough series that the index compacts its buffer of label values, then insert some of
     // them again.
     index.remove_series_set(&(0..9000).filter(|i| i % 5 > 0).collect());
-    (1..9000).step_by(5).for_each(|i| index.insert(i, &model[&i]));
+    (1..9000)
+        .step_by(5)
+        .for_each(|i| index.insert(i, &model[&i]));
     model.retain(|i, _| i % 5 <= 1);
     assert_mem_and_sealed_index_match_scan(&index, &model, &queries);
 
@@ -240,7 +327,14 @@ fn series_counts_by_pair_skip_excluded_series() {
     let excluded = RoaringBitmap::from([0]);
     let mut counts: Vec<_> = index.series_counts_by_label_pair(&excluded).collect();
     counts.sort_unstable();
-    assert_eq!(counts, [("__name__", "down", 1), ("__name__", "up", 1), ("job", "b", 2)]);
+    assert_eq!(
+        counts,
+        [
+            ("__name__", "down", 1),
+            ("__name__", "up", 1),
+            ("job", "b", 2)
+        ]
+    );
 }
 
 #[test]
@@ -255,7 +349,11 @@ fn format_md_sealed_index_example_round_trips() {
         model.insert(ordinal, labels);
     }
 
-    for matchers in [vec![], vec![Matcher::equal("job", "a")], vec![Matcher::equal("__name__", "up")]] {
+    for matchers in [
+        vec![],
+        vec![Matcher::equal("job", "a")],
+        vec![Matcher::equal("__name__", "up")],
+    ] {
         assert_label_index_matches_linear_scan(&sealed, &model, &matchers);
     }
 
@@ -268,7 +366,11 @@ fn format_md_sealed_index_example_round_trips() {
 fn label_index_batch_insert_equals_single_inserts() {
     let series: Vec<Labels> = (0..3000)
         .map(|n| {
-            let code = if n % 7 < 3 { (n % 2).to_string() } else { String::new() };
+            let code = if n % 7 < 3 {
+                (n % 2).to_string()
+            } else {
+                String::new()
+            };
             Labels::from_pairs([
                 ("code", code),
                 ("job", (n / 200 % 3).to_string()),
@@ -280,7 +382,9 @@ fn label_index_batch_insert_equals_single_inserts() {
 
     let mut single = MemIndex::new();
     let mut batched = MemIndex::new();
-    (9..).zip(&series).for_each(|(ordinal, labels)| single.insert(ordinal, labels));
+    (9..)
+        .zip(&series)
+        .for_each(|(ordinal, labels)| single.insert(ordinal, labels));
     (9..)
         .step_by(512)
         .zip(series.chunks(512))

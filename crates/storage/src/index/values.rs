@@ -58,9 +58,16 @@ impl LabelValues {
 
     /// Adds the label value `text`, which must be new. `pair` is the index's id for the label name
     /// with this value.
-    #[allow(clippy::cast_possible_truncation, reason = "no request is as long as 4 GiB")]
+    #[allow(
+        clippy::cast_possible_truncation,
+        reason = "no request is as long as 4 GiB"
+    )]
     pub(super) fn insert(&mut self, pair: u32, text: &str) -> ValueRef {
-        let value = ValueRef { pair, len: text.len() as u32, start: self.texts.len() };
+        let value = ValueRef {
+            pair,
+            len: text.len() as u32,
+            start: self.texts.len(),
+        };
         self.texts.push_str(text);
         if self.unsorted.is_empty() && self.sorted.last().is_none_or(|last| &self[*last] < text) {
             self.sorted.push(value);
@@ -68,7 +75,8 @@ impl LabelValues {
         }
 
         self.unsorted.push(value);
-        let is_tail_long = self.unsorted.len() * 8 > self.sorted.len() || self.unsorted.len() >= MAX_UNSORTED;
+        let is_tail_long =
+            self.unsorted.len() * 8 > self.sorted.len() || self.unsorted.len() >= MAX_UNSORTED;
         if self.unsorted.len() > MIN_UNSORTED && is_tail_long {
             self.sorted = self.to_sorted();
             self.unsorted.clear();
@@ -102,13 +110,17 @@ impl LabelValues {
     /// Returns the label values that start with `prefix`: the sorted ones in ascending order, then
     /// the few recently inserted ones.
     pub(super) fn values_with_prefix(&self, prefix: &str) -> impl Iterator<Item = ValueRef> {
-        let has_prefix = move |value: &ValueRef| prefix.is_empty() || self[*value].starts_with(prefix);
+        let has_prefix =
+            move |value: &ValueRef| prefix.is_empty() || self[*value].starts_with(prefix);
         let mut sorted = &self.sorted[..];
         if !prefix.is_empty() {
             sorted = &sorted[sorted.partition_point(|value| &self[*value] < prefix)..];
             sorted = &sorted[..sorted.partition_point(has_prefix)];
         }
-        sorted.iter().copied().chain(self.unsorted.iter().copied().filter(has_prefix))
+        sorted
+            .iter()
+            .copied()
+            .chain(self.unsorted.iter().copied().filter(has_prefix))
     }
 
     /// Returns all values of the label, sorted by text.
@@ -129,7 +141,8 @@ impl LabelValues {
 
     /// Returns the memory that the label values use, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.texts.capacity() + (self.sorted.capacity() + self.unsorted.capacity()) * size_of::<ValueRef>()
+        self.texts.capacity()
+            + (self.sorted.capacity() + self.unsorted.capacity()) * size_of::<ValueRef>()
     }
 }
 

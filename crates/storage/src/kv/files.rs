@@ -1,4 +1,5 @@
-//! The directory of day files, which belongs to the database. No file is kept open: a node has tens of thousands.
+//! The directory of day files, which belongs to the database. No file is kept open: a node has tens
+//! of thousands.
 
 mod memory;
 
@@ -24,7 +25,13 @@ pub trait Files: Send + Sync + Debug {
     fn rename_durably(&self, from: &str, to: &str) -> io::Result<()>;
     /// Reads `len` bytes at `offset` of file `name`. Only the following `readahead_bytes` are
     /// prefetched from the disk.
-    fn read_range(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>>;
+    fn read_range(
+        &self,
+        name: &str,
+        offset: u64,
+        len: usize,
+        readahead_bytes: u64,
+    ) -> io::Result<Vec<u8>>;
     /// Evicts a file from the OS page cache.
     fn evict_from_os_cache(&self, name: &str) -> io::Result<()>;
     /// Removes a file if it exists.
@@ -52,7 +59,10 @@ pub(super) struct DiskFiles {
 
 impl DiskFiles {
     pub(super) fn new(database: &Path) -> Self {
-        Self { dir: database.join("days"), removal_lock: RwLock::default() }
+        Self {
+            dir: database.join("days"),
+            removal_lock: RwLock::default(),
+        }
     }
 
     /// Runs `copy_records`, and then hard-links all complete day files into the directory of the
@@ -73,11 +83,16 @@ impl DiskFiles {
                 return Ok(());
             }
             target.create_dir()?;
-            names.iter().try_for_each(|name| self.export_by_hard_link(name, &target.dir.join(name)))?;
+            names
+                .iter()
+                .try_for_each(|name| self.export_by_hard_link(name, &target.dir.join(name)))?;
             target.sync_dir()
         };
         link().map_err(|error| {
-            StorageError::from_io_error(format!("link day files into {}", database.display()), &error)
+            StorageError::from_io_error(
+                format!("link day files into {}", database.display()),
+                &error,
+            )
         })
     }
 
@@ -98,7 +113,10 @@ impl DiskFiles {
 impl Files for DiskFiles {
     fn append(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         self.create_dir()?;
-        let mut file = OpenOptions::new().create(true).append(true).open(self.dir.join(name))?;
+        let mut file = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.dir.join(name))?;
         file.write_all(bytes)?;
         file.sync_data()
     }
@@ -108,13 +126,24 @@ impl Files for DiskFiles {
         self.sync_dir()
     }
 
-    fn read_range(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>> {
+    fn read_range(
+        &self,
+        name: &str,
+        offset: u64,
+        len: usize,
+        readahead_bytes: u64,
+    ) -> io::Result<Vec<u8>> {
         let file = File::open(self.dir.join(name))?;
         // Disables the kernel's readahead, which would read the data of unrelated metrics that
         // follow in the day file.
         fadvise(&file, 0, None, Advice::Random)?;
         if readahead_bytes > 0 {
-            fadvise(&file, offset, NonZeroU64::new(len as u64 + readahead_bytes), Advice::WillNeed)?;
+            fadvise(
+                &file,
+                offset,
+                NonZeroU64::new(len as u64 + readahead_bytes),
+                Advice::WillNeed,
+            )?;
         }
         let mut bytes = vec![0; len];
         file.read_exact_at(&mut bytes, offset)?;
@@ -122,7 +151,12 @@ impl Files for DiskFiles {
     }
 
     fn evict_from_os_cache(&self, name: &str) -> io::Result<()> {
-        Ok(fadvise(File::open(self.dir.join(name))?, 0, None, Advice::DontNeed)?)
+        Ok(fadvise(
+            File::open(self.dir.join(name))?,
+            0,
+            None,
+            Advice::DontNeed,
+        )?)
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -140,7 +174,13 @@ impl Files for DiskFiles {
         };
         let mut names = Vec::new();
         for entry in entries {
-            names.extend(entry?.file_name().into_string().ok().filter(|name| name.starts_with(prefix)));
+            names.extend(
+                entry?
+                    .file_name()
+                    .into_string()
+                    .ok()
+                    .filter(|name| name.starts_with(prefix)),
+            );
         }
         Ok(names)
     }

@@ -87,7 +87,12 @@ impl MemoryKv {
 
     /// Returns all keys of `family`.
     pub fn list_keys(&self, family: Family) -> Vec<Vec<u8>> {
-        self.visible.read().keys().filter(|(f, _)| *f == family).map(|(_, k)| k.clone()).collect()
+        self.visible
+            .read()
+            .keys()
+            .filter(|(f, _)| *f == family)
+            .map(|(_, k)| k.clone())
+            .collect()
     }
 
     fn fail_if_fault_injected(
@@ -169,7 +174,10 @@ impl Kv for MemoryKv {
     }
 
     fn fatal_error(&self) -> Option<String> {
-        self.faults.lock().stopped.then(|| "injected fault".to_owned())
+        self.faults
+            .lock()
+            .stopped
+            .then(|| "injected fault".to_owned())
     }
 
     fn first_corruption(&self) -> Option<String> {
@@ -178,7 +186,11 @@ impl Kv for MemoryKv {
 
     fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
         let message = "a store in memory has no files".to_owned();
-        Err(StorageError::Io { what: dir.display().to_string(), message, full: false })
+        Err(StorageError::Io {
+            what: dir.display().to_string(),
+            message,
+            full: false,
+        })
     }
 
     fn memory_usage(&self) -> KvMemory {
@@ -186,7 +198,11 @@ impl Kv for MemoryKv {
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.durable.lock().iter().map(|((_, k), v)| (k.len() + v.len()) as u64).sum()
+        self.durable
+            .lock()
+            .iter()
+            .map(|((_, k), v)| (k.len() + v.len()) as u64)
+            .sum()
     }
 
     fn disk_bytes_in_range(&self, family: Family, from: &[u8], until: &[u8]) -> u64 {
@@ -207,7 +223,9 @@ fn apply_puts_and_deletes(map: &mut Map, changes: Vec<Change>) {
             Change::Delete(family, key) => {
                 map.remove(&(family, key));
             }
-            Change::DeleteRange(family, from, until) => remove_key_range(map, family, &from, &until),
+            Change::DeleteRange(family, from, until) => {
+                remove_key_range(map, family, &from, &until)
+            }
         }
     }
 }
@@ -218,8 +236,10 @@ fn remove_key_range(
     from: &[u8],
     until: &[u8],
 ) {
-    let keys: Vec<_> =
-        map.range((family, from.to_vec())..(family, until.to_vec())).map(|(k, _)| k.clone()).collect();
+    let keys: Vec<_> = map
+        .range((family, from.to_vec())..(family, until.to_vec()))
+        .map(|(k, _)| k.clone())
+        .collect();
     for key in keys {
         map.remove(&key);
     }
@@ -236,8 +256,11 @@ struct MemoryCursor<'a> {
 impl MemoryCursor<'_> {
     fn seek_to_lower_bound(&mut self, bound: std::ops::Bound<(Family, Vec<u8>)>) {
         let next = self.map.range((bound, std::ops::Bound::Unbounded)).next();
-        self.position = next.map(|(k, _)| k.clone()).filter(|(f, _)| *f == self.family && !self.fails);
-        self.visited.fetch_add(self.position.is_some().into(), Ordering::Relaxed);
+        self.position = next
+            .map(|(k, _)| k.clone())
+            .filter(|(f, _)| *f == self.family && !self.fails);
+        self.visited
+            .fetch_add(self.position.is_some().into(), Ordering::Relaxed);
     }
 }
 

@@ -1,7 +1,8 @@
-//! The underlying key-value store: ordered column families, atomic batches, and durability only by explicit flush.
+//! The underlying key-value store: ordered column families, atomic batches, and durability only by
+//! explicit flush.
 //!
-//! [`RocksKv`] is the only code that uses RocksDB. [`MemoryKv`] is its in-memory counterpart for tests, with injectable
-//! faults, and a durable and a visible copy to simulate power cuts.
+//! [`RocksKv`] is the only code that uses RocksDB. [`MemoryKv`] is its in-memory counterpart for
+//! tests, with injectable faults, and a durable and a visible copy to simulate power cuts.
 
 mod files;
 mod memory;
@@ -37,7 +38,13 @@ pub enum Family {
 
 impl Family {
     /// All column families.
-    pub const ALL: [Self; 5] = [Self::State, Self::Pages, Self::Index, Self::Meta, Self::Quarantine];
+    pub const ALL: [Self; 5] = [
+        Self::State,
+        Self::Pages,
+        Self::Index,
+        Self::Meta,
+        Self::Quarantine,
+    ];
 
     /// Returns the family's name on disk.
     pub fn name(self) -> &'static str {
@@ -67,7 +74,9 @@ impl Change {
     /// Returns the column family that the change applies to.
     pub fn column_family(&self) -> Family {
         match self {
-            Self::Put(family, ..) | Self::Delete(family, _) | Self::DeleteRange(family, ..) => *family,
+            Self::Put(family, ..) | Self::Delete(family, _) | Self::DeleteRange(family, ..) => {
+                *family
+            }
         }
     }
 }
@@ -121,7 +130,12 @@ pub trait Kv: Send + Sync + Debug {
     }
     /// Evicts the keys of `family` from `from` to `until` (excluded) from caches, so that they are
     /// next read from the disk.
-    fn evict_from_caches(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
+    fn evict_from_caches(
+        &self,
+        family: Family,
+        from: &[u8],
+        until: &[u8],
+    ) -> Result<(), StorageError> {
         let _ = (family, from, until);
         Ok(())
     }
@@ -251,7 +265,9 @@ mod tests {
     #[test]
     fn power_cut_loses_unflushed_writes() {
         let kv = MemoryKv::new();
-        let put = |k: u8| Batch { changes: vec![Change::Put(Family::State, vec![k], vec![k])] };
+        let put = |k: u8| Batch {
+            changes: vec![Change::Put(Family::State, vec![k], vec![k])],
+        };
         kv.write(put(1)).unwrap();
         kv.flush().unwrap();
         kv.write(put(2)).unwrap();

@@ -7,9 +7,9 @@ use std::sync::{Arc, Once, OnceLock};
 
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamilyDescriptor, CompactOptions, DB,
-    DBCompressionType, DBRawIterator, Env, ErrorKind, FlushOptions, LiveFile, LogLevel, Options, Range,
-    ReadOptions, WriteBatch, WriteOptions,
+    BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamilyDescriptor, CompactOptions,
+    DB, DBCompressionType, DBRawIterator, Env, ErrorKind, FlushOptions, LiveFile, LogLevel,
+    Options, Range, ReadOptions, WriteBatch, WriteOptions,
 };
 use rustix::fs::{Advice, fadvise};
 
@@ -38,7 +38,11 @@ pub struct RocksConfig {
 
 impl Default for RocksConfig {
     fn default() -> Self {
-        Self { cache_bytes: 64 << 20, write_buffer_bytes: 32 << 20, compaction_threads: 1 }
+        Self {
+            cache_bytes: 64 << 20,
+            write_buffer_bytes: 32 << 20,
+            compaction_threads: 1,
+        }
     }
 }
 
@@ -57,7 +61,9 @@ pub struct RocksKv {
 
 impl std::fmt::Debug for RocksKv {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RocksKv").field("path", &self.db.path()).finish()
+        f.debug_struct("RocksKv")
+            .field("path", &self.db.path())
+            .finish()
     }
 }
 
@@ -72,7 +78,11 @@ impl RocksKv {
         Self::open_with_mode(dir, config, true)
     }
 
-    fn open_with_mode(dir: &Path, config: &RocksConfig, for_salvage: bool) -> Result<Self, StorageError> {
+    fn open_with_mode(
+        dir: &Path,
+        config: &RocksConfig,
+        for_salvage: bool,
+    ) -> Result<Self, StorageError> {
         if !for_salvage {
             ensure_rocksdb_current_file_exists(dir)?;
         }
@@ -108,10 +118,16 @@ impl RocksKv {
         default_family_options.set_write_buffer_size(1 << 20);
         let families = Family::ALL
             .map(|family| {
-                ColumnFamilyDescriptor::new(family.name(), column_family_options(family, config, &cache))
+                ColumnFamilyDescriptor::new(
+                    family.name(),
+                    column_family_options(family, config, &cache),
+                )
             })
             .into_iter()
-            .chain([ColumnFamilyDescriptor::new("default", default_family_options)]);
+            .chain([ColumnFamilyDescriptor::new(
+                "default",
+                default_family_options,
+            )]);
 
         let db = DB::open_cf_descriptors(&options, dir, families).map_err(|error| {
             let message = error.to_string();
@@ -120,7 +136,10 @@ impl RocksKv {
             if error.kind() == ErrorKind::Corruption || message.contains("No such file") {
                 return StorageError::corrupt(format!("database {}", dir.display()), message);
             }
-            StorageError::Open { path: dir.display().to_string(), message }
+            StorageError::Open {
+                path: dir.display().to_string(),
+                message,
+            }
         })?;
 
         Ok(Self {
@@ -153,10 +172,15 @@ impl RocksKv {
         }
         std::fs::create_dir(dir).map_err(create_error)?;
 
-        for file in self.db.live_files().map_err(|e| convert_rocksdb_error("list files", &e))? {
+        for file in self
+            .db
+            .live_files()
+            .map_err(|e| convert_rocksdb_error("list files", &e))?
+        {
             let name = file.name.trim_start_matches('/');
             if !is_excluded(name) {
-                std::fs::hard_link(self.db.path().join(name), dir.join(name)).map_err(create_error)?;
+                std::fs::hard_link(self.db.path().join(name), dir.join(name))
+                    .map_err(create_error)?;
             }
         }
 
@@ -203,8 +227,14 @@ impl RocksKv {
     /// Fails once RocksDB has stopped after a fatal error, so that rejected writes do not pile up
     /// inside RocksDB.
     fn ensure_no_fatal_error(&self, operation: &str) -> Result<(), StorageError> {
-        let Some(message) = self.fatal_error() else { return Ok(()) };
-        Err(StorageError::Io { what: format!("database: {operation}"), message, full: false })
+        let Some(message) = self.fatal_error() else {
+            return Ok(());
+        };
+        Err(StorageError::Io {
+            what: format!("database: {operation}"),
+            message,
+            full: false,
+        })
     }
 
     /// Converts the error of a write. Corruption and I/O errors other than a full disk are recorded
@@ -214,8 +244,11 @@ impl RocksKv {
         operation: &str,
         error: &rocksdb::Error,
     ) -> StorageError {
-        let failure = convert_rocksdb_error_and_record_corruption(&self.first_corruption, operation, error);
-        if matches!(error.kind(), ErrorKind::Corruption | ErrorKind::IOError) && !failure.is_disk_full() {
+        let failure =
+            convert_rocksdb_error_and_record_corruption(&self.first_corruption, operation, error);
+        if matches!(error.kind(), ErrorKind::Corruption | ErrorKind::IOError)
+            && !failure.is_disk_full()
+        {
             let message = format!("{failure} (see LOG in {})", self.db.path().display());
             if self.fatal_error.set(message).is_ok() {
                 tracing::error!(
@@ -228,12 +261,19 @@ impl RocksKv {
         failure
     }
 
-    fn cursor_with_options(&self, family: Family, mut options: ReadOptions) -> Box<dyn Cursor + '_> {
+    fn cursor_with_options(
+        &self,
+        family: Family,
+        mut options: ReadOptions,
+    ) -> Box<dyn Cursor + '_> {
         options.set_verify_checksums(true);
         match self.column_family_handle(family) {
             Ok(handle) => {
                 let iter = self.db.raw_iterator_cf_opt(&handle, options);
-                Box::new(RocksCursor { iter, first_corruption: &self.first_corruption })
+                Box::new(RocksCursor {
+                    iter,
+                    first_corruption: &self.first_corruption,
+                })
             }
             Err(_) => Box::new(MissingFamilyCursor(family)),
         }
@@ -247,20 +287,29 @@ impl RocksKv {
         from: &[u8],
         until: &[u8],
     ) -> Result<BTreeSet<String>, StorageError> {
-        let live_files = self.db.live_files().map_err(|e| convert_rocksdb_error("list files", &e))?;
+        let live_files = self
+            .db
+            .live_files()
+            .map_err(|e| convert_rocksdb_error("list files", &e))?;
         let overlaps = |file: &LiveFile| {
             file.column_family_name == family.name()
                 && file.start_key.as_deref().is_none_or(|first| first < until)
                 && file.end_key.as_deref().is_none_or(|last| last >= from)
         };
-        Ok(live_files.into_iter().filter(overlaps).map(|file| file.name).collect())
+        Ok(live_files
+            .into_iter()
+            .filter(overlaps)
+            .map(|file| file.name)
+            .collect())
     }
 
     fn flush_keeping_disk_reserve(&self, reserve: u64) -> Result<(), StorageError> {
         self.ensure_no_fatal_error("flush")?;
         self.ensure_disk_space_with_reserve("flush", self.unflushed_bytes(), reserve)?;
-        let handles =
-            Family::ALL.into_iter().map(|f| self.column_family_handle(f)).collect::<Result<Vec<_>, _>>()?;
+        let handles = Family::ALL
+            .into_iter()
+            .map(|f| self.column_family_handle(f))
+            .collect::<Result<Vec<_>, _>>()?;
         let handles: Vec<_> = handles.iter().collect();
         let mut options = FlushOptions::default();
         options.set_wait(true);
@@ -275,7 +324,10 @@ impl RocksKv {
             .into_iter()
             .filter_map(|f| self.column_family_handle(f).ok())
             .filter_map(|h| {
-                self.db.property_int_value_cf(&h, "rocksdb.cur-size-all-mem-tables").ok().flatten()
+                self.db
+                    .property_int_value_cf(&h, "rocksdb.cur-size-all-mem-tables")
+                    .ok()
+                    .flatten()
             })
             .sum()
     }
@@ -285,7 +337,10 @@ impl RocksKv {
         family: Family,
     ) -> Result<Arc<rocksdb::BoundColumnFamily<'_>>, StorageError> {
         self.db.cf_handle(family.name()).ok_or_else(|| {
-            StorageError::corrupt("database", format!("column family {} is missing", family.name()))
+            StorageError::corrupt(
+                "database",
+                format!("column family {} is missing", family.name()),
+            )
         })
     }
 }
@@ -301,7 +356,9 @@ fn start_compaction_threads(threads: i32) {
     static STARTED: Once = Once::new();
     let start = move || -> std::io::Result<()> {
         rustix::process::nice(COMPACTION_NICENESS)?;
-        Env::new().map_err(std::io::Error::other)?.set_low_priority_background_threads(threads);
+        Env::new()
+            .map_err(std::io::Error::other)?
+            .set_low_priority_background_threads(threads);
         Ok(())
     };
     STARTED.call_once(|| {
@@ -319,7 +376,11 @@ fn start_compaction_threads(threads: i32) {
 fn ensure_rocksdb_current_file_exists(dir: &Path) -> Result<(), StorageError> {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<_> = files.map(|entry| entry.file_name()).collect();
-    let has_file = |suffix: &str| names.iter().any(|name| name.to_string_lossy().ends_with(suffix));
+    let has_file = |suffix: &str| {
+        names
+            .iter()
+            .any(|name| name.to_string_lossy().ends_with(suffix))
+    };
     if has_file(".sst") && !has_file("CURRENT") {
         return Err(StorageError::corrupt(
             format!("database {}", dir.display()),
@@ -347,7 +408,11 @@ fn convert_rocksdb_error_and_record_corruption(
 fn column_family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Options {
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_cache(cache);
-    blocks.set_block_size(if family == Family::Pages { 32 << 10 } else { 16 << 10 });
+    blocks.set_block_size(if family == Family::Pages {
+        32 << 10
+    } else {
+        16 << 10
+    });
     if family == Family::Pages {
         // A seek scans linearly from a RocksDB restart point to its key. Pages are kilobytes long,
         // so each step misses the CPU cache, and a short interval saves steps.
@@ -372,7 +437,11 @@ fn convert_rocksdb_error(operation: &str, error: &rocksdb::Error) -> StorageErro
             let full = message.contains("No space left")
                 || message.contains("NoSpace")
                 || message.contains("Space limit");
-            StorageError::Io { what: format!("database: {operation}"), message, full }
+            StorageError::Io {
+                what: format!("database: {operation}"),
+                message,
+                full,
+            }
         }
     }
 }
@@ -381,7 +450,9 @@ impl Kv for RocksKv {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.db
             .get_cf(&self.column_family_handle(family)?, key)
-            .map_err(|e| convert_rocksdb_error_and_record_corruption(&self.first_corruption, "get", &e))
+            .map_err(|e| {
+                convert_rocksdb_error_and_record_corruption(&self.first_corruption, "get", &e)
+            })
     }
 
     fn open_cursor(&self, family: Family) -> Box<dyn Cursor + '_> {
@@ -394,12 +465,18 @@ impl Kv for RocksKv {
         self.cursor_with_options(family, options)
     }
 
-    fn evict_from_caches(&self, family: Family, from: &[u8], until: &[u8]) -> Result<(), StorageError> {
+    fn evict_from_caches(
+        &self,
+        family: Family,
+        from: &[u8],
+        until: &[u8],
+    ) -> Result<(), StorageError> {
         for name in self.table_files_in_range(family, from, until)? {
             let file = std::fs::File::open(self.db.path().join(name.trim_start_matches('/')));
             // Failing to open the table file is harmless: a compaction may have replaced it in the
             // meantime.
-            if let Err(error) = file.and_then(|file| Ok(fadvise(&file, 0, None, Advice::DontNeed)?)) {
+            if let Err(error) = file.and_then(|file| Ok(fadvise(&file, 0, None, Advice::DontNeed)?))
+            {
                 tracing::debug!(%error, %name, "failed to evict a file from the OS page cache");
             }
         }
@@ -430,8 +507,12 @@ impl Kv for RocksKv {
             Change::Put(_, key, value) => (key.len() + value.len()) as u64,
             Change::Delete(..) | Change::DeleteRange(..) => 64,
         };
-        let in_memory = self.unflushed_bytes() + batch.changes.iter().map(change_bytes).sum::<u64>();
-        let frees_space = batch.changes.iter().all(|change| matches!(change, Change::DeleteRange(..)));
+        let in_memory =
+            self.unflushed_bytes() + batch.changes.iter().map(change_bytes).sum::<u64>();
+        let frees_space = batch
+            .changes
+            .iter()
+            .all(|change| matches!(change, Change::DeleteRange(..)));
         if in_memory >= RESERVE_BYTES && !frees_space {
             self.ensure_disk_space("write", in_memory)?;
         }
@@ -444,7 +525,9 @@ impl Kv for RocksKv {
                 Change::Put(family, key, value) => {
                     changes.put_cf(&self.column_family_handle(family)?, key, value)
                 }
-                Change::Delete(family, key) => changes.delete_cf(&self.column_family_handle(family)?, key),
+                Change::Delete(family, key) => {
+                    changes.delete_cf(&self.column_family_handle(family)?, key)
+                }
                 Change::DeleteRange(family, from, until) => {
                     changes.delete_range_cf(
                         &self.column_family_handle(family)?,
@@ -491,12 +574,16 @@ impl Kv for RocksKv {
         // Force compaction of RocksDB's bottommost level too, because the deleted data is still
         // stored there.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        self.db.compact_range_cf_opt(&handle, Some(from), Some(until), &options);
+        self.db
+            .compact_range_cf_opt(&handle, Some(from), Some(until), &options);
 
         // RocksDB does not report a failed compaction. Rewritten files get new names, so any old
         // name that remains shows a failure.
-        let remaining_files: Vec<String> =
-            self.table_files_in_range(family, from, until)?.intersection(&old_files).cloned().collect();
+        let remaining_files: Vec<String> = self
+            .table_files_in_range(family, from, until)?
+            .intersection(&old_files)
+            .cloned()
+            .collect();
         if remaining_files.is_empty() {
             return Ok(());
         }
@@ -525,27 +612,43 @@ impl Kv for RocksKv {
 
     fn create_checkpoint(&self, dir: &Path) -> Result<(), StorageError> {
         self.ensure_disk_space("checkpoint", self.unflushed_bytes())?;
-        let checkpoint = Checkpoint::new(&self.db).map_err(|e| convert_rocksdb_error("checkpoint", &e))?;
+        let checkpoint =
+            Checkpoint::new(&self.db).map_err(|e| convert_rocksdb_error("checkpoint", &e))?;
         self.day_files.create_checkpoint(dir, || {
-            checkpoint.create_checkpoint(dir).map_err(|e| convert_rocksdb_error("checkpoint", &e))
+            checkpoint
+                .create_checkpoint(dir)
+                .map_err(|e| convert_rocksdb_error("checkpoint", &e))
         })
     }
 
     fn memory_usage(&self) -> KvMemory {
-        KvMemory { write_buffers: self.unflushed_bytes(), cache: self.cache.get_usage() as u64 }
+        KvMemory {
+            write_buffers: self.unflushed_bytes(),
+            cache: self.cache.get_usage() as u64,
+        }
     }
 
     fn disk_bytes(&self) -> u64 {
         Family::ALL
             .into_iter()
             .filter_map(|f| self.column_family_handle(f).ok())
-            .filter_map(|h| self.db.property_int_value_cf(&h, "rocksdb.total-sst-files-size").ok().flatten())
+            .filter_map(|h| {
+                self.db
+                    .property_int_value_cf(&h, "rocksdb.total-sst-files-size")
+                    .ok()
+                    .flatten()
+            })
             .sum()
     }
 
     fn disk_bytes_in_range(&self, family: Family, from: &[u8], until: &[u8]) -> u64 {
-        let Ok(handle) = self.column_family_handle(family) else { return 0 };
-        self.db.get_approximate_sizes_cf(&handle, &[Range::new(from, until)]).into_iter().sum()
+        let Ok(handle) = self.column_family_handle(family) else {
+            return 0;
+        };
+        self.db
+            .get_approximate_sizes_cf(&handle, &[Range::new(from, until)])
+            .into_iter()
+            .sum()
     }
 }
 
@@ -570,9 +673,9 @@ impl Cursor for RocksCursor<'_> {
     }
 
     fn check_iteration_error(&self) -> Result<(), StorageError> {
-        self.iter
-            .status()
-            .map_err(|e| convert_rocksdb_error_and_record_corruption(self.first_corruption, "read", &e))
+        self.iter.status().map_err(|e| {
+            convert_rocksdb_error_and_record_corruption(self.first_corruption, "read", &e)
+        })
     }
 }
 
@@ -588,7 +691,10 @@ impl Cursor for MissingFamilyCursor {
     }
 
     fn check_iteration_error(&self) -> Result<(), StorageError> {
-        Err(StorageError::corrupt("database", format!("column family {} is missing", self.0.name())))
+        Err(StorageError::corrupt(
+            "database",
+            format!("column family {} is missing", self.0.name()),
+        ))
     }
 }
 
@@ -606,17 +712,24 @@ mod tests {
         let niceness = |name: &str| -> Vec<i32> {
             let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
             let named = threads.filter(|task| {
-                std::fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim() == name)
+                std::fs::read_to_string(task.path().join("comm"))
+                    .is_ok_and(|comm| comm.trim() == name)
             });
-            let id =
-                |task: std::fs::DirEntry| Pid::from_raw(task.file_name().to_str().unwrap().parse().unwrap());
-            named.map(|task| getpriority_process(id(task)).unwrap()).collect()
+            let id = |task: std::fs::DirEntry| {
+                Pid::from_raw(task.file_name().to_str().unwrap().parse().unwrap())
+            };
+            named
+                .map(|task| getpriority_process(id(task)).unwrap())
+                .collect()
         };
 
         let process_niceness = getpriority_process(None).unwrap();
         assert_eq!(
             ["rocksdb:low", "rocksdb:high"].map(niceness),
-            [[(process_niceness + COMPACTION_NICENESS).min(19)], [process_niceness]]
+            [
+                [(process_niceness + COMPACTION_NICENESS).min(19)],
+                [process_niceness]
+            ]
         );
     }
 }

@@ -1,4 +1,5 @@
-//! Tracks when pages were last written, so that caches can check whether their content is still current.
+//! Tracks when pages were last written, so that caches can check whether their content is still
+//! current.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
@@ -30,7 +31,10 @@ pub(super) struct WriteGuard<'v>(&'v PageVersions, Vec<usize>);
 
 impl Default for PageVersions {
     fn default() -> Self {
-        Self { clock: AtomicU64::new(0), stripes: (0..STRIPES).map(|_| Stripe::default()).collect() }
+        Self {
+            clock: AtomicU64::new(0),
+            stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
+        }
     }
 }
 
@@ -56,9 +60,15 @@ impl PageVersions {
     /// dropped. Hold it while `batch` is written.
     pub(super) fn begin_page_batch_write(&self, batch: &Batch) -> WriteGuard<'_> {
         let mut stripes = Vec::new();
-        for change in batch.changes.iter().filter(|change| change.column_family() == Family::Pages) {
+        for change in batch
+            .changes
+            .iter()
+            .filter(|change| change.column_family() == Family::Pages)
+        {
             match change {
-                Change::Put(_, key, _) | Change::Delete(_, key) => stripes.push(hash_stripe_of_page_key(key)),
+                Change::Put(_, key, _) | Change::Delete(_, key) => {
+                    stripes.push(hash_stripe_of_page_key(key))
+                }
                 Change::DeleteRange(..) => return self.begin_write_to_all_pages(),
             }
         }
@@ -110,7 +120,10 @@ mod tests {
 
         drop(guard);
         let after = versions.current_page_write_version();
-        assert_eq!([during, after].map(unchanged), [[false, true], [true, true]]);
+        assert_eq!(
+            [during, after].map(unchanged),
+            [[false, true], [true, true]]
+        );
 
         batch.delete_range(Family::Pages, vec![0], vec![255]);
         drop(versions.begin_page_batch_write(&batch));

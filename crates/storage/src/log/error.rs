@@ -29,7 +29,9 @@ pub enum LogError {
     },
     /// A record that had been fsynced fails its checksum or is missing. Only the record's Raft
     /// group is affected.
-    #[error("WAL: group {group} is corrupt at {at}: {what}; `isobar tsdb salvage` recovers the intact data")]
+    #[error(
+        "WAL: group {group} is corrupt at {at}: {what}; `isobar tsdb salvage` recovers the intact data"
+    )]
     Corrupt {
         /// The Raft group whose log is corrupt.
         group: GroupId,
@@ -103,6 +105,10 @@ impl LogError {
         action: &'static str,
     ) -> impl FnOnce(io::Error) -> Self {
         let location = location.into();
-        move |source| Self::Io { place: location, action, source: Arc::new(source) }
+        move |source| Self::Io {
+            place: location,
+            action,
+            source: Arc::new(source),
+        }
     }
 }

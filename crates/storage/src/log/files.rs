@@ -1,7 +1,9 @@
-//! The file layer of the WAL: a small trait, implemented for the disk and for memory with injected faults.
+//! The file layer of the WAL: a small trait, implemented for the disk and for memory with injected
+//! faults.
 //!
-//! It offers only the operations that an append-only log needs: create with reserved space, write and read at
-//! an offset, fsync of a file and of the directory, and remove. It does not interpret the bytes.
+//! It offers only the operations that an append-only log needs: create with reserved space, write
+//! and read at an offset, fsync of a file and of the directory, and remove. It does not interpret
+//! the bytes.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -18,9 +20,9 @@ pub trait LogFiles: Send + Sync {
     /// Returns the file names in no particular order, without subdirectories.
     fn list_names(&self) -> io::Result<Vec<String>>;
 
-    /// Creates a file of `size` zero bytes whose space is reserved, so that writing inside it later cannot fail
-    /// for lack of space. It survives a power cut only after [`LogFile::sync`] and [`LogFiles::sync_dir`].
-    /// Fails when the name is taken.
+    /// Creates a file of `size` zero bytes whose space is reserved, so that writing inside it later
+    /// cannot fail for lack of space. It survives a power cut only after [`LogFile::sync`] and
+    /// [`LogFiles::sync_dir`]. Fails when the name is taken.
     fn create(&self, name: &str, size: u64) -> io::Result<Arc<dyn LogFile>>;
 
     /// Opens an existing file.
@@ -74,7 +76,9 @@ impl DiskFiles {
                 File::open(parent)?.sync_all()?;
             }
         }
-        Ok(Self { dir: dir.to_path_buf() })
+        Ok(Self {
+            dir: dir.to_path_buf(),
+        })
     }
 }
 
@@ -92,12 +96,17 @@ impl LogFiles for DiskFiles {
 
     fn create(&self, name: &str, size: u64) -> io::Result<Arc<dyn LogFile>> {
         let path = self.dir.join(name);
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
-        let reserved = match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, size) {
-            // On file systems that cannot preallocate, only set the length.
-            Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => file.set_len(size),
-            other => other.map_err(io::Error::from),
-        };
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .open(&path)?;
+        let reserved =
+            match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, size) {
+                // On file systems that cannot preallocate, only set the length.
+                Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => file.set_len(size),
+                other => other.map_err(io::Error::from),
+            };
         if let Err(error) = reserved {
             drop(file);
             // Removes the incomplete file, so that it is not mistaken for a segment. A failed
@@ -109,7 +118,10 @@ impl LogFiles for DiskFiles {
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn LogFile>> {
-        let file = OpenOptions::new().read(true).write(true).open(self.dir.join(name))?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(self.dir.join(name))?;
         Ok(Arc::new(DiskFile(file)))
     }
 

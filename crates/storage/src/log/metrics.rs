@@ -35,8 +35,16 @@ impl LogMetrics {
         };
 
         let registry = registry.sub_registry_with_prefix("isobar_log");
-        registry.register("flushes", "WAL writes, each with one fdatasync", metrics.flushes.clone());
-        registry.register("records", "Records written to the WAL", metrics.records.clone());
+        registry.register(
+            "flushes",
+            "WAL writes, each with one fdatasync",
+            metrics.flushes.clone(),
+        );
+        registry.register(
+            "records",
+            "Records written to the WAL",
+            metrics.records.clone(),
+        );
         registry.register_with_unit(
             "written",
             "Bytes written to the WAL",
@@ -56,8 +64,16 @@ impl LogMetrics {
             Unit::Bytes,
             metrics.disk_bytes.clone(),
         );
-        registry.register("cache_hits", "WAL entries read from memory", metrics.cache_hits.clone());
-        registry.register("cache_misses", "WAL entries read from disk", metrics.cache_misses.clone());
+        registry.register(
+            "cache_hits",
+            "WAL entries read from memory",
+            metrics.cache_hits.clone(),
+        );
+        registry.register(
+            "cache_misses",
+            "WAL entries read from disk",
+            metrics.cache_misses.clone(),
+        );
         registry.register(
             "damaged_records",
             "WAL records with a checksum mismatch",

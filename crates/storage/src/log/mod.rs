@@ -1,9 +1,11 @@
-//! The WAL: one append-only, segmented log for all Raft groups of a node. There is no other write-ahead log.
+//! The WAL: one append-only, segmented log for all Raft groups of a node. There is no other
+//! write-ahead log.
 //!
-//! One flusher thread collects the waiting records of all groups, writes them with one write and one `fdatasync`, and then
-//! runs their callbacks, so `Ok` means durable. A failed write or fsync is final: the failure is latched, and every later
-//! operation fails. Votes, truncations, purges and commit marks are records too. Each segment begins with a table of every
-//! group's vote and its purged, committed and last index, so deleting an old segment never deletes their only copy. A
+//! One flusher thread collects the waiting records of all groups, writes them with one write and
+//! one `fdatasync`, and then runs their callbacks, so `Ok` means durable. A failed write or fsync
+//! is final: the failure is latched, and every later operation fails. Votes, truncations, purges
+//! and commit marks are records too. Each segment begins with a table of every group's vote and its
+//! purged, committed and last index, so deleting an old segment never deletes their only copy. A
 //! segment is deleted when no group needs an entry in it.
 //!
 //! `scan.rs` distinguishes a torn tail from corruption; `record.rs` and `FORMAT.md` define the
@@ -175,12 +177,18 @@ impl SeededBug {
         ("unchecked-fence", Self::UncheckedFence),
         ("repair-ignores-size-limit", Self::RepairIgnoresSizeLimit),
         ("throttle-overrides-zones", Self::ThrottleOverridesZones),
-        ("restore-enforces-size-limit", Self::RestoreEnforcesSizeLimit),
+        (
+            "restore-enforces-size-limit",
+            Self::RestoreEnforcesSizeLimit,
+        ),
     ];
 
     /// Returns the seeded bug that is selected by `name`, or `None` if there is none.
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.iter().find(|(bug_name, _)| *bug_name == name).map(|(_, bug)| *bug)
+        Self::ALL
+            .iter()
+            .find(|(bug_name, _)| *bug_name == name)
+            .map(|(_, bug)| *bug)
     }
 }
 
@@ -256,8 +264,14 @@ impl Wal {
                 crate::scheduling::request_short_time_slices();
                 writer.run_flush_loop(&shared_for_thread);
             })
-            .map_err(LogError::map_io_error(shared.files.display_name(), "start flusher"))?;
-        Ok(Arc::new(Self { shared, flusher: Mutex::new(Flusher::Thread(flusher)) }))
+            .map_err(LogError::map_io_error(
+                shared.files.display_name(),
+                "start flusher",
+            ))?;
+        Ok(Arc::new(Self {
+            shared,
+            flusher: Mutex::new(Flusher::Thread(flusher)),
+        }))
     }
 
     /// Like [`Wal::open`], but starts no thread. Queued records are written when a disk simulation
@@ -269,7 +283,10 @@ impl Wal {
         registry: &mut Registry,
     ) -> Result<Arc<Self>, LogError> {
         let (shared, writer) = writer::open_wal(files, config, clock, registry)?;
-        Ok(Arc::new(Self { shared, flusher: Mutex::new(Flusher::Manual(Box::new(writer))) }))
+        Ok(Arc::new(Self {
+            shared,
+            flusher: Mutex::new(Flusher::Manual(Box::new(writer))),
+        }))
     }
 
     /// Returns whether records are waiting to be written.
@@ -322,7 +339,11 @@ impl Wal {
             .groups
             .iter()
             .map(|(id, group)| {
-                (*id, summarize_raft_group_log_state(group), group.ensure_log_not_corrupt(*id).err())
+                (
+                    *id,
+                    summarize_raft_group_log_state(group),
+                    group.ensure_log_not_corrupt(*id).err(),
+                )
             })
             .collect();
         groups.sort_by_key(|(id, ..)| *id);
@@ -333,7 +354,9 @@ impl Wal {
     /// is corrupt.
     pub fn group_state(&self, group: GroupId) -> Result<GroupState, LogError> {
         let state = self.shared.state.lock();
-        let Some(group_log) = state.groups.get(&group) else { return Ok(GroupState::default()) };
+        let Some(group_log) = state.groups.get(&group) else {
+            return Ok(GroupState::default());
+        };
         group_log.ensure_log_not_corrupt(group)?;
         Ok(summarize_raft_group_log_state(group_log))
     }
@@ -374,10 +397,19 @@ impl Wal {
             let index = entry.id.index;
             let bytes = entry.bytes.len();
             if bytes > Self::MAX_ENTRY {
-                return Err(LogError::TooLong { group, index, bytes, limit: Self::MAX_ENTRY });
+                return Err(LogError::TooLong {
+                    group,
+                    index,
+                    bytes,
+                    limit: Self::MAX_ENTRY,
+                });
             }
             if index != first + position as u64 {
-                return Err(LogError::Hole { group, index, last: Some(first + position as u64 - 1) });
+                return Err(LogError::Hole {
+                    group,
+                    index,
+                    last: Some(first + position as u64 - 1),
+                });
             }
         }
 
@@ -387,7 +419,11 @@ impl Wal {
         if let Some(next) = group_log.next_log_index()
             && first > next
         {
-            return Err(LogError::Hole { group, index: first, last: next.checked_sub(1) });
+            return Err(LogError::Hole {
+                group,
+                index: first,
+                last: next.checked_sub(1),
+            });
         }
 
         let count = entries.len();
@@ -405,7 +441,11 @@ impl Wal {
             if let Some(group_log) = state.groups.get_mut(&group) {
                 group_log.append_log_entry(entry.id.index, slot);
             }
-            let on_flushed = if position + 1 == count { on_flushed.take() } else { None };
+            let on_flushed = if position + 1 == count {
+                on_flushed.take()
+            } else {
+                None
+            };
             state.enqueue_record(PendingRecord {
                 kind: Kind::Entry,
                 tag: entry.tag,
@@ -421,12 +461,20 @@ impl Wal {
 
     /// Saves the Raft vote of `group`. The vote takes effect once `on_flushed` was called with
     /// `Ok`.
-    pub fn save_vote(&self, group: GroupId, vote: Vote, on_flushed: FlushCallback) -> Result<(), LogError> {
+    pub fn save_vote(
+        &self,
+        group: GroupId,
+        vote: Vote,
+        on_flushed: FlushCallback,
+    ) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         let group_log = state.groups.entry(group).or_default();
         group_log.ensure_log_not_corrupt(group)?;
         group_log.vote = Some(vote);
-        let id = LogId { term: vote.term, index: vote.voted_for };
+        let id = LogId {
+            term: vote.term,
+            index: vote.voted_for,
+        };
         state.enqueue_record(PendingRecord::without_body(
             Kind::Vote,
             u8::from(vote.committed),
@@ -450,13 +498,21 @@ impl Wal {
     }
 
     /// Drops the entries of `group` at and after index `from`.
-    pub fn truncate(&self, group: GroupId, from: u64, on_flushed: FlushCallback) -> Result<(), LogError> {
+    pub fn truncate(
+        &self,
+        group: GroupId,
+        from: u64,
+        on_flushed: FlushCallback,
+    ) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         let group_log = state.groups.entry(group).or_default();
         group_log.ensure_log_not_corrupt(group)?;
         group_log.truncate(from);
         let last = group_log.last_log_id();
-        let id = LogId { term: last.map_or(0, |last| last.term), index: from };
+        let id = LogId {
+            term: last.map_or(0, |last| last.term),
+            index: from,
+        };
         state.enqueue_record(PendingRecord::without_body(
             Kind::Truncate,
             u8::from(last.is_none()),
@@ -471,10 +527,21 @@ impl Wal {
     /// Purges the entries up to and including `upto`, which the state machine holds durably. This
     /// also repairs a group whose corruption lies in that range, so it is allowed on corrupt
     /// groups.
-    pub fn purge(&self, group: GroupId, upto: LogId, on_flushed: FlushCallback) -> Result<(), LogError> {
+    pub fn purge(
+        &self,
+        group: GroupId,
+        upto: LogId,
+        on_flushed: FlushCallback,
+    ) -> Result<(), LogError> {
         let mut state = self.shared.lock_for_write()?;
         state.groups.entry(group).or_default().purge(upto);
-        state.enqueue_record(PendingRecord::without_body(Kind::Purge, 0, group, upto, Some(on_flushed)));
+        state.enqueue_record(PendingRecord::without_body(
+            Kind::Purge,
+            0,
+            group,
+            upto,
+            Some(on_flushed),
+        ));
         self.shared.wake_flusher();
         Ok(())
     }
@@ -542,7 +609,8 @@ impl Wal {
         from: u64,
         max_bytes: u64,
     ) -> Result<(u64, Option<u64>), LogError> {
-        self.shared.verify_log_entries_on_disk(group, from, max_bytes)
+        self.shared
+            .verify_log_entries_on_disk(group, from, max_bytes)
     }
 
     /// Returns the term and index of entry `index` without reading it, or `None` if it is absent.
@@ -550,7 +618,10 @@ impl Wal {
         let state = self.shared.state.lock();
         let group_log = state.groups.get(&group)?;
         match group_log.log_entry_at(index) {
-            Some(slot) if slot.status != EntryStatus::Lost => Some(LogId { term: slot.term, index }),
+            Some(slot) if slot.status != EntryStatus::Lost => Some(LogId {
+                term: slot.term,
+                index,
+            }),
             _ => group_log.purged.filter(|purged| purged.index == index),
         }
     }
@@ -582,7 +653,8 @@ impl Wal {
     /// clock is over ten minutes behind `now_ms`, so that a log entry is to be skipped.
     #[cfg(feature = "seeded_bugs")]
     pub(crate) fn should_skip_entry_for_seeded_clock_bug(&self, now_ms: i64) -> bool {
-        self.seeded_bug() == Some(SeededBug::ClockInApply) && self.shared.clock.now_ms() + 600_000 < now_ms
+        self.seeded_bug() == Some(SeededBug::ClockInApply)
+            && self.shared.clock.now_ms() + 600_000 < now_ms
     }
 
     /// Returns the error that stopped the log permanently, if any.
@@ -670,5 +742,7 @@ fn wal_segment_file_name(seq: u64) -> String {
 /// Parses the segment number from a file name.
 fn parse_segment_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".log")?;
-    (digits.len() == 16).then(|| u64::from_str_radix(digits, 16).ok()).flatten()
+    (digits.len() == 16)
+        .then(|| u64::from_str_radix(digits, 16).ok())
+        .flatten()
 }

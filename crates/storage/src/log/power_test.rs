@@ -15,13 +15,36 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    Append { group: u64, count: u64, size: usize, wait: bool },
-    Overwrite { group: u64, back: u64, size: usize },
-    Vote { group: u64, wait: bool },
-    Truncate { group: u64, back: u64 },
-    Purge { group: u64, keep: u64 },
-    Commit { group: u64 },
-    PowerCut { seed: u64, keep: u8 },
+    Append {
+        group: u64,
+        count: u64,
+        size: usize,
+        wait: bool,
+    },
+    Overwrite {
+        group: u64,
+        back: u64,
+        size: usize,
+    },
+    Vote {
+        group: u64,
+        wait: bool,
+    },
+    Truncate {
+        group: u64,
+        back: u64,
+    },
+    Purge {
+        group: u64,
+        keep: u64,
+    },
+    Commit {
+        group: u64,
+    },
+    PowerCut {
+        seed: u64,
+        keep: u8,
+    },
     Kill,
     Reopen,
 }
@@ -61,7 +84,12 @@ struct Model {
 
 impl Model {
     fn next_log_index(&self) -> u64 {
-        self.entries.keys().next_back().map(|i| i + 1).or(self.purged.map(|p| p.index + 1)).unwrap_or(0)
+        self.entries
+            .keys()
+            .next_back()
+            .map(|i| i + 1)
+            .or(self.purged.map(|p| p.index + 1))
+            .unwrap_or(0)
     }
 
     fn truncate_from(&mut self, from: u64) {
@@ -82,10 +110,16 @@ fn run_wal_operations_against_model(steps: &[Step], config: &LogConfig) -> Resul
 
     for step in steps.iter().chain([&Step::PowerCut { seed: 3, keep: 0 }]) {
         match *step {
-            Step::Append { group, count, size, wait } => {
+            Step::Append {
+                group,
+                count,
+                size,
+                wait,
+            } => {
                 let model = models.entry(group).or_default();
-                let entries: Vec<_> =
-                    (0..count).map(|i| test_entry(model.term, model.next_log_index() + i, size)).collect();
+                let entries: Vec<_> = (0..count)
+                    .map(|i| test_entry(model.term, model.next_log_index() + i, size))
+                    .collect();
                 append_to_wal_and_update_model(&log, group, model, entries, wait)?;
             }
             Step::Overwrite { group, back, size } => {
@@ -102,13 +136,19 @@ fn run_wal_operations_against_model(steps: &[Step], config: &LogConfig) -> Resul
             Step::Vote { group, wait } => {
                 let model = models.entry(group).or_default();
                 model.term += 1;
-                let vote = Vote { term: model.term, voted_for: group, committed: group == 1 };
+                let vote = Vote {
+                    term: model.term,
+                    voted_for: group,
+                    committed: group == 1,
+                };
                 model.vote = Some(vote);
                 if wait {
-                    log.save_vote_blocking(GroupId(group), vote).map_err(|e| e.to_string())?;
+                    log.save_vote_blocking(GroupId(group), vote)
+                        .map_err(|e| e.to_string())?;
                     model.acked_vote = Some(vote);
                 } else {
-                    log.save_vote(GroupId(group), vote, Box::new(|_| {})).map_err(|e| e.to_string())?;
+                    log.save_vote(GroupId(group), vote, Box::new(|_| {}))
+                        .map_err(|e| e.to_string())?;
                 }
             }
             Step::Truncate { group, back } => {
@@ -116,15 +156,21 @@ fn run_wal_operations_against_model(steps: &[Step], config: &LogConfig) -> Resul
                 let first = model.purged.map_or(0, |p| p.index + 1);
                 let from = model.next_log_index().saturating_sub(back).max(first);
                 model.truncate_from(from);
-                log.wait_for_flush(|f| log.truncate(GroupId(group), from, f)).map_err(|e| e.to_string())?;
+                log.wait_for_flush(|f| log.truncate(GroupId(group), from, f))
+                    .map_err(|e| e.to_string())?;
             }
             Step::Purge { group, keep } => {
                 let model = models.entry(group).or_default();
-                let Some(upto) = model.next_log_index().checked_sub(keep + 1) else { continue };
-                let Some(id) = model.entries.get(&upto).map(|e| e.id) else { continue };
+                let Some(upto) = model.next_log_index().checked_sub(keep + 1) else {
+                    continue;
+                };
+                let Some(id) = model.entries.get(&upto).map(|e| e.id) else {
+                    continue;
+                };
                 // As in production, the test purges only WAL entries that are acknowledged and
                 // durable elsewhere.
-                log.purge_blocking(GroupId(group), id).map_err(|e| e.to_string())?;
+                log.purge_blocking(GroupId(group), id)
+                    .map_err(|e| e.to_string())?;
                 model.purged = Some(id);
                 model.entries = model.entries.split_off(&(upto + 1));
                 model.acked = model.acked.split_off(&(upto + 1));
@@ -132,7 +178,8 @@ fn run_wal_operations_against_model(steps: &[Step], config: &LogConfig) -> Resul
             Step::Commit { group } => {
                 let model = models.entry(group).or_default();
                 if let Some(last) = model.entries.values().next_back() {
-                    log.save_commit_index(GroupId(group), last.id).map_err(|e| e.to_string())?;
+                    log.save_commit_index(GroupId(group), last.id)
+                        .map_err(|e| e.to_string())?;
                 }
             }
             Step::PowerCut { seed, keep } => {
@@ -169,33 +216,47 @@ fn append_to_wal_and_update_model(
     entries: Vec<LogEntry>,
     wait: bool,
 ) -> Result<(), String> {
-    let Some(first) = entries.first().map(|e| e.id.index) else { return Ok(()) };
+    let Some(first) = entries.first().map(|e| e.id.index) else {
+        return Ok(());
+    };
     model.truncate_from(first);
     for entry in &entries {
-        model.written.entry(entry.id.index).or_default().push(entry.clone());
+        model
+            .written
+            .entry(entry.id.index)
+            .or_default()
+            .push(entry.clone());
         model.entries.insert(entry.id.index, entry.clone());
     }
 
     if wait {
-        log.append_blocking(GroupId(group), entries).map_err(|e| e.to_string())?;
+        log.append_blocking(GroupId(group), entries)
+            .map_err(|e| e.to_string())?;
         // The WAL flushes records in order, so all earlier records of this group are durable too.
         model.acked = model.entries.clone();
         model.acked_vote = model.vote;
         return Ok(());
     }
-    log.append(GroupId(group), entries, Box::new(|_| {})).map_err(|e| e.to_string())
+    log.append(GroupId(group), entries, Box::new(|_| {}))
+        .map_err(|e| e.to_string())
 }
 
 /// Checks the recovered WAL against each group's model, and then updates the models to the
 /// recovered state.
-fn check_recovered_wal_against_models(log: &Wal, models: &mut BTreeMap<u64, Model>) -> Result<(), String> {
+fn check_recovered_wal_against_models(
+    log: &Wal,
+    models: &mut BTreeMap<u64, Model>,
+) -> Result<(), String> {
     for (&group, model) in models {
-        let state = log.group_state(GroupId(group)).map_err(|e| format!("group {group}: {e}"))?;
+        let state = log
+            .group_state(GroupId(group))
+            .map_err(|e| format!("group {group}: {e}"))?;
         let first = state.purged.map_or(0, |p| p.index + 1);
         let recovered = log
             .read_entries(GroupId(group), first, u64::MAX, usize::MAX)
             .map_err(|e| format!("group {group}: {e}"))?;
-        let recovered: BTreeMap<u64, LogEntry> = recovered.into_iter().map(|e| (e.id.index, e)).collect();
+        let recovered: BTreeMap<u64, LogEntry> =
+            recovered.into_iter().map(|e| (e.id.index, e)).collect();
 
         for (index, entry) in &model.acked {
             if recovered.get(index) != Some(entry) {
@@ -206,16 +267,26 @@ fn check_recovered_wal_against_models(log: &Wal, models: &mut BTreeMap<u64, Mode
             }
         }
         for (index, entry) in &recovered {
-            if !model.written.get(index).is_some_and(|written| written.contains(entry)) {
+            if !model
+                .written
+                .get(index)
+                .is_some_and(|written| written.contains(entry))
+            {
                 return Err(format!("group {group}: entry {index} was never written"));
             }
         }
 
         if state.vote.map(|v| v.term) < model.acked_vote.map(|v| v.term) {
-            return Err(format!("group {group}: vote {:?} after {:?}", state.vote, model.acked_vote));
+            return Err(format!(
+                "group {group}: vote {:?} after {:?}",
+                state.vote, model.acked_vote
+            ));
         }
         if state.purged != model.purged && model.purged.is_some() && state.purged < model.purged {
-            return Err(format!("group {group}: purged {:?} after {:?}", state.purged, model.purged));
+            return Err(format!(
+                "group {group}: purged {:?} after {:?}",
+                state.purged, model.purged
+            ));
         }
 
         model.purged = state.purged;
@@ -240,14 +311,40 @@ proptest! {
 #[test]
 fn wal_crash_test_detects_a_missing_fsync() {
     let cut = Step::PowerCut { seed: 1, keep: 0 };
-    let append = [Step::Append { group: 1, count: 1, size: 30, wait: true }, cut.clone()];
-    let vote = [Step::Vote { group: 2, wait: true }, cut];
-    for (bug, history) in [(SeededBug::UnsyncedAppend, &append), (SeededBug::UnsyncedVote, &vote)] {
-        let config = LogConfig { seeded_bug: Some(bug), ..small_wal_config() };
+    let append = [
+        Step::Append {
+            group: 1,
+            count: 1,
+            size: 30,
+            wait: true,
+        },
+        cut.clone(),
+    ];
+    let vote = [
+        Step::Vote {
+            group: 2,
+            wait: true,
+        },
+        cut,
+    ];
+    for (bug, history) in [
+        (SeededBug::UnsyncedAppend, &append),
+        (SeededBug::UnsyncedVote, &vote),
+    ] {
+        let config = LogConfig {
+            seeded_bug: Some(bug),
+            ..small_wal_config()
+        };
         let lost = run_wal_operations_against_model(history, &config)
             .expect_err("the missing fsync must be detected");
-        assert!(lost.contains("acknowledged entry") || lost.contains("vote"), "{bug:?}: {lost}");
-        assert_eq!(run_wal_operations_against_model(history, &small_wal_config()), Ok(()));
+        assert!(
+            lost.contains("acknowledged entry") || lost.contains("vote"),
+            "{bug:?}: {lost}"
+        );
+        assert_eq!(
+            run_wal_operations_against_model(history, &small_wal_config()),
+            Ok(())
+        );
     }
 }
 
@@ -258,13 +355,18 @@ fn wal_reads_do_not_block_writes() {
     let writer = Arc::clone(&log);
     let thread = std::thread::spawn(move || {
         for index in 0..300 {
-            writer.append_blocking(GroupId(1), vec![test_entry(1, index, 2000)]).expect("appends");
+            writer
+                .append_blocking(GroupId(1), vec![test_entry(1, index, 2000)])
+                .expect("appends");
         }
     });
 
     let mut next_index = 0;
     while next_index < 300 {
-        for e in log.read_entries(GroupId(1), next_index, u64::MAX, 10_000).expect("reads") {
+        for e in log
+            .read_entries(GroupId(1), next_index, u64::MAX, 10_000)
+            .expect("reads")
+        {
             assert_eq!(e, test_entry(1, next_index, 2000));
             next_index += 1;
         }

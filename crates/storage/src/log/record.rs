@@ -106,24 +106,42 @@ pub(crate) fn wal_record_size_on_disk(body_len: u32) -> u64 {
 }
 
 fn read_u32_at(bytes: &[u8], offset: usize) -> u32 {
-    bytes.get(offset..offset + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_le_bytes)
+    bytes
+        .get(offset..offset + 4)
+        .and_then(|b| b.try_into().ok())
+        .map_or(0, u32::from_le_bytes)
 }
 
 fn read_u64_at(bytes: &[u8], offset: usize) -> u64 {
-    bytes.get(offset..offset + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
+    bytes
+        .get(offset..offset + 8)
+        .and_then(|b| b.try_into().ok())
+        .map_or(0, u64::from_le_bytes)
 }
 
 impl RecordHeader {
-    /// Appends the record made of this header and `body` to `out`. Length and checksum are taken from `body`.
+    /// Appends the record made of this header and `body` to `out`. Length and checksum are taken
+    /// from `body`.
     pub(crate) fn encode(&self, body: &[u8], out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&RECORD_MAGIC.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&(body.len() as u32).to_le_bytes());
-        let body_crc = if body.is_empty() { 0 } else { crc32c::crc32c(body) };
+        let body_crc = if body.is_empty() {
+            0
+        } else {
+            crc32c::crc32c(body)
+        };
         out.extend_from_slice(&body_crc.to_le_bytes());
         out.extend_from_slice(&[self.kind as u8, self.tag, 0, 0]);
-        for number in [self.lsn, self.batch, self.group.0, self.index, self.term, self.prev_group.0] {
+        for number in [
+            self.lsn,
+            self.batch,
+            self.group.0,
+            self.index,
+            self.term,
+            self.prev_group.0,
+        ] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&HEADER_END.to_le_bytes());
@@ -238,7 +256,9 @@ pub(crate) enum SegmentHeader {
 
 /// Decodes a segment's header.
 pub(crate) fn decode_wal_segment_header(bytes: &[u8]) -> SegmentHeader {
-    let Some(bytes) = bytes.get(..SEGMENT_HEADER_LEN) else { return SegmentHeader::Empty };
+    let Some(bytes) = bytes.get(..SEGMENT_HEADER_LEN) else {
+        return SegmentHeader::Empty;
+    };
     if bytes.iter().all(|&b| b == 0) {
         return SegmentHeader::Empty;
     }
@@ -248,7 +268,10 @@ pub(crate) fn decode_wal_segment_header(bytes: &[u8]) -> SegmentHeader {
     if bytes[8] != VERSION {
         return SegmentHeader::Newer(bytes[8]);
     }
-    SegmentHeader::Valid { seq: read_u64_at(bytes, 12), first_lsn: read_u64_at(bytes, 20) }
+    SegmentHeader::Valid {
+        seq: read_u64_at(bytes, 12),
+        first_lsn: read_u64_at(bytes, 20),
+    }
 }
 
 /// One row of the group table: the state of a Raft group besides its entries.
@@ -291,22 +314,31 @@ pub(crate) fn encode_raft_group_states(rows: &[(GroupId, TableRow)]) -> Vec<u8> 
 /// the row count.
 pub(crate) fn decode_raft_group_states(body: &[u8]) -> Option<Vec<(GroupId, TableRow)>> {
     let rows = body.get(8..)?;
-    if read_u64_at(body, 0) != (rows.len() / TABLE_ROW_LEN) as u64 || rows.len() % TABLE_ROW_LEN != 0 {
+    if read_u64_at(body, 0) != (rows.len() / TABLE_ROW_LEN) as u64
+        || rows.len() % TABLE_ROW_LEN != 0
+    {
         return None;
     }
 
     let decode = |row: &[u8]| {
         let present = row[8];
         let id = |bit: u8, offset: usize| {
-            (present & bit != 0)
-                .then(|| LogId { term: read_u64_at(row, offset), index: read_u64_at(row, offset + 8) })
+            (present & bit != 0).then(|| LogId {
+                term: read_u64_at(row, offset),
+                index: read_u64_at(row, offset + 8),
+            })
         };
         let vote = (present & 1 != 0).then(|| Vote {
             term: read_u64_at(row, 16),
             voted_for: read_u64_at(row, 24),
             committed: present & 16 != 0,
         });
-        let table_row = TableRow { vote, purged: id(2, 32), committed: id(4, 48), last: id(8, 64) };
+        let table_row = TableRow {
+            vote,
+            purged: id(2, 32),
+            committed: id(4, 48),
+            last: id(8, 64),
+        };
         (GroupId(read_u64_at(row, 0)), table_row)
     };
     Some(rows.chunks_exact(TABLE_ROW_LEN).map(decode).collect())

@@ -1,8 +1,8 @@
-//! Makes a corrupt WAL usable again on an operator's request: intact entries are kept, and the rest is discarded and
-//! reported.
+//! Makes a corrupt WAL usable again on an operator's request: intact entries are kept, and the rest
+//! is discarded and reported.
 //!
-//! An intact WAL is left unchanged. The old segments are copied to the quarantine before any change, and removed only after
-//! everything kept has been written to new segments and fsynced.
+//! An intact WAL is left unchanged. The old segments are copied to the quarantine before any
+//! change, and removed only after everything kept has been written to new segments and fsynced.
 
 use std::sync::Arc;
 
@@ -41,10 +41,15 @@ pub(crate) fn salvage_wal(
     let mut report = Vec::new();
     for &(id, durable) in durable {
         let group = scanned.groups.entry(id).or_default();
-        if group.last_log_id().is_none_or(|last| last.index < durable.index) {
+        if group
+            .last_log_id()
+            .is_none_or(|last| last.index < durable.index)
+        {
             let reason = format!(
                 "the log ends at {}, the stored state at {}",
-                group.last_log_id().map_or("nothing".to_owned(), |last| last.index.to_string()),
+                group
+                    .last_log_id()
+                    .map_or("nothing".to_owned(), |last| last.index.to_string()),
                 durable.index
             );
             let kept_last = Some(durable);
@@ -60,7 +65,9 @@ pub(crate) fn salvage_wal(
     }
 
     for (id, group) in &mut scanned.groups {
-        let Err(error) = group.ensure_log_not_corrupt(*id) else { continue };
+        let Err(error) = group.ensure_log_not_corrupt(*id) else {
+            continue;
+        };
         let known_last = group.last_log_id();
         let lost_from = group.truncate_log_to_intact_entries();
         let kept_last = group.last_log_id();
@@ -85,35 +92,53 @@ pub(crate) fn salvage_wal(
     }
 
     // Write all kept data into a new segment: first the group table, then the entries.
-    let Some(last_seq) = old_segments.last().copied() else { return Ok(report) };
+    let Some(last_seq) = old_segments.last().copied() else {
+        return Ok(report);
+    };
     scanned.tail = None;
     let spare = scanned.spare.take().map(|(seq, _)| seq);
     scanned.unused_segments.extend(spare);
     let mut registry = Registry::default();
     let clock = Arc::new(SystemClock::new());
-    let (shared, mut writer) =
-        writer::open_wal_from_scan(Arc::clone(files), config, clock, &mut registry, scanned, last_seq + 2)?;
+    let (shared, mut writer) = writer::open_wal_from_scan(
+        Arc::clone(files),
+        config,
+        clock,
+        &mut registry,
+        scanned,
+        last_seq + 2,
+    )?;
 
     let groups: Vec<(GroupId, u64, u64)> = {
         let state = shared.state.lock();
         state
             .groups
             .iter()
-            .map(|(id, group)| (*id, group.first_index(), group.log_index_after_retained_entries()))
+            .map(|(id, group)| {
+                (
+                    *id,
+                    group.first_index(),
+                    group.log_index_after_retained_entries(),
+                )
+            })
             .collect()
     };
     for (group, first, end) in groups {
         let mut next_index = first;
         while next_index < end {
             let entries = shared.read_entries(group, next_index, end, 4 << 20)?;
-            let Some(last) = entries.last().map(|entry| entry.id.index) else { break };
+            let Some(last) = entries.last().map(|entry| entry.id.index) else {
+                break;
+            };
             let mut batch = Vec::with_capacity(entries.len());
             {
                 let mut state = shared.state.lock();
                 for entry in entries {
                     let append_id = state.next_append_id();
-                    if let Some(slot) =
-                        state.groups.get_mut(&group).and_then(|g| g.log_entry_at_mut(entry.id.index))
+                    if let Some(slot) = state
+                        .groups
+                        .get_mut(&group)
+                        .and_then(|g| g.log_entry_at_mut(entry.id.index))
                     {
                         *slot = EntrySlot {
                             append_id,
@@ -144,6 +169,8 @@ pub(crate) fn salvage_wal(
             .remove(&wal_segment_file_name(seq))
             .map_err(LogError::map_io_error(&dir_name, "remove salvaged segment"))?;
     }
-    files.sync_dir().map_err(LogError::map_io_error(&dir_name, "fsync"))?;
+    files
+        .sync_dir()
+        .map_err(LogError::map_io_error(&dir_name, "fsync"))?;
     Ok(report)
 }

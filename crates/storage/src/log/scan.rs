@@ -1,24 +1,29 @@
-//! Replays the WAL at startup: finds its end, truncates a torn tail, and attributes corruption to the affected group.
+//! Replays the WAL at startup: finds its end, truncates a torn tail, and attributes corruption to
+//! the affected group.
 //!
-//! A torn tail is distinguished from corruption as follows. Every record carries the number of the first record of its batch
-//! (the records written and fsynced together), and a batch is written only after the previous one was fsynced. A bad record
-//! that is followed by a record of a *later batch* was therefore fsynced, and is corrupt. A bad record in the last batch may
-//! be an unfinished write, which was never acknowledged. It is truncated with the rest of that batch, but only if it looks
-//! unfinished: files are preallocated with zeros and disks write whole sectors, so either a sector of the record is all
-//! zero, or its non-zero end mark and everything after it is. A flipped bit causes neither, so it is corruption there too.
-//! (A record body that contains a whole zero sector *and* suffers a bit flip while it is the very last write would be
-//! mistaken for torn; later batches, and the table written at a clean shutdown, rule that out.)
+//! A torn tail is distinguished from corruption as follows. Every record carries the number of the
+//! first record of its batch (the records written and fsynced together), and a batch is written
+//! only after the previous one was fsynced. A bad record that is followed by a record of a *later
+//! batch* was therefore fsynced, and is corrupt. A bad record in the last batch may be an
+//! unfinished write, which was never acknowledged. It is truncated with the rest of that batch, but
+//! only if it looks unfinished: files are preallocated with zeros and disks write whole sectors, so
+//! either a sector of the record is all zero, or its non-zero end mark and everything after it is.
+//! A flipped bit causes neither, so it is corruption there too. (A record body that contains a
+//! whole zero sector *and* suffers a bit flip while it is the very last write would be mistaken for
+//! torn; later batches, and the table written at a clean shutdown, rule that out.)
 //!
-//! A record with a corrupt body names its group in its header. One flipped bit in a header is corrected from the header's
-//! checksum, and a lost header is identified by the next record. If that fails too, all groups are suspect until a later
-//! table of groups (each segment begins with one) accounts for them.
+//! A record with a corrupt body names its group in its header. One flipped bit in a header is
+//! corrected from the header's checksum, and a lost header is identified by the next record. If
+//! that fails too, all groups are suspect until a later table of groups (each segment begins with
+//! one) accounts for them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::files::{LogFile, LogFiles};
 use super::record::{
-    self, Kind, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader, wal_record_size_on_disk,
+    self, Kind, RECORD_HEADER_LEN, RecordHeader, SEGMENT_HEADER_LEN, SegmentHeader,
+    wal_record_size_on_disk,
 };
 use super::state::{EntrySlot, EntryStatus, GroupLog, RecordPosition};
 use super::{GroupId, LogError, LogId, Vote, parse_segment_number, wal_segment_file_name};
@@ -93,10 +98,18 @@ pub(crate) fn replay_wal_segments(
     ignore_missing: bool,
 ) -> Result<ScanResult, LogError> {
     let dir_name = files.display_name();
-    let names = files.list_names().map_err(LogError::map_io_error(&dir_name, "list"))?;
-    let mut numbers: Vec<u64> = names.iter().filter_map(|name| parse_segment_number(name)).collect();
+    let names = files
+        .list_names()
+        .map_err(LogError::map_io_error(&dir_name, "list"))?;
+    let mut numbers: Vec<u64> = names
+        .iter()
+        .filter_map(|name| parse_segment_number(name))
+        .collect();
     numbers.sort_unstable();
-    let mut result = ScanResult { next_lsn: 1, ..ScanResult::default() };
+    let mut result = ScanResult {
+        next_lsn: 1,
+        ..ScanResult::default()
+    };
 
     // The WAL consists of the segment files up to the last one that holds a header or a record;
     // later ones are unused.
@@ -110,8 +123,12 @@ pub(crate) fn replay_wal_segments(
 
     for (position, &seq) in numbers[n_live..].iter().enumerate() {
         let file = open_wal_segment(files, &dir_name, seq)?;
-        let expected = n_live.checked_sub(1).and_then(|at| numbers.get(at)).map_or(1, |last| last + 1);
-        let all_zero = len_without_trailing_zeros(&read_wal_segment_bytes(&*file, &dir_name, seq)?) == 0;
+        let expected = n_live
+            .checked_sub(1)
+            .and_then(|at| numbers.get(at))
+            .map_or(1, |last| last + 1);
+        let all_zero =
+            len_without_trailing_zeros(&read_wal_segment_bytes(&*file, &dir_name, seq)?) == 0;
         if position == 0 && seq == expected && all_zero {
             result.spare = Some((seq, file));
         } else {
@@ -152,26 +169,46 @@ pub(crate) fn replay_wal_segments(
         && !result.unused_segments.contains(&next)
         && !ignore_missing
     {
-        return Err(LogError::SegmentMissing { place: dir_name, name: wal_segment_file_name(next) });
+        return Err(LogError::SegmentMissing {
+            place: dir_name,
+            name: wal_segment_file_name(next),
+        });
     }
     Ok(result)
 }
 
-fn open_wal_segment(files: &dyn LogFiles, dir_name: &str, seq: u64) -> Result<Arc<dyn LogFile>, LogError> {
+fn open_wal_segment(
+    files: &dyn LogFiles,
+    dir_name: &str,
+    seq: u64,
+) -> Result<Arc<dyn LogFile>, LogError> {
     let name = wal_segment_file_name(seq);
-    files.open(&name).map_err(LogError::map_io_error(format!("{dir_name}/{name}"), "open"))
+    files
+        .open(&name)
+        .map_err(LogError::map_io_error(format!("{dir_name}/{name}"), "open"))
 }
 
-fn read_wal_segment_bytes(file: &dyn LogFile, dir_name: &str, seq: u64) -> Result<Vec<u8>, LogError> {
+fn read_wal_segment_bytes(
+    file: &dyn LogFile,
+    dir_name: &str,
+    seq: u64,
+) -> Result<Vec<u8>, LogError> {
     let name = || format!("{dir_name}/{}", wal_segment_file_name(seq));
-    let len = file.len().map_err(LogError::map_io_error(name(), "length"))?;
+    let len = file
+        .len()
+        .map_err(LogError::map_io_error(name(), "length"))?;
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-    file.read_at(0, &mut bytes).map_err(LogError::map_io_error(name(), "read"))?;
+    file.read_at(0, &mut bytes)
+        .map_err(LogError::map_io_error(name(), "read"))?;
     Ok(bytes)
 }
 
 /// Returns whether a segment was ever used, meaning that its header or any of its records is valid.
-fn has_wal_segment_been_written(files: &dyn LogFiles, dir_name: &str, seq: u64) -> Result<bool, LogError> {
+fn has_wal_segment_been_written(
+    files: &dyn LogFiles,
+    dir_name: &str,
+    seq: u64,
+) -> Result<bool, LogError> {
     let file = open_wal_segment(files, dir_name, seq)?;
     let mut head = [0; SEGMENT_HEADER_LEN];
     let is_valid = |head: &[u8]| {
@@ -193,14 +230,26 @@ fn len_without_trailing_zeros(bytes: &[u8]) -> usize {
     let mut end = bytes.len();
     // Skip whole blocks of zeros first. There is no early exit within a block, so this runs at
     // memory speed.
-    while end >= STEP && bytes[end - STEP..end].iter().fold(0, |bits, byte| bits | byte) == 0 {
+    while end >= STEP
+        && bytes[end - STEP..end]
+            .iter()
+            .fold(0, |bits, byte| bits | byte)
+            == 0
+    {
         end -= STEP;
     }
-    bytes[..end].iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1)
+    bytes[..end]
+        .iter()
+        .rposition(|&byte| byte != 0)
+        .map_or(0, |last| last + 1)
 }
 
 /// Finds the next valid header at or after `from` whose sequence number is above `lsn`.
-fn find_next_record_header(bytes: &[u8], mut from: usize, lsn: u64) -> Option<(usize, RecordHeader)> {
+fn find_next_record_header(
+    bytes: &[u8],
+    mut from: usize,
+    lsn: u64,
+) -> Option<(usize, RecordHeader)> {
     loop {
         let offset = record::find_next_wal_record_magic_number(bytes, from)?;
         match RecordHeader::decode(&bytes[offset..]) {
@@ -274,7 +323,9 @@ impl ScanResult {
                 }
                 SegmentPart::BadBody { header, at: offset } => {
                     let to = offset + wal_record_size_on_disk(header.body_len) as usize;
-                    if header.lsn >= later_batch[position] && looks_like_torn_write(bytes, *offset, to) {
+                    if header.lsn >= later_batch[position]
+                        && looks_like_torn_write(bytes, *offset, to)
+                    {
                         self.torn_bytes += (end - offset) as u64;
                         tail.dirty_to = end as u64;
                         break;
@@ -292,7 +343,12 @@ impl ScanResult {
                         tail.dirty_to = end as u64;
                         break;
                     }
-                    self.attribute_unreadable_range_to_groups(seq, *from, *to, parts.get(position + 1));
+                    self.attribute_unreadable_range_to_groups(
+                        seq,
+                        *from,
+                        *to,
+                        parts.get(position + 1),
+                    );
                     tail.offset = (*to as u64).next_multiple_of(8);
                 }
             }
@@ -319,8 +375,8 @@ impl ScanResult {
         while at < end {
             let mut header = RecordHeader::decode(&bytes[at..]).filter(|header| header.lsn > lsn);
             if header.is_none() {
-                header =
-                    RecordHeader::decode_with_bit_repair(&bytes[at..]).filter(|header| header.lsn == lsn + 1);
+                header = RecordHeader::decode_with_bit_repair(&bytes[at..])
+                    .filter(|header| header.lsn == lsn + 1);
                 if header.is_some() {
                     self.repaired_headers += 1;
                     tracing::warn!(segment = %wal_segment_file_name(seq), offset = at, "corrected a flipped bit in a WAL record");
@@ -328,7 +384,8 @@ impl ScanResult {
             }
 
             let Some(header) = header else {
-                let next = find_next_record_header(bytes, at + 8, lsn).map_or(end, |(next, _)| next);
+                let next =
+                    find_next_record_header(bytes, at + 8, lsn).map_or(end, |(next, _)| next);
                 parts.push(SegmentPart::Bad { from: at, to: next });
                 at = next;
                 continue;
@@ -368,7 +425,10 @@ impl ScanResult {
         }
 
         self.is_gap_attributed = false;
-        let id = LogId { term: header.term, index: header.index };
+        let id = LogId {
+            term: header.term,
+            index: header.index,
+        };
         match header.kind {
             Kind::Entry => {
                 let slot = EntrySlot {
@@ -376,7 +436,10 @@ impl ScanResult {
                     term: header.term,
                     tag: header.tag,
                     len: header.body_len,
-                    status: EntryStatus::Stored(RecordPosition { segment: seq, offset: offset as u64 }),
+                    status: EntryStatus::Stored(RecordPosition {
+                        segment: seq,
+                        offset: offset as u64,
+                    }),
                     bytes: None,
                 };
                 let gap_reason: Arc<str> = format!(
@@ -384,14 +447,15 @@ impl ScanResult {
                     wal_segment_file_name(seq)
                 )
                 .into();
-                self.raft_group_log_mut(header.group).append_recovered_log_entry(
-                    header.index,
-                    slot,
-                    &gap_reason,
-                );
+                self.raft_group_log_mut(header.group)
+                    .append_recovered_log_entry(header.index, slot, &gap_reason);
             }
             Kind::Vote => {
-                let vote = Vote { term: header.term, voted_for: header.index, committed: header.tag == 1 };
+                let vote = Vote {
+                    term: header.term,
+                    voted_for: header.index,
+                    committed: header.tag == 1,
+                };
                 self.raft_group_log_mut(header.group).vote = Some(vote);
             }
             Kind::Truncate => self.raft_group_log_mut(header.group).truncate(header.index),
@@ -407,16 +471,24 @@ impl ScanResult {
         }
     }
 
-    fn replay_raft_group_table(&mut self, header: &RecordHeader, seq: u64, offset: usize, bytes: &[u8]) {
+    fn replay_raft_group_table(
+        &mut self,
+        header: &RecordHeader,
+        seq: u64,
+        offset: usize,
+        bytes: &[u8],
+    ) {
         let rows = header
             .record_body_if_checksum_matches(&bytes[offset..])
             .and_then(record::decode_raft_group_states);
         let Some(rows) = rows else {
             // The record's checksum matched, so its table of Raft group states was written
             // incorrectly rather than corrupted later.
-            let reason: Arc<str> =
-                format!("{} at {offset}: failed to decode the group table", wal_segment_file_name(seq))
-                    .into();
+            let reason: Arc<str> = format!(
+                "{} at {offset}: failed to decode the group table",
+                wal_segment_file_name(seq)
+            )
+            .into();
             self.mark_all_groups_possibly_corrupt(&reason);
             return;
         };
@@ -426,9 +498,11 @@ impl ScanResult {
             wal_segment_file_name(seq)
         )
         .into();
-        self.groups.retain(|group, _| rows.iter().any(|(row, _)| row == group));
+        self.groups
+            .retain(|group, _| rows.iter().any(|(row, _)| row == group));
         for (group, row) in &rows {
-            self.raft_group_log_mut(*group).apply_persisted_group_state(row, &gap_reason);
+            self.raft_group_log_mut(*group)
+                .apply_persisted_group_state(row, &gap_reason);
         }
     }
 
@@ -479,9 +553,12 @@ impl ScanResult {
         next: Option<&SegmentPart>,
     ) {
         self.record_corruption(seq);
-        let what: Arc<str> =
-            format!("{} at {from}: {} bytes are not a valid record", wal_segment_file_name(seq), to - from)
-                .into();
+        let what: Arc<str> = format!(
+            "{} at {from}: {} bytes are not a valid record",
+            wal_segment_file_name(seq),
+            to - from
+        )
+        .into();
         tracing::error!(%what, "corrupt WAL record");
 
         let affected_group = match next {

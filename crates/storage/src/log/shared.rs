@@ -15,8 +15,8 @@ use super::metrics::LogMetrics;
 use super::record::{Kind, RECORD_HEADER_LEN, RecordHeader};
 use super::state::{EntryStatus, GroupLog, RecordPosition};
 use super::{
-    FlushCallback, GroupId, LogConfig, LogEntry, LogError, LogFile, LogFiles, LogId, SegmentRetention,
-    wal_segment_file_name,
+    FlushCallback, GroupId, LogConfig, LogEntry, LogError, LogFile, LogFiles, LogId,
+    SegmentRetention, wal_segment_file_name,
 };
 
 /// The memory overhead of a cached entry in bytes.
@@ -42,7 +42,15 @@ impl PendingRecord {
         id: LogId,
         on_flushed: Option<FlushCallback>,
     ) -> Self {
-        Self { kind, tag, group, id, append_id: 0, body: Bytes::new(), on_flushed }
+        Self {
+            kind,
+            tag,
+            group,
+            id,
+            append_id: 0,
+            body: Bytes::new(),
+            on_flushed,
+        }
     }
 }
 
@@ -93,12 +101,20 @@ impl State {
     pub(crate) fn mark_records_durable(&mut self, records: usize) -> Vec<FlushCallback> {
         self.n_flushed += records as u64;
         let flushed = self.n_flushed;
-        self.barriers.extract_if(.., |(upto, _)| *upto <= flushed).map(|(_, waiter)| waiter).collect()
+        self.barriers
+            .extract_if(.., |(upto, _)| *upto <= flushed)
+            .map(|(_, waiter)| waiter)
+            .collect()
     }
 
     /// Takes all queued records and barrier callbacks, for when no more data will be written.
-    pub(crate) fn take_queued_records_and_barriers(&mut self) -> (Vec<PendingRecord>, Vec<FlushCallback>) {
-        (self.queue.drain(..).collect(), self.barriers.drain(..).map(|(_, waiter)| waiter).collect())
+    pub(crate) fn take_queued_records_and_barriers(
+        &mut self,
+    ) -> (Vec<PendingRecord>, Vec<FlushCallback>) {
+        (
+            self.queue.drain(..).collect(),
+            self.barriers.drain(..).map(|(_, waiter)| waiter).collect(),
+        )
     }
 
     /// Records that an entry is durable at `position`, and evicts old entries from the cache.
@@ -108,8 +124,10 @@ impl State {
         position: RecordPosition,
         cache_bytes: usize,
     ) {
-        let Some(slot) =
-            self.groups.get_mut(&record.group).and_then(|group| group.log_entry_at_mut(record.id.index))
+        let Some(slot) = self
+            .groups
+            .get_mut(&record.group)
+            .and_then(|group| group.log_entry_at_mut(record.id.index))
         else {
             return;
         };
@@ -125,9 +143,14 @@ impl State {
         // Purged log entries still count against the size of the entry cache until their turn to be
         // evicted. That only overestimates its size, so it never exceeds its limit.
         while self.cached_bytes > cache_bytes {
-            let Some((group, index, cost)) = self.cached.pop_front() else { break };
+            let Some((group, index, cost)) = self.cached.pop_front() else {
+                break;
+            };
             self.cached_bytes -= cost;
-            let slot = self.groups.get_mut(&group).and_then(|group| group.log_entry_at_mut(index));
+            let slot = self
+                .groups
+                .get_mut(&group)
+                .and_then(|group| group.log_entry_at_mut(index));
             if let Some(slot) = slot
                 && matches!(slot.status, EntryStatus::Stored(_))
             {
@@ -190,7 +213,9 @@ impl Shared {
         let mut to_read = Vec::new();
         {
             let state = self.state.lock();
-            let Some(group_log) = state.groups.get(&group) else { return Ok(Vec::new()) };
+            let Some(group_log) = state.groups.get(&group) else {
+                return Ok(Vec::new());
+            };
             let to = to.min(group_log.log_index_after_retained_entries());
             if from >= to {
                 return Ok(Vec::new());
@@ -202,23 +227,35 @@ impl Shared {
 
             let mut bytes = 0;
             for index in from..to {
-                let Some(slot) = group_log.log_entry_at(index) else { break };
+                let Some(slot) = group_log.log_entry_at(index) else {
+                    break;
+                };
                 bytes += slot.len as usize;
                 if bytes > max_bytes && !to_read.is_empty() {
                     break;
                 }
                 let source = match (&slot.bytes, slot.status) {
                     (Some(bytes), _) => Source::Memory(bytes.clone()),
-                    (None, EntryStatus::Stored(position)) => match state.segments.get(&position.segment) {
-                        Some(file) => Source::File(Arc::clone(file), position),
-                        None => return Err(LogError::EntryNotFound { group, index }),
-                    },
+                    (None, EntryStatus::Stored(position)) => {
+                        match state.segments.get(&position.segment) {
+                            Some(file) => Source::File(Arc::clone(file), position),
+                            None => return Err(LogError::EntryNotFound { group, index }),
+                        }
+                    }
                     (None, EntryStatus::Lost | EntryStatus::Queued) => {
                         group_log.ensure_log_not_corrupt(group)?;
                         return Err(LogError::EntryNotFound { group, index });
                     }
                 };
-                to_read.push((LogId { term: slot.term, index }, slot.tag, slot.len, source));
+                to_read.push((
+                    LogId {
+                        term: slot.term,
+                        index,
+                    },
+                    slot.tag,
+                    slot.len,
+                    source,
+                ));
             }
         }
 
@@ -243,14 +280,21 @@ impl Shared {
     /// Marks a corrupt WAL entry as lost, so that the corruption is reported when its Raft group is
     /// next started.
     fn mark_log_entry_lost(&self, group: GroupId, index: u64, error: &LogError) {
-        let LogError::Corrupt { what, .. } = error else { return };
+        let LogError::Corrupt { what, .. } = error else {
+            return;
+        };
         let mut state = self.state.lock();
-        let Some(group_log) = state.groups.get_mut(&group) else { return };
-        if let Some(slot) =
-            group_log.log_entry_at_mut(index).filter(|slot| matches!(slot.status, EntryStatus::Stored(_)))
+        let Some(group_log) = state.groups.get_mut(&group) else {
+            return;
+        };
+        if let Some(slot) = group_log
+            .log_entry_at_mut(index)
+            .filter(|slot| matches!(slot.status, EntryStatus::Stored(_)))
         {
             slot.status = EntryStatus::Lost;
-            group_log.loss_reason.get_or_insert_with(|| Arc::clone(what));
+            group_log
+                .loss_reason
+                .get_or_insert_with(|| Arc::clone(what));
         }
     }
 
@@ -268,17 +312,35 @@ impl Shared {
         let mut next = None;
         {
             let state = self.state.lock();
-            let Some(group_log) = state.groups.get(&group) else { return Ok((0, None)) };
-            for index in from.max(group_log.first_index())..group_log.log_index_after_retained_entries() {
+            let Some(group_log) = state.groups.get(&group) else {
+                return Ok((0, None));
+            };
+            for index in
+                from.max(group_log.first_index())..group_log.log_index_after_retained_entries()
+            {
                 if bytes >= max_bytes {
                     next = Some(index);
                     break;
                 }
-                let Some(slot) = group_log.log_entry_at(index) else { break };
-                let EntryStatus::Stored(position) = slot.status else { continue };
-                let Some(file) = state.segments.get(&position.segment) else { continue };
+                let Some(slot) = group_log.log_entry_at(index) else {
+                    break;
+                };
+                let EntryStatus::Stored(position) = slot.status else {
+                    continue;
+                };
+                let Some(file) = state.segments.get(&position.segment) else {
+                    continue;
+                };
                 bytes += u64::from(slot.len);
-                to_read.push((LogId { term: slot.term, index }, slot.len, Arc::clone(file), position));
+                to_read.push((
+                    LogId {
+                        term: slot.term,
+                        index,
+                    },
+                    slot.len,
+                    Arc::clone(file),
+                    position,
+                ));
             }
         }
 
@@ -300,7 +362,10 @@ impl Shared {
         let size = super::record::wal_record_size_on_disk(len) as usize;
         let mut record = vec![0; size];
         file.read_at(position.offset, &mut record)
-            .map_err(LogError::map_io_error(format!("{}/{name}", self.files.display_name()), "read"))?;
+            .map_err(LogError::map_io_error(
+                format!("{}/{name}", self.files.display_name()),
+                "read",
+            ))?;
 
         let is_valid = RecordHeader::decode(&record)
             .or_else(|| RecordHeader::decode_with_bit_repair(&record))
@@ -314,10 +379,16 @@ impl Shared {
             });
         if !is_valid {
             self.metrics.corrupt_records.inc();
-            let what =
-                format!("{name} at {}: the record differs from the one that was written", position.offset)
-                    .into();
-            return Err(LogError::Corrupt { group, at: format!("entry {}", id.index), what });
+            let what = format!(
+                "{name} at {}: the record differs from the one that was written",
+                position.offset
+            )
+            .into();
+            return Err(LogError::Corrupt {
+                group,
+                at: format!("entry {}", id.index),
+                what,
+            });
         }
 
         Ok(Bytes::from(record).slice(RECORD_HEADER_LEN..RECORD_HEADER_LEN + len as usize))
@@ -325,7 +396,9 @@ impl Shared {
 
     pub(crate) fn retained_wal_by_raft_group(&self) -> Vec<SegmentRetention> {
         let state = self.state.lock();
-        let Some(current) = state.segments.keys().next_back().copied() else { return Vec::new() };
+        let Some(current) = state.segments.keys().next_back().copied() else {
+            return Vec::new();
+        };
         let mut retention: Vec<SegmentRetention> = state
             .groups
             .iter()
@@ -336,7 +409,12 @@ impl Shared {
                     EntryStatus::Queued | EntryStatus::Lost => None,
                 })?;
                 let retained_bytes = (current - first_segment + 1) * self.config.segment_bytes;
-                Some(SegmentRetention { group: *id, first: group.first_index(), last, retained_bytes })
+                Some(SegmentRetention {
+                    group: *id,
+                    first: group.first_index(),
+                    last,
+                    retained_bytes,
+                })
             })
             .collect();
         retention.sort_by_key(|h| (std::cmp::Reverse(h.retained_bytes), h.group));

@@ -1,8 +1,8 @@
 //! The WAL's in-memory state per Raft group: the vote, the committed and purged log indexes, and
 //! the position of each log entry.
 //!
-//! Pure bookkeeping without files or threads, the same for appends and for replay. A `Lost` slot is an entry that is known
-//! to have existed and is corrupt.
+//! Pure bookkeeping without files or threads, the same for appends and for replay. A `Lost` slot is
+//! an entry that is known to have existed and is corrupt.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -72,7 +72,10 @@ impl GroupLog {
     /// Returns the id of the last entry, or of the last purged one if no entry remains.
     pub(crate) fn last_log_id(&self) -> Option<LogId> {
         match self.slots.back() {
-            Some(slot) => Some(LogId { term: slot.term, index: self.log_index_after_retained_entries() - 1 }),
+            Some(slot) => Some(LogId {
+                term: slot.term,
+                index: self.log_index_after_retained_entries() - 1,
+            }),
             None => self.base,
         }
     }
@@ -94,16 +97,20 @@ impl GroupLog {
     }
 
     pub(crate) fn log_entry_at(&self, index: u64) -> Option<&EntrySlot> {
-        self.slots.get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
+        self.slots
+            .get(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
     pub(crate) fn log_entry_at_mut(&mut self, index: u64) -> Option<&mut EntrySlot> {
-        self.slots.get_mut(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
+        self.slots
+            .get_mut(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
     }
 
     /// Drops the group's log entries at and after index `from`.
     pub(crate) fn truncate(&mut self, from: u64) {
-        let keep = from.saturating_sub(self.first_index).min(self.slots.len() as u64);
+        let keep = from
+            .saturating_sub(self.first_index)
+            .min(self.slots.len() as u64);
         self.slots.truncate(keep as usize);
         if self.slots.is_empty() && self.base.is_some_and(|base| base.index >= from) {
             // The log is truncated at an index whose entry is missing or purged, so `base` (the id
@@ -113,7 +120,10 @@ impl GroupLog {
                 Some(purged) if purged.index >= from => None,
                 Some(purged) if purged.index + 1 == from => Some(purged),
                 None if from == 0 => None,
-                _ => Some(LogId { term: 0, index: from - 1 }),
+                _ => Some(LogId {
+                    term: 0,
+                    index: from - 1,
+                }),
             };
             self.first_index = from;
         }
@@ -136,7 +146,12 @@ impl GroupLog {
     }
 
     /// Appends an entry that was read from disk. Entries missing before it are marked as lost.
-    pub(crate) fn append_recovered_log_entry(&mut self, index: u64, slot: EntrySlot, gap_reason: &Arc<str>) {
+    pub(crate) fn append_recovered_log_entry(
+        &mut self,
+        index: u64,
+        slot: EntrySlot,
+        gap_reason: &Arc<str>,
+    ) {
         if self.purged.is_some_and(|purged| index <= purged.index) {
             return;
         }
@@ -154,12 +169,21 @@ impl GroupLog {
         if to - from > MAX_LISTED_HOLE {
             self.slots.clear();
             self.first_index = to;
-            self.base = Some(LogId { term: 0, index: to - 1 });
+            self.base = Some(LogId {
+                term: 0,
+                index: to - 1,
+            });
             return;
         }
         for index in from..to {
-            let lost =
-                EntrySlot { append_id: 0, term: 0, tag: 0, len: 0, status: EntryStatus::Lost, bytes: None };
+            let lost = EntrySlot {
+                append_id: 0,
+                term: 0,
+                tag: 0,
+                len: 0,
+                status: EntryStatus::Lost,
+                bytes: None,
+            };
             self.append_log_entry(index, lost);
         }
     }
@@ -200,11 +224,14 @@ impl GroupLog {
             None => self.truncate(0),
             Some(last) => {
                 self.truncate(last.index + 1);
-                let is_missing_entries = self.last_log_id().is_none_or(|current| current.index < last.index);
+                let is_missing_entries = self
+                    .last_log_id()
+                    .is_none_or(|current| current.index < last.index);
                 if is_missing_entries && self.slots.is_empty() {
                     self.first_index = last.index + 1;
                     self.base = Some(last);
-                    self.loss_reason.get_or_insert_with(|| Arc::clone(gap_reason));
+                    self.loss_reason
+                        .get_or_insert_with(|| Arc::clone(gap_reason));
                 } else if is_missing_entries {
                     let from = self.log_index_after_retained_entries();
                     self.mark_entries_lost(from, last.index + 1, gap_reason);
@@ -221,7 +248,12 @@ impl GroupLog {
     /// Returns the Raft group's state to persist in the WAL: its vote and its purged, committed and
     /// last log ids.
     pub(crate) fn to_persisted_group_state(&self) -> TableRow {
-        TableRow { vote: self.vote, purged: self.purged, committed: self.committed, last: self.last_log_id() }
+        TableRow {
+            vote: self.vote,
+            purged: self.purged,
+            committed: self.committed,
+            last: self.last_log_id(),
+        }
     }
 
     /// Returns the index of the first entry that is missing or corrupt and not purged.
@@ -229,10 +261,16 @@ impl GroupLog {
         // The log entry before the first retained one (`base`) should be the last purged entry. If
         // it has a higher index, the entries in between are missing.
         let purged = self.purged.map(|purged| purged.index);
-        if self.base.is_some_and(|base| purged.is_none_or(|purged| purged < base.index)) {
+        if self
+            .base
+            .is_some_and(|base| purged.is_none_or(|purged| purged < base.index))
+        {
             return Some(purged.map_or(0, |purged| purged + 1));
         }
-        let position = self.slots.iter().position(|slot| slot.status == EntryStatus::Lost)?;
+        let position = self
+            .slots
+            .iter()
+            .position(|slot| slot.status == EntryStatus::Lost)?;
         Some(self.first_index + position as u64)
     }
 
@@ -255,7 +293,12 @@ impl GroupLog {
 
         // If a WAL record of unknown content was lost, it may have held a newer vote. So discard a
         // vote whose term is earlier than that of the Raft group's log entries.
-        let highest_term = self.slots.iter().map(|slot| slot.term).max().max(self.purged.map(|p| p.term));
+        let highest_term = self
+            .slots
+            .iter()
+            .map(|slot| slot.term)
+            .max()
+            .max(self.purged.map(|p| p.term));
         if self.suspect_reason.is_some()
             && let Some(term) = highest_term
             && self.vote.is_none_or(|vote| vote.term < term)
@@ -272,13 +315,26 @@ impl GroupLog {
     pub(crate) fn ensure_log_not_corrupt(&self, group: GroupId) -> Result<(), LogError> {
         if let Some(reason) = &self.suspect_reason {
             let at = "an unknown record".to_owned();
-            return Err(LogError::Corrupt { group, at, what: Arc::clone(reason) });
+            return Err(LogError::Corrupt {
+                group,
+                at,
+                what: Arc::clone(reason),
+            });
         }
         if self.loss_reason.is_none() {
             return Ok(());
         }
-        let Some(index) = self.first_lost_log_index() else { return Ok(()) };
-        let reason = self.loss_reason.clone().unwrap_or_else(|| "entries are missing".into());
-        Err(LogError::Corrupt { group, at: format!("entry {index}"), what: reason })
+        let Some(index) = self.first_lost_log_index() else {
+            return Ok(());
+        };
+        let reason = self
+            .loss_reason
+            .clone()
+            .unwrap_or_else(|| "entries are missing".into());
+        Err(LogError::Corrupt {
+            group,
+            at: format!("entry {index}"),
+            what: reason,
+        })
     }
 }

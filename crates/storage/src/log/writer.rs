@@ -71,7 +71,10 @@ pub(crate) fn open_wal_from_scan(
 
     let dir_name = files.display_name();
     if scanned.torn_bytes > 0 {
-        tracing::info!(bytes = scanned.torn_bytes, "truncated the incomplete end of the WAL");
+        tracing::info!(
+            bytes = scanned.torn_bytes,
+            "truncated the incomplete end of the WAL"
+        );
     }
     for &seq in &scanned.unused_segments {
         files
@@ -79,8 +82,11 @@ pub(crate) fn open_wal_from_scan(
             .map_err(LogError::map_io_error(&dir_name, "remove unused segment"))?;
     }
 
-    let table_rows =
-        scanned.groups.iter().map(|(id, group)| (*id, group.to_persisted_group_state())).collect();
+    let table_rows = scanned
+        .groups
+        .iter()
+        .map(|(id, group)| (*id, group.to_persisted_group_state()))
+        .collect();
     let state = State {
         groups: std::mem::take(&mut scanned.groups),
         segments: std::mem::take(&mut scanned.segments),
@@ -102,7 +108,10 @@ pub(crate) fn open_wal_from_scan(
             drop(state);
             let Some(file) = file else {
                 let name = wal_segment_file_name(tail.segment);
-                return Err(LogError::SegmentMissing { place: dir_name, name });
+                return Err(LogError::SegmentMissing {
+                    place: dir_name,
+                    name,
+                });
             };
             let tail_error = || {
                 LogError::map_io_error(
@@ -154,8 +163,11 @@ pub(crate) fn open_wal_from_scan(
 fn rewrite_and_fsync_wal_tail(file: &dyn LogFile, tail: &scan::Tail) -> std::io::Result<()> {
     let len = file.len()?;
     let end = tail.offset.min(len);
-    let mut last_batch =
-        vec![0; usize::try_from(end.saturating_sub(tail.rewrite_from)).map_err(std::io::Error::other)?];
+    let mut last_batch = vec![
+        0;
+        usize::try_from(end.saturating_sub(tail.rewrite_from))
+            .map_err(std::io::Error::other)?
+    ];
     file.read_at(tail.rewrite_from, &mut last_batch)?;
     file.write_at(tail.rewrite_from, &last_batch)?;
 
@@ -178,8 +190,12 @@ fn create_wal_segment(shared: &Shared, seq: u64) -> Result<Arc<dyn LogFile>, Log
         .files
         .create(&name, shared.config.segment_bytes)
         .map_err(LogError::map_io_error(&path, "create"))?;
-    file.sync().map_err(LogError::map_io_error(&path, "fsync"))?;
-    shared.files.sync_dir().map_err(LogError::map_io_error(shared.files.display_name(), "fsync"))?;
+    file.sync()
+        .map_err(LogError::map_io_error(&path, "fsync"))?;
+    shared
+        .files
+        .sync_dir()
+        .map_err(LogError::map_io_error(shared.files.display_name(), "fsync"))?;
     Ok(file)
 }
 
@@ -209,7 +225,9 @@ impl Writer {
                 state.closed = true;
                 drop(state);
                 run_flush_callbacks(unwritten, &Err(LogError::Closed));
-                barriers.into_iter().for_each(|waiter| waiter(Err(LogError::Closed)));
+                barriers
+                    .into_iter()
+                    .for_each(|waiter| waiter(Err(LogError::Closed)));
                 return false;
             }
             take_batch_of_queued_wal_records(&mut state, &mut batch, shared.config.batch_bytes);
@@ -259,7 +277,10 @@ impl Writer {
     fn fail_permanently(&mut self, shared: &Shared, batch: Vec<PendingRecord>, error: &LogError) {
         tracing::error!(%error, "the WAL failed: nothing more is written until the process is restarted");
         let place = shared.files.display_name();
-        let failed = LogError::Failed { place, reason: error.to_string().into() };
+        let failed = LogError::Failed {
+            place,
+            reason: error.to_string().into(),
+        };
         let (unwritten, barriers) = {
             let mut state = shared.state.lock();
             state.fatal_error = Some(failed.clone());
@@ -270,7 +291,9 @@ impl Writer {
         shared.metrics.failed.set(1);
         run_flush_callbacks(batch, &Err(failed.clone()));
         run_flush_callbacks(unwritten, &Err(failed.clone()));
-        barriers.into_iter().for_each(|waiter| waiter(Err(failed.clone())));
+        barriers
+            .into_iter()
+            .for_each(|waiter| waiter(Err(failed.clone())));
     }
 
     /// Writes and fsyncs a batch of WAL records, and then records the file position of each Raft
@@ -283,7 +306,10 @@ impl Writer {
         if batch.is_empty() {
             return Ok(());
         }
-        let size: u64 = batch.iter().map(|op| wal_record_size_on_disk(op.body.len() as u32)).sum();
+        let size: u64 = batch
+            .iter()
+            .map(|op| wal_record_size_on_disk(op.body.len() as u32))
+            .sum();
         if self.offset + size + RECORD_HEADER_LEN as u64 > self.segment_len(shared) {
             self.roll_segment(shared)?;
         }
@@ -295,7 +321,10 @@ impl Writer {
         buffer.clear();
         buffer.reserve(size as usize);
         for record in batch.iter() {
-            positions.push(RecordPosition { segment: self.seq, offset: self.offset + buffer.len() as u64 });
+            positions.push(RecordPosition {
+                segment: self.seq,
+                offset: self.offset + buffer.len() as u64,
+            });
             self.encode_record(
                 record.kind,
                 record.tag,
@@ -330,7 +359,10 @@ impl Writer {
     }
 
     #[cfg(feature = "seeded_bugs")]
-    #[allow(clippy::unused_self, reason = "the variant without the feature has the same signature")]
+    #[allow(
+        clippy::unused_self,
+        reason = "the variant without the feature has the same signature"
+    )]
     fn sync_needed(&self, shared: &Shared, batch: &[PendingRecord]) -> bool {
         use super::SeededBug;
         match shared.config.seeded_bug {
@@ -355,17 +387,30 @@ impl Writer {
     }
 
     #[cfg(not(feature = "seeded_bugs"))]
-    #[allow(clippy::unused_self, reason = "the variant with the feature has the same signature")]
+    #[allow(
+        clippy::unused_self,
+        reason = "the variant with the feature has the same signature"
+    )]
     fn sync_needed(&self, _shared: &Shared, _batch: &[PendingRecord]) -> bool {
         true
     }
 
     /// Writes `bytes` at the end of the log, and fsyncs them if `sync` is set.
     fn append_bytes(&mut self, shared: &Shared, bytes: &[u8], sync: bool) -> Result<(), LogError> {
-        let path = || format!("{}/{}", shared.files.display_name(), wal_segment_file_name(self.seq));
-        self.file.write_at(self.offset, bytes).map_err(LogError::map_io_error(path(), "write"))?;
+        let path = || {
+            format!(
+                "{}/{}",
+                shared.files.display_name(),
+                wal_segment_file_name(self.seq)
+            )
+        };
+        self.file
+            .write_at(self.offset, bytes)
+            .map_err(LogError::map_io_error(path(), "write"))?;
         if sync {
-            self.file.sync().map_err(LogError::map_io_error(path(), "fsync"))?;
+            self.file
+                .sync()
+                .map_err(LogError::map_io_error(path(), "fsync"))?;
         }
         self.offset += bytes.len() as u64;
         shared.metrics.flushes.inc();
@@ -420,7 +465,10 @@ impl Writer {
             }
             Kind::Truncate if row.last.is_some_and(|last| last.index >= record.id.index) => {
                 let last_kept = record.id.index.checked_sub(1).filter(|_| record.tag == 0);
-                row.last = last_kept.map(|index| LogId { term: record.id.term, index });
+                row.last = last_kept.map(|index| LogId {
+                    term: record.id.term,
+                    index,
+                });
             }
             Kind::Purge => {
                 row.purged = row.purged.max(Some(record.id));
@@ -449,7 +497,18 @@ impl Writer {
 
         let mut record = Vec::with_capacity(RECORD_HEADER_LEN);
         let lsn = self.next_lsn;
-        self.encode_record(Kind::Roll, 0, NO_GROUP, LogId { term: 0, index: next }, &[], lsn, &mut record);
+        self.encode_record(
+            Kind::Roll,
+            0,
+            NO_GROUP,
+            LogId {
+                term: 0,
+                index: next,
+            },
+            &[],
+            lsn,
+            &mut record,
+        );
         self.append_bytes(shared, &record, true)?;
 
         self.seq = next;
@@ -462,19 +521,39 @@ impl Writer {
     /// table is written twice, so that no single fault loses it.
     fn start_segment(&mut self, shared: &Shared) -> Result<(), LogError> {
         let mut bytes = record::encode_wal_segment_header(self.seq, self.next_lsn).to_vec();
-        debug_assert_eq!(bytes.len(), SEGMENT_HEADER_LEN, "layout of the segment header");
+        debug_assert_eq!(
+            bytes.len(),
+            SEGMENT_HEADER_LEN,
+            "layout of the segment header"
+        );
         let batch_lsn = self.next_lsn;
         let table = self.encode_raft_log_states();
         for _ in 0..2 {
-            self.encode_record(Kind::Table, 0, NO_GROUP, LogId::default(), &table, batch_lsn, &mut bytes);
+            self.encode_record(
+                Kind::Table,
+                0,
+                NO_GROUP,
+                LogId::default(),
+                &table,
+                batch_lsn,
+                &mut bytes,
+            );
         }
         self.append_bytes(shared, &bytes, true)?;
-        shared.state.lock().segments.insert(self.seq, Arc::clone(&self.file));
+        shared
+            .state
+            .lock()
+            .segments
+            .insert(self.seq, Arc::clone(&self.file));
         Ok(())
     }
 
     fn encode_raft_log_states(&self) -> Vec<u8> {
-        let mut rows: Vec<_> = self.table_rows.iter().map(|(group, row)| (*group, *row)).collect();
+        let mut rows: Vec<_> = self
+            .table_rows
+            .iter()
+            .map(|(group, row)| (*group, *row))
+            .collect();
         rows.sort_by_key(|(group, _)| *group);
         record::encode_raft_group_states(&rows)
     }
@@ -485,7 +564,10 @@ impl Writer {
     fn write_raft_log_states_if_possible(&mut self, shared: &Shared) -> Result<(), LogError> {
         let has_corrupt_group = {
             let state = shared.state.lock();
-            state.groups.iter().any(|(id, group)| group.ensure_log_not_corrupt(*id).is_err())
+            state
+                .groups
+                .iter()
+                .any(|(id, group)| group.ensure_log_not_corrupt(*id).is_err())
         };
         let table = self.encode_raft_log_states();
         let size = wal_record_size_on_disk(table.len() as u32) + RECORD_HEADER_LEN as u64;
@@ -495,7 +577,15 @@ impl Writer {
 
         let mut bytes = Vec::new();
         let batch_lsn = self.next_lsn;
-        self.encode_record(Kind::Table, 0, NO_GROUP, LogId::default(), &table, batch_lsn, &mut bytes);
+        self.encode_record(
+            Kind::Table,
+            0,
+            NO_GROUP,
+            LogId::default(),
+            &table,
+            batch_lsn,
+            &mut bytes,
+        );
         self.append_bytes(shared, &bytes, true)
     }
 
@@ -518,8 +608,14 @@ impl Writer {
         let mut state = shared.state.lock();
         state.disk_bytes = (state.segments.len() as u64 + spare) * shared.config.segment_bytes;
         state.available_bytes = remaining + spare * shared.config.segment_bytes;
-        shared.metrics.segments.set(i64::try_from(state.segments.len()).unwrap_or(i64::MAX));
-        shared.metrics.disk_bytes.set(i64::try_from(state.disk_bytes).unwrap_or(i64::MAX));
+        shared
+            .metrics
+            .segments
+            .set(i64::try_from(state.segments.len()).unwrap_or(i64::MAX));
+        shared
+            .metrics
+            .disk_bytes
+            .set(i64::try_from(state.disk_bytes).unwrap_or(i64::MAX));
     }
 
     /// Removes the WAL segments that no Raft group needs any more.
@@ -528,13 +624,22 @@ impl Writer {
             let state = shared.state.lock();
             // While the log of a Raft group is corrupt, the old WAL segments are kept, so that its
             // entries can be salvaged.
-            let has_corrupt_group =
-                state.groups.iter().any(|(id, group)| group.ensure_log_not_corrupt(*id).is_err());
+            let has_corrupt_group = state
+                .groups
+                .iter()
+                .any(|(id, group)| group.ensure_log_not_corrupt(*id).is_err());
             if state.pending_removals > 0 || has_corrupt_group {
                 return;
             }
-            let needed = state.oldest_needed_wal_segment().unwrap_or(self.seq).min(self.seq);
-            state.segments.range(..needed).map(|(seq, _)| *seq).collect()
+            let needed = state
+                .oldest_needed_wal_segment()
+                .unwrap_or(self.seq)
+                .min(self.seq);
+            state
+                .segments
+                .range(..needed)
+                .map(|(seq, _)| *seq)
+                .collect()
         };
 
         for &seq in &unneeded {
@@ -559,7 +664,11 @@ fn removes_log_entries(record: &PendingRecord) -> bool {
 
 /// Moves queued records, up to `limit` bytes, into `batch`. If that empties the queue, also adds a
 /// record for each commit index that changed.
-fn take_batch_of_queued_wal_records(state: &mut State, batch: &mut Vec<PendingRecord>, limit: usize) {
+fn take_batch_of_queued_wal_records(
+    state: &mut State,
+    batch: &mut Vec<PendingRecord>,
+    limit: usize,
+) {
     let mut bytes = 0;
     while let Some(record) = state.queue.front() {
         bytes += record.body.len() + RECORD_HEADER_LEN;
@@ -577,7 +686,13 @@ fn take_batch_of_queued_wal_records(state: &mut State, batch: &mut Vec<PendingRe
             continue;
         }
         if let Some(committed) = group.committed {
-            batch.push(PendingRecord::without_body(Kind::Committed, 0, *id, committed, None));
+            batch.push(PendingRecord::without_body(
+                Kind::Committed,
+                0,
+                *id,
+                committed,
+                None,
+            ));
         }
     }
 }
@@ -594,7 +709,10 @@ fn inject_early_acknowledgement_bug(shared: &Shared, batch: &mut [PendingRecord]
     }
 }
 
-fn run_flush_callbacks(records: impl IntoIterator<Item = PendingRecord>, result: &Result<(), LogError>) {
+fn run_flush_callbacks(
+    records: impl IntoIterator<Item = PendingRecord>,
+    result: &Result<(), LogError>,
+) {
     for record in records {
         if let Some(on_flushed) = record.on_flushed {
             on_flushed(result.clone());

@@ -6,7 +6,8 @@ use chunk::Encoder;
 use model::Histogram;
 
 use super::format::{
-    ColumnEntry, EXTRA_PARTS, HISTOGRAMS, PRESENCE, PageTable, SAME_AS, STARTS, SeriesEntry, push_varint,
+    ColumnEntry, EXTRA_PARTS, HISTOGRAMS, PRESENCE, PageTable, SAME_AS, STARTS, SeriesEntry,
+    push_varint,
 };
 use super::{MAX_ROWS, MAX_SERIES, PageError, PageMeta, presence};
 
@@ -107,16 +108,23 @@ impl PageBuilder {
     /// unchanged.
     pub fn add_series(&mut self, input: &SeriesInput<'_>) -> Result<(), PageError> {
         if let Some(what) = self.invalid_series_input_reason(input) {
-            return Err(PageError::Input { slot: input.slot, what });
+            return Err(PageError::Input {
+                slot: input.slot,
+                what,
+            });
         }
 
         let start = self.body.len();
         let has_starts = input.starts.iter().any(|s| *s != 0);
-        let flags =
-            if input.histograms.is_empty() { 0 } else { HISTOGRAMS } | if has_starts { STARTS } else { 0 };
+        let flags = if input.histograms.is_empty() {
+            0
+        } else {
+            HISTOGRAMS
+        } | if has_starts { STARTS } else { 0 };
         let rows = input.timestamps.len();
         if flags & EXTRA_PARTS == 0 {
-            self.encoder.encode_float_column(input.values, &mut self.body);
+            self.encoder
+                .encode_float_column(input.values, &mut self.body);
             self.deduplicate_values(rows, start);
         } else {
             self.append_values_histograms_and_start_timestamps(input, flags);
@@ -124,7 +132,14 @@ impl PageBuilder {
 
         let column = self.intern_timestamp_column(input.timestamps);
         let len = self.body.len() - start;
-        self.series.push(SeriesEntry { slot: input.slot, flags, column, rows, start, len });
+        self.series.push(SeriesEntry {
+            slot: input.slot,
+            flags,
+            column,
+            rows,
+            start,
+            len,
+        });
         if let (Some(first), Some(last)) = (input.timestamps.first(), input.timestamps.last()) {
             self.min_time = self.min_time.min(*first);
             self.max_time = self.max_time.max(*last);
@@ -136,17 +151,26 @@ impl PageBuilder {
     fn invalid_series_input_reason(&self, input: &SeriesInput<'_>) -> Option<&'static str> {
         let rows = input.timestamps.len();
         let histograms_ascend = input.histograms.is_sorted_by(|a, b| a.0 < b.0);
-        let histograms_in_range = input.histograms.last().is_none_or(|(at, _)| (*at as usize) < rows);
+        let histograms_in_range = input
+            .histograms
+            .last()
+            .is_none_or(|(at, _)| (*at as usize) < rows);
 
         if self.series.len() >= MAX_SERIES {
             Some("the page is full")
-        } else if self.series.last().is_some_and(|last| last.slot >= input.slot) {
+        } else if self
+            .series
+            .last()
+            .is_some_and(|last| last.slot >= input.slot)
+        {
             Some("slots are not ascending")
         } else if rows == 0 {
             Some("it has no samples")
         } else if rows > MAX_ROWS {
             Some("it has too many rows")
-        } else if input.values.len() != rows || !(input.starts.is_empty() || input.starts.len() == rows) {
+        } else if input.values.len() != rows
+            || !(input.starts.is_empty() || input.starts.len() == rows)
+        {
             Some("its columns differ in length")
         } else if !input.timestamps.is_sorted_by(|a, b| a < b) {
             Some("its stamps are not ascending")
@@ -177,7 +201,11 @@ impl PageBuilder {
 
     /// Appends a series' float values, histograms and start timestamps to the page body, each
     /// prefixed with its length.
-    fn append_values_histograms_and_start_timestamps(&mut self, input: &SeriesInput<'_>, flags: u8) {
+    fn append_values_histograms_and_start_timestamps(
+        &mut self,
+        input: &SeriesInput<'_>,
+        flags: u8,
+    ) {
         self.floats.clear();
         self.floats.extend_from_slice(input.values);
         for (row, _) in input.histograms {
@@ -194,14 +222,24 @@ impl PageBuilder {
         self.floats = floats;
 
         if flags & HISTOGRAMS != 0 {
-            let positions: Vec<i64> = input.histograms.iter().map(|(row, _)| i64::from(*row)).collect();
+            let positions: Vec<i64> = input
+                .histograms
+                .iter()
+                .map(|(row, _)| i64::from(*row))
+                .collect();
             let histograms: Vec<&Histogram> = input.histograms.iter().map(|(_, h)| &**h).collect();
             push_varint(&mut self.body, histograms.len() as u64);
-            self.append_length_prefixed(|encoder, part| encoder.encode_timestamp_column(&positions, part));
-            self.append_length_prefixed(|encoder, part| encoder.encode_histogram_column(&histograms, part));
+            self.append_length_prefixed(|encoder, part| {
+                encoder.encode_timestamp_column(&positions, part)
+            });
+            self.append_length_prefixed(|encoder, part| {
+                encoder.encode_histogram_column(&histograms, part)
+            });
         }
         if flags & STARTS != 0 {
-            self.append_length_prefixed(|encoder, part| encoder.encode_timestamp_column(input.starts, part));
+            self.append_length_prefixed(|encoder, part| {
+                encoder.encode_timestamp_column(input.starts, part)
+            });
         }
     }
 
@@ -217,8 +255,9 @@ impl PageBuilder {
     fn intern_timestamp_column(&mut self, timestamps: &[i64]) -> usize {
         // Search from the newest timestamp column, because adjacent series mostly have the same
         // timestamps.
-        let existing =
-            self.timestamp_columns[..self.n_columns].iter().rposition(|column| column[..] == *timestamps);
+        let existing = self.timestamp_columns[..self.n_columns]
+            .iter()
+            .rposition(|column| column[..] == *timestamps);
         existing.unwrap_or_else(|| {
             if self.n_columns == self.timestamp_columns.len() {
                 self.timestamp_columns.push(Vec::new());
@@ -276,7 +315,8 @@ impl PageBuilder {
         self.part.clear();
         for column in kept {
             let start = self.part.len();
-            self.encoder.encode_timestamp_column(&self.timestamp_columns[column], &mut self.part);
+            self.encoder
+                .encode_timestamp_column(&self.timestamp_columns[column], &mut self.part);
             table.columns.push(ColumnEntry {
                 rows: self.timestamp_columns[column].len(),
                 start,

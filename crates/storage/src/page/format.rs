@@ -72,19 +72,39 @@ pub(super) struct PackedEntry {
 }
 
 impl PackedEntry {
-    #[allow(clippy::cast_possible_truncation, reason = "checked against the bounds of a page")]
+    #[allow(
+        clippy::cast_possible_truncation,
+        reason = "checked against the bounds of a page"
+    )]
     fn new(slot: u32, flags: u8, column: usize, rows: usize, len: usize) -> Self {
-        Self { slot, flags, column: column as u8, rows: rows as u16, start: 0, len: len as u32 }
+        Self {
+            slot,
+            flags,
+            column: column as u8,
+            rows: rows as u16,
+            start: 0,
+            len: len as u32,
+        }
     }
 
     /// Returns a copy of this entry whose series data begins at byte offset `start`, which must be
     /// within a page's length.
     pub(super) fn with_start_offset(self, start: usize) -> Self {
-        Self { start: start as u32, ..self }
+        Self {
+            start: start as u32,
+            ..self
+        }
     }
 
     pub(super) fn unpack_entry(&self) -> SeriesEntry {
-        let Self { slot, flags, column, rows, start, len } = *self;
+        let Self {
+            slot,
+            flags,
+            column,
+            rows,
+            start,
+            len,
+        } = *self;
         SeriesEntry {
             slot,
             flags,
@@ -110,16 +130,29 @@ pub(super) struct PageTable<S = SeriesEntry> {
 impl PageTable {
     /// Appends the page's header and tables to `out`. The `start` offsets are not written, because
     /// the columns and series follow each other without gaps.
-    #[allow(clippy::cast_possible_truncation, reason = "a page has at most 64 series and columns")]
+    #[allow(
+        clippy::cast_possible_truncation,
+        reason = "a page has at most 64 series and columns"
+    )]
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(VERSION);
-        out.push(if self.meta.is_out_of_order { OUT_OF_ORDER } else { 0 });
+        out.push(if self.meta.is_out_of_order {
+            OUT_OF_ORDER
+        } else {
+            0
+        });
         out.push(self.series.len() as u8);
         out.push(self.columns.len() as u8);
         push_varint(out, self.meta.sequence.0);
-        push_varint(out, self.meta.last_sequence.0.wrapping_sub(self.meta.sequence.0));
+        push_varint(
+            out,
+            self.meta.last_sequence.0.wrapping_sub(self.meta.sequence.0),
+        );
         push_zigzag(out, self.min_time);
-        push_varint(out, self.max_time.wrapping_sub(self.min_time).cast_unsigned());
+        push_varint(
+            out,
+            self.max_time.wrapping_sub(self.min_time).cast_unsigned(),
+        );
 
         for column in &self.columns {
             push_varint(out, column.rows as u64);
@@ -129,8 +162,9 @@ impl PageTable {
         let mut next_slot = 0;
         for series in &self.series {
             let gap = series.slot - next_slot;
-            let flags =
-                series.flags | if gap > 0 { GAP } else { 0 } | if series.column > 0 { COLUMN } else { 0 };
+            let flags = series.flags
+                | if gap > 0 { GAP } else { 0 }
+                | if series.column > 0 { COLUMN } else { 0 };
             out.push(flags);
             if gap > 0 {
                 push_varint(out, u64::from(gap));
@@ -156,7 +190,9 @@ impl PageTable<PackedEntry> {
             return Err(PageError::Version(version));
         }
 
-        let (bytes, checksum) = page.split_last_chunk::<CHECKSUM_LEN>().ok_or(PageError::Format("length"))?;
+        let (bytes, checksum) = page
+            .split_last_chunk::<CHECKSUM_LEN>()
+            .ok_or(PageError::Format("length"))?;
         let found = u32::from_le_bytes(*checksum);
         let expected = crc32c::crc32c(bytes);
         if found != expected {
@@ -175,7 +211,9 @@ impl PageTable<PackedEntry> {
         }
 
         let sequence = reader.read_varint()?;
-        let last = sequence.checked_add(reader.read_varint()?).ok_or(PageError::Format("sequence"))?;
+        let last = sequence
+            .checked_add(reader.read_varint()?)
+            .ok_or(PageError::Format("sequence"))?;
         let meta = PageMeta {
             sequence: LogIndex(sequence),
             last_sequence: LogIndex(last),
@@ -191,7 +229,11 @@ impl PageTable<PackedEntry> {
         for _ in 0..n_columns {
             let rows = reader.read_bounded_len(MAX_ROWS)?;
             let len = reader.read_bounded_len(bytes.len())?;
-            columns.push(ColumnEntry { rows, start: 0, len });
+            columns.push(ColumnEntry {
+                rows,
+                start: 0,
+                len,
+            });
         }
 
         let mut series = vec![PackedEntry::new(0, 0, 0, columns[0].rows, 0); n_series];
@@ -200,22 +242,40 @@ impl PageTable<PackedEntry> {
         loop {
             let n_simple = decode_page_series_table_fast_path(&mut reader, next_slot, rest);
             next_slot += n_simple as u64;
-            let Some((entry, after)) = rest[n_simple..].split_first_mut() else { break };
+            let Some((entry, after)) = rest[n_simple..].split_first_mut() else {
+                break;
+            };
             rest = after;
 
             let flags = reader.read_byte()?;
             if flags & !ALL_FLAGS != 0 {
                 return Err(PageError::Format("flag of a series"));
             }
-            let gap = if flags & GAP != 0 { reader.read_varint()? } else { 0 };
-            let slot = next_slot.checked_add(gap).and_then(|slot| u32::try_from(slot).ok());
+            let gap = if flags & GAP != 0 {
+                reader.read_varint()?
+            } else {
+                0
+            };
+            let slot = next_slot
+                .checked_add(gap)
+                .and_then(|slot| u32::try_from(slot).ok());
             let slot = slot.ok_or(PageError::Format("slot"))?;
             next_slot = u64::from(slot) + 1;
 
-            let column = if flags & COLUMN != 0 { usize::from(reader.read_byte()?) } else { 0 };
-            let column_rows = columns.get(column).ok_or(PageError::Format("column number"))?.rows;
-            let rows =
-                if flags & PRESENCE != 0 { reader.read_bounded_len(column_rows)? } else { column_rows };
+            let column = if flags & COLUMN != 0 {
+                usize::from(reader.read_byte()?)
+            } else {
+                0
+            };
+            let column_rows = columns
+                .get(column)
+                .ok_or(PageError::Format("column number"))?
+                .rows;
+            let rows = if flags & PRESENCE != 0 {
+                reader.read_bounded_len(column_rows)?
+            } else {
+                column_rows
+            };
             let len = reader.read_bounded_len(bytes.len())?;
             let flags = flags & !(GAP | COLUMN);
             *entry = PackedEntry::new(slot, flags, column, rows, len);
@@ -228,15 +288,23 @@ impl PageTable<PackedEntry> {
             offset += len;
             offset - len
         };
-        columns.iter_mut().for_each(|column| column.start = assign_offset(column.len));
-        series
+        columns
             .iter_mut()
-            .for_each(|series| series.start = u32::try_from(assign_offset(series.len as usize)).unwrap_or(0));
+            .for_each(|column| column.start = assign_offset(column.len));
+        series.iter_mut().for_each(|series| {
+            series.start = u32::try_from(assign_offset(series.len as usize)).unwrap_or(0)
+        });
 
         if offset != bytes.len() || u32::try_from(offset).is_err() {
             return Err(PageError::Format("length"));
         }
-        Ok(Self { meta, min_time, max_time, columns, series })
+        Ok(Self {
+            meta,
+            min_time,
+            max_time,
+            columns,
+            series,
+        })
     }
 }
 
@@ -250,19 +318,26 @@ fn decode_page_series_table_fast_path(
     first_slot: u64,
     entries: &mut [PackedEntry],
 ) -> usize {
-    let Ok(end) = u32::try_from(first_slot + entries.len() as u64) else { return 0 };
+    let Ok(end) = u32::try_from(first_slot + entries.len() as u64) else {
+        return 0;
+    };
     let bytes = reader.bytes;
     let mut offset = reader.offset;
     let mut count = 0;
     for (slot, entry) in (first_slot as u32..end).zip(entries) {
-        let Some(&[0, low, high]) = bytes.get(offset..offset + 3) else { break };
+        let Some(&[0, low, high]) = bytes.get(offset..offset + 3) else {
+            break;
+        };
         if low & high >= 0x80 {
             break;
         }
         // Whether the length has one or two bytes is unpredictable, so it is decoded without a
         // branch.
         let has_second_byte = u32::from(low >> 7);
-        (entry.slot, entry.len) = (slot, u32::from(low & 0x7f) | (u32::from(high) * has_second_byte) << 7);
+        (entry.slot, entry.len) = (
+            slot,
+            u32::from(low & 0x7f) | (u32::from(high) * has_second_byte) << 7,
+        );
         (offset, count) = (offset + 2 + has_second_byte as usize, count + 1);
     }
     reader.offset = offset;
@@ -278,20 +353,21 @@ pub(super) struct Reader<'a> {
 impl<'a> Reader<'a> {
     #[inline(always)]
     pub(super) fn read_byte(&mut self) -> Result<u8, PageError> {
-        let byte = *self.bytes.get(self.offset).ok_or(PageError::Format("length"))?;
+        let byte = *self
+            .bytes
+            .get(self.offset)
+            .ok_or(PageError::Format("length"))?;
         self.offset += 1;
         Ok(byte)
     }
 
     #[inline(always)]
     pub(super) fn read_varint(&mut self) -> Result<u64, PageError> {
-        let (value, len) =
-            varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default()).map_err(|error| {
-                match error {
-                    VarintError::Truncated => PageError::Format("length"),
-                    VarintError::Overflow => PageError::Format("varint"),
-                }
-            })?;
+        let (value, len) = varint::read_varint(self.bytes.get(self.offset..).unwrap_or_default())
+            .map_err(|error| match error {
+            VarintError::Truncated => PageError::Format("length"),
+            VarintError::Overflow => PageError::Format("varint"),
+        })?;
         self.offset += len;
         Ok(value)
     }
@@ -306,7 +382,10 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn take_bytes(&mut self, len: usize) -> Result<&'a [u8], PageError> {
-        let end = self.offset.checked_add(len).filter(|end| *end <= self.bytes.len());
+        let end = self
+            .offset
+            .checked_add(len)
+            .filter(|end| *end <= self.bytes.len());
         let end = end.ok_or(PageError::Format("length"))?;
         let part = &self.bytes[self.offset..end];
         self.offset = end;

@@ -24,20 +24,29 @@ impl Precedence {
     /// Returns the precedence of in-order samples, which win over out-of-order samples at the same
     /// timestamp.
     pub fn for_in_order_samples(sequence: LogIndex) -> Self {
-        Self { is_out_of_order: false, sequence }
+        Self {
+            is_out_of_order: false,
+            sequence,
+        }
     }
 
     /// Returns the precedence of out-of-order samples, which lose to in-order samples at the same
     /// timestamp.
     pub fn for_out_of_order_samples(sequence: LogIndex) -> Self {
-        Self { is_out_of_order: true, sequence }
+        Self {
+            is_out_of_order: true,
+            sequence,
+        }
     }
 }
 
 /// Replaces the samples of `out` (not its labels) with the merged sample lists in `parts`,
 /// ascending and with each timestamp once. Each list must be ascending. Between lists of equal
 /// precedence, the earlier one wins.
-pub fn merge_samples_by_precedence<D: Borrow<SeriesData>>(parts: &[(Precedence, D)], out: &mut SeriesData) {
+pub fn merge_samples_by_precedence<D: Borrow<SeriesData>>(
+    parts: &[(Precedence, D)],
+    out: &mut SeriesData,
+) {
     out.timestamps.clear();
     out.values.clear();
     out.histograms.clear();
@@ -50,8 +59,9 @@ pub fn merge_samples_by_precedence<D: Borrow<SeriesData>>(parts: &[(Precedence, 
         .collect();
     parts.sort_by_key(|(_, part)| part.timestamps[0]);
 
-    let are_disjoint =
-        parts.windows(2).all(|pair| pair[0].1.timestamps.last() < pair[1].1.timestamps.first());
+    let are_disjoint = parts
+        .windows(2)
+        .all(|pair| pair[0].1.timestamps.last() < pair[1].1.timestamps.first());
     if are_disjoint {
         for (_, part) in parts {
             copy_sample_range_to_series(part, 0, part.timestamps.len(), out);
@@ -65,7 +75,11 @@ pub fn merge_samples_by_precedence<D: Borrow<SeriesData>>(parts: &[(Precedence, 
     let mut order: Vec<(i64, u32, u32)> =
         Vec::with_capacity(parts.iter().map(|(_, p)| p.timestamps.len()).sum());
     for (rank, (_, part)) in (0..).zip(&parts) {
-        order.extend((0..).zip(&part.timestamps).map(|(row, timestamp)| (*timestamp, rank, row)));
+        order.extend(
+            (0..)
+                .zip(&part.timestamps)
+                .map(|(row, timestamp)| (*timestamp, rank, row)),
+        );
     }
     order.sort();
     order.dedup_by_key(|(timestamp, ..)| *timestamp);
@@ -79,10 +93,13 @@ pub fn merge_samples_by_precedence<D: Borrow<SeriesData>>(parts: &[(Precedence, 
 fn copy_sample_range_to_series(part: &SeriesData, start: usize, len: usize, out: &mut SeriesData) {
     let old_len = out.timestamps.len();
     let end = start + len;
-    out.timestamps.extend_from_slice(&part.timestamps[start..end]);
+    out.timestamps
+        .extend_from_slice(&part.timestamps[start..end]);
     out.values.extend_from_slice(&part.values[start..end]);
 
-    let first = part.histograms.partition_point(|(row, _)| (*row as usize) < start);
+    let first = part
+        .histograms
+        .partition_point(|(row, _)| (*row as usize) < start);
     for (row, histogram) in &part.histograms[first..] {
         let row = *row as usize;
         if row >= end {

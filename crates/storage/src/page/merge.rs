@@ -7,8 +7,8 @@ use model::TimeRange;
 use model::seam::SeriesData;
 
 use super::{
-    MAX_ROWS, MAX_SERIES, PageBuilder, PageError, PageMeta, PageReader, PageScratch, PageSummary, Precedence,
-    SeriesInput, merge_samples_by_precedence,
+    MAX_ROWS, MAX_SERIES, PageBuilder, PageError, PageMeta, PageReader, PageScratch, PageSummary,
+    Precedence, SeriesInput, merge_samples_by_precedence,
 };
 
 /// Samples of one series that compaction drops because they are deleted or past retention.
@@ -43,18 +43,29 @@ pub fn compact_storage_pages<B: AsRef<[u8]>>(
     mut emit: impl FnMut(Vec<u8>, PageSummary),
 ) -> Result<(), PageError> {
     let metas = || inputs.iter().map(|input| input.page.page_metadata());
-    let (Some(sequence), Some(last_sequence)) =
-        (metas().map(|m| m.sequence).min(), metas().map(|m| m.last_sequence).max())
-    else {
+    let (Some(sequence), Some(last_sequence)) = (
+        metas().map(|m| m.sequence).min(),
+        metas().map(|m| m.last_sequence).max(),
+    ) else {
         return Ok(());
     };
-    let meta = PageMeta { sequence, last_sequence, is_out_of_order: metas().all(|m| m.is_out_of_order) };
+    let meta = PageMeta {
+        sequence,
+        last_sequence,
+        is_out_of_order: metas().all(|m| m.is_out_of_order),
+    };
     let series = merge_series_of_compaction_input_pages(inputs)?;
 
-    let longest = series.values().map(|s| s.data.timestamps.len()).max().unwrap_or(0);
+    let longest = series
+        .values()
+        .map(|s| s.data.timestamps.len())
+        .max()
+        .unwrap_or(0);
     let target_rows = target_rows.clamp(1, MAX_ROWS);
     // Produce pages of equal size, rather than full ones and a remainder.
-    let rows = longest.div_ceil(longest.div_ceil(target_rows).max(1)).max(1);
+    let rows = longest
+        .div_ceil(longest.div_ceil(target_rows).max(1))
+        .max(1);
 
     let mut after = i64::MIN;
     let mut builder = PageBuilder::new();
@@ -127,7 +138,11 @@ impl MergedSeries {
             timestamps: &self.data.timestamps[row..row_end],
             values: &self.data.values[row..row_end],
             histograms: &histograms,
-            starts: if self.data.starts.is_empty() { &[] } else { &self.data.starts[row..row_end] },
+            starts: if self.data.starts.is_empty() {
+                &[]
+            } else {
+                &self.data.starts[row..row_end]
+            },
         })
     }
 }
@@ -139,7 +154,10 @@ fn merge_series_of_compaction_input_pages<B: AsRef<[u8]>>(
     let mut locations: BTreeMap<u32, Vec<(usize, usize)>> = BTreeMap::new();
     for (input, MergeInput { page, .. }) in inputs.iter().enumerate() {
         for (index, series) in page.iter_series().enumerate() {
-            locations.entry(series.slot).or_default().push((input, index));
+            locations
+                .entry(series.slot)
+                .or_default()
+                .push((input, index));
         }
     }
 
@@ -169,19 +187,29 @@ fn merge_series_of_compaction_input_pages<B: AsRef<[u8]>>(
 /// Returns the time ranges in which compaction keeps the samples of the series with the index
 /// `slot`: the complement of its deleted or expired ranges in `masks`.
 fn time_ranges_kept_by_compaction(masks: &[Mask], slot: u32) -> Vec<TimeRange> {
-    let mut ranges: Vec<TimeRange> = masks.iter().filter(|m| m.slot == slot).map(|m| m.range).collect();
+    let mut ranges: Vec<TimeRange> = masks
+        .iter()
+        .filter(|m| m.slot == slot)
+        .map(|m| m.range)
+        .collect();
     ranges.sort_by_key(|r| r.after);
 
     let mut gaps = Vec::new();
     let mut after = i64::MIN;
     for range in ranges {
         if range.after > after {
-            gaps.push(TimeRange { after, until: range.after });
+            gaps.push(TimeRange {
+                after,
+                until: range.after,
+            });
         }
         after = after.max(range.until);
     }
     if after < i64::MAX {
-        gaps.push(TimeRange { after, until: i64::MAX });
+        gaps.push(TimeRange {
+            after,
+            until: i64::MAX,
+        });
     }
     gaps
 }

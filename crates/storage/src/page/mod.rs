@@ -105,18 +105,29 @@ pub struct PageMeta {
 impl PageMeta {
     /// Returns the metadata for a page of in-order rows, sealed at `sequence`.
     pub fn for_in_order_samples(sequence: LogIndex) -> Self {
-        Self { sequence, last_sequence: sequence, is_out_of_order: false }
+        Self {
+            sequence,
+            last_sequence: sequence,
+            is_out_of_order: false,
+        }
     }
 
     /// Returns the metadata for a storage page of out-of-order samples that is built at the Raft
     /// log index `sequence`.
     pub fn for_out_of_order_samples(sequence: LogIndex) -> Self {
-        Self { sequence, last_sequence: sequence, is_out_of_order: true }
+        Self {
+            sequence,
+            last_sequence: sequence,
+            is_out_of_order: true,
+        }
     }
 
     /// Returns the precedence of the page's samples, which decides between two samples at one
     /// timestamp.
     pub fn duplicate_sample_precedence(&self) -> Precedence {
-        Precedence { is_out_of_order: self.is_out_of_order, sequence: self.sequence }
+        Precedence {
+            is_out_of_order: self.is_out_of_order,
+            sequence: self.sequence,
+        }
     }
 }

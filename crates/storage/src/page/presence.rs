@@ -79,7 +79,9 @@ pub(super) fn decode_timestamp_subset(
     if runs == 0 {
         let bitmap = reader.take_bytes(column.len().div_ceil(8))?;
         out.extend(
-            (0..column.len()).filter(|row| bitmap[row / 8] >> (row % 8) & 1 != 0).map(|row| column[row]),
+            (0..column.len())
+                .filter(|row| bitmap[row / 8] >> (row % 8) & 1 != 0)
+                .map(|row| column[row]),
         );
     } else {
         let mut row = 0;
@@ -94,7 +96,11 @@ pub(super) fn decode_timestamp_subset(
         }
         out.extend_from_slice(&column[row..]);
     }
-    if out.len() - start == rows { Ok(()) } else { Err(PageError::Format("number of rows")) }
+    if out.len() - start == rows {
+        Ok(())
+    } else {
+        Err(PageError::Format("number of rows"))
+    }
 }
 
 /// Skips the output of [`encode_timestamp_subset`] for a column of `rows` timestamps.
@@ -121,7 +127,10 @@ mod tests {
         }
 
         let mut out = Vec::new();
-        let mut reader = Reader { bytes: &bytes, offset: 0 };
+        let mut reader = Reader {
+            bytes: &bytes,
+            offset: 0,
+        };
         decode_timestamp_subset(&mut reader, column, subset.len(), &mut out).unwrap();
         assert_eq!(out, subset);
         assert_eq!(reader.offset, bytes.len());
@@ -135,10 +144,24 @@ mod tests {
     #[test]
     fn missing_row_runs_encode_compactly_and_non_subsets_are_rejected() {
         let column: Vec<i64> = (0..480).map(|i| i * 15).collect();
-        assert_eq!(assert_timestamp_subset_round_trips(&column, &column[100..]), Some(3));
-        assert_eq!(assert_timestamp_subset_round_trips(&column, &column[..300]), Some(5));
-        assert_eq!(assert_timestamp_subset_round_trips(&column, &column[300..]), None, "less than half");
-        assert_eq!(assert_timestamp_subset_round_trips(&column[..4], &[0, 16, 30]), None, "not a subset");
+        assert_eq!(
+            assert_timestamp_subset_round_trips(&column, &column[100..]),
+            Some(3)
+        );
+        assert_eq!(
+            assert_timestamp_subset_round_trips(&column, &column[..300]),
+            Some(5)
+        );
+        assert_eq!(
+            assert_timestamp_subset_round_trips(&column, &column[300..]),
+            None,
+            "less than half"
+        );
+        assert_eq!(
+            assert_timestamp_subset_round_trips(&column[..4], &[0, 16, 30]),
+            None,
+            "not a subset"
+        );
         let odd: Vec<i64> = column.iter().copied().step_by(2).collect();
         assert_eq!(assert_timestamp_subset_round_trips(&column, &odd), Some(61));
     }

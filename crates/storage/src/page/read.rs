@@ -99,12 +99,16 @@ impl<B: AsRef<[u8]>> PageReader<B> {
 
     /// Returns the series in ascending order of their slots.
     pub fn iter_series(&self) -> impl ExactSizeIterator<Item = PageSeries> + '_ {
-        self.table.series.iter().map(PackedEntry::unpack_entry).map(|entry| PageSeries {
-            slot: entry.slot,
-            rows: entry.rows,
-            has_histograms: entry.flags & HISTOGRAMS != 0,
-            bytes: entry.len,
-        })
+        self.table
+            .series
+            .iter()
+            .map(PackedEntry::unpack_entry)
+            .map(|entry| PageSeries {
+                slot: entry.slot,
+                rows: entry.rows,
+                has_histograms: entry.flags & HISTOGRAMS != 0,
+                bytes: entry.len,
+            })
     }
 
     /// Returns the position in the page's series table of the series with `slot`, its index within
@@ -113,10 +117,18 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         // Fast path: a storage page covers 64 consecutive series of a target. If all are present, a
         // series' index in its target (`slot`) gives its position in the page directly.
         let guess = slot as usize % MAX_SERIES;
-        if self.table.series.get(guess).is_some_and(|entry| entry.slot == slot) {
+        if self
+            .table
+            .series
+            .get(guess)
+            .is_some_and(|entry| entry.slot == slot)
+        {
             return Some(guess);
         }
-        self.table.series.binary_search_by_key(&slot, |entry| entry.slot).ok()
+        self.table
+            .series
+            .binary_search_by_key(&slot, |entry| entry.slot)
+            .ok()
     }
 
     /// Prefetches the bytes that [`Self::read_series`] needs for `slot` into the CPU cache. When
@@ -127,11 +139,15 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         let series = &self.table.series;
         // The cache may hold a copy of the page with only some of its series. Such a copy is small,
         // so prefetching any of its series loads memory close to the wanted one.
-        let Some(entry) = series.get(slot as usize % MAX_SERIES).or(series.first()) else { return };
+        let Some(entry) = series.get(slot as usize % MAX_SERIES).or(series.first()) else {
+            return;
+        };
         let entry = entry.unpack_entry();
         let column_start = self.table.columns.first().map_or(0, |column| column.start);
         let byte = |offset: usize| self.bytes().get(offset).copied().unwrap_or(0);
-        std::hint::black_box(byte(column_start) ^ byte(entry.start) ^ byte(entry.start + entry.len));
+        std::hint::black_box(
+            byte(column_start) ^ byte(entry.start) ^ byte(entry.start + entry.len),
+        );
     }
 
     /// Returns the memory use of the page's bytes and tables, in bytes.
@@ -162,7 +178,13 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         let mut reader = Reader { bytes, offset: 0 };
 
         self.decode_timestamp_column(entry.column, scratch)?;
-        let PageScratch { columns, timestamps, positions, starts, .. } = scratch;
+        let PageScratch {
+            columns,
+            timestamps,
+            positions,
+            starts,
+            ..
+        } = scratch;
         let column = &columns[entry.column];
         let timestamps: &[i64] = if entry.flags & PRESENCE != 0 {
             timestamps.clear();
@@ -173,7 +195,9 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         };
 
         let (low, high) = match timestamps {
-            [first, .., last] if *first > range.after && *last <= range.until => (0, timestamps.len()),
+            [first, .., last] if *first > range.after && *last <= range.until => {
+                (0, timestamps.len())
+            }
             _ => (
                 timestamps.partition_point(|t| *t <= range.after),
                 timestamps.partition_point(|t| *t <= range.until),
@@ -183,7 +207,10 @@ impl<B: AsRef<[u8]>> PageReader<B> {
             return Ok(0);
         }
 
-        let series_error = |error| PageError::Series { slot: entry.slot, error };
+        let series_error = |error| PageError::Series {
+            slot: entry.slot,
+            error,
+        };
         let old_len = out.timestamps.len();
         let column_bytes = match reader.read_encoded_sample_values(entry)? {
             [SAME_AS, position] => {
@@ -205,7 +232,9 @@ impl<B: AsRef<[u8]>> PageReader<B> {
             chunk::decode_histogram_column(reader.read_length_prefixed()?, count, &mut histograms)
                 .map_err(series_error)?;
             for (position, histogram) in positions.iter().zip(histograms) {
-                let row = usize::try_from(*position).ok().filter(|row| *row < entry.rows);
+                let row = usize::try_from(*position)
+                    .ok()
+                    .filter(|row| *row < entry.rows);
                 let row = row.ok_or(PageError::Format("row of a histogram"))?;
                 if (low..high).contains(&row) {
                     let row = u32::try_from(old_len + row - low)
@@ -235,7 +264,10 @@ impl<B: AsRef<[u8]>> PageReader<B> {
         entry: &SeriesEntry,
     ) -> Result<&[u8], PageError> {
         let other = &self.series_table_entry(index)?;
-        let mut reader = Reader { bytes: self.series_bytes(other), offset: 0 };
+        let mut reader = Reader {
+            bytes: self.series_bytes(other),
+            offset: 0,
+        };
         if other.flags & PRESENCE != 0 {
             presence::skip_timestamp_subset(&mut reader, self.table.columns[other.column].rows)?;
         }
@@ -246,14 +278,22 @@ impl<B: AsRef<[u8]>> PageReader<B> {
     }
 
     fn series_table_entry(&self, index: usize) -> Result<SeriesEntry, PageError> {
-        self.table.series.get(index).map(PackedEntry::unpack_entry).ok_or(PageError::Format("series number"))
+        self.table
+            .series
+            .get(index)
+            .map(PackedEntry::unpack_entry)
+            .ok_or(PageError::Format("series number"))
     }
 
     pub(super) fn series_bytes(&self, entry: &SeriesEntry) -> &[u8] {
         &self.bytes.as_ref()[entry.start..entry.start + entry.len]
     }
 
-    fn decode_timestamp_column(&self, column: usize, scratch: &mut PageScratch) -> Result<(), PageError> {
+    fn decode_timestamp_column(
+        &self,
+        column: usize,
+        scratch: &mut PageScratch,
+    ) -> Result<(), PageError> {
         if scratch.decoded >> column & 1 != 0 {
             return Ok(());
         }
@@ -288,7 +328,14 @@ impl<B: AsRef<[u8]>> PageReader<B> {
 
 impl<'a> Reader<'a> {
     /// Reads the encoded sample values of a series at the cursor's position in the storage page.
-    pub(super) fn read_encoded_sample_values(&mut self, entry: &SeriesEntry) -> Result<&'a [u8], PageError> {
-        if entry.flags & EXTRA_PARTS == 0 { Ok(self.take_remaining()) } else { self.read_length_prefixed() }
+    pub(super) fn read_encoded_sample_values(
+        &mut self,
+        entry: &SeriesEntry,
+    ) -> Result<&'a [u8], PageError> {
+        if entry.flags & EXTRA_PARTS == 0 {
+            Ok(self.take_remaining())
+        } else {
+            self.read_length_prefixed()
+        }
     }
 }

@@ -25,7 +25,10 @@ type Ranked = BTreeMap<i64, (Precedence, (Value, i64))>;
 fn histogram_with_sum(sum: u64) -> Arc<Histogram> {
     Arc::new(Histogram {
         sum: f64::from_bits(sum),
-        positive_spans: vec![model::histogram::Span { offset: 1, length: 2 }],
+        positive_spans: vec![model::histogram::Span {
+            offset: 1,
+            length: 2,
+        }],
         positive_buckets: vec![1.0, f64::from_bits(sum)],
         ..Histogram::default()
     })
@@ -62,7 +65,10 @@ fn from_series_data(data: &SeriesData) -> Series {
             }
             None => Value::Float(data.values[row].to_bits()),
         };
-        series.insert(*timestamp, (value, data.starts.get(row).copied().unwrap_or(0)));
+        series.insert(
+            *timestamp,
+            (value, data.starts.get(row).copied().unwrap_or(0)),
+        );
     }
     assert!(histograms.next().is_none());
     series
@@ -108,7 +114,9 @@ fn read_all_series_of_page(page: &PageReader<impl AsRef<[u8]>>, range: TimeRange
     for (index, entry) in slots.iter().enumerate() {
         assert_eq!(page.series_position_of_slot(entry.slot), Some(index));
         let mut data = SeriesData::default();
-        let n = page.read_series(index, range, &mut scratch, &mut data).unwrap();
+        let n = page
+            .read_series(index, range, &mut scratch, &mut data)
+            .unwrap();
         assert_eq!(n, data.timestamps.len());
         content.insert(entry.slot, from_series_data(&data));
     }
@@ -120,7 +128,11 @@ fn filter_samples_by_time_range(content: &Content, range: TimeRange) -> Content 
         .iter()
         .filter(|(_, series)| !series.is_empty())
         .map(|(slot, series)| {
-            let series = series.iter().filter(|(t, _)| range.contains(**t)).map(|(t, v)| (*t, *v)).collect();
+            let series = series
+                .iter()
+                .filter(|(t, _)| range.contains(**t))
+                .map(|(t, v)| (*t, *v))
+                .collect();
             (*slot, series)
         })
         .collect()
@@ -144,35 +156,42 @@ fn arbitrary_series_for_storage_page() -> impl Strategy<Value = Content> {
         prop::collection::vec((any_sample_value(), 0i64..3), 1..40),
         prop::bool::weighted(0.3),
     );
-    (prop::collection::btree_map(0u32..40, slot_spec, 1..12), 0i64..3).prop_map(|(slots, jitter)| {
-        slots
-            .into_iter()
-            .map(|(slot, (misses, plain, values, starts))| {
-                let series = values
-                    .into_iter()
-                    .enumerate()
-                    .filter(|(row, _)| misses % 3 > 0 || misses >> (row % 32) & 1 == 0)
-                    .map(|(row, (value, start))| {
-                        let value = match value {
-                            Value::Histogram(sum) if plain => Value::Float(sum),
-                            value => value,
-                        };
-                        (
-                            row as i64 * 2 + i64::from(misses % 5 == 0) * jitter,
-                            (value, if starts { start } else { 0 }),
-                        )
-                    })
-                    .collect();
-                (slot, series)
-            })
-            .collect()
-    })
+    (
+        prop::collection::btree_map(0u32..40, slot_spec, 1..12),
+        0i64..3,
+    )
+        .prop_map(|(slots, jitter)| {
+            slots
+                .into_iter()
+                .map(|(slot, (misses, plain, values, starts))| {
+                    let series = values
+                        .into_iter()
+                        .enumerate()
+                        .filter(|(row, _)| misses % 3 > 0 || misses >> (row % 32) & 1 == 0)
+                        .map(|(row, (value, start))| {
+                            let value = match value {
+                                Value::Histogram(sum) if plain => Value::Float(sum),
+                                value => value,
+                            };
+                            (
+                                row as i64 * 2 + i64::from(misses % 5 == 0) * jitter,
+                                (value, if starts { start } else { 0 }),
+                            )
+                        })
+                        .collect();
+                    (slot, series)
+                })
+                .collect()
+        })
 }
 
 fn any_time_range() -> impl Strategy<Value = TimeRange> {
     prop_oneof![
         Just(TimeRange::ALL),
-        (-5i64..90, 0i64..90).prop_map(|(a, n)| TimeRange { after: a, until: a + n })
+        (-5i64..90, 0i64..90).prop_map(|(a, n)| TimeRange {
+            after: a,
+            until: a + n
+        })
     ]
 }
 
@@ -181,18 +200,33 @@ fn adjacent_series_round_trip_in_pages_and_partial_page_copies() {
     // Each series gets distinct values, so that the encoded lengths of series need either one or
     // two bytes.
     let series = |slot: u32| -> Series {
-        let bits = |row: u64| (u64::from(slot) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_mul(row + 1);
-        (0..30).map(|row| (row as i64, (Value::Float(bits(row * u64::from(slot % 2)) >> 2), 0))).collect()
+        let bits = |row: u64| {
+            (u64::from(slot) + 1)
+                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+                .wrapping_mul(row + 1)
+        };
+        (0..30)
+            .map(|row| {
+                (
+                    row as i64,
+                    (Value::Float(bits(row * u64::from(slot % 2)) >> 2), 0),
+                )
+            })
+            .collect()
     };
     for slots in [0..=63, 64..=66, 1..=63, 5..=5, u32::MAX - 63..=u32::MAX] {
         let mut content: Content = slots.map(|slot| (slot, series(slot))).collect();
-        let (page, _) = encode_storage_page(PageMeta::for_in_order_samples(LogIndex(7)), &content).unwrap();
+        let (page, _) =
+            encode_storage_page(PageMeta::for_in_order_samples(LogIndex(7)), &content).unwrap();
         assert_eq!(
             decode_storage_page_in_time_range(&page, TimeRange::ALL),
             filter_samples_by_time_range(&content, TimeRange::ALL)
         );
         let wanted = 0x8000_0000_0010_0025;
-        let excerpt = PageReader::open(&page).unwrap().copy_selected_series(wanted).unwrap();
+        let excerpt = PageReader::open(&page)
+            .unwrap()
+            .copy_selected_series(wanted)
+            .unwrap();
         content.retain(|slot, _| wanted & page_bitmask_for_series_slot(*slot) != 0);
         assert_eq!(
             read_all_series_of_page(&excerpt, TimeRange::ALL),
@@ -345,8 +379,9 @@ fn series_in_one_page_share_a_timestamp_column() {
     let mut builder = PageBuilder::new();
     builder.begin_page(PageMeta::for_in_order_samples(LogIndex(1)));
     // The timestamps are irregular, so that storing them once per series would be expensive.
-    let timestamps: Vec<i64> =
-        (0..480i64).map(|i| 1_700_000_000_000 + 15_000 * i + i * i * 7919 % 11).collect();
+    let timestamps: Vec<i64> = (0..480i64)
+        .map(|i| 1_700_000_000_000 + 15_000 * i + i * i * 7919 % 11)
+        .collect();
     let values: Vec<f64> = (0..480).map(|i| f64::from(i / 100)).collect();
     for slot in 0..64 {
         let from = if slot % 9 == 4 { 200 } else { 0 };
@@ -362,13 +397,18 @@ fn series_in_one_page_share_a_timestamp_column() {
 
     let mut page = Vec::new();
     let summary = builder.finish_page(&mut page).unwrap();
-    assert_eq!((summary.series, summary.first_slot, summary.last_slot), (64, 0, 63));
+    assert_eq!(
+        (summary.series, summary.first_slot, summary.last_slot),
+        (64, 0, 63)
+    );
     assert!(page.len() < 64 * 40, "{} bytes", page.len());
 
     let mut out = SeriesData::default();
     let reader = PageReader::open(&page).unwrap();
     let index = reader.series_position_of_slot(4).unwrap();
-    reader.read_series(index, TimeRange::ALL, &mut PageScratch::new(), &mut out).unwrap();
+    reader
+        .read_series(index, TimeRange::ALL, &mut PageScratch::new(), &mut out)
+        .unwrap();
     assert_eq!(out.timestamps, timestamps[200..]);
 }
 
@@ -411,7 +451,10 @@ fn series_with_equal_values_store_them_once_per_page() {
         for slot in 0..copies {
             assert_eq!(content[&(2 * slot)], content[&(2 * slot + 1)]);
             assert_eq!(content[&(2 * slot)].len(), if slot == 1 { 90 } else { 100 });
-            assert_eq!(content[&(2 * slot)][&45].0, Value::Float(values[45].to_bits()));
+            assert_eq!(
+                content[&(2 * slot)][&45].0,
+                Value::Float(values[45].to_bits())
+            );
         }
         sizes.push(page.len());
     }
@@ -422,22 +465,64 @@ fn series_with_equal_values_store_them_once_per_page() {
 fn page_builder_rejects_invalid_series() {
     let mut builder = PageBuilder::new();
     builder.begin_page(PageMeta::for_out_of_order_samples(LogIndex(1)));
-    assert_eq!(builder.finish_page(&mut Vec::new()), Err(PageError::Format("number of series")));
+    assert_eq!(
+        builder.finish_page(&mut Vec::new()),
+        Err(PageError::Format("number of series"))
+    );
 
-    let valid = SeriesInput { slot: 3, timestamps: &[1, 2], values: &[1.0, 2.0], ..SeriesInput::default() };
+    let valid = SeriesInput {
+        slot: 3,
+        timestamps: &[1, 2],
+        values: &[1.0, 2.0],
+        ..SeriesInput::default()
+    };
     builder.add_series(&valid).unwrap();
     let mut assert_rejected = |input: &SeriesInput<'_>, what: &'static str| {
-        assert_eq!(builder.add_series(input), Err(PageError::Input { slot: input.slot, what }));
+        assert_eq!(
+            builder.add_series(input),
+            Err(PageError::Input {
+                slot: input.slot,
+                what
+            })
+        );
     };
 
     assert_rejected(&valid, "slots are not ascending");
     let valid = SeriesInput { slot: 9, ..valid };
-    assert_rejected(&SeriesInput { timestamps: &[2, 2], ..valid }, "its stamps are not ascending");
-    assert_rejected(&SeriesInput { values: &[1.0], ..valid }, "its columns differ in length");
-    assert_rejected(&SeriesInput { starts: &[1], ..valid }, "its columns differ in length");
-    assert_rejected(&SeriesInput { timestamps: &[], values: &[], ..valid }, "it has no samples");
     assert_rejected(
-        &SeriesInput { histograms: &[(2, histogram_with_sum(0))], ..valid },
+        &SeriesInput {
+            timestamps: &[2, 2],
+            ..valid
+        },
+        "its stamps are not ascending",
+    );
+    assert_rejected(
+        &SeriesInput {
+            values: &[1.0],
+            ..valid
+        },
+        "its columns differ in length",
+    );
+    assert_rejected(
+        &SeriesInput {
+            starts: &[1],
+            ..valid
+        },
+        "its columns differ in length",
+    );
+    assert_rejected(
+        &SeriesInput {
+            timestamps: &[],
+            values: &[],
+            ..valid
+        },
+        "it has no samples",
+    );
+    assert_rejected(
+        &SeriesInput {
+            histograms: &[(2, histogram_with_sum(0))],
+            ..valid
+        },
         "its histograms are not ascending rows",
     );
     assert_eq!(builder.len(), 1);
@@ -446,7 +531,8 @@ fn page_builder_rejects_invalid_series() {
 fn assert_documented_float_encoding_example_round_trips(name: &str, expected: &[f64]) {
     let bytes = example::read_example_bytes_from_format_doc(name);
     let mut values = Vec::new();
-    chunk::decode_float_column(&bytes, expected.len(), &mut values).unwrap_or_else(|e| panic!("{name}: {e}"));
+    chunk::decode_float_column(&bytes, expected.len(), &mut values)
+        .unwrap_or_else(|e| panic!("{name}: {e}"));
     let bits = |values: &[f64]| values.iter().map(|v| v.to_bits()).collect::<Vec<_>>();
     assert_eq!(bits(&values), bits(expected), "{name}");
     let mut encoded = Vec::new();
@@ -457,9 +543,14 @@ fn assert_documented_float_encoding_example_round_trips(name: &str, expected: &[
 #[test]
 fn column_examples_in_format_documentation_decode() {
     assert_documented_float_encoding_example_round_trips("constant", &[1.0; 4]);
-    assert_documented_float_encoding_example_round_trips("decimal", &[10.0, 10.5, 11.25, model::stale_nan()]);
+    assert_documented_float_encoding_example_round_trips(
+        "decimal",
+        &[10.0, 10.5, 11.25, model::stale_nan()],
+    );
     assert_documented_float_encoding_example_round_trips("near decimal", &[0.01, 0.1 + 0.2, 0.04]);
-    let patched: Vec<f64> = (0..34).map(|row| if row == 7 { 1000.0 } else { f64::from(row % 2) }).collect();
+    let patched: Vec<f64> = (0..34)
+        .map(|row| if row == 7 { 1000.0 } else { f64::from(row % 2) })
+        .collect();
     assert_documented_float_encoding_example_round_trips("patches", &patched);
 
     let mut timestamps = Vec::new();
@@ -469,7 +560,15 @@ fn column_examples_in_format_documentation_decode() {
         &mut timestamps,
     )
     .unwrap();
-    assert_eq!(timestamps, [1_700_000_000_000, 1_700_000_015_000, 1_700_000_030_000, 1_700_000_045_001]);
+    assert_eq!(
+        timestamps,
+        [
+            1_700_000_000_000,
+            1_700_000_015_000,
+            1_700_000_030_000,
+            1_700_000_045_001
+        ]
+    );
 
     let mut histograms = Vec::new();
     chunk::decode_histogram_column(
@@ -484,11 +583,19 @@ fn column_examples_in_format_documentation_decode() {
         zero_count: 1.0,
         count: 4.0,
         sum: 2.5,
-        positive_spans: vec![model::histogram::Span { offset: -1, length: 2 }],
+        positive_spans: vec![model::histogram::Span {
+            offset: -1,
+            length: 2,
+        }],
         positive_buckets: vec![1.0, 2.0],
         ..Histogram::default()
     };
-    let second = Histogram { count: 5.0, sum: 3.0, positive_buckets: vec![1.0, 3.0], ..first.clone() };
+    let second = Histogram {
+        count: 5.0,
+        sum: 3.0,
+        positive_buckets: vec![1.0, 3.0],
+        ..first.clone()
+    };
     assert!(
         histograms[0].is_bitwise_equal(&first) && histograms[1].is_bitwise_equal(&second),
         "{histograms:?}"
@@ -499,11 +606,16 @@ fn column_examples_in_format_documentation_decode() {
 fn page_example_in_format_documentation_decodes() {
     let bytes = example::read_example_bytes_from_format_doc("page");
     let reader = PageReader::open(&bytes).unwrap();
-    assert_eq!(reader.page_metadata(), PageMeta::for_in_order_samples(LogIndex(42)));
+    assert_eq!(
+        reader.page_metadata(),
+        PageMeta::for_in_order_samples(LogIndex(42))
+    );
 
     let timestamp = |row: i64| 1_700_000_000_000 + 15_000 * row;
     let floats = |rows: &[(i64, f64)]| -> Series {
-        rows.iter().map(|(row, v)| (timestamp(*row), (Value::Float(v.to_bits()), 0))).collect()
+        rows.iter()
+            .map(|(row, v)| (timestamp(*row), (Value::Float(v.to_bits()), 0)))
+            .collect()
     };
     let ramp = floats(&[(0, 10.0), (1, 20.0), (2, 30.0), (3, 60.0)]);
     let expected = Content::from([
@@ -512,5 +624,8 @@ fn page_example_in_format_documentation_decodes() {
         (9, floats(&[(1, 7.0), (2, 7.0), (3, 8.0)])),
         (10, ramp),
     ]);
-    assert_eq!(decode_storage_page_in_time_range(&bytes, TimeRange::ALL), expected);
+    assert_eq!(
+        decode_storage_page_in_time_range(&bytes, TimeRange::ALL),
+        expected
+    );
 }

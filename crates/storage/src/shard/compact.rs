@@ -1,5 +1,5 @@
-//! Background work on stored data: compaction, day files, retention, removal of deleted samples, eviction of inactive series,
-//! and checks for corruption.
+//! Background work on stored data: compaction, day files, retention, removal of deleted samples,
+//! eviction of inactive series, and checks for corruption.
 
 mod day_files;
 pub(super) mod merge;

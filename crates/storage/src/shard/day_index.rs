@@ -27,7 +27,10 @@ impl DayIndex {
     /// Loads a tenant's index from a day file. Returns `None` if the tenant has no series in the
     /// file.
     pub(super) fn from_file(file: Arc<DayFile>, tenant: u32) -> Result<Option<Self>, StorageError> {
-        Ok(file.load_index(tenant)?.map(|loaded| Self { loaded, file: Some(file) }))
+        Ok(file.load_index(tenant)?.map(|loaded| Self {
+            loaded,
+            file: Some(file),
+        }))
     }
 
     pub(super) fn label_index(&self) -> &SealedIndex<Vec<u8>> {
@@ -44,7 +47,12 @@ impl DayIndex {
         let missing = || StorageError::corrupt("a label index", "a series has no location");
         let locate = |ordinal| match &mut reader {
             Some(reader) => reader.locate_series_by_ordinal(ordinal),
-            None => self.loaded.locations.get(ordinal as usize).copied().ok_or_else(missing),
+            None => self
+                .loaded
+                .locations
+                .get(ordinal as usize)
+                .copied()
+                .ok_or_else(missing),
         };
         ordinals.into_iter().map(locate).collect()
     }
@@ -57,13 +65,22 @@ pub(super) struct IndexCacheKeys(Mutex<HashMap<i64, u128>>);
 
 impl Shard {
     /// Returns the indexes of `day` in which a tenant has series.
-    pub(super) fn label_indexes_of_day(&self, day: i64, tenant: u32) -> Result<Vec<DayIndex>, StorageError> {
+    pub(super) fn label_indexes_of_day(
+        &self,
+        day: i64,
+        tenant: u32,
+    ) -> Result<Vec<DayIndex>, StorageError> {
         // Read the day's label index in the database before the one in its day file. A new day file
         // is published before the index in the database is deleted, so this order misses no series.
         let page_index = self
             .cached_day_label_index_from_database(day, tenant)?
             .map(|loaded| DayIndex { loaded, file: None });
-        let file_index = self.days.get(day).file.map(|file| DayIndex::from_file(file, tenant)).transpose()?;
+        let file_index = self
+            .days
+            .get(day)
+            .file
+            .map(|file| DayIndex::from_file(file, tenant))
+            .transpose()?;
         Ok(page_index.into_iter().chain(file_index.flatten()).collect())
     }
 
@@ -78,7 +95,12 @@ impl Shard {
             return Ok(None);
         }
         let cache = &self.files.cache;
-        let owner = *self.index_cache_keys.0.lock().entry(day).or_insert_with(|| cache.new_owner_id());
+        let owner = *self
+            .index_cache_keys
+            .0
+            .lock()
+            .entry(day)
+            .or_insert_with(|| cache.new_owner_id());
         let cached = cache.indexes.get_or_load((owner, tenant.into()), || {
             let (index, bytes) = self
                 .read_day_label_index_from_database(day, tenant)?
@@ -121,12 +143,16 @@ impl Shard {
             Ok(found)
         };
 
-        let Some(bytes) = read_part(PART_INDEX)? else { return Ok(None) };
-        let locations_record = read_part(PART_LOCATIONS)?
-            .ok_or_else(|| self.report_corruption(&name, "its series locations are missing".into()))?;
+        let Some(bytes) = read_part(PART_INDEX)? else {
+            return Ok(None);
+        };
+        let locations_record = read_part(PART_LOCATIONS)?.ok_or_else(|| {
+            self.report_corruption(&name, "its series locations are missing".into())
+        })?;
         let locations = decode_series_locations(&locations_record)
             .map_err(|e| self.report_corruption(&name, e.to_string()))?;
-        let index = SealedIndex::open(bytes).map_err(|e| self.report_corruption(&name, e.to_string()))?;
+        let index =
+            SealedIndex::open(bytes).map_err(|e| self.report_corruption(&name, e.to_string()))?;
         Ok(Some(LoadedIndex { index, locations }))
     }
 }

@@ -72,32 +72,47 @@ impl Days {
         for family in [Family::Pages, Family::Index] {
             let mut cursor = kv.open_cursor(family);
             cursor.seek(&[keys::RETENTION_CLASS]);
-            while let Some(day) =
-                cursor.current_key_and_value().and_then(|(key, _)| keys::day_of_database_key(key))
+            while let Some(day) = cursor
+                .current_key_and_value()
+                .and_then(|(key, _)| keys::day_of_database_key(key))
             {
                 let prefix = keys::shard_day_key_prefix(day, shard);
                 cursor.seek(&prefix);
-                if cursor.current_key_and_value().is_some_and(|(key, _)| key.starts_with(&prefix)) {
+                if cursor
+                    .current_key_and_value()
+                    .is_some_and(|(key, _)| key.starts_with(&prefix))
+                {
                     let day_state = stored.entry(day).or_default();
                     day_state.has_pages |= family == Family::Pages;
 
                     if family == Family::Index {
                         let has_marker = |part| -> Result<bool, StorageError> {
                             Ok(kv
-                                .get(Family::Index, &keys::day_index_key(day, shard, SEAL_TENANT, part))?
+                                .get(
+                                    Family::Index,
+                                    &keys::day_index_key(day, shard, SEAL_TENANT, part),
+                                )?
                                 .is_some())
                         };
                         day_state.has_page_index = has_marker(PART_SEALED)?;
                         day_state.has_pages |= day_state.has_page_index;
-                        if let Some(record) = kv.get(Family::Index, &keys::day_file_key(day, shard))? {
+                        if let Some(record) =
+                            kv.get(Family::Index, &keys::day_file_key(day, shard))?
+                        {
                             let corrupt = |e: DecodeError| {
                                 files.report_corruption(
-                                    &format!("record of the day file of {}", format_day_as_date(day)),
+                                    &format!(
+                                        "record of the day file of {}",
+                                        format_day_as_date(day)
+                                    ),
                                     e.to_string(),
                                 )
                             };
-                            day_state.file =
-                                Some(DayFile::new(files, day, FileRecord::decode(&record).map_err(corrupt)?));
+                            day_state.file = Some(DayFile::new(
+                                files,
+                                day,
+                                FileRecord::decode(&record).map_err(corrupt)?,
+                            ));
                         }
                         day_state.is_sealed = match day_state.has_pages {
                             true => day_state.has_page_index && !has_marker(PART_REVIVED)?,
@@ -110,7 +125,10 @@ impl Days {
             cursor.check_iteration_error()?;
         }
 
-        Ok(Self { stored: RwLock::new(stored), ..Self::default() })
+        Ok(Self {
+            stored: RwLock::new(stored),
+            ..Self::default()
+        })
     }
 
     pub(super) fn get(&self, day: i64) -> Day {
@@ -119,19 +137,29 @@ impl Days {
 
     /// Returns the current day files, oldest first.
     pub(super) fn day_files(&self) -> Vec<Arc<DayFile>> {
-        self.stored.read().values().filter_map(|day| day.file.clone()).collect()
+        self.stored
+            .read()
+            .values()
+            .filter_map(|day| day.file.clone())
+            .collect()
     }
 
     pub(super) fn set_day_file(&self, day: i64, file: Option<Arc<DayFile>>) {
         self.update_day_storage_state(day, |day_state| {
-            self.replaced.lock().extend(std::mem::replace(&mut day_state.file, file))
+            self.replaced
+                .lock()
+                .extend(std::mem::replace(&mut day_state.file, file))
         });
     }
 
     /// Records that the pages of a day and their index were deleted.
     pub(super) fn record_pages_deleted(&self, day: i64, is_sealed: bool) {
         self.update_day_storage_state(day, |day_state| {
-            *day_state = Day { is_sealed, file: day_state.file.take(), ..Day::default() }
+            *day_state = Day {
+                is_sealed,
+                file: day_state.file.take(),
+                ..Day::default()
+            }
         });
     }
 
@@ -153,7 +181,10 @@ impl Days {
             .extract_if(.., |file| Arc::strong_count(file) == 1)
             .map(|file| file.record.id.hash)
             .collect();
-        (released, replaced.iter().map(|file| file.name.clone()).collect())
+        (
+            released,
+            replaced.iter().map(|file| file.name.clone()).collect(),
+        )
     }
 
     /// Records that the Raft log entry at `index` changed the data that queries can read in `days`.
@@ -165,28 +196,46 @@ impl Days {
     /// Records that the shard was loaded at Raft log `index`, with samples of the days `in_memory`
     /// in its head.
     pub(super) fn record_shard_loaded_at_log_index(&self, index: u64, in_memory: &BTreeSet<i64>) {
-        *self.last_changes.lock() =
-            LastChanges { baseline: index, days: in_memory.iter().map(|day| (*day, index)).collect() };
+        *self.last_changes.lock() = LastChanges {
+            baseline: index,
+            days: in_memory.iter().map(|day| (*day, index)).collect(),
+        };
         self.mark_days_unsealed(in_memory);
     }
 
     /// Records that the Raft log entry at `index` hid or revealed samples of the days for which
     /// `is_affected` returns true.
-    pub(super) fn record_sample_visibility_change(&self, index: u64, is_affected: impl Fn(i64) -> bool) {
+    pub(super) fn record_sample_visibility_change(
+        &self,
+        index: u64,
+        is_affected: impl Fn(i64) -> bool,
+    ) {
         let mut changed = self.last_changes.lock();
         let stored: Vec<i64> = self.stored.read().keys().copied().collect();
         // Days that have samples only in memory are included too, because writing those samples has
         // already added them to `changed.days`.
-        let days: Vec<i64> =
-            changed.days.keys().copied().chain(stored).filter(|day| is_affected(*day)).collect();
-        changed.days.extend(days.into_iter().map(|day| (day, index)));
+        let days: Vec<i64> = changed
+            .days
+            .keys()
+            .copied()
+            .chain(stored)
+            .filter(|day| is_affected(*day))
+            .collect();
+        changed
+            .days
+            .extend(days.into_iter().map(|day| (day, index)));
     }
 
     /// Returns the index of the last Raft log entry that changed the data that queries can read in
     /// `day`, or a later index.
     pub(super) fn log_index_of_last_day_change(&self, day: i64) -> u64 {
         let changed = self.last_changes.lock();
-        changed.days.get(&day).copied().unwrap_or(0).max(changed.baseline)
+        changed
+            .days
+            .get(&day)
+            .copied()
+            .unwrap_or(0)
+            .max(changed.baseline)
     }
 
     /// Records that storage pages are being added to `days`. Returns those of the days that already
@@ -207,7 +256,9 @@ impl Days {
     /// Records that samples of `days` are in memory, so these days no longer count as sealed
     /// (completely indexed).
     pub(super) fn mark_days_unsealed(&self, days: &BTreeSet<i64>) {
-        let is_sealed = days.iter().any(|day| self.stored.read().get(day).is_some_and(|d| d.is_sealed));
+        let is_sealed = days
+            .iter()
+            .any(|day| self.stored.read().get(day).is_some_and(|d| d.is_sealed));
         if is_sealed {
             let mut stored = self.stored.write();
             for day in days {
@@ -218,19 +269,30 @@ impl Days {
 
     /// Returns the days that are not sealed (completely indexed), ascending.
     pub(super) fn unsealed_days(&self) -> Vec<i64> {
-        self.stored.read().iter().filter(|(_, d)| !d.is_sealed).map(|(day, _)| *day).collect()
+        self.stored
+            .read()
+            .iter()
+            .filter(|(_, d)| !d.is_sealed)
+            .map(|(day, _)| *day)
+            .collect()
     }
 
     pub(super) fn mark_day_sealed(&self, day: i64) {
         self.update_day_storage_state(day, |day_state| {
-            (day_state.is_sealed, day_state.has_page_index, day_state.has_pages) = (true, true, true)
+            (
+                day_state.is_sealed,
+                day_state.has_page_index,
+                day_state.has_pages,
+            ) = (true, true, true)
         });
     }
 
     /// Replaces all stored days with those of `other`.
     pub(super) fn replace_all_day_partitions(&self, other: Self) {
         let old = std::mem::replace(&mut *self.stored.write(), other.stored.into_inner());
-        self.replaced.lock().extend(old.into_values().filter_map(|day| day.file));
+        self.replaced
+            .lock()
+            .extend(old.into_values().filter_map(|day| day.file));
     }
 
     pub(super) fn remove(&self, day: i64) {
@@ -267,14 +329,19 @@ impl Shard {
         let mut days = BTreeSet::new();
         for source in state.head.sources.iter() {
             let closed = source.closed.iter().map(|closed| &closed.tile);
-            days.extend(source.tile.iter().chain(closed).flat_map(|tile| tile.days_with_samples()));
-            days.extend(source.sealed.iter().map(|page| page.day));
             days.extend(
                 source
-                    .out_of_order
+                    .tile
                     .iter()
-                    .flat_map(|late| late.samples().iter().map(|s| day_number_of_timestamp(s.timestamp))),
+                    .chain(closed)
+                    .flat_map(|tile| tile.days_with_samples()),
             );
+            days.extend(source.sealed.iter().map(|page| page.day));
+            days.extend(source.out_of_order.iter().flat_map(|late| {
+                late.samples()
+                    .iter()
+                    .map(|s| day_number_of_timestamp(s.timestamp))
+            }));
         }
         days
     }
@@ -283,7 +350,9 @@ impl Shard {
     pub fn disk_bytes_of_day(&self, day: i64) -> u64 {
         let prefix = keys::shard_day_key_prefix(day, self.id);
         let stored = self.days.get(day);
-        let families = [Family::Pages, Family::Index].into_iter().filter(|_| stored.has_pages);
+        let families = [Family::Pages, Family::Index]
+            .into_iter()
+            .filter(|_| stored.has_pages);
         families
             .map(|family| self.disk_bytes_with_prefix(family, &prefix))
             .chain(stored.file.map(|file| file.record.id.size))
@@ -291,11 +360,20 @@ impl Shard {
     }
 
     pub(crate) fn day_file_bytes(&self) -> u64 {
-        self.days.day_files().iter().map(|file| file.record.id.size).sum()
+        self.days
+            .day_files()
+            .iter()
+            .map(|file| file.record.id.size)
+            .sum()
     }
 
     pub(crate) fn count_days_with_pages(&self) -> usize {
-        self.days.stored.read().values().filter(|day| day.has_pages).count()
+        self.days
+            .stored
+            .read()
+            .values()
+            .filter(|day| day.has_pages)
+            .count()
     }
 
     /// Returns whether all stored data of a day is in its day file.
@@ -314,11 +392,14 @@ impl Shard {
     /// flushed, and its number of active series.
     pub fn resource_usage(&self) -> (u64, u64) {
         let days: Vec<i64> = self.days.stored.read().keys().copied().collect();
-        let bytes: u64 = days.into_iter().map(|day| self.disk_bytes_of_day(day)).sum();
+        let bytes: u64 = days
+            .into_iter()
+            .map(|day| self.disk_bytes_of_day(day))
+            .sum();
         let stored = bytes + self.persisted_head_bytes();
         let head = &self.state.read().head;
-        let unflushed =
-            head.changes.sealed_bytes + (head.changes.out_of_order_samples * size_of::<f64>()) as u64;
+        let unflushed = head.changes.sealed_bytes
+            + (head.changes.out_of_order_samples * size_of::<f64>()) as u64;
         (stored + unflushed, head.active_series_count() as u64)
     }
 
@@ -328,13 +409,19 @@ impl Shard {
     }
 
     /// Returns the days with pages and the day files that overlap `range`, both ascending.
-    pub(super) fn days_with_pages_and_day_files(&self, range: TimeRange) -> (Vec<i64>, Vec<Arc<DayFile>>) {
+    pub(super) fn days_with_pages_and_day_files(
+        &self,
+        range: TimeRange,
+    ) -> (Vec<i64>, Vec<Arc<DayFile>>) {
         let stored = self.days.stored.read();
-        let with_pages =
-            stored_days_overlapping_range(&stored, range).filter(|(_, d)| d.has_pages).map(|(day, _)| day);
+        let with_pages = stored_days_overlapping_range(&stored, range)
+            .filter(|(_, d)| d.has_pages)
+            .map(|(day, _)| day);
         (
             with_pages.collect(),
-            stored_days_overlapping_range(&stored, range).filter_map(|(_, d)| d.file.clone()).collect(),
+            stored_days_overlapping_range(&stored, range)
+                .filter_map(|(_, d)| d.file.clone())
+                .collect(),
         )
     }
 
@@ -354,5 +441,7 @@ fn stored_days_overlapping_range(
 ) -> impl Iterator<Item = (i64, &Day)> {
     let first = day_number_of_timestamp(range.after.saturating_add(1));
     let last = day_number_of_timestamp(range.until).max(first);
-    stored.range(first..=last).map(|(day, day_state)| (*day, day_state))
+    stored
+        .range(first..=last)
+        .map(|(day, day_state)| (*day, day_state))
 }

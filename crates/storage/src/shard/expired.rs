@@ -24,8 +24,14 @@ impl Shard {
     /// series, in ms.
     pub fn distinct_retention_floors(&self) -> BTreeSet<i64> {
         let head = &self.state.read().head;
-        let series_floors = head.series_floors.selectors_with_retention_floors().map(|(_, floor)| *floor);
-        series_floors.chain([head.floor]).filter(|floor| *floor != i64::MIN).collect()
+        let series_floors = head
+            .series_floors
+            .selectors_with_retention_floors()
+            .map(|(_, floor)| *floor);
+        series_floors
+            .chain([head.floor])
+            .filter(|floor| *floor != i64::MIN)
+            .collect()
     }
 
     /// Returns whether `floors` may lower the retention floor (oldest retained time) of any series,
@@ -40,11 +46,15 @@ impl Shard {
         let _selection = self.selection_lock.read();
         let floors = Arc::clone(&self.state.read().head.series_floors);
         let expires_all = until < self.retention_floor();
-        let days = self.indexed_days(TimeRange { after: i64::MIN, until });
+        let days = self.indexed_days(TimeRange {
+            after: i64::MIN,
+            until,
+        });
 
         let mut refs = BTreeSet::new();
         for tenant in self.tenants() {
-            let Some((tenant_number, index)) = self.state.read().head.tenant_label_index(&tenant) else {
+            let Some((tenant_number, index)) = self.state.read().head.tenant_label_index(&tenant)
+            else {
                 continue;
             };
             let expired = |index: &dyn SeriesIndex| {
@@ -58,17 +68,24 @@ impl Shard {
 
             let in_head = expired(&*index.read_lock_index())?;
             let state = self.state.read();
-            refs.extend(in_head.iter().map(|series| state.head.series.series_ref(series)));
+            refs.extend(
+                in_head
+                    .iter()
+                    .map(|series| state.head.series.series_ref(series)),
+            );
             drop(state);
 
             for day in &days {
-                let result = self.label_indexes_of_day(*day, tenant_number).and_then(|indexes| {
-                    for index in indexes {
-                        let locations = index.series_locations(expired(index.label_index())?)?;
-                        refs.extend(locations.into_iter().map(|(.., series_ref)| series_ref));
-                    }
-                    Ok(())
-                });
+                let result = self
+                    .label_indexes_of_day(*day, tenant_number)
+                    .and_then(|indexes| {
+                        for index in indexes {
+                            let locations =
+                                index.series_locations(expired(index.label_index())?)?;
+                            refs.extend(locations.into_iter().map(|(.., series_ref)| series_ref));
+                        }
+                        Ok(())
+                    });
                 match result {
                     // A corrupt index is only logged: the day is unreadable until it is repaired,
                     // and stopping the replica would prevent the repair.
@@ -96,8 +113,9 @@ impl Shard {
 
         if let Some(file) = self.days.get(day).file {
             in_pages = in_pages.saturating_sub(file.record.id.size);
-            bytes += DayReader::new(&file)?
-                .estimate_series_disk_bytes(&expired_series_in_day_file(&file, &tenants, floors)?)?;
+            bytes += DayReader::new(&file)?.estimate_series_disk_bytes(
+                &expired_series_in_day_file(&file, &tenants, floors)?,
+            )?;
         }
 
         // The size of a single series is unknown, because a storage page holds several. Estimate it
@@ -105,7 +123,9 @@ impl Shard {
         let mut expired = 0;
         let mut total = 0;
         for tenant in tenants.iter().filter(|_| in_pages > 0) {
-            let Some((_, index)) = self.state.read().head.tenant_label_index(tenant) else { continue };
+            let Some((_, index)) = self.state.read().head.tenant_label_index(tenant) else {
+                continue;
+            };
             let index = index.read_lock_index();
             expired += floors
                 .expired_series(tenant, &*index, day)

@@ -1,4 +1,5 @@
-//! Keys of the database: big-endian, so that related records are adjacent. Documented in `FORMAT.md`.
+//! Keys of the database: big-endian, so that related records are adjacent. Documented in
+//! `FORMAT.md`.
 //!
 //! - Pages: retention class u8, day u32, shard u32, source u32, group u32, out-of-order flag u8,
 //!   oldest time u64, newest time u64, number u64.
@@ -93,7 +94,12 @@ pub(crate) fn page_key_prefix_for_target(day: i64, shard: ShardId, source: u32) 
 
 /// Returns the key prefix of one day's storage pages of a group of adjacent series (slots) within a
 /// source (the series of one target).
-pub(crate) fn page_key_prefix_for_series_group(day: i64, shard: ShardId, source: u32, group: u32) -> Vec<u8> {
+pub(crate) fn page_key_prefix_for_series_group(
+    day: i64,
+    shard: ShardId,
+    source: u32,
+    group: u32,
+) -> Vec<u8> {
     let mut key = page_key_prefix_for_target(day, shard, source);
     key.extend_from_slice(&group.to_be_bytes());
     key
@@ -103,7 +109,12 @@ pub(crate) fn page_key_prefix_for_series_group(day: i64, shard: ShardId, source:
 /// `min_time` or later. `group` is the key prefix of a group of series, from
 /// [`page_key_prefix_for_series_group`].
 pub(crate) fn storage_page_seek_key(group: &[u8], is_out_of_order: bool, min_time: i64) -> Vec<u8> {
-    [group, &[u8::from(is_out_of_order)], &sortable_time_bytes(min_time)].concat()
+    [
+        group,
+        &[u8::from(is_out_of_order)],
+        &sortable_time_bytes(min_time),
+    ]
+    .concat()
 }
 
 /// The decoded database key of a page.
@@ -124,8 +135,12 @@ const PAGE_KEY_LEN: usize = 1 + 4 + 4 + 4 + 4 + 1 + 8 + 8 + 8;
 
 impl PageKey {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut key =
-            page_key_prefix_for_series_group(self.day, ShardId(self.shard), self.source, self.group);
+        let mut key = page_key_prefix_for_series_group(
+            self.day,
+            ShardId(self.shard),
+            self.source,
+            self.group,
+        );
         key.push(u8::from(self.is_out_of_order));
         key.extend_from_slice(&sortable_time_bytes(self.min_time));
         key.extend_from_slice(&sortable_time_bytes(self.max_time));
@@ -137,10 +152,16 @@ impl PageKey {
         if key.len() != PAGE_KEY_LEN || key[0] != RETENTION_CLASS {
             return None;
         }
-        let read_u32 =
-            |offset: usize| key[offset..offset + 4].iter().fold(0u32, |w, b| w << 8 | u32::from(*b));
-        let read_u64 =
-            |offset: usize| key[offset..offset + 8].iter().fold(0u64, |w, b| w << 8 | u64::from(*b));
+        let read_u32 = |offset: usize| {
+            key[offset..offset + 4]
+                .iter()
+                .fold(0u32, |w, b| w << 8 | u32::from(*b))
+        };
+        let read_u64 = |offset: usize| {
+            key[offset..offset + 8]
+                .iter()
+                .fold(0u64, |w, b| w << 8 | u64::from(*b))
+        };
         Some(Self {
             day: i64::from((read_u32(1) ^ 1 << 31) as i32),
             shard: read_u32(5),
@@ -176,43 +197,59 @@ pub(crate) enum StateRecordKind {
 
 /// Returns a description and the kind of the shard state record at the database `key`.
 pub(crate) fn classify_shard_state_key(key: &[u8]) -> (String, StateRecordKind) {
-    let read_u32 = |offset: usize| Some(u32::from_be_bytes(key.get(offset..offset + 4)?.try_into().ok()?));
+    let read_u32 = |offset: usize| {
+        Some(u32::from_be_bytes(
+            key.get(offset..offset + 4)?.try_into().ok()?,
+        ))
+    };
     let (Some(shard), Some(kind)) = (read_u32(0), key.get(4)) else {
         return (format!("state record {key:02x?}"), StateRecordKind::Other);
     };
 
     let rest = &key[5..];
     match *kind {
-        k if k == StateKind::Mark as u8 => (format!("mark of shard {shard}"), StateRecordKind::Mark),
+        k if k == StateKind::Mark as u8 => {
+            (format!("mark of shard {shard}"), StateRecordKind::Mark)
+        }
         k if k == StateKind::Source as u8 => {
             let source = read_u32(5).unwrap_or(0);
-            (format!("source {source} of shard {shard}"), StateRecordKind::Source { shard, source })
+            (
+                format!("source {source} of shard {shard}"),
+                StateRecordKind::Source { shard, source },
+            )
         }
-        k if k == StateKind::Series as u8 => {
-            (format!("series {rest:02x?} of shard {shard}"), StateRecordKind::Series { shard })
-        }
-        k if k == StateKind::Targets as u8 => {
-            (format!("scrape targets of shard {shard}"), StateRecordKind::Other)
-        }
-        k if k == StateKind::Metadata as u8 => {
-            (format!("metadata {rest:02x?} of shard {shard}"), StateRecordKind::Other)
-        }
+        k if k == StateKind::Series as u8 => (
+            format!("series {rest:02x?} of shard {shard}"),
+            StateRecordKind::Series { shard },
+        ),
+        k if k == StateKind::Targets as u8 => (
+            format!("scrape targets of shard {shard}"),
+            StateRecordKind::Other,
+        ),
+        k if k == StateKind::Metadata as u8 => (
+            format!("metadata {rest:02x?} of shard {shard}"),
+            StateRecordKind::Other,
+        ),
         k if k == StateKind::Tombstone as u8 => (
             format!("deletion {rest:02x?} of shard {shard} (the deleted samples reappear)"),
             StateRecordKind::Other,
         ),
-        k if k == StateKind::Exemplar as u8 => {
-            (format!("exemplar {rest:02x?} of shard {shard}"), StateRecordKind::Other)
-        }
-        k if k == StateKind::Fences as u8 => {
-            (format!("owners of scrape targets in shard {shard}"), StateRecordKind::Other)
-        }
-        k if k == StateKind::Retired as u8 => {
-            (format!("retired sources of shard {shard}"), StateRecordKind::Other)
-        }
-        k if k == StateKind::SeriesFloors as u8 => {
-            (format!("retention rules of shard {shard}"), StateRecordKind::Other)
-        }
+        k if k == StateKind::Exemplar as u8 => (
+            format!("exemplar {rest:02x?} of shard {shard}"),
+            StateRecordKind::Other,
+        ),
+        k if k == StateKind::Fences as u8 => (
+            format!("owners of scrape targets in shard {shard}"),
+            StateRecordKind::Other,
+        ),
+        k if k == StateKind::Retired as u8 => (
+            format!("retired sources of shard {shard}"),
+            StateRecordKind::Other,
+        ),
+        k if k == StateKind::SeriesFloors as u8 => (
+            format!("retention rules of shard {shard}"),
+            StateRecordKind::Other,
+        ),
         _ => (format!("state record {key:02x?}"), StateRecordKind::Other),
     }
 }

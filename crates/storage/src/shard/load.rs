@@ -63,7 +63,9 @@ fn decode_scrape_source_record(body: &[u8]) -> Result<Source, DecodeError> {
     source.n_evicted = reader.read_varint32("evicted")?;
 
     for _ in 0..reader.read_count(1)? {
-        source.slots_with_newest_deleted.insert(reader.read_varint32("slot")?);
+        source
+            .slots_with_newest_deleted
+            .insert(reader.read_varint32("slot")?);
     }
     for _ in 0..reader.read_count(8)? {
         source.last_row_slots.push(reader.read_u64()?);
@@ -97,7 +99,9 @@ fn decode_scrape_source_record(body: &[u8]) -> Result<Source, DecodeError> {
             1 => Some(Arc::new(decode_histogram(&mut reader, None)?)),
             _ => return Err(reader.invalid_field("newest histogram")),
         };
-        source.histograms_and_start_timestamps_mut().load_newest_sample(slot, start, newest);
+        source
+            .histograms_and_start_timestamps_mut()
+            .load_newest_sample(slot, start, newest);
     }
 
     let tile_kind = reader.read_u8()?;
@@ -121,7 +125,8 @@ fn decode_scrape_source_record(body: &[u8]) -> Result<Source, DecodeError> {
     let mut scratch = PageScratch::new();
     let mut data = SeriesData::default();
     for _ in 0..reader.read_count(1)? {
-        let page = PageReader::open(reader.read_bytes()?).map_err(|_| reader.invalid_field("tile page"))?;
+        let page = PageReader::open(reader.read_bytes()?)
+            .map_err(|_| reader.invalid_field("tile page"))?;
         scratch.discard_decoded_columns();
         for (position, series) in page.iter_series().enumerate() {
             data.clear();
@@ -157,14 +162,21 @@ fn decode_series_record(body: &[u8]) -> Result<SeriesRecord, DecodeError> {
     let source = reader.read_varint32("source")?;
     let slot = reader.read_varint32("slot")?;
     let is_evicted = reader.read_u8()? != 0;
-    let labels =
-        Labels::from_canonical_bytes(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
-    Ok(SeriesRecord { source, slot, is_evicted, labels })
+    let labels = Labels::from_canonical_bytes(reader.read_bytes()?)
+        .map_err(|_| reader.invalid_field("labels"))?;
+    Ok(SeriesRecord {
+        source,
+        slot,
+        is_evicted,
+        labels,
+    })
 }
 
 /// Returns the source id in a series record, or `None` if the record is corrupt.
 pub(crate) fn scrape_source_id_of_series_record(record: &[u8]) -> Option<u32> {
-    decode_series_record(decode_checksummed_record(STATE_VERSION, record).ok()?).ok().map(|s| s.source)
+    decode_series_record(decode_checksummed_record(STATE_VERSION, record).ok()?)
+        .ok()
+        .map(|s| s.source)
 }
 
 /// The length of an exemplar's database key in the format of earlier versions, which ends in a
@@ -177,9 +189,17 @@ fn decode_exemplar_record(body: &[u8]) -> Result<NumberedExemplar, DecodeError> 
     let series_ref = reader.read_varint()?;
     let timestamp = reader.read_signed_varint()?;
     let value = f64::from_bits(reader.read_u64()?);
-    let labels =
-        Labels::from_canonical_bytes(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
-    Ok(NumberedExemplar { number, series_ref, exemplar: Exemplar { labels, value, timestamp } })
+    let labels = Labels::from_canonical_bytes(reader.read_bytes()?)
+        .map_err(|_| reader.invalid_field("labels"))?;
+    Ok(NumberedExemplar {
+        number,
+        series_ref,
+        exemplar: Exemplar {
+            labels,
+            value,
+            timestamp,
+        },
+    })
 }
 
 /// Loads the durable head of a shard, or returns an empty head if none is stored.
@@ -192,25 +212,37 @@ pub(crate) fn load_head(
     let mut head = Head::new(Arc::clone(exemplar_budget));
     let describe = |record_name: &str| format!("{record_name} of shard {shard}");
     let open = |record_name: &str, value: &[u8]| -> Result<Vec<u8>, StorageError> {
-        decode_checksummed_record(STATE_VERSION, value).map(<[u8]>::to_vec).map_err(|e| match e {
-            DecodeError::Version(found) => StorageError::Version {
-                place: describe(record_name),
-                found: u32::from(found),
-                known: u32::from(STATE_VERSION),
-            },
-            other => StorageError::corrupt(describe(record_name), other.to_string()),
-        })
+        decode_checksummed_record(STATE_VERSION, value)
+            .map(<[u8]>::to_vec)
+            .map_err(|e| match e {
+                DecodeError::Version(found) => StorageError::Version {
+                    place: describe(record_name),
+                    found: u32::from(found),
+                    known: u32::from(STATE_VERSION),
+                },
+                other => StorageError::corrupt(describe(record_name), other.to_string()),
+            })
     };
     let corrupt_error = |record_name: &str| {
         let description = describe(record_name);
         move |e: DecodeError| StorageError::corrupt(description, e.to_string())
     };
 
-    let Some(record) = kv.get(Family::State, &keys::shard_state_key_prefix(shard, StateKind::Mark))? else {
-        return Ok((head, Mark { replica: replica.0, ..Mark::default() }));
+    let Some(record) = kv.get(
+        Family::State,
+        &keys::shard_state_key_prefix(shard, StateKind::Mark),
+    )?
+    else {
+        return Ok((
+            head,
+            Mark {
+                replica: replica.0,
+                ..Mark::default()
+            },
+        ));
     };
-    let mark =
-        decode_applied_index_record(&open("mark", &record)?, &mut head).map_err(corrupt_error("mark"))?;
+    let mark = decode_applied_index_record(&open("mark", &record)?, &mut head)
+        .map_err(corrupt_error("mark"))?;
     if mark.replica != replica.0 {
         return Err(StorageError::Open {
             path: describe("data"),
@@ -225,10 +257,13 @@ pub(crate) fn load_head(
         |key, value| {
             let id = u32_id_from_record_key(key)
                 .ok_or_else(|| StorageError::corrupt(describe("source"), "its key is too short"))?;
-            let source =
-                decode_scrape_source_record(&open("source", value)?).map_err(corrupt_error("source"))?;
+            let source = decode_scrape_source_record(&open("source", value)?)
+                .map_err(corrupt_error("source"))?;
             if source.tenant as usize >= head.tenants.len() {
-                return Err(StorageError::corrupt(describe("source"), "its tenant does not exist"));
+                return Err(StorageError::corrupt(
+                    describe("source"),
+                    "its tenant does not exist",
+                ));
             }
             head.source_by_key.insert((source.tenant, source.key), id);
             head.sources.insert(id, source);
@@ -236,8 +271,10 @@ pub(crate) fn load_head(
         },
     )?;
 
-    let active =
-        head.sources.iter().map(|source| source.slots.len().saturating_sub(source.n_evicted as usize));
+    let active = head
+        .sources
+        .iter()
+        .map(|source| source.slots.len().saturating_sub(source.n_evicted as usize));
     head.series = SeriesTable::with_capacity(active.sum());
     let mut unindexed = Vec::new();
     for_each_key_with_prefix(
@@ -246,22 +283,34 @@ pub(crate) fn load_head(
         &keys::shard_state_key_prefix(shard, StateKind::Series),
         |key, value| {
             let record_name = "series";
-            let series_ref = u64_id_from_record_key(key)
-                .ok_or_else(|| StorageError::corrupt(describe(record_name), "its key is too short"))?;
+            let series_ref = u64_id_from_record_key(key).ok_or_else(|| {
+                StorageError::corrupt(describe(record_name), "its key is too short")
+            })?;
             if head.is_implausible_series_ref(series_ref) {
-                return Err(StorageError::corrupt(describe(record_name), "its ref is far beyond the last"));
+                return Err(StorageError::corrupt(
+                    describe(record_name),
+                    "its ref is far beyond the last",
+                ));
             }
             // Series records are numerous, so decode them directly. The closures `open` and
             // `corrupt_error` allocate, and are called only to build the error after decoding has
             // failed.
             let record = decode_checksummed_record(STATE_VERSION, value)
                 .and_then(decode_series_record)
-                .or_else(|error| open(record_name, value).and(Err(corrupt_error(record_name)(error))))?;
+                .or_else(|error| {
+                    open(record_name, value).and(Err(corrupt_error(record_name)(error)))
+                })?;
 
             let Some(source) = head.sources.get_mut(record.source) else {
-                return Err(StorageError::corrupt(describe(record_name), "its source does not exist"));
+                return Err(StorageError::corrupt(
+                    describe(record_name),
+                    "its source does not exist",
+                ));
             };
-            let Some(slot) = source.slots.get_mut(record.slot as usize).filter(|s| s.series == NO_SERIES)
+            let Some(slot) = source
+                .slots
+                .get_mut(record.slot as usize)
+                .filter(|s| s.series == NO_SERIES)
             else {
                 return Err(StorageError::corrupt(
                     describe(record_name),
@@ -290,9 +339,21 @@ pub(crate) fn load_head(
 
     load_scrape_targets(kv, shard, &mut head, &open, &corrupt_error)?;
     for (kind, record_name, read) in [
-        (StateKind::Fences, "fences", read_scrape_ownership_fences as fn(&[u8], &mut Head) -> _),
-        (StateKind::Retired, "retired sources", read_retired_source_ids),
-        (StateKind::SeriesFloors, "retention rules", read_series_retention_floors),
+        (
+            StateKind::Fences,
+            "fences",
+            read_scrape_ownership_fences as fn(&[u8], &mut Head) -> _,
+        ),
+        (
+            StateKind::Retired,
+            "retired sources",
+            read_retired_source_ids,
+        ),
+        (
+            StateKind::SeriesFloors,
+            "retention rules",
+            read_series_retention_floors,
+        ),
     ] {
         if let Some(record) = kv.get(Family::State, &keys::shard_state_key_prefix(shard, kind))? {
             read(&open(record_name, &record)?, &mut head).map_err(corrupt_error(record_name))?;
@@ -308,7 +369,10 @@ pub(crate) fn load_head(
             let tenant = u32_id_from_record_key(key).filter(|t| (*t as usize) < head.tenants.len());
             let family = key.get(9..).and_then(|f| std::str::from_utf8(f).ok());
             let (Some(tenant), Some(family)) = (tenant, family) else {
-                return Err(StorageError::corrupt(describe(record_name), "failed to decode its key"));
+                return Err(StorageError::corrupt(
+                    describe(record_name),
+                    "failed to decode its key",
+                ));
             };
 
             let body = open(record_name, value)?;
@@ -317,13 +381,19 @@ pub(crate) fn load_head(
                 let kind = MetricKind::from_number(u64::from(reader.read_u8()?));
                 let help = reader.read_str()?.to_owned();
                 let unit = reader.read_str()?.to_owned();
-                Ok(MetricMetadata { family: family.to_owned(), kind, help, unit })
+                Ok(MetricMetadata {
+                    family: family.to_owned(),
+                    kind,
+                    help,
+                    unit,
+                })
             };
             let mut entries = vec![read(&mut reader).map_err(corrupt_error(record_name))?];
             while !reader.is_empty() {
                 entries.push(read(&mut reader).map_err(corrupt_error(record_name))?);
             }
-            head.metadata.restore_metric_family_metadata(tenant, family, entries);
+            head.metadata
+                .restore_metric_family_metadata(tenant, family, entries);
             Ok(())
         },
     )?;
@@ -334,13 +404,16 @@ pub(crate) fn load_head(
         &keys::shard_state_key_prefix(shard, StateKind::Tombstone),
         |key, value| {
             let record_name = "tombstone";
-            let index = u64_id_from_record_key(key)
-                .ok_or_else(|| StorageError::corrupt(describe(record_name), "its key is too short"))?;
+            let index = u64_id_from_record_key(key).ok_or_else(|| {
+                StorageError::corrupt(describe(record_name), "its key is too short")
+            })?;
             let body = open(record_name, value)?;
             let mut reader = Reader::new(&body);
             let mut read = || -> Result<Tombstone, DecodeError> {
-                let range =
-                    TimeRange { after: reader.read_signed_varint()?, until: reader.read_signed_varint()? };
+                let range = TimeRange {
+                    after: reader.read_signed_varint()?,
+                    until: reader.read_signed_varint()?,
+                };
                 let refs = (0..reader.read_count(1)?)
                     .map(|_| reader.read_varint())
                     .collect::<Result<Arc<[u64]>, _>>()?;
@@ -359,25 +432,30 @@ pub(crate) fn load_head(
         |key, value| {
             let record_name = "exemplar";
             let tenant = u32_id_from_record_key(key).filter(|t| (*t as usize) < head.tenants.len());
-            let tenant = tenant
-                .ok_or_else(|| StorageError::corrupt(describe(record_name), "failed to decode its key"))?;
-            let numbered =
-                decode_exemplar_record(&open(record_name, value)?).map_err(corrupt_error(record_name))?;
+            let tenant = tenant.ok_or_else(|| {
+                StorageError::corrupt(describe(record_name), "failed to decode its key")
+            })?;
+            let numbered = decode_exemplar_record(&open(record_name, value)?)
+                .map_err(corrupt_error(record_name))?;
             if key.len() == LEGACY_EXEMPLAR_KEY_LEN {
-                // An exemplar with a legacy key is marked as changed, so that the next flush rewrites
-                // it under its new key.
+                // An exemplar with a legacy key is marked as changed, so that the next flush
+                // rewrites it under its new key.
                 head.changes.exemplars.push((tenant, numbered.number));
                 head.changes.legacy_exemplar_keys.push(key.to_vec());
             }
             let sid = head.series.find_any_by_ref(numbered.series_ref);
             let source = sid.map_or(u32::MAX, |sid| head.series.series_location_in_head(sid).0);
-            exemplars.entry(tenant).or_default().push((source, numbered));
+            exemplars
+                .entry(tenant)
+                .or_default()
+                .push((source, numbered));
             Ok(())
         },
     )?;
 
     for (tenant, tenant_exemplars) in exemplars {
-        head.exemplars.load_tenant_exemplars(tenant, tenant_exemplars);
+        head.exemplars
+            .load_tenant_exemplars(tenant, tenant_exemplars);
     }
     Ok((head, mark))
 }
@@ -432,7 +510,10 @@ fn load_scrape_targets<E: FnOnce(DecodeError) -> StorageError>(
     corrupt_error: &dyn Fn(&str) -> E,
 ) -> Result<(), StorageError> {
     let record_name = "targets";
-    if let Some(record) = kv.get(Family::State, &keys::shard_state_key_prefix(shard, StateKind::Targets))? {
+    if let Some(record) = kv.get(
+        Family::State,
+        &keys::shard_state_key_prefix(shard, StateKind::Targets),
+    )? {
         let body = open(record_name, &record)?;
         let mut reader = Reader::new(&body);
         let mut read = || -> Result<(), DecodeError> {
@@ -442,15 +523,20 @@ fn load_scrape_targets<E: FnOnce(DecodeError) -> StorageError>(
                 if number == 0 || number > 1 << 24 {
                     return Err(reader.invalid_field("target"));
                 }
-                head.targets.restore_scrape_target(number, id, reader.read_signed_varint()?);
+                head.targets
+                    .restore_scrape_target(number, id, reader.read_signed_varint()?);
             }
             Ok(())
         };
         read().map_err(corrupt_error(record_name))?;
     }
 
-    let is_salvaged =
-        kv.get(Family::State, &keys::shard_state_key_prefix(shard, StateKind::Targets))?.is_none();
+    let is_salvaged = kv
+        .get(
+            Family::State,
+            &keys::shard_state_key_prefix(shard, StateKind::Targets),
+        )?
+        .is_none();
     for id in head.sources.sorted_ids() {
         for slot in head.sources[id].slots.iter_mut().filter(|s| s.target != 0) {
             if is_salvaged {
@@ -459,10 +545,16 @@ fn load_scrape_targets<E: FnOnce(DecodeError) -> StorageError>(
                 slot.target = 0;
                 continue;
             }
-            if !head.targets.restore_target_ownership_of_series(slot.target, id) {
+            if !head
+                .targets
+                .restore_target_ownership_of_series(slot.target, id)
+            {
                 return Err(StorageError::corrupt(
                     format!("{record_name} of shard {shard}"),
-                    format!("a slot of source {id} refers to target {}, which does not exist", slot.target),
+                    format!(
+                        "a slot of source {id} refers to target {}, which does not exist",
+                        slot.target
+                    ),
                 ));
             }
         }

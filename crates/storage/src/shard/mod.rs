@@ -52,7 +52,9 @@ use write::planner::Planner;
 
 pub use compact::scrub::{CheckedUpTo, Digest, DigestBuilder};
 pub(crate) use compact::shared::SharedCompaction;
-pub(crate) use keys::{PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key};
+pub(crate) use keys::{
+    PageKey, StateRecordKind, classify_shard_state_key, day_file_key, parse_day_file_key,
+};
 pub(crate) use load::scrape_source_id_of_series_record;
 pub(crate) use persist::STATE_VERSION;
 pub(crate) use read::page_cache::PageCache;
@@ -222,8 +224,15 @@ impl Shard {
         kv: Arc<dyn Kv>,
         shared: SharedResources,
     ) -> Result<Self, StorageError> {
-        let SharedResources { config, metrics, exemplars, page_cache, day_cache, out_of_order, compaction } =
-            shared;
+        let SharedResources {
+            config,
+            metrics,
+            exemplars,
+            page_cache,
+            day_cache,
+            out_of_order,
+            compaction,
+        } = shared;
         let files = ShardFiles::new(id, kv.day_files(), day_cache, metrics.corruptions.clone());
         let (head, mark) = load::load_head(&*kv, id, replica, &exemplars).inspect_err(|e| {
             if matches!(e, StorageError::Corrupt { .. }) {
@@ -234,18 +243,28 @@ impl Shard {
         let days = Days::load(&*kv, &files)?;
         days.record_shard_loaded_at_log_index(
             mark.index,
-            &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days_with_samples())).collect(),
+            &head
+                .sources
+                .iter()
+                .flat_map(|s| s.tile.iter().flat_map(|t| t.days_with_samples()))
+                .collect(),
         );
         metrics.series.inc_by(head.active_series_count() as i64);
 
         // After a restart it is unknown whether the deleted samples were already compacted out of
         // the database files, so every day with a tombstone counts as uncompacted.
         let has_tombstone = |day: &i64| {
-            head.tombstones
-                .iter()
-                .any(|t| read::selection::ranges_overlap(t.range, read::selection::time_range_of_day(*day)))
+            head.tombstones.iter().any(|t| {
+                read::selection::ranges_overlap(t.range, read::selection::time_range_of_day(*day))
+            })
         };
-        let uncompacted: BTreeSet<i64> = days.stored.read().keys().copied().filter(has_tombstone).collect();
+        let uncompacted: BTreeSet<i64> = days
+            .stored
+            .read()
+            .keys()
+            .copied()
+            .filter(has_tombstone)
+            .collect();
         let durable = (mark.index, mark.bytes.clone());
 
         let state = State::new(head, mark, &days);
@@ -330,7 +349,10 @@ impl Shard {
     /// that the shard's own Raft log has set, or `None` if it has not set them yet.
     pub fn placement_key_range(&self) -> Option<(Epoch, u64, u64)> {
         let state = self.state.read();
-        state.head.range.map(|(first, last)| (Epoch(state.head.epoch), first, last))
+        state
+            .head
+            .range
+            .map(|(first, last)| (Epoch(state.head.epoch), first, last))
     }
 
     /// Applies the entry at `index`, as a pure function of the state and the entry. `mark` is
@@ -358,12 +380,17 @@ impl Shard {
             return Ok(Vec::new());
         }
 
-        let diverged = |message: String| StorageError::Diverged { shard: self.id.0, index: index.0, message };
+        let diverged = |message: String| StorageError::Diverged {
+            shard: self.id.0,
+            index: index.0,
+            message,
+        };
         if let Some(message) = &state.apply_error {
             return Err(diverged(format!("an entry before it failed: {message}")));
         }
         #[cfg(feature = "seeded_bugs")]
-        if let (Some(log), Ok((head, _))) = (&self.config.log, crate::entry::decode_log_entry(entry))
+        if let (Some(log), Ok((head, _))) =
+            (&self.config.log, crate::entry::decode_log_entry(entry))
             && log.should_skip_entry_for_seeded_clock_bug(head.now_ms)
         {
             state.set_applied_raft_state(index, mark);
@@ -376,32 +403,41 @@ impl Shard {
 
         let active_before = state.head.active_series_count();
         let has_seal_backlog = !state.head.closed_queue.is_empty();
-        let visibility_before =
-            (state.head.tombstones.len(), state.head.floor, Arc::clone(&state.head.series_floors));
-        let applied =
-            match write::apply::apply_log_entry(&mut state.head, index.0, entry, &mut state.apply_scratch) {
-                Ok(applied) => applied,
-                Err(error) => {
-                    state.apply_error = Some(error.to_string());
-                    return Err(match error {
-                        ApplyError::Decode(crate::entry::DecodeError::Version(found)) => {
-                            StorageError::Version {
-                                place: format!("log entry {index} of shard {}", self.id),
-                                found: u32::from(found),
-                                known: u32::from(crate::entry::ENTRY_VERSION),
-                            }
+        let visibility_before = (
+            state.head.tombstones.len(),
+            state.head.floor,
+            Arc::clone(&state.head.series_floors),
+        );
+        let applied = match write::apply::apply_log_entry(
+            &mut state.head,
+            index.0,
+            entry,
+            &mut state.apply_scratch,
+        ) {
+            Ok(applied) => applied,
+            Err(error) => {
+                state.apply_error = Some(error.to_string());
+                return Err(match error {
+                    ApplyError::Decode(crate::entry::DecodeError::Version(found)) => {
+                        StorageError::Version {
+                            place: format!("log entry {index} of shard {}", self.id),
+                            found: u32::from(found),
+                            known: u32::from(crate::entry::ENTRY_VERSION),
                         }
-                        ApplyError::Decode(e) => StorageError::corrupt(
-                            format!("log entry {index} of shard {}", self.id),
-                            e.to_string(),
-                        ),
-                        ApplyError::Inconsistent(message) => diverged(message),
-                    });
-                }
-            };
+                    }
+                    ApplyError::Decode(e) => StorageError::corrupt(
+                        format!("log entry {index} of shard {}", self.id),
+                        e.to_string(),
+                    ),
+                    ApplyError::Inconsistent(message) => diverged(message),
+                });
+            }
+        };
 
         if let Some(last_ref) = crate::entry::decode_last_deleted_series_ref(entry) {
-            state.replacements.update_pending_sample_replacements(last_ref);
+            state
+                .replacements
+                .update_pending_sample_replacements(last_ref);
         }
         state.set_applied_raft_state(index, mark);
         state.entries += 1;
@@ -410,26 +446,41 @@ impl Shard {
         let has_closed_tiles = !state.head.closed_queue.is_empty();
 
         self.days.mark_days_unsealed(&applied.days);
-        self.record_days_changed_by_log_entry(&state.head, &applied.days, visibility_before, index.0);
+        self.record_days_changed_by_log_entry(
+            &state.head,
+            &applied.days,
+            visibility_before,
+            index.0,
+        );
         drop(guard);
         match self.sealer.get() {
             Some(sealer) if has_closed_tiles && !has_seal_backlog => sealer.unpark(),
-            _ if has_closed_tiles => self.encode_closed_tiles_into_pages(INLINE_SEAL_SAMPLES, false),
+            _ if has_closed_tiles => {
+                self.encode_closed_tiles_into_pages(INLINE_SEAL_SAMPLES, false)
+            }
             _ => {}
         }
 
         let metrics = &self.metrics;
         metrics.entries.inc();
         metrics.staleness_markers.inc_by(applied.staleness_markers);
-        metrics.out_of_order_samples.inc_by(applied.out_of_order_samples);
-        metrics.series.inc_by(active_after as i64 - active_before as i64);
-        metrics.series_created.inc_by(active_after.saturating_sub(active_before) as u64);
+        metrics
+            .out_of_order_samples
+            .inc_by(applied.out_of_order_samples);
+        metrics
+            .series
+            .inc_by(active_after as i64 - active_before as i64);
+        metrics
+            .series_created
+            .inc_by(active_after.saturating_sub(active_before) as u64);
         for batch in &applied.batches {
             metrics.samples.inc_by(batch.written.samples);
             metrics.histograms.inc_by(batch.written.histograms);
             metrics.exemplars.inc_by(batch.written.exemplars);
-            let duplicates =
-                batch.rejected.iter().filter(|(.., reason)| *reason == RejectReason::DuplicateTimestamp);
+            let duplicates = batch
+                .rejected
+                .iter()
+                .filter(|(.., reason)| *reason == RejectReason::DuplicateTimestamp);
             metrics.duplicates.inc_by(duplicates.count() as u64);
         }
 
@@ -442,7 +493,11 @@ impl Shard {
             &applied.batches,
         );
         Ok(reports.unwrap_or_else(|| {
-            applied.batches.iter().map(write::outcome::BatchOutcome::to_write_report).collect()
+            applied
+                .batches
+                .iter()
+                .map(write::outcome::BatchOutcome::to_write_report)
+                .collect()
         }))
     }
 
@@ -475,10 +530,15 @@ impl Shard {
     pub fn unflushed_data_stats(&self) -> FlushStats {
         let state = self.state.read();
         let changes = &state.head.changes;
-        let evicted_bytes =
-            if state.head.evicted_at.is_none() { changes.n_evicted as u64 * SERIES_BYTES } else { 0 };
+        let evicted_bytes = if state.head.evicted_at.is_none() {
+            changes.n_evicted as u64 * SERIES_BYTES
+        } else {
+            0
+        };
         FlushStats {
-            sealed_bytes: changes.sealed_bytes + changes.out_of_order_samples as u64 * 32 + evicted_bytes,
+            sealed_bytes: changes.sealed_bytes
+                + changes.out_of_order_samples as u64 * 32
+                + evicted_bytes,
             entries: state.entries,
             entry_bytes: state.entry_bytes,
             series: state.head.active_series_count() as u64,
@@ -508,17 +568,28 @@ impl Shard {
 
         let mut state = self.encode_closed_tiles_and_lock_shard();
         let mark = state.mark.clone();
-        let entries = (std::mem::take(&mut state.entries), std::mem::take(&mut state.entry_bytes));
+        let entries = (
+            std::mem::take(&mut state.entries),
+            std::mem::take(&mut state.entry_bytes),
+        );
         let image = FlushImage::take_unflushed_changes_from_head(&mut state.head, mark);
         drop(state);
 
-        let mut pending = PendingFlush { _guard: guard, shard: self, image, entries };
+        let mut pending = PendingFlush {
+            _guard: guard,
+            shard: self,
+            image,
+            entries,
+        };
         if let Some(log) = &self.config.log
             && let Err(error) = log.wait_until_durable()
         {
             let message = error.to_string();
-            let log_error =
-                || StorageError::Io { what: "flush".into(), message: message.clone(), full: false };
+            let log_error = || StorageError::Io {
+                what: "flush".into(),
+                message: message.clone(),
+                full: false,
+            };
             pending.finish(Err(log_error())).ok();
             return Err(log_error());
         }
@@ -536,10 +607,18 @@ impl Shard {
         // Register the time spans and days of the new pages before the pages become readable, so
         // that no reader skips one.
         let spans = self.stored_page_time_spans();
-        pending.image.page_keys.iter().for_each(|key| spans.record_page_time_span(key));
+        pending
+            .image
+            .page_keys
+            .iter()
+            .for_each(|key| spans.record_page_time_span(key));
         for day in self.days.record_pages_added_to_days(&pending.image.days) {
             let key = keys::day_index_key(day, self.id, days::SEAL_TENANT, days::PART_REVIVED);
-            batch.put(Family::Index, key, crate::codec::encode_checksummed_record(1, b"revived"));
+            batch.put(
+                Family::Index,
+                key,
+                crate::codec::encode_checksummed_record(1, b"revived"),
+            );
         }
 
         match self.kv.write(batch) {
@@ -548,7 +627,11 @@ impl Shard {
                 let message = error.to_string();
                 let full = error.is_disk_full();
                 pending.finish(Err(error))?;
-                Err(StorageError::Io { what: "flush".into(), message, full })
+                Err(StorageError::Io {
+                    what: "flush".into(),
+                    message,
+                    full,
+                })
             }
         }
     }
@@ -584,11 +667,16 @@ impl Shard {
     }
 
     /// Locks the state for a read. Fails while reads are blocked.
-    fn lock_state_unless_reads_blocked(&self) -> Result<parking_lot::RwLockReadGuard<'_, State>, Failure> {
+    fn lock_state_unless_reads_blocked(
+        &self,
+    ) -> Result<parking_lot::RwLockReadGuard<'_, State>, Failure> {
         let state = self.state.read();
         match &state.read_block_reason {
             None => Ok(state),
-            Some(reason) => Err(Failure::unavailable(reason.clone(), BLOCKED_READ_RETRY_DELAY)),
+            Some(reason) => Err(Failure::unavailable(
+                reason.clone(),
+                BLOCKED_READ_RETRY_DELAY,
+            )),
         }
     }
 
@@ -596,7 +684,10 @@ impl Shard {
     /// of the last thousand entries applied since.
     pub fn state_hash_at_log_index(&self, index: LogIndex) -> Option<u64> {
         let state = self.state.read();
-        let position = state.recent_hashes.binary_search_by_key(&index.0, |(index, _)| *index).ok()?;
+        let position = state
+            .recent_hashes
+            .binary_search_by_key(&index.0, |(index, _)| *index)
+            .ok()?;
         state.recent_hashes.get(position).map(|(_, hash)| *hash)
     }
 
@@ -608,8 +699,11 @@ impl Shard {
 
 impl State {
     fn new(head: crate::head::Head, mark: Mark, days: &Days) -> Self {
-        let recent_hashes =
-            if mark.has_applied { VecDeque::from([(mark.index, head.hash)]) } else { VecDeque::new() };
+        let recent_hashes = if mark.has_applied {
+            VecDeque::from([(mark.index, head.hash)])
+        } else {
+            VecDeque::new()
+        };
         Self {
             head,
             mark,
@@ -640,7 +734,12 @@ impl State {
 impl PendingFlush<'_> {
     /// Completes the flush. `flushed` is the result of making the batch durable.
     pub(crate) fn finish(self, flushed: Result<(), StorageError>) -> Result<(), StorageError> {
-        let Self { _guard, shard, mut image, entries } = self;
+        let Self {
+            _guard,
+            shard,
+            mut image,
+            entries,
+        } = self;
         let mut state = shard.state.write();
         match flushed {
             Ok(()) => {
@@ -650,7 +749,10 @@ impl PendingFlush<'_> {
                 image.remove_flushed_data(&mut state.head);
                 state.unfinalized_evictions = image.series_ids_with_unfinalized_eviction();
                 drop(state);
-                shard.newly_flushed_pages.lock().append(&mut image.page_keys);
+                shard
+                    .newly_flushed_pages
+                    .lock()
+                    .append(&mut image.page_keys);
                 Ok(())
             }
             Err(error) => {

@@ -1,8 +1,9 @@
-//! Flushes a shard: the database records that represent a head. `FORMAT.md` specifies them, and `load.rs` reads them.
+//! Flushes a shard: the database records that represent a head. `FORMAT.md` specifies them, and
+//! `load.rs` reads them.
 //!
-//! A flush takes an image of the changes under a short lock ([`FlushImage::take_unflushed_changes_from_head`]),
-//! encodes it outside the lock, and then removes the data that became durable from the head
-//! ([`FlushImage::remove_flushed_data`]).
+//! A flush takes an image of the changes under a short lock
+//! ([`FlushImage::take_unflushed_changes_from_head`]), encodes it outside the lock, and then
+//! removes the data that became durable from the head ([`FlushImage::remove_flushed_data`]).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,12 +12,16 @@ use model::seam::SeriesData;
 use model::{LogIndex, MetricMetadata, ShardId};
 
 use super::keys::{self, PageKey, StateKind};
-use crate::codec::{encode_checksummed_record, put_length_prefixed_bytes, put_signed_varint, put_varint};
+use crate::codec::{
+    encode_checksummed_record, put_length_prefixed_bytes, put_signed_varint, put_varint,
+};
 use crate::entry::{encode_histogram, encode_sample_values_relative_to_bases};
 use crate::head::exemplars::NumberedExemplar;
 use crate::head::histograms_and_starts::Extras;
 use crate::head::out_of_order::{OutOfOrderSample, OutOfOrderSamples};
-use crate::head::source::{NEVER, OpenSamples, SealedPage, Slot, TileScratch, encode_samples_into_pages};
+use crate::head::source::{
+    NEVER, OpenSamples, SealedPage, Slot, TileScratch, encode_samples_into_pages,
+};
 use crate::head::tile::Tile;
 use crate::head::{Changes, Head, Tombstone, day_number_of_timestamp};
 use crate::kv::{Batch, Family};
@@ -97,7 +102,10 @@ impl FlushImage {
     /// Takes the head's unflushed changes and marks the head as unchanged. The head must have no
     /// closed tiles (samples waiting to be sealed into chunks).
     pub(crate) fn take_unflushed_changes_from_head(head: &mut Head, mark: Mark) -> Self {
-        debug_assert!(head.closed_queue.is_empty(), "closed tiles must be sealed before a flush");
+        debug_assert!(
+            head.closed_queue.is_empty(),
+            "closed tiles must be sealed before a flush"
+        );
         let changes = std::mem::take(&mut head.changes);
         let mut sources = Vec::with_capacity(changes.sources.len());
         for id in &changes.sources {
@@ -126,15 +134,30 @@ impl FlushImage {
         let changed = |sid: &u32| {
             let series_ref = series.series_ref(*sid);
             let is_evicted = series.is_evicted(*sid);
-            ChangedSeries { sid: *sid, series_ref, is_evicted }
+            ChangedSeries {
+                sid: *sid,
+                series_ref,
+                is_evicted,
+            }
         };
         let series = changes.series.iter().map(changed).collect();
 
         let single_records = [
-            changes.targets.then(|| (StateKind::Targets, encode_last_scrape_times(head))),
-            changes.fences.then(|| (StateKind::Fences, encode_scrape_ownership_fences(head))),
-            changes.retired.then(|| (StateKind::Retired, encode_retired_source_ids(head))),
-            changes.series_floors.then(|| (StateKind::SeriesFloors, encode_series_retention_floors(head))),
+            changes
+                .targets
+                .then(|| (StateKind::Targets, encode_last_scrape_times(head))),
+            changes
+                .fences
+                .then(|| (StateKind::Fences, encode_scrape_ownership_fences(head))),
+            changes
+                .retired
+                .then(|| (StateKind::Retired, encode_retired_source_ids(head))),
+            changes.series_floors.then(|| {
+                (
+                    StateKind::SeriesFloors,
+                    encode_series_retention_floors(head),
+                )
+            }),
         ];
         let metadata = changes
             .metadata
@@ -152,7 +175,9 @@ impl FlushImage {
         let exemplars = changes
             .exemplars
             .iter()
-            .filter_map(|(tenant, number)| Some((*tenant, head.exemplars.get(*tenant, *number)?.clone())))
+            .filter_map(|(tenant, number)| {
+                Some((*tenant, head.exemplars.get(*tenant, *number)?.clone()))
+            })
             .collect();
         let removed_exemplars = head.exemplars.take_removed_exemplar_ids();
 
@@ -224,11 +249,19 @@ impl FlushImage {
             }
 
             let key = keys::shard_state_key_with_u32_id(shard, StateKind::Source, source.id);
-            batch.put(Family::State, key, encode_in_memory_state_of_target_series(source, &mut scratch));
+            batch.put(
+                Family::State,
+                key,
+                encode_in_memory_state_of_target_series(source, &mut scratch),
+            );
         }
 
         for (kind, record) in self.single_records.drain(..) {
-            batch.put(Family::State, keys::shard_state_key_prefix(shard, kind), record);
+            batch.put(
+                Family::State,
+                keys::shard_state_key_prefix(shard, kind),
+                record,
+            );
         }
         for (suffix, record) in std::mem::take(&mut self.metadata) {
             let mut key = keys::shard_state_key_prefix(shard, StateKind::Metadata);
@@ -236,7 +269,8 @@ impl FlushImage {
             batch.put(Family::State, key, record);
         }
         for tombstone in std::mem::take(&mut self.tombstones) {
-            let key = keys::shard_state_key_with_u64_id(shard, StateKind::Tombstone, tombstone.index);
+            let key =
+                keys::shard_state_key_with_u64_id(shard, StateKind::Tombstone, tombstone.index);
             batch.put(Family::State, key, encode_tombstone(&tombstone));
         }
 
@@ -268,7 +302,9 @@ impl FlushImage {
     pub(crate) fn remove_flushed_data(&mut self, head: &mut Head) {
         for image in &mut self.sources {
             let source = &mut head.sources[image.id];
-            let written = source.sealed.partition_point(|page| page.number < image.n_sealed_pages);
+            let written = source
+                .sealed
+                .partition_point(|page| page.number < image.n_sealed_pages);
             let rest = source.sealed.split_off(written);
             // Dropping the flushed pages here, under the shard's lock, is cheap: the flush still
             // holds references to them, so only the list is freed.
@@ -285,8 +321,10 @@ impl FlushImage {
     /// Returns the ids of the series that this flush records as evicted from memory, but that later
     /// Raft log entries may still refer to.
     pub(crate) fn series_ids_with_unfinalized_eviction(&self) -> Vec<u32> {
-        let unfinalized =
-            self.series.iter().filter(|series| series.is_evicted && !self.are_evictions_finalized);
+        let unfinalized = self
+            .series
+            .iter()
+            .filter(|series| series.is_evicted && !self.are_evictions_finalized);
         unfinalized.map(|series| series.sid).collect()
     }
 
@@ -301,14 +339,17 @@ impl FlushImage {
         changes.series.extend(self.changes.series);
         changes.metadata.extend(self.changes.metadata);
         changes.exemplars.extend(self.changes.exemplars);
-        changes.legacy_exemplar_keys.extend(self.changes.legacy_exemplar_keys);
+        changes
+            .legacy_exemplar_keys
+            .extend(self.changes.legacy_exemplar_keys);
         changes.targets |= self.changes.targets;
         changes.fences |= self.changes.fences;
         changes.retired |= self.changes.retired;
         changes.series_floors |= self.changes.series_floors;
         changes.tombstones.extend(self.changes.tombstones);
 
-        head.exemplars.restore_removed_exemplar_ids(self.removed_exemplars);
+        head.exemplars
+            .restore_removed_exemplar_ids(self.removed_exemplars);
         let changes = &mut head.changes;
         changes.n_evicted += self.changes.n_evicted;
         changes.sealed_bytes += self.changes.sealed_bytes;
@@ -325,7 +366,14 @@ fn build_out_of_order_pages(
     mut emit_page: impl FnMut(i64, u32, (i64, i64), Vec<u8>),
 ) {
     let mut sorted = unsorted.to_vec();
-    sorted.sort_by_key(|s| (day_number_of_timestamp(s.timestamp), s.slot, s.timestamp, s.sequence));
+    sorted.sort_by_key(|s| {
+        (
+            day_number_of_timestamp(s.timestamp),
+            s.slot,
+            s.timestamp,
+            s.sequence,
+        )
+    });
     sorted.dedup_by_key(|s| (s.slot, s.timestamp));
 
     let group_of = |s: &OutOfOrderSample| s.slot / MAX_SERIES as u32;
@@ -333,17 +381,21 @@ fn build_out_of_order_pages(
         (day_number_of_timestamp(a.timestamp), group_of(a))
             == (day_number_of_timestamp(b.timestamp), group_of(b))
     }) {
-        let series: Vec<&[OutOfOrderSample]> = group_samples.chunk_by(|a, b| a.slot == b.slot).collect();
+        let series: Vec<&[OutOfOrderSample]> =
+            group_samples.chunk_by(|a, b| a.slot == b.slot).collect();
         let max_rows = series.iter().map(|s| s.len()).max().unwrap_or(0);
         for part in 0..max_rows.div_ceil(MAX_ROWS) {
             builder.begin_page(PageMeta::for_out_of_order_samples(LogIndex(index)));
             for samples in &series {
                 let end = samples.len().min((part + 1) * MAX_ROWS);
-                let Some(samples) = samples.get(part * MAX_ROWS..end).filter(|s| !s.is_empty()) else {
+                let Some(samples) = samples.get(part * MAX_ROWS..end).filter(|s| !s.is_empty())
+                else {
                     continue;
                 };
                 let mut data = SeriesData::default();
-                samples.iter().for_each(|sample| sample.append_to_series(&mut data));
+                samples
+                    .iter()
+                    .for_each(|sample| sample.append_to_series(&mut data));
                 let input = SeriesInput {
                     slot: samples[0].slot,
                     timestamps: &data.timestamps,
@@ -352,7 +404,10 @@ fn build_out_of_order_pages(
                     starts: &data.starts,
                 };
                 let added = builder.add_series(&input);
-                debug_assert!(added.is_ok(), "out-of-order samples must satisfy the page invariants");
+                debug_assert!(
+                    added.is_ok(),
+                    "out-of-order samples must satisfy the page invariants"
+                );
             }
 
             let mut bytes = Vec::new();
@@ -396,7 +451,10 @@ fn encode_raft_state_and_head_counters(head: &Head, mark: &Mark) -> Vec<u8> {
     encode_checksummed_record(STATE_VERSION, &out)
 }
 
-fn encode_in_memory_state_of_target_series(source: &SourceImage, scratch: &mut TileScratch) -> Vec<u8> {
+fn encode_in_memory_state_of_target_series(
+    source: &SourceImage,
+    scratch: &mut TileScratch,
+) -> Vec<u8> {
     let mut out = Vec::with_capacity(source.slots.len() * 4 + 64);
     put_varint(&mut out, u64::from(source.tenant));
     out.extend_from_slice(&source.key.to_le_bytes());
@@ -425,7 +483,11 @@ fn encode_in_memory_state_of_target_series(source: &SourceImage, scratch: &mut T
     let bits: Vec<u64> = source.slots.iter().map(|s| s.bits).collect();
     encode_sample_values_relative_to_bases(&vec![0; bits.len()], &bits, &mut out);
 
-    let newest: Vec<_> = source.extras.iter().flat_map(|extras| extras.iter()).collect();
+    let newest: Vec<_> = source
+        .extras
+        .iter()
+        .flat_map(|extras| extras.iter())
+        .collect();
     put_varint(&mut out, newest.len() as u64);
     for (slot, start, histogram) in newest {
         put_varint(&mut out, u64::from(slot));
@@ -452,10 +514,18 @@ fn encode_in_memory_state_of_target_series(source: &SourceImage, scratch: &mut T
             let everything = i64::MIN..=i64::MAX;
             let meta = PageMeta::for_in_order_samples(LogIndex(0));
             let mut pages = Vec::new();
-            let open = OpenSamples { tile, extras: source.extras.as_deref() };
-            encode_samples_into_pages(open, tile.n_series_slots(), &everything, meta, scratch, |page| {
-                pages.push(page.bytes)
-            });
+            let open = OpenSamples {
+                tile,
+                extras: source.extras.as_deref(),
+            };
+            encode_samples_into_pages(
+                open,
+                tile.n_series_slots(),
+                &everything,
+                meta,
+                scratch,
+                |page| pages.push(page.bytes),
+            );
             put_varint(&mut out, pages.len() as u64);
             for page in pages {
                 put_length_prefixed_bytes(&mut out, &page);
@@ -474,17 +544,27 @@ pub(crate) fn add_series_records_to_database_batch(
 ) {
     let mut out = Vec::new();
     let mut labels = Vec::new();
-    for ChangedSeries { sid, series_ref, is_evicted } in series {
+    for ChangedSeries {
+        sid,
+        series_ref,
+        is_evicted,
+    } in series
+    {
         out.clear();
         labels.clear();
         let (source, slot) = head.series.series_location_in_head(*sid);
         put_varint(&mut out, u64::from(source));
         put_varint(&mut out, u64::from(slot));
         out.push(u8::from(*is_evicted));
-        head.indexes[head.series.tenant_number(*sid) as usize].append_label_bytes(*sid, &mut labels);
+        head.indexes[head.series.tenant_number(*sid) as usize]
+            .append_label_bytes(*sid, &mut labels);
         put_length_prefixed_bytes(&mut out, &labels);
         let key = keys::shard_state_key_with_u64_id(shard, StateKind::Series, *series_ref);
-        batch.put(Family::State, key, encode_checksummed_record(STATE_VERSION, &out));
+        batch.put(
+            Family::State,
+            key,
+            encode_checksummed_record(STATE_VERSION, &out),
+        );
     }
 }
 
@@ -513,7 +593,10 @@ fn encode_scrape_ownership_fences(head: &Head) -> Vec<u8> {
 
 fn encode_retired_source_ids(head: &Head) -> Vec<u8> {
     let mut out = Vec::new();
-    for id in [&head.sources.next_id].into_iter().chain(&head.sources.retired) {
+    for id in [&head.sources.next_id]
+        .into_iter()
+        .chain(&head.sources.retired)
+    {
         put_varint(&mut out, u64::from(*id));
     }
     encode_checksummed_record(STATE_VERSION, &out)
@@ -550,7 +633,11 @@ fn exemplar_key(shard: ShardId, tenant: u32, number: u64) -> Vec<u8> {
 }
 
 fn encode_exemplar(numbered: &NumberedExemplar) -> Vec<u8> {
-    let NumberedExemplar { number, series_ref, exemplar } = numbered;
+    let NumberedExemplar {
+        number,
+        series_ref,
+        exemplar,
+    } = numbered;
     let mut out = Vec::new();
     put_varint(&mut out, *number);
     put_varint(&mut out, *series_ref);

@@ -1,4 +1,5 @@
-//! The read path: series selection (`selection`), samples (`select`, `samples`), and label names and values (`label_queries`).
+//! The read path: series selection (`selection`), samples (`select`, `samples`), and label names
+//! and values (`label_queries`).
 
 mod active;
 mod cardinality;

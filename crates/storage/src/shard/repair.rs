@@ -23,7 +23,10 @@ pub struct CorruptDayFile {
 
 impl Shard {
     fn day_file_with_hash(&self, day: i64, hash: u128) -> Option<Arc<DayFile>> {
-        self.days.get(day).file.filter(|file| file.record.id.hash == hash)
+        self.days
+            .get(day)
+            .file
+            .filter(|file| file.record.id.hash == hash)
     }
 
     /// Returns a description of the first corruption found in the shard's data other than its day
@@ -36,7 +39,11 @@ impl Shard {
     pub fn corrupt_day_files(&self) -> Vec<CorruptDayFile> {
         let found = self.files.corrupt_files.lock().clone();
         let in_use = found.into_iter().filter_map(|((day, hash), reason)| {
-            Some(CorruptDayFile { day, id: self.day_file_with_hash(day, hash)?.record.id, reason })
+            Some(CorruptDayFile {
+                day,
+                id: self.day_file_with_hash(day, hash)?.record.id,
+                reason,
+            })
         });
         in_use.collect()
     }
@@ -50,7 +57,11 @@ impl Shard {
         sink: &mut PieceSink<'_>,
     ) -> Result<(), StorageError> {
         let Some(file) = self.day_file_with_hash(day, hash) else {
-            let reason = format!("shard {} has no file {hash:032x} for {}", self.id, format_day_as_date(day));
+            let reason = format!(
+                "shard {} has no file {hash:032x} for {}",
+                self.id,
+                format_day_as_date(day)
+            );
             return Err(Failure::new(Code::NotFound, reason).into());
         };
         send_day_file(&file, &HashSet::new(), sink).map(|_| ())
@@ -72,7 +83,10 @@ impl Shard {
                 })?;
         }
 
-        self.files.corrupt_files.lock().remove(&(corrupt.day, corrupt.id.hash));
+        self.files
+            .corrupt_files
+            .lock()
+            .remove(&(corrupt.day, corrupt.id.hash));
         Ok(())
     }
 }

@@ -91,13 +91,19 @@ impl PendingReplacements {
             tombstones.iter().any(|tombstone| {
                 tombstone.refs.last() == Some(marker)
                     && ranges_overlap(tombstone.range, range)
-                    && refs.iter().any(|reference| tombstone.refs.binary_search(reference).is_ok())
+                    && refs
+                        .iter()
+                        .any(|reference| tombstone.refs.binary_search(reference).is_ok())
             })
         })
     }
 
     /// Blocks until the sample replacement identified by `marker` ends or times out.
-    fn wait_for_sample_replacement_end(&self, marker: u64, budget: &QueryBudget) -> Result<(), Failure> {
+    fn wait_for_sample_replacement_end(
+        &self,
+        marker: u64,
+        budget: &QueryBudget,
+    ) -> Result<(), Failure> {
         budget.fail_if_blocking_is_forbidden()?;
         let mut polls = 0;
         let mut markers = self.markers.lock();
@@ -125,7 +131,10 @@ fn find_series_with_exact_labels(
 ) -> Result<roaring::RoaringBitmap, IndexError> {
     let mut found = roaring::RoaringBitmap::new();
     for labels in series {
-        let matchers: Vec<Matcher> = labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect();
+        let matchers: Vec<Matcher> = labels
+            .iter()
+            .map(|(name, value)| Matcher::equal(name, value))
+            .collect();
         for ordinal in index.select_series(&matchers)? {
             if index.get_labels(ordinal)?.as_ref() == Some(labels) {
                 found.insert(ordinal);
@@ -174,7 +183,11 @@ impl Shard {
         })?;
         refs.push(sample_replacement_begin_marker(id));
         Ok(self.build_leader_decision_entry(now_ms, |_| {
-            Some(Decision::Delete { refs, after: range.after, until: range.until })
+            Some(Decision::Delete {
+                refs,
+                after: range.after,
+                until: range.until,
+            })
         }))
     }
 
@@ -182,6 +195,12 @@ impl Shard {
     /// reads.
     pub fn build_sample_replacement_end_entry(&self, id: u64, now_ms: i64) -> Vec<u8> {
         let refs = vec![sample_replacement_begin_marker(id) | END_BIT];
-        self.build_leader_decision_entry(now_ms, |_| Some(Decision::Delete { refs, after: 0, until: 0 }))
+        self.build_leader_decision_entry(now_ms, |_| {
+            Some(Decision::Delete {
+                refs,
+                after: 0,
+                until: 0,
+            })
+        })
     }
 }

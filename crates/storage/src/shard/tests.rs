@@ -45,12 +45,12 @@ use std::sync::atomic::Ordering;
 
 use model::histogram::{ResetHint, Span};
 use model::seam::{
-    QueryBudget, ScrapeMark, SelectRequest, SeriesData, SeriesSource, ShardBatch, ShardReport, ShardSeries,
-    ShardWriteError,
+    QueryBudget, ScrapeMark, SelectRequest, SeriesData, SeriesSource, ShardBatch, ShardReport,
+    ShardSeries, ShardWriteError,
 };
 use model::{
-    Histogram, Labels, LogIndex, MatchOp, Matcher, ReplicaId, STALE_NAN_BITS, Sample, ShardId, TenantId,
-    TimeRange,
+    Histogram, Labels, LogIndex, MatchOp, Matcher, ReplicaId, STALE_NAN_BITS, Sample, ShardId,
+    TenantId, TimeRange,
 };
 use prometheus_client::registry::Registry;
 
@@ -82,9 +82,12 @@ fn open_shard(kv: &Arc<MemoryKv>) -> Result<Arc<Shard>, StorageError> {
 
 fn memory_store(config: StoreConfig) -> (Arc<MemoryKv>, Arc<Store>) {
     let kv = Arc::new(MemoryKv::new());
-    let store =
-        Store::open_on_key_value_backend(Arc::clone(&kv) as Arc<dyn Kv>, config, &mut Registry::default())
-            .unwrap();
+    let store = Store::open_on_key_value_backend(
+        Arc::clone(&kv) as Arc<dyn Kv>,
+        config,
+        &mut Registry::default(),
+    )
+    .unwrap();
     (kv, store)
 }
 
@@ -93,20 +96,40 @@ impl Node {
         let kv = Arc::new(MemoryKv::new());
         let shard = open_shard(&kv).unwrap();
         shard.begin_term(1);
-        Self { kv, shard, log: Vec::new(), incarnation: 1, now: START }
+        Self {
+            kv,
+            shard,
+            log: Vec::new(),
+            incarnation: 1,
+            now: START,
+        }
     }
 
     /// Creates a test replica that leads `shard` in an existing store.
     fn with_store(kv: &Arc<MemoryKv>, store: &Store, shard: u32) -> Self {
-        let shard = store.get_or_open_shard(ShardId(shard), ReplicaId(1)).unwrap();
+        let shard = store
+            .get_or_open_shard(ShardId(shard), ReplicaId(1))
+            .unwrap();
         shard.begin_term(1);
-        Self { kv: Arc::clone(kv), shard, log: Vec::new(), incarnation: 1, now: START + DAY_MS }
+        Self {
+            kv: Arc::clone(kv),
+            shard,
+            log: Vec::new(),
+            incarnation: 1,
+            now: START + DAY_MS,
+        }
     }
 
     fn append_and_apply_log_entry(&mut self, entry: Vec<u8>) -> Vec<ShardReport> {
         self.log.push(entry);
         let index = self.log.len() as u64 - 1;
-        self.shard.apply_entry(LogIndex(index), &self.log[index as usize], &index.to_be_bytes()).unwrap()
+        self.shard
+            .apply_entry(
+                LogIndex(index),
+                &self.log[index as usize],
+                &index.to_be_bytes(),
+            )
+            .unwrap()
     }
 
     pub(super) fn write_batch(&mut self, batch: ShardBatch) -> ShardReport {
@@ -114,11 +137,13 @@ impl Node {
     }
 
     fn try_write_batch(&mut self, batch: ShardBatch) -> Result<ShardReport, ShardWriteError> {
-        let mut plan = self.shard.plan_raft_write_entry(&[Arc::new(batch)], self.now);
+        let mut plan = self
+            .shard
+            .plan_raft_write_entry(&[Arc::new(batch)], self.now);
         match plan.verdicts.pop().unwrap() {
-            PlannedBatch::InEntry(position) => {
-                Ok(self.append_and_apply_log_entry(plan.entry).swap_remove(position))
-            }
+            PlannedBatch::InEntry(position) => Ok(self
+                .append_and_apply_log_entry(plan.entry)
+                .swap_remove(position)),
             PlannedBatch::NothingToCommit(report) => Ok(report),
             PlannedBatch::Rejected(error) => Err(error),
         }
@@ -127,8 +152,9 @@ impl Node {
     /// Advances the shard's clock, which follows the timestamps in its log entries, to `now`, by
     /// applying an entry that only raises a retention cutoff far in the past.
     pub(super) fn advance_shard_clock(&mut self) {
-        let entry =
-            self.shard.build_retention_floor_entry(START - 300 * DAY_MS + self.log.len() as i64, self.now);
+        let entry = self
+            .shard
+            .build_retention_floor_entry(START - 300 * DAY_MS + self.log.len() as i64, self.now);
         self.append_and_apply_log_entry(entry);
     }
 
@@ -141,9 +167,15 @@ impl Node {
     /// Enables day files, advances the time until no further samples are expected for past days,
     /// and flushes.
     fn advance_time_and_flush_for_day_file_compaction(&mut self) {
-        self.shard.compaction.writes_day_files.store(true, Ordering::Relaxed);
+        self.shard
+            .compaction
+            .writes_day_files
+            .store(true, Ordering::Relaxed);
         self.now += crate::head::arrivals::QUIET_MS;
-        self.apply_log_entry_unless_empty(self.shard.build_retire_unused_targets_entry(usize::MAX, self.now));
+        self.apply_log_entry_unless_empty(
+            self.shard
+                .build_retire_unused_targets_entry(usize::MAX, self.now),
+        );
         self.shard.flush().unwrap();
     }
 
@@ -171,8 +203,13 @@ impl Node {
 
     /// Returns another replica that has applied the whole log, without flushing.
     fn new_replica_from_log_replay(&self) -> Self {
-        let mut other = Self { now: self.now, ..Self::new() };
-        self.log.iter().for_each(|entry| drop(other.append_and_apply_log_entry(entry.clone())));
+        let mut other = Self {
+            now: self.now,
+            ..Self::new()
+        };
+        self.log
+            .iter()
+            .for_each(|entry| drop(other.append_and_apply_log_entry(entry.clone())));
         other
     }
 
@@ -180,16 +217,33 @@ impl Node {
     fn crash_and_recover(&mut self) {
         let (_, hash) = self.shard.state_hash();
         self.kv.cut_power();
-        let writes_files = self.shard.compaction.writes_day_files.load(Ordering::Relaxed);
+        let writes_files = self
+            .shard
+            .compaction
+            .writes_day_files
+            .load(Ordering::Relaxed);
         self.shard = open_shard(&self.kv).unwrap();
-        self.shard.compaction.writes_day_files.store(writes_files, Ordering::Relaxed);
+        self.shard
+            .compaction
+            .writes_day_files
+            .store(writes_files, Ordering::Relaxed);
 
         let (durable, mark) = self.shard.durable_raft_state();
         let from = if mark.is_empty() { 0 } else { durable.0 + 1 };
         for index in from..self.log.len() as u64 {
-            self.shard.apply_entry(LogIndex(index), &self.log[index as usize], &index.to_be_bytes()).unwrap();
+            self.shard
+                .apply_entry(
+                    LogIndex(index),
+                    &self.log[index as usize],
+                    &index.to_be_bytes(),
+                )
+                .unwrap();
         }
-        assert_eq!(self.shard.state_hash().1, hash, "replay leads to the same state");
+        assert_eq!(
+            self.shard.state_hash().1,
+            hash,
+            "replay leads to the same state"
+        );
 
         self.incarnation += 1;
         self.shard.begin_term(self.incarnation);
@@ -205,7 +259,12 @@ impl Node {
 }
 
 fn build_series_select_request(matchers: Vec<Matcher>, range: TimeRange) -> SelectRequest {
-    SelectRequest { tenant: TenantId::anonymous(), matchers, range, budget: QueryBudget::unlimited() }
+    SelectRequest {
+        tenant: TenantId::anonymous(),
+        matchers,
+        range,
+        budget: QueryBudget::unlimited(),
+    }
 }
 
 pub(super) fn read_samples(
@@ -219,14 +278,21 @@ pub(super) fn read_samples(
     let mut data = SeriesData::default();
 
     while series.next_series(&mut data)? {
-        let mut samples: Vec<_> =
-            data.timestamps.iter().copied().zip(data.values.iter().map(|v| v.to_bits())).collect();
+        let mut samples: Vec<_> = data
+            .timestamps
+            .iter()
+            .copied()
+            .zip(data.values.iter().map(|v| v.to_bits()))
+            .collect();
         for (row, found) in &data.histograms {
             let code = HISTOGRAM | found.count as u64;
             let expected = histogram_for_value(code).unwrap();
             assert!(
-                Histogram { reset_hint: expected.reset_hint, ..(**found).clone() }
-                    .is_bitwise_equal(&expected),
+                Histogram {
+                    reset_hint: expected.reset_hint,
+                    ..(**found).clone()
+                }
+                .is_bitwise_equal(&expected),
                 "{found:?}"
             );
             assert_ne!(
@@ -245,7 +311,10 @@ pub(super) fn read_samples(
             );
         }
         if !samples.is_empty() {
-            assert!(result.insert(data.labels.clone(), samples).is_none(), "each series is returned once");
+            assert!(
+                result.insert(data.labels.clone(), samples).is_none(),
+                "each series is returned once"
+            );
         }
     }
 
@@ -257,8 +326,16 @@ pub(super) fn read_samples(
 fn series_labels(i: usize) -> Labels {
     let name = format!("m{i}");
     match i {
-        0..5 => Labels::from_pairs([("__name__", name.as_str()), ("instance", "h:1"), ("job", "a")]),
-        5..9 => Labels::from_pairs([("__name__", name.as_str()), ("instance", "h:2"), ("job", "a")]),
+        0..5 => Labels::from_pairs([
+            ("__name__", name.as_str()),
+            ("instance", "h:1"),
+            ("job", "a"),
+        ]),
+        5..9 => Labels::from_pairs([
+            ("__name__", name.as_str()),
+            ("instance", "h:2"),
+            ("job", "a"),
+        ]),
         _ => Labels::from_pairs([("__name__", name.as_str()), ("job", "b")]),
     }
     .unwrap()
@@ -278,11 +355,19 @@ fn histogram_for_value(code: u64) -> Option<Histogram> {
     let layout = number as i8 % 3;
     (code & !0xffff == HISTOGRAM).then(|| Histogram {
         integer: number.is_multiple_of(2),
-        reset_hint: [ResetHint::Unknown, ResetHint::Reset, ResetHint::NotReset, ResetHint::Gauge][number % 4],
+        reset_hint: [
+            ResetHint::Unknown,
+            ResetHint::Reset,
+            ResetHint::NotReset,
+            ResetHint::Gauge,
+        ][number % 4],
         schema: if layout == 2 { -53 } else { layout },
         count: number as f64,
         sum: 0.5 * number as f64,
-        positive_spans: vec![Span { offset: 1, length: length as u32 }],
+        positive_spans: vec![Span {
+            offset: 1,
+            length: length as u32,
+        }],
         positive_buckets: (0..length).map(|i| (i * number) as f64).collect(),
         custom_values: (layout == 2).then(|| Arc::from([0.5, 1.0, 2.0, 5.0])),
         ..Histogram::default()
@@ -311,20 +396,28 @@ pub(super) fn build_shard_write_batch(
     };
 
     for (i, samples) in series {
-        out.series.push(ShardSeries::New { labels: series_labels(*i), key: *i as u64 * 7 });
+        out.series.push(ShardSeries::New {
+            labels: series_labels(*i),
+            key: *i as u64 * 7,
+        });
         for (timestamp, code) in samples {
             match histogram_for_value(*code) {
                 None => {
-                    out.samples.push(Sample { timestamp: *timestamp, value: f64::from_bits(*code) });
+                    out.samples.push(Sample {
+                        timestamp: *timestamp,
+                        value: f64::from_bits(*code),
+                    });
                     out.starts.push(test_start_timestamp_for_value(*code));
                 }
                 Some(histogram) => {
                     out.histograms.push((*timestamp, Arc::new(histogram)));
-                    out.histogram_starts.push(test_start_timestamp_for_value(*code));
+                    out.histogram_starts
+                        .push(test_start_timestamp_for_value(*code));
                 }
             }
         }
-        out.ends.push((out.samples.len() as u32, out.histograms.len() as u32));
+        out.ends
+            .push((out.samples.len() as u32, out.histograms.len() as u32));
     }
     out
 }
@@ -339,20 +432,29 @@ fn float_batch(series: impl IntoIterator<Item = (String, String, Vec<(i64, f64)>
     for (name, instance, samples) in series {
         let labels = Labels::from_pairs([("__name__", name), ("instance", instance)]).unwrap();
         out.series.push(ShardSeries::New { labels, key: 0 });
-        out.samples.extend(samples.into_iter().map(|(timestamp, value)| Sample { timestamp, value }));
+        out.samples.extend(
+            samples
+                .into_iter()
+                .map(|(timestamp, value)| Sample { timestamp, value }),
+        );
         out.ends.push((out.samples.len() as u32, 0));
     }
     out
 }
 
 /// Runs a select and returns the sample count of each non-empty series.
-fn sample_counts(node: &Node, request: &SelectRequest) -> Result<BTreeMap<Labels, usize>, model::Failure> {
+fn sample_counts(
+    node: &Node,
+    request: &SelectRequest,
+) -> Result<BTreeMap<Labels, usize>, model::Failure> {
     let reader = node.shard.series_reader();
     let mut data = SeriesData::default();
     let mut counts = BTreeMap::new();
     let mut series = reader.select(request)?;
     while series.next_series(&mut data)? {
-        counts.extend((!data.timestamps.is_empty()).then(|| (data.labels.clone(), data.timestamps.len())));
+        counts.extend(
+            (!data.timestamps.is_empty()).then(|| (data.labels.clone(), data.timestamps.len())),
+        );
     }
     Ok(counts)
 }

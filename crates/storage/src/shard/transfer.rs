@@ -12,7 +12,9 @@ use crate::StorageError;
 use crate::codec::{Reader, decode_checksummed_record, encode_checksummed_record, put_varint};
 use crate::day_file::{FileRecord, day_file_name, shard_file_name_prefix};
 use crate::kv::{Batch, Family, Kv, key_prefix_exclusive_upper_bound};
-use crate::transfer::{IncomingState, Packer, PieceSink, Subject, send_day_file, write_snapshot_records};
+use crate::transfer::{
+    IncomingState, Packer, PieceSink, Subject, send_day_file, write_snapshot_records,
+};
 
 /// The column families in which a shard has records.
 const FAMILIES: [Family; 3] = [Family::State, Family::Pages, Family::Index];
@@ -29,7 +31,11 @@ impl Shard {
         // Send the large day files first and only then capture the rest of the shard's state, so
         // that the snapshot's Raft log index is still recent when the transfer ends.
         let mut sent = HashSet::new();
-        for file in self.stored_days().into_iter().filter_map(|day| self.days.get(day).file) {
+        for file in self
+            .stored_days()
+            .into_iter()
+            .filter_map(|day| self.days.get(day).file)
+        {
             if !send_day_file(&file, known_hashes, sink)? {
                 return Ok(());
             }
@@ -44,7 +50,8 @@ impl Shard {
         let mark = self.durable_raft_state();
         let days = self.stored_days();
         let files = self.days.day_files();
-        let [mut state, mut pages, mut index] = FAMILIES.map(|family| self.kv.open_uncached_cursor(family));
+        let [mut state, mut pages, mut index] =
+            FAMILIES.map(|family| self.kv.open_uncached_cursor(family));
         drop((flush_guard, maintenance));
 
         let mut packer = Packer::begin_snapshot(Subject::Shard(self.id), &mark, known_hashes, sink);
@@ -73,14 +80,18 @@ impl Shard {
         // period.
         packer.begin_column_family_section(Family::Index);
         files.iter().for_each(|file| {
-            packer.add_key_value_to_snapshot(&keys::day_file_key(file.day, self.id), &file.record.encode())
+            packer.add_key_value_to_snapshot(
+                &keys::day_file_key(file.day, self.id),
+                &file.record.encode(),
+            )
         });
 
         packer.begin_column_family_section(Family::State);
         let prefix = self.id.0.to_be_bytes();
         state.seek(&prefix);
-        while let Some((key, value)) =
-            state.current_key_and_value().filter(|(key, _)| key.starts_with(&prefix))
+        while let Some((key, value)) = state
+            .current_key_and_value()
+            .filter(|(key, _)| key.starts_with(&prefix))
         {
             packer.add_key_value_to_snapshot(key, value);
             if !packer.receiver_accepts_more_snapshot_pieces() {
@@ -143,23 +154,31 @@ impl Shard {
         reason: String,
     ) -> Result<HashSet<i64>, StorageError> {
         let mut days = HashSet::new();
-        self.modify_stored_state_and_reload(replica, Some(reason), "failed to delete the state", || {
-            self.files.is_removed.store(true, Ordering::SeqCst);
-            days = remove_shard_data(&*self.kv, self.id)?;
-            Ok(())
-        })?;
+        self.modify_stored_state_and_reload(
+            replica,
+            Some(reason),
+            "failed to delete the state",
+            || {
+                self.files.is_removed.store(true, Ordering::SeqCst);
+                days = remove_shard_data(&*self.kv, self.id)?;
+                Ok(())
+            },
+        )?;
         Ok(days)
     }
 
     /// Discards the in-memory state and reloads the durable state, after a failed apply. The log
-    /// must then be replayed from [`Shard::durable_raft_state`]. Reads and writes wait meanwhile. After a
-    /// failure the shard stays unusable.
+    /// must then be replayed from [`Shard::durable_raft_state`]. Reads and writes wait meanwhile.
+    /// After a failure the shard stays unusable.
     pub fn reload_state_from_disk(&self, replica: ReplicaId) -> Result<(), StorageError> {
         // Loaded data counts as durable, so first flush anything that a failed flush left in the
         // database's memory.
-        self.modify_stored_state_and_reload(replica, None, "failed to reload the stored state", || {
-            self.kv.flush()
-        })
+        self.modify_stored_state_and_reload(
+            replica,
+            None,
+            "failed to reload the stored state",
+            || self.kv.flush(),
+        )
     }
 
     fn modify_stored_state_and_reload(
@@ -194,7 +213,11 @@ impl Shard {
         self.invalidate_page_label_indexes(|_| true);
         self.days.record_shard_loaded_at_log_index(
             mark.index,
-            &head.sources.iter().flat_map(|s| s.tile.iter().flat_map(|t| t.days_with_samples())).collect(),
+            &head
+                .sources
+                .iter()
+                .flat_map(|s| s.tile.iter().flat_map(|t| t.days_with_samples()))
+                .collect(),
         );
         *self.durable.lock() = (mark.index, mark.bytes.clone());
 
@@ -203,7 +226,10 @@ impl Shard {
         self.newly_flushed_pages.lock().clear();
 
         *planner = super::Planner::default();
-        *state = State { read_block_reason, ..State::new(head, mark, &self.days) };
+        *state = State {
+            read_block_reason,
+            ..State::new(head, mark, &self.days)
+        };
         Ok(())
     }
 }
@@ -224,19 +250,30 @@ pub(crate) fn replace_shard_records_with_snapshot(
         if family == Family::State && key == mark_key {
             return replace_replica_id_in_raft_state(value, replica);
         }
-        let shard_bytes = if family == Family::State { key.get(..4) } else { key.get(5..9) };
+        let shard_bytes = if family == Family::State {
+            key.get(..4)
+        } else {
+            key.get(5..9)
+        };
         if shard_bytes != Some(&prefix[..]) {
-            return Err(StorageError::corrupt("state from another node", "a record of another shard"));
+            return Err(StorageError::corrupt(
+                "state from another node",
+                "a record of another shard",
+            ));
         }
 
         if let Some((_, day)) = keys::parse_day_file_key(key).filter(|_| family == Family::Index) {
             let id = FileRecord::decode(value)
-                .map_err(|error| StorageError::corrupt("state from another node", error.to_string()))?
+                .map_err(|error| {
+                    StorageError::corrupt("state from another node", error.to_string())
+                })?
                 .id;
             let name = day_file_name(shard, day, id);
             kv.day_files()
                 .import_by_hard_link(&incoming.staged_day_file_path(id), &name)
-                .map_err(|error| StorageError::from_io_error(format!("install day file {name}"), &error))?;
+                .map_err(|error| {
+                    StorageError::from_io_error(format!("install day file {name}"), &error)
+                })?;
         }
         Ok(value.to_vec())
     })?;
@@ -284,13 +321,21 @@ fn prefix_upper_bound(prefix: &[u8]) -> Vec<u8> {
 /// Returns the key ranges of a shard's day in the page and index families.
 pub(crate) fn day_key_ranges(shard: ShardId, day: i64) -> [(Family, Vec<u8>, Vec<u8>); 2] {
     let prefix = keys::shard_day_key_prefix(day, shard);
-    [Family::Pages, Family::Index].map(|family| (family, prefix.clone(), prefix_upper_bound(&prefix)))
+    [Family::Pages, Family::Index]
+        .map(|family| (family, prefix.clone(), prefix_upper_bound(&prefix)))
 }
 
 /// Returns the id of the replica that the shard's stored state belongs to, or `None` if no state is
 /// stored.
-pub(crate) fn stored_replica_id(kv: &dyn Kv, shard: ShardId) -> Result<Option<ReplicaId>, StorageError> {
-    let Some(record) = kv.get(Family::State, &keys::shard_state_key_prefix(shard, StateKind::Mark))? else {
+pub(crate) fn stored_replica_id(
+    kv: &dyn Kv,
+    shard: ShardId,
+) -> Result<Option<ReplicaId>, StorageError> {
+    let Some(record) = kv.get(
+        Family::State,
+        &keys::shard_state_key_prefix(shard, StateKind::Mark),
+    )?
+    else {
         return Ok(None);
     };
     let read = decode_checksummed_record(persist::STATE_VERSION, &record)
@@ -309,10 +354,16 @@ fn collect_days_with_shard_records(
 ) -> Result<(), StorageError> {
     let mut cursor = kv.open_cursor(family);
     cursor.seek(&[keys::RETENTION_CLASS]);
-    while let Some(day) = cursor.current_key_and_value().and_then(|(key, _)| keys::day_of_database_key(key)) {
+    while let Some(day) = cursor
+        .current_key_and_value()
+        .and_then(|(key, _)| keys::day_of_database_key(key))
+    {
         let prefix = keys::shard_day_key_prefix(day, shard);
         cursor.seek(&prefix);
-        if cursor.current_key_and_value().is_some_and(|(key, _)| key.starts_with(&prefix)) {
+        if cursor
+            .current_key_and_value()
+            .is_some_and(|(key, _)| key.starts_with(&prefix))
+        {
             days.insert(day);
         }
         cursor.seek(&keys::shard_day_key_prefix(day + 1, ShardId(0)));
@@ -322,9 +373,13 @@ fn collect_days_with_shard_records(
 
 /// Returns a copy of the mark record (the shard's stored Raft state) with its replica id replaced
 /// by `replica`.
-fn replace_replica_id_in_raft_state(record: &[u8], replica: ReplicaId) -> Result<Vec<u8>, StorageError> {
-    let corrupt =
-        |e: crate::codec::DecodeError| StorageError::corrupt("mark from another node", e.to_string());
+fn replace_replica_id_in_raft_state(
+    record: &[u8],
+    replica: ReplicaId,
+) -> Result<Vec<u8>, StorageError> {
+    let corrupt = |e: crate::codec::DecodeError| {
+        StorageError::corrupt("mark from another node", e.to_string())
+    };
     let body = decode_checksummed_record(persist::STATE_VERSION, record).map_err(corrupt)?;
     let mut reader = Reader::new(body);
     reader.read_varint().map_err(corrupt)?;
@@ -355,8 +410,9 @@ mod tests {
         let mut node = Node::new();
         for step in 0..150_i64 {
             let timestamp = START + step * 1_000_000;
-            let samples: Vec<_> =
-                (0..SERIES).map(|i| (i, vec![(timestamp, (step * 31 + i as i64) as u64)])).collect();
+            let samples: Vec<_> = (0..SERIES)
+                .map(|i| (i, vec![(timestamp, (step * 31 + i as i64) as u64)]))
+                .collect();
             node.write_batch(build_shard_write_batch(&samples, None));
             if step == 70 {
                 node.shard.flush().unwrap();
@@ -380,14 +436,18 @@ mod tests {
         let mut incoming = IncomingState::open(dir, Subject::Shard(ShardId(3))).unwrap();
         incoming.restart_snapshot_transfer().unwrap();
         for (at, piece) in pieces.iter().enumerate() {
-            assert_eq!(incoming.receive_snapshot_piece(piece).unwrap(), at + 1 == pieces.len());
+            assert_eq!(
+                incoming.receive_snapshot_piece(piece).unwrap(),
+                at + 1 == pieces.len()
+            );
         }
         incoming
     }
 
     fn open_store(kv: &Arc<MemoryKv>) -> Arc<Store> {
         let kv = Arc::clone(kv) as Arc<dyn Kv>;
-        Store::open_on_key_value_backend(kv, StoreConfig::default(), &mut Registry::default()).unwrap()
+        Store::open_on_key_value_backend(kv, StoreConfig::default(), &mut Registry::default())
+            .unwrap()
     }
 
     #[test]
@@ -403,12 +463,22 @@ mod tests {
         // Installing a snapshot discards the receiving replica's previous state.
         let other = Node::new();
         drop(other);
-        store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(8), &incoming).unwrap();
+        store
+            .install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(8), &incoming)
+            .unwrap();
 
         assert_eq!(shard.state_hash(), source.shard.state_hash());
-        assert_eq!(shard.durable_raft_state(), source.shard.durable_raft_state());
+        assert_eq!(
+            shard.durable_raft_state(),
+            source.shard.durable_raft_state()
+        );
         let read_all = |shard: &Arc<Shard>| {
-            read_samples(&*shard.series_reader(), all_series_matchers(), TimeRange::ALL).unwrap()
+            read_samples(
+                &*shard.series_reader(),
+                all_series_matchers(),
+                TimeRange::ALL,
+            )
+            .unwrap()
         };
         assert_eq!(read_all(&shard), read_all(&source.shard));
         assert_eq!(read_all(&shard).len(), SERIES);
@@ -417,14 +487,20 @@ mod tests {
         kv.cut_power();
         let reopened = open_store(&kv);
         assert!(
-            reopened.get_or_open_shard(ShardId(3), ReplicaId(1)).is_err(),
+            reopened
+                .get_or_open_shard(ShardId(3), ReplicaId(1))
+                .is_err(),
             "the state belongs to another replica"
         );
-        let reopened = reopened.get_or_open_shard(ShardId(3), ReplicaId(8)).unwrap();
+        let reopened = reopened
+            .get_or_open_shard(ShardId(3), ReplicaId(8))
+            .unwrap();
         assert_eq!(read_all(&reopened), read_all(&source.shard));
 
         // The next log entry has the same effect on the source shard and on the installed copy.
-        let entry = source.shard.build_retention_floor_entry(START - 90 * DAY_MS, START + DAY_MS);
+        let entry = source
+            .shard
+            .build_retention_floor_entry(START - 90 * DAY_MS, START + DAY_MS);
         let index = LogIndex(source.shard.state_hash().0.0 + 1);
         source.shard.apply_entry(index, &entry, b"m").unwrap();
         reopened.apply_entry(index, &entry, b"m").unwrap();
@@ -435,21 +511,32 @@ mod tests {
     fn removed_shard_fails_open_readers_and_leaves_no_data() {
         let source = node_with_samples();
         let dir = tempfile::tempdir().unwrap();
-        let incoming =
-            receive_snapshot_pieces(dir.path(), &export_snapshot_pieces(&source.shard, &HashSet::new()));
+        let incoming = receive_snapshot_pieces(
+            dir.path(),
+            &export_snapshot_pieces(&source.shard, &HashSet::new()),
+        );
         let kv = Arc::new(MemoryKv::new());
         let store = open_store(&kv);
         let three = ShardId(3);
         let four = ShardId(4);
-        store.install_snapshot(Subject::Shard(three), ReplicaId(8), &incoming).unwrap();
-        store.get_or_open_shard(four, ReplicaId(9)).unwrap().advance_applied_raft_state(LogIndex(1), b"m");
+        store
+            .install_snapshot(Subject::Shard(three), ReplicaId(8), &incoming)
+            .unwrap();
+        store
+            .get_or_open_shard(four, ReplicaId(9))
+            .unwrap()
+            .advance_applied_raft_state(LogIndex(1), b"m");
         let shard = store.get_or_open_shard(three, ReplicaId(8)).unwrap();
         let reader = shard.series_reader();
         assert!(shard.resource_usage().0 > 0 && shard.resource_usage().1 == SERIES as u64);
 
-        store.remove_replica(three, ReplicaId(7), "not this one").unwrap();
+        store
+            .remove_replica(three, ReplicaId(7), "not this one")
+            .unwrap();
         assert_eq!(store.local_replica_id(three).unwrap(), Some(ReplicaId(8)));
-        store.remove_replica(three, ReplicaId(8), "it moved").unwrap();
+        store
+            .remove_replica(three, ReplicaId(8), "it moved")
+            .unwrap();
         let error = read_samples(&*reader, all_series_matchers(), TimeRange::ALL).unwrap_err();
         assert!(error.to_string().contains("it moved"), "{error}");
 
@@ -464,7 +551,9 @@ mod tests {
         assert_eq!(next.applied_raft_state(), (LogIndex(0), Vec::new()));
 
         // A shard that is not open can be removed too.
-        reopened.install_snapshot(Subject::Shard(three), ReplicaId(10), &incoming).unwrap();
+        reopened
+            .install_snapshot(Subject::Shard(three), ReplicaId(10), &incoming)
+            .unwrap();
         drop((next, reopened));
         let reopened = open_store(&kv);
         reopened.remove_replica(three, ReplicaId(10), "").unwrap();
@@ -487,22 +576,40 @@ mod tests {
         source.advance_shard_clock();
         let mut incoming = IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap();
         assert!(!incoming.is_complete());
-        let known: HashSet<u128> = incoming.hashes_of_received_snapshot_data().into_iter().collect();
+        let known: HashSet<u128> = incoming
+            .hashes_of_received_snapshot_data()
+            .into_iter()
+            .collect();
         let resent = export_snapshot_pieces(&source.shard, &known);
         let bytes = |pieces: &[Vec<u8>]| pieces.iter().map(Vec::len).sum::<usize>();
-        assert!(bytes(&resent) < bytes(&sent), "{} of {} bytes again", bytes(&resent), bytes(&sent));
+        assert!(
+            bytes(&resent) < bytes(&sent),
+            "{} of {} bytes again",
+            bytes(&resent),
+            bytes(&sent)
+        );
 
         incoming.restart_snapshot_transfer().unwrap();
         for piece in &resent {
             incoming.receive_snapshot_piece(piece).unwrap();
         }
         assert!(incoming.is_complete());
-        assert!(IncomingState::open(dir.path(), Subject::Shard(ShardId(3))).unwrap().is_complete());
-        assert!(!IncomingState::open(dir.path(), Subject::Shard(ShardId(4))).unwrap().is_complete());
+        assert!(
+            IncomingState::open(dir.path(), Subject::Shard(ShardId(3)))
+                .unwrap()
+                .is_complete()
+        );
+        assert!(
+            !IncomingState::open(dir.path(), Subject::Shard(ShardId(4)))
+                .unwrap()
+                .is_complete()
+        );
 
         let kv = Arc::new(MemoryKv::new());
         let store = open_store(&kv);
-        store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming).unwrap();
+        store
+            .install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming)
+            .unwrap();
         let shard = store.get_or_open_shard(ShardId(3), ReplicaId(2)).unwrap();
         assert_eq!(shard.state_hash(), source.shard.state_hash());
         incoming.remove_staging_dir().unwrap();
@@ -539,30 +646,50 @@ mod tests {
                 .filter(|(number, _)| *number != bad_piece)
                 .map(|(_, piece)| incoming.receive_snapshot_piece(piece).is_ok())
                 .collect();
-            assert!(results.contains(&false) || !incoming.is_complete(), "piece {bad_piece} left out");
+            assert!(
+                results.contains(&false) || !incoming.is_complete(),
+                "piece {bad_piece} left out"
+            );
         }
 
         let dir = tempfile::tempdir().unwrap();
         let mut other = IncomingState::open(dir.path(), Subject::Shard(ShardId(4))).unwrap();
-        assert!(other.receive_snapshot_piece(&sent[0]).unwrap_err().to_string().contains("another shard"));
+        assert!(
+            other
+                .receive_snapshot_piece(&sent[0])
+                .unwrap_err()
+                .to_string()
+                .contains("another shard")
+        );
     }
 
     #[test]
     fn interrupted_snapshot_installation_can_be_repeated() {
         let source = node_with_samples();
         let dir = tempfile::tempdir().unwrap();
-        let incoming =
-            receive_snapshot_pieces(dir.path(), &export_snapshot_pieces(&source.shard, &HashSet::new()));
+        let incoming = receive_snapshot_pieces(
+            dir.path(),
+            &export_snapshot_pieces(&source.shard, &HashSet::new()),
+        );
         let kv = Arc::new(MemoryKv::new());
 
         {
             let store = open_store(&kv);
             let shard = store.get_or_open_shard(ShardId(3), ReplicaId(2)).unwrap();
             let before = shard.state_hash();
-            kv.set_injected_faults(Faults { flush_fails: true, ..Faults::default() });
-            store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming).unwrap_err();
+            kv.set_injected_faults(Faults {
+                flush_fails: true,
+                ..Faults::default()
+            });
+            store
+                .install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming)
+                .unwrap_err();
             // After a failed installation, the shard rejects further entries.
-            assert!(shard.apply_entry(LogIndex(before.0.0 + 1), b"", b"").is_err());
+            assert!(
+                shard
+                    .apply_entry(LogIndex(before.0.0 + 1), b"", b"")
+                    .is_err()
+            );
         }
 
         kv.set_injected_faults(Faults::default());
@@ -576,7 +703,9 @@ mod tests {
         );
 
         let store = open_store(&kv);
-        store.install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming).unwrap();
+        store
+            .install_snapshot(Subject::Shard(ShardId(3)), ReplicaId(2), &incoming)
+            .unwrap();
         let shard = store.get_or_open_shard(ShardId(3), ReplicaId(2)).unwrap();
         assert_eq!(shard.state_hash(), source.shard.state_hash());
     }
@@ -584,20 +713,30 @@ mod tests {
     #[test]
     fn cluster_metadata_table_is_transferred_by_snapshot() {
         let from = open_store(&Arc::new(MemoryKv::new()));
-        let put = |key: &str, value: &str| crate::MetaWrite::Put { key: key.into(), value: value.into() };
-        from.meta_table().apply_writes(LogIndex(7), &[put("a", "1"), put("b", "2")], b"mark").unwrap();
+        let put = |key: &str, value: &str| crate::MetaWrite::Put {
+            key: key.into(),
+            value: value.into(),
+        };
+        from.meta_table()
+            .apply_writes(LogIndex(7), &[put("a", "1"), put("b", "2")], b"mark")
+            .unwrap();
 
         let dir = tempfile::tempdir().unwrap();
         let mut incoming = IncomingState::open(dir.path(), Subject::Meta).unwrap();
         from.meta_table()
-            .export_snapshot(&HashSet::new(), &mut |piece| incoming.receive_snapshot_piece(&piece).is_ok())
+            .export_snapshot(&HashSet::new(), &mut |piece| {
+                incoming.receive_snapshot_piece(&piece).is_ok()
+            })
             .unwrap();
         assert!(incoming.is_complete());
 
         let kv = Arc::new(MemoryKv::new());
         let to = open_store(&kv);
-        to.meta_table().apply_writes(LogIndex(1), &[put("old", "x")], b"old").unwrap();
-        to.install_snapshot(Subject::Meta, ReplicaId(1), &incoming).unwrap();
+        to.meta_table()
+            .apply_writes(LogIndex(1), &[put("old", "x")], b"old")
+            .unwrap();
+        to.install_snapshot(Subject::Meta, ReplicaId(1), &incoming)
+            .unwrap();
 
         kv.cut_power();
         let to = open_store(&kv);
@@ -605,6 +744,9 @@ mod tests {
             to.meta_table().scan_by_prefix(b"").unwrap(),
             from.meta_table().scan_by_prefix(b"").unwrap()
         );
-        assert_eq!(to.meta_table().durable_index_and_raft_state(), (LogIndex(7), b"mark".to_vec()));
+        assert_eq!(
+            to.meta_table().durable_index_and_raft_state(),
+            (LogIndex(7), b"mark".to_vec())
+        );
     }
 }

@@ -58,8 +58,10 @@ impl IncomingState {
         let hash = |suffix| u128::from_str_radix(name.strip_suffix(suffix)?, 16).ok();
         self.files.extend(hash(SUFFIX));
         if let Some(hash) = hash(PARTIAL_SUFFIX) {
-            self.files
-                .insert(partially_received_file_hash(hash, std::fs::metadata(self.dir.join(name))?.len()));
+            self.files.insert(partially_received_file_hash(
+                hash,
+                std::fs::metadata(self.dir.join(name))?.len(),
+            ));
         }
         Ok(())
     }
@@ -90,14 +92,22 @@ impl IncomingState {
     ) -> Result<(), StorageError> {
         let path = self.dir.join(format!("{:032x}{PARTIAL_SUFFIX}", id.hash));
         let io_error = |error| self.io_error("write to", &error);
-        let corrupt = |reason| StorageError::corrupt(format!("received day file {:032x}", id.hash), reason);
+        let corrupt =
+            |reason| StorageError::corrupt(format!("received day file {:032x}", id.hash), reason);
 
-        let file = OpenOptions::new().create(true).truncate(offset == 0).read(true).write(true).open(&path);
+        let file = OpenOptions::new()
+            .create(true)
+            .truncate(offset == 0)
+            .read(true)
+            .write(true)
+            .open(&path);
         let file = file.map_err(io_error)?;
         if offset > file.metadata().map_err(io_error)?.len() {
             return Err(corrupt("a part of it is missing"));
         }
-        file.write_all_at(bytes, offset).and_then(|()| file.sync_data()).map_err(io_error)?;
+        file.write_all_at(bytes, offset)
+            .and_then(|()| file.sync_data())
+            .map_err(io_error)?;
         if offset + (bytes.len() as u64) < id.size {
             return Ok(());
         }

@@ -34,7 +34,9 @@ impl IncomingState {
         lost_pieces: &BTreeSet<usize>,
         day_files: usize,
     ) -> Result<Option<Vec<String>>, StorageError> {
-        let Subject::Shard(shard) = self.subject else { return Ok(None) };
+        let Subject::Shard(shard) = self.subject else {
+            return Ok(None);
+        };
         let mut filter = LossFilter::new(shard);
         let mut pieces: Vec<Option<u128>> = self.order.drain(..).map(Some).collect();
         for position in lost_pieces {
@@ -55,7 +57,9 @@ impl IncomingState {
 
             match split_into_database_records(&buffer, family, shard) {
                 Some(records) => {
-                    let Some(kept) = filter.drop_records_referring_to_lost_data(self, family, records) else {
+                    let Some(kept) =
+                        filter.drop_records_referring_to_lost_data(self, family, records)
+                    else {
                         return Ok(None);
                     };
                     self.stage_snapshot_records(family, &kept)?;
@@ -76,13 +80,18 @@ impl IncomingState {
         Ok(Some(filter.losses))
     }
 
-    fn stage_snapshot_records(&mut self, family: Family, records: &[Record<'_>]) -> Result<(), StorageError> {
+    fn stage_snapshot_records(
+        &mut self,
+        family: Family,
+        records: &[Record<'_>],
+    ) -> Result<(), StorageError> {
         let mut body = vec![RECORDS, column_family_number(family), 0];
         for (key, value) in records {
             put_length_prefixed_bytes(&mut body, key);
             put_length_prefixed_bytes(&mut body, value);
         }
-        self.receive_snapshot_piece(&encode_checksummed_record(VERSION, &body)).map(drop)
+        self.receive_snapshot_piece(&encode_checksummed_record(VERSION, &body))
+            .map(drop)
     }
 }
 
@@ -91,11 +100,17 @@ impl IncomingState {
 fn day_of_page_or_index_key(key: &[u8], shard: ShardId) -> Option<i64> {
     let mut probe_key = day_file_key(0, shard);
     probe_key[..DAY_PREFIX_LEN].copy_from_slice(key.get(..DAY_PREFIX_LEN)?);
-    parse_day_file_key(&probe_key).filter(|(found, _)| *found == shard).map(|(_, day)| day)
+    parse_day_file_key(&probe_key)
+        .filter(|(found, _)| *found == shard)
+        .map(|(_, day)| day)
 }
 
 /// Splits `bytes` into records. Returns `None` unless they consist of whole records of `shard`.
-fn split_into_database_records(bytes: &[u8], family: Family, shard: ShardId) -> Option<Vec<Record<'_>>> {
+fn split_into_database_records(
+    bytes: &[u8],
+    family: Family,
+    shard: ShardId,
+) -> Option<Vec<Record<'_>>> {
     let mut reader = Reader::new(bytes);
     let mut records = Vec::new();
     while !reader.is_empty() {
@@ -148,7 +163,9 @@ impl LossFilter {
         let day = day_of_page_or_index_key(first_key, self.shard)
             .filter(|_| family != Family::State && parse_day_file_key(first_key).is_none());
         if std::mem::take(&mut self.follows_gap) {
-            if family == Family::State && classify_shard_state_key(first_key).1 != StateRecordKind::Mark {
+            if family == Family::State
+                && classify_shard_state_key(first_key).1 != StateRecordKind::Mark
+            {
                 return None;
             }
             self.record_lost_days(day);
@@ -165,7 +182,10 @@ impl LossFilter {
             if let Some((shard, day)) = parse_day_file_key(key) {
                 self.file_records += 1;
                 if !incoming.has_complete_day_file(FileRecord::decode(value).ok()?.id) {
-                    self.losses.push(format!("shard {shard}: the day file of {}", format_day_as_date(day)));
+                    self.losses.push(format!(
+                        "shard {shard}: the day file of {}",
+                        format_day_as_date(day)
+                    ));
                     continue;
                 }
             } else if day == self.unsealed_day && key[DAY_PREFIX_LEN..].starts_with(&SEAL_TENANT) {
@@ -177,13 +197,19 @@ impl LossFilter {
     }
 
     fn record_lost_days(&mut self, next_day: Option<i64>) {
-        let days = match (self.previous_day.map(format_day_as_date), next_day.map(format_day_as_date)) {
+        let days = match (
+            self.previous_day.map(format_day_as_date),
+            next_day.map(format_day_as_date),
+        ) {
             (Some(first), Some(last)) if first == last => format!(", of {first}"),
             (Some(first), Some(last)) => format!(", between {first} and {last}"),
             (Some(first), None) => format!(", of {first} or later"),
             (None, Some(last)) => format!(", of {last} or earlier"),
             (None, None) => String::new(),
         };
-        self.losses.push(format!("shard {}: samples that were not in a day file yet{days}", self.shard));
+        self.losses.push(format!(
+            "shard {}: samples that were not in a day file yet{days}",
+            self.shard
+        ));
     }
 }

@@ -32,8 +32,9 @@ pub enum Piece<'a> {
 impl<'a> Piece<'a> {
     /// Decodes a message of a snapshot transfer. Fails if it is corrupt or of an unknown kind.
     pub fn decode(piece: &'a [u8]) -> Result<Self, StorageError> {
-        Self::verify_checksum_and_parse(piece)
-            .map_err(|error| StorageError::corrupt("a state chunk from another node", error.to_string()))
+        Self::verify_checksum_and_parse(piece).map_err(|error| {
+            StorageError::corrupt("a state chunk from another node", error.to_string())
+        })
     }
 
     fn verify_checksum_and_parse(piece: &'a [u8]) -> Result<Self, DecodeError> {
@@ -43,13 +44,19 @@ impl<'a> Piece<'a> {
             BEGIN => {
                 let subject = Subject::from_raft_group_number(reader.read_varint()?)
                     .ok_or_else(|| reader.invalid_field("subject"))?;
-                Self::Begin(subject, LogIndex(reader.read_varint()?), reader.read_bytes()?)
+                Self::Begin(
+                    subject,
+                    LogIndex(reader.read_varint()?),
+                    reader.read_bytes()?,
+                )
             }
             RECORDS => Self::Records(xxh3_128(body)),
             SAME => Self::Same(reader.read_u128()?),
-            FILE => {
-                Self::File(FileId::decode_from(&mut reader)?, reader.read_varint()?, reader.remaining_bytes())
-            }
+            FILE => Self::File(
+                FileId::decode_from(&mut reader)?,
+                reader.read_varint()?,
+                reader.remaining_bytes(),
+            ),
             FILES => Self::Files(
                 (0..reader.read_count(17)?)
                     .map(|_| FileId::decode_from(&mut reader))

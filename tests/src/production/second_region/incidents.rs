@@ -51,16 +51,29 @@ impl Incidents {
     }
 
     pub(super) fn begin_incident(&self, name: &'static str, region: usize) {
-        self.shared.lock().by_name.insert(name, Incident { region, ended_ms: None });
+        self.shared.lock().by_name.insert(
+            name,
+            Incident {
+                region,
+                ended_ms: None,
+            },
+        );
     }
 
     pub(super) fn end_incident(&self, name: &str) -> Result<()> {
-        self.shared.lock().by_name.get_mut(name).context("unknown incident")?.ended_ms = Some(now_ms());
+        self.shared
+            .lock()
+            .by_name
+            .get_mut(name)
+            .context("unknown incident")?
+            .ended_ms = Some(now_ms());
         Ok(())
     }
 
     pub(super) fn end_all_incidents(&self) -> Result<()> {
-        self.ongoing_incident_names().into_iter().try_for_each(|name| self.end_incident(name))
+        self.ongoing_incident_names()
+            .into_iter()
+            .try_for_each(|name| self.end_incident(name))
     }
 
     /// Returns the sorted names of the incidents that have not ended.
@@ -81,9 +94,11 @@ impl Incidents {
         state: &str,
         check_state: impl Fn() -> Result<()>,
     ) -> Result<()> {
-        retry_until_ok(state, || match self.ensure_no_wrong_notification_received() {
-            Ok(()) => check_state().map(Ok),
-            violation => Ok(violation),
+        retry_until_ok(state, || {
+            match self.ensure_no_wrong_notification_received() {
+                Ok(()) => check_state().map(Ok),
+                violation => Ok(violation),
+            }
         })?
     }
 
@@ -104,7 +119,13 @@ impl Incidents {
     ) -> Result<()> {
         self.wait_for_condition_failing_on_wrong_notification("the receiver is notified", || {
             let received = self.receivers.notifications_at(PATH);
-            for (name, _) in self.shared.lock().by_name.iter().filter(|(_, incident)| is_due(incident)) {
+            for (name, _) in self
+                .shared
+                .lock()
+                .by_name
+                .iter()
+                .filter(|(_, incident)| is_due(incident))
+            {
                 let is_received = received.iter().any(|notification| {
                     incident_name(notification) == *name && notification.body["status"] == status
                 });
@@ -117,12 +138,19 @@ impl Incidents {
     pub(super) fn ensure_no_wrong_notification_received(&self) -> Result<()> {
         let received = self.receivers.notifications_at(PATH);
         let shared = self.shared.lock();
-        ensure!(shared.failure.is_none(), "writing the incidents: {:?}", shared.failure);
+        ensure!(
+            shared.failure.is_none(),
+            "writing the incidents: {:?}",
+            shared.failure
+        );
         ensure_notifications_match_incidents(&received, &shared.by_name)
     }
 }
 
-fn write_incident_samples_periodically(regions: &[Api; 2], shared: &Weak<Mutex<Shared>>) -> Result<()> {
+fn write_incident_samples_periodically(
+    regions: &[Api; 2],
+    shared: &Weak<Mutex<Shared>>,
+) -> Result<()> {
     while let Some(incidents) = shared.upgrade().map(|shared| shared.lock().by_name.clone()) {
         for (region, api) in regions.iter().enumerate() {
             let sample = |(name, incident): (&&str, &Incident)| {
@@ -133,8 +161,11 @@ fn write_incident_samples_periodically(regions: &[Api; 2], shared: &Weak<Mutex<S
                 ]);
                 series.with_float(now_ms(), f64::from(incident.ended_ms.is_none()))
             };
-            let series: Vec<Series> =
-                incidents.iter().filter(|(_, incident)| incident.region == region).map(sample).collect();
+            let series: Vec<Series> = incidents
+                .iter()
+                .filter(|(_, incident)| incident.region == region)
+                .map(sample)
+                .collect();
             if !series.is_empty() {
                 api.write_series(&series)?;
             }
@@ -145,7 +176,9 @@ fn write_incident_samples_periodically(regions: &[Api; 2], shared: &Weak<Mutex<S
 }
 
 fn incident_name(notification: &Received) -> &str {
-    notification.body["commonLabels"]["instance"].as_str().unwrap_or_default()
+    notification.body["commonLabels"]["instance"]
+        .as_str()
+        .unwrap_or_default()
 }
 
 /// Fails on a notification for an unknown incident, a resolved notification during an incident, or
@@ -156,9 +189,15 @@ fn ensure_notifications_match_incidents(
 ) -> Result<()> {
     let mut resolved = Vec::new();
     for notification in received {
-        let Received { body, received_ms: at, .. } = notification;
+        let Received {
+            body,
+            received_ms: at,
+            ..
+        } = notification;
         let name = incident_name(notification);
-        let incident = incidents.get(name).with_context(|| format!("I23 false page: {body}"))?;
+        let incident = incidents
+            .get(name)
+            .with_context(|| format!("I23 false page: {body}"))?;
 
         if body["status"] == "resolved" {
             ensure!(
@@ -167,7 +206,10 @@ fn ensure_notifications_match_incidents(
             );
             resolved.push(name);
         } else {
-            ensure!(!resolved.contains(&name), "I23 paged for an incident that has ended, at {at}: {body}");
+            ensure!(
+                !resolved.contains(&name),
+                "I23 paged for an incident that has ended, at {at}: {body}"
+            );
         }
     }
     Ok(())
@@ -181,7 +223,14 @@ mod tests {
 
     #[test]
     fn false_resolutions_and_late_pages_are_detected() {
-        let incidents = [("a", Incident { region: 0, ended_ms: Some(10) })].into();
+        let incidents = [(
+            "a",
+            Incident {
+                region: 0,
+                ended_ms: Some(10),
+            },
+        )]
+        .into();
         let passes = |sequence: &[(&str, i64)]| {
             let notification = |&(status, at): &(&str, i64)| Received {
                 body: json!({"status": status, "commonLabels": {"instance": "a"}}),
@@ -195,7 +244,12 @@ mod tests {
             .is_ok()
         };
 
-        assert!(passes(&[("firing", 1), ("firing", 2), ("resolved", 11), ("resolved", 12)]));
+        assert!(passes(&[
+            ("firing", 1),
+            ("firing", 2),
+            ("resolved", 11),
+            ("resolved", 12)
+        ]));
         assert!(!passes(&[("firing", 1), ("resolved", 9)]));
         assert!(!passes(&[("firing", 1), ("resolved", 11), ("firing", 12)]));
     }

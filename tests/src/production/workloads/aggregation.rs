@@ -47,7 +47,10 @@ fn build_write_request_of_pod_counters(rounds: &[Round], lag_ms: i64) -> Result<
                 ("instance", &instance),
                 ("job", "workers"),
             ]);
-            batch.push(series.with_float(round.time_ms - lag_ms, (round.number % ROUNDS_PER_POD + 1) as f64));
+            batch.push(series.with_float(
+                round.time_ms - lag_ms,
+                (round.number % ROUNDS_PER_POD + 1) as f64,
+            ));
         }
     }
     Request::remote_write(&batch)
@@ -69,8 +72,14 @@ impl Aggregation {
 
     fn wait_for_aggregated_total(&mut self, api: &Api, expected: usize) -> Result<()> {
         retry_until_ok("the total has caught up", || {
-            let total = api.with_user(User::Shop).query_value(TOTAL, now_ms())?.unwrap_or_default();
-            ensure!(total >= expected as f64, "I27 total: {total} of {expected} jobs are counted");
+            let total = api
+                .with_user(User::Shop)
+                .query_value(TOTAL, now_ms())?
+                .unwrap_or_default();
+            ensure!(
+                total >= expected as f64,
+                "I27 total: {total} of {expected} jobs are counted"
+            );
             Ok(())
         })?;
         self.checkpoints.push((now_ms(), expected));
@@ -105,13 +114,18 @@ impl Workload for Aggregation {
         let mut jobs = 0;
         for sender in &mut self.senders {
             sender.wait_for_next_acknowledged_batch()?;
-            jobs += sender.sample_batches_acknowledged_before(now_ms() - CHECKPOINT_AGE_MS).len() * PODS;
+            jobs += sender
+                .sample_batches_acknowledged_before(now_ms() - CHECKPOINT_AGE_MS)
+                .len()
+                * PODS;
         }
         self.wait_for_aggregated_total(api, jobs)
     }
 
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
-        let totals = api.with_user(User::Shop).query_samples(&format!("{TOTAL}[1d]"), now_ms())?;
+        let totals = api
+            .with_user(User::Shop)
+            .query_samples(&format!("{TOTAL}[1d]"), now_ms())?;
         let sent = self.sent_jobs_by_interval();
 
         let mut previous = 0.0;
@@ -128,8 +142,15 @@ impl Workload for Aggregation {
         // For newer ones, a backup or a fault may have come between the deletion of an aggregated
         // sample and the write of its corrected value, which is missing until the next evaluation.
         let is_revised = |time: i64| time <= as_of_ms - LAGS_MS[1] - CHECKPOINT_AGE_MS;
-        for (time, reached) in self.checkpoints.iter().filter(|(time, _)| is_revised(*time)) {
-            ensure!(previous >= *reached as f64, "I27 total: {previous}, after {reached} at {time}");
+        for (time, reached) in self
+            .checkpoints
+            .iter()
+            .filter(|(time, _)| is_revised(*time))
+        {
+            ensure!(
+                previous >= *reached as f64,
+                "I27 total: {previous}, after {reached} at {time}"
+            );
         }
         Ok(())
     }
@@ -140,9 +161,15 @@ impl Workload for Aggregation {
 
         let expected = self.sent_jobs_by_interval();
         retry_until_ok("every interval has its true count", || {
-            let read = |name: &str| api.with_user(User::Shop).query_samples(&format!("{name}[1d]"), now_ms());
+            let read = |name: &str| {
+                api.with_user(User::Shop)
+                    .query_samples(&format!("{name}[1d]"), now_ms())
+            };
             let increases = BTreeMap::from_iter(read(INCREASE)?);
-            ensure!(increases == expected, "I27 increase: {increases:?} instead of {expected:?}");
+            ensure!(
+                increases == expected,
+                "I27 increase: {increases:?} instead of {expected:?}"
+            );
 
             let totals = BTreeMap::from_iter(read(TOTAL)?);
             let mut count = 0.0;

@@ -54,26 +54,33 @@ fn write_sample_of_incident_active_metric(api: &Api, incident: usize, value: f64
         ("tenant", "shop"),
     ]);
     let user = [User::Operator, User::Shop][incident % 2];
-    api.with_user(user).write_series(&[series.with_float(now_ms(), value)])
+    api.with_user(user)
+        .write_series(&[series.with_float(now_ms(), value)])
 }
 
 /// Returns the number of the incident that a notification is about, or else the name of its alert.
 fn notified_incident_or_alert_name(notification: &Received) -> &str {
     let labels = &notification.body["commonLabels"];
-    labels["instance"].as_str().or(labels["alertname"].as_str()).unwrap_or_default()
+    labels["instance"]
+        .as_str()
+        .or(labels["alertname"].as_str())
+        .unwrap_or_default()
 }
 
 /// Returns the URL path of the receiver that must get the notifications about `subject`, an
 /// incident number or alert name.
 fn expected_webhook_path_for_incident(subject: &str) -> &'static str {
-    subject.parse::<usize>().map_or(PATH, |incident| [PATH, SHOP_PATH][incident % 2])
+    subject
+        .parse::<usize>()
+        .map_or(PATH, |incident| [PATH, SHOP_PATH][incident % 2])
 }
 
 impl Alerting {
     /// Returns an Alertmanager configuration that sends alerts to the webhook at `path`, except
     /// that alerts named `other` go to `other_receiver`.
     fn alertmanager_config(&self, path: &str, other: &str, other_receiver: &str) -> Value {
-        let webhook = |path: &str| json!([{"url": format!("http://{}{path}", self.receivers.address)}]);
+        let webhook =
+            |path: &str| json!([{"url": format!("http://{}{path}", self.receivers.address)}]);
         json!({
             "route": {
                 "receiver": "pager",
@@ -95,11 +102,16 @@ impl Alerting {
 
     /// Returns the notifications of both the operator and the tenant.
     fn received_notifications(&self) -> Vec<Received> {
-        [PATH, SHOP_PATH].map(|path| self.receivers.notifications_at(path)).concat()
+        [PATH, SHOP_PATH]
+            .map(|path| self.receivers.notifications_at(path))
+            .concat()
     }
 
     pub(super) fn new() -> Result<Self> {
-        Ok(Self { receivers: Receivers::start()?, ended_ms: Vec::new() })
+        Ok(Self {
+            receivers: Receivers::start()?,
+            ended_ms: Vec::new(),
+        })
     }
 
     fn wait_for_notification(&self, wanted: &str, status: &str) -> Result<()> {
@@ -120,9 +132,13 @@ impl Alerting {
             // Send the undeliverable alert only now: until the node with the alerting lease has
             // loaded the tenant's Alertmanager configuration, the tenant's alerts are routed by the
             // cluster operator's configuration.
-            let alerts = json!([{"labels": {"alertname": UNDELIVERABLE}, "endsAt": "2100-01-01T00:00:00Z"}]);
-            let request =
-                Request::post("/api/v2/alerts", "application/json", alerts.to_string().into_bytes());
+            let alerts =
+                json!([{"labels": {"alertname": UNDELIVERABLE}, "endsAt": "2100-01-01T00:00:00Z"}]);
+            let request = Request::post(
+                "/api/v2/alerts",
+                "application/json",
+                alerts.to_string().into_bytes(),
+            );
             api.with_user(User::Shop).send_expecting_success(&request)?;
         }
         self.ended_ms[incident] = Some(now_ms());
@@ -132,11 +148,15 @@ impl Alerting {
 
 impl Workload for Alerting {
     fn add_workload_config(&self, config: &mut Config) -> Result<()> {
-        let rules = config.write_file("rules.yml", &json!({"groups": [incident_alerting_rule_group()]}))?;
+        let rules = config.write_file(
+            "rules.yml",
+            &json!({"groups": [incident_alerting_rule_group()]}),
+        )?;
         // Ignore `IsobarQuorumLost`, which a node correctly sends when a busy machine stalls it.
         let routing = self.alertmanager_config(PATH, "IsobarQuorumLost", "none");
         let routing = config.write_file("alertmanager.yml", &routing)?;
-        let tenancy = json!({"overrides": {"shop": {"allowed_receiver_networks": ["127.0.0.0/8"]}}});
+        let tenancy =
+            json!({"overrides": {"shop": {"allowed_receiver_networks": ["127.0.0.0/8"]}}});
         config.merge_config_fragment(
             json!({"rule_files": [rules], "isobar": {"alertmanager_file": routing, "tenancy": tenancy}}),
         );
@@ -145,11 +165,23 @@ impl Workload for Alerting {
 
     fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         let group = incident_alerting_rule_group().to_string().into_bytes();
-        let request = Request::post("/prometheus/config/v1/rules/production", "application/yaml", group);
+        let request = Request::post(
+            "/prometheus/config/v1/rules/production",
+            "application/yaml",
+            group,
+        );
         let shop = Api::for_node(cluster, 0).with_user(User::Shop);
-        let routing = self.alertmanager_config(SHOP_PATH, UNDELIVERABLE, "broken").to_string();
-        let document = json!({"alertmanager_config": routing}).to_string().into_bytes();
-        shop.send_expecting_success(&Request::post("/api/v1/alerts", "application/yaml", document))?;
+        let routing = self
+            .alertmanager_config(SHOP_PATH, UNDELIVERABLE, "broken")
+            .to_string();
+        let document = json!({"alertmanager_config": routing})
+            .to_string()
+            .into_bytes();
+        shop.send_expecting_success(&Request::post(
+            "/api/v1/alerts",
+            "application/yaml",
+            document,
+        ))?;
         shop.send_expecting_success(&request)?;
 
         self.receivers.set_status(BROKEN_PATH, 400);
@@ -158,10 +190,12 @@ impl Workload for Alerting {
 
     fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         let visible: Value = serde_json::from_str(
-            &api.with_user(User::Shop).send_expecting_success(&Request::get("/api/v2/alerts"))?,
+            &api.with_user(User::Shop)
+                .send_expecting_success(&Request::get("/api/v2/alerts"))?,
         )?;
-        for incident in
-            json_array_items(&visible).iter().filter_map(|alert| alert["labels"]["instance"].as_str())
+        for incident in json_array_items(&visible)
+            .iter()
+            .filter_map(|alert| alert["labels"]["instance"].as_str())
         {
             ensure!(
                 expected_webhook_path_for_incident(incident) == SHOP_PATH,
@@ -208,7 +242,9 @@ impl Workload for Alerting {
         self.wait_for_notification(slo::ALERT, "firing")?;
         self.wait_for_notification(slo::ABSENT_ALERT, "firing")?;
         retry_until_ok("the tenant's failing receiver is tried", || {
-            ensure!(count <= FIRST_OF_SHOP || !self.receivers.notifications_at(BROKEN_PATH).is_empty());
+            ensure!(
+                count <= FIRST_OF_SHOP || !self.receivers.notifications_at(BROKEN_PATH).is_empty()
+            );
             Ok(())
         })?;
         Ok(format!(
@@ -218,15 +254,28 @@ impl Workload for Alerting {
     }
 }
 
-fn check_no_false_or_duplicate_notifications(received: &[Received], ended_ms: &[Option<i64>]) -> Result<()> {
+fn check_no_false_or_duplicate_notifications(
+    received: &[Received],
+    ended_ms: &[Option<i64>],
+) -> Result<()> {
     let mut deliveries = BTreeMap::<_, Vec<_>>::new();
     for notification in received {
-        let Received { body, received_ms: at, headers, .. } = notification;
+        let Received {
+            body,
+            received_ms: at,
+            headers,
+            ..
+        } = notification;
         let ended_ms = match notified_incident_or_alert_name(notification) {
             slo::ALERT => None,
-            slo::ABSENT_ALERT if body["commonLabels"]["sloth_service"] == slo::ABSENT_SERVICE => None,
+            slo::ABSENT_ALERT if body["commonLabels"]["sloth_service"] == slo::ABSENT_SERVICE => {
+                None
+            }
             other => {
-                let incident = other.parse::<usize>().ok().and_then(|number| ended_ms.get(number));
+                let incident = other
+                    .parse::<usize>()
+                    .ok()
+                    .and_then(|number| ended_ms.get(number));
                 *incident.with_context(|| format!("I23 false page: {body}"))?
             }
         };
@@ -238,9 +287,14 @@ fn check_no_false_or_duplicate_notifications(received: &[Received], ended_ms: &[
 
         // A notification that is in flight when its node fails is sent again with the same
         // idempotency key, so allow one such duplicate.
-        let keys =
-            deliveries.entry((notified_incident_or_alert_name(notification), is_resolved)).or_default();
-        keys.push(headers.get("idempotency-key").context("no idempotency key")?);
+        let keys = deliveries
+            .entry((notified_incident_or_alert_name(notification), is_resolved))
+            .or_default();
+        keys.push(
+            headers
+                .get("idempotency-key")
+                .context("no idempotency key")?,
+        );
         ensure!(
             keys.len() <= 2 && keys.first() == keys.last(),
             "I24 duplicate at {at}, with the keys {keys:?}: {body}"

@@ -1,5 +1,6 @@
-//! Two HA pairs whose replicas fail in turn. One writes directly. The other is behind a scripted relay, which sends both
-//! replicas through one ordered queue. The counter of each is stored once, without gaps or resets.
+//! Two HA pairs whose replicas fail in turn. One writes directly. The other is behind a scripted
+//! relay, which sends both replicas through one ordered queue. The counter of each is stored once,
+//! without gaps or resets.
 
 use std::collections::BTreeSet;
 
@@ -36,16 +37,29 @@ pub(super) struct HaPair {
 /// last 20 seconds of each minute.
 fn ha_replica_sample_timestamps(replica: usize, rounds: &[Round]) -> impl Iterator<Item = i64> {
     let is_up = move |round: &&Round| round.number / 30 % 2 != replica || round.number % 30 < 20;
-    rounds.iter().filter(is_up).map(move |round| round.time_ms - replica as i64 * OFFSET_MS)
+    rounds
+        .iter()
+        .filter(is_up)
+        .map(move |round| round.time_ms - replica as i64 * OFFSET_MS)
 }
 
 fn encode_replica_samples(cluster: &str, replicas: &[usize], rounds: &[Round]) -> Result<Request> {
     let series = |replica: &usize| {
-        let labels = [("__name__", "pair_ms_total"), ("__replica__", NAMES[*replica]), ("cluster", cluster)];
+        let labels = [
+            ("__name__", "pair_ms_total"),
+            ("__replica__", NAMES[*replica]),
+            ("cluster", cluster),
+        ];
         ha_replica_sample_timestamps(*replica, rounds)
-            .fold(Series::from_labels(&labels), |series, time| series.with_float(time, time as f64))
+            .fold(Series::from_labels(&labels), |series, time| {
+                series.with_float(time, time as f64)
+            })
     };
-    let mut batch: Vec<_> = replicas.iter().map(series).filter(|series| !series.samples.is_empty()).collect();
+    let mut batch: Vec<_> = replicas
+        .iter()
+        .map(series)
+        .filter(|series| !series.samples.is_empty())
+        .collect();
     if rounds.first().is_some_and(|round| round.number % 2 == 1) {
         batch.reverse();
     }
@@ -55,12 +69,19 @@ fn encode_replica_samples(cluster: &str, replicas: &[usize], rounds: &[Round]) -
 impl HaPair {
     /// Returns the timestamps of the samples of both replicas of an HA pair, in the batches that
     /// `rounds` selects.
-    fn ha_pair_timestamps(&self, cluster: &str, rounds: impl Fn(&Sender) -> Vec<Round>) -> BTreeSet<i64> {
+    fn ha_pair_timestamps(
+        &self,
+        cluster: &str,
+        rounds: impl Fn(&Sender) -> Vec<Round>,
+    ) -> BTreeSet<i64> {
         let mut times = BTreeSet::new();
         for queue in self.queues.iter().filter(|queue| queue.cluster == cluster) {
             let rounds = rounds(&queue.sender);
             times.extend(
-                queue.replicas.iter().flat_map(|replica| ha_replica_sample_timestamps(*replica, &rounds)),
+                queue
+                    .replicas
+                    .iter()
+                    .flat_map(|replica| ha_replica_sample_timestamps(*replica, &rounds)),
             );
         }
         times
@@ -77,17 +98,26 @@ impl HaPair {
             );
         }
         for pair in stored.windows(2) {
-            ensure!(pair[1].0 - pair[0].0 >= INTERVAL_MS, "I2 doubled: both replicas are stored: {pair:?}");
+            ensure!(
+                pair[1].0 - pair[0].0 >= INTERVAL_MS,
+                "I2 doubled: both replicas are stored: {pair:?}"
+            );
         }
 
         let stored: BTreeSet<i64> = stored.into_iter().map(|(time, _)| time).collect();
-        for time in
-            self.ha_pair_timestamps(cluster, |sender| sender.sample_batches_acknowledged_before(as_of_ms))
-        {
+        for time in self.ha_pair_timestamps(cluster, |sender| {
+            sender.sample_batches_acknowledged_before(as_of_ms)
+        }) {
             // Also accept a stored sample slightly after `time`, because the very first sample of
             // the HA pair's standby replica precedes the first stored sample.
-            let is_covered = stored.range(time - MAX_GAP_MS..=time + OFFSET_MS).next().is_some();
-            ensure!(is_covered, "I1 lost: the pair has a gap before its acknowledged sample at {time}");
+            let is_covered = stored
+                .range(time - MAX_GAP_MS..=time + OFFSET_MS)
+                .next()
+                .is_some();
+            ensure!(
+                is_covered,
+                "I1 lost: the pair has a gap before its acknowledged sample at {time}"
+            );
         }
         Ok(())
     }
@@ -110,14 +140,19 @@ impl Workload for HaPair {
                 encode_replica_samples(cluster, replicas, rounds)
             });
             sender.wait_for_next_acknowledged_batch()?;
-            self.queues.push(Queue { cluster, replicas, sender });
+            self.queues.push(Queue {
+                cluster,
+                replicas,
+                sender,
+            });
         }
         Ok(())
     }
 
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         self.check_ha_pair_is_deduplicated(api, "direct", as_of_ms)?;
-        self.check_ha_pair_is_deduplicated(api, "relayed", as_of_ms).context("behind the relay")
+        self.check_ha_pair_is_deduplicated(api, "relayed", as_of_ms)
+            .context("behind the relay")
     }
 
     fn finish_and_summarize(&mut self, _api: &Api) -> Result<String> {
@@ -133,8 +168,12 @@ impl Workload for HaPair {
                 sender.wait_for_next_acknowledged_batch()?;
             }
         }
-        let [direct, relayed] = ["direct", "relayed"]
-            .map(|cluster| self.ha_pair_timestamps(cluster, Sender::sent_sample_batches).len());
-        Ok(format!("HA pairs: {direct} samples sent directly, {relayed} through a relay"))
+        let [direct, relayed] = ["direct", "relayed"].map(|cluster| {
+            self.ha_pair_timestamps(cluster, Sender::sent_sample_batches)
+                .len()
+        });
+        Ok(format!(
+            "HA pairs: {direct} samples sent directly, {relayed} through a relay"
+        ))
     }
 }

@@ -1,4 +1,5 @@
-//! A real Prometheus that writes to one node over TLS. The cluster ends up with exactly the samples of its local storage.
+//! A real Prometheus that writes to one node over TLS. The cluster ends up with exactly the samples
+//! of its local storage.
 
 use std::path::PathBuf;
 
@@ -28,7 +29,8 @@ pub(super) struct Prometheus {
 impl Prometheus {
     pub(super) fn new(binary: &str, security: &Security) -> Result<Self> {
         let directory = tempfile::tempdir()?;
-        let (process, address) = start_prometheus(binary, directory.path(), "--web.enable-lifecycle")?;
+        let (process, address) =
+            start_prometheus(binary, directory.path(), "--web.enable-lifecycle")?;
         Ok(Self {
             _process: process,
             api: Api::new(&address),
@@ -39,8 +41,13 @@ impl Prometheus {
     }
 
     fn write_and_reload_config(&self, config: &serde_json::Value) -> Result<()> {
-        std::fs::write(self.directory.path().join("prometheus.yml"), config.to_string())?;
-        self.api.send_expecting_success(&Request::post("/-/reload", "text/plain", Vec::new())).map(drop)
+        std::fs::write(
+            self.directory.path().join("prometheus.yml"),
+            config.to_string(),
+        )?;
+        self.api
+            .send_expecting_success(&Request::post("/-/reload", "text/plain", Vec::new()))
+            .map(drop)
     }
 }
 
@@ -65,10 +72,15 @@ impl Workload for Prometheus {
         let scraped = self.api.instant_query(&query, as_of_ms)?;
 
         for series in stored {
-            let original = scraped.iter().find(|original| original.labels == series.labels);
-            let original =
-                original.with_context(|| format!("I3 phantom: Prometheus lacks {}", series.labels))?;
-            ensure!(original.samples.starts_with(&series.samples), "I1 lost: {original:?} became {series:?}");
+            let original = scraped
+                .iter()
+                .find(|original| original.labels == series.labels);
+            let original = original
+                .with_context(|| format!("I3 phantom: Prometheus lacks {}", series.labels))?;
+            ensure!(
+                original.samples.starts_with(&series.samples),
+                "I1 lost: {original:?} became {series:?}"
+            );
         }
         Ok(())
     }
@@ -78,7 +90,11 @@ impl Workload for Prometheus {
         let end_ms = now_ms();
         let samples: usize = retry_until_ok("the cluster has all samples of Prometheus", || {
             let scraped = self.api.instant_query(query, end_ms)?;
-            ensure!(scraped.len() >= TARGETS, "Prometheus has only {} series", scraped.len());
+            ensure!(
+                scraped.len() >= TARGETS,
+                "Prometheus has only {} series",
+                scraped.len()
+            );
             ensure!(
                 api.with_user(User::Shop).instant_query(query, end_ms)? == scraped,
                 "I1 lost: the samples differ"

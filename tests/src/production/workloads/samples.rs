@@ -15,7 +15,11 @@ use crate::production::client::Api;
 use crate::production::wait::{now_ms, retry_until_ok};
 use crate::scenario::check_reads_against_write_histories;
 
-const INTENSITY: Intensity = Intensity { writers: 1, readers: 1, slowdown: 25 };
+const INTENSITY: Intensity = Intensity {
+    writers: 1,
+    readers: 1,
+    slowdown: 25,
+};
 
 /// The test workload that writes and reads samples. Its writing client is replaced by one with new
 /// series at each of the scenario's periodic data checks, which bounds the size of reads and adds
@@ -34,21 +38,38 @@ pub(super) struct Samples {
 impl Samples {
     pub(super) fn new(seed: u64) -> Self {
         let clock = Arc::new(SystemClock::new());
-        Self { seed, clock, addresses: Vec::new(), load: None, finished: Vec::new(), reads: 0 }
+        Self {
+            seed,
+            clock,
+            addresses: Vec::new(),
+            load: None,
+            finished: Vec::new(),
+            reads: 0,
+        }
     }
 
     fn start_read_write_load(&mut self) -> Result<()> {
         let id = self.finished.len() as u64 + 1;
         self.addresses.rotate_left(1);
-        self.load =
-            Some(Load::start_with_intensity(&self.addresses, &self.clock, self.seed ^ id, id, INTENSITY)?);
+        self.load = Some(Load::start_with_intensity(
+            &self.addresses,
+            &self.clock,
+            self.seed ^ id,
+            id,
+            INTENSITY,
+        )?);
         Ok(())
     }
 
     fn stop_load_and_check_history(&mut self, api: &Api) -> Result<()> {
-        let Some(load) = self.load.take() else { return Ok(()) };
+        let Some(load) = self.load.take() else {
+            return Ok(());
+        };
         let progressed = load.wait_for_progress(
-            &ProgressMark { acked: vec![0; INTENSITY.writers], reads: 0 },
+            &ProgressMark {
+                acked: vec![0; INTENSITY.writers],
+                reads: 0,
+            },
             1,
             0,
             CLUSTER_TIMEOUT,
@@ -64,11 +85,16 @@ impl Samples {
             })?;
         }
 
-        let reads: Vec<_> =
-            done.readers.into_iter().chain([reader]).flat_map(|reader| reader.reads).collect();
+        let reads: Vec<_> = done
+            .readers
+            .into_iter()
+            .chain([reader])
+            .flat_map(|reader| reader.reads)
+            .collect();
         check_reads_against_write_histories(&done.writers, &reads)?;
         self.reads += reads.len();
-        self.finished.extend(done.writers.into_iter().map(|writer| (writer, now_ms())));
+        self.finished
+            .extend(done.writers.into_iter().map(|writer| (writer, now_ms())));
         progressed
     }
 }
@@ -87,18 +113,27 @@ impl Workload for Samples {
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         // Every written sample has a different value, so comparing sums detects lost samples, and
         // one query checks all writing clients that have finished.
-        let query =
-            "sum by (writer) (sum_over_time(oracle[1d]) or histogram_sum(sum_over_time(oracle_native[1d])))";
+        let query = "sum by (writer) (sum_over_time(oracle[1d]) or histogram_sum(sum_over_time(oracle_native[1d])))";
         let stored = api.instant_query(query, now_ms())?;
 
-        for (writer, _) in self.finished.iter().filter(|(_, finished_ms)| *finished_ms <= as_of_ms) {
+        for (writer, _) in self
+            .finished
+            .iter()
+            .filter(|(_, finished_ms)| *finished_ms <= as_of_ms)
+        {
             let spec = writer.sample_generation_spec();
             let id = spec.id.to_string();
-            let expected: f64 =
-                (0..writer.acked_write_count() as u64).map(|round| spec.sum_of_round_values(round)).sum();
-            let sum =
-                stored.iter().find(|series| series.labels["writer"] == id).map(|series| series.samples[0].1);
-            ensure!(sum == Some(expected), "I9 sums: writer {id} has {sum:?} instead of {expected}");
+            let expected: f64 = (0..writer.acked_write_count() as u64)
+                .map(|round| spec.sum_of_round_values(round))
+                .sum();
+            let sum = stored
+                .iter()
+                .find(|series| series.labels["writer"] == id)
+                .map(|series| series.samples[0].1);
+            ensure!(
+                sum == Some(expected),
+                "I9 sums: writer {id} has {sum:?} instead of {expected}"
+            );
         }
         Ok(())
     }
@@ -108,9 +143,14 @@ impl Workload for Samples {
         let samples: u64 = self
             .finished
             .iter()
-            .map(|(writer, _)| writer.acked_write_count() as u64 * writer.sample_generation_spec().series)
+            .map(|(writer, _)| {
+                writer.acked_write_count() as u64 * writer.sample_generation_spec().series
+            })
             .sum();
-        Ok(format!("remote write: {samples} samples acknowledged, {} reads checked", self.reads))
+        Ok(format!(
+            "remote write: {samples} samples acknowledged, {} reads checked",
+            self.reads
+        ))
     }
 }
 

@@ -22,7 +22,10 @@ pub(super) struct Scrapes {
 
 impl Scrapes {
     pub(super) fn new() -> Result<Self> {
-        Ok(Self { stubs: Stubs::start()?, checkpoints: Vec::new() })
+        Ok(Self {
+            stubs: Stubs::start()?,
+            checkpoints: Vec::new(),
+        })
     }
 }
 
@@ -47,13 +50,20 @@ impl Workload for Scrapes {
     fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         let since_ms = self.checkpoints.last().map_or(0, |(time, _)| *time);
         retry_until_ok("every target is scraped again", || {
-            let fresh = api.instant_query(&format!("timestamp({METRIC}) * 1000 > {since_ms}"), now_ms())?;
-            ensure!(fresh.len() == TARGETS, "I21: only these have new samples: {fresh:?}");
+            let fresh = api.instant_query(
+                &format!("timestamp({METRIC}) * 1000 > {since_ms}"),
+                now_ms(),
+            )?;
+            ensure!(
+                fresh.len() == TARGETS,
+                "I21: only these have new samples: {fresh:?}"
+            );
             Ok(())
         })?;
 
         let count = api.query_value(&format!("sum(count_over_time({METRIC}[1d]))"), now_ms())?;
-        self.checkpoints.push((now_ms(), count.unwrap_or_default() as usize));
+        self.checkpoints
+            .push((now_ms(), count.unwrap_or_default() as usize));
         Ok(())
     }
 
@@ -63,11 +73,19 @@ impl Workload for Scrapes {
         for series in &stored {
             let target = &series.labels["instance"];
             for (time, number) in &series.samples {
-                let is_served = scrapes.get(*number as usize).is_some_and(|scrape| *target == scrape.path);
-                ensure!(is_served, "I3 phantom: target {target} has {number} at {time}");
+                let is_served = scrapes
+                    .get(*number as usize)
+                    .is_some_and(|scrape| *target == scrape.path);
+                ensure!(
+                    is_served,
+                    "I3 phantom: target {target} has {number} at {time}"
+                );
             }
             for pair in series.samples.windows(2) {
-                ensure!(pair[0].1 != pair[1].1, "I21 doubled: target {target} has {pair:?}");
+                ensure!(
+                    pair[0].1 != pair[1].1,
+                    "I21 doubled: target {target} has {pair:?}"
+                );
             }
             // A delayed scrape can be close to the next one, but three scrapes never fall within
             // one scrape interval.
@@ -80,14 +98,24 @@ impl Workload for Scrapes {
         }
 
         let count: usize = stored.iter().map(|series| series.samples.len()).sum();
-        for (time, earlier) in self.checkpoints.iter().filter(|(time, _)| *time <= as_of_ms) {
-            ensure!(count >= *earlier, "I6 shrunk: {count} scrapes are stored, after {earlier} at {time}");
+        for (time, earlier) in self
+            .checkpoints
+            .iter()
+            .filter(|(time, _)| *time <= as_of_ms)
+        {
+            ensure!(
+                count >= *earlier,
+                "I6 shrunk: {count} scrapes are stored, after {earlier} at {time}"
+            );
         }
         Ok(())
     }
 
     fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
         self.wait_for_progress(api)?;
-        Ok(format!("scrapes: {} stored", self.checkpoints.last().map_or(0, |(_, count)| *count)))
+        Ok(format!(
+            "scrapes: {} stored",
+            self.checkpoints.last().map_or(0, |(_, count)| *count)
+        ))
     }
 }

@@ -55,18 +55,24 @@ impl Workload for Slo {
             }},
             "alerting": {"name": ALERT, "ticket_alert": {"disable": true}},
         });
-        let file = config
-            .write_file("slo.yml", &json!({"version": "prometheus/v1", "service": "api", "slos": [slo]}))?;
+        let file = config.write_file(
+            "slo.yml",
+            &json!({"version": "prometheus/v1", "service": "api", "slos": [slo]}),
+        )?;
         let absent_file = config.write_file("absent-slo.yml", &absent_service_slo_file())?;
         config.merge_config_fragment(json!({"isobar": {"slo_files": [file, absent_file]}}));
         Ok(())
     }
 
     fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
-        let last_requests =
-            Series::from_labels(&[("__name__", "gone_total"), ("code", "200"), ("job", ABSENT_SERVICE)]);
-        Api::for_node(cluster, 0)
-            .write_series(&[last_requests.with_float(now_ms() - 1_000, 1.0).with_float(now_ms(), 2.0)])?;
+        let last_requests = Series::from_labels(&[
+            ("__name__", "gone_total"),
+            ("code", "200"),
+            ("job", ABSENT_SERVICE),
+        ]);
+        Api::for_node(cluster, 0).write_series(&[last_requests
+            .with_float(now_ms() - 1_000, 1.0)
+            .with_float(now_ms(), 2.0)])?;
 
         self.sender = Sender::start(cluster, User::Operator, now_ms(), |rounds| {
             Request::remote_write(&REQUESTS_PER_ROUND.map(|(code, count)| {
@@ -91,19 +97,26 @@ impl Workload for Slo {
     fn verify_acked_data_is_stored(&self, api: &Api, as_of_ms: i64) -> Result<()> {
         for (code, count) in REQUESTS_PER_ROUND {
             let selector = format!("requests_total{{code='{code}'}}");
-            self.sender.verify_series_matches_sent_samples(api, &selector, as_of_ms, |round| {
-                (round * count) as f64
-            })?;
+            self.sender
+                .verify_series_matches_sent_samples(api, &selector, as_of_ms, |round| {
+                    (round * count) as f64
+                })?;
         }
         for (time, ratio) in api.query_samples(&format!("{RATIO}[1d]"), as_of_ms)? {
-            ensure!((ratio - 0.1).abs() < 1e-9, "I27 SLO: the error ratio is {ratio} at {time}");
+            ensure!(
+                (ratio - 0.1).abs() < 1e-9,
+                "I27 SLO: the error ratio is {ratio} at {time}"
+            );
         }
         Ok(())
     }
 
     fn finish_and_summarize(&mut self, api: &Api) -> Result<String> {
         retry_until_ok("the SLO has a recent error ratio", || {
-            ensure!(api.query_value(&format!("{RATIO}[1m]"), now_ms())?.is_some());
+            ensure!(
+                api.query_value(&format!("{RATIO}[1m]"), now_ms())?
+                    .is_some()
+            );
             Ok(())
         })?;
         Ok(format!(

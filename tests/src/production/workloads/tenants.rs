@@ -50,7 +50,10 @@ impl Tenants {
             {"alert": "TrialAtLimit", "expr": format!("{RECORDED} >= {MAX_SERIES}"), "for": "1s"},
         ]});
         let documents = [
-            ("/api/v1/alerts", json!({"alertmanager_config": routing.to_string()})),
+            (
+                "/api/v1/alerts",
+                json!({"alertmanager_config": routing.to_string()}),
+            ),
             ("/prometheus/config/v1/rules/trial", group),
         ];
         for (path, document) in documents {
@@ -77,7 +80,10 @@ fn verify_rule_output_is_stored(api: &Api, as_of_ms: i64) -> Result<()> {
         "I29 limit: the recording rule has counted {recorded:?} series"
     );
     let firing = api.query_value("last_over_time(ALERTS{alertstate='firing'}[1d])", as_of_ms)?;
-    ensure!(firing.is_some(), "I29 limit: the state of the alert is not stored");
+    ensure!(
+        firing.is_some(),
+        "I29 limit: the state of the alert is not stored"
+    );
     Ok(())
 }
 
@@ -97,12 +103,15 @@ impl Workload for Tenants {
     fn start_sending_workload(&mut self, cluster: &Cluster) -> Result<()> {
         self.sender = Sender::start(cluster, User::Trial, now_ms(), |rounds| {
             let with_samples = |series: Series| {
-                rounds
-                    .iter()
-                    .fold(series, |series, round| series.with_float(round.time_ms, round.number as f64))
+                rounds.iter().fold(series, |series, round| {
+                    series.with_float(round.time_ms, round.number as f64)
+                })
             };
             Request::remote_write(
-                &(0..MAX_SERIES).map(build_series_of_test_tenant).map(with_samples).collect::<Vec<_>>(),
+                &(0..MAX_SERIES)
+                    .map(build_series_of_test_tenant)
+                    .map(with_samples)
+                    .collect::<Vec<_>>(),
             )
         });
         Ok(())
@@ -111,9 +120,11 @@ impl Workload for Tenants {
     fn wait_for_progress(&mut self, api: &Api) -> Result<()> {
         self.sender.wait_for_next_acknowledged_batch()?;
 
-        let excess = build_series_of_test_tenant(MAX_SERIES + self.rejected).with_float(now_ms(), 1.0);
-        let (status, body) =
-            api.with_user(User::Trial).send_with_retries(&Request::remote_write(&[excess])?)?;
+        let excess =
+            build_series_of_test_tenant(MAX_SERIES + self.rejected).with_float(now_ms(), 1.0);
+        let (status, body) = api
+            .with_user(User::Trial)
+            .send_with_retries(&Request::remote_write(&[excess])?)?;
         ensure!(
             status == 400 && body.contains("max_series"),
             "I29 limit: a series beyond it got {status} {body}"
@@ -131,11 +142,16 @@ impl Workload for Tenants {
         for instance in 0..MAX_SERIES {
             let selector = format!("trial_rounds{{instance='{instance}'}}");
             self.sender
-                .verify_series_matches_sent_samples(&api, &selector, as_of_ms, |round| round as f64)?;
+                .verify_series_matches_sent_samples(&api, &selector, as_of_ms, |round| {
+                    round as f64
+                })?;
         }
 
         let stored = api.instant_query("count_over_time(trial_rounds[1d])", as_of_ms)?;
-        ensure!(stored.len() == MAX_SERIES, "I29 limit: the tenant has stored {stored:?}");
+        ensure!(
+            stored.len() == MAX_SERIES,
+            "I29 limit: the tenant has stored {stored:?}"
+        );
         if self.recorded_ms.is_some_and(|since| since < as_of_ms) {
             verify_rule_output_is_stored(&api, as_of_ms)?;
         }
@@ -144,23 +160,42 @@ impl Workload for Tenants {
             "{{__name__=~'.+', __name__!~'{RECORDED}|ALERTS.*'}} or ALERTS{{alertname!='TrialAtLimit'}}"
         );
         let visible = api.instant_query(&others, as_of_ms)?;
-        ensure!(visible.len() == MAX_SERIES, "I29 isolation: the tenant sees {visible:?}");
+        ensure!(
+            visible.len() == MAX_SERIES,
+            "I29 isolation: the tenant sees {visible:?}"
+        );
 
-        let headers = [("Authorization", User::Trial.authorization_header()), ("X-Scope-OrgID", "shop")];
-        let (status, _) =
-            Client::new(&api.address).fetch_status_and_body("GET", "/api/v1/labels", &headers, &[])?;
-        ensure!(status == 403, "I29 isolation: a request for another tenant got {status}");
+        let headers = [
+            ("Authorization", User::Trial.authorization_header()),
+            ("X-Scope-OrgID", "shop"),
+        ];
+        let (status, _) = Client::new(&api.address).fetch_status_and_body(
+            "GET",
+            "/api/v1/labels",
+            &headers,
+            &[],
+        )?;
+        ensure!(
+            status == 403,
+            "I29 isolation: a request for another tenant got {status}"
+        );
         Ok(())
     }
 
     fn finish_and_summarize(&mut self, _api: &Api) -> Result<String> {
-        let receivers = self.receivers.as_ref().context("the rules were never stored")?;
+        let receivers = self
+            .receivers
+            .as_ref()
+            .context("the rules were never stored")?;
         retry_until_ok("the receiver of a tenant at its limit is notified", || {
             let is_paged = receivers
                 .notifications_at(PATH)
                 .iter()
                 .any(|notification| notification.body["status"] == "firing");
-            ensure!(is_paged, "I24 lost: the alert on a recorded series of a tenant at its limit");
+            ensure!(
+                is_paged,
+                "I24 lost: the alert on a recorded series of a tenant at its limit"
+            );
             Ok(())
         })?;
 

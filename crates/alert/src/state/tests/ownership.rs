@@ -7,8 +7,8 @@ use model::seam::BoxFuture;
 
 use super::*;
 use crate::{
-    HttpConfigYaml, NotificationTemplates, Request, ServiceResponse, TenantConfig, Tenants, Transport,
-    TransportFailure,
+    HttpConfigYaml, NotificationTemplates, Request, ServiceResponse, TenantConfig, Tenants,
+    Transport, TransportFailure,
 };
 
 const OPERATOR: Option<&str> = Some(TenantId::ANONYMOUS);
@@ -42,13 +42,30 @@ inhibit_rules: [{{source_matchers: [alertname=Outage], target_matchers: [alertna
 /// `has_config`.
 fn multi_tenant_harness(has_config: bool) -> Harness {
     let shop = TenantId::new("shop").unwrap();
-    let parsed = (config_with_receiver("shop"), NotificationTemplates::default());
-    let shop_config =
-        TenantConfig::new(&shop, parsed, Arc::new(NoTransport), http_client::Firewall::default());
-    let configs = has_config.then(|| (shop, Arc::new(shop_config))).into_iter().collect();
-    let tenants = Tenants { is_enabled: true, configs, ..Tenants::default() };
+    let parsed = (
+        config_with_receiver("shop"),
+        NotificationTemplates::default(),
+    );
+    let shop_config = TenantConfig::new(
+        &shop,
+        parsed,
+        Arc::new(NoTransport),
+        http_client::Firewall::default(),
+    );
+    let configs = has_config
+        .then(|| (shop, Arc::new(shop_config)))
+        .into_iter()
+        .collect();
+    let tenants = Tenants {
+        is_enabled: true,
+        configs,
+        ..Tenants::default()
+    };
     Harness {
-        config: Config { tenants, ..config_with_receiver("operator") },
+        config: Config {
+            tenants,
+            ..config_with_receiver("operator")
+        },
         ..new_notification_test_harness()
     }
 }
@@ -85,17 +102,21 @@ impl Harness {
     /// holder does.
     fn simulate_failover(&mut self, records: &mut BTreeMap<Vec<u8>, Option<Vec<u8>>>, minute: i64) {
         records.extend(self.state.take_changed_records());
-        let kept = records.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?)));
+        let kept = records
+            .iter()
+            .filter_map(|(key, value)| Some((key.clone(), value.clone()?)));
         self.state = State::from_records(kept).0;
-        self.state.resume_alerting_after_lease_takeover(&self.config, START + minute * MINUTE);
+        self.state
+            .resume_alerting_after_lease_takeover(&self.config, START + minute * MINUTE);
     }
 }
 
 #[test]
 fn alerts_of_two_tenants_with_equal_labels_stay_separate() {
-    for [(first, to_first), (second, to_second)] in
-        [[(OPERATOR, "operator"), (SHOP, "shop")], [(SHOP, "shop"), (OPERATOR, "operator")]]
-    {
+    for [(first, to_first), (second, to_second)] in [
+        [(OPERATOR, "operator"), (SHOP, "shop")],
+        [(SHOP, "shop"), (OPERATOR, "operator")],
+    ] {
         let mut harness = multi_tenant_harness(true);
         assert_eq!(
             harness.insert_alert_and_flush(LABELS, first, 1, 999),
@@ -108,7 +129,9 @@ fn alerts_of_two_tenants_with_equal_labels_stay_separate() {
 
         let forged = format!("{LABELS} isobar_owner={}", second.unwrap());
         assert!(
-            harness.insert_alert_and_flush(&forged, first, 3, 3).is_empty(),
+            harness
+                .insert_alert_and_flush(&forged, first, 3, 3)
+                .is_empty(),
             "a forged label does not resolve the alert of the other owner"
         );
         assert_eq!(
@@ -116,9 +139,13 @@ fn alerts_of_two_tenants_with_equal_labels_stay_separate() {
             [format!("{to_first} 0+1 all alerts resolved")]
         );
 
-        harness.state.remove_expired_alerting_records(START + 99 * MINUTE);
+        harness
+            .state
+            .remove_expired_alerting_records(START + 99 * MINUTE);
         assert!(
-            harness.insert_alert_and_flush(LABELS, second, 100, 999).is_empty(),
+            harness
+                .insert_alert_and_flush(LABELS, second, 100, 999)
+                .is_empty(),
             "the second alert keeps its identity"
         );
         assert_eq!(
@@ -132,25 +159,39 @@ fn alerts_of_two_tenants_with_equal_labels_stay_separate() {
 fn silences_and_inhibition_apply_only_to_the_owning_tenant() {
     let mut harness = multi_tenant_harness(true);
     for tenant in ["shop", TenantId::ANONYMOUS] {
-        let mut silence =
-            Silence { matchers: parse_matchers("alertname=A").unwrap(), ..maintenance_silence() };
+        let mut silence = Silence {
+            matchers: parse_matchers("alertname=A").unwrap(),
+            ..maintenance_silence()
+        };
         (silence.starts_at, silence.ends_at) = (START, START + 99 * MINUTE);
-        silence.confine_to_tenant(&TenantId::new(tenant).unwrap()).unwrap();
-        harness.state.create_or_update_silence(silence, tenant, START).unwrap();
+        silence
+            .confine_to_tenant(&TenantId::new(tenant).unwrap())
+            .unwrap();
+        harness
+            .state
+            .create_or_update_silence(silence, tenant, START)
+            .unwrap();
     }
 
     harness.insert_alert_and_flush("alertname=Outage tenant=shop", OPERATOR, 1, 999);
     // A tenant's alert may have a different `tenant` label or none, because of alert relabelling.
-    for (text, owner) in
-        [(LABELS, OPERATOR), (LABELS, SHOP), ("alertname=A", SHOP), ("alertname=A tenant=bank", SHOP)]
-    {
+    for (text, owner) in [
+        (LABELS, OPERATOR),
+        (LABELS, SHOP),
+        ("alertname=A", SHOP),
+        ("alertname=A tenant=bank", SHOP),
+    ] {
         let suppression = harness.state.suppression_for_alert(
             &harness.config,
             &alert_owned_by_tenant(text, owner, 1, 999),
             START + MINUTE,
         );
         assert_eq!(suppression.silenced_by, [owner.unwrap()], "{text}");
-        assert_eq!(suppression.inhibited_by.len(), usize::from(owner == OPERATOR), "{text}");
+        assert_eq!(
+            suppression.inhibited_by.len(),
+            usize::from(owner == OPERATOR),
+            "{text}"
+        );
     }
 }
 

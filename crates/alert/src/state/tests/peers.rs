@@ -24,7 +24,11 @@ fn copy_alert_state_between_regions(from: &Harness, to: &mut Harness, minute: i6
     ))
     .unwrap();
     assert_eq!(
-        to.state.merge_peer_state("other", &serde_json::from_slice(&sent).unwrap(), START + minute * MINUTE),
+        to.state.merge_peer_state(
+            "other",
+            &serde_json::from_slice(&sent).unwrap(),
+            START + minute * MINUTE
+        ),
         0
     );
 }
@@ -35,7 +39,11 @@ fn standby_region_sends_global_alert_unless_the_other_region_has_delivered_it() 
         let [mut eu, mut us] = build_two_regions_with_firing_global_alert();
         us.fire_alerts(0, &["alertname=A severity=critical"]);
         assert_eq!(eu.flush_at_minute(1), FIRST);
-        assert_eq!(us.flush_at_minute(1), FIRST, "the local alert does not wait");
+        assert_eq!(
+            us.flush_at_minute(1),
+            FIRST,
+            "the local alert does not wait"
+        );
         eu.finish_all_notifications(is_delivered);
         copy_alert_state_between_regions(&eu, &mut us, 1);
         assert!(us.flush_at_minute(2).is_empty());
@@ -67,7 +75,10 @@ fn recovered_region_does_not_repeat_alert_notifications_sent_by_the_standby() {
     us.finish_all_notifications(true);
 
     copy_alert_state_between_regions(&us, &mut eu, 7);
-    assert!(eu.flush_at_minute(7).is_empty(), "eu has not evaluated the rule yet");
+    assert!(
+        eu.flush_at_minute(7).is_empty(),
+        "eu has not evaluated the rule yet"
+    );
     eu.resolve_alert(8, GLOBAL, 0);
     copy_alert_state_between_regions(&us, &mut eu, 8);
     assert!(eu.flush_at_minute(12).is_empty());
@@ -92,7 +103,9 @@ fn silence_from_another_region_mutes_only_global_alerts_and_expires_in_both_regi
             schedule: None,
             tenant: None,
         };
-        eu.state.create_or_update_silence(silence, name, START).unwrap();
+        eu.state
+            .create_or_update_silence(silence, name, START)
+            .unwrap();
     }
 
     copy_alert_state_between_regions(&eu, &mut us, 0);
@@ -122,7 +135,12 @@ fn simulate_global_alert_rule_evaluation(
 ) {
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     let at = START + minute * MINUTE;
-    let evidence = crate::Evidence { at, regions: names(regions), missing: names(missing), is_current: true };
+    let evidence = crate::Evidence {
+        at,
+        regions: names(regions),
+        missing: names(missing),
+        is_current: true,
+    };
     let end_minute = if is_firing { minute + 1000 } else { minute };
     let alert = Alert {
         updated_at: at,
@@ -146,9 +164,14 @@ fn resolved_notification_waits_while_the_alert_fires_in_a_region_with_more_compl
 
     // Simulate another node taking over alerting. It restores from storage the alert state that
     // region `eu` reported, although `eu` has become unreachable.
-    let records = us.state.take_changed_records().into_iter().filter_map(|(key, value)| Some((key, value?)));
+    let records = us
+        .state
+        .take_changed_records()
+        .into_iter()
+        .filter_map(|(key, value)| Some((key, value?)));
     us.state = State::from_records(records).0;
-    us.state.resume_alerting_after_lease_takeover(&us.config, START + 7 * MINUTE);
+    us.state
+        .resume_alerting_after_lease_takeover(&us.config, START + 7 * MINUTE);
     assert!(us.flush_at_minute(12).is_empty());
     us.state.retain_peer_alert_states(&BTreeSet::new());
     assert_eq!(us.flush_at_minute(13), ["pager 0+1 all alerts resolved"]);
@@ -168,7 +191,8 @@ fn alert_resolved_in_another_region_is_not_renotified_until_a_new_evaluation_fir
     assert_eq!(eu.flush_at_minute(6), ["pager 0+1 all alerts resolved"]);
     eu.finish_all_notifications(true);
     copy_alert_state_between_regions(&eu, &mut us, 7);
-    eu.state.remove_expired_alerting_records(START + 60 * MINUTE);
+    eu.state
+        .remove_expired_alerting_records(START + 60 * MINUTE);
     copy_alert_state_between_regions(&eu, &mut us, 60);
     assert!(us.flush_at_minute(70).is_empty());
 
@@ -181,7 +205,8 @@ fn alert_from_partial_data_is_held_back_while_it_does_not_fire_in_a_region_with_
     for is_confirmed in [true, false] {
         let mut eu = new_notification_test_harness();
         let mut us = new_notification_test_harness();
-        us.state.complete_elsewhere = Arc::new([("other".to_owned(), ["A".to_owned()].into())].into());
+        us.state.complete_elsewhere =
+            Arc::new([("other".to_owned(), ["A".to_owned()].into())].into());
         simulate_global_alert_rule_evaluation(&mut us, 0, true, &["us"], &["za"]);
         assert!(us.flush_at_minute(1).is_empty());
         if is_confirmed {
@@ -197,17 +222,23 @@ fn alert_from_partial_data_is_held_back_while_it_does_not_fire_in_a_region_with_
 
 #[test]
 fn firing_alert_is_renotified_each_group_interval_if_an_unreachable_region_may_resolve_it() {
-    for (is_unreachable, peer_has_alert, is_repeated) in
-        [(true, false, true), (true, true, false), (false, false, false)]
-    {
+    for (is_unreachable, peer_has_alert, is_repeated) in [
+        (true, false, true),
+        (true, true, false),
+        (false, false, false),
+    ] {
         let mut eu = new_notification_test_harness();
         let mut us = new_notification_test_harness();
         if peer_has_alert {
             simulate_global_alert_rule_evaluation(&mut eu, 0, true, &["us"], &[]);
         }
         copy_alert_state_between_regions(&eu, &mut us, 0);
-        us.state.unreachable_regions =
-            Arc::new(is_unreachable.then(|| "other".to_owned()).into_iter().collect());
+        us.state.unreachable_regions = Arc::new(
+            is_unreachable
+                .then(|| "other".to_owned())
+                .into_iter()
+                .collect(),
+        );
         simulate_global_alert_rule_evaluation(&mut us, 0, true, &["us"], &["eu"]);
         assert_eq!(us.flush_at_minute(1), FIRST);
         us.finish_all_notifications(true);

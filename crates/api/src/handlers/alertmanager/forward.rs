@@ -63,7 +63,10 @@ pub(crate) fn encode_json_head_and_body(head: &impl Serialize, body: &[u8]) -> V
 pub(crate) fn decode_json_head_and_body<'b, T: Deserialize<'b>>(
     bytes: &'b [u8],
 ) -> Result<(T, &'b [u8]), Failure> {
-    let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
+    let end = bytes
+        .iter()
+        .position(|byte| *byte == b'\n')
+        .unwrap_or(bytes.len());
     let head = serde_json::from_slice(&bytes[..end]);
     let head = head.map_err(|error| Failure::internal(format!("another node wrote {error}")))?;
     Ok((head, bytes.get(end + 1..).unwrap_or_default()))
@@ -91,7 +94,9 @@ pub fn decode_forwarded_alertmanager_response(response: &[u8]) -> Result<(u16, &
 /// Returns whether this node serves an alerting request with `method` itself, instead of forwarding
 /// it to the lease holder.
 pub(crate) fn can_serve_alerting_locally(state: &ApiState, method: &Method) -> bool {
-    let Some(rules) = &state.rules else { return true };
+    let Some(rules) = &state.rules else {
+        return true;
+    };
     let is_read = method == Method::GET;
     rules.alerting.holds_lease() || is_read && rules.alerting.is_serving_reads_from_replica()
 }
@@ -104,9 +109,17 @@ pub(crate) async fn forward_request_to_lease_holder(
     let (parts, body) = request.into_parts();
     let tenant = alerting_tenant(&parts, state)?;
     let settings = &state.settings;
-    let body = read_body_limited(body, settings.max_alertmanager_body_bytes, settings.body_timeout).await?;
+    let body = read_body_limited(
+        body,
+        settings.max_alertmanager_body_bytes,
+        settings.body_timeout,
+    )
+    .await?;
 
-    let media = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let media = parts
+        .headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.to_str().ok());
     let head = ForwardedRequestHead {
         method: parts.method.to_string(),
         uri: parts.uri.to_string(),
@@ -127,16 +140,26 @@ pub(crate) async fn send_to_lease_holder(
     body: &[u8],
     is_idempotent: bool,
 ) -> Result<Response, ApiError> {
-    let Some(rules) = &state.rules else { return Err(ApiError::not_implemented("alerting")) };
+    let Some(rules) = &state.rules else {
+        return Err(ApiError::not_implemented("alerting"));
+    };
     let frame = encode_json_head_and_body(head, body);
-    let response_frame =
-        send_to_lease_holder_with_retry(&rules.alerting, &*rules.lease_holder, frame, is_idempotent).await?;
+    let response_frame = send_to_lease_holder_with_retry(
+        &rules.alerting,
+        &*rules.lease_holder,
+        frame,
+        is_idempotent,
+    )
+    .await?;
 
-    let (ForwardedResponseHead { status, media }, body) = decode_json_head_and_body(&response_frame)?;
+    let (ForwardedResponseHead { status, media }, body) =
+        decode_json_head_and_body(&response_frame)?;
     let status = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY);
     let mut response = (status, body.to_vec()).into_response();
     match HeaderValue::from_str(&media) {
-        Ok(media) if !media.is_empty() => response.headers_mut().insert(header::CONTENT_TYPE, media),
+        Ok(media) if !media.is_empty() => {
+            response.headers_mut().insert(header::CONTENT_TYPE, media)
+        }
         _ => response.headers_mut().remove(header::CONTENT_TYPE),
     };
     Ok(response)

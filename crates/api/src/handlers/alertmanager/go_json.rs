@@ -1,5 +1,6 @@
-//! Decodes request bodies as Go's `encoding/json` does. Scripts rely on its leniency: keys match in any case and may repeat,
-//! `null` is accepted for every value, invalid Unicode becomes U+FFFD, and whatever follows the first value is ignored.
+//! Decodes request bodies as Go's `encoding/json` does. Scripts rely on its leniency: keys match in
+//! any case and may repeat, `null` is accepted for every value, invalid Unicode becomes U+FFFD, and
+//! whatever follows the first value is ignored.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,7 +12,9 @@ use serde::de::{Deserialize, DeserializeOwned, Deserializer, IgnoredAny, MapAcce
 /// Decodes the first JSON value of `body`, as leniently as Go's `encoding/json`.
 pub(crate) fn decode_lenient_json<T: DeserializeOwned>(body: &[u8]) -> serde_json::Result<T> {
     let text = replace_invalid_utf8(body);
-    T::deserialize(&mut serde_json::Deserializer::from_str(&replace_lone_surrogates(&text)))
+    T::deserialize(&mut serde_json::Deserializer::from_str(
+        &replace_lone_surrogates(&text),
+    ))
 }
 
 /// Replaces each invalid byte with U+FFFD. The standard library would replace several bytes with
@@ -31,7 +34,11 @@ fn replace_invalid_utf8(bytes: &[u8]) -> Cow<'_, str> {
 fn replace_lone_surrogates(json: &str) -> Cow<'_, str> {
     const ESCAPE_LEN: usize = r"\ufffd".len();
     let code_unit_at = |offset: usize| {
-        u16::from_str_radix(json.get(offset..offset + ESCAPE_LEN)?.strip_prefix(r"\u")?, 16).ok()
+        u16::from_str_radix(
+            json.get(offset..offset + ESCAPE_LEN)?.strip_prefix(r"\u")?,
+            16,
+        )
+        .ok()
     };
     let mut out = Cow::Borrowed(json);
     let mut next = 0;
@@ -43,10 +50,14 @@ fn replace_lone_surrogates(json: &str) -> Cow<'_, str> {
         // Skip the character after the backslash, which may itself be a backslash.
         next = offset + 2;
         match code_unit_at(offset) {
-            Some(0xd800..0xdc00) if matches!(code_unit_at(offset + ESCAPE_LEN), Some(0xdc00..0xe000)) => {
+            Some(0xd800..0xdc00)
+                if matches!(code_unit_at(offset + ESCAPE_LEN), Some(0xdc00..0xe000)) =>
+            {
                 next += ESCAPE_LEN
             }
-            Some(0xd800..0xe000) => out.to_mut().replace_range(offset..offset + ESCAPE_LEN, r"\ufffd"),
+            Some(0xd800..0xe000) => out
+                .to_mut()
+                .replace_range(offset..offset + ESCAPE_LEN, r"\ufffd"),
             _ => {}
         }
     }
@@ -56,7 +67,11 @@ fn replace_lone_surrogates(json: &str) -> Cow<'_, str> {
 /// A type that is decoded like a Go struct, through [`Object`].
 pub(crate) trait Fields: Default {
     /// Reads the value of the key `name`, which is in lower case, from `map`.
-    fn read_json_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error>;
+    fn read_json_field<'de, A: MapAccess<'de>>(
+        &mut self,
+        name: &str,
+        map: &mut A,
+    ) -> Result<(), A::Error>;
 }
 
 /// Deserializes a `T` from a JSON object like a Go struct. `null` gives the default value.
@@ -64,7 +79,9 @@ pub(crate) struct Object<T>(pub(crate) T);
 
 impl<'de, T: Fields> Deserialize<'de> for Object<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(ObjectVisitor(PhantomData)).map(Self)
+        deserializer
+            .deserialize_any(ObjectVisitor(PhantomData))
+            .map(Self)
     }
 }
 
@@ -102,8 +119,11 @@ pub(super) fn read_json_string_map<'de, A: MapAccess<'de>>(
 ) -> Result<(), A::Error> {
     match map.next_value::<Option<BTreeMap<String, Option<String>>>>()? {
         Some(pairs) => {
-            into.get_or_insert_default()
-                .extend(pairs.into_iter().map(|(name, value)| (name, value.unwrap_or_default())));
+            into.get_or_insert_default().extend(
+                pairs
+                    .into_iter()
+                    .map(|(name, value)| (name, value.unwrap_or_default())),
+            );
         }
         None => *into = None,
     }
@@ -118,15 +138,24 @@ mod tests {
     fn invalid_unicode_in_json_is_replaced_as_in_go() {
         for (json, expected) in [
             (&b"\"St\xf6rung\""[..], "St\u{fffd}rung"),
-            (b"\"\xf0\x9f\x98\" trailing \xff", "\u{fffd}\u{fffd}\u{fffd}"),
+            (
+                b"\"\xf0\x9f\x98\" trailing \xff",
+                "\u{fffd}\u{fffd}\u{fffd}",
+            ),
             (br#""\ud83d""#, "\u{fffd}"),
-            (br#""\uDE00\ud83d\ud83d\ude00\ud83d\n""#, "\u{fffd}\u{fffd}\u{1f600}\u{fffd}\n"),
+            (
+                br#""\uDE00\ud83d\ud83d\ude00\ud83d\n""#,
+                "\u{fffd}\u{fffd}\u{1f600}\u{fffd}\n",
+            ),
             (br#""\\ud83d \\\ud83d\u0041""#, "\\ud83d \\\u{fffd}A"),
         ] {
             assert_eq!(decode_lenient_json::<String>(json).unwrap(), expected);
         }
         for json in ["\"\\ud83\"", "\"\\uéé\"", "\"a\nb\"", "\"\\"] {
-            assert!(decode_lenient_json::<String>(json.as_bytes()).is_err(), "{json}");
+            assert!(
+                decode_lenient_json::<String>(json.as_bytes()).is_err(),
+                "{json}"
+            );
         }
     }
 }

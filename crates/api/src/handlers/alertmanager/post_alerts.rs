@@ -14,7 +14,8 @@ use serde::de::MapAccess;
 use super::forward::FromRules;
 use super::go_json::{Fields, Object, read_json_string_map, skip_unknown_json_field};
 use super::{
-    RequestRejection, parse_json_body, parse_posted_time, read_json_body, require_alertmanager_for_request,
+    RequestRejection, parse_json_body, parse_posted_time, read_json_body,
+    require_alertmanager_for_request,
 };
 use crate::http::offload::run_on_query_thread;
 use crate::state::SharedState;
@@ -41,7 +42,11 @@ pub(crate) struct PostedAlert {
 }
 
 impl Fields for PostedAlert {
-    fn read_json_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn read_json_field<'de, A: MapAccess<'de>>(
+        &mut self,
+        name: &str,
+        map: &mut A,
+    ) -> Result<(), A::Error> {
         let field = match name {
             "labels" => return read_json_string_map(&mut self.labels, map),
             "annotations" => return read_json_string_map(&mut self.annotations, map),
@@ -51,8 +56,15 @@ impl Fields for PostedAlert {
             // Alertmanager ignores the keys `updatedAt` and `owner`, so a client may send any JSON
             // type in them, and that must not be an error.
             "updatedat" | "owner" => {
-                let field = if name == "owner" { &mut self.owner } else { &mut self.updated_at };
-                *field = map.next_value::<serde_json::Value>()?.as_str().map(str::to_owned);
+                let field = if name == "owner" {
+                    &mut self.owner
+                } else {
+                    &mut self.updated_at
+                };
+                *field = map
+                    .next_value::<serde_json::Value>()?
+                    .as_str()
+                    .map(str::to_owned);
                 return Ok(());
             }
             "evidence" => {
@@ -70,11 +82,15 @@ impl Fields for PostedAlert {
 fn is_uri(text: &str) -> bool {
     let is_valid_scheme = |is_valid_scheme: &str| {
         is_valid_scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-            && is_valid_scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+            && is_valid_scheme
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
     };
     text.is_empty()
         || text.starts_with('/')
-        || text.split_once(':').is_some_and(|(before, _)| is_valid_scheme(before))
+        || text
+            .split_once(':')
+            .is_some_and(|(before, _)| is_valid_scheme(before))
 }
 
 impl PostedAlert {
@@ -100,8 +116,9 @@ impl PostedAlert {
         let starts_at = parse_time(&self.starts_at)?;
         let ends_at = parse_time(&self.ends_at)?;
         let updated_at = parse_time(&self.updated_at).unwrap_or(0);
-        let empty_name_error =
-            |field: &str| RequestRejection::bad_request(format!("invalid {field}: invalid name \"\""));
+        let empty_name_error = |field: &str| {
+            RequestRejection::bad_request(format!("invalid {field}: invalid name \"\""))
+        };
 
         Ok(Alert {
             labels: Labels::from_pairs(labels.iter().filter(|(_, value)| !value.is_empty()))
@@ -118,7 +135,11 @@ impl PostedAlert {
             generator_url,
             // A client's alert belongs to the anonymous tenant, unless the request has a tenant,
             // which `Alerting::put_alerts` then sets as the owner.
-            owner: if from_rules { self.owner.clone() } else { Some(model::TenantId::ANONYMOUS.to_owned()) },
+            owner: if from_rules {
+                self.owner.clone()
+            } else {
+                Some(model::TenantId::ANONYMOUS.to_owned())
+            },
             evidence: self.evidence.clone().filter(|_| from_rules),
             // Nodes of earlier versions forward clients' alerts without marking them as such, so
             // they look like alerts from rules. Unlike those, they have no `updatedAt`.
@@ -137,7 +158,8 @@ fn decode_posted_alerts(
     from_rules: bool,
     alerting: &Alerting,
 ) -> Result<(Vec<Alert>, Vec<RequestRejection>), RequestRejection> {
-    let posted = parse_json_body::<Option<Vec<Object<PostedAlert>>>>(body, "alerts")?.unwrap_or_default();
+    let posted =
+        parse_json_body::<Option<Vec<Object<PostedAlert>>>>(body, "alerts")?.unwrap_or_default();
     let mut alerts = Vec::with_capacity(posted.len());
     let mut errors = Vec::new();
 
@@ -145,8 +167,11 @@ fn decode_posted_alerts(
         match posted.to_alert(index, from_rules) {
             Ok(alert) => alerts.push(alert),
             Err(error) => {
-                if let RequestRejection::Message(_, text) | RequestRejection::Schema(_, text) = &error {
-                    let labels = Labels::from_pairs(posted.labels.iter().flatten()).unwrap_or_default();
+                if let RequestRejection::Message(_, text) | RequestRejection::Schema(_, text) =
+                    &error
+                {
+                    let labels =
+                        Labels::from_pairs(posted.labels.iter().flatten()).unwrap_or_default();
                     alerting.record_dropped_alerts(DropReason::Invalid, &[labels], text);
                 }
                 errors.push(error);
@@ -167,13 +192,25 @@ pub(crate) async fn handle_post_alerts_request(
     let body = read_json_body(&state, Request::from_parts(parts, body)).await?;
     let drop_counter = alerting.clone();
     let (alerts, rejected) =
-        run_on_query_thread(move || decode_posted_alerts(&body, from_rules, &drop_counter)).await??;
-    let IntakeReport { invalid, table_full, over_limit } = alerting.put_alerts(alerts).await?;
+        run_on_query_thread(move || decode_posted_alerts(&body, from_rules, &drop_counter))
+            .await??;
+    let IntakeReport {
+        invalid,
+        table_full,
+        over_limit,
+    } = alerting.put_alerts(alerts).await?;
 
     let mut errors = Vec::new();
     if table_full + over_limit > 0 {
-        let reason = if over_limit > 0 { "the tenant has reached max_alerts" } else { "too many alerts" };
-        let message = format!("{} new alerts were dropped: {reason}", table_full + over_limit);
+        let reason = if over_limit > 0 {
+            "the tenant has reached max_alerts"
+        } else {
+            "too many alerts"
+        };
+        let message = format!(
+            "{} new alerts were dropped: {reason}",
+            table_full + over_limit
+        );
         // Alerts from another node's rules get no retryable error: that node would retry at once
         // and delay its other alerts, and its rules resend them anyway.
         if !from_rules {
@@ -202,7 +239,9 @@ mod tests {
     use super::*;
 
     fn parse_posted_alert_json(json: &str) -> Result<Alert, RequestRejection> {
-        parse_json_body::<Object<PostedAlert>>(json.as_bytes(), "alerts")?.0.to_alert(0, false)
+        parse_json_body::<Object<PostedAlert>>(json.as_bytes(), "alerts")?
+            .0
+            .to_alert(0, false)
     }
 
     #[test]
@@ -213,7 +252,10 @@ mod tests {
                 "updatedAt": 5, "unknown": [1e999, {}]} trailing"#,
         );
         let alert = alert.unwrap();
-        assert_eq!(alert.labels.iter().collect::<Vec<_>>(), [("C", "2"), ("a", "1")]);
+        assert_eq!(
+            alert.labels.iter().collect::<Vec<_>>(),
+            [("C", "2"), ("a", "1")]
+        );
         assert_eq!(alert.annotations.iter().collect::<Vec<_>>(), [("log", "")]);
         assert_eq!(
             (alert.starts_at, alert.ends_at, alert.generator_url.as_str()),

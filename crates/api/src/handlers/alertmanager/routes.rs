@@ -34,12 +34,27 @@ pub(crate) async fn get_routing_tree(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let pairs: Option<Vec<_>> = params.get_all("label[]").map(|pair| pair.split_once('=')).collect();
-    let pairs = pairs.ok_or_else(|| ApiError::invalid_parameter("label[]", "expected name=value"))?;
-    let labels = Labels::from_pairs(pairs).map_err(|error| ApiError::invalid_parameter("label[]", error))?;
-    let root = super::tenant_alertmanager_if_enabled(&state, &params).map(|alerting| alerting.root_route());
+    let pairs: Option<Vec<_>> = params
+        .get_all("label[]")
+        .map(|pair| pair.split_once('='))
+        .collect();
+    let pairs =
+        pairs.ok_or_else(|| ApiError::invalid_parameter("label[]", "expected name=value"))?;
+    let labels =
+        Labels::from_pairs(pairs).map_err(|error| ApiError::invalid_parameter("label[]", error))?;
+    let root = super::tenant_alertmanager_if_enabled(&state, &params)
+        .map(|alerting| alerting.root_route());
     let tree = root.map(|root| {
-        route_to_json(&root, &if labels.is_empty() { Vec::new() } else { root.matching_routes(&labels) })
+        route_to_json(
+            &root,
+            &if labels.is_empty() {
+                Vec::new()
+            } else {
+                root.matching_routes(&labels)
+            },
+        )
     });
-    Ok(success_response(|out| out.push_str(&json!(tree).to_string())))
+    Ok(success_response(|out| {
+        out.push_str(&json!(tree).to_string())
+    }))
 }

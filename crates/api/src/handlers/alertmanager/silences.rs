@@ -15,8 +15,8 @@ use serde::de::MapAccess;
 use super::go_json::{Fields, Object, read_json_string_map, skip_unknown_json_field};
 use super::{
     RequestRejection, format_date_time, parse_bool_param_defaulting_to_true, parse_json_body,
-    parse_matchers_param, parse_posted_time, push_json_string_field, push_json_string_map, read_json_body,
-    require_alertmanager_for_request, tenant_alertmanager_if_enabled,
+    parse_matchers_param, parse_posted_time, push_json_string_field, push_json_string_map,
+    read_json_body, require_alertmanager_for_request, tenant_alertmanager_if_enabled,
 };
 use crate::encode::{push_json_array, push_json_string};
 use crate::handlers::region_matchers::is_region_matcher;
@@ -79,9 +79,18 @@ pub(crate) async fn list_silences(
 ) -> Result<Response, RequestRejection> {
     let filter = parse_matchers_param(&params, "filter").map_err(RequestRejection::bad_request)?;
     let states = [
-        (SilenceState::Active, parse_bool_param_defaulting_to_true(&params, "active")),
-        (SilenceState::Pending, parse_bool_param_defaulting_to_true(&params, "pending")),
-        (SilenceState::Expired, parse_bool_param_defaulting_to_true(&params, "expired")),
+        (
+            SilenceState::Active,
+            parse_bool_param_defaulting_to_true(&params, "active"),
+        ),
+        (
+            SilenceState::Pending,
+            parse_bool_param_defaulting_to_true(&params, "pending"),
+        ),
+        (
+            SilenceState::Expired,
+            parse_bool_param_defaulting_to_true(&params, "expired"),
+        ),
     ];
     let now = state.clock.now_ms();
     let Some(alerting) = tenant_alertmanager_if_enabled(&state, &params) else {
@@ -95,11 +104,15 @@ pub(crate) async fn list_silences(
             // against labels.
             states.contains(&(silence.state_at(now), true))
                 && silence.is_within_retention(now)
-                && filter.iter().all(|wanted| silence.matchers.contains(wanted))
+                && filter
+                    .iter()
+                    .all(|wanted| silence.matchers.contains(wanted))
         });
         silences.sort_by_key(|silence| silence_sort_key(silence, now));
         let mut out = String::new();
-        push_json_array(&mut out, &silences, |out, silence| push_silence_json(out, silence, now));
+        push_json_array(&mut out, &silences, |out, silence| {
+            push_silence_json(out, silence, now)
+        });
         out
     });
     Ok(json_response(text.await?))
@@ -112,7 +125,10 @@ pub(crate) fn validate_silence_id(id: &str) -> Result<(), RequestRejection> {
         return Ok(());
     }
     let shown = truncate_for_message(id);
-    Err(RequestRejection::Schema(601, format!("silenceID in path must be of type uuid: {shown:?}")))
+    Err(RequestRejection::Schema(
+        601,
+        format!("silenceID in path must be of type uuid: {shown:?}"),
+    ))
 }
 
 pub(crate) async fn get_silence(
@@ -144,7 +160,12 @@ pub(crate) async fn expire_silence(
         Some(alerting) => alerting.expire_silence(&id).await?,
         None => false,
     };
-    Ok(if found { StatusCode::OK } else { StatusCode::NOT_FOUND }.into_response())
+    Ok(if found {
+        StatusCode::OK
+    } else {
+        StatusCode::NOT_FOUND
+    }
+    .into_response())
 }
 
 #[derive(Default)]
@@ -170,7 +191,11 @@ struct PostedMatcher {
 }
 
 impl Fields for PostedSilence {
-    fn read_json_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn read_json_field<'de, A: MapAccess<'de>>(
+        &mut self,
+        name: &str,
+        map: &mut A,
+    ) -> Result<(), A::Error> {
         match name {
             "id" => self.id = map.next_value()?,
             "matchers" => self.matchers = map.next_value()?,
@@ -187,7 +212,11 @@ impl Fields for PostedSilence {
 }
 
 impl Fields for PostedMatcher {
-    fn read_json_field<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
+    fn read_json_field<'de, A: MapAccess<'de>>(
+        &mut self,
+        name: &str,
+        map: &mut A,
+    ) -> Result<(), A::Error> {
         match name {
             "name" => self.name = map.next_value()?,
             "value" => self.value = map.next_value()?,
@@ -201,7 +230,8 @@ impl Fields for PostedMatcher {
 
 impl PostedMatcher {
     fn into_matcher(self, index: usize) -> Result<Matcher, RequestRejection> {
-        let missing = |field: &str| RequestRejection::missing_field(&format!("matchers.{index}.{field}"));
+        let missing =
+            |field: &str| RequestRejection::missing_field(&format!("matchers.{index}.{field}"));
         let is_regex = self.is_regex.ok_or_else(|| missing("isRegex"))?;
         let name = self.name.ok_or_else(|| missing("name"))?;
         let value = self.value.ok_or_else(|| missing("value"))?;
@@ -223,14 +253,27 @@ impl PostedMatcher {
 
 pub(crate) fn decode_silence(body: &[u8]) -> Result<Silence, RequestRejection> {
     let Object::<PostedSilence>(posted) = parse_json_body(body, "silence")?;
-    let comment = posted.comment.ok_or_else(|| RequestRejection::missing_field("comment"))?;
-    let created_by = posted.created_by.ok_or_else(|| RequestRejection::missing_field("createdBy"))?;
-    let ends_at = posted.ends_at.ok_or_else(|| RequestRejection::missing_field("endsAt"))?;
-    let posted_matchers = posted.matchers.ok_or_else(|| RequestRejection::missing_field("matchers"))?;
+    let comment = posted
+        .comment
+        .ok_or_else(|| RequestRejection::missing_field("comment"))?;
+    let created_by = posted
+        .created_by
+        .ok_or_else(|| RequestRejection::missing_field("createdBy"))?;
+    let ends_at = posted
+        .ends_at
+        .ok_or_else(|| RequestRejection::missing_field("endsAt"))?;
+    let posted_matchers = posted
+        .matchers
+        .ok_or_else(|| RequestRejection::missing_field("matchers"))?;
     if posted_matchers.is_empty() {
-        return Err(RequestRejection::Schema(612, "matchers in body should have at least 1 items".into()));
+        return Err(RequestRejection::Schema(
+            612,
+            "matchers in body should have at least 1 items".into(),
+        ));
     }
-    let starts_at = posted.starts_at.ok_or_else(|| RequestRejection::missing_field("startsAt"))?;
+    let starts_at = posted
+        .starts_at
+        .ok_or_else(|| RequestRejection::missing_field("startsAt"))?;
 
     let matchers: Result<Vec<Matcher>, RequestRejection> = posted_matchers
         .into_iter()
@@ -265,7 +308,10 @@ pub(crate) async fn read_and_validate_silence(
 }
 
 /// Decodes a silence that is about to be stored. Fails if it ends before it starts, or in the past.
-pub(crate) fn decode_posted_silence(state: &ApiState, body: &[u8]) -> Result<Silence, RequestRejection> {
+pub(crate) fn decode_posted_silence(
+    state: &ApiState,
+    body: &[u8],
+) -> Result<Silence, RequestRejection> {
     let silence = decode_silence(body)?;
     if silence.starts_at >= silence.ends_at {
         return Err(RequestRejection::bad_request(
@@ -273,7 +319,9 @@ pub(crate) fn decode_posted_silence(state: &ApiState, body: &[u8]) -> Result<Sil
         ));
     }
     if silence.ends_at < state.clock.now_ms() {
-        return Err(RequestRejection::bad_request("Failed to create silence: end time can't be in the past"));
+        return Err(RequestRejection::bad_request(
+            "Failed to create silence: end time can't be in the past",
+        ));
     }
     Ok(silence)
 }
@@ -312,7 +360,10 @@ pub(crate) async fn store_posted_silence(
     // which a silence applies.
     if params.get("new_id").is_empty() {
         silence.remove_scope_annotations();
-        let region_matcher = silence.matchers.iter().find(|matcher| is_region_matcher(matcher));
+        let region_matcher = silence
+            .matchers
+            .iter()
+            .find(|matcher| is_region_matcher(matcher));
         if let Some(matcher) = region_matcher.filter(|_| !state.federation.regions().is_empty()) {
             return Err(RequestRejection::bad_request(format!(
                 "alerts have no label {}: create the silence on a frontend or with all_regions=true, or match source_region",
@@ -326,12 +377,15 @@ pub(crate) async fn store_posted_silence(
         }
     }
 
-    let id = alerting.set_silence_with_id(silence, id).await.map_err(|failure| {
-        match failure.message.as_str() {
-            "silence not found" => RequestRejection::Message(StatusCode::NOT_FOUND, failure.message),
+    let id = alerting
+        .set_silence_with_id(silence, id)
+        .await
+        .map_err(|failure| match failure.message.as_str() {
+            "silence not found" => {
+                RequestRejection::Message(StatusCode::NOT_FOUND, failure.message)
+            }
             _ => failure.into(),
-        }
-    })?;
+        })?;
     let mut out = String::from(r#"{"silenceID":"#);
     push_json_string(&mut out, &id);
     out.push('}');

@@ -1,4 +1,5 @@
-//! Mimir's API for a tenant's own Alertmanager configuration. Its path, `/api/v1/alerts`, is also Prometheus's list of alerts.
+//! Mimir's API for a tenant's own Alertmanager configuration. Its path, `/api/v1/alerts`, is also
+//! Prometheus's list of alerts.
 
 use std::sync::Arc;
 
@@ -22,7 +23,10 @@ fn resolve_alertmanager_config_store_and_tenant(
     state: &ApiState,
     request: &Parts,
 ) -> Result<(Arc<dyn AlertmanagerConfigStore>, TenantId), ApiError> {
-    let rules = state.rules.as_ref().ok_or_else(|| ApiError::not_implemented("alerting on this node"))?;
+    let rules = state
+        .rules
+        .as_ref()
+        .ok_or_else(|| ApiError::not_implemented("alerting on this node"))?;
     let message = "a tenant's Alertmanager configuration requires --tenancy.enabled and X-Scope-OrgID; otherwise use isobar.alertmanager_file";
     Ok((
         Arc::clone(&rules.configs),
@@ -37,8 +41,11 @@ pub(crate) async fn serve_alertmanager_config_or_alert_list(
     request: Request,
 ) -> Result<Response, ApiError> {
     let headers = request.headers();
-    let header_starts_with =
-        |name, prefix: &[u8]| headers.get(name).is_some_and(|value| value.as_bytes().starts_with(prefix));
+    let header_starts_with = |name, prefix: &[u8]| {
+        headers
+            .get(name)
+            .is_some_and(|value| value.as_bytes().starts_with(prefix))
+    };
     if !header_starts_with(header::USER_AGENT, b"mimirtool")
         && !header_starts_with(header::ACCEPT, b"application/yaml")
     {
@@ -47,12 +54,29 @@ pub(crate) async fn serve_alertmanager_config_or_alert_list(
     }
 
     // Reading the Alertmanager configuration requires the admin role, because it contains secrets.
-    request.extensions().get::<Caller>().map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
-    let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &request.into_parts().0)?;
-    let not_found =
-        || ApiError::new(ErrorKind::NotFound, format!("tenant {tenant} has no Alertmanager configuration"));
-    let headers = [(header::CONTENT_TYPE, "application/yaml"), (header::CACHE_CONTROL, "no-store")];
-    Ok((headers, store.get_alertmanager_config(&tenant)?.ok_or_else(not_found)?).into_response())
+    request
+        .extensions()
+        .get::<Caller>()
+        .map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
+    let (store, tenant) =
+        resolve_alertmanager_config_store_and_tenant(&state, &request.into_parts().0)?;
+    let not_found = || {
+        ApiError::new(
+            ErrorKind::NotFound,
+            format!("tenant {tenant} has no Alertmanager configuration"),
+        )
+    };
+    let headers = [
+        (header::CONTENT_TYPE, "application/yaml"),
+        (header::CACHE_CONTROL, "no-store"),
+    ];
+    Ok((
+        headers,
+        store
+            .get_alertmanager_config(&tenant)?
+            .ok_or_else(not_found)?,
+    )
+        .into_response())
 }
 
 pub(crate) async fn set_tenant_config(
@@ -64,7 +88,11 @@ pub(crate) async fn set_tenant_config(
     store
         .set_alertmanager_config(
             tenant,
-            Some(read_body_limited(body, MAX_BYTES, state.settings.body_timeout).await?.into()),
+            Some(
+                read_body_limited(body, MAX_BYTES, state.settings.body_timeout)
+                    .await?
+                    .into(),
+            ),
         )
         .await?;
     Ok(StatusCode::CREATED)

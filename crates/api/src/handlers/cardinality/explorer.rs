@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use super::reads::ReadsByName;
 use super::{
-    DAY_MS, count_series, parse_row_limit, series_count_request, suggestions, top_names_by_descending_rank,
+    DAY_MS, count_series, parse_row_limit, series_count_request, suggestions,
+    top_names_by_descending_rank,
 };
 use crate::error::ApiError;
 use crate::http::body::success_with_warnings;
@@ -42,14 +43,20 @@ pub(super) async fn explore_cardinality(
 ) -> Result<Response, ApiError> {
     let start = match params.get("date") {
         "" => state.clock.now_ms().div_euclid(DAY_MS) * DAY_MS,
-        date => parse_rfc3339(&format!("{date}T00:00:00Z"))
-            .ok_or_else(|| ApiError::invalid_parameter("date", "must be a day such as 2026-01-31"))?,
+        date => parse_rfc3339(&format!("{date}T00:00:00Z")).ok_or_else(|| {
+            ApiError::invalid_parameter("date", "must be a day such as 2026-01-31")
+        })?,
     };
     let order = match params.get("sort") {
         "" | "growth" => SortOrder::Growth,
         "series" => SortOrder::Series,
         "disk" => SortOrder::Disk,
-        _ => return Err(ApiError::invalid_parameter("sort", "must be growth, series or disk")),
+        _ => {
+            return Err(ApiError::invalid_parameter(
+                "sort",
+                "must be growth, series or disk",
+            ));
+        }
     };
     let limit = parse_row_limit(&params)?;
     let focus = Some(params.get("label").to_owned()).filter(|name| !name.is_empty());
@@ -57,10 +64,19 @@ pub(super) async fn explore_cardinality(
     let previous_day = CardinalityRequest {
         count_by: vec![METRIC_NAME.into(), "job".into()],
         with_labels: true,
-        ..series_count_request(&state, &params, TimeRange::from_inclusive_bounds(start - DAY_MS, start - 1))?
+        ..series_count_request(
+            &state,
+            &params,
+            TimeRange::from_inclusive_bounds(start - DAY_MS, start - 1),
+        )?
     };
     let range = TimeRange::from_inclusive_bounds(start, start + DAY_MS - 1);
-    let selected = CardinalityRequest { range, with_bytes: true, focus, ..previous_day.clone() };
+    let selected = CardinalityRequest {
+        range,
+        with_bytes: true,
+        focus,
+        ..previous_day.clone()
+    };
 
     let mut comparison = DayComparison {
         day: count_series(&state, selected.clone()).await?,
@@ -72,23 +88,37 @@ pub(super) async fn explore_cardinality(
     };
 
     let warnings = std::mem::take(&mut comparison.reads.warnings);
-    let suggestions = suggestions::suggest_series_reductions(&state, &selected, &comparison.day).await?;
+    let suggestions =
+        suggestions::suggest_series_reductions(&state, &selected, &comparison.day).await?;
     let mut data = run_on_query_thread(move || comparison.to_json()).await?;
-    (data["date"], data["suggestions"]) =
-        (format_rfc3339(start).split('T').next().into(), suggestions.into());
-    Ok(success_with_warnings(&warnings, |out| out.push_str(&data.to_string())))
+    (data["date"], data["suggestions"]) = (
+        format_rfc3339(start).split('T').next().into(),
+        suggestions.into(),
+    );
+    Ok(success_with_warnings(&warnings, |out| {
+        out.push_str(&data.to_string())
+    }))
 }
 
 fn series_counts_by_label<'r>(
     report: &'r CardinalityReport,
     label: &str,
 ) -> impl Iterator<Item = (&'r str, u64)> + use<'r> {
-    report.by_value.get(label).into_iter().flatten().map(|(value, series)| (value.as_str(), *series))
+    report
+        .by_value
+        .get(label)
+        .into_iter()
+        .flatten()
+        .map(|(value, series)| (value.as_str(), *series))
 }
 
 impl DayComparison {
     fn series_growth_sort_key(&self, now: u64, before: u64) -> i64 {
-        if self.order == SortOrder::Growth { now as i64 - before as i64 } else { 0 }
+        if self.order == SortOrder::Growth {
+            now as i64 - before as i64
+        } else {
+            0
+        }
     }
 
     fn metric_disk_bytes(&self, metric: &str) -> u64 {
@@ -99,17 +129,25 @@ impl DayComparison {
     /// the view to it.
     fn top_label_values(&self, label: &str, filter: impl Fn(&str) -> bool) -> Value {
         let previous: HashMap<&str, u64> = series_counts_by_label(&self.previous, label).collect();
-        let ranked = series_counts_by_label(&self.day, label).filter(|(value, _)| filter(value)).map(
-            |(value, series)| {
+        let ranked = series_counts_by_label(&self.day, label)
+            .filter(|(value, _)| filter(value))
+            .map(|(value, series)| {
                 let before = previous.get(value).copied().unwrap_or(0);
                 let bytes = if self.order == SortOrder::Disk && label == METRIC_NAME {
                     self.metric_disk_bytes(value)
                 } else {
                     0
                 };
-                (value, (self.series_growth_sort_key(series, before), bytes, series, before))
-            },
-        );
+                (
+                    value,
+                    (
+                        self.series_growth_sort_key(series, before),
+                        bytes,
+                        series,
+                        before,
+                    ),
+                )
+            });
 
         let rows = top_names_by_descending_rank(ranked, self.limit).into_iter().map(
             |(value, (.., series, before))| {
@@ -132,18 +170,32 @@ impl DayComparison {
     }
 
     fn to_json(&self) -> Value {
-        let Self { day, previous, reads, .. } = self;
+        let Self {
+            day,
+            previous,
+            reads,
+            ..
+        } = self;
         let labels = day.labels.iter().map(|(name, &(series, values))| {
             let before = previous.labels.get(name).map_or(0, |(_, values)| *values);
-            (name.as_str(), (self.series_growth_sort_key(values, before), values, before, series))
+            (
+                name.as_str(),
+                (
+                    self.series_growth_sort_key(values, before),
+                    values,
+                    before,
+                    series,
+                ),
+            )
         });
         let labels = top_names_by_descending_rank(labels, self.limit).into_iter().map(|(name, (_, values, before, series))| {
             json!({"name": name, "values": values, "previous": before, "series": series})
         });
 
         let is_unread = |name: &str| reads.metric_read_count(name).0 == 0;
-        let unread: Vec<_> =
-            series_counts_by_label(day, METRIC_NAME).filter(|(name, _)| is_unread(name)).collect();
+        let unread: Vec<_> = series_counts_by_label(day, METRIC_NAME)
+            .filter(|(name, _)| is_unread(name))
+            .collect();
         json!({
             "series": day.series,
             "previous": previous.series,

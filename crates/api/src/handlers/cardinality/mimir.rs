@@ -12,7 +12,8 @@ use query::{Options, RawSelection};
 use serde_json::{Value, json};
 
 use super::{
-    count_series, parse_row_limit, parse_selector_param, series_count_request, top_names_by_descending_rank,
+    count_series, parse_row_limit, parse_selector_param, series_count_request,
+    top_names_by_descending_rank,
 };
 use crate::encode::{push_json_array, push_labels};
 use crate::error::ApiError;
@@ -26,18 +27,32 @@ const IN_MEMORY_MS: i64 = 2 * 3_600_000;
 const MAX_LABEL_NAMES: usize = 100;
 
 fn recent_time_range(state: &ApiState, window_ms: i64) -> TimeRange {
-    TimeRange { after: state.clock.now_ms() - window_ms, until: i64::MAX }
-}
-
-fn parse_cardinality_request(state: &ApiState, params: &Params) -> Result<CardinalityRequest, ApiError> {
-    match params.get("count_method") {
-        "" | "inmemory" => series_count_request(state, params, recent_time_range(state, IN_MEMORY_MS)),
-        "active" => series_count_request(state, params, recent_time_range(state, ACTIVE_MS)),
-        _ => Err(ApiError::invalid_parameter("count_method", "must be inmemory or active")),
+    TimeRange {
+        after: state.clock.now_ms() - window_ms,
+        until: i64::MAX,
     }
 }
 
-fn parse_required_selector_param(state: &ApiState, params: &Params) -> Result<Vec<Matcher>, ApiError> {
+fn parse_cardinality_request(
+    state: &ApiState,
+    params: &Params,
+) -> Result<CardinalityRequest, ApiError> {
+    match params.get("count_method") {
+        "" | "inmemory" => {
+            series_count_request(state, params, recent_time_range(state, IN_MEMORY_MS))
+        }
+        "active" => series_count_request(state, params, recent_time_range(state, ACTIVE_MS)),
+        _ => Err(ApiError::invalid_parameter(
+            "count_method",
+            "must be inmemory or active",
+        )),
+    }
+}
+
+fn parse_required_selector_param(
+    state: &ApiState,
+    params: &Params,
+) -> Result<Vec<Matcher>, ApiError> {
     Some(parse_selector_param(state, params)?)
         .filter(|matchers| !matchers.is_empty())
         .ok_or_else(|| ApiError::invalid_parameter("selector", "it is required"))
@@ -50,13 +65,18 @@ pub(super) async fn serve_label_names_cardinality(
     let limit = parse_row_limit(&params)?;
     let labels = count_series(
         &state,
-        CardinalityRequest { with_labels: true, ..parse_cardinality_request(&state, &params)? },
+        CardinalityRequest {
+            with_labels: true,
+            ..parse_cardinality_request(&state, &params)?
+        },
     )
     .await?
     .labels;
     let response = run_on_query_thread(move || {
         let largest = top_names_by_descending_rank(
-            labels.iter().map(|(name, (_, values))| (name.as_str(), values)),
+            labels
+                .iter()
+                .map(|(name, (_, values))| (name.as_str(), values)),
             limit,
         )
         .into_iter();
@@ -83,20 +103,37 @@ pub(super) async fn serve_label_values_cardinality(
 
     let limit = parse_row_limit(&params)?;
     let selected = parse_cardinality_request(&state, &params)?;
-    let report =
-        count_series(&state, CardinalityRequest { count_by: Vec::from_iter(names), ..selected.clone() })
-            .await?;
+    let report = count_series(
+        &state,
+        CardinalityRequest {
+            count_by: Vec::from_iter(names),
+            ..selected.clone()
+        },
+    )
+    .await?;
     // As in Mimir, the total number of series ignores the selector.
     let total = match selected.matchers.is_empty() {
         true => report.series,
-        false => count_series(&state, CardinalityRequest { matchers: Vec::new(), ..selected }).await?.series,
+        false => {
+            count_series(
+                &state,
+                CardinalityRequest {
+                    matchers: Vec::new(),
+                    ..selected
+                },
+            )
+            .await?
+            .series
+        }
     };
 
     let response = run_on_query_thread(move || {
-        let sums = report
-            .by_value
-            .iter()
-            .map(|(name, values)| (name.as_str(), values.iter().map(|value| value.1).sum::<u64>()));
+        let sums = report.by_value.iter().map(|(name, values)| {
+            (
+                name.as_str(),
+                values.iter().map(|value| value.1).sum::<u64>(),
+            )
+        });
         let labels = top_names_by_descending_rank(sums.filter(|(_, series)| *series > 0), MAX_LABEL_NAMES).into_iter().map(|(name, series)| {
             let values = &report.by_value[name];
             let largest = top_names_by_descending_rank(values.iter().map(|(value, series)| (value.as_str(), *series)), limit).into_iter();
@@ -138,13 +175,23 @@ pub(super) async fn serve_active_histogram_metrics(
         matchers: parse_required_selector_param(&state, &params)?,
         range: recent_time_range(&state, ACTIVE_MS),
     }];
-    let options = Options { is_internal: true, ..Options::for_tenant(params.tenant()) };
+    let options = Options {
+        is_internal: true,
+        ..Options::for_tenant(params.tenant())
+    };
     let visit = |metrics: &mut BTreeMap<String, Vec<usize>>, _, series: &SeriesData| {
-        let Some((_, last)) = series.histograms.iter().rfind(|(_, histogram)| !histogram.is_stale()) else {
+        let Some((_, last)) = series
+            .histograms
+            .iter()
+            .rfind(|(_, histogram)| !histogram.is_stale())
+        else {
             return Ok(0);
         };
         let buckets = last.positive_buckets.len() + last.negative_buckets.len();
-        metrics.entry(series.labels.metric_name().to_owned()).or_default().push(buckets);
+        metrics
+            .entry(series.labels.metric_name().to_owned())
+            .or_default()
+            .push(buckets);
         Ok(size_of::<usize>() as u64)
     };
     let metrics = state
@@ -163,5 +210,7 @@ pub(super) async fn serve_active_histogram_metrics(
             "max_bucket_count": buckets.iter().max(),
         })
     });
-    Ok(json_response(json!({"data": Value::from_iter(data)}).to_string()))
+    Ok(json_response(
+        json!({"data": Value::from_iter(data)}).to_string(),
+    ))
 }

@@ -35,7 +35,9 @@ impl ReadsByName {
         tenant: &TenantId,
         range: TimeRange,
     ) -> Result<Self, ApiError> {
-        let Some(source) = &state.cardinality else { return Ok(Self::default()) };
+        let Some(source) = &state.cardinality else {
+            return Ok(Self::default());
+        };
         let (mut reads, mut warnings) = source.metric_read_counts(tenant).await?;
         let options = Options::for_tenant(tenant.clone());
         if reads.overflowed_at.is_some() {
@@ -47,14 +49,21 @@ impl ReadsByName {
 
         for (text, (count, last_read)) in reads.selectors {
             let selectors = vec![state.local_frontend.parse_selector(&text)?];
-            for name in
-                state.local_frontend.label_values(METRIC_NAME, selectors, range, 0, &options).await?.iter()
+            for name in state
+                .local_frontend
+                .label_values(METRIC_NAME, selectors, range, 0, &options)
+                .await?
+                .iter()
             {
                 let entry = reads.names.entry(name.to_owned()).or_default();
                 *entry = (entry.0 + count, entry.1.max(last_read));
             }
         }
-        Ok(Self { since: reads.since, names: reads.names, warnings })
+        Ok(Self {
+            since: reads.since,
+            names: reads.names,
+            warnings,
+        })
     }
 
     pub(super) fn metric_read_count(&self, name: &str) -> ReadCount {
@@ -67,17 +76,27 @@ pub(super) async fn metric_names_stats(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let limit = Some(params.parse_limit("limit")?).filter(|limit| *limit > 0).unwrap_or(DEFAULT_RECORDS);
+    let limit = Some(params.parse_limit("limit")?)
+        .filter(|limit| *limit > 0)
+        .unwrap_or(DEFAULT_RECORDS);
     let max_reads = u64::try_from(params.parse_signed_int("le")?).unwrap_or(u64::MAX);
     let pattern = Regex::compile_unanchored(params.get("match_pattern"))
         .map_err(|error| ApiError::invalid_parameter("match_pattern", error))?;
 
-    let range =
-        TimeRange::from_inclusive_bounds((state.clock.now_ms().div_euclid(DAY_MS) - 1) * DAY_MS, i64::MAX);
+    let range = TimeRange::from_inclusive_bounds(
+        (state.clock.now_ms().div_euclid(DAY_MS) - 1) * DAY_MS,
+        i64::MAX,
+    );
     let reads = ReadsByName::collect_metric_reads(&state, &params.tenant(), range).await?;
     let names = state
         .local_frontend
-        .label_values(METRIC_NAME, Vec::new(), range, 0, &Options::for_tenant(params.tenant()))
+        .label_values(
+            METRIC_NAME,
+            Vec::new(),
+            range,
+            0,
+            &Options::for_tenant(params.tenant()),
+        )
         .await?;
 
     let response = run_on_query_thread(move || {

@@ -1,7 +1,8 @@
-//! OTLP over gRPC, on the web listener: one length-prefixed message in each direction, and the status in trailers.
+//! OTLP over gRPC, on the web listener: one length-prefixed message in each direction, and the
+//! status in trailers.
 //!
-//! Authentication and readiness respond with plain HTTP statuses. gRPC clients map 401 to UNAUTHENTICATED, 403 to
-//! PERMISSION_DENIED and 503 to UNAVAILABLE.
+//! Authentication and readiness respond with plain HTTP statuses. gRPC clients map 401 to
+//! UNAUTHENTICATED, 403 to PERMISSION_DENIED and 503 to UNAVAILABLE.
 
 use std::convert::Infallible;
 
@@ -28,7 +29,10 @@ use crate::rejections::sender::Sender;
 use crate::state::SharedState;
 use crate::write_protocol::Protocol;
 
-const HEADERS: [(&str, &str); 2] = [("content-type", "application/grpc"), ("grpc-accept-encoding", "gzip")];
+const HEADERS: [(&str, &str); 2] = [
+    ("content-type", "application/grpc"),
+    ("grpc-accept-encoding", "gzip"),
+];
 const STATUS: &str = "grpc-status";
 /// The size of a gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
@@ -36,9 +40,16 @@ const PREFIX_BYTES: usize = 5;
 /// headers, and percent-encoding expands a character to up to 12 bytes.
 const MAX_MESSAGE_CHARS: usize = 600;
 
-pub(crate) async fn receive_otlp_grpc_metrics(State(state): SharedState, request: Request) -> Response {
+pub(crate) async fn receive_otlp_grpc_metrics(
+    State(state): SharedState,
+    request: Request,
+) -> Response {
     let (parts, body) = request.into_parts();
-    let sender = Sender { state: &state, request: &parts, protocol: Protocol::Otlp };
+    let sender = Sender {
+        state: &state,
+        request: &parts,
+        protocol: Protocol::Otlp,
+    };
     let export = async {
         let content_type = header_value_as_str(&parts.headers, &header::CONTENT_TYPE)?;
         if !matches!(content_type, "application/grpc" | "application/grpc+proto") {
@@ -47,7 +58,8 @@ pub(crate) async fn receive_otlp_grpc_metrics(State(state): SharedState, request
                 truncate_for_message(content_type)
             )));
         }
-        let may_be_gzip = is_gzip_encoded(&parts.headers, &HeaderName::from_static("grpc-encoding"))?;
+        let may_be_gzip =
+            is_gzip_encoded(&parts.headers, &HeaderName::from_static("grpc-encoding"))?;
         let tenant = resolve_request_tenant(&parts, &state)?;
         let body = read_write_request(body, &state.settings).await?;
         store_otlp_message(&sender, tenant, decode_grpc_frame(&body, may_be_gzip)?).await
@@ -58,7 +70,8 @@ pub(crate) async fn receive_otlp_grpc_metrics(State(state): SharedState, request
             let data = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
             let trailers =
                 HeaderMap::from_iter([(HeaderName::from_static(STATUS), HeaderValue::from(0_u16))]);
-            let frames = [Frame::data(Bytes::from(data)), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
+            let frames = [Frame::data(Bytes::from(data)), Frame::trailers(trailers)]
+                .map(Ok::<_, Infallible>);
             let body = Body::new(StreamBody::new(futures::stream::iter(frames)));
             (HEADERS, Extension(Uncompressed), body).into_response()
         }

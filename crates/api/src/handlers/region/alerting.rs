@@ -1,4 +1,5 @@
-//! The Alertmanager API over all regions: the default on a standalone frontend, and elsewhere with `all_regions=true`.
+//! The Alertmanager API over all regions: the default on a standalone frontend, and elsewhere with
+//! `all_regions=true`.
 
 mod other_stores;
 mod silences;
@@ -22,7 +23,8 @@ use super::alerting_call::{AlertingCall, ListFilter};
 use super::lists::{add_region_label, is_global_alert, json_array_field_mut};
 use super::sources::{self, RegionSource};
 use super::{
-    MISSING_REGIONS_HEADER, select_query_frontend_for_federated_request, with_missing_regions_header,
+    MISSING_REGIONS_HEADER, select_query_frontend_for_federated_request,
+    with_missing_regions_header,
 };
 use crate::error::ApiError;
 use crate::error::alertmanager::RequestRejection;
@@ -47,12 +49,19 @@ const FORWARDED_PARAMS: [&str; 10] = [
 
 /// Returns the part of the request path after the API version.
 fn path_after_api_version(request: &Request) -> &str {
-    request.uri().path().rsplit_once("/api/v").and_then(|(_, rest)| rest.get(2..)).unwrap_or_default()
+    request
+        .uri()
+        .path()
+        .rsplit_once("/api/v")
+        .and_then(|(_, rest)| rest.get(2..))
+        .unwrap_or_default()
 }
 
 /// Returns whether a request to the Alertmanager API addresses all regions.
 pub(crate) fn is_multi_region_request(state: &ApiState, request: &Request) -> bool {
-    let Ok(params) = Params::from_url(request.uri()) else { return false };
+    let Ok(params) = Params::from_url(request.uri()) else {
+        return false;
+    };
     let is_set = |name| params.parse_bool_flag(name).unwrap_or(true);
     let is_requested = state.rules.is_none()
         || is_set("all_regions")
@@ -72,7 +81,11 @@ pub(crate) fn serve_multi_region_alertmanager_request(
     state: Arc<ApiState>,
     request: Request,
 ) -> BoxFuture<'static, Response> {
-    Box::pin(async move { dispatch_multi_region_request(state, request).await.into_response() })
+    Box::pin(async move {
+        dispatch_multi_region_request(state, request)
+            .await
+            .into_response()
+    })
 }
 
 async fn dispatch_multi_region_request(
@@ -87,10 +100,23 @@ async fn dispatch_multi_region_request(
 
     let sources = sources::list_regions_and_validate_region_param(&state, &params)?;
     let tenant = alerting_tenant(&parts, &state)?;
-    let all_regions =
-        MultiRegionRequest { state, params, sources, tenant, missing: MissingRegions::default() };
-    let data = match (&parts.method, resource.as_str(), resource.strip_prefix("silence/")) {
-        (&Method::POST, ..) => all_regions.create_or_update_silence(Request::from_parts(parts, body)).await?,
+    let all_regions = MultiRegionRequest {
+        state,
+        params,
+        sources,
+        tenant,
+        missing: MissingRegions::default(),
+    };
+    let data = match (
+        &parts.method,
+        resource.as_str(),
+        resource.strip_prefix("silence/"),
+    ) {
+        (&Method::POST, ..) => {
+            all_regions
+                .create_or_update_silence(Request::from_parts(parts, body))
+                .await?
+        }
         (&Method::DELETE, _, Some(id)) => all_regions.expire_silence(id).await?,
         (.., Some(id)) => all_regions.get_silence(id).await?,
         (_, "silences", _) => all_regions.list_silences().await?,
@@ -98,7 +124,10 @@ async fn dispatch_multi_region_request(
         _ => all_regions.merge_alerts(&resource).await?,
     };
 
-    Ok(with_missing_regions_header(json_response(data.to_string()), &all_regions.missing))
+    Ok(with_missing_regions_header(
+        json_response(data.to_string()),
+        &all_regions.missing,
+    ))
 }
 
 /// The state of one Alertmanager request that fans out to all regions.
@@ -115,7 +144,8 @@ type Responses<'s> = Vec<(&'s RegionSource, Value)>;
 /// Whether the region matchers among `matchers` select the region `source`. A source that is itself
 /// a federation of regions is always selected, because it applies the matchers to its own regions.
 fn alert_matchers_select_region(matchers: &[Matcher], source: &RegionSource) -> bool {
-    source.is_federation || region_matchers::matchers_select_local_alerts_of_region(matchers, &source.name)
+    source.is_federation
+        || region_matchers::matchers_select_local_alerts_of_region(matchers, &source.name)
 }
 
 /// Whether the region matchers among `matchers` select a global alert (one whose rule queries
@@ -123,7 +153,9 @@ fn alert_matchers_select_region(matchers: &[Matcher], source: &RegionSource) -> 
 fn matchers_select_global_alert(matchers: &[Matcher], alert: &Value) -> bool {
     region_matchers::matchers_select_global_alerts_of_region(
         matchers,
-        alert["labels"][SOURCE_REGION_LABEL].as_str().unwrap_or_default(),
+        alert["labels"][SOURCE_REGION_LABEL]
+            .as_str()
+            .unwrap_or_default(),
     )
 }
 
@@ -136,9 +168,16 @@ impl MultiRegionRequest {
     ) -> Result<Responses<'_>, RequestRejection> {
         let mut calls = Vec::new();
         for source in self.sources.iter().filter(|source| source.is_isobar) {
-            let Some(call) = call_for(source) else { continue };
+            let Some(call) = call_for(source) else {
+                continue;
+            };
             calls.push(async move {
-                (source, source.send_alertmanager_call(&self.state, self.tenant.as_ref(), call).await)
+                (
+                    source,
+                    source
+                        .send_alertmanager_call(&self.state, self.tenant.as_ref(), call)
+                        .await,
+                )
             });
         }
 
@@ -149,15 +188,25 @@ impl MultiRegionRequest {
             let error = match outcome.map(http::Response::into_parts) {
                 Ok((head, _)) if head.status == StatusCode::NOT_FOUND => continue,
                 Ok((head, body)) => {
-                    match serde_json::from_slice::<Value>(if body.is_empty() { b"null" } else { &body }) {
+                    match serde_json::from_slice::<Value>(if body.is_empty() {
+                        b"null"
+                    } else {
+                        &body
+                    }) {
                         Ok(data) if head.status.is_success() => {
                             let nested = head
                                 .headers
                                 .get(MISSING_REGIONS_HEADER)
                                 .and_then(|names| names.to_str().ok());
-                            nested.iter().flat_map(|names| names.split(',')).for_each(|name| {
-                                self.record_missing_region(name, "not available to its federation")
-                            });
+                            nested
+                                .iter()
+                                .flat_map(|names| names.split(','))
+                                .for_each(|name| {
+                                    self.record_missing_region(
+                                        name,
+                                        "not available to its federation",
+                                    )
+                                });
                             responses.push((source, data));
                             continue;
                         }
@@ -166,7 +215,8 @@ impl MultiRegionRequest {
                                 .into_iter()
                                 .find_map(Value::as_str)
                                 .unwrap_or_default();
-                            rejection = Some(RequestRejection::Message(head.status, text.to_owned()));
+                            rejection =
+                                Some(RequestRejection::Message(head.status, text.to_owned()));
                             text.to_owned()
                         }
                         _ => format!(
@@ -189,11 +239,16 @@ impl MultiRegionRequest {
     }
 
     fn unavailable_error(&self) -> RequestRejection {
-        ApiError::unavailable(self.missing.warning_messages().join("; "), Duration::from_secs(2)).into()
+        ApiError::unavailable(
+            self.missing.warning_messages().join("; "),
+            Duration::from_secs(2),
+        )
+        .into()
     }
 
     fn record_missing_region(&self, region: &str, error: &str) {
-        self.missing.record_missing_region(region.to_owned(), format!("region {region}: {error}"));
+        self.missing
+            .record_missing_region(region.to_owned(), format!("region {region}: {error}"));
     }
 
     fn parse_filter_matchers(&self) -> Result<Vec<Matcher>, RequestRejection> {
@@ -207,11 +262,16 @@ impl MultiRegionRequest {
     /// Matchers on the region label are forwarded only to a source that is itself a federation of
     /// regions, because a single region's alerts lack that label.
     fn filter_params_for_region(&self, source: &RegionSource, names: &[&str]) -> ListFilter {
-        let is_on_region =
-            |text: &str| alert::parse_matcher(text).is_ok_and(|matcher| is_region_matcher(&matcher));
-        let forwarded = self.params.name_value_pairs().iter().filter(|(name, value)| {
-            names.contains(&name.as_str()) && (source.is_federation || !is_on_region(value))
-        });
+        let is_on_region = |text: &str| {
+            alert::parse_matcher(text).is_ok_and(|matcher| is_region_matcher(&matcher))
+        };
+        let forwarded = self
+            .params
+            .name_value_pairs()
+            .iter()
+            .filter(|(name, value)| {
+                names.contains(&name.as_str()) && (source.is_federation || !is_on_region(value))
+            });
         forwarded.cloned().collect()
     }
 
@@ -221,8 +281,9 @@ impl MultiRegionRequest {
     ) -> Result<Responses<'_>, RequestRejection> {
         let filter = self.parse_filter_matchers()?;
         self.send_alertmanager_call_to_regions(|source| {
-            (source.is_selected_by_params(&self.params) && alert_matchers_select_region(&filter, source))
-                .then(|| list_call(self.filter_params_for_region(source, &FORWARDED_PARAMS)))
+            (source.is_selected_by_params(&self.params)
+                && alert_matchers_select_region(&filter, source))
+            .then(|| list_call(self.filter_params_for_region(source, &FORWARDED_PARAMS)))
         })
         .await
     }
@@ -233,11 +294,16 @@ impl MultiRegionRequest {
         let mut merged = Vec::<Value>::new();
         let mut global_indexes = BTreeMap::new();
         let filter = self.parse_filter_matchers()?;
-        let list_call =
-            if resource == "alerts" { AlertingCall::ListAlerts } else { AlertingCall::ListAlertGroups };
-        let (isobar_responses, other_responses) =
-            join(self.fetch_filtered_lists_from_regions(list_call), self.fetch_third_party_alerts(resource))
-                .await;
+        let list_call = if resource == "alerts" {
+            AlertingCall::ListAlerts
+        } else {
+            AlertingCall::ListAlertGroups
+        };
+        let (isobar_responses, other_responses) = join(
+            self.fetch_filtered_lists_from_regions(list_call),
+            self.fetch_third_party_alerts(resource),
+        )
+        .await;
         let mut responses = isobar_responses?;
         let other_responses = other_responses?;
         responses.extend(other_responses);
@@ -269,11 +335,13 @@ impl MultiRegionRequest {
 
     async fn merge_notification_logs(&self) -> Result<Value, RequestRejection> {
         let mut entries = Vec::new();
-        for (source, mut response) in
-            self.fetch_filtered_lists_from_regions(AlertingCall::ListNotifications).await?
+        for (source, mut response) in self
+            .fetch_filtered_lists_from_regions(AlertingCall::ListNotifications)
+            .await?
         {
-            for entry in
-                json_array_field_mut(&mut response, "data").iter_mut().filter(|entry| entry.is_object())
+            for entry in json_array_field_mut(&mut response, "data")
+                .iter_mut()
+                .filter(|entry| entry.is_object())
             {
                 if !source.is_federation {
                     entry["region"] = source.name.as_str().into();
@@ -289,7 +357,9 @@ impl MultiRegionRequest {
             std::cmp::Reverse(entry["time"].as_str().and_then(model::time::parse_rfc3339))
         });
         entries.truncate(
-            Some(self.params.parse_limit("limit")?).filter(|limit| *limit > 0).unwrap_or(usize::MAX),
+            Some(self.params.parse_limit("limit")?)
+                .filter(|limit| *limit > 0)
+                .unwrap_or(usize::MAX),
         );
         Ok(json!({"status": "success", "data": entries}))
     }
@@ -298,7 +368,11 @@ impl MultiRegionRequest {
 /// Adds to the alert group `group` the alerts of the group `other` that it does not have yet.
 fn merge_group_alerts(group: &mut Value, other: &mut Value) {
     if let Some(Value::Array(alerts)) = group.get_mut("alerts") {
-        alerts.extend(json_array_field_mut(other, "alerts").iter_mut().map(Value::take));
+        alerts.extend(
+            json_array_field_mut(other, "alerts")
+                .iter_mut()
+                .map(Value::take),
+        );
         let mut seen = BTreeSet::new();
         alerts.retain(|alert| seen.insert(alert["fingerprint"].to_string()));
     }
@@ -309,7 +383,10 @@ fn merge_group_alerts(group: &mut Value, other: &mut Value) {
 fn add_region_to_alert(item: &mut Value, region: &str) {
     let salt = alert::fingerprint_alert_labels(&Labels::empty().with_label(REGION_LABEL, region));
     let add_salt = |fingerprint: &mut Value| {
-        if let Some(number) = fingerprint.as_str().and_then(|text| u64::from_str_radix(text, 16).ok()) {
+        if let Some(number) = fingerprint
+            .as_str()
+            .and_then(|text| u64::from_str_radix(text, 16).ok())
+        {
             *fingerprint = format!("{:016x}", number ^ salt).into();
         }
     };
@@ -319,5 +396,7 @@ fn add_region_to_alert(item: &mut Value, region: &str) {
         .into_iter()
         .flat_map(|status| json_array_field_mut(status, "inhibitedBy"))
         .for_each(add_salt);
-    json_array_field_mut(item, "alerts").iter_mut().for_each(|alert| add_region_to_alert(alert, region));
+    json_array_field_mut(item, "alerts")
+        .iter_mut()
+        .for_each(|alert| add_region_to_alert(alert, region));
 }

@@ -1,7 +1,8 @@
 //! The alerting operations that a frontend asks of one region.
 //!
-//! Another region receives an HTTP request. In this cluster the handler is called directly, unless the call must be forwarded
-//! to the holder of the alerting lease. The result is an HTTP response in all three cases, so callers treat all regions alike.
+//! Another region receives an HTTP request. In this cluster the handler is called directly, unless
+//! the call must be forwarded to the holder of the alerting lease. The result is an HTTP response
+//! in all three cases, so callers treat all regions alike.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -77,10 +78,14 @@ impl AlertingCall {
             | Self::ListNotifications(filter)
             | Self::ListSilences(filter) => filter.clone(),
             Self::SetSilence { new_id, .. } => vec![("new_id".to_owned(), new_id.clone())],
-            Self::ListRegionSilences { known_version: Some(version) } => {
+            Self::ListRegionSilences {
+                known_version: Some(version),
+            } => {
                 vec![("version".to_owned(), version.clone())]
             }
-            Self::ListRegionSilences { known_version: None }
+            Self::ListRegionSilences {
+                known_version: None,
+            }
             | Self::GetSilence(_)
             | Self::ExpireSilence(_)
             | Self::StoreMissedSilences(_) => Vec::new(),
@@ -88,7 +93,8 @@ impl AlertingCall {
     }
 
     fn path_and_query(&self) -> String {
-        let encode_pair = |(name, value): &(String, String)| format!("{name}={}", query_escape(value));
+        let encode_pair =
+            |(name, value): &(String, String)| format!("{name}={}", query_escape(value));
         let encoded_pairs: Vec<String> = self.query_pairs().iter().map(encode_pair).collect();
         let query = encoded_pairs.join("&");
 
@@ -98,10 +104,13 @@ impl AlertingCall {
             Self::ListNotifications(_) => format!("/api/v1/notification_log?{query}"),
             Self::ListSilences(_) | Self::SetSilence { .. } => format!("/api/v2/silences?{query}"),
             Self::GetSilence(id) | Self::ExpireSilence(id) => format!("/api/v2/silence/{id}"),
-            Self::ListRegionSilences { known_version: Some(_) } => format!("/api/v1/region/silences?{query}"),
-            Self::ListRegionSilences { known_version: None } | Self::StoreMissedSilences(_) => {
-                "/api/v1/region/silences".to_owned()
+            Self::ListRegionSilences {
+                known_version: Some(_),
+            } => format!("/api/v1/region/silences?{query}"),
+            Self::ListRegionSilences {
+                known_version: None,
             }
+            | Self::StoreMissedSilences(_) => "/api/v1/region/silences".to_owned(),
         }
     }
 
@@ -126,22 +135,34 @@ impl RegionSource {
         // A request to this cluster is served in-process and needs neither its endpoints nor their
         // credentials.
         let has_own_name = !self.is_federation
-            && state.federation.find_local_region().is_some_and(|local| local.name == self.name);
+            && state
+                .federation
+                .find_local_region()
+                .is_some_and(|local| local.name == self.name);
         if let Some(link) = self
             .link
             .as_ref()
             .filter(|link| !has_own_name || link.cluster_id() != state.federation.cluster_id())
         {
             let path = call.path_and_query();
-            let request =
-                link.send_alertmanager_request(tenant, call.http_method(), &path, call.encode_body());
+            let request = link.send_alertmanager_request(
+                tenant,
+                call.http_method(),
+                &path,
+                call.encode_body(),
+            );
             let response = tokio::time::timeout(ALERTING_TIMEOUT, request).await;
             return response.map_err(|_| {
-                Failure::unavailable(format!("no response within {ALERTING_TIMEOUT:?}"), ALERTING_TIMEOUT)
+                Failure::unavailable(
+                    format!("no response within {ALERTING_TIMEOUT:?}"),
+                    ALERTING_TIMEOUT,
+                )
             })?;
         }
 
-        let response = call_own_cluster_alertmanager(state, tenant, call).await.into_response();
+        let response = call_own_cluster_alertmanager(state, tenant, call)
+            .await
+            .into_response();
         buffer_response(response).await
     }
 }
@@ -167,7 +188,11 @@ async fn call_own_cluster_alertmanager(
     let head = ForwardedRequestHead {
         method: method.to_string(),
         uri: call.path_and_query(),
-        tenant: params.alerting_tenant.as_ref().map(TenantId::to_string).unwrap_or_default(),
+        tenant: params
+            .alerting_tenant
+            .as_ref()
+            .map(TenantId::to_string)
+            .unwrap_or_default(),
         media: String::new(),
         of_client: true,
     };
@@ -187,7 +212,9 @@ async fn call_local_alertmanager_handler(
     match call {
         AlertingCall::ListAlerts(_) => alertmanager::list_alerts(shared, params).await,
         AlertingCall::ListAlertGroups(_) => alertmanager::list_alert_groups(shared, params).await,
-        AlertingCall::ListNotifications(_) => Ok(rules::get_notification_log(shared, params).await?),
+        AlertingCall::ListNotifications(_) => {
+            Ok(rules::get_notification_log(shared, params).await?)
+        }
         AlertingCall::ListSilences(_) => silences::list_silences(shared, params).await,
         AlertingCall::GetSilence(id) => silences::get_silence(shared, Path(id), params).await,
         AlertingCall::ExpireSilence(id) => silences::expire_silence(shared, Path(id), params).await,

@@ -41,23 +41,38 @@ pub(crate) async fn validate_frontend_request_and_add_cluster_id_header(
         response.headers_mut().insert(CLUSTER, cluster.into());
     }
     if state.settings.region.is_some() {
-        response.headers_mut().insert(NAMED, HeaderValue::from_static("true"));
+        response
+            .headers_mut()
+            .insert(NAMED, HeaderValue::from_static("true"));
     }
     response
 }
 
-fn check_frontend_request(state: &ApiState, request: &Request, cluster: Option<u64>) -> Result<(), String> {
+fn check_frontend_request(
+    state: &ApiState,
+    request: &Request,
+    cluster: Option<u64>,
+) -> Result<(), String> {
     let headers = request.headers();
     let params = Params::from_url(request.uri());
-    let is_set = |name| params.as_ref().is_ok_and(|params| params.parse_bool_flag(name).unwrap_or(false));
+    let is_set = |name| {
+        params
+            .as_ref()
+            .is_ok_and(|params| params.parse_bool_flag(name).unwrap_or(false))
+    };
     if !is_set("own") && !is_set("nested") {
         if cluster.is_some() && headers.get(FRONTEND) == cluster.map(HeaderValue::from).as_ref() {
-            return Err("this endpoint is the frontend's own cluster, not another kind of store".into());
+            return Err(
+                "this endpoint is the frontend's own cluster, not another kind of store".into(),
+            );
         }
         // Reject the request to prevent a loop, because this node's regions may include the
         // requesting frontend.
         if !state.federation.regions().is_empty() {
-            return Err("this endpoint is an Isobar frontend: list it with kind isobar or federation".into());
+            return Err(
+                "this endpoint is an Isobar frontend: list it with kind isobar or federation"
+                    .into(),
+            );
         }
     }
 

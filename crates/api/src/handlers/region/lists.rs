@@ -1,5 +1,5 @@
-//! Merges the rules, alerts and targets of all regions and adds the region label. As with the nodes of a cluster, a region
-//! that does not respond causes a warning.
+//! Merges the rules, alerts and targets of all regions and adds the region label. As with the nodes
+//! of a cluster, a region that does not respond causes a warning.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,8 +21,14 @@ use crate::state::{ApiState, SharedState};
 
 /// The query parameters of a rule, alert or target request that are forwarded to each region
 /// unchanged.
-const FORWARDED_PARAMS: [&str; 6] =
-    ["type", "rule_name[]", "rule_group[]", "exclude_alerts", "state", "scrapePool"];
+const FORWARDED_PARAMS: [&str; 6] = [
+    "type",
+    "rule_name[]",
+    "rule_group[]",
+    "exclude_alerts",
+    "state",
+    "scrapePool",
+];
 
 /// The responses of all regions to one request for rules, alerts or targets.
 struct RegionResponses {
@@ -47,8 +53,10 @@ impl RegionResponses {
             return Ok(None);
         }
 
-        let forwarded =
-            params.name_value_pairs().iter().filter(|(name, _)| FORWARDED_PARAMS.contains(&name.as_str()));
+        let forwarded = params
+            .name_value_pairs()
+            .iter()
+            .filter(|(name, _)| FORWARDED_PARAMS.contains(&name.as_str()));
         let query: Vec<String> = forwarded
             .map(|(name, value)| format!("{}={}", query_escape(name), query_escape(value)))
             .collect();
@@ -77,28 +85,39 @@ impl RegionResponses {
         };
         let bodies = futures::future::join_all(regions.iter().map(get).collect::<Vec<_>>()).await;
 
-        let mut result =
-            Self { responses: Vec::new(), warnings: Vec::new(), missing: MissingRegions::default() };
+        let mut result = Self {
+            responses: Vec::new(),
+            warnings: Vec::new(),
+            missing: MissingRegions::default(),
+        };
         for (region, body) in regions.into_iter().zip(bodies) {
             // Skip the local response if the requests above have just revealed that this cluster is
             // also one of the configured regions.
             if region.link.is_none() && state.federation.find_local_region().is_some() {
                 continue;
             }
-            let Some(body) = body.map_err(|failure| failure.message).transpose() else { continue };
+            let Some(body) = body.map_err(|failure| failure.message).transpose() else {
+                continue;
+            };
             let name = &region.name;
             match body.and_then(|body| {
                 serde_json::from_slice::<Value>(&body).map_err(|e| format!("invalid JSON: {e}"))
             }) {
                 Ok(mut response) => {
-                    let warnings =
-                        json_array_field_mut(&mut response, "warnings").iter().filter_map(Value::as_str);
-                    result.warnings.extend(warnings.map(|warning| format!("region {name}: {warning}")));
-                    result.responses.extend(response.get_mut("data").map(|data| (region, data.take())));
+                    let warnings = json_array_field_mut(&mut response, "warnings")
+                        .iter()
+                        .filter_map(Value::as_str);
+                    result
+                        .warnings
+                        .extend(warnings.map(|warning| format!("region {name}: {warning}")));
+                    result
+                        .responses
+                        .extend(response.get_mut("data").map(|data| (region, data.take())));
                 }
-                Err(error) => result
-                    .missing
-                    .record_missing_region(name.clone(), format!("region {name} is not available: {error}")),
+                Err(error) => result.missing.record_missing_region(
+                    name.clone(),
+                    format!("region {name} is not available: {error}"),
+                ),
             }
         }
         Ok(Some(result))
@@ -106,7 +125,11 @@ impl RegionResponses {
 
     /// Concatenates the lists under `key` of all regions. Calls `add_region` for each item with the
     /// name of its region.
-    fn concatenate_region_lists(&mut self, key: &str, add_region: impl Fn(&mut Value, &str)) -> Vec<Value> {
+    fn concatenate_region_lists(
+        &mut self,
+        key: &str,
+        add_region: impl Fn(&mut Value, &str),
+    ) -> Vec<Value> {
         let mut merged = Vec::new();
         for (region, data) in &mut self.responses {
             for item in json_array_field_mut(data, key) {
@@ -121,7 +144,9 @@ impl RegionResponses {
     }
 
     fn into_api_success_response(self, data: &Value) -> Response {
-        partial_success_response(&self.missing, self.warnings, |out| out.push_str(&data.to_string()))
+        partial_success_response(&self.missing, self.warnings, |out| {
+            out.push_str(&data.to_string())
+        })
     }
 }
 
@@ -148,19 +173,29 @@ pub(super) fn is_global_alert(item: &Value) -> bool {
 
 /// Returns the array under `key` of a JSON object, or an empty slice if there is none.
 pub(super) fn json_array_field_mut<'v>(object: &'v mut Value, key: &str) -> &'v mut [Value] {
-    object.get_mut(key).and_then(Value::as_array_mut).map_or(&mut [], Vec::as_mut_slice)
+    object
+        .get_mut(key)
+        .and_then(Value::as_array_mut)
+        .map_or(&mut [], Vec::as_mut_slice)
 }
 
 /// Adds the region label to the labels under `key` of `item`.
 pub(super) fn add_region_label(item: &mut Value, key: &str, region: &str) {
-    let labels = item.as_object_mut().map(|item| item.entry(key).or_insert(Value::Null));
+    let labels = item
+        .as_object_mut()
+        .map(|item| item.entry(key).or_insert(Value::Null));
     if let Some(labels @ (Value::Null | Value::Object(_))) = labels {
         labels[REGION_LABEL] = region.into();
     }
 }
 
-pub(crate) async fn list_alerts(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let Some(mut regions) = RegionResponses::fetch_list_from_regions(&state, &params, "alerts").await? else {
+pub(crate) async fn list_alerts(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let Some(mut regions) =
+        RegionResponses::fetch_list_from_regions(&state, &params, "alerts").await?
+    else {
         return Ok(crate::handlers::rules::list_local_alerts(State(state), params).await);
     };
     let mut alerts = regions.concatenate_region_lists("alerts", |alert, region| {
@@ -176,8 +211,12 @@ pub(crate) async fn list_alerts(State(state): SharedState, params: Params) -> Re
     Ok(regions.into_api_success_response(&json!({"alerts": alerts})))
 }
 
-pub(crate) async fn list_targets(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let Some(mut regions) = RegionResponses::fetch_list_from_regions(&state, &params, "targets").await?
+pub(crate) async fn list_targets(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let Some(mut regions) =
+        RegionResponses::fetch_list_from_regions(&state, &params, "targets").await?
     else {
         return crate::handlers::targets::list_local_targets(State(state), params).await;
     };
@@ -188,10 +227,17 @@ pub(crate) async fn list_targets(State(state): SharedState, params: Params) -> R
         add_region_label(target, "discoveredLabels", region)
     });
     let mut counts = json!({});
-    for (pool, count) in
-        regions.responses.iter().filter_map(|(_, data)| data["droppedTargetCounts"].as_object()).flatten()
+    for (pool, count) in regions
+        .responses
+        .iter()
+        .filter_map(|(_, data)| data["droppedTargetCounts"].as_object())
+        .flatten()
     {
-        counts[pool] = counts[pool].as_u64().unwrap_or(0).saturating_add(count.as_u64().unwrap_or(0)).into();
+        counts[pool] = counts[pool]
+            .as_u64()
+            .unwrap_or(0)
+            .saturating_add(count.as_u64().unwrap_or(0))
+            .into();
     }
     Ok(regions.into_api_success_response(
         &json!({"activeTargets": active, "droppedTargets": dropped, "droppedTargetCounts": counts}),
@@ -202,7 +248,8 @@ pub(crate) async fn list_scrape_pools(
     State(state): SharedState,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let Some(mut regions) = RegionResponses::fetch_list_from_regions(&state, &params, "scrape_pools").await?
+    let Some(mut regions) =
+        RegionResponses::fetch_list_from_regions(&state, &params, "scrape_pools").await?
     else {
         return crate::handlers::targets::list_local_scrape_pools(State(state), params).await;
     };
@@ -226,15 +273,25 @@ fn add_region_to_rule_group(group: &mut Value, region: &str) {
     }
 }
 
-pub(crate) async fn list_rules(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
+pub(crate) async fn list_rules(
+    State(state): SharedState,
+    params: Params,
+) -> Result<Response, ApiError> {
     let filter = RuleFilter::from_params(&state, &params)?;
-    let Some(mut regions) = RegionResponses::fetch_list_from_regions(&state, &params, "rules").await? else {
+    let Some(mut regions) =
+        RegionResponses::fetch_list_from_regions(&state, &params, "rules").await?
+    else {
         return crate::handlers::rules::list_local_rules(State(state), params).await;
     };
 
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let token = |group: &Value| {
-        query_escape(&format!("{};{}", text(&group["file"]), text(&group["name"]))).replace(['%', '+'], "_")
+        query_escape(&format!(
+            "{};{}",
+            text(&group["file"]),
+            text(&group["name"])
+        ))
+        .replace(['%', '+'], "_")
     };
     let mut groups = regions.concatenate_region_lists("groups", add_region_to_rule_group);
     let next = params.get("group_next_token");
@@ -249,16 +306,22 @@ pub(crate) async fn list_rules(State(state): SharedState, params: Params) -> Res
 
     groups.retain_mut(|group| {
         let is_selected_file = filter.param_is_absent_or_includes("file[]", &text(&group["file"]));
-        let Some(Value::Array(rules)) = group.get_mut("rules") else { return false };
+        let Some(Value::Array(rules)) = group.get_mut("rules") else {
+            return false;
+        };
         rules.retain(|rule| {
             is_selected_file
-                && filter.matches_selectors(|m: &Matcher| m.matches(&text(&rule["labels"][m.name()])))
+                && filter
+                    .matches_selectors(|m: &Matcher| m.matches(&text(&rule["labels"][m.name()])))
         });
         !rules.is_empty()
     });
 
     let mut data = json!({});
-    if let Some(next) = groups.get(filter.group_limit).filter(|_| filter.group_limit > 0) {
+    if let Some(next) = groups
+        .get(filter.group_limit)
+        .filter(|_| filter.group_limit > 0)
+    {
         data["groupNextToken"] = token(next).into();
         groups.truncate(filter.group_limit);
     }

@@ -1,4 +1,5 @@
-//! Delivers the changes of silences that a region has missed, and copies silences to the regions that evaluate global rules.
+//! Delivers the changes of silences that a region has missed, and copies silences to the regions
+//! that evaluate global rules.
 //!
 //! This runs on every standalone frontend, and on the alerting lease holder of every cluster that
 //! has regions configured. [`alert::LatestSilences`] determines which silences a region lacks.
@@ -38,9 +39,13 @@ impl PolledRegion {
     /// Polls the region's silences and returns whether it responded with them. A failure is not
     /// logged, because every list of silences reports the missing regions.
     async fn poll_silences(&mut self, state: &Arc<ApiState>, source: &RegionSource) -> bool {
-        let call = AlertingCall::ListRegionSilences { known_version: Some(self.last.version.clone()) };
+        let call = AlertingCall::ListRegionSilences {
+            known_version: Some(self.last.version.clone()),
+        };
         let request = source.send_alertmanager_call(state, None, call);
-        let Ok(Ok(response)) = tokio::time::timeout(POLL_TIMEOUT, request).await else { return false };
+        let Ok(Ok(response)) = tokio::time::timeout(POLL_TIMEOUT, request).await else {
+            return false;
+        };
         // A region that runs an earlier version responds with 404, whose body does not parse.
         let Ok(latest) = serde_json::from_slice::<RegionSilencesResponse>(response.body()) else {
             return false;
@@ -56,7 +61,9 @@ impl PolledRegion {
             Ok(0) => {}
             Ok(count) => tracing::debug!(region, count, "updated silences in a region"),
             Err(error) if self.error.as_ref() == Some(error) => {}
-            Err(error) => tracing::warn!(region, %error, "failed to update silences in a region; retrying"),
+            Err(error) => {
+                tracing::warn!(region, %error, "failed to update silences in a region; retrying")
+            }
         }
         self.error = outcome.err();
     }
@@ -71,15 +78,21 @@ async fn send_missed_silences(
 ) -> Result<usize, String> {
     let default_tenant = state.settings.default_tenant.as_str();
     let mut outcome = Ok(0);
-    for (tenant, mut silences) in
-        latest.silence_updates_missed_by_region(&source.name, stored, default_tenant, state.clock.now_ms())
-    {
+    for (tenant, mut silences) in latest.silence_updates_missed_by_region(
+        &source.name,
+        stored,
+        default_tenant,
+        state.clock.now_ms(),
+    ) {
         // All clusters without a configured region name use the same default name, so a silence
         // scoped to that name may be meant for another cluster. Such a cluster therefore gets only
         // copies of other regions' silences, and updates of silences that it already has.
         if source.link.is_none() && state.settings.region.is_none() {
             let is_stored = |id: &str| {
-                stored.silences.iter().any(|silence| silence.id == id && !silence.is_copy_from_peer_region())
+                stored
+                    .silences
+                    .iter()
+                    .any(|silence| silence.id == id && !silence.is_copy_from_peer_region())
             };
             silences.retain(|silence| silence.is_copy_from_peer_region() || is_stored(&silence.id));
         }
@@ -122,7 +135,9 @@ async fn send_silence_batch(
 ) -> Result<(), String> {
     let tenant = tenant.map(TenantId::new).transpose()?;
     let call = AlertingCall::StoreMissedSilences(silences.to_vec());
-    let response = source.send_alertmanager_call(state, tenant.as_ref(), call).await;
+    let response = source
+        .send_alertmanager_call(state, tenant.as_ref(), call)
+        .await;
     let response = response.map_err(|failure| failure.message)?;
     match response.status() {
         StatusCode::OK => Ok(()),
@@ -149,7 +164,9 @@ impl SilenceRepair {
         mut latest: LatestSilences,
     ) -> Vec<&'s RegionSource> {
         // Nested federations are skipped, because each repairs the silences of its own regions.
-        let direct = sources.iter().filter(|source| source.is_isobar && !source.is_federation);
+        let direct = sources
+            .iter()
+            .filter(|source| source.is_isobar && !source.is_federation);
         let mut previous = std::mem::take(&mut self.0);
         let mut polls = Vec::new();
         for source in direct {
@@ -164,11 +181,16 @@ impl SilenceRepair {
         let mut trusted = latest.clone();
         let now = state.clock.now_ms();
         for (source, _, region) in polled.iter().filter(|(_, has_responded, _)| *has_responded) {
-            let mut silences =
-                region.last.state.as_ref().map(|stored| stored.silences.clone()).unwrap_or_default();
+            let mut silences = region
+                .last
+                .state
+                .as_ref()
+                .map(|stored| stored.silences.clone())
+                .unwrap_or_default();
             latest.add_region_silences(&source.name, &silences, state.settings.tenancy_enabled);
-            silences
-                .retain(|silence| source.is_trusted || silence.is_safe_to_propagate_from(&source.name, now));
+            silences.retain(|silence| {
+                source.is_trusted || silence.is_safe_to_propagate_from(&source.name, now)
+            });
             trusted.add_region_silences(&source.name, &silences, state.settings.tenancy_enabled);
         }
 
@@ -179,8 +201,13 @@ impl SilenceRepair {
             repairs.push(async move {
                 let outcome = match region.last.state.as_ref().filter(|_| has_responded) {
                     Some(stored) if source.has_credentials => {
-                        send_missed_silences_from_trusted_regions(state, source, stored, (latest, trusted))
-                            .await
+                        send_missed_silences_from_trusted_regions(
+                            state,
+                            source,
+                            stored,
+                            (latest, trusted),
+                        )
+                        .await
                     }
                     Some(stored) => send_missed_silences(state, source, stored, latest).await,
                     None => Ok(0),
@@ -191,7 +218,12 @@ impl SilenceRepair {
 
         let mut updated = Vec::new();
         for (source, mut region, outcome) in join_all(repairs).await {
-            updated.extend(outcome.as_ref().is_ok_and(|count| *count > 0).then_some(source));
+            updated.extend(
+                outcome
+                    .as_ref()
+                    .is_ok_and(|count| *count > 0)
+                    .then_some(source),
+            );
             region.log_repair_outcome(&source.name, outcome);
             self.0.insert(source.name.clone(), region);
         }
@@ -206,7 +238,11 @@ pub(crate) async fn run_silence_repair_loop(state: Weak<ApiState>) {
     loop {
         tokio::time::sleep(REPAIR_INTERVAL).await;
         let Some(state) = state.upgrade() else { return };
-        if state.rules.as_ref().is_none_or(|rules| rules.alerting.holds_lease()) {
+        if state
+            .rules
+            .as_ref()
+            .is_none_or(|rules| rules.alerting.holds_lease())
+        {
             repair
                 .repair_region_silences(
                     &state,

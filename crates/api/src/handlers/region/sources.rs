@@ -29,7 +29,10 @@ pub(super) struct RegionSource {
 /// on a node without regions.
 pub(super) fn list_regions_including_local_cluster(state: &ApiState) -> Vec<RegionSource> {
     let listed = state.federation.regions().into_iter();
-    let local_name = state.federation.find_local_region().map(|region| region.name);
+    let local_name = state
+        .federation
+        .find_local_region()
+        .map(|region| region.name);
     let mut sources: Vec<RegionSource> = listed
         .map(|region| RegionSource {
             has_credentials: region.has_credentials,
@@ -41,8 +44,16 @@ pub(super) fn list_regions_including_local_cluster(state: &ApiState) -> Vec<Regi
         })
         .collect();
 
-    if !sources.is_empty() && state.rules.is_some() && state.federation.find_local_region().is_none() {
-        let name = state.settings.region.as_deref().unwrap_or("local").to_owned();
+    if !sources.is_empty()
+        && state.rules.is_some()
+        && state.federation.find_local_region().is_none()
+    {
+        let name = state
+            .settings
+            .region
+            .as_deref()
+            .unwrap_or("local")
+            .to_owned();
         let has_credentials = sources.iter().any(|source| source.has_credentials);
         sources.push(RegionSource {
             name,
@@ -65,19 +76,28 @@ pub(super) fn list_regions_and_validate_region_param(
     if sources.iter().any(|source| source.link.is_none()) && params.parse_bool_flag("nested")? {
         sources.retain(|source| source.link.is_some());
     }
-    match params.get_all("region[]").find(|name| sources.iter().all(|source| source.name != *name)) {
+    match params
+        .get_all("region[]")
+        .find(|name| sources.iter().all(|source| source.name != *name))
+    {
         Some(name) => Err(ApiError::invalid_parameter(
             "region[]",
-            format!("unknown region {:?}", model::text::truncate_for_message(name)),
+            format!(
+                "unknown region {:?}",
+                model::text::truncate_for_message(name)
+            ),
         )),
         None => Ok(sources),
     }
 }
 
-pub(super) async fn buffer_response(response: Response) -> Result<http::Response<Vec<u8>>, Failure> {
+pub(super) async fn buffer_response(
+    response: Response,
+) -> Result<http::Response<Vec<u8>>, Failure> {
     let (head, body) = response.into_parts();
-    let body =
-        axum::body::to_bytes(body, usize::MAX).await.map_err(|error| Failure::internal(error.to_string()))?;
+    let body = axum::body::to_bytes(body, usize::MAX)
+        .await
+        .map_err(|error| Failure::internal(error.to_string()))?;
     Ok(http::Response::from_parts(head, body.into()))
 }
 

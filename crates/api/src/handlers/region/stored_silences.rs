@@ -1,5 +1,5 @@
-//! `/api/v1/region/silences`: a region lists its silences for a frontend, and stores the changes that
-//! it has missed. `silence_repair` is the frontend's side.
+//! `/api/v1/region/silences`: a region lists its silences for a frontend, and stores the changes
+//! that it has missed. `silence_repair` is the frontend's side.
 
 use alert::{Alerting, RegionSilencesResponse, Silence};
 use axum::extract::{Request, State};
@@ -24,7 +24,9 @@ pub(crate) async fn list_region_silences(
     select_query_frontend_for_federated_request(&state, &params)?;
     let response = match tenant_alertmanager_if_enabled(&state, &params) {
         Some(alerting) => {
-            alerting.respond_to_silence_poll(&state.settings.default_tenant, params.get("version")).await?
+            alerting
+                .respond_to_silence_poll(&state.settings.default_tenant, params.get("version"))
+                .await?
         }
         None => RegionSilencesResponse::default(),
     };
@@ -50,9 +52,11 @@ pub(super) async fn validate_and_store_missed_silences(
     alerting: &Alerting,
     body: &[u8],
 ) -> Result<Response, RequestRejection> {
-    let silences: Vec<Silence> =
-        serde_json::from_slice(body).map_err(|error| RequestRejection::bad_request(error.to_string()))?;
-    silences.iter().try_for_each(|silence| validate_silence_id(&silence.id))?;
+    let silences: Vec<Silence> = serde_json::from_slice(body)
+        .map_err(|error| RequestRejection::bad_request(error.to_string()))?;
+    silences
+        .iter()
+        .try_for_each(|silence| validate_silence_id(&silence.id))?;
     alerting.store_newer_silences(silences).await?;
     Ok(json_response("{}".into()))
 }

@@ -25,12 +25,30 @@ pub(super) struct Search {
 
 impl Search {
     /// Creates a search for the non-empty `terms`. Without any, every text matches.
-    pub(super) fn new(terms: &[&str], threshold: f64, algorithm: Algorithm, case_sensitive: bool) -> Self {
+    pub(super) fn new(
+        terms: &[&str],
+        threshold: f64,
+        algorithm: Algorithm,
+        case_sensitive: bool,
+    ) -> Self {
         let chars = |term: &&str| -> Vec<char> {
-            if case_sensitive { term.chars().collect() } else { term.to_lowercase().chars().collect() }
+            if case_sensitive {
+                term.chars().collect()
+            } else {
+                term.to_lowercase().chars().collect()
+            }
         };
-        let terms = terms.iter().filter(|term| !term.is_empty()).map(chars).collect();
-        Self { terms, threshold, algorithm, case_sensitive }
+        let terms = terms
+            .iter()
+            .filter(|term| !term.is_empty())
+            .map(chars)
+            .collect();
+        Self {
+            terms,
+            threshold,
+            algorithm,
+            case_sensitive,
+        }
     }
 
     /// Returns the best score of `text` over all terms, or `None` if it matches none.
@@ -38,9 +56,15 @@ impl Search {
         if self.terms.is_empty() {
             return Some(1.0);
         }
-        let text: Vec<char> =
-            if self.case_sensitive { text.chars().collect() } else { text.to_lowercase().chars().collect() };
-        let scores = self.terms.iter().filter_map(|term| self.score_search_term(term, &text));
+        let text: Vec<char> = if self.case_sensitive {
+            text.chars().collect()
+        } else {
+            text.to_lowercase().chars().collect()
+        };
+        let scores = self
+            .terms
+            .iter()
+            .filter_map(|term| self.score_search_term(term, &text));
         scores.reduce(f64::max)
     }
 
@@ -72,7 +96,11 @@ impl Search {
 fn substring_match_score(term: &[char], text: &[char]) -> Option<f64> {
     let position = text.windows(term.len()).position(|window| window == term)?;
     let last = text.len() - term.len();
-    Some(if position == 0 { 1.0 } else { 1.0 - 0.9 * position as f64 / last as f64 })
+    Some(if position == 0 {
+        1.0
+    } else {
+        1.0 - 0.9 * position as f64 / last as f64
+    })
 }
 
 /// Returns the best subsequence score over all start positions. The score is the sum of the squared
@@ -86,13 +114,23 @@ fn best_subsequence_match_score(term: &[char], text: &[char]) -> f64 {
         }
         // If the search term does not match from this start position, it cannot match from a later
         // one either.
-        let Some(score) = subsequence_match_score_from_position(term, text, start) else { break };
+        let Some(score) = subsequence_match_score_from_position(term, text, start) else {
+            break;
+        };
         best = best.max(score);
     }
-    if best < 0.0 { 0.0 } else { best / (term.len() * term.len()) as f64 * 0.999 }
+    if best < 0.0 {
+        0.0
+    } else {
+        best / (term.len() * term.len()) as f64 * 0.999
+    }
 }
 
-fn subsequence_match_score_from_position(term: &[char], text: &[char], start: usize) -> Option<f64> {
+fn subsequence_match_score_from_position(
+    term: &[char],
+    text: &[char],
+    start: usize,
+) -> Option<f64> {
     let gap_cost = 1.0 / text.len() as f64;
     let mut score = 0.0;
     let mut matched = 0;
@@ -100,7 +138,11 @@ fn subsequence_match_score_from_position(term: &[char], text: &[char], start: us
     let mut gap_start = 0;
     while matched < term.len() {
         let run_start = position + text[position..].iter().position(|c| *c == term[matched])?;
-        let run = text[run_start..].iter().zip(&term[matched..]).take_while(|(a, b)| a == b).count();
+        let run = text[run_start..]
+            .iter()
+            .zip(&term[matched..])
+            .take_while(|(a, b)| a == b)
+            .count();
         score += (run * run) as f64 - (run_start - gap_start) as f64 * gap_cost;
         matched += run;
         position = run_start + run;
@@ -110,7 +152,11 @@ fn subsequence_match_score_from_position(term: &[char], text: &[char], start: us
 }
 
 fn jaro_winkler_similarity(term: &[char], text: &[char]) -> f64 {
-    let (a, b) = if term.len() > text.len() { (text, term) } else { (term, text) };
+    let (a, b) = if term.len() > text.len() {
+        (text, term)
+    } else {
+        (term, text)
+    };
     if a.is_empty() {
         return 0.0;
     }
@@ -126,7 +172,12 @@ fn jaro_winkler_similarity(term: &[char], text: &[char]) -> f64 {
     }
 
     let matched_chars = |chars: &[char], matched: &[bool]| -> Vec<char> {
-        chars.iter().zip(matched).filter(|(_, m)| **m).map(|(c, _)| *c).collect()
+        chars
+            .iter()
+            .zip(matched)
+            .filter(|(_, m)| **m)
+            .map(|(c, _)| *c)
+            .collect()
     };
     let a_chars = matched_chars(a, &a_matched);
     let b_chars = matched_chars(b, &b_matched);
@@ -136,8 +187,10 @@ fn jaro_winkler_similarity(term: &[char], text: &[char]) -> f64 {
     }
 
     let transposed = a_chars.iter().zip(&b_chars).filter(|(x, y)| x != y).count() as f64;
-    let jaro =
-        (matches / a.len() as f64 + matches / b.len() as f64 + (matches - transposed * 0.5) / matches) / 3.0;
+    let jaro = (matches / a.len() as f64
+        + matches / b.len() as f64
+        + (matches - transposed * 0.5) / matches)
+        / 3.0;
     let prefix = a.iter().zip(b).take(4).take_while(|(x, y)| x == y).count() as f64;
     jaro + prefix * 0.1 * (1.0 - jaro)
 }
@@ -175,7 +228,11 @@ mod tests {
         assert_score("cpu", "node_cpu", Some((9.0 - 5.0 / 8.0) / 9.0 * 0.999));
         // "n" and "c" are two runs of 1, with an inner gap of 4 and a trailing gap of 2 (counted
         // half) of the text's 8 characters. The score is divided by the squared term length, 4.
-        assert_score("nc", "node_cpu", Some((2.0 - 4.0 / 8.0 - 2.0 / 8.0 / 2.0) / 4.0 * 0.999));
+        assert_score(
+            "nc",
+            "node_cpu",
+            Some((2.0 - 4.0 / 8.0 - 2.0 / 8.0 / 2.0) / 4.0 * 0.999),
+        );
         assert_score("é", "caféé", Some((1.0 - 3.0 / 5.0 - 0.5 / 5.0) * 0.999));
         assert_eq!(
             fuzzy_match_score_for_term("nc", "node_cpu", Algorithm::Subsequence, 0.5),
@@ -194,18 +251,31 @@ mod tests {
             fuzzy_match_score_for_term("ode", "node_cpu", Algorithm::JaroWinkler, 0.0),
             Some(1.0 - 0.9 / 5.0)
         );
-        assert_eq!(fuzzy_match_score_for_term("martha", "marhta", Algorithm::JaroWinkler, 0.0), None);
+        assert_eq!(
+            fuzzy_match_score_for_term("martha", "marhta", Algorithm::JaroWinkler, 0.0),
+            None
+        );
         // The textbook example of Jaro-Winkler similarity.
-        let similarity = fuzzy_match_score_for_term("martha", "marhta", Algorithm::JaroWinkler, 0.9).unwrap();
+        let similarity =
+            fuzzy_match_score_for_term("martha", "marhta", Algorithm::JaroWinkler, 0.9).unwrap();
         assert!((similarity - 0.961_111).abs() < 1e-6, "{similarity}");
-        assert_eq!(fuzzy_match_score_for_term("abc", "xyz", Algorithm::JaroWinkler, 0.1), None);
+        assert_eq!(
+            fuzzy_match_score_for_term("abc", "xyz", Algorithm::JaroWinkler, 0.1),
+            None
+        );
     }
 
     #[test]
     fn case_insensitive_search_matches_any_term() {
         let search = Search::new(&["CPU", "", "mem"], 0.0, Algorithm::Subsequence, false);
-        assert!(search.best_match_score("Node_cpu").is_some() && search.best_match_score("MEM").is_some());
+        assert!(
+            search.best_match_score("Node_cpu").is_some()
+                && search.best_match_score("MEM").is_some()
+        );
         assert_eq!(search.best_match_score("disk"), None);
-        assert_eq!(Search::new(&[""], 0.0, Algorithm::Subsequence, true).best_match_score("x"), Some(1.0));
+        assert_eq!(
+            Search::new(&[""], 0.0, Algorithm::Subsequence, true).best_match_score("x"),
+            Some(1.0)
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Locates the URLs in the bytes of an HTTP/1 connection. Bodies are skipped by their lengths. From the first unexpected
-//! input on, bytes pass through unchanged for the HTTP library to reject.
+//! Locates the URLs in the bytes of an HTTP/1 connection. Bodies are skipped by their lengths. From
+//! the first unexpected input on, bytes pass through unchanged for the HTTP library to reject.
 
 use super::REST_HEADER;
 
@@ -10,8 +10,15 @@ const MAX_LINE_BYTES: usize = 64;
 /// of a longer URL becomes the value of the header [`REST_HEADER`].
 const MAX_URL_BYTES: usize = 65_000;
 /// The path suffixes of the endpoints whose handlers read [`REST_HEADER`].
-const QUERY_PATHS: [&str; 7] =
-    ["/query", "/query_range", "/query_exemplars", "/series", "/labels", "/values", "/federate"];
+const QUERY_PATHS: [&str; 7] = [
+    "/query",
+    "/query_range",
+    "/query_exemplars",
+    "/series",
+    "/labels",
+    "/values",
+    "/federate",
+];
 
 /// The part of an HTTP/1 request that the scanner expects next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,7 +99,8 @@ impl RequestScanner {
                     index = self.skip_body_bytes(remaining, bytes, index, Part::Body, Part::Method)
                 }
                 Part::Chunk(remaining) => {
-                    index = self.skip_body_bytes(remaining, bytes, index, Part::Chunk, Part::ChunkEnd)
+                    index =
+                        self.skip_body_bytes(remaining, bytes, index, Part::Chunk, Part::ChunkEnd)
                 }
                 Part::Url => {
                     index += 1;
@@ -139,8 +147,16 @@ impl RequestScanner {
         self.url_bytes += if is_escaped { 3 } else { 1 };
         let overflows = (before..self.url_bytes).contains(&MAX_URL_BYTES)
             && self.in_query
-            && QUERY_PATHS.iter().any(|path| self.line.ends_with(path.as_bytes()));
-        let text = || if is_escaped { format!("%{byte:02X}") } else { char::from(byte).to_string() };
+            && QUERY_PATHS
+                .iter()
+                .any(|path| self.line.ends_with(path.as_bytes()));
+        let text = || {
+            if is_escaped {
+                format!("%{byte:02X}")
+            } else {
+                char::from(byte).to_string()
+            }
+        };
         if overflows {
             Some(format!(" HTTP/1.1\r\n{REST_HEADER}: {}", text()))
         } else {
@@ -158,16 +174,27 @@ impl RequestScanner {
         unfinished: fn(u64) -> Part,
         next_part: Part,
     ) -> usize {
-        let skipped = usize::try_from(remaining).unwrap_or(usize::MAX).min(bytes.len() - start);
+        let skipped = usize::try_from(remaining)
+            .unwrap_or(usize::MAX)
+            .min(bytes.len() - start);
         let remaining = remaining - skipped as u64;
-        self.part = if remaining == 0 { next_part } else { unfinished(remaining) };
+        self.part = if remaining == 0 {
+            next_part
+        } else {
+            unfinished(remaining)
+        };
         start + skipped
     }
 
     /// Consumes one byte of a line-based part of an HTTP request, such as a header, and advances to
     /// the next part at the end of the line.
     fn scan_http_line_byte(&mut self, byte: u8) {
-        let is_end = byte == if self.part == Part::Method { b' ' } else { b'\n' };
+        let is_end = byte
+            == if self.part == Part::Method {
+                b' '
+            } else {
+                b'\n'
+            };
         if !is_end {
             // Ignore line breaks before the HTTP method, because empty lines may precede a request.
             let is_leading_newline =
@@ -223,12 +250,19 @@ impl RequestScanner {
 /// Returns the body length that a header line declares, or `None` for other headers. Fails on an
 /// unsupported value.
 fn parse_http_body_length_header(line: &[u8], is_complete: bool) -> Result<Option<BodyLength>, ()> {
-    let Some(colon) = line.iter().position(|byte| *byte == b':') else { return Ok(None) };
+    let Some(colon) = line.iter().position(|byte| *byte == b':') else {
+        return Ok(None);
+    };
     let name = &line[..colon];
     let value = line[colon + 1..].trim_ascii();
     if name.eq_ignore_ascii_case(b"content-length") {
-        let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-        return number.filter(|_| is_complete).map(|count| Some(BodyLength::Bytes(count))).ok_or(());
+        let number = std::str::from_utf8(value)
+            .ok()
+            .and_then(|text| text.parse().ok());
+        return number
+            .filter(|_| is_complete)
+            .map(|count| Some(BodyLength::Bytes(count)))
+            .ok_or(());
     }
     if name.eq_ignore_ascii_case(b"transfer-encoding") {
         return if is_complete && value.eq_ignore_ascii_case(b"chunked") {
@@ -264,7 +298,8 @@ mod tests {
     fn excess_of_an_overlong_request_url_is_moved_into_a_header() {
         let start = format!("/p/api/v1/query?query={}", "a".repeat(MAX_URL_BYTES - 22));
         let input = format!("GET {start}\"b\" HTTP/1.1\r\nhost: h\r\n\r\n");
-        let expected = format!("GET {start} HTTP/1.1\r\n{REST_HEADER}: %22b%22 HTTP/1.1\r\nhost: h\r\n\r\n");
+        let expected =
+            format!("GET {start} HTTP/1.1\r\n{REST_HEADER}: %22b%22 HTTP/1.1\r\nhost: h\r\n\r\n");
         assert_request_urls_escaped(&input.repeat(2), &expected.repeat(2));
         let other = format!("GET /api/v2/alerts?filter={start} HTTP/1.1\r\n\r\n");
         assert_request_urls_escaped(&other, &other);
@@ -281,7 +316,10 @@ mod tests {
             "POST /%22 HTTP/1.1\r\nContent-Length: 7\r\n\r\nGET / \"GET /%22 HTTP/1.1\r\n\r\n",
         );
         let plain = "GET /api/v1/query?query=up%7B%7D HTTP/1.1\r\n\r\n";
-        assert_eq!(RequestScanner::default().escape_urls(plain.as_bytes()), None);
+        assert_eq!(
+            RequestScanner::default().escape_urls(plain.as_bytes()),
+            None
+        );
     }
 
     #[test]
@@ -303,28 +341,36 @@ mod tests {
     /// Generates a request whose body resembles further requests, together with its escaped form.
     fn arbitrary_http_request_with_escaped_form() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
         let body = prop::collection::vec(prop::sample::select(b"GET /\" \r\n<0a".to_vec()), 0..40);
-        (body, 0..3usize, prop::sample::select(vec!["/x", "/\"<", "/a>b"])).prop_map(|(body, kind, url)| {
-            let rest = match kind {
-                0 => b" HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(),
-                1 => {
-                    let head = format!(" HTTP/1.1\r\nContent-Length: {}\r\n\r\n", body.len());
-                    [head.as_bytes(), &body].concat()
-                }
-                _ => {
-                    let mut out = b" HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();
-                    for chunk in body.chunks(7) {
-                        out.extend_from_slice(format!("{:x};a=b\r\n", chunk.len()).as_bytes());
-                        out.extend_from_slice(chunk);
-                        out.extend_from_slice(b"\r\n");
+        (
+            body,
+            0..3usize,
+            prop::sample::select(vec!["/x", "/\"<", "/a>b"]),
+        )
+            .prop_map(|(body, kind, url)| {
+                let rest = match kind {
+                    0 => b" HTTP/1.1\r\nHost: x\r\n\r\n".to_vec(),
+                    1 => {
+                        let head = format!(" HTTP/1.1\r\nContent-Length: {}\r\n\r\n", body.len());
+                        [head.as_bytes(), &body].concat()
                     }
-                    out.extend_from_slice(b"0\r\nTrailer: \"\r\n\r\n");
-                    out
-                }
-            };
-            let escaped = url.replace('"', "%22").replace('<', "%3C").replace('>', "%3E");
-            let whole = |url: &str| [b"POST ", url.as_bytes(), &rest].concat();
-            (whole(url), whole(&escaped))
-        })
+                    _ => {
+                        let mut out = b" HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec();
+                        for chunk in body.chunks(7) {
+                            out.extend_from_slice(format!("{:x};a=b\r\n", chunk.len()).as_bytes());
+                            out.extend_from_slice(chunk);
+                            out.extend_from_slice(b"\r\n");
+                        }
+                        out.extend_from_slice(b"0\r\nTrailer: \"\r\n\r\n");
+                        out
+                    }
+                };
+                let escaped = url
+                    .replace('"', "%22")
+                    .replace('<', "%3C")
+                    .replace('>', "%3E");
+                let whole = |url: &str| [b"POST ", url.as_bytes(), &rest].concat();
+                (whole(url), whole(&escaped))
+            })
     }
 
     proptest! {

@@ -117,7 +117,10 @@ mod tests {
             let mut position = 0;
             let mut found = Vec::new();
             while position < frames.len() {
-                let slices = frames[position..].chunks(5).map(IoSlice::new).collect::<Vec<_>>();
+                let slices = frames[position..]
+                    .chunks(5)
+                    .map(IoSlice::new)
+                    .collect::<Vec<_>>();
                 let count = match resets.find_protocol_error(&slices) {
                     Some(0) => {
                         found.push(position);

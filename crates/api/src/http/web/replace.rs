@@ -1,7 +1,8 @@
-//! Applies a reloaded web configuration, unless it would admit a client that the previous one rejected.
+//! Applies a reloaded web configuration, unless it would admit a client that the previous one
+//! rejected.
 //!
-//! An editor that truncates the file before writing, or a full disk that cuts it short, must not remove the passwords. An
-//! intended change of that kind needs a restart.
+//! An editor that truncates the file before writing, or a full disk that cuts it short, must not
+//! remove the passwords. An intended change of that kind needs a restart.
 
 use std::sync::{Arc, OnceLock};
 
@@ -35,13 +36,19 @@ impl ReloadReporter {
     ) {
         successful.set(1);
         // If several HTTP interfaces are built, the first one keeps receiving the reload outcomes.
-        let _ = self.0.set(ReportTargets { successful, notifications, clock });
+        let _ = self.0.set(ReportTargets {
+            successful,
+            notifications,
+            clock,
+        });
     }
 
     fn report_reload_outcome(&self, successful: bool) {
         let Some(targets) = self.0.get() else { return };
         targets.successful.set(successful.into());
-        targets.notifications.set_banner_active(RELOAD_FAILED, !successful, targets.clock.now_ms());
+        targets
+            .notifications
+            .set_banner_active(RELOAD_FAILED, !successful, targets.clock.now_ms());
     }
 }
 
@@ -54,7 +61,8 @@ impl Web {
         notifications: Arc<Notifications>,
         clock: Arc<dyn Clock>,
     ) {
-        self.reload_reporter.set_reload_gauge_and_banners(successful, notifications, clock);
+        self.reload_reporter
+            .set_reload_gauge_and_banners(successful, notifications, clock);
     }
 }
 
@@ -62,7 +70,10 @@ impl Web {
 /// Fails without a change if loading failed, if it switches TLS on or off, or if it admits clients
 /// that were rejected before. The outcome is reported by the metric
 /// `isobar_web_config_last_reload_successful`, and a failure also by a banner in the web UI.
-pub fn apply_reloaded_config(source: &WebSource, loaded: Result<Web, String>) -> Result<bool, String> {
+pub fn apply_reloaded_config(
+    source: &WebSource,
+    loaded: Result<Web, String>,
+) -> Result<bool, String> {
     let before = source.load_full();
     let outcome = loaded.and_then(|loaded| {
         if loaded.settings == before.settings {
@@ -80,7 +91,9 @@ pub fn apply_reloaded_config(source: &WebSource, loaded: Result<Web, String>) ->
         source.store(Arc::new(Web { reload_reporter: Arc::clone(&before.reload_reporter), ..loaded }));
         Ok(true)
     });
-    before.reload_reporter.report_reload_outcome(outcome.is_ok());
+    before
+        .reload_reporter
+        .report_reload_outcome(outcome.is_ok());
     outcome
 }
 
@@ -96,17 +109,23 @@ fn find_weakened_web_access_control(before: &WebSettings, after: &WebSettings) -
         return Some("isobar.bearer_tokens is missing: requests would need no token".to_owned());
     }
 
-    if let Some(user) =
-        before.user_roles.keys().find(|user| after.has_user(user) && !after.user_roles.contains_key(*user))
+    if let Some(user) = before
+        .user_roles
+        .keys()
+        .find(|user| after.has_user(user) && !after.user_roles.contains_key(*user))
     {
-        return Some(format!("isobar.user_roles lacks {user:?}, who would have every role"));
+        return Some(format!(
+            "isobar.user_roles lacks {user:?}, who would have every role"
+        ));
     }
     let unrestricted = before
         .user_tenants
         .keys()
         .find(|user| after.has_user(user) && !after.user_tenants.contains_key(*user));
     if let Some(user) = unrestricted {
-        return Some(format!("isobar.user_tenants lacks {user:?}, who could use every tenant"));
+        return Some(format!(
+            "isobar.user_tenants lacks {user:?}, who could use every tenant"
+        ));
     }
 
     let before = before.tls.as_ref()?;
@@ -120,7 +139,8 @@ fn find_weakened_web_access_control(before: &WebSettings, after: &WebSettings) -
     }
     if before.client_allowed_sans.is_some() && after.client_allowed_sans.is_none() {
         return Some(
-            "client_allowed_sans is missing: any certificate signed by client_ca would be accepted".into(),
+            "client_allowed_sans is missing: any certificate signed by client_ca would be accepted"
+                .into(),
         );
     }
     None
@@ -130,7 +150,9 @@ fn find_weakened_web_access_control(before: &WebSettings, after: &WebSettings) -
 /// one.
 fn client_auth_strength(auth: ClientAuth) -> u8 {
     match auth {
-        ClientAuth::NoClientCert | ClientAuth::RequestClientCert | ClientAuth::VerifyClientCertIfGiven => 0,
+        ClientAuth::NoClientCert
+        | ClientAuth::RequestClientCert
+        | ClientAuth::VerifyClientCertIfGiven => 0,
         ClientAuth::RequireAnyClientCert => 1,
         ClientAuth::RequireAndVerifyClientCert => 2,
     }
@@ -141,10 +163,20 @@ mod tests {
     use super::*;
     use crate::http::web::TlsServerSettings;
 
-    fn test_web_settings(users: &[&str], restricted: &[&str], tls: Option<TlsServerSettings>) -> WebSettings {
+    fn test_web_settings(
+        users: &[&str],
+        restricted: &[&str],
+        tls: Option<TlsServerSettings>,
+    ) -> WebSettings {
         WebSettings {
-            users: users.iter().map(|user| ((*user).to_owned(), "hash".to_owned())).collect(),
-            user_tenants: restricted.iter().map(|user| ((*user).to_owned(), Vec::new())).collect(),
+            users: users
+                .iter()
+                .map(|user| ((*user).to_owned(), "hash".to_owned()))
+                .collect(),
+            user_tenants: restricted
+                .iter()
+                .map(|user| ((*user).to_owned(), Vec::new()))
+                .collect(),
             tls,
             ..WebSettings::default()
         }
@@ -154,9 +186,15 @@ mod tests {
     fn web_config_change_counts_as_weakening_only_if_it_admits_more_clients() {
         let tls = |client_auth, sans: Option<&str>| {
             let client_allowed_sans = sans.map(|name| vec![name.to_owned()]);
-            Some(TlsServerSettings { client_auth, client_allowed_sans, ..TlsServerSettings::default() })
+            Some(TlsServerSettings {
+                client_auth,
+                client_allowed_sans,
+                ..TlsServerSettings::default()
+            })
         };
-        use ClientAuth::{NoClientCert, RequireAndVerifyClientCert as Verify, RequireAnyClientCert as Any};
+        use ClientAuth::{
+            NoClientCert, RequireAndVerifyClientCert as Verify, RequireAnyClientCert as Any,
+        };
         let full = test_web_settings(&["a", "b"], &["b"], tls(Verify, Some("x")));
 
         for (after, expected) in [
@@ -168,22 +206,37 @@ mod tests {
                 test_web_settings(&["a", "b"], &[], tls(Verify, Some("x"))),
                 Some("isobar.user_tenants lacks \"b\""),
             ),
-            (test_web_settings(&["b"], &["b"], tls(Any, Some("x"))), Some("RequireAnyClientCert instead of")),
+            (
+                test_web_settings(&["b"], &["b"], tls(Any, Some("x"))),
+                Some("RequireAnyClientCert instead of"),
+            ),
             (
                 test_web_settings(&["b"], &["b"], tls(NoClientCert, Some("x"))),
                 Some("NoClientCert instead of"),
             ),
-            (test_web_settings(&["b"], &["b"], tls(Verify, None)), Some("client_allowed_sans is missing")),
+            (
+                test_web_settings(&["b"], &["b"], tls(Verify, None)),
+                Some("client_allowed_sans is missing"),
+            ),
             (test_web_settings(&["a"], &[], tls(Verify, Some("y"))), None),
-            (test_web_settings(&["a", "b", "c"], &["a", "b"], tls(Verify, Some("x"))), None),
+            (
+                test_web_settings(&["a", "b", "c"], &["a", "b"], tls(Verify, Some("x"))),
+                None,
+            ),
         ] {
             let actual = find_weakened_web_access_control(&full, &after);
             assert_eq!(actual.is_some(), expected.is_some(), "{actual:?}");
-            assert!(actual.unwrap_or_default().contains(expected.unwrap_or("")), "{expected:?}");
+            assert!(
+                actual.unwrap_or_default().contains(expected.unwrap_or("")),
+                "{expected:?}"
+            );
         }
 
         let unprotected = WebSettings::default();
         assert_eq!(find_weakened_web_access_control(&unprotected, &full), None);
-        assert_eq!(find_weakened_web_access_control(&unprotected, &unprotected), None);
+        assert_eq!(
+            find_weakened_web_access_control(&unprotected, &unprotected),
+            None
+        );
     }
 }

@@ -8,8 +8,8 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, aws_lc_rs};
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme,
-    SupportedProtocolVersion, version,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, ServerConfig,
+    SignatureScheme, SupportedProtocolVersion, version,
 };
 
 /// A TLS version, as named in the web configuration file.
@@ -88,20 +88,46 @@ impl Default for TlsServerSettings {
 
 impl fmt::Debug for TlsServerSettings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TlsServerSettings").field("client_auth", &self.client_auth).finish_non_exhaustive()
+        f.debug_struct("TlsServerSettings")
+            .field("client_auth", &self.client_auth)
+            .finish_non_exhaustive()
     }
 }
 
 /// The supported TLS 1.2 cipher suites, as pairs of Go name and rustls name.
 const SUITES: [(&str, &str); 8] = [
-    ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"),
-    ("TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"),
-    ("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"),
-    ("TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"),
-    ("TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"),
-    ("TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384", "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384"),
-    ("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256", "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256"),
-    ("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305", "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256"),
+    (
+        "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+        "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
+    ),
+    (
+        "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
+        "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
+    ),
+    (
+        "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
+        "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
+    ),
+    (
+        "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
+        "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
+    ),
+    (
+        "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
+        "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
+    ),
+    (
+        "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
+        "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
+    ),
+    (
+        "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+        "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+    ),
+    (
+        "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305",
+        "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256",
+    ),
 ];
 
 /// Go cipher suites that are accepted but ignored: those of TLS 1.3 are always enabled, and the
@@ -127,13 +153,19 @@ fn build_crypto_provider(settings: &TlsServerSettings) -> Result<CryptoProvider,
     let mut provider = aws_lc_rs::default_provider();
     if !settings.cipher_suites.is_empty() {
         let available = std::mem::take(&mut provider.cipher_suites);
-        let names: Vec<String> = available.iter().map(|suite| format!("{:?}", suite.suite())).collect();
+        let names: Vec<String> = available
+            .iter()
+            .map(|suite| format!("{:?}", suite.suite()))
+            .collect();
         let is_tls13 = |name: &str| name.starts_with("TLS13_");
-        let mut kept: Vec<usize> = (0..available.len()).filter(|index| is_tls13(&names[*index])).collect();
+        let mut kept: Vec<usize> = (0..available.len())
+            .filter(|index| is_tls13(&names[*index]))
+            .collect();
         let tls13_count = kept.len();
 
         for configured in &settings.cipher_suites {
-            let Some((_, rustls_name)) = SUITES.iter().find(|(go_name, _)| go_name == configured) else {
+            let Some((_, rustls_name)) = SUITES.iter().find(|(go_name, _)| go_name == configured)
+            else {
                 if is_known_cipher_suite(configured) {
                     continue;
                 }
@@ -177,13 +209,18 @@ pub(super) fn build_tls_server_config(
 ) -> Result<ServerConfig, String> {
     let provider = Arc::new(build_crypto_provider(settings)?);
     let mut versions: Vec<&'static SupportedProtocolVersion> = Vec::new();
-    for (name, supported) in [(TlsVersion::Tls12, &version::TLS12), (TlsVersion::Tls13, &version::TLS13)] {
+    for (name, supported) in [
+        (TlsVersion::Tls12, &version::TLS12),
+        (TlsVersion::Tls13, &version::TLS13),
+    ] {
         if settings.min_version <= name && name <= settings.max_version {
             versions.push(supported);
         }
     }
     if versions.is_empty() {
-        return Err("min_version and max_version leave no supported TLS version (1.2 and 1.3)".into());
+        return Err(
+            "min_version and max_version leave no supported TLS version (1.2 and 1.3)".into(),
+        );
     }
 
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -197,7 +234,11 @@ pub(super) fn build_tls_server_config(
     let certificate = certs::load_cert_and_key(&settings.cert, &settings.key, &provider)?;
     let mut config = builder.with_cert_resolver(certificate);
     config.ignore_client_order = settings.prefer_server_cipher_suites;
-    let protocols: &[&[u8]] = if http2 { &[b"h2", b"http/1.1"] } else { &[b"http/1.1"] };
+    let protocols: &[&[u8]] = if http2 {
+        &[b"h2", b"http/1.1"]
+    } else {
+        &[b"http/1.1"]
+    };
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     Ok(config)
 }
@@ -211,9 +252,10 @@ fn build_client_cert_verifier(
         if !has_ca {
             return Err("client_ca_file is needed to verify client certificates".to_owned());
         }
-        let roots =
-            certs::Roots::from_pem(&settings.client_ca).map_err(|error| format!("client_ca: {error}"))?;
-        certs::client_verifier(roots, mandatory, provider).map_err(|error| format!("client_ca: {error}"))
+        let roots = certs::Roots::from_pem(&settings.client_ca)
+            .map_err(|error| format!("client_ca: {error}"))?;
+        certs::client_verifier(roots, mandatory, provider)
+            .map_err(|error| format!("client_ca: {error}"))
     };
     let any = |mandatory: bool| certs::accept_any_client_cert(mandatory, provider);
 
@@ -229,7 +271,10 @@ fn build_client_cert_verifier(
     };
     Ok(Some(match &settings.client_allowed_sans {
         None => verifier,
-        Some(allowed) => Arc::new(SanVerifier { inner: verifier, allowed: allowed.clone() }),
+        Some(allowed) => Arc::new(SanVerifier {
+            inner: verifier,
+            allowed: allowed.clone(),
+        }),
     }))
 }
 
@@ -256,10 +301,15 @@ impl ClientCertVerifier for SanVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.inner.verify_client_cert(cert, chain, now)?;
-        if certs::certificate_subject_alt_names(cert).iter().any(|name| self.allowed.contains(name)) {
+        if certs::certificate_subject_alt_names(cert)
+            .iter()
+            .any(|name| self.allowed.contains(name))
+        {
             return Ok(verified);
         }
-        Err(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
+        Err(Error::InvalidCertificate(
+            CertificateError::ApplicationVerificationFailure,
+        ))
     }
 
     fn verify_tls12_signature(

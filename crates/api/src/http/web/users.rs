@@ -57,17 +57,24 @@ pub fn validate_bcrypt_hash(hash: &str) -> Result<(), String> {
 fn parse_bcrypt_cost(hash: &str) -> Result<u32, String> {
     let bad = || "not a bcrypt hash".to_owned();
     let bytes = hash.as_bytes();
-    let has_prefix = ["$2a$", "$2b$", "$2x$", "$2y$"].iter().any(|prefix| hash.starts_with(prefix));
+    let has_prefix = ["$2a$", "$2b$", "$2x$", "$2y$"]
+        .iter()
+        .any(|prefix| hash.starts_with(prefix));
     if !has_prefix || bytes.len() != 60 || !hash.is_ascii() || bytes[6] != b'$' {
         return Err(bad());
     }
 
     let cost: u32 = hash[4..6].parse().map_err(|_| bad())?;
-    if !hash[7..].bytes().all(|b| b.is_ascii_alphanumeric() || b == b'.' || b == b'/') {
+    if !hash[7..]
+        .bytes()
+        .all(|b| b.is_ascii_alphanumeric() || b == b'.' || b == b'/')
+    {
         return Err(bad());
     }
     if !(4..=MAX_COST).contains(&cost) {
-        return Err(format!("a bcrypt hash with cost {cost}; 4 to {MAX_COST} are accepted"));
+        return Err(format!(
+            "a bcrypt hash with cost {cost}; 4 to {MAX_COST} are accepted"
+        ));
     }
     Ok(cost)
 }
@@ -78,16 +85,22 @@ impl Users {
     pub(crate) fn new(users: &BTreeMap<String, String>) -> Result<Self, String> {
         let mut max_cost = 4;
         for (user, hash) in users {
-            max_cost =
-                max_cost.max(parse_bcrypt_cost(hash).map_err(|error| format!("user {user:?}: {error}"))?);
+            max_cost = max_cost
+                .max(parse_bcrypt_cost(hash).map_err(|error| format!("user {user:?}: {error}"))?);
         }
 
         // The decoy for unknown users is the hash of an unknown password. Only its bcrypt cost
         // matters, which equals the highest cost among the users.
-        let decoy = format!("$2y${max_cost:02}$QOauhQNbBCuQDKes6eFzPeMqBSjb7Mr5DUmpZ/VcEd00UAV/LDeSi");
-        let parallel = std::thread::available_parallelism().map_or(1, usize::from).div_ceil(2);
+        let decoy =
+            format!("$2y${max_cost:02}$QOauhQNbBCuQDKes6eFzPeMqBSjb7Mr5DUmpZ/VcEd00UAV/LDeSi");
+        let parallel = std::thread::available_parallelism()
+            .map_or(1, usize::from)
+            .div_ceil(2);
         Ok(Self {
-            hashes: users.iter().map(|(user, hash)| (user.clone(), hash.as_str().into())).collect(),
+            hashes: users
+                .iter()
+                .map(|(user, hash)| (user.clone(), hash.as_str().into()))
+                .collect(),
             decoy: decoy.into(),
             checks: Arc::new(Semaphore::new(parallel)),
             waiting: Arc::new(Semaphore::new(MAX_WAITING)),
@@ -98,7 +111,10 @@ impl Users {
 
     /// Verifies the basic credentials in an `Authorization` header value, and returns the user
     /// name.
-    pub(crate) async fn verify_credentials(&self, header: Option<&[u8]>) -> Result<String, AuthRejection> {
+    pub(crate) async fn verify_credentials(
+        &self,
+        header: Option<&[u8]>,
+    ) -> Result<String, AuthRejection> {
         let Some((user, password)) = header.and_then(parse_basic_credentials) else {
             return Err(AuthRejection::Unauthorized);
         };
@@ -114,8 +130,13 @@ impl Users {
         let user_hash = self.hashes.get(&key.0).map(Arc::clone);
         let is_known = user_hash.is_some();
         let hash = user_hash.unwrap_or_else(|| Arc::clone(&self.decoy));
-        let waiting = Arc::clone(&self.waiting).try_acquire_owned().map_err(|_| AuthRejection::Busy)?;
-        let permit = Arc::clone(&self.checks).acquire_owned().await.map_err(|_| AuthRejection::Busy)?;
+        let waiting = Arc::clone(&self.waiting)
+            .try_acquire_owned()
+            .map_err(|_| AuthRejection::Busy)?;
+        let permit = Arc::clone(&self.checks)
+            .acquire_owned()
+            .await
+            .map_err(|_| AuthRejection::Busy)?;
         let password = key.1.clone();
         // The permits move into the blocking task, so that they are held until the password check
         // has finished, even if the client disconnects.
@@ -128,28 +149,44 @@ impl Users {
         let is_valid = is_known && checked.unwrap_or(false);
         let user = key.0.clone();
         if key.1.len() <= MAX_CACHED_BYTES && key.0.len() <= MAX_CACHED_BYTES {
-            let mut cache = if is_valid { self.valid_cache.lock() } else { self.invalid_cache.lock() };
+            let mut cache = if is_valid {
+                self.valid_cache.lock()
+            } else {
+                self.invalid_cache.lock()
+            };
             if cache.len() >= MAX_CACHED {
                 cache.clear();
             }
             cache.insert(key, ());
         }
-        if is_valid { Ok(user) } else { Err(AuthRejection::Unauthorized) }
+        if is_valid {
+            Ok(user)
+        } else {
+            Err(AuthRejection::Unauthorized)
+        }
     }
 }
 
 /// Returns the user name in a basic `Authorization` header value.
 pub(crate) fn basic_auth_user(header: Option<&[u8]>) -> Option<String> {
-    header.and_then(parse_basic_credentials).map(|(user, _)| user)
+    header
+        .and_then(parse_basic_credentials)
+        .map(|(user, _)| user)
 }
 
 /// Returns the SHA-256 hash of the token of a `Bearer` authorization, in hexadecimal.
 pub(super) fn bearer_token_hash(header: &[u8]) -> Option<String> {
-    let (_, token) =
-        header.split_at_checked(7).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "))?;
+    let (_, token) = header
+        .split_at_checked(7)
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "))?;
     let token = Some(token.trim_ascii()).filter(|token| !token.is_empty())?;
     let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token);
-    Some(hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+    Some(
+        hash.as_ref()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect(),
+    )
 }
 
 /// Decodes the user and password of a `Basic` authorization.
@@ -183,22 +220,44 @@ mod tests {
         let users = test_users();
         for _ in 0..2 {
             assert_eq!(
-                users.verify_credentials(Some(&basic_auth_header("alice:secret"))).await,
+                users
+                    .verify_credentials(Some(&basic_auth_header("alice:secret")))
+                    .await,
                 Ok("alice".to_owned())
             );
-            for wrong in
-                ["alice:Secret", "alice:", "bob:secret", ":secret", "alice", "alicesecret:", "alices:ecret"]
-            {
+            for wrong in [
+                "alice:Secret",
+                "alice:",
+                "bob:secret",
+                ":secret",
+                "alice",
+                "alicesecret:",
+                "alices:ecret",
+            ] {
                 assert_eq!(
-                    users.verify_credentials(Some(&basic_auth_header(wrong))).await,
+                    users
+                        .verify_credentials(Some(&basic_auth_header(wrong)))
+                        .await,
                     Err(AuthRejection::Unauthorized),
                     "{wrong}"
                 );
             }
-            for header in [&b"Basic"[..], b"Basic !!", b"Bearer YWxpY2U6c2VjcmV0", b"", &[0xff; 9]] {
-                assert_eq!(users.verify_credentials(Some(header)).await, Err(AuthRejection::Unauthorized));
+            for header in [
+                &b"Basic"[..],
+                b"Basic !!",
+                b"Bearer YWxpY2U6c2VjcmV0",
+                b"",
+                &[0xff; 9],
+            ] {
+                assert_eq!(
+                    users.verify_credentials(Some(header)).await,
+                    Err(AuthRejection::Unauthorized)
+                );
             }
-            assert_eq!(users.verify_credentials(None).await, Err(AuthRejection::Unauthorized));
+            assert_eq!(
+                users.verify_credentials(None).await,
+                Err(AuthRejection::Unauthorized)
+            );
         }
         assert_eq!(users.valid_cache.lock().len(), 1);
     }
@@ -206,18 +265,29 @@ mod tests {
     #[tokio::test]
     async fn basic_auth_cache_is_bounded_and_invalid_credentials_do_not_evict_valid_ones() {
         let users = test_users();
-        users.verify_credentials(Some(&basic_auth_header("alice:secret"))).await.unwrap();
+        users
+            .verify_credentials(Some(&basic_auth_header("alice:secret")))
+            .await
+            .unwrap();
         for n in 0..MAX_CACHED {
-            users.invalid_cache.lock().insert((n.to_string(), Vec::new()), ());
+            users
+                .invalid_cache
+                .lock()
+                .insert((n.to_string(), Vec::new()), ());
         }
 
         let long = format!("alice:{}", "x".repeat(100_000));
         assert_eq!(
-            users.verify_credentials(Some(&basic_auth_header(&long))).await,
+            users
+                .verify_credentials(Some(&basic_auth_header(&long)))
+                .await,
             Err(AuthRejection::Unauthorized)
         );
         assert_eq!(users.invalid_cache.lock().len(), MAX_CACHED);
-        users.verify_credentials(Some(&basic_auth_header("alice:no"))).await.unwrap_err();
+        users
+            .verify_credentials(Some(&basic_auth_header("alice:no")))
+            .await
+            .unwrap_err();
         assert_eq!(users.invalid_cache.lock().len(), 1);
         assert_eq!(users.valid_cache.lock().len(), 1);
     }
@@ -225,14 +295,21 @@ mod tests {
     #[tokio::test]
     async fn password_checks_beyond_the_queue_limit_are_rejected() {
         let users = test_users();
-        let held = Arc::clone(&users.waiting).acquire_many_owned(MAX_WAITING as u32).await.unwrap();
+        let held = Arc::clone(&users.waiting)
+            .acquire_many_owned(MAX_WAITING as u32)
+            .await
+            .unwrap();
         assert_eq!(
-            users.verify_credentials(Some(&basic_auth_header("alice:secret"))).await,
+            users
+                .verify_credentials(Some(&basic_auth_header("alice:secret")))
+                .await,
             Err(AuthRejection::Busy)
         );
         drop(held);
         assert_eq!(
-            users.verify_credentials(Some(&basic_auth_header("alice:secret"))).await,
+            users
+                .verify_credentials(Some(&basic_auth_header("alice:secret")))
+                .await,
             Ok("alice".to_owned())
         );
     }
@@ -241,12 +318,27 @@ mod tests {
     fn invalid_bcrypt_hashes_are_rejected_at_load() {
         let good = bcrypt::hash("x", 4).unwrap();
         assert!(validate_bcrypt_hash(&good).is_ok());
-        for bad in ["", "secret", "$2y$10$short", &format!("{}é", &good[..58]), &good.replace("$04$", "$xx$")]
-        {
-            assert_eq!(validate_bcrypt_hash(bad).unwrap_err(), "not a bcrypt hash", "{bad}");
+        for bad in [
+            "",
+            "secret",
+            "$2y$10$short",
+            &format!("{}é", &good[..58]),
+            &good.replace("$04$", "$xx$"),
+        ] {
+            assert_eq!(
+                validate_bcrypt_hash(bad).unwrap_err(),
+                "not a bcrypt hash",
+                "{bad}"
+            );
         }
-        assert!(validate_bcrypt_hash(&good.replace("$04$", "$31$")).unwrap_err().contains("cost 31"));
-        let error = Users::new(&[("bob".to_owned(), "x".to_owned())].into()).err().unwrap();
+        assert!(
+            validate_bcrypt_hash(&good.replace("$04$", "$31$"))
+                .unwrap_err()
+                .contains("cost 31")
+        );
+        let error = Users::new(&[("bob".to_owned(), "x".to_owned())].into())
+            .err()
+            .unwrap();
         assert_eq!(error, "user \"bob\": not a bcrypt hash");
     }
 }

@@ -27,10 +27,18 @@ impl InputExpression {
     /// Returns selectors for the series that the expression reads or records, without ranges and
     /// offsets.
     pub(super) fn input_and_output_series_selectors(&self) -> Vec<String> {
-        let read = self.expr.iter().flat_map(Expr::all_selectors).map(|(selector, _)| {
-            Selector { modifiers: Modifiers::default(), extended: Extended::None, ..selector.clone() }
+        let read = self
+            .expr
+            .iter()
+            .flat_map(Expr::all_selectors)
+            .map(|(selector, _)| {
+                Selector {
+                    modifiers: Modifiers::default(),
+                    extended: Extended::None,
+                    ..selector.clone()
+                }
                 .to_string()
-        });
+            });
         let recorded = self.recorded_metric.iter().map(|name| match parse_range_expression(name) {
             Ok(expr) if matches!(expr.all_selectors()[..], [(selector, _)] if selector.name == *name) => {
                 name.clone()
@@ -44,15 +52,23 @@ impl InputExpression {
 /// Returns parser options that accept optional features, because the servers decide whether those
 /// are enabled.
 fn permissive_parse_options() -> ParseOptions {
-    ParseOptions { experimental_functions: true, fill_modifiers: true, ..ParseOptions::default() }
+    ParseOptions {
+        experimental_functions: true,
+        fill_modifiers: true,
+        ..ParseOptions::default()
+    }
 }
 
 /// Parses an expression that a range query can evaluate.
 pub(super) fn parse_range_expression(text: &str) -> Result<Expr, String> {
-    let expr = promql::parse(text, &permissive_parse_options()).map_err(|error| error.to_string())?;
+    let expr =
+        promql::parse(text, &permissive_parse_options()).map_err(|error| error.to_string())?;
     match expr.value_type() {
         ValueType::Scalar | ValueType::Vector => Ok(expr),
-        other => Err(format!("a range query cannot evaluate a {}", other.name_in_messages())),
+        other => Err(format!(
+            "a range query cannot evaluate a {}",
+            other.name_in_messages()
+        )),
     }
 }
 
@@ -79,7 +95,11 @@ pub(super) fn read_rule_or_dashboard_expressions(
             );
             inputs
         }
-        Err(error) if file.extension().is_some_and(|extension| extension == "json") => {
+        Err(error)
+            if file
+                .extension()
+                .is_some_and(|extension| extension == "json") =>
+        {
             return Err(format!("invalid JSON: {error}"));
         }
         _ => read_rule_expressions(&text, &name)?,
@@ -108,14 +128,29 @@ fn read_rule_expressions(text: &str, file: &str) -> Result<Vec<InputExpression>,
 
 /// Appends the queries of the Grafana panels in `parent` to `inputs`. `parent` is a dashboard, or a
 /// row in the old or the current dashboard schema.
-fn read_panel_queries(parent: &Value, file: &str, variables: &Variables, inputs: &mut Vec<InputExpression>) {
-    for panel in ["rows", "panels"].into_iter().filter_map(|key| parent[key].as_array()).flatten() {
-        let title = panel["title"].as_str().or(panel["libraryPanel"]["name"].as_str()).unwrap_or("");
+fn read_panel_queries(
+    parent: &Value,
+    file: &str,
+    variables: &Variables,
+    inputs: &mut Vec<InputExpression>,
+) {
+    for panel in ["rows", "panels"]
+        .into_iter()
+        .filter_map(|key| parent[key].as_array())
+        .flatten()
+    {
+        let title = panel["title"]
+            .as_str()
+            .or(panel["libraryPanel"]["name"].as_str())
+            .unwrap_or("");
         let origin = format!("{file}: panel {title:?}");
 
         // Grafana saves placeholders as the targets of panels that run no query.
         let has_queries = !matches!(panel["type"].as_str(), Some("row" | "text"));
-        let targets = panel["targets"].as_array().filter(|_| has_queries).map_or(&[][..], Vec::as_slice);
+        let targets = panel["targets"]
+            .as_array()
+            .filter(|_| has_queries)
+            .map_or(&[][..], Vec::as_slice);
         if targets.is_empty() && panel.get("libraryPanel").is_some() {
             let expr = Err("the queries of a library panel are not in the file".to_owned());
             inputs.push(InputExpression {
@@ -127,9 +162,13 @@ fn read_panel_queries(parent: &Value, file: &str, variables: &Variables, inputs:
         }
 
         for (position, target) in (1..).zip(targets) {
-            let id = target["refId"].as_str().map_or_else(|| format!("{position}"), str::to_owned);
+            let id = target["refId"]
+                .as_str()
+                .map_or_else(|| format!("{position}"), str::to_owned);
             let text = target["expr"].as_str().unwrap_or("").trim();
-            let source = target["datasource"]["type"].as_str().or(panel["datasource"]["type"].as_str());
+            let source = target["datasource"]["type"]
+                .as_str()
+                .or(panel["datasource"]["type"].as_str());
             let expr = match source.filter(|kind| !is_promql_source(kind)) {
                 Some(kind) => Err(format!("its data source is of type {kind}")),
                 None if text.is_empty() => Err("it has no PromQL expression".to_owned()),

@@ -51,7 +51,11 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn new(json: bool) -> Self {
-        Self { json, totals: BTreeMap::new(), unmatched_label_names: BTreeMap::new() }
+        Self {
+            json,
+            totals: BTreeMap::new(),
+            unmatched_label_names: BTreeMap::new(),
+        }
     }
 
     pub(super) fn record_comparison_outcome(
@@ -67,7 +71,10 @@ impl Report {
             Outcome::Failed(reason) => ("failed", vec![reason]),
             Outcome::Skipped(reason) => ("skipped", vec![reason]),
             Outcome::Different(differences) => {
-                for Difference { series, only_on, .. } in &differences {
+                for Difference {
+                    series, only_on, ..
+                } in &differences
+                {
                     if let Some(server) = only_on {
                         self.unmatched_label_names
                             .entry(server)
@@ -77,7 +84,10 @@ impl Report {
                 }
                 (
                     "different",
-                    differences.iter().map(|diff| format!("{}: {}", diff.series, diff.text)).collect(),
+                    differences
+                        .iter()
+                        .map(|diff| format!("{}: {}", diff.series, diff.text))
+                        .collect(),
                 )
             }
         };
@@ -93,7 +103,10 @@ impl Report {
         }
         print_escaped_line(&format!("{name} {}: {origin}", subject.display_name()))?;
         if !expr.is_empty() {
-            print_escaped_line(&format!("  {}", expr.lines().map(str::trim).collect::<Vec<_>>().join(" ")))?;
+            print_escaped_line(&format!(
+                "  {}",
+                expr.lines().map(str::trim).collect::<Vec<_>>().join(" ")
+            ))?;
         }
         details
             .iter()
@@ -112,17 +125,19 @@ impl Report {
     /// the servers agree.
     pub(super) fn print_totals_and_require_agreement(self) -> Result<(), String> {
         let total = |subject, name| self.totals.get(&(subject, name)).copied().unwrap_or(0);
-        for (subject, title) in
-            [(ComparisonKind::Expression, "expressions"), (ComparisonKind::History, "history of metrics")]
-        {
+        for (subject, title) in [
+            (ComparisonKind::Expression, "expressions"),
+            (ComparisonKind::History, "history of metrics"),
+        ] {
             if !self.json && self.totals.keys().any(|(counted, _)| *counted == subject) {
                 let counts = OUTCOMES.map(|name| format!("{} {name}", total(subject, name)));
                 print_escaped_line(&format!("{title}: {}", counts.join(", ")))?;
             }
         }
 
-        let has_outcome =
-            |name| total(ComparisonKind::Expression, name) + total(ComparisonKind::History, name) > 0;
+        let has_outcome = |name| {
+            total(ComparisonKind::Expression, name) + total(ComparisonKind::History, name) > 0
+        };
         if has_outcome("different") {
             Err(format!("the servers differ{}", self.external_labels_hint()))
         } else if has_outcome("failed") {
@@ -137,9 +152,10 @@ impl Report {
     /// Returns a hint about external labels, the usual reason why both servers seem to lack each
     /// other's series.
     fn external_labels_hint(&self) -> String {
-        let (Some(old), Some(new)) =
-            (self.unmatched_label_names.get("old"), self.unmatched_label_names.get("new"))
-        else {
+        let (Some(old), Some(new)) = (
+            self.unmatched_label_names.get("old"),
+            self.unmatched_label_names.get("new"),
+        ) else {
             return String::new();
         };
         let names: Vec<&str> = old

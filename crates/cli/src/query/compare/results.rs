@@ -13,7 +13,8 @@ use model::time::format_rfc3339;
 use promql::quote::quote_go_string;
 use serde_json::Value;
 
-/// The relative tolerance that always applies: the order of floating-point additions differs between servers.
+/// The relative tolerance that always applies: the order of floating-point additions differs
+/// between servers.
 const ROUNDING_TOLERANCE: f64 = 1e-9;
 
 /// The labels of a series in a result.
@@ -22,10 +23,19 @@ pub(super) struct SeriesLabels(pub(super) BTreeMap<String, String>);
 
 impl fmt::Display for SeriesLabels {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let others = self.0.iter().filter(|(name, _)| *name != model::METRIC_NAME);
-        let pairs: Vec<String> =
-            others.map(|(name, value)| format!("{name}={}", quote_go_string(value))).collect();
-        write!(f, "{}{{{}}}", self.0.get(model::METRIC_NAME).map_or("", String::as_str), pairs.join(", "))
+        let others = self
+            .0
+            .iter()
+            .filter(|(name, _)| *name != model::METRIC_NAME);
+        let pairs: Vec<String> = others
+            .map(|(name, value)| format!("{name}={}", quote_go_string(value)))
+            .collect();
+        write!(
+            f,
+            "{}{{{}}}",
+            self.0.get(model::METRIC_NAME).map_or("", String::as_str),
+            pairs.join(", ")
+        )
     }
 }
 
@@ -39,7 +49,10 @@ pub(super) struct IgnoredLabel {
 
 impl IgnoredLabel {
     pub(super) fn with_value(name: &str, value: &str) -> Self {
-        Self { name: name.to_owned(), value: Some(value.to_owned()) }
+        Self {
+            name: name.to_owned(),
+            value: Some(value.to_owned()),
+        }
     }
 }
 
@@ -47,7 +60,10 @@ impl From<String> for IgnoredLabel {
     fn from(text: String) -> Self {
         match text.split_once('=') {
             Some((name, value)) => Self::with_value(name, value),
-            None => Self { name: text, value: None },
+            None => Self {
+                name: text,
+                value: None,
+            },
         }
     }
 }
@@ -64,13 +80,18 @@ impl Tolerance {
         if !a.is_finite() || !b.is_finite() {
             return a == b || a.is_nan() && b.is_nan();
         }
-        (a - b).abs() <= self.absolute.max(self.relative.max(ROUNDING_TOLERANCE) * a.abs().max(b.abs()))
+        (a - b).abs()
+            <= self
+                .absolute
+                .max(self.relative.max(ROUNDING_TOLERANCE) * a.abs().max(b.abs()))
     }
 
     /// Whether `value` is within the tolerance of one of the `others`, or lies between two of them.
     fn is_near_or_between_values(self, value: f64, others: &[f64]) -> bool {
         let finite = || others.iter().filter(|other| other.is_finite());
-        others.iter().any(|other| self.is_within_tolerance(value, *other))
+        others
+            .iter()
+            .any(|other| self.is_within_tolerance(value, *other))
             || finite().any(|other| *other < value) && finite().any(|other| *other > value)
     }
 }
@@ -116,7 +137,9 @@ impl Point {
     fn float_or_histogram_field(&self, name: &str) -> Option<f64> {
         match self {
             Self::Float(value) => name.is_empty().then_some(*value),
-            Self::Histogram(parts) => (!name.is_empty()).then(|| parts.get(name).copied().unwrap_or(0.0)),
+            Self::Histogram(parts) => {
+                (!name.is_empty()).then(|| parts.get(name).copied().unwrap_or(0.0))
+            }
         }
     }
 }
@@ -136,7 +159,10 @@ struct Series {
 
 impl Series {
     fn points_within_time_tolerance(&self, time: i64) -> impl Iterator<Item = &Point> {
-        self.points.get(&time).into_iter().chain(self.nearby.get(&time).into_iter().flatten())
+        self.points
+            .get(&time)
+            .into_iter()
+            .chain(self.nearby.get(&time).into_iter().flatten())
     }
 }
 
@@ -155,12 +181,13 @@ impl RangeResults {
 
         let mut results = Self::default();
         for json in data["result"].as_array().into_iter().flatten() {
-            let all_labels: BTreeMap<String, String> = serde_json::from_value(json["metric"].clone()).ok()?;
+            let all_labels: BTreeMap<String, String> =
+                serde_json::from_value(json["metric"].clone()).ok()?;
             let mut compared = all_labels.clone();
             compared.retain(|name, value| {
-                !ignored
-                    .iter()
-                    .any(|label| label.name == *name && label.value.as_ref().is_none_or(|only| only == value))
+                !ignored.iter().any(|label| {
+                    label.name == *name && label.value.as_ref().is_none_or(|only| only == value)
+                })
             });
 
             let series = results
@@ -169,16 +196,20 @@ impl RangeResults {
                 .or_default()
                 .entry(SeriesLabels(all_labels))
                 .or_default();
-            for pair in ["values", "histograms"].into_iter().filter_map(|key| json[key].as_array()).flatten()
+            for pair in ["values", "histograms"]
+                .into_iter()
+                .filter_map(|key| json[key].as_array())
+                .flatten()
             {
                 let point = if pair[1].is_object() {
                     Point::parse_histogram(&pair[1])?
                 } else {
                     Point::Float(parse_float_string(&pair[1])?)
                 };
-                series
-                    .points
-                    .insert(((pair[0].as_f64()? * 1000.0).round() as i64).checked_sub(shift)?, point);
+                series.points.insert(
+                    ((pair[0].as_f64()? * 1000.0).round() as i64).checked_sub(shift)?,
+                    point,
+                );
             }
         }
         Some(results)
@@ -187,7 +218,10 @@ impl RangeResults {
     /// Whether the result has no points at the compared timestamps. Time-shifted points do not
     /// count.
     pub(super) fn is_empty(&self) -> bool {
-        self.0.values().flat_map(BTreeMap::values).all(|series| series.points.is_empty())
+        self.0
+            .values()
+            .flat_map(BTreeMap::values)
+            .all(|series| series.points.is_empty())
     }
 
     /// Adds the results of the same query, evaluated slightly earlier or later, as nearby points
@@ -206,7 +240,11 @@ impl RangeResults {
     }
 
     fn series_with_labels(&self, labels: &SeriesLabels) -> Vec<&Series> {
-        self.0.get(labels).into_iter().flat_map(BTreeMap::values).collect()
+        self.0
+            .get(labels)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .collect()
     }
 }
 
@@ -230,11 +268,21 @@ pub(super) fn diff_range_query_results(
     for labels in old.0.keys().chain(new.0.keys()).collect::<BTreeSet<_>>() {
         let old = old.series_with_labels(labels);
         let mut new = new.series_with_labels(labels);
-        if old.iter().chain(&new).all(|series| series.points.is_empty()) {
+        if old
+            .iter()
+            .chain(&new)
+            .all(|series| series.points.is_empty())
+        {
             continue;
         }
 
-        let mut add = |only_on, text| differences.push(Difference { series: labels.clone(), only_on, text });
+        let mut add = |only_on, text| {
+            differences.push(Difference {
+                series: labels.clone(),
+                only_on,
+                text,
+            })
+        };
         match (old.len(), new.len()) {
             (_, 0) => add(Some("old"), "missing on the new server".to_owned()),
             (0, _) => add(Some("new"), "missing on the old server".to_owned()),
@@ -249,10 +297,9 @@ pub(super) fn diff_range_query_results(
             _ => {
                 let mut unmatched = Vec::new();
                 for series in old {
-                    match new
-                        .iter()
-                        .position(|other| describe_point_differences(series, other, tolerance).is_empty())
-                    {
+                    match new.iter().position(|other| {
+                        describe_point_differences(series, other, tolerance).is_empty()
+                    }) {
                         Some(index) => drop(new.remove(index)),
                         None => unmatched.push(series),
                     }
@@ -277,7 +324,12 @@ fn describe_point_differences(old: &Series, new: &Series, tolerance: Tolerance) 
             .points
             .keys()
             .copied()
-            .filter(|time| missing_in.points_within_time_tolerance(*time).next().is_none())
+            .filter(|time| {
+                missing_in
+                    .points_within_time_tolerance(*time)
+                    .next()
+                    .is_none()
+            })
             .collect();
         if let (Some(first), Some(last)) = (missing.first(), missing.last()) {
             let first = format_rfc3339(*first);
@@ -293,7 +345,9 @@ fn describe_point_differences(old: &Series, new: &Series, tolerance: Tolerance) 
     let mut compared = 0;
     let mut unequal = Vec::new();
     for (&time, a) in &old.points {
-        let Some(b) = new.points.get(&time) else { continue };
+        let Some(b) = new.points.get(&time) else {
+            continue;
+        };
         compared += 1;
         let agrees_with = |point: &Point, other: &Series, part: &str| {
             let others: Vec<f64> = other
@@ -313,8 +367,13 @@ fn describe_point_differences(old: &Series, new: &Series, tolerance: Tolerance) 
     }
 
     if let Some((time, part, a, b)) = unequal.first() {
-        let values = match (a.float_or_histogram_field(part), b.float_or_histogram_field(part)) {
-            (Some(a), Some(b)) => format!("{part} old {}, new {}", format_float(a), format_float(b)),
+        let values = match (
+            a.float_or_histogram_field(part),
+            b.float_or_histogram_field(part),
+        ) {
+            (Some(a), Some(b)) => {
+                format!("{part} old {}, new {}", format_float(a), format_float(b))
+            }
             _ => "a float on one server, a histogram on the other".to_owned(),
         };
         texts.push(format!(
@@ -333,14 +392,21 @@ mod tests {
 
     use super::*;
 
-    const PERCENT: Tolerance = Tolerance { relative: 0.01, absolute: 0.0 };
+    const PERCENT: Tolerance = Tolerance {
+        relative: 0.01,
+        absolute: 0.0,
+    };
 
     /// Builds a range query result with one series per tuple. A tuple has the value of the label
     /// `replica`, which comparisons ignore, and the space-separated sample values, one per second,
     /// with `_` for a missing point.
     fn build_range_query_results(series: &[(&str, &str)]) -> RangeResults {
         let series = series.iter().map(|(replica, values)| {
-            let values: Vec<_> = values.split(' ').enumerate().filter(|(_, value)| *value != "_").collect();
+            let values: Vec<_> = values
+                .split(' ')
+                .enumerate()
+                .filter(|(_, value)| *value != "_")
+                .collect();
             json!({"metric": {"replica": replica}, "values": values})
         });
         let data = json!({"resultType": "matrix", "result": series.collect::<Vec<_>>()});
@@ -348,7 +414,10 @@ mod tests {
     }
 
     fn describe_query_result_differences(old: &RangeResults, new: &RangeResults) -> Vec<String> {
-        diff_range_query_results(old, new, PERCENT).into_iter().map(|difference| difference.text).collect()
+        diff_range_query_results(old, new, PERCENT)
+            .into_iter()
+            .map(|difference| difference.text)
+            .collect()
     }
 
     #[test]
@@ -373,7 +442,13 @@ mod tests {
                 "{old} {new}"
             );
         }
-        assert!(Tolerance { relative: 0.0, absolute: 0.5 }.is_within_tolerance(0.0, 0.5));
+        assert!(
+            Tolerance {
+                relative: 0.0,
+                absolute: 0.5
+            }
+            .is_within_tolerance(0.0, 0.5)
+        );
     }
 
     #[test]
@@ -395,12 +470,18 @@ mod tests {
     fn query_comparison_does_not_merge_series_that_differ_only_in_ignored_labels() {
         let two = build_range_query_results(&[("a", "1"), ("b", "2")]);
         assert!(
-            describe_query_result_differences(&two, &build_range_query_results(&[("c", "2"), ("d", "1")]))
-                .is_empty()
+            describe_query_result_differences(
+                &two,
+                &build_range_query_results(&[("c", "2"), ("d", "1")])
+            )
+            .is_empty()
         );
         assert_eq!(
-            describe_query_result_differences(&two, &build_range_query_results(&[("c", "1"), ("d", "1")]))
-                .len(),
+            describe_query_result_differences(
+                &two,
+                &build_range_query_results(&[("c", "1"), ("d", "1")])
+            )
+            .len(),
             1
         );
         assert!(
@@ -412,13 +493,14 @@ mod tests {
     #[test]
     fn query_comparison_compares_histograms_by_bucket() {
         let histogram = |low: &str, high: &str| {
-            let value =
-                json!({"count": "3", "sum": "5", "buckets": [[0, "1", "2", low], [0, "2", "4", high]]});
-            let data =
-                json!({"resultType": "matrix", "result": [{"metric": {}, "histograms": [[0, value]]}]});
+            let value = json!({"count": "3", "sum": "5", "buckets": [[0, "1", "2", low], [0, "2", "4", high]]});
+            let data = json!({"resultType": "matrix", "result": [{"metric": {}, "histograms": [[0, value]]}]});
             RangeResults::parse(&data, 0, &[]).unwrap()
         };
-        assert!(describe_query_result_differences(&histogram("1", "2"), &histogram("1", "2")).is_empty());
+        assert!(
+            describe_query_result_differences(&histogram("1", "2"), &histogram("1", "2"))
+                .is_empty()
+        );
         assert!(
             describe_query_result_differences(&histogram("1", "2"), &histogram("2", "1"))[0]
                 .ends_with("old 1, new 2")

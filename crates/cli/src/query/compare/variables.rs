@@ -1,4 +1,5 @@
-//! Replaces the variables of a Grafana dashboard in its expressions, without running the queries of variables.
+//! Replaces the variables of a Grafana dashboard in its expressions, without running the queries of
+//! variables.
 //!
 //! A variable takes its value from the command line, or else from the dashboard's saved selection.
 //! If that value is "All" or missing, the matchers that use the variable are removed, which covers
@@ -45,7 +46,11 @@ struct UnresolvedVariables {
 }
 
 impl Variables {
-    pub(super) fn from_dashboard(dashboard: &Value, overrides: &[(String, String)], grid: EvalGrid) -> Self {
+    pub(super) fn from_dashboard(
+        dashboard: &Value,
+        overrides: &[(String, String)],
+        grid: EvalGrid,
+    ) -> Self {
         let range = (grid.end - grid.start).max(1000);
         let built_in = [
             ("__interval", format_duration(INTERVAL_MS)),
@@ -59,9 +64,15 @@ impl Variables {
             ("__to", grid.end.to_string()),
         ];
 
-        let mut variables: BTreeMap<String, Variable> =
-            built_in.into_iter().map(|(name, value)| (name.to_owned(), Variable::Raw(value))).collect();
-        for definition in dashboard["templating"]["list"].as_array().into_iter().flatten() {
+        let mut variables: BTreeMap<String, Variable> = built_in
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), Variable::Raw(value)))
+            .collect();
+        for definition in dashboard["templating"]["list"]
+            .as_array()
+            .into_iter()
+            .flatten()
+        {
             if let Some(name) = definition["name"].as_str() {
                 variables.insert(name.to_owned(), saved_variable_value(definition));
             }
@@ -69,8 +80,14 @@ impl Variables {
 
         for (name, value) in overrides {
             let is_all = matches!(value.as_str(), "All" | "$__all");
-            variables
-                .insert(name.clone(), if is_all { Variable::Unset } else { Variable::Raw(value.clone()) });
+            variables.insert(
+                name.clone(),
+                if is_all {
+                    Variable::Unset
+                } else {
+                    Variable::Raw(value.clone())
+                },
+            );
         }
         Self(variables)
     }
@@ -81,20 +98,31 @@ impl Variables {
         let mut unresolved = UnresolvedVariables::default();
         let expanded = self.expand_variables(text, 0, &mut unresolved)?;
         let missing_value_error = |names: Vec<&String>| {
-            let flags: Vec<String> = names.iter().map(|name| format!("--var={name}=VALUE")).collect();
+            let flags: Vec<String> = names
+                .iter()
+                .map(|name| format!("--var={name}=VALUE"))
+                .collect();
             format!("a variable has no value; set {}", flags.join(" "))
         };
         let mut expr = parse_range_expression(&expanded).map_err(|error| {
             let names: Vec<&String> = unresolved.unset.union(&unresolved.undefined).collect();
-            if names.is_empty() { error } else { format!("{} ({error})", missing_value_error(names)) }
+            if names.is_empty() {
+                error
+            } else {
+                format!("{} ({error})", missing_value_error(names))
+            }
         })?;
 
         let mut undefined = BTreeSet::new();
         modify_each_promql_selector(&mut expr, &mut |selector| {
-            selector.matchers.retain(|matcher| !matcher.value().contains(UNSET_PLACEHOLDER));
+            selector
+                .matchers
+                .retain(|matcher| !matcher.value().contains(UNSET_PLACEHOLDER));
             for value in selector.matchers.iter().map(model::Matcher::value) {
                 let is_used = |name: &&String| {
-                    ["$", "${", "[["].iter().any(|sign| value.contains(&format!("{sign}{name}")))
+                    ["$", "${", "[["]
+                        .iter()
+                        .any(|sign| value.contains(&format!("{sign}{name}")))
                 };
                 undefined.extend(unresolved.undefined.iter().filter(is_used));
             }
@@ -129,7 +157,9 @@ impl Variables {
             rest = &rest[start..];
             let (name, format, length) = parse_variable_reference(rest).unwrap_or(("", "", 1));
             match self.0.get(name) {
-                Some(_) if depth == MAX_DEPTH => return Err(format!("the variable {name} refers to itself")),
+                Some(_) if depth == MAX_DEPTH => {
+                    return Err(format!("the variable {name} refers to itself"));
+                }
                 Some(Variable::Unset) => {
                     unresolved.unset.insert(name.to_owned());
                     out.push_str(UNSET_PLACEHOLDER);
@@ -191,13 +221,19 @@ fn saved_variable_value(definition: &Value) -> Variable {
         match kind {
             "constant" | "textbox" => values.push(query),
             // The variable defaults to its first option, which may be of the form `text : value`.
-            "custom" | "interval" => values
-                .extend(query.split(',').next().and_then(|first| first.rsplit(" : ").next()).map(str::trim)),
+            "custom" | "interval" => values.extend(
+                query
+                    .split(',')
+                    .next()
+                    .and_then(|first| first.rsplit(" : ").next())
+                    .map(str::trim),
+            ),
             _ => return Variable::Unset,
         }
     }
 
-    let is_regex = definition["multi"] == true || definition["includeAll"] == true || values.len() > 1;
+    let is_regex =
+        definition["multi"] == true || definition["includeAll"] == true || values.len() > 1;
     match values[..] {
         _ if values.contains(&"$__all") => match definition["allValue"].as_str() {
             // Treat these match-all patterns as unset: a panel that is repeated for each value uses
@@ -209,23 +245,42 @@ fn saved_variable_value(definition: &Value) -> Variable {
             Variable::Raw(format_duration(INTERVAL_MS))
         }
         [value] if !is_regex && kind != "query" => Variable::Raw(value.to_owned()),
-        _ => Variable::Selected { values: values.into_iter().map(str::to_owned).collect(), is_regex },
+        _ => Variable::Selected {
+            values: values.into_iter().map(str::to_owned).collect(),
+            is_regex,
+        },
     }
 }
 
 /// Renders `values` in one of Grafana's formats, for use in a PromQL string.
-fn format_variable_values(values: &[String], is_regex: bool, format: &str) -> Result<String, String> {
+fn format_variable_values(
+    values: &[String],
+    is_regex: bool,
+    format: &str,
+) -> Result<String, String> {
     let escape_for_string = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"");
     match format {
         "raw" | "csv" | "text" => Ok(values.join(",")),
         "pipe" => Ok(values.join("|")),
         "" if !is_regex => Ok(escape_for_string(&values.concat())),
         "" | "regex" => {
-            let escape = |c: char| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c]);
-            let patterns: Vec<String> =
-                values.iter().map(|value| value.chars().flat_map(escape).collect()).collect();
+            let escape = |c: char| {
+                r"\.+*?()|[]{}^$"
+                    .contains(c)
+                    .then_some('\\')
+                    .into_iter()
+                    .chain([c])
+            };
+            let patterns: Vec<String> = values
+                .iter()
+                .map(|value| value.chars().flat_map(escape).collect())
+                .collect();
             let pattern = escape_for_string(&patterns.join("|"));
-            Ok(if patterns.len() > 1 { format!("({pattern})") } else { pattern })
+            Ok(if patterns.len() > 1 {
+                format!("({pattern})")
+            } else {
+                pattern
+            })
         }
         other => Err(format!("the variable format {other:?} is not supported")),
     }
@@ -250,9 +305,16 @@ mod tests {
             {"name": "loop", "type": "constant", "query": "$loop"},
             {"name": "set", "type": "query", "current": {"value": "saved"}},
         ]}});
-        let grid = EvalGrid { start: 0, end: 3_600_000, step: 60_000 };
-        let variables = Variables::from_dashboard(&dashboard, &[("set".into(), "given".into())], grid);
-        variables.substitute_and_parse(text).map(|expr| expr.to_string())
+        let grid = EvalGrid {
+            start: 0,
+            end: 3_600_000,
+            step: 60_000,
+        };
+        let variables =
+            Variables::from_dashboard(&dashboard, &[("set".into(), "given".into())], grid);
+        variables
+            .substitute_and_parse(text)
+            .map(|expr| expr.to_string())
     }
 
     #[test]
@@ -262,9 +324,18 @@ mod tests {
                 r#"up{a="$job",b="${job}",c="[[job]]",d="$set"}"#,
                 r#"up{a="node",b="node",c="node",d="given"}"#,
             ),
-            (r#"up{a=~"$host",b=~"${host:pipe}",c=~"$some"}"#, r#"up{a=~"(a\\.b|c)",b=~"a.b|c",c=~"x.+"}"#),
-            (r#"up{a=~"$all",b="$unsaved",c=~"$all:.*",d=~"[[:alpha:]]$"}"#, r#"up{d=~"[[:alpha:]]$"}"#),
-            ("sum by ($by) (rate(x{$filter}[$auto]))", r#"sum by (pod) (rate(x{job="node"}[5m]))"#),
+            (
+                r#"up{a=~"$host",b=~"${host:pipe}",c=~"$some"}"#,
+                r#"up{a=~"(a\\.b|c)",b=~"a.b|c",c=~"x.+"}"#,
+            ),
+            (
+                r#"up{a=~"$all",b="$unsaved",c=~"$all:.*",d=~"[[:alpha:]]$"}"#,
+                r#"up{d=~"[[:alpha:]]$"}"#,
+            ),
+            (
+                "sum by ($by) (rate(x{$filter}[$auto]))",
+                r#"sum by (pod) (rate(x{job="node"}[5m]))"#,
+            ),
             (
                 "rate(x[$__rate_interval]) * $__range_s / increase(x[$__range])",
                 "rate(x[5m]) * 3600 / increase(x[1h])",
@@ -274,7 +345,10 @@ mod tests {
                 r#"label_replace(x, "a", "$1$n", "b", "(?P<n>.*)")"#,
             ),
         ] {
-            assert_eq!(substitute_test_dashboard_variables(text).as_deref(), Ok(expected));
+            assert_eq!(
+                substitute_test_dashboard_variables(text).as_deref(),
+                Ok(expected)
+            );
         }
     }
 

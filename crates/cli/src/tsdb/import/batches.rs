@@ -11,8 +11,8 @@ use super::progress::Progress;
 use super::retention::Retention;
 use super::source::{Source, hash_job_and_instance_labels};
 
-/// The maximum batch size, as measured by [`import::estimate_memory_bytes`]: 700,000 floats, or two hours of a
-/// target with 1,400 series at 15 s.
+/// The maximum batch size, as measured by [`import::estimate_memory_bytes`]: 700,000 floats, or two
+/// hours of a target with 1,400 series at 15 s.
 const MAX_BATCH_BYTES: usize = 16 << 20;
 /// The maximum number of series in a batch. The server joins their label values into a selector.
 const MAX_BATCH_SERIES: usize = 10_000;
@@ -36,7 +36,11 @@ struct WindowRequests<'a, T, R, D> {
 
 impl<'a> BatchPipeline<'a> {
     pub(super) fn new(runtime: &'a Runtime, concurrency: usize, max_request_bytes: usize) -> Self {
-        Self { runtime, concurrency, batch_bytes: MAX_BATCH_BYTES.min(max_request_bytes / 2) }
+        Self {
+            runtime,
+            concurrency,
+            batch_bytes: MAX_BATCH_BYTES.min(max_request_bytes / 2),
+        }
     }
 
     /// Runs `request` for each batch of series in `range` and passes its result to `on_result`.
@@ -68,7 +72,11 @@ impl<'a> BatchPipeline<'a> {
         source.read_series_in_time_window(range, &mut |mut data, work| {
             progress.record_progress(work, data.timestamps.len());
             expired += retention.remove_expired_samples(&mut data);
-            if data.timestamps.is_empty() { Ok(()) } else { requests.add_series_to_batch(range, data) }
+            if data.timestamps.is_empty() {
+                Ok(())
+            } else {
+                requests.add_series_to_batch(range, data)
+            }
         })?;
 
         requests.send_batch()?;
@@ -91,7 +99,10 @@ where
         if bytes > limit && count > 1 {
             let middle = data.timestamps[count / 2 - 1];
             self.add_series_to_batch(
-                TimeRange { until: middle, ..range },
+                TimeRange {
+                    until: middle,
+                    ..range
+                },
                 import::copy_samples_at_positions(&data, 0..count / 2),
             )?;
             // The series was split in two by time. Wait for the requests with its older half to
@@ -99,7 +110,10 @@ where
             self.send_batch()?;
             self.wait_until_in_flight_at_most(0)?;
             return self.add_series_to_batch(
-                TimeRange { after: middle, ..range },
+                TimeRange {
+                    after: middle,
+                    ..range
+                },
                 import::copy_samples_at_positions(&data, count / 2..count),
             );
         }
@@ -121,8 +135,10 @@ where
         if !self.batch.is_empty() {
             self.wait_until_in_flight_at_most(self.pipeline.concurrency - 1)?;
             self.bytes = 0;
-            self.in_flight
-                .spawn_on((self.request)(std::mem::take(&mut self.batch)), self.pipeline.runtime.handle());
+            self.in_flight.spawn_on(
+                (self.request)(std::mem::take(&mut self.batch)),
+                self.pipeline.runtime.handle(),
+            );
         }
         Ok(())
     }

@@ -32,7 +32,10 @@ pub(super) struct OpenBlock {
 
 /// Returns the part of `range` that `chunk` covers, if any.
 pub(super) fn chunk_overlap(chunk: &ChunkMeta, range: TimeRange) -> Option<TimeRange> {
-    intersect_ranges(TimeRange::from_inclusive_bounds(chunk.min_time, chunk.max_time), range)
+    intersect_ranges(
+        TimeRange::from_inclusive_bounds(chunk.min_time, chunk.max_time),
+        range,
+    )
 }
 
 impl OpenBlock {
@@ -52,7 +55,10 @@ impl OpenBlock {
             index_path,
             index,
             tombstones,
-            segments: Segments { directory: block.dir.join("chunks"), open: BTreeMap::new() },
+            segments: Segments {
+                directory: block.dir.join("chunks"),
+                open: BTreeMap::new(),
+            },
             entry: SeriesEntry::default(),
         })
     }
@@ -90,7 +96,12 @@ impl OpenBlock {
             .next_series(position, &mut self.entry)
             .map_err(prefix_error_with_path(&self.index_path))?
         {
-            if self.entry.chunks.iter().any(|chunk| chunk_overlap(chunk, range).is_some()) {
+            if self
+                .entry
+                .chunks
+                .iter()
+                .any(|chunk| chunk_overlap(chunk, range).is_some())
+            {
                 let series = self.relabel_current_series(selection)?;
                 if selection.first_matching_selector(&series.labels).is_some() {
                     return Ok(Some(series));
@@ -110,18 +121,30 @@ impl OpenBlock {
     ) -> Result<(), String> {
         let keep = self.tombstones.timestamp_filter(self.entry.id, range);
         let mut data = SeriesData::default();
-        for chunk in self.entry.chunks.iter().filter(|chunk| chunk_overlap(chunk, range).is_some()) {
+        for chunk in self
+            .entry
+            .chunks
+            .iter()
+            .filter(|chunk| chunk_overlap(chunk, range).is_some())
+        {
             data.clear();
-            self.segments.decode_chunk(chunk, &series.original, &keep, &mut data)?;
+            self.segments
+                .decode_chunk(chunk, &series.original, &keep, &mut data)?;
             visit(&data)?;
         }
         Ok(())
     }
 
     fn relabel_current_series(&mut self, selection: &Selection) -> Result<Relabeled, String> {
-        let original =
-            self.index.resolve_labels(&self.entry).map_err(prefix_error_with_path(&self.index_path))?;
-        selection.relabel_series(original, &self.block.external, &self.block.series_replica_labels)
+        let original = self
+            .index
+            .resolve_labels(&self.entry)
+            .map_err(prefix_error_with_path(&self.index_path))?;
+        selection.relabel_series(
+            original,
+            &self.block.external,
+            &self.block.series_replica_labels,
+        )
     }
 
     /// Returns the labels and chunks of series `id`.
@@ -130,7 +153,9 @@ impl OpenBlock {
         id: u64,
         selection: &Selection,
     ) -> Result<(Relabeled, &[ChunkMeta]), String> {
-        self.index.read_series(id, &mut self.entry).map_err(prefix_error_with_path(&self.index_path))?;
+        self.index
+            .read_series(id, &mut self.entry)
+            .map_err(prefix_error_with_path(&self.index_path))?;
         Ok((self.relabel_current_series(selection)?, &self.entry.chunks))
     }
 
@@ -144,22 +169,37 @@ impl OpenBlock {
         replicas: &mut SeriesReplicas,
     ) -> Result<(), String> {
         let (series, _) = self.look_up_series(id, selection)?;
-        let mut data = SeriesData { labels: series.labels, ..SeriesData::default() };
+        let mut data = SeriesData {
+            labels: series.labels,
+            ..SeriesData::default()
+        };
 
         let keep = self.tombstones.timestamp_filter(id, range);
-        for chunk in self.entry.chunks.iter().filter(|chunk| chunk_overlap(chunk, range).is_some()) {
+        for chunk in self
+            .entry
+            .chunks
+            .iter()
+            .filter(|chunk| chunk_overlap(chunk, range).is_some())
+        {
             // Prometheus and Thanos serve blocks whose chunks overlap or are out of order.
-            if data.timestamps.last().is_some_and(|last| *last >= chunk.min_time) {
+            if data
+                .timestamps
+                .last()
+                .is_some_and(|last| *last >= chunk.min_time)
+            {
                 let mut overlapping = SeriesData::default();
-                self.segments.decode_chunk(chunk, &series.original, &keep, &mut overlapping)?;
+                self.segments
+                    .decode_chunk(chunk, &series.original, &keep, &mut overlapping)?;
                 replicas.conflicts += merge_overlapping_series(&mut data, &overlapping);
             } else {
-                self.segments.decode_chunk(chunk, &series.original, &keep, &mut data)?;
+                self.segments
+                    .decode_chunk(chunk, &series.original, &keep, &mut data)?;
             }
             replicas.chunks += 1;
         }
 
-        replicas.has_scraper_blocks |= !LabelPolicy::has_thanos_receive_replica_label(&self.block.meta);
+        replicas.has_scraper_blocks |=
+            !LabelPolicy::has_thanos_receive_replica_label(&self.block.meta);
         replicas.add_replica_samples((series.replica, self.block.replica.clone()), data);
         Ok(())
     }
@@ -187,21 +227,25 @@ impl Segments {
         let (path, segment) = match self.open.entry(chunk.segment) {
             Entry::Occupied(open) => open.into_mut(),
             Entry::Vacant(vacant) => {
-                let path = self.directory.join(format!("{:06}", u64::from(chunk.segment) + 1));
+                let path = self
+                    .directory
+                    .join(format!("{:06}", u64::from(chunk.segment) + 1));
                 let file = File::open(&path).map_err(prefix_error_with_path(&path))?;
                 let segment = Segment::open(file).map_err(prefix_error_with_path(&path))?;
                 vacant.insert((path, segment))
             }
         };
 
-        segment.read_chunk(chunk.offset, MAX_DECODED_CHUNK, keep, into).map_err(|error| {
-            format!(
-                "{}: {error}, in the series {} from {} to {}",
-                path.display(),
-                format_series(series),
-                format_rfc3339(chunk.min_time),
-                format_rfc3339(chunk.max_time)
-            )
-        })
+        segment
+            .read_chunk(chunk.offset, MAX_DECODED_CHUNK, keep, into)
+            .map_err(|error| {
+                format!(
+                    "{}: {error}, in the series {} from {} to {}",
+                    path.display(),
+                    format_series(series),
+                    format_rfc3339(chunk.min_time),
+                    format_rfc3339(chunk.max_time)
+                )
+            })
     }
 }

@@ -19,7 +19,8 @@ use super::progress::Progress;
 use super::retention::RetentionCheck;
 use super::selection::{Selection, format_series};
 use super::source::{
-    EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, intersect_ranges, time_range_covering_both,
+    EmitSeries, Plan, PlanBuilder, Purpose, Source, Window, intersect_ranges,
+    time_range_covering_both,
 };
 use super::target_replicas::TargetReplicaCheck;
 
@@ -72,29 +73,42 @@ impl BlockSource {
             range: TimeRange::from_inclusive_bounds(block.meta.min_time, block.meta.max_time),
             work: 1,
         };
-        Plan { windows: self.blocks.iter().map(step).collect() }
+        Plan {
+            windows: self.blocks.iter().map(step).collect(),
+        }
     }
 }
 
 impl Source for BlockSource {
     fn source_id_for_progress_file(&self) -> String {
         let describe = |BlockState { block, .. }: &BlockState| {
-            format!("{} {:?} {:?};", block.meta.ulid, block.external, block.replica)
+            format!(
+                "{} {:?} {:?};",
+                block.meta.ulid, block.external, block.replica
+            )
         };
         self.blocks.iter().map(describe).collect()
     }
 
     fn plan_import_time_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String> {
         let selection = &self.selection;
-        let candidates = CollisionCandidates::new(self.blocks.iter().map(|state| &state.block), selection)?;
+        let candidates =
+            CollisionCandidates::new(self.blocks.iter().map(|state| &state.block), selection)?;
         let mut plan_builder = PlanBuilder::default();
         let mut scanned_blocks = Vec::new();
 
         let steps = self.build_progress_plan_with_one_step_per_block();
         let mut progress = Progress::new("reading indexes", &steps);
 
-        for (BlockState { block, range: selected, has_replicas, .. }, step) in
-            self.blocks.iter_mut().zip(&steps.windows)
+        for (
+            BlockState {
+                block,
+                range: selected,
+                has_replicas,
+                ..
+            },
+            step,
+        ) in self.blocks.iter_mut().zip(&steps.windows)
         {
             progress.begin_import_time_window(step);
             let block = &*block;
@@ -119,7 +133,11 @@ impl Source for BlockSource {
                 }
                 Ok(())
             })?;
-            scanned_blocks.extend(selected.map(|range| ScannedBlock { block, range, has_candidates }));
+            scanned_blocks.extend(selected.map(|range| ScannedBlock {
+                block,
+                range,
+                has_candidates,
+            }));
             progress.record_progress(1, 0);
         }
         progress.finish_progress_report();
@@ -133,13 +151,21 @@ impl Source for BlockSource {
         let mut progress = Progress::new("checking samples", &steps);
         let mut steps = steps.windows.iter();
 
-        for group in self.blocks.chunk_by(|a, b| a.block.external == b.block.external) {
+        for group in self
+            .blocks
+            .chunk_by(|a, b| a.block.external == b.block.external)
+        {
             let has_replicas = group.iter().any(|state| state.has_replicas);
             for (state, step) in group.iter().zip(&mut steps) {
                 progress.begin_import_time_window(step);
                 if state.range.is_some() && (has_replicas || purpose == Purpose::Write) {
                     let isolated_samples = has_replicas.then_some(&mut self.isolated_samples);
-                    check_block_chunks(&state.block, &self.selection, isolated_samples, &mut progress)?;
+                    check_block_chunks(
+                        &state.block,
+                        &self.selection,
+                        isolated_samples,
+                        &mut progress,
+                    )?;
                 }
             }
         }
@@ -154,16 +180,32 @@ impl Source for BlockSource {
         range: TimeRange,
         emit: &mut EmitSeries<'_>,
     ) -> Result<(), String> {
-        for group in self.blocks.chunk_by_mut(|a, b| a.block.external == b.block.external) {
-            let margin = if group.iter().any(|state| state.has_replicas) { CONTEXT_MS } else { 0 };
+        for group in self
+            .blocks
+            .chunk_by_mut(|a, b| a.block.external == b.block.external)
+        {
+            let margin = if group.iter().any(|state| state.has_replicas) {
+                CONTEXT_MS
+            } else {
+                0
+            };
             let context = TimeRange {
                 after: range.after.saturating_sub(margin),
                 until: range.until.saturating_add(margin),
             };
 
             let mut blocks = Vec::new();
-            for BlockState { block, range: selected, open, .. } in group {
-                if selected.and_then(|selected| intersect_ranges(selected, range)).is_none() {
+            for BlockState {
+                block,
+                range: selected,
+                open,
+                ..
+            } in group
+            {
+                if selected
+                    .and_then(|selected| intersect_ranges(selected, range))
+                    .is_none()
+                {
                     *open = None;
                     continue;
                 }
@@ -172,7 +214,9 @@ impl Source for BlockSource {
             }
 
             let cache_bytes = SYMBOL_CACHE_BYTES / blocks.len().max(1);
-            blocks.iter_mut().for_each(|open| open.reset_caches(cache_bytes));
+            blocks
+                .iter_mut()
+                .for_each(|open| open.reset_caches(cache_bytes));
             read_blocks_with_same_external_labels(
                 &mut blocks,
                 range,
@@ -222,7 +266,11 @@ fn check_block_chunks(
         })?;
 
         if let Some(isolated_samples) = &mut isolated_samples {
-            isolated_samples.add_series(&series.labels, (series.replica, block.replica.clone()), finder);
+            isolated_samples.add_series(
+                &series.labels,
+                (series.replica, block.replica.clone()),
+                finder,
+            );
         }
     }
     Ok(())
@@ -253,7 +301,9 @@ fn read_blocks_with_same_external_labels(
 
         for entries in smallest.entries.chunk_by(|a, b| a.key == b.key) {
             let mut replicas = read_series_replicas(blocks, entries, range, selection)?;
-            let SeriesReplicas { chunks, conflicts, .. } = replicas;
+            let SeriesReplicas {
+                chunks, conflicts, ..
+            } = replicas;
             if context != range && replicas.has_at_most_one_sample_per_replica() {
                 replicas = read_series_replicas(blocks, entries, context, selection)?;
                 replicas.conflicts = conflicts;

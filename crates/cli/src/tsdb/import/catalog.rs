@@ -1,4 +1,5 @@
-//! Finds the blocks of a directory, and decides from their `meta.json` and markers which to import and with which labels.
+//! Finds the blocks of a directory, and decides from their `meta.json` and markers which to import
+//! and with which labels.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -57,22 +58,28 @@ fn path_exists(path: &Path) -> Result<bool, String> {
 
 /// Returns the paths in `dir`, sorted.
 fn sorted_dir_entries(dir: &Path) -> Result<Vec<PathBuf>, String> {
-    let listed = std::fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let listed =
+        std::fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
     let mut paths: Vec<PathBuf> = listed.map_err(prefix_error_with_path(dir))?;
     paths.sort();
     Ok(paths)
 }
 
 fn file_name_of_path(path: &Path) -> String {
-    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+    path.file_name()
+        .unwrap_or_default()
+        .to_string_lossy()
+        .into_owned()
 }
 
 /// Whether `dir` is a block. Unfinished blocks, which have a suffix such as `.tmp-for-creation`
 /// after their ID, do not count.
 fn is_block_dir(dir: &Path) -> Result<bool, String> {
     let name = file_name_of_path(dir);
-    let is_id =
-        name.len() == 26 && name.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
+    let is_id = name.len() == 26
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
     Ok(dir.is_dir() && (is_id || !name.contains(".tmp") && path_exists(&dir.join(META))?))
 }
 
@@ -91,7 +98,11 @@ fn list_block_dirs(source: &Path) -> Result<Vec<PathBuf>, String> {
 }
 
 /// Finds the blocks of `source` that overlap `range`.
-pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange) -> Result<Catalog, String> {
+pub(super) fn find_blocks(
+    source: &Path,
+    policy: &LabelPolicy,
+    range: TimeRange,
+) -> Result<Catalog, String> {
     let mut catalog = Catalog::default();
     let mut downsampled = Vec::new();
     let mut marked_for_deletion = Vec::new();
@@ -104,9 +115,10 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
         // Deleting a block removes its `meta.json` first, so a marked block without that file is
         // partly deleted.
         if mark.is_some() && !path_exists(&dir.join(META))? {
-            catalog
-                .notes
-                .push(format!("skipping block {}: it is marked for deletion", file_name_of_path(dir)));
+            catalog.notes.push(format!(
+                "skipping block {}: it is marked for deletion",
+                file_name_of_path(dir)
+            ));
             continue;
         }
         let block = read_block_meta(dir, policy)?;
@@ -115,17 +127,21 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
             continue;
         }
         if block.meta.is_deletable {
-            catalog
-                .notes
-                .push(format!("skipping block {}: it is marked for deletion", file_name_of_path(dir)));
+            catalog.notes.push(format!(
+                "skipping block {}: it is marked for deletion",
+                file_name_of_path(dir)
+            ));
             continue;
         }
 
         if mark.is_none() {
             newest_block_end = newest_block_end.max(Some(block.meta.max_time));
         }
-        if intersect_ranges(range, TimeRange::from_inclusive_bounds(block.meta.min_time, block.meta.max_time))
-            .is_some()
+        if intersect_ranges(
+            range,
+            TimeRange::from_inclusive_bounds(block.meta.min_time, block.meta.max_time),
+        )
+        .is_some()
         {
             match mark {
                 Some(mark) => marked_for_deletion.push((block, mark)),
@@ -134,7 +150,9 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
             }
         }
     }
-    catalog.blocks.sort_by(|a, b| (&a.external, &a.replica, &a.dir).cmp(&(&b.external, &b.replica, &b.dir)));
+    catalog
+        .blocks
+        .sort_by(|a, b| (&a.external, &a.replica, &a.dir).cmp(&(&b.external, &b.replica, &b.dir)));
 
     for (block, mark) in &marked_for_deletion {
         catalog.skip_block_marked_for_deletion(block, mark);
@@ -144,7 +162,9 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
     }
 
     let metas: Vec<&Meta> = catalog.blocks.iter().map(|block| &block.meta).collect();
-    policy.check_tenants_not_mixed(&metas).map_err(prefix_error_with_path(source))?;
+    policy
+        .check_tenants_not_mixed(&metas)
+        .map_err(prefix_error_with_path(source))?;
     catalog.warn_about_kept_external_labels(policy);
     if has_other_tenants && policy.server_has_tenants == Some(false) {
         catalog.add_tenant_label_to_blocks(policy);
@@ -172,10 +192,14 @@ pub(super) fn find_blocks(source: &Path, policy: &LabelPolicy, range: TimeRange)
 /// Returns the text of the block's deletion mark, if it has one.
 fn read_deletion_mark(source: &Path, dir: &Path) -> Result<Option<String>, String> {
     // Mimir also keeps a copy of each deletion mark in the `markers` directory.
-    let global_mark = source.join("markers").join(format!("{}-{DELETION_MARK}", file_name_of_path(dir)));
+    let global_mark = source
+        .join("markers")
+        .join(format!("{}-{DELETION_MARK}", file_name_of_path(dir)));
     for path in [dir.join(DELETION_MARK), global_mark] {
         if path_exists(&path)? {
-            return std::fs::read_to_string(&path).map(Some).map_err(prefix_error_with_path(&path));
+            return std::fs::read_to_string(&path)
+                .map(Some)
+                .map_err(prefix_error_with_path(&path));
         }
     }
     Ok(None)
@@ -208,7 +232,11 @@ impl Catalog {
     /// blocks to import.
     fn includes_compaction_sources_of(&self, block: &Block) -> bool {
         let mut missing: BTreeSet<&String> = block.meta.sources.iter().collect();
-        for source in self.blocks.iter().flat_map(|imported| &imported.meta.sources) {
+        for source in self
+            .blocks
+            .iter()
+            .flat_map(|imported| &imported.meta.sources)
+        {
             missing.remove(source);
         }
         missing.is_empty()
@@ -218,9 +246,15 @@ impl Catalog {
     /// not count, because that replica may have had an outage.
     fn covers_time_range_of_block(&self, block: &Block) -> bool {
         let is_same_sender = |raw: &&Block| {
-            raw.external == block.external && (raw.replica == block.replica || raw.replica.is_empty())
+            raw.external == block.external
+                && (raw.replica == block.replica || raw.replica.is_empty())
         };
-        let mut raw: Vec<&Meta> = self.blocks.iter().filter(is_same_sender).map(|raw| &raw.meta).collect();
+        let mut raw: Vec<&Meta> = self
+            .blocks
+            .iter()
+            .filter(is_same_sender)
+            .map(|raw| &raw.meta)
+            .collect();
         raw.sort_by_key(|meta| meta.min_time);
 
         // Tolerate small gaps between blocks, because a block begins with its first sample, which
@@ -236,7 +270,10 @@ impl Catalog {
     /// is reported as omitted data: a copy of the directory made during a compaction can have the
     /// mark but lack the replacement block.
     fn skip_block_marked_for_deletion(&mut self, block: &Block, mark: &str) {
-        let skipping = format!("skipping block {}: it is marked for deletion", file_name_of_path(&block.dir));
+        let skipping = format!(
+            "skipping block {}: it is marked for deletion",
+            file_name_of_path(&block.dir)
+        );
         let was_compacted = mark.contains("compacted block");
         if block.meta.resolution != 0
             || self.includes_compaction_sources_of(block)
@@ -244,31 +281,42 @@ impl Catalog {
         {
             self.notes.push(skipping);
         } else {
-            self.omissions
-                .push(format!("{skipping}, and NO other block replaces it; remove the mark to import it"));
+            self.omissions.push(format!(
+                "{skipping}, and NO other block replaces it; remove the mark to import it"
+            ));
         }
     }
 
     fn skip_downsampled_block(&mut self, block: &Block) {
-        let Meta { min_time, max_time, resolution, .. } = block.meta;
+        let Meta {
+            min_time,
+            max_time,
+            resolution,
+            ..
+        } = block.meta;
         let skipping = format!(
             "skipping block {}: it is downsampled to {}",
             file_name_of_path(&block.dir),
             format_duration(resolution)
         );
         if self.includes_compaction_sources_of(block) || self.covers_time_range_of_block(block) {
-            self.notes.push(format!("{skipping}, and raw blocks cover its time range"));
+            self.notes
+                .push(format!("{skipping}, and raw blocks cover its time range"));
         } else {
             let from = format_rfc3339(min_time);
             let to = format_rfc3339(max_time);
-            self.omissions.push(format!("{skipping}, and raw blocks do NOT cover all of {from} to {to}"));
+            self.omissions.push(format!(
+                "{skipping}, and raw blocks do NOT cover all of {from} to {to}"
+            ));
         }
     }
 
     /// Adds the tenant label to the blocks. On a server without tenants, only this label keeps the
     /// series of the bucket's tenants apart.
     fn add_tenant_label_to_blocks(&mut self, policy: &LabelPolicy) {
-        let Some(tenant) = policy.tenant.as_ref().filter(|tenant| !tenant.is_empty()) else { return };
+        let Some(tenant) = policy.tenant.as_ref().filter(|tenant| !tenant.is_empty()) else {
+            return;
+        };
         let label = &policy.tenant_label;
         for block in &mut self.blocks {
             block.external = block.external.with_label(label, tenant);
@@ -281,8 +329,15 @@ impl Catalog {
 
     fn warn_about_kept_external_labels(&mut self, policy: &LabelPolicy) {
         let replicas = REPLICA_LABELS.map(|name| (name, "--replica-label"));
-        for (name, flag) in replicas.into_iter().chain([(policy.tenant_label.as_str(), "--source.tenant")]) {
-            if self.blocks.iter().any(|block| block.external.get(name).is_some()) {
+        for (name, flag) in replicas
+            .into_iter()
+            .chain([(policy.tenant_label.as_str(), "--source.tenant")])
+        {
+            if self
+                .blocks
+                .iter()
+                .any(|block| block.external.get(name).is_some())
+            {
                 self.notes.push(format!(
                     "warning: the external label {name} is added, which live writes may lack; see {flag}"
                 ));
@@ -293,13 +348,23 @@ impl Catalog {
     fn add_external_label_notes(&mut self) {
         for blocks in self.blocks.chunk_by(|a, b| a.external == b.external) {
             let replicas: BTreeSet<&Labels> = blocks.iter().map(|block| &block.replica).collect();
-            let mut note = format!("{} block{}", blocks.len(), if blocks.len() == 1 { "" } else { "s" });
+            let mut note = format!(
+                "{} block{}",
+                blocks.len(),
+                if blocks.len() == 1 { "" } else { "s" }
+            );
             if !blocks[0].external.is_empty() {
-                note += &format!(" with the external labels {}", format_series(&blocks[0].external));
+                note += &format!(
+                    " with the external labels {}",
+                    format_series(&blocks[0].external)
+                );
             }
             if replicas.iter().any(|replica| !replica.is_empty()) {
                 let names: Vec<String> = replicas.into_iter().map(format_series).collect();
-                note += &format!(", of the replicas {} in order of preference", names.join(", "));
+                note += &format!(
+                    ", of the replicas {} in order of preference",
+                    names.join(", ")
+                );
             }
             self.notes.push(note);
         }
@@ -318,13 +383,20 @@ fn wal_only_samples_warning(source: &Path, newest: Option<i64>) -> Result<Option
     for path in sorted_dir_entries(&wal)? {
         let file = path.metadata().map_err(prefix_error_with_path(&path))?;
         if file.len() > 0 {
-            last_write = last_write.max(Some(file.modified().map_err(prefix_error_with_path(&path))?));
+            last_write = last_write.max(Some(
+                file.modified().map_err(prefix_error_with_path(&path))?,
+            ));
         }
     }
-    let Some(last_write) = last_write else { return Ok(None) };
+    let Some(last_write) = last_write else {
+        return Ok(None);
+    };
 
     let until = format_rfc3339(
-        last_write.duration_since(UNIX_EPOCH).map_or(0, |age| age.as_secs() as i64 + 1) * 1000,
+        last_write
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, |age| age.as_secs() as i64 + 1)
+            * 1000,
     );
     let missing = match newest.map(format_rfc3339) {
         Some(from) => format!("the samples from {from} to {until}"),
@@ -345,7 +417,12 @@ fn out_of_order_samples_warning(source: &Path) -> Result<Option<String>, String>
         return Ok(None);
     }
     for path in sorted_dir_entries(&log)? {
-        if path.metadata().map_err(prefix_error_with_path(&path))?.len() > 0 {
+        if path
+            .metadata()
+            .map_err(prefix_error_with_path(&path))?
+            .len()
+            > 0
+        {
             return Ok(Some(format!(
                 "out-of-order samples may be only in {} and are NOT imported. To get them, import Prometheus's /api/v1/read URL",
                 log.display()
@@ -359,12 +436,16 @@ fn out_of_order_samples_warning(source: &Path) -> Result<Option<String>, String>
 /// directory or a Thanos prefix.
 fn subdirectories_with_blocks(source: &Path, blocks: &[PathBuf]) -> Result<Vec<String>, String> {
     // In a Prometheus data directory, these subdirectories hold only links to the same blocks.
-    let link_dirs: &[&str] = if path_exists(&source.join("wal"))? { &["snapshots", "thanos"] } else { &[] };
+    let link_dirs: &[&str] = if path_exists(&source.join("wal"))? {
+        &["snapshots", "thanos"]
+    } else {
+        &[]
+    };
 
     let mut nested = Vec::new();
     for dir in sorted_dir_entries(source)? {
-        let is_other =
-            blocks.binary_search(&dir).is_err() && !link_dirs.contains(&file_name_of_path(&dir).as_str());
+        let is_other = blocks.binary_search(&dir).is_err()
+            && !link_dirs.contains(&file_name_of_path(&dir).as_str());
         if is_other && contains_blocks(&dir, MAX_PREFIX_DEPTH)? {
             nested.push(file_name_of_path(&dir));
         }
@@ -394,7 +475,10 @@ fn no_blocks_error(source: &Path, head: Option<String>, nested: &[String]) -> St
     let hint = match head {
         Some(head) => format!("; {head}"),
         None if nested.is_empty() => String::new(),
-        None => format!("; these subdirectories have some, import each on its own: {}", nested.join(", ")),
+        None => format!(
+            "; these subdirectories have some, import each on its own: {}",
+            nested.join(", ")
+        ),
     };
     prefix_error_with_path(source)(format!("no TSDB blocks found{hint}"))
 }

@@ -20,8 +20,14 @@ pub(super) struct Checkpoint {
 impl Checkpoint {
     pub(super) fn new(path: Option<PathBuf>, identity: &str) -> Self {
         let hash = digest(&SHA256, identity.as_bytes());
-        let id: String = hash.as_ref()[..6].iter().map(|byte| format!("{byte:02x}")).collect();
-        Self { path: path.unwrap_or_else(|| format!("isobar-import-{id}.progress").into()), id }
+        let id: String = hash.as_ref()[..6]
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        Self {
+            path: path.unwrap_or_else(|| format!("isobar-import-{id}.progress").into()),
+            id,
+        }
     }
 
     fn format_checkpoint_error(&self, problem: impl fmt::Display) -> String {
@@ -33,10 +39,16 @@ impl Checkpoint {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             other => other.map_err(|error| self.format_checkpoint_error(error))?,
         };
-        match text.strip_suffix('\n').unwrap_or("").split(' ').collect::<Vec<_>>()[..] {
-            ["isobar-import", id, timestamp] if id == self.id => {
-                timestamp.parse().map(Some).map_err(|e| self.format_checkpoint_error(e))
-            }
+        match text
+            .strip_suffix('\n')
+            .unwrap_or("")
+            .split(' ')
+            .collect::<Vec<_>>()[..]
+        {
+            ["isobar-import", id, timestamp] if id == self.id => timestamp
+                .parse()
+                .map(Some)
+                .map_err(|e| self.format_checkpoint_error(e)),
             _ if text.is_empty() || text.starts_with("isobar-import ") => {
                 eprintln!(
                     "starting from the beginning: {self} is incomplete, or of another source, selection or server"
@@ -50,7 +62,10 @@ impl Checkpoint {
     pub(super) fn save_imported_until(&self, timestamp: i64) -> Result<(), String> {
         let mut temporary = self.path.clone().into_os_string();
         temporary.push(".tmp");
-        let written = std::fs::write(&temporary, format!("isobar-import {} {timestamp}\n", self.id));
+        let written = std::fs::write(
+            &temporary,
+            format!("isobar-import {} {timestamp}\n", self.id),
+        );
         written
             .and_then(|()| std::fs::rename(&temporary, &self.path))
             .map_err(|error| self.format_checkpoint_error(error))

@@ -32,7 +32,10 @@ pub(super) struct RequestError {
 
 impl RequestError {
     fn new_retryable(message: String) -> Self {
-        Self { message, is_retryable: true }
+        Self {
+            message,
+            is_retryable: true,
+        }
     }
 }
 
@@ -53,8 +56,16 @@ impl Endpoint {
             None => HttpConfig::default(),
             Some(file) => config::load_http_client_file(file).map_err(|error| error.to_string())?,
         };
-        let client = RequestClient::new(&config, http_client::USER_AGENT, Arc::new(SystemClock::new()));
-        Ok(Self { client, headers: parse_http_header_flags(headers)?, retry_timeout })
+        let client = RequestClient::new(
+            &config,
+            http_client::USER_AGENT,
+            Arc::new(SystemClock::new()),
+        );
+        Ok(Self {
+            client,
+            headers: parse_http_header_flags(headers)?,
+            retry_timeout,
+        })
     }
 
     /// Returns a string that identifies the `--header` values, and with them the tenant, in the ID
@@ -74,7 +85,10 @@ impl Endpoint {
     ) -> Result<StreamedResponse, RequestError> {
         let mut headers: Vec<_> = self.headers.iter().cloned().chain(header).collect();
         if method == Method::POST {
-            headers.push((CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf")));
+            headers.push((
+                CONTENT_TYPE,
+                HeaderValue::from_static("application/x-protobuf"),
+            ));
             headers.push((CONTENT_ENCODING, HeaderValue::from_static("snappy")));
         }
 
@@ -87,18 +101,28 @@ impl Endpoint {
             timeout: REQUEST_TIMEOUT,
         };
 
-        let mut response =
-            self.client.send_with_streamed_response(request).await.map_err(RequestError::new_retryable)?;
+        let mut response = self
+            .client
+            .send_with_streamed_response(request)
+            .await
+            .map_err(RequestError::new_retryable)?;
         if response.status == 200 {
             return Ok(response);
         }
 
-        let body =
-            read_response_body(&mut response, MAX_RESPONSE_BYTES).await.unwrap_or_else(String::into_bytes);
+        let body = read_response_body(&mut response, MAX_RESPONSE_BYTES)
+            .await
+            .unwrap_or_else(String::into_bytes);
         let json = serde_json::from_slice::<Value>(&body).unwrap_or_default();
-        let text = json["error"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
+        let text = json["error"]
+            .as_str()
+            .map_or_else(|| String::from_utf8_lossy(&body), Into::into);
         Err(RequestError {
-            message: format!("status {}: {}", response.status, first_chars(text.trim(), 500)),
+            message: format!(
+                "status {}: {}",
+                response.status,
+                first_chars(text.trim(), 500)
+            ),
             // Status 507 is not retried: it means that the import would exceed `retention-size`,
             // which only the operator can change.
             is_retryable: matches!(response.status, 429 | 500 | 502..=504),
@@ -123,7 +147,10 @@ impl Endpoint {
                 return Err(error.message);
             }
 
-            eprintln!("retrying in {backoff:?}: {}", escape_for_terminal(&error.message));
+            eprintln!(
+                "retrying in {backoff:?}: {}",
+                escape_for_terminal(&error.message)
+            );
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
@@ -136,7 +163,8 @@ pub(in crate::tsdb) fn parse_http_header_flags(
 ) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let parse = |header: &String| {
         let pair = header.split_once('=');
-        let pair = pair.and_then(|(name, value)| Some((name.try_into().ok()?, value.try_into().ok()?)));
+        let pair =
+            pair.and_then(|(name, value)| Some((name.try_into().ok()?, value.try_into().ok()?)));
         pair.ok_or_else(|| format!("header {header:?} is not of the form name=value"))
     };
     headers.iter().map(parse).collect()
@@ -188,8 +216,15 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(endpoint: Endpoint, server: &str) -> Self {
-        let scheme = if server.contains("://") { "" } else { "http://" };
-        Self { endpoint, base_url: format!("{scheme}{}/api/v1/import", server.trim_end_matches('/')) }
+        let scheme = if server.contains("://") {
+            ""
+        } else {
+            "http://"
+        };
+        Self {
+            endpoint,
+            base_url: format!("{scheme}{}/api/v1/import", server.trim_end_matches('/')),
+        }
     }
 
     fn format_endpoint_error(&self, path: &str, problem: &str) -> String {
@@ -197,16 +232,28 @@ impl Client {
     }
 
     /// Sends a GET, or a POST of `body`, without retries. Returns the `data` of the response.
-    async fn request_without_retry(&self, path: &str, body: Option<&Bytes>) -> Result<Value, RequestError> {
-        let method = if body.is_some() { Method::POST } else { Method::GET };
+    async fn request_without_retry(
+        &self,
+        path: &str,
+        body: Option<&Bytes>,
+    ) -> Result<Value, RequestError> {
+        let method = if body.is_some() {
+            Method::POST
+        } else {
+            Method::GET
+        };
         let url = Secret::new(format!("{}/{path}", self.base_url));
-        let mut response =
-            self.endpoint.send_without_retry(method, &url, body.cloned().unwrap_or_default(), None).await?;
+        let mut response = self
+            .endpoint
+            .send_without_retry(method, &url, body.cloned().unwrap_or_default(), None)
+            .await?;
         let body = read_response_body(&mut response, MAX_RESPONSE_BYTES)
             .await
             .map_err(RequestError::new_retryable)?;
         let json = serde_json::from_slice::<Value>(&body);
-        let data = json.ok().and_then(|mut json| json.get_mut("data").map(Value::take));
+        let data = json
+            .ok()
+            .and_then(|mut json| json.get_mut("data").map(Value::take));
         data.ok_or_else(|| RequestError {
             message: "the response is not Isobar's".to_owned(),
             is_retryable: false,
@@ -222,7 +269,10 @@ impl Client {
         let body = formats::snappy::compress_snappy_block(&import::encode_import_request(series))
             .map_err(|error| error.to_string())?;
         let body = Bytes::from(body);
-        let data = self.endpoint.retry_with_backoff(|| self.request_without_retry(path, Some(&body))).await;
+        let data = self
+            .endpoint
+            .retry_with_backoff(|| self.request_without_retry(path, Some(&body)))
+            .await;
         self.parse_response(path, data, parse)
     }
 
@@ -241,7 +291,9 @@ impl Client {
     pub(super) async fn fetch_limits_without_retry(&self) -> Result<Limits, String> {
         self.parse_response(
             "limits",
-            self.request_without_retry("limits", None).await.map_err(|error| error.message),
+            self.request_without_retry("limits", None)
+                .await
+                .map_err(|error| error.message),
             parse_import_limits_response,
         )
     }
@@ -249,7 +301,9 @@ impl Client {
     pub(super) async fn fetch_limits(&self) -> Result<Limits, String> {
         self.parse_response(
             "limits",
-            self.endpoint.retry_with_backoff(|| self.request_without_retry("limits", None)).await,
+            self.endpoint
+                .retry_with_backoff(|| self.request_without_retry("limits", None))
+                .await,
             parse_import_limits_response,
         )
     }
@@ -263,7 +317,11 @@ impl Client {
             ))
         };
         let parse = |data: &Value| {
-            let rejected = data["rejected"].as_array()?.iter().map(rejection).collect::<Option<_>>()?;
+            let rejected = data["rejected"]
+                .as_array()?
+                .iter()
+                .map(rejection)
+                .collect::<Option<_>>()?;
             Some(StoreResult {
                 written: data["written"].as_u64()?,
                 skipped: data["skipped"].as_u64()?,
@@ -314,19 +372,41 @@ fn parse_json_array_of_exact_length<T>(
     length: usize,
     parse_item: impl Fn(&Value) -> Option<T>,
 ) -> Option<Vec<T>> {
-    data.as_array().filter(|items| items.len() == length)?.iter().map(parse_item).collect()
+    data.as_array()
+        .filter(|items| items.len() == length)?
+        .iter()
+        .map(parse_item)
+        .collect()
 }
 
 fn parse_label_matcher_json(matcher: &Value) -> Option<Matcher> {
-    let operators = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::NotRegex];
-    let operator = operators.into_iter().find(|operator| matcher["type"] == operator.as_str())?;
-    Matcher::new(matcher["name"].as_str()?, operator, matcher["value"].as_str()?).ok()
+    let operators = [
+        MatchOp::Equal,
+        MatchOp::NotEqual,
+        MatchOp::Regex,
+        MatchOp::NotRegex,
+    ];
+    let operator = operators
+        .into_iter()
+        .find(|operator| matcher["type"] == operator.as_str())?;
+    Matcher::new(
+        matcher["name"].as_str()?,
+        operator,
+        matcher["value"].as_str()?,
+    )
+    .ok()
 }
 
 fn parse_retention_rule(rule: &Value) -> Option<(Vec<Matcher>, i64)> {
-    let matchers =
-        rule["matchers"].as_array()?.iter().map(parse_label_matcher_json).collect::<Option<_>>()?;
-    Some((matchers, rule["oldestTimestamp"].as_i64().unwrap_or(i64::MIN)))
+    let matchers = rule["matchers"]
+        .as_array()?
+        .iter()
+        .map(parse_label_matcher_json)
+        .collect::<Option<_>>()?;
+    Some((
+        matchers,
+        rule["oldestTimestamp"].as_i64().unwrap_or(i64::MIN),
+    ))
 }
 
 /// Parses the response of the `limits` endpoint. Older servers report no retention rules, replica
@@ -337,9 +417,14 @@ fn parse_import_limits_response(data: &Value) -> Option<Limits> {
         retention: Retention {
             description: data["retention"].as_str()?.to_owned(),
             oldest: data["oldestTimestamp"].as_i64(),
-            rules: items("retentionRules").map(parse_retention_rule).collect::<Option<_>>()?,
+            rules: items("retentionRules")
+                .map(parse_retention_rule)
+                .collect::<Option<_>>()?,
         },
-        replica_labels: items("replicaLabels").filter_map(Value::as_str).map(str::to_owned).collect(),
+        replica_labels: items("replicaLabels")
+            .filter_map(Value::as_str)
+            .map(str::to_owned)
+            .collect(),
         has_tenants: data["tenancy"].as_bool().unwrap_or(true),
         max_request_bytes: usize::try_from(data["maxRequestBytes"].as_u64()?).ok()?,
     })

@@ -34,11 +34,20 @@ impl CollisionCandidates {
     ) -> Result<Self, String> {
         let mut by_result: BTreeMap<Labels, BTreeSet<Labels>> = BTreeMap::new();
         for block in blocks {
-            let result = selection.relabel_series(Labels::empty(), &block.external, &[])?.labels;
-            by_result.entry(result).or_default().insert(block.external.clone());
+            let result = selection
+                .relabel_series(Labels::empty(), &block.external, &[])?
+                .labels;
+            by_result
+                .entry(result)
+                .or_default()
+                .insert(block.external.clone());
         }
         Ok(Self {
-            added_names: by_result.keys().flatten().map(|(name, _)| name.to_owned()).collect(),
+            added_names: by_result
+                .keys()
+                .flatten()
+                .map(|(name, _)| name.to_owned())
+                .collect(),
             merged_externals: by_result
                 .into_values()
                 .filter(|externals| externals.len() > 1)
@@ -72,8 +81,11 @@ pub(super) fn fail_if_imported_series_collide(
     candidates: &CollisionCandidates,
     selection: &Selection,
 ) -> Result<(), String> {
-    let mut ranges: Vec<TimeRange> =
-        blocks.iter().filter(|block| block.has_candidates).map(|block| block.range).collect();
+    let mut ranges: Vec<TimeRange> = blocks
+        .iter()
+        .filter(|block| block.has_candidates)
+        .map(|block| block.range)
+        .collect();
     // Blocks from different senders cover nearly the same time ranges. Merge such ranges, so that
     // they are checked only once.
     ranges.sort_by_key(|range| range.after);
@@ -85,14 +97,25 @@ pub(super) fn fail_if_imported_series_collide(
         is_similar
     });
 
-    let plan = Plan { windows: ranges.into_iter().map(|range| Window { range, work: 1 }).collect() };
+    let plan = Plan {
+        windows: ranges
+            .into_iter()
+            .map(|range| Window { range, work: 1 })
+            .collect(),
+    };
     let mut progress = Progress::new("checking labels", &plan);
     for window in &plan.windows {
         progress.begin_import_time_window(window);
-        let overlapping = blocks.iter().filter(|block| intersect_ranges(block.range, window.range).is_some());
+        let overlapping = blocks
+            .iter()
+            .filter(|block| intersect_ranges(block.range, window.range).is_some());
         let blocks = overlapping.map(|surveyed| surveyed.block).collect();
-        CollisionCheck { blocks, range: window.range, selection }
-            .check_range_for_label_collisions(candidates, &mut progress)?;
+        CollisionCheck {
+            blocks,
+            range: window.range,
+            selection,
+        }
+        .check_range_for_label_collisions(candidates, &mut progress)?;
     }
     progress.finish_progress_report();
     Ok(())
@@ -110,9 +133,13 @@ impl CollisionCheck<'_> {
         candidates: &CollisionCandidates,
         progress: &mut Progress,
     ) -> Result<(), String> {
-        let mut open: Vec<OpenBlock> =
-            self.blocks.iter().map(|block| OpenBlock::new(block)).collect::<Result<_, _>>()?;
-        open.iter_mut().for_each(|block| block.reset_caches(SYMBOL_CACHE_BYTES / self.blocks.len()));
+        let mut open: Vec<OpenBlock> = self
+            .blocks
+            .iter()
+            .map(|block| OpenBlock::new(block))
+            .collect::<Result<_, _>>()?;
+        open.iter_mut()
+            .for_each(|block| block.reset_caches(SYMBOL_CACHE_BYTES / self.blocks.len()));
 
         let mut from = None;
         loop {
@@ -127,7 +154,9 @@ impl CollisionCheck<'_> {
 
             let mut others = Vec::new();
             self.visit_relabeled_series_of_blocks(&mut open, progress, |entry, block, series| {
-                if entries.binary_search_by_key(&entry.key, |candidate| candidate.key).is_ok()
+                if entries
+                    .binary_search_by_key(&entry.key, |candidate| candidate.key)
+                    .is_ok()
                     && !candidates.may_collide_after_relabeling(block, series, self.selection)
                 {
                     others.push(entry);
@@ -136,7 +165,10 @@ impl CollisionCheck<'_> {
             entries.append(&mut others);
             entries.sort_unstable();
 
-            for same_labels in entries.chunk_by(|a, b| a.key == b.key).filter(|entries| entries.len() > 1) {
+            for same_labels in entries
+                .chunk_by(|a, b| a.key == b.key)
+                .filter(|entries| entries.len() > 1)
+            {
                 self.check_no_chunk_overlap(&mut open, same_labels)?;
             }
             from = smallest.next_key;
@@ -164,9 +196,17 @@ impl CollisionCheck<'_> {
 
     /// Fails if different original series among `entries`, which get the same labels on import,
     /// have chunks that overlap in time.
-    fn check_no_chunk_overlap(&self, open: &mut [OpenBlock], entries: &[Entry]) -> Result<(), String> {
+    fn check_no_chunk_overlap(
+        &self,
+        open: &mut [OpenBlock],
+        entries: &[Entry],
+    ) -> Result<(), String> {
         let describe = |(original, external): &(Labels, &Labels)| {
-            format!("{} with the external labels {}", format_series(original), format_series(external))
+            format!(
+                "{} with the external labels {}",
+                format_series(original),
+                format_series(external)
+            )
         };
 
         let mut seen: BTreeMap<(Labels, &Labels), Vec<TimeRange>> = BTreeMap::new();
@@ -174,11 +214,17 @@ impl CollisionCheck<'_> {
             let (series, chunks) =
                 open[entry.block as usize].look_up_series(entry.id.into(), self.selection)?;
             let origin = (series.original, &self.blocks[entry.block as usize].external);
-            let ranges: Vec<TimeRange> =
-                chunks.iter().filter_map(|chunk| chunk_overlap(chunk, self.range)).collect();
+            let ranges: Vec<TimeRange> = chunks
+                .iter()
+                .filter_map(|chunk| chunk_overlap(chunk, self.range))
+                .collect();
 
             for (other, other_ranges) in seen.iter().filter(|(other, _)| **other != origin) {
-                if ranges.iter().any(|a| other_ranges.iter().any(|b| intersect_ranges(*a, *b).is_some())) {
+                if ranges.iter().any(|a| {
+                    other_ranges
+                        .iter()
+                        .any(|b| intersect_ranges(*a, *b).is_some())
+                }) {
                     let remedy = "If they are replicas, name the label with --replica-label. Otherwise keep them apart with \
                                   --prefer-external-labels, or leave them out with --match";
                     return Err(format_collision_error(

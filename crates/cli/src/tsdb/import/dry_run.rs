@@ -23,9 +23,13 @@ struct DistinctCount {
 
 impl DistinctCount {
     fn add_hash(&mut self, hash: u64, limit: usize) {
-        if hash.trailing_zeros() >= self.level && self.hashes.insert(hash) && self.hashes.len() > limit {
+        if hash.trailing_zeros() >= self.level
+            && self.hashes.insert(hash)
+            && self.hashes.len() > limit
+        {
             self.level += 1;
-            self.hashes.retain(|hash| hash.trailing_zeros() >= self.level);
+            self.hashes
+                .retain(|hash| hash.trailing_zeros() >= self.level);
         }
     }
 
@@ -50,25 +54,37 @@ pub(super) fn run_tsdb_import_dry_run(source: &mut dyn Source, plan: &Plan) -> R
                 return Ok(());
             };
             let series_range = TimeRange::from_inclusive_bounds(*first, *last);
-            range = Some(range.map_or(series_range, |so_far| time_range_covering_both(so_far, series_range)));
+            range = Some(range.map_or(series_range, |so_far| {
+                time_range_covering_both(so_far, series_range)
+            }));
 
             series.add_hash(data.labels.hash128() as u64, MAX_HASHES);
-            (samples, histograms) = (samples + data.timestamps.len(), histograms + data.histograms.len());
+            (samples, histograms) = (
+                samples + data.timestamps.len(),
+                histograms + data.histograms.len(),
+            );
             let shared = common_labels.get_or_insert_with(|| data.labels.clone());
-            *shared = shared.filter_labels_by_name(|name| shared.get(name) == data.labels.get(name));
+            *shared =
+                shared.filter_labels_by_name(|name| shared.get(name) == data.labels.get(name));
             Ok(())
         })?;
     }
     progress.finish_progress_report();
 
-    let (range, common_labels) = range.zip(common_labels).ok_or(super::source::NOTHING_SELECTED)?;
+    let (range, common_labels) = range
+        .zip(common_labels)
+        .ok_or(super::source::NOTHING_SELECTED)?;
     println!(
         "series:        {}{}",
         if series.level > 0 { "about " } else { "" },
         series.estimated_distinct_count()
     );
     println!("samples:       {samples}, of which {histograms} are native histograms");
-    println!("time range:    {} to {}", format_rfc3339(range.after + 1), format_rfc3339(range.until));
+    println!(
+        "time range:    {} to {}",
+        format_rfc3339(range.after + 1),
+        format_rfc3339(range.until)
+    );
     println!("common labels: {}", format_series(&common_labels));
     for omission in source.take_sample_merge_report().into_omission_messages() {
         eprintln!("warning: {omission}");
@@ -86,7 +102,9 @@ mod tests {
             let mut distinct = DistinctCount::default();
             for number in (0..series).chain(0..series) {
                 distinct.add_hash(
-                    Labels::from_pairs([("a", number.to_string())]).unwrap().hash128() as u64,
+                    Labels::from_pairs([("a", number.to_string())])
+                        .unwrap()
+                        .hash128() as u64,
                     2_000,
                 );
             }

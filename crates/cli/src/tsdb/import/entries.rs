@@ -18,8 +18,13 @@ pub(super) struct Entry {
 
 impl Entry {
     pub(super) fn new(block: usize, series: &SeriesEntry, labels: &Labels) -> Result<Self, String> {
-        let id = u32::try_from(series.id).map_err(|_| "the file is larger than the format allows")?;
-        Ok(Self { key: SeriesKey::from_labels(labels), block: block as u32, id })
+        let id =
+            u32::try_from(series.id).map_err(|_| "the file is larger than the format allows")?;
+        Ok(Self {
+            key: SeriesKey::from_labels(labels),
+            block: block as u32,
+            id,
+        })
     }
 }
 
@@ -36,7 +41,12 @@ pub(super) struct SmallestEntries {
 
 impl SmallestEntries {
     pub(super) fn new(from: Option<SeriesKey>, limit: usize) -> Self {
-        Self { from, next_key: None, entries: Vec::new(), limit }
+        Self {
+            from,
+            next_key: None,
+            entries: Vec::new(),
+            limit,
+        }
     }
 
     pub(super) fn push(&mut self, entry: Entry) {
@@ -66,10 +76,18 @@ mod tests {
 
     #[test]
     fn bounded_memory_sort_of_tsdb_block_series_returns_each_once_and_keeps_equal_keys_together() {
-        let key =
-            |id: u32| SeriesKey::from_labels(&Labels::from_pairs([("instance", id.to_string())]).unwrap());
-        let mut entries: Vec<Entry> =
-            (0..3).flat_map(|block| (0..500).map(move |id| Entry { key: key(id), block, id })).collect();
+        let key = |id: u32| {
+            SeriesKey::from_labels(&Labels::from_pairs([("instance", id.to_string())]).unwrap())
+        };
+        let mut entries: Vec<Entry> = (0..3)
+            .flat_map(|block| {
+                (0..500).map(move |id| Entry {
+                    key: key(id),
+                    block,
+                    id,
+                })
+            })
+            .collect();
 
         let mut found = Vec::new();
         let mut from = None;
@@ -81,7 +99,12 @@ mod tests {
                 assert!(smallest.entries.len() < 64);
             }
             smallest.entries.sort_unstable();
-            assert!(smallest.entries.chunk_by(|a, b| a.key == b.key).all(|series| series.len() == 3));
+            assert!(
+                smallest
+                    .entries
+                    .chunk_by(|a, b| a.key == b.key)
+                    .all(|series| series.len() == 3)
+            );
             found.extend(smallest.entries);
             (from, scans) = (smallest.next_key, scans + 1);
         }

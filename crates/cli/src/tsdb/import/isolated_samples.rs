@@ -51,7 +51,8 @@ impl IsolatedSampleFinder {
                 Some(previous) if previous.abs_diff(timestamp) <= MIN_DISTANCE_MS => {
                     // The previous sample still counts as isolated (far from its neighbours in
                     // time) if this one merely repeats its timestamp, as in a duplicated chunk.
-                    self.found.pop_if(|(last, _)| *last == previous && previous != timestamp);
+                    self.found
+                        .pop_if(|(last, _)| *last == previous && previous != timestamp);
                 }
                 _ if is_staleness_marker_at_position(chunk, position) => {
                     self.found.push((timestamp, model::stale_nan()))
@@ -63,16 +64,25 @@ impl IsolatedSampleFinder {
 }
 
 impl IsolatedSamples {
-    pub(super) fn add_series(&mut self, labels: &Labels, name: ReplicaName, finder: IsolatedSampleFinder) {
+    pub(super) fn add_series(
+        &mut self,
+        labels: &Labels,
+        name: ReplicaName,
+        finder: IsolatedSampleFinder,
+    ) {
         if finder.found.is_empty() {
             return;
         }
 
         let series_hash = labels.hash128() as u64;
-        let replica = self.replicas.iter().position(|existing| *existing == name).unwrap_or_else(|| {
-            self.replicas.push(name);
-            self.replicas.len() - 1
-        });
+        let replica = self
+            .replicas
+            .iter()
+            .position(|existing| *existing == name)
+            .unwrap_or_else(|| {
+                self.replicas.push(name);
+                self.replicas.len() - 1
+            });
         for (timestamp, value) in finder.found {
             self.samples.push(IsolatedSample {
                 series_hash,
@@ -87,7 +97,8 @@ impl IsolatedSamples {
     /// [`IsolatedSamples::nearest_samples_outside_range`].
     pub(super) fn sort_and_deduplicate(&mut self) {
         self.samples.sort_unstable();
-        self.samples.dedup_by_key(|sample| (sample.series_hash, sample.replica, sample.timestamp));
+        self.samples
+            .dedup_by_key(|sample| (sample.series_hash, sample.replica, sample.timestamp));
     }
 
     /// Returns, for each HA replica of the series with `labels`, the nearest samples before and
@@ -98,8 +109,12 @@ impl IsolatedSamples {
         range: TimeRange,
     ) -> Vec<(ReplicaName, SeriesData)> {
         let series_hash = labels.hash128() as u64;
-        let start = self.samples.partition_point(|sample| sample.series_hash < series_hash);
-        let end = self.samples.partition_point(|sample| sample.series_hash <= series_hash);
+        let start = self
+            .samples
+            .partition_point(|sample| sample.series_hash < series_hash);
+        let end = self
+            .samples
+            .partition_point(|sample| sample.series_hash <= series_hash);
 
         let mut neighbours = Vec::new();
         let mut distances = Vec::new();
@@ -113,12 +128,24 @@ impl IsolatedSamples {
             let last = replica_samples.partition_point(|sample| sample.timestamp <= range.until);
             let nearest = &replica_samples
                 [first.saturating_sub(NEIGHBOURS)..replica_samples.len().min(last + NEIGHBOURS)];
-            distances.extend(nearest.windows(2).map(|pair| pair[1].timestamp.abs_diff(pair[0].timestamp)));
+            distances.extend(
+                nearest
+                    .windows(2)
+                    .map(|pair| pair[1].timestamp.abs_diff(pair[0].timestamp)),
+            );
 
-            let outside = nearest.iter().filter(|sample| !range.contains(sample.timestamp));
-            let (timestamps, values) =
-                outside.map(|sample| (sample.timestamp, f64::from_bits(sample.value_bits))).unzip();
-            let data = SeriesData { labels: labels.clone(), timestamps, values, ..SeriesData::default() };
+            let outside = nearest
+                .iter()
+                .filter(|sample| !range.contains(sample.timestamp));
+            let (timestamps, values) = outside
+                .map(|sample| (sample.timestamp, f64::from_bits(sample.value_bits)))
+                .unzip();
+            let data = SeriesData {
+                labels: labels.clone(),
+                timestamps,
+                values,
+                ..SeriesData::default()
+            };
             if !data.timestamps.is_empty() {
                 neighbours.push((self.replicas[replica].clone(), data));
             }
@@ -127,7 +154,9 @@ impl IsolatedSamples {
         // Without a regular interval, samples that are hours apart are separate events, and none of
         // them may be dropped as a duplicate.
         distances.sort_unstable();
-        let has_interval = distances.windows(2).any(|pair| pair[1] - pair[0] <= pair[0] / 100);
+        let has_interval = distances
+            .windows(2)
+            .any(|pair| pair[1] - pair[0] <= pair[0] / 100);
         if has_interval { neighbours } else { Vec::new() }
     }
 }

@@ -35,7 +35,13 @@ impl LabelPolicy {
     /// Returns a string that differs between label policies. Progress files store its hash, so the
     /// field names in it must not change.
     pub(super) fn progress_file_identity(&self) -> String {
-        let Self { replica_labels, server_replica_labels, tenant_label, tenant, server_has_tenants } = self;
+        let Self {
+            replica_labels,
+            server_replica_labels,
+            tenant_label,
+            tenant,
+            server_has_tenants,
+        } = self;
         format!(
             "LabelPolicy {{ replica_labels: {replica_labels:?}, server_replica_labels: {server_replica_labels:?}, \
              tenant_label: {tenant_label:?}, tenant: {tenant:?}, server_has_tenants: {server_has_tenants:?} }}"
@@ -48,13 +54,16 @@ impl LabelPolicy {
     }
 
     pub(super) fn is_block_replica_label(&self, name: &str) -> bool {
-        self.configured_replica_labels().iter().any(|label| label == name)
+        self.configured_replica_labels()
+            .iter()
+            .any(|label| label == name)
             || self.replica_labels.is_empty() && REPLICA_LABELS.contains(&name)
     }
 
     /// Whether the external label `name` of a block is added to the imported series.
     pub(super) fn is_external_label_imported(&self, name: &str) -> bool {
-        // Mimir's __org_id__, __compactor_shard_id__ and the like describe the block, not its series.
+        // Mimir's __org_id__, __compactor_shard_id__ and the like describe the block, not its
+        // series.
         !(self.is_block_replica_label(name)
             || name.starts_with("__")
             || self.tenant.is_some() && name == self.tenant_label)
@@ -76,16 +85,23 @@ impl LabelPolicy {
     /// Returns the names of the replica labels inside the series of a block.
     pub(super) fn series_replica_labels(&self, meta: &Meta) -> Vec<String> {
         let mut names = self.configured_replica_labels();
-        if self.replica_labels.is_empty() && meta.labels.keys().any(|name| !name.starts_with("__")) {
+        if self.replica_labels.is_empty() && meta.labels.keys().any(|name| !name.starts_with("__"))
+        {
             names.extend(
-                REPLICA_LABELS.into_iter().filter(|name| *name != AMBIGUOUS_LABEL).map(str::to_owned),
+                REPLICA_LABELS
+                    .into_iter()
+                    .filter(|name| *name != AMBIGUOUS_LABEL)
+                    .map(str::to_owned),
             );
         }
 
         // Omitting `replica` from --replica-label is the only way to declare that it is a target's
         // label and not an HA replica label.
         if !self.replica_labels.is_empty()
-            && !self.replica_labels.iter().any(|name| name == AMBIGUOUS_LABEL)
+            && !self
+                .replica_labels
+                .iter()
+                .any(|name| name == AMBIGUOUS_LABEL)
             && !self.is_from_thanos_receive(meta)
         {
             names.retain(|name| name != AMBIGUOUS_LABEL);
@@ -112,18 +128,29 @@ impl LabelPolicy {
     }
 
     pub(super) fn is_tenant_selected(&self, meta: &Meta) -> bool {
-        self.tenant.as_ref().is_none_or(|tenant| tenant == self.tenant_of_block(meta))
+        self.tenant
+            .as_ref()
+            .is_none_or(|tenant| tenant == self.tenant_of_block(meta))
     }
 
     /// Fails if the blocks belong to several tenants whose series would be mixed. On a server
     /// without multi-tenancy, the tenant label of Thanos Receive keeps them apart.
     pub(super) fn check_tenants_not_mixed(&self, blocks: &[&Meta]) -> Result<(), String> {
-        let mimir_tenants: BTreeSet<_> =
-            blocks.iter().filter_map(|meta| meta.labels.get(MIMIR_TENANT_LABEL)).collect();
-        let receive_tenants: BTreeSet<_> =
-            blocks.iter().map(|meta| meta.labels.get(&self.tenant_label)).collect();
-        if mimir_tenants.len() > 1 || self.server_has_tenants == Some(true) && receive_tenants.len() > 1 {
-            let tenants: BTreeSet<&str> = blocks.iter().map(|meta| self.tenant_of_block(meta)).collect();
+        let mimir_tenants: BTreeSet<_> = blocks
+            .iter()
+            .filter_map(|meta| meta.labels.get(MIMIR_TENANT_LABEL))
+            .collect();
+        let receive_tenants: BTreeSet<_> = blocks
+            .iter()
+            .map(|meta| meta.labels.get(&self.tenant_label))
+            .collect();
+        if mimir_tenants.len() > 1
+            || self.server_has_tenants == Some(true) && receive_tenants.len() > 1
+        {
+            let tenants: BTreeSet<&str> = blocks
+                .iter()
+                .map(|meta| self.tenant_of_block(meta))
+                .collect();
             return Err(format!(
                 "blocks of several tenants, {tenants:?}: import each on its own with --source.tenant=NAME"
             ));

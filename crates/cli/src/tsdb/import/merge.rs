@@ -72,13 +72,23 @@ impl SeriesReplicas {
     /// Whether the series has samples, but at most one per replica, which is too few to infer the
     /// sample interval.
     pub(super) fn has_at_most_one_sample_per_replica(&self) -> bool {
-        self.samples.values().map(|data| data.timestamps.len()).max() == Some(1)
+        self.samples
+            .values()
+            .map(|data| data.timestamps.len())
+            .max()
+            == Some(1)
     }
 
     /// Adds the samples that other blocks have for the series before and after `range`. They serve
     /// only to infer the sample interval, and are not part of the merged result.
-    pub(super) fn add_neighbouring_samples(&mut self, isolated_samples: &IsolatedSamples, range: TimeRange) {
-        let Some(labels) = self.samples.values().next().map(|data| data.labels.clone()) else { return };
+    pub(super) fn add_neighbouring_samples(
+        &mut self,
+        isolated_samples: &IsolatedSamples,
+        range: TimeRange,
+    ) {
+        let Some(labels) = self.samples.values().next().map(|data| data.labels.clone()) else {
+            return;
+        };
         for (name, neighbours) in isolated_samples.nearest_samples_outside_range(&labels, range) {
             self.samples
                 .entry(name)
@@ -88,18 +98,30 @@ impl SeriesReplicas {
     }
 
     /// Merges the replicas and returns the samples in `range`.
-    pub(super) fn merge_replicas(mut self, range: TimeRange, report: &mut MergeReport) -> SeriesData {
-        let samples_read: usize =
-            self.samples.values().map(|data| sample_positions_in_time_range(data, range).len()).sum();
+    pub(super) fn merge_replicas(
+        mut self,
+        range: TimeRange,
+        report: &mut MergeReport,
+    ) -> SeriesData {
+        let samples_read: usize = self
+            .samples
+            .values()
+            .map(|data| sample_positions_in_time_range(data, range).len())
+            .sum();
         let merged = if self.samples.len() > 1 {
             self.deduplicate_replicas(report)
         } else {
-            self.samples.pop_first().map(|(_, data)| data).unwrap_or_default()
+            self.samples
+                .pop_first()
+                .map(|(_, data)| data)
+                .unwrap_or_default()
         };
 
         if self.conflicts > 0 {
             report.conflicts += self.conflicts;
-            report.conflict_example.get_or_insert_with(|| merged.labels.clone());
+            report
+                .conflict_example
+                .get_or_insert_with(|| merged.labels.clone());
         }
         let within = sample_positions_in_time_range(&merged, range);
         report.deduplicated += (samples_read - within.len()) as u64;
@@ -132,11 +154,14 @@ impl SeriesReplicas {
             .reduce(|merged, next| fill_gaps_from_other_replica(&merged, &next))
             .unwrap_or_default();
 
-        if let Some(error) =
-            merge_check::find_ha_replica_merge_error(&merged, &self.samples.values().collect::<Vec<_>>())
-        {
+        if let Some(error) = merge_check::find_ha_replica_merge_error(
+            &merged,
+            &self.samples.values().collect::<Vec<_>>(),
+        ) {
             let series = format_series(&merged.labels);
-            report.audit_error.get_or_insert(format!("after merging its replicas, {series} {error}"));
+            report
+                .audit_error
+                .get_or_insert(format!("after merging its replicas, {series} {error}"));
         }
         merged
     }

@@ -30,7 +30,8 @@ fn count_timestamps_between_first_and_last(timestamps: &[i64], run: &[i64]) -> u
 /// replica has a sample to add.
 fn is_evenly_spaced(run: &[i64]) -> bool {
     let first_interval = run[1].abs_diff(run[0]);
-    run.windows(2).all(|pair| pair[1].abs_diff(pair[0]).abs_diff(first_interval) <= first_interval / 10)
+    run.windows(2)
+        .all(|pair| pair[1].abs_diff(pair[0]).abs_diff(first_interval) <= first_interval / 10)
 }
 
 /// Returns the time of the first counter reset in `merged` that no replica has.
@@ -40,31 +41,57 @@ fn find_false_counter_reset(merged: &SeriesData, replicas: &[&SeriesData]) -> Op
         return None;
     }
 
-    let real: Vec<(i64, i64)> = replicas.iter().flat_map(|replica| find_counter_resets(replica)).collect();
-    let is_real = |(from, until): (i64, i64)| real.iter().any(|other| other.0 <= until && other.1 >= from);
-    resets.into_iter().find(|reset| !is_real(*reset)).map(|(_, timestamp)| timestamp)
+    let real: Vec<(i64, i64)> = replicas
+        .iter()
+        .flat_map(|replica| find_counter_resets(replica))
+        .collect();
+    let is_real =
+        |(from, until): (i64, i64)| real.iter().any(|other| other.0 <= until && other.1 >= from);
+    resets
+        .into_iter()
+        .find(|reset| !is_real(*reset))
+        .map(|(_, timestamp)| timestamp)
 }
 
 /// Describes the first error that merging the `replicas` introduced into `merged`: a false counter
 /// reset, a gap, or doubled samples. Returns `None` if there is no such error.
-pub(super) fn find_ha_replica_merge_error(merged: &SeriesData, replicas: &[&SeriesData]) -> Option<String> {
+pub(super) fn find_ha_replica_merge_error(
+    merged: &SeriesData,
+    replicas: &[&SeriesData],
+) -> Option<String> {
     if let Some(timestamp) = find_false_counter_reset(merged, replicas) {
-        return Some(format!("has a counter reset at {} that no replica has", format_rfc3339(timestamp)));
+        return Some(format!(
+            "has a counter reset at {} that no replica has",
+            format_rfc3339(timestamp)
+        ));
     }
 
     let merged = non_stale_timestamps(merged);
-    let replicas: Vec<Vec<i64>> = replicas.iter().map(|replica| non_stale_timestamps(replica)).collect();
+    let replicas: Vec<Vec<i64>> = replicas
+        .iter()
+        .map(|replica| non_stale_timestamps(replica))
+        .collect();
 
     for replica in &replicas {
         if let Some(run) = replica
             .windows(GAP_SAMPLES)
             .find(|run| count_timestamps_between_first_and_last(&merged, run) == 0)
         {
-            return Some(format!("has a gap at {} that a replica could fill", format_rfc3339(run[0])));
+            return Some(format!(
+                "has a gap at {} that a replica could fill",
+                format_rfc3339(run[0])
+            ));
         }
-        for run in replica.as_chunks::<DENSITY_SAMPLES>().0.iter().filter(|run| is_evenly_spaced(*run)) {
-            let densest =
-                replicas.iter().map(|other| count_timestamps_between_first_and_last(other, run)).max()?;
+        for run in replica
+            .as_chunks::<DENSITY_SAMPLES>()
+            .0
+            .iter()
+            .filter(|run| is_evenly_spaced(*run))
+        {
+            let densest = replicas
+                .iter()
+                .map(|other| count_timestamps_between_first_and_last(other, run))
+                .max()?;
             if count_timestamps_between_first_and_last(&merged, run) > densest + densest * 3 / 4 {
                 return Some(format!("is doubled at {}", format_rfc3339(run[0])));
             }
@@ -79,7 +106,11 @@ mod tests {
 
     fn series_with_timestamps(timestamps: impl Iterator<Item = i64>) -> SeriesData {
         let timestamps: Vec<i64> = timestamps.collect();
-        SeriesData { values: vec![1.0; timestamps.len()], timestamps, ..SeriesData::default() }
+        SeriesData {
+            values: vec![1.0; timestamps.len()],
+            timestamps,
+            ..SeriesData::default()
+        }
     }
 
     #[test]

@@ -54,7 +54,13 @@ impl Progress {
     pub(super) fn record_progress(&mut self, work: u64, samples: usize) {
         self.done = (self.done + work).min(self.window_end);
         self.samples += samples as u64;
-        if self.last_printed.elapsed() >= if self.is_terminal { TERMINAL_INTERVAL } else { LOG_INTERVAL } {
+        if self.last_printed.elapsed()
+            >= if self.is_terminal {
+                TERMINAL_INTERVAL
+            } else {
+                LOG_INTERVAL
+            }
+        {
             self.last_printed = Instant::now();
             // On a terminal, the cursor returns to the start of the line, so that any other message
             // overwrites the progress line.
@@ -73,13 +79,18 @@ impl Progress {
         let remaining = if fraction < 0.001 {
             "unknown time".to_owned()
         } else {
-            format_duration((elapsed.as_secs_f64() * (1.0 - fraction) / fraction).ceil() as i64 * 1000)
+            format_duration(
+                (elapsed.as_secs_f64() * (1.0 - fraction) / fraction).ceil() as i64 * 1000,
+            )
         };
 
         // Passes that only scan indexes read no samples, so the sample count is omitted for them.
         let samples = match self.samples {
             0 => String::new(),
-            count => format!("{count} samples, {:.0} samples/s, ", count as f64 / elapsed.as_secs_f64()),
+            count => format!(
+                "{count} samples, {:.0} samples/s, ",
+                count as f64 / elapsed.as_secs_f64()
+            ),
         };
 
         format!(
@@ -108,12 +119,21 @@ mod tests {
 
     #[test]
     fn remaining_import_time_is_estimated_from_completed_work() {
-        let window = |work| Window { range: TimeRange::from_inclusive_bounds(0, 9), work };
-        let plan = Plan { windows: vec![window(10), window(90)] };
+        let window = |work| Window {
+            range: TimeRange::from_inclusive_bounds(0, 9),
+            work,
+        };
+        let plan = Plan {
+            windows: vec![window(10), window(90)],
+        };
         let mut progress = Progress::new("importing", &plan);
 
         progress.begin_import_time_window(&plan.windows[0]);
-        assert!(progress.format_progress_line(Duration::from_secs(1)).ends_with("unknown time remaining"));
+        assert!(
+            progress
+                .format_progress_line(Duration::from_secs(1))
+                .ends_with("unknown time remaining")
+        );
 
         progress.begin_import_time_window(&plan.windows[1]);
         progress.record_progress(15, 6_000);

@@ -64,24 +64,44 @@ impl RemoteRead {
     }
 
     fn format_remote_read_error(&self, problem: impl std::fmt::Display) -> String {
-        format!("remote read from {}: {problem}", mask_url_passwords(&self.url))
+        format!(
+            "remote read from {}: {problem}",
+            mask_url_passwords(&self.url)
+        )
     }
 
     /// Returns the matchers of selector `selector_index` that the remote read endpoint can
     /// evaluate. Matchers on labels that the import adds or removes are left out.
     fn matchers_to_send_to_endpoint(&self, selector_index: usize) -> Result<Vec<Matcher>, String> {
-        let Selection { added, removed, selectors, .. } = &self.selection;
+        let Selection {
+            added,
+            removed,
+            selectors,
+            ..
+        } = &self.selection;
         let is_unchanged = |matcher: &&Matcher| {
             added.get(matcher.name()).is_none()
                 && removed.iter().all(|pair| pair.0 != matcher.name())
-                && self.replica_labels.iter().all(|name| name != matcher.name())
+                && self
+                    .replica_labels
+                    .iter()
+                    .all(|name| name != matcher.name())
         };
 
-        let mut matchers: Vec<Matcher> =
-            selectors.get(selector_index).into_iter().flatten().filter(is_unchanged).cloned().collect();
-        if matchers.iter().all(|matcher| matcher.name() != model::METRIC_NAME || matcher.matches_empty()) {
+        let mut matchers: Vec<Matcher> = selectors
+            .get(selector_index)
+            .into_iter()
+            .flatten()
+            .filter(is_unchanged)
+            .cloned()
+            .collect();
+        if matchers
+            .iter()
+            .all(|matcher| matcher.name() != model::METRIC_NAME || matcher.matches_empty())
+        {
             matchers.push(
-                Matcher::new(model::METRIC_NAME, MatchOp::Regex, ".+").map_err(|error| error.to_string())?,
+                Matcher::new(model::METRIC_NAME, MatchOp::Regex, ".+")
+                    .map_err(|error| error.to_string())?,
             );
         }
         Ok(matchers)
@@ -94,8 +114,10 @@ impl RemoteRead {
         original: &Labels,
         selector_index: usize,
     ) -> Result<Option<Labels>, String> {
-        let labels =
-            self.selection.relabel_series(original.clone(), &Labels::empty(), &self.replica_labels)?.labels;
+        let labels = self
+            .selection
+            .relabel_series(original.clone(), &Labels::empty(), &self.replica_labels)?
+            .labels;
         if self.selection.first_matching_selector(&labels) != Some(selector_index) {
             return Ok(None);
         }
@@ -106,11 +128,18 @@ impl RemoteRead {
                 .is_some_and(|other| other != original.hash128())
         {
             let remedy = "Remote read cannot merge replicas: import blocks instead, or leave the series out with --match";
-            return Err(format_collision_error(&format_series(original), "another series", &labels, remedy));
+            return Err(format_collision_error(
+                &format_series(original),
+                "another series",
+                &labels,
+                remedy,
+            ));
         }
 
         if !self.has_warned
-            && let Some((name, value)) = labels.iter().find(|(name, _)| REPLICA_LABELS.contains(name))
+            && let Some((name, value)) = labels
+                .iter()
+                .find(|(name, _)| REPLICA_LABELS.contains(name))
         {
             self.has_warned = true;
             eprintln!(
@@ -124,10 +153,17 @@ impl RemoteRead {
     }
 
     async fn send_read_request(&self, body: &Bytes) -> Result<StreamedResponse, RequestError> {
-        let version =
-            (HeaderName::from_static("x-prometheus-remote-read-version"), HeaderValue::from_static("0.1.0"));
+        let version = (
+            HeaderName::from_static("x-prometheus-remote-read-version"),
+            HeaderValue::from_static("0.1.0"),
+        );
         self.endpoint
-            .send_without_retry(Method::POST, &Secret::new(self.url.clone()), body.clone(), Some(version))
+            .send_without_retry(
+                Method::POST,
+                &Secret::new(self.url.clone()),
+                body.clone(),
+                Some(version),
+            )
             .await
     }
 
@@ -143,11 +179,16 @@ impl RemoteRead {
         )
         .map_err(|error| self.format_remote_read_error(error))?;
         let body = Bytes::from(body);
-        let response =
-            self.runtime.block_on(self.endpoint.retry_with_backoff(|| self.send_read_request(&body)));
+        let response = self.runtime.block_on(
+            self.endpoint
+                .retry_with_backoff(|| self.send_read_request(&body)),
+        );
         let mut response = response.map_err(|error| self.format_remote_read_error(error))?;
 
-        let content_type = response.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+        let content_type = response
+            .headers
+            .get(CONTENT_TYPE)
+            .map_or(&[][..], HeaderValue::as_bytes);
         if content_type.starts_with(b"application/x-streamed-protobuf") {
             self.read_streamed_response(&mut response, selector_index, range, emit)
         } else {
@@ -174,12 +215,14 @@ impl RemoteRead {
         {
             unread.extend_from_slice(&piece);
             let mut consumed = 0;
-            while let Some((frame, length)) = remote_read::decode_remote_read_frame(&unread[consumed..])
-                .map_err(|error| self.format_remote_read_error(error))?
+            while let Some((frame, length)) =
+                remote_read::decode_remote_read_frame(&unread[consumed..])
+                    .map_err(|error| self.format_remote_read_error(error))?
             {
                 consumed += length;
                 for mut series in frame {
-                    let Some(labels) = self.relabel_if_selected(&series.labels, selector_index)? else {
+                    let Some(labels) = self.relabel_if_selected(&series.labels, selector_index)?
+                    else {
                         continue;
                     };
                     if let Some(last) = buffered.last_mut().filter(|last| last.labels == labels) {
@@ -190,7 +233,10 @@ impl RemoteRead {
                         self.emit_buffered_series(&mut buffered, range, emit)?;
                         bytes = 0;
                     }
-                    buffered.push(ChunkedSeries { labels, chunks: series.chunks });
+                    buffered.push(ChunkedSeries {
+                        labels,
+                        chunks: series.chunks,
+                    });
                 }
                 bytes += length;
             }
@@ -238,13 +284,17 @@ impl RemoteRead {
         range: TimeRange,
         emit: &mut EmitSeries<'_>,
     ) -> Result<(), String> {
-        let body = self.runtime.block_on(read_response_body(response, MAX_SAMPLES_BYTES));
+        let body = self
+            .runtime
+            .block_on(read_response_body(response, MAX_SAMPLES_BYTES));
         let decoded = body.and_then(|body| {
             remote_read::decode_remote_read_response(&body, MAX_SAMPLES_BYTES)
                 .map_err(|error| error.to_string())
         });
         let hint = "check the URL; if a response is too large, import in parts with --match";
-        let batch = decoded.map_err(|error| self.format_remote_read_error(format!("{error}; {hint}")))?.batch;
+        let batch = decoded
+            .map_err(|error| self.format_remote_read_error(format!("{error}; {hint}")))?
+            .batch;
 
         let mut builder = LabelsBuilder::new();
         let mut selected = Vec::new();
@@ -252,8 +302,10 @@ impl RemoteRead {
             let original = batch
                 .series_labels(series, &mut builder)
                 .map_err(|error| self.format_remote_read_error(error))?;
-            selected
-                .extend(self.relabel_if_selected(&original, selector_index)?.map(|labels| (labels, series)));
+            selected.extend(
+                self.relabel_if_selected(&original, selector_index)?
+                    .map(|labels| (labels, series)),
+            );
         }
 
         selected.sort_by_cached_key(|(labels, _)| SeriesKey::from_labels(labels));
@@ -314,7 +366,9 @@ impl Source for RemoteRead {
             return Ok(());
         }
 
-        let plan = Plan { windows: std::mem::take(&mut self.unchecked_windows) };
+        let plan = Plan {
+            windows: std::mem::take(&mut self.unchecked_windows),
+        };
         let mut progress = Progress::new("checking samples", &plan);
         for window in &plan.windows {
             progress.begin_import_time_window(window);

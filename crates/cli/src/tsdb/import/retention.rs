@@ -24,7 +24,12 @@ pub(super) struct Retention {
 impl Retention {
     /// Returns the timestamp from which every series is kept.
     fn latest_retention_cutoff(&self) -> i64 {
-        self.rules.iter().map(|(_, cutoff)| *cutoff).chain(self.oldest).max().unwrap_or(i64::MIN)
+        self.rules
+            .iter()
+            .map(|(_, cutoff)| *cutoff)
+            .chain(self.oldest)
+            .max()
+            .unwrap_or(i64::MIN)
     }
 
     /// Returns the retention cutoff (the oldest kept timestamp) of the series with `labels` if
@@ -33,8 +38,13 @@ impl Retention {
         if timestamp >= self.latest_retention_cutoff() {
             return None;
         }
-        let rule = self.rules.iter().find(|(matchers, _)| labels_match_all(matchers, labels));
-        rule.map(|(_, cutoff)| *cutoff).max(self.oldest).filter(|cutoff| timestamp < *cutoff)
+        let rule = self
+            .rules
+            .iter()
+            .find(|(matchers, _)| labels_match_all(matchers, labels));
+        rule.map(|(_, cutoff)| *cutoff)
+            .max(self.oldest)
+            .filter(|cutoff| timestamp < *cutoff)
     }
 
     /// Removes the samples that the server does not keep, and returns their number.
@@ -46,7 +56,10 @@ impl Retention {
         else {
             return 0;
         };
-        let kept = sample_positions_in_time_range(data, TimeRange::from_inclusive_bounds(cutoff, i64::MAX));
+        let kept = sample_positions_in_time_range(
+            data,
+            TimeRange::from_inclusive_bounds(cutoff, i64::MAX),
+        );
         let expired = kept.start as u64;
         *data = copy_samples_at_positions(data, kept);
         expired
@@ -67,7 +80,11 @@ pub(super) struct RetentionCheck {
 
 impl RetentionCheck {
     pub(super) fn new(retention: Retention, imported_until: Option<i64>) -> Self {
-        Self { retention, imported_until, violation: None }
+        Self {
+            retention,
+            imported_until,
+            violation: None,
+        }
     }
 
     fn first_timestamp_to_import(&self, range: TimeRange) -> Option<i64> {
@@ -78,24 +95,33 @@ impl RetentionCheck {
     /// Whether series in `range` can still change the result of the retention check.
     pub(super) fn needs_retention_check_for_range(&self, range: TimeRange) -> bool {
         let latest = self.retention.latest_retention_cutoff();
-        self.first_timestamp_to_import(range).is_some_and(|first| first < latest)
-            && self.violation.as_ref().is_none_or(|(cutoff, _)| *cutoff < latest)
+        self.first_timestamp_to_import(range)
+            .is_some_and(|first| first < latest)
+            && self
+                .violation
+                .as_ref()
+                .is_none_or(|(cutoff, _)| *cutoff < latest)
     }
 
     /// Records that the series with `labels` has samples in `range`, which is a violation if
     /// retention would drop any of them.
     pub(super) fn check_series_against_retention(&mut self, labels: &Labels, range: TimeRange) {
-        if let Some(cutoff) = self
-            .first_timestamp_to_import(range)
-            .and_then(|first| self.retention.retention_cutoff_if_sample_expired(labels, first))
-            && self.violation.as_ref().is_none_or(|(previous, _)| *previous < cutoff)
+        if let Some(cutoff) = self.first_timestamp_to_import(range).and_then(|first| {
+            self.retention
+                .retention_cutoff_if_sample_expired(labels, first)
+        }) && self
+            .violation
+            .as_ref()
+            .is_none_or(|(previous, _)| *previous < cutoff)
         {
             self.violation = Some((cutoff, labels.clone()));
         }
     }
 
     pub(super) fn fail_if_retention_drops_samples(self) -> Result<(), String> {
-        let Some((cutoff, labels)) = self.violation else { return Ok(()) };
+        let Some((cutoff, labels)) = self.violation else {
+            return Ok(());
+        };
         // Suggest a start time somewhat after the retention cutoff, because the cutoff advances
         // until the import is run again.
         let suggested_start = (cutoff.div_euclid(HOUR_MS) + 2) * HOUR_MS;

@@ -49,22 +49,40 @@ impl Selection {
             original = original.filter_labels_by_name(|name| !is_replica(name));
         }
         if self.added.is_empty() && self.removed.is_empty() && external.is_empty() {
-            return Ok(Relabeled { labels: original.clone(), original, replica });
+            return Ok(Relabeled {
+                labels: original.clone(),
+                original,
+                replica,
+            });
         }
 
         let mut builder = LabelsBuilder::from_labels(&self.added);
-        let layers = if self.prefer_external { [&original, external] } else { [external, &original] };
-        for (name, value) in
-            layers.into_iter().flatten().filter(|(name, value)| !self.is_label_removed(name, value))
+        let layers = if self.prefer_external {
+            [&original, external]
+        } else {
+            [external, &original]
+        };
+        for (name, value) in layers
+            .into_iter()
+            .flatten()
+            .filter(|(name, value)| !self.is_label_removed(name, value))
         {
             builder.set(name, value);
         }
-        let labels = builder.build().map_err(|error| format!("series {original:?}: {error}"))?;
-        Ok(Relabeled { labels, original, replica })
+        let labels = builder
+            .build()
+            .map_err(|error| format!("series {original:?}: {error}"))?;
+        Ok(Relabeled {
+            labels,
+            original,
+            replica,
+        })
     }
 
     pub(super) fn is_label_removed(&self, name: &str, value: &str) -> bool {
-        self.removed.iter().any(|pair| pair.0 == name && pair.1 == value)
+        self.removed
+            .iter()
+            .any(|pair| pair.0 == name && pair.1 == value)
     }
 
     /// Returns the index of the first selector that `labels` match, or 0 if there are no selectors.
@@ -72,35 +90,54 @@ impl Selection {
         if self.selectors.is_empty() {
             Some(0)
         } else {
-            self.selectors.iter().position(|matchers| labels_match_all(matchers, labels))
+            self.selectors
+                .iter()
+                .position(|matchers| labels_match_all(matchers, labels))
         }
     }
 
     /// Returns a string that identifies the import's time range, series selectors and label
     /// changes. It is part of the ID of the file that records the import's progress.
     pub(super) fn import_checkpoint_identity(&self) -> String {
-        let describe = |matchers: &Vec<Matcher>| matchers.iter().map(Matcher::to_string).collect::<Vec<_>>();
+        let describe =
+            |matchers: &Vec<Matcher>| matchers.iter().map(Matcher::to_string).collect::<Vec<_>>();
         let selectors: Vec<_> = self.selectors.iter().map(describe).collect();
         let TimeRange { after, until } = self.range;
         let range = format!("TimeRange {{ after: {after}, until: {until} }}");
-        format!("{range} {:?} {:?} {} {selectors:?}", self.added, self.removed, self.prefer_external)
+        format!(
+            "{range} {:?} {:?} {} {selectors:?}",
+            self.added, self.removed, self.prefer_external
+        )
     }
 }
 
 pub(super) fn labels_match_all(matchers: &[Matcher], labels: &Labels) -> bool {
-    matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or("")))
+    matchers
+        .iter()
+        .all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or("")))
 }
 
 /// Returns the error message for two series of the source that would get the same `labels`.
-pub(super) fn format_collision_error(first: &str, second: &str, labels: &Labels, remedy: &str) -> String {
-    format!("{first} and {second} would both become {}. Nothing was written. {remedy}", format_series(labels))
+pub(super) fn format_collision_error(
+    first: &str,
+    second: &str,
+    labels: &Labels,
+    remedy: &str,
+) -> String {
+    format!(
+        "{first} and {second} would both become {}. Nothing was written. {remedy}",
+        format_series(labels)
+    )
 }
 
 /// Formats `labels` in PromQL notation.
 pub(super) fn format_series(labels: &Labels) -> String {
-    let others = labels.iter().filter(|(name, _)| *name != model::METRIC_NAME);
-    let pairs: Vec<String> =
-        others.map(|(name, value)| format!("{name}={}", promql::quote::quote_go_string(value))).collect();
+    let others = labels
+        .iter()
+        .filter(|(name, _)| *name != model::METRIC_NAME);
+    let pairs: Vec<String> = others
+        .map(|(name, value)| format!("{name}={}", promql::quote::quote_go_string(value)))
+        .collect();
     promql::quote::escape_for_terminal(&format!("{}{{{}}}", labels.metric_name(), pairs.join(", ")))
 }
 
@@ -117,7 +154,8 @@ mod tests {
             prefer_external: true,
             selectors: vec![vec![Matcher::equal("e", "f")]],
         };
-        let expected = r#"TimeRange { after: 1, until: 2 } {"a": "b"} [("c", "d")] true [["e=\"f\""]]"#;
+        let expected =
+            r#"TimeRange { after: 1, until: 2 } {"a": "b"} [("c", "d")] true [["e=\"f\""]]"#;
         assert_eq!(selection.import_checkpoint_identity(), expected);
     }
 }

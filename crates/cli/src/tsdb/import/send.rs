@@ -22,7 +22,9 @@ pub(super) fn import_time_windows(
     retention: &Retention,
     checkpoint: &Checkpoint,
 ) -> Result<(), String> {
-    let Some(first) = plan.windows.first() else { return Ok(()) };
+    let Some(first) = plan.windows.first() else {
+        return Ok(());
+    };
     // Write the progress file first, so that the import fails before anything is sent if the file
     // is not writable.
     checkpoint.save_imported_until(first.range.after)?;
@@ -76,7 +78,10 @@ pub(super) fn import_time_windows(
         written as f64 / seconds
     );
     for (reason, samples) in rejected {
-        println!("the server rejected {samples} samples: {}", escape_for_terminal(&reason));
+        println!(
+            "the server rejected {samples} samples: {}",
+            escape_for_terminal(&reason)
+        );
     }
     Ok(())
 }

@@ -42,8 +42,8 @@ pub(super) trait Source {
     /// Must be called before any samples are read.
     fn plan_import_time_windows(&mut self, retention: &mut RetentionCheck) -> Result<Plan, String>;
 
-    /// Checks the samples of the source, after `plan_import_time_windows`. For a write, fails unless every
-    /// selected sample can be decoded.
+    /// Checks the samples of the source, after `plan_import_time_windows`. For a write, fails
+    /// unless every selected sample can be decoded.
     fn check_samples_are_decodable(&mut self, purpose: Purpose) -> Result<(), String>;
 
     /// Returns the statistics about samples that were dropped while merging replicas and
@@ -107,7 +107,10 @@ impl PlanBuilder {
         for window in first..=last {
             *self.work.entry(window).or_default() += 1;
         }
-        self.range = Some(self.range.map_or(range, |so_far| time_range_covering_both(so_far, range)));
+        self.range = Some(
+            self.range
+                .map_or(range, |so_far| time_range_covering_both(so_far, range)),
+        );
         Ok(())
     }
 
@@ -121,17 +124,25 @@ impl PlanBuilder {
             )?;
             Some(Window { range, work })
         };
-        Ok(Plan { windows: self.work.into_iter().filter_map(window).collect() })
+        Ok(Plan {
+            windows: self.work.into_iter().filter_map(window).collect(),
+        })
     }
 }
 
 pub(super) fn time_range_covering_both(a: TimeRange, b: TimeRange) -> TimeRange {
-    TimeRange { after: a.after.min(b.after), until: a.until.max(b.until) }
+    TimeRange {
+        after: a.after.min(b.after),
+        until: a.until.max(b.until),
+    }
 }
 
 pub(super) fn intersect_ranges(a: TimeRange, b: TimeRange) -> Option<TimeRange> {
-    Some(TimeRange { after: a.after.max(b.after), until: a.until.min(b.until) })
-        .filter(|both| both.after < both.until)
+    Some(TimeRange {
+        after: a.after.max(b.after),
+        until: a.until.min(b.until),
+    })
+    .filter(|both| both.after < both.until)
 }
 
 /// The sort key that determines the order in which series are sent: by target, then by metric.

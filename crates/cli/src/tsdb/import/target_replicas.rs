@@ -1,4 +1,5 @@
-//! Recognises series of one target that differ only in a label `replica`, such as the lag of each replica of a database.
+//! Recognises series of one target that differ only in a label `replica`, such as the lag of each
+//! replica of a database.
 //!
 //! The replicas of an HA pair scrape at different times. Series with the same timestamps but
 //! different values come from one scrape, and merging them would drop all but one.
@@ -37,7 +38,10 @@ impl TargetReplicaCheck {
         let mut identity = DefaultHasher::new();
         (series.original.hash128(), &first_chunk.timestamps).hash(&mut identity);
         let mut values = DefaultHasher::new();
-        first_chunk.values.iter().for_each(|value| values.write_u64(value.to_bits()));
+        first_chunk
+            .values
+            .iter()
+            .for_each(|value| values.write_u64(value.to_bits()));
 
         match self.first_chunks.insert(identity.finish(), values.finish()) {
             Some(other) if other != values.finish() => Err(format!(

@@ -1,8 +1,9 @@
 //! The verification pass of an import: reads the source again, and compares its sample counts and
 //! checksums with the server's.
 //!
-//! Checksums are compared for each series and window, and reported for each day. Where they differ, the samples are sent
-//! along for the server to compare, which distinguishes missing samples from those of another sender.
+//! Checksums are compared for each series and window, and reported for each day. Where they differ,
+//! the samples are sent along for the server to compare, which distinguishes missing samples from
+//! those of another sender.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -118,11 +119,18 @@ pub(super) fn verify_import(
     let total = print_daily_verification_results(&days, scope.live_since);
     let merge_report = source.take_sample_merge_report();
     if merge_report.deduplicated > 0 {
-        println!("{} samples were left out in favour of another replica's.", merge_report.deduplicated);
+        println!(
+            "{} samples were left out in favour of another replica's.",
+            merge_report.deduplicated
+        );
     }
-    scope.omissions.extend(merge_report.into_omission_messages());
+    scope
+        .omissions
+        .extend(merge_report.into_omission_messages());
     if expired > 0 {
-        scope.omissions.push(format!("{expired} samples are older than the server's retention"));
+        scope.omissions.push(format!(
+            "{expired} samples are older than the server's retention"
+        ));
     }
     Ok(print_import_verification_verdict(&total, &scope))
 }
@@ -138,10 +146,17 @@ async fn verify_imported_series_batch(
             .timestamps
             .first()
             .zip(data.timestamps.last())
-            .map_or(*range, |(first, last)| TimeRange::from_inclusive_bounds(*first, *last)),
-        data: SeriesData { labels: data.labels.clone(), ..SeriesData::default() },
+            .map_or(*range, |(first, last)| {
+                TimeRange::from_inclusive_bounds(*first, *last)
+            }),
+        data: SeriesData {
+            labels: data.labels.clone(),
+            ..SeriesData::default()
+        },
     };
-    let stored = client.fetch_checksums(&batch.iter().map(without_samples).collect::<Vec<_>>()).await?;
+    let stored = client
+        .fetch_checksums(&batch.iter().map(without_samples).collect::<Vec<_>>())
+        .await?;
 
     let mut tally = VerificationTotals::default();
     let mut differing = Vec::new();
@@ -157,7 +172,9 @@ async fn verify_imported_series_batch(
     }
 
     if !differing.is_empty() {
-        for (series, comparison) in differing.iter().zip(client.compare_with_stored_series(&differing).await?)
+        for (series, comparison) in differing
+            .iter()
+            .zip(client.compare_with_stored_series(&differing).await?)
         {
             let missing_example = series.data.labels.clone();
             let other_example = series.data.labels.clone();
@@ -177,7 +194,9 @@ fn print_daily_verification_results(
     days: &BTreeMap<i64, VerificationTotals>,
     live_since: Option<i64>,
 ) -> VerificationTotals {
-    println!("day (UTC)   source samples  source checksum   server samples  server checksum   result");
+    println!(
+        "day (UTC)   source samples  source checksum   server samples  server checksum   result"
+    );
     let mut total = VerificationTotals::default();
     for (day, tally) in days {
         let result = match tally.determine_verification_verdict(live_since) {
@@ -201,10 +220,23 @@ fn print_daily_verification_results(
     total
 }
 
-fn print_import_verification_verdict(total: &VerificationTotals, scope: &VerificationScope) -> Verdict {
-    let Comparison { identical, conflicting, covered, missing, extra, first_missing, first_other } =
-        total.comparison;
-    println!("{identical} of {} samples are identical on the server.", total.source.samples);
+fn print_import_verification_verdict(
+    total: &VerificationTotals,
+    scope: &VerificationScope,
+) -> Verdict {
+    let Comparison {
+        identical,
+        conflicting,
+        covered,
+        missing,
+        extra,
+        first_missing,
+        first_other,
+    } = total.comparison;
+    println!(
+        "{identical} of {} samples are identical on the server.",
+        total.source.samples
+    );
     if let Some(first) = first_other.map(format_rfc3339) {
         println!(
             "From {first} on, the server has at least {extra} samples of these series that the source lacks, and {conflicting} with \
@@ -230,15 +262,22 @@ fn print_import_verification_verdict(total: &VerificationTotals, scope: &Verific
              expected: --live-since={first} accepts it. Otherwise another sender or import uses the same labels: see --label."
         ),
         (Verdict::Incomplete, _) => {
-            println!("INCOMPLETE: the source has samples that the server lacks. Keep it if you need them.")
+            println!(
+                "INCOMPLETE: the source has samples that the server lacks. Keep it if you need them."
+            )
         }
         (_, Some(_)) => {
-            println!("Verified: there are no gaps, and everything before the live writes is identical.")
+            println!(
+                "Verified: there are no gaps, and everything before the live writes is identical."
+            )
         }
         (_, None) => println!("Verified."),
     }
     if verdict == Verdict::Equal && !scope.selecting_flags.is_empty() {
-        println!("That covers only the samples selected by {}.", scope.selecting_flags.join(", "));
+        println!(
+            "That covers only the samples selected by {}.",
+            scope.selecting_flags.join(", ")
+        );
     }
     verdict
 }

@@ -32,7 +32,10 @@ const STS_RESPONSE: &str = "<R><Result><Credentials><AccessKeyId>STS</AccessKeyI
 
 fn mock_aws_response(request: &RecordedRequest) -> TestResponse {
     let form = String::from_utf8_lossy(&request.body).into_owned();
-    let action = form.split('&').find_map(|pair| pair.strip_prefix("Action=")).unwrap_or_default();
+    let action = form
+        .split('&')
+        .find_map(|pair| pair.strip_prefix("Action="))
+        .unwrap_or_default();
     let xml = |body: &str| http_200_response("text/xml", body.to_owned());
     let json = |id: &str| {
         let keys = format!(r#"{{"AccessKeyId": "{id}", "SecretAccessKey": "s", "Token": "t"}}"#);
@@ -46,7 +49,9 @@ fn mock_aws_response(request: &RecordedRequest) -> TestResponse {
         ("/sts/", "AssumeRole") => xml(STS_RESPONSE),
         ("/latest/api/token", _) => http_200_response("text/plain", "session"),
         ("/latest/meta-data/placement/region", _) => http_200_response("text/plain", "eu-1"),
-        ("/latest/meta-data/iam/security-credentials/", _) => http_200_response("text/plain", "role-a"),
+        ("/latest/meta-data/iam/security-credentials/", _) => {
+            http_200_response("text/plain", "role-a")
+        }
         ("/latest/meta-data/iam/security-credentials/role-a", _) => json("MACHINE"),
         _ => {
             let mut not_found = xml("");
@@ -63,17 +68,32 @@ fn aws_account_using_mock_server(server: &Server) -> Account {
         "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(server.url("")),
         _ => None,
     };
-    Account { endpoint: server.url(""), ..Account::new(&look_up) }
+    Account {
+        endpoint: server.url(""),
+        ..Account::new(&look_up)
+    }
 }
 
 #[tokio::test]
 async fn ec2_instances_are_discovered_across_paginated_responses() {
     let server = Server::start(mock_aws_response).await;
     let keys = Some((Secret::new("KEY"), Secret::new("CANARY")));
-    let account = Account { region: "eu-1".into(), keys, ..aws_account_using_mock_server(&server) };
-    let filters = vec![Filter { name: "tag:a".into(), values: vec!["b".into(), "c".into()] }];
+    let account = Account {
+        region: "eu-1".into(),
+        keys,
+        ..aws_account_using_mock_server(&server)
+    };
+    let filters = vec![Filter {
+        name: "tag:a".into(),
+        values: vec!["b".into(), "c".into()],
+    }];
 
-    let got = discover_and_format_targets(Kind::Ec2(Ec2 { account, port: 9100, filters })).await;
+    let got = discover_and_format_targets(Kind::Ec2(Ec2 {
+        account,
+        port: 9100,
+        filters,
+    }))
+    .await;
     assert_eq!(
         got.replace("ec2_", ""),
         "10.0.0.1:9100 ami=ami-1 architecture=x86_64 availability_zone=eu-1a availability_zone_id=eu-az1 \
@@ -86,26 +106,57 @@ async fn ec2_instances_are_discovered_across_paginated_responses() {
 
     let recorded = server.take_requests();
     let form = String::from_utf8_lossy(&recorded[1].body).into_owned();
-    assert!(form.contains("Filter.1.Name=tag%3Aa&Filter.1.Value.1=b&Filter.1.Value.2=c"), "{form}");
-    assert!(recorded[1].header("authorization").starts_with("AWS4-HMAC-SHA256 Credential=KEY/"));
-    assert!(recorded.iter().all(|recorded| !format!("{recorded:?}").contains("CANARY")));
+    assert!(
+        form.contains("Filter.1.Name=tag%3Aa&Filter.1.Value.1=b&Filter.1.Value.2=c"),
+        "{form}"
+    );
+    assert!(
+        recorded[1]
+            .header("authorization")
+            .starts_with("AWS4-HMAC-SHA256 Credential=KEY/")
+    );
+    assert!(
+        recorded
+            .iter()
+            .all(|recorded| !format!("{recorded:?}").contains("CANARY"))
+    );
 }
 
 #[tokio::test]
 async fn instance_metadata_provides_the_region_and_the_credentials_to_assume_a_role() {
     let server = Server::start(mock_aws_response).await;
-    let account = Account { role_arn: "arn:r".into(), ..aws_account_using_mock_server(&server) };
-    let found = discover_and_format_targets(Kind::Ec2(Ec2 { account, port: 80, filters: Vec::new() })).await;
+    let account = Account {
+        role_arn: "arn:r".into(),
+        ..aws_account_using_mock_server(&server)
+    };
+    let found = discover_and_format_targets(Kind::Ec2(Ec2 {
+        account,
+        port: 80,
+        filters: Vec::new(),
+    }))
+    .await;
     assert!(found.contains("region=eu-1"), "{found}");
     let requests = server.take_requests();
-    let signer = |uri: &str| requests.iter().find(|sent| sent.uri == uri).unwrap().header("authorization");
-    assert!(signer("/sts/").contains("Credential=MACHINE/") && signer("/").contains("Credential=STS/"));
+    let signer = |uri: &str| {
+        requests
+            .iter()
+            .find(|sent| sent.uri == uri)
+            .unwrap()
+            .header("authorization")
+    };
+    assert!(
+        signer("/sts/").contains("Credential=MACHINE/") && signer("/").contains("Credential=STS/")
+    );
 }
 
 /// Nodes of different versions compare the `Debug` output of an account, so it must not change.
 #[test]
 fn debug_output_of_an_account_is_stable() {
-    let account = Account::new(&|name| ["HOME", "AWS_ROLE_SESSION_NAME"].contains(&name).then(|| "x".into()));
+    let account = Account::new(&|name| {
+        ["HOME", "AWS_ROLE_SESSION_NAME"]
+            .contains(&name)
+            .then(|| "x".into())
+    });
     assert_eq!(
         format!("{account:?}"),
         r#"Account { region: "", endpoint: "", keys: None, profile: "", role_arn: "", external_id: "", environment: Environment({"HOME": <secret>}) }"#

@@ -18,7 +18,11 @@ const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 type SeenPods<'a> = BTreeMap<(&'a str, &'a str), (&'a Pod, Vec<i32>)>;
 
 impl Views {
-    pub(super) fn add_endpoints_targets(&self, endpoints: &Endpoints, targets: &mut Vec<TargetGroup>) {
+    pub(super) fn add_endpoints_targets(
+        &self,
+        endpoints: &Endpoints,
+        targets: &mut Vec<TargetGroup>,
+    ) {
         let metadata = &endpoints.metadata;
         let mut common = self.new_empty_kubernetes_meta_labels();
         common.set("namespace", &*metadata.namespace);
@@ -34,8 +38,12 @@ impl Views {
         for subset in &endpoints.subsets {
             for port in &subset.ports {
                 let ready = subset.addresses.iter().map(|address| (address, "true"));
-                let addresses =
-                    ready.chain(subset.not_ready_addresses.iter().map(|address| (address, "false")));
+                let addresses = ready.chain(
+                    subset
+                        .not_ready_addresses
+                        .iter()
+                        .map(|address| (address, "false")),
+                );
                 for (address, ready) in addresses {
                     let mut labels = common.clone();
                     self.add_endpoints_address_labels(&mut labels, address, port, ready);
@@ -44,7 +52,9 @@ impl Views {
                         add_container_labels(&mut labels, pod, port.port, Some(&port.protocol));
                         record_covered_pod_port(&mut seen, pod, Some(port.port));
                     }
-                    targets.push(labels.into_target_group(join_host_port(&address.ip, port.port), &source));
+                    targets.push(
+                        labels.into_target_group(join_host_port(&address.ip, port.port), &source),
+                    );
                 }
             }
         }
@@ -62,20 +72,32 @@ impl Views {
             .set("endpoint_port_name", &*port.name)
             .set("endpoint_port_protocol", &*port.protocol)
             .set("endpoint_ready", ready)
-            .set("endpoint_node_name", address.node_name.as_deref().unwrap_or_default())
+            .set(
+                "endpoint_node_name",
+                address.node_name.as_deref().unwrap_or_default(),
+            )
             .set("endpoint_hostname", &*address.hostname);
         if let Some(target) = &address.target_ref {
             labels.set("endpoint_address_target_kind", &*target.kind);
             labels.set("endpoint_address_target_name", &*target.name);
         }
         let node = address.node_name.as_deref();
-        self.attach_node_metadata(labels, node.or_else(|| referenced_node_name(address.target_ref.as_ref())));
+        self.attach_node_metadata(
+            labels,
+            node.or_else(|| referenced_node_name(address.target_ref.as_ref())),
+        );
     }
 
-    pub(super) fn add_endpoint_slice_targets(&self, slice: &EndpointSlice, targets: &mut Vec<TargetGroup>) {
+    pub(super) fn add_endpoint_slice_targets(
+        &self,
+        slice: &EndpointSlice,
+        targets: &mut Vec<TargetGroup>,
+    ) {
         let metadata = &slice.metadata;
         let mut common = self.new_empty_kubernetes_meta_labels();
-        common.set("namespace", &*metadata.namespace).set("endpointslice_address_type", &*slice.address_type);
+        common
+            .set("namespace", &*metadata.namespace)
+            .set("endpointslice_address_type", &*slice.address_type);
         add_object_metadata_labels(&mut common, metadata, "endpointslice");
 
         let service = metadata.labels.get(SERVICE_NAME_LABEL);
@@ -124,7 +146,10 @@ impl Views {
             ("endpoint_zone", &endpoint.zone),
         ];
         for (name, value) in fields {
-            labels.set(&format!("endpointslice_{name}"), value.as_deref().unwrap_or_default());
+            labels.set(
+                &format!("endpointslice_{name}"),
+                value.as_deref().unwrap_or_default(),
+            );
         }
         if let Some(port) = port.port {
             labels.set("endpointslice_port", port.to_string());
@@ -146,8 +171,16 @@ impl Views {
             labels.set("endpointslice_address_target_name", &*target.name);
         }
         for (name, value) in &endpoint.deprecated_topology.0 {
-            labels.set_label_with_sanitized_name("endpointslice_endpoint_topology_", name, &**value);
-            labels.set_label_with_sanitized_name("endpointslice_endpoint_topology_present_", name, "true");
+            labels.set_label_with_sanitized_name(
+                "endpointslice_endpoint_topology_",
+                name,
+                &**value,
+            );
+            labels.set_label_with_sanitized_name(
+                "endpointslice_endpoint_topology_present_",
+                name,
+                "true",
+            );
         }
         self.attach_node_metadata(
             labels,
@@ -169,10 +202,15 @@ impl Views {
         source: &str,
         targets: &mut Vec<TargetGroup>,
     ) {
-        for (pod, covered_ports) in seen.values().filter(|(pod, _)| !pod.status.pod_ip.is_empty()) {
+        for (pod, covered_ports) in seen
+            .values()
+            .filter(|(pod, _)| !pod.status.pod_ip.is_empty())
+        {
             for (container, is_init) in regular_and_init_containers(pod) {
-                for port in
-                    container.ports.iter().filter(|port| !covered_ports.contains(&port.container_port))
+                for port in container
+                    .ports
+                    .iter()
+                    .filter(|port| !covered_ports.contains(&port.container_port))
                 {
                     let mut labels = common.clone();
                     labels.merge_labels_from(&self.pod_labels(pod));
@@ -195,14 +233,26 @@ impl Views {
 fn regular_and_init_containers(
     pod: &Pod,
 ) -> impl Iterator<Item = (&crate::kubernetes::objects::Container, bool)> {
-    let init = pod.spec.init_containers.iter().map(|container| (container, true));
-    pod.spec.containers.iter().map(|container| (container, false)).chain(init)
+    let init = pod
+        .spec
+        .init_containers
+        .iter()
+        .map(|container| (container, true));
+    pod.spec
+        .containers
+        .iter()
+        .map(|container| (container, false))
+        .chain(init)
 }
 
 /// Adds the labels of the container that declares `port`. If several do, the last one wins.
 fn add_container_labels(labels: &mut MetaLabels, pod: &Pod, port: i32, protocol: Option<&str>) {
     for (container, is_init) in regular_and_init_containers(pod) {
-        let Some(declared) = container.ports.iter().find(|candidate| candidate.container_port == port) else {
+        let Some(declared) = container
+            .ports
+            .iter()
+            .find(|candidate| candidate.container_port == port)
+        else {
             continue;
         };
         labels
@@ -210,18 +260,26 @@ fn add_container_labels(labels: &mut MetaLabels, pod: &Pod, port: i32, protocol:
             .set("pod_container_image", &*container.image)
             .set("pod_container_port_name", &*declared.name)
             .set("pod_container_port_number", port.to_string())
-            .set("pod_container_port_protocol", protocol.unwrap_or(&declared.protocol))
+            .set(
+                "pod_container_port_protocol",
+                protocol.unwrap_or(&declared.protocol),
+            )
             .set("pod_container_init", is_init.to_string());
     }
 }
 
 fn record_covered_pod_port<'a>(seen: &mut SeenPods<'a>, pod: &'a Pod, port: Option<i32>) {
     let key = (&*pod.metadata.namespace, &*pod.metadata.name);
-    seen.entry(key).or_insert_with(|| (pod, Vec::new())).1.extend(port);
+    seen.entry(key)
+        .or_insert_with(|| (pod, Vec::new()))
+        .1
+        .extend(port);
 }
 
 fn referenced_node_name(target: Option<&Reference>) -> Option<&str> {
-    target.filter(|target| &*target.kind == "Node").map(|target| &*target.name)
+    target
+        .filter(|target| &*target.kind == "Node")
+        .map(|target| &*target.name)
 }
 
 /// Whether the slice belongs to the secondary IP family of a dual-stack service, and thus

@@ -9,7 +9,12 @@ use crate::meta_labels::format_target_groups;
 fn kubernetes_cache_view_from_json<T: DeserializeOwned>(objects: &Value) -> View<T> {
     let objects: Vec<Value> = serde_json::from_value(objects.clone()).unwrap_or_default();
     let entry = |object: Value| {
-        let part = |name: &str| object["metadata"][name].as_str().unwrap_or_default().to_owned();
+        let part = |name: &str| {
+            object["metadata"][name]
+                .as_str()
+                .unwrap_or_default()
+                .to_owned()
+        };
         let key = namespaced_name_key(&part("namespace"), &part("name"));
         (key, Arc::new(serde_json::from_value(object).unwrap()))
     };
@@ -85,13 +90,31 @@ fn pods_have_a_target_for_each_port_of_a_container() {
         )
     };
 
-    let want = [port("http", 8080), port("metrics", 9100), portless("side", false), portless("init", true)];
-    assert_kubernetes_targets(Role::Pod, Attach::default(), &json!({"pods": pods_fixture()}), &want.concat());
+    let want = [
+        port("http", 8080),
+        port("metrics", 9100),
+        portless("side", false),
+        portless("init", true),
+    ];
+    assert_kubernetes_targets(
+        Role::Pod,
+        Attach::default(),
+        &json!({"pods": pods_fixture()}),
+        &want.concat(),
+    );
 
     // With node metadata attached, pods get no targets if the configured selectors exclude their
     // Kubernetes node.
-    let attach = Attach { node: true, ..Attach::default() };
-    assert_kubernetes_targets(Role::Pod, attach, &json!({"pods": pods_fixture(), "nodes": []}), "");
+    let attach = Attach {
+        node: true,
+        ..Attach::default()
+    };
+    assert_kubernetes_targets(
+        Role::Pod,
+        attach,
+        &json!({"pods": pods_fixture(), "nodes": []}),
+        "",
+    );
 }
 
 #[test]
@@ -110,7 +133,13 @@ fn kubernetes_targets_get_node_namespace_and_owner_metadata() {
         "pods": pod("rs", "ReplicaSet"), "replica_sets": owned("rs", "Deployment", "web"),
         "nodes": named("n"), "namespaces": named("s")
     });
-    let attach_all = Attach { node: true, namespace: true, deployment: true, job: true, cronjob: true };
+    let attach_all = Attach {
+        node: true,
+        namespace: true,
+        deployment: true,
+        job: true,
+        cronjob: true,
+    };
     assert_kubernetes_targets(
         Role::Pod,
         attach_all,
@@ -121,9 +150,12 @@ fn kubernetes_targets_get_node_namespace_and_owner_metadata() {
          pod_node_name=n pod_ready=unknown\n",
     );
 
-    let objects =
-        json!({"pods": pod("j", "Job"), "jobs": owned("j", "CronJob", "nightly"), "nodes": named("n")});
-    let jobs = Attach { job: true, cronjob: true, ..Attach::default() };
+    let objects = json!({"pods": pod("j", "Job"), "jobs": owned("j", "CronJob", "nightly"), "nodes": named("n")});
+    let jobs = Attach {
+        job: true,
+        cronjob: true,
+        ..Attach::default()
+    };
     assert_kubernetes_targets(
         Role::Pod,
         jobs,
@@ -203,8 +235,11 @@ fn ingresses_have_a_target_for_each_path() {
              ingress_scheme={scheme} namespace=s\n"
         )
     };
-    let want =
-        [line("a.x.org", "/p", "https"), line("a.x.org", "/", "https"), line("b.a.x.org", "/", "http")];
+    let want = [
+        line("a.x.org", "/p", "https"),
+        line("a.x.org", "/", "https"),
+        line("b.a.x.org", "/", "http"),
+    ];
     assert_kubernetes_targets(Role::Ingress, Attach::default(), &ingresses, &want.concat());
 }
 
@@ -281,9 +316,14 @@ fn endpoint_slices_yield_targets_except_for_the_secondary_ip_family() {
         )
     };
 
-    let ports =
-        " endpointslice_port_app_protocol=h2c endpointslice_port_name=http endpointslice_port_protocol=TCP";
-    let want = [line("10.0.0.1:80", " endpointslice_port=80", ports), line("10.0.0.1", "", "")];
-    let attach = Attach { node: true, ..Attach::default() };
+    let ports = " endpointslice_port_app_protocol=h2c endpointslice_port_name=http endpointslice_port_protocol=TCP";
+    let want = [
+        line("10.0.0.1:80", " endpointslice_port=80", ports),
+        line("10.0.0.1", "", ""),
+    ];
+    let attach = Attach {
+        node: true,
+        ..Attach::default()
+    };
     assert_kubernetes_targets(Role::EndpointSlice, attach, &objects, &want.concat());
 }

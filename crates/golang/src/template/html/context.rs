@@ -1,4 +1,5 @@
-//! The state of an HTML parser at some point in a template. The names of variants appear in Go's error messages.
+//! The state of an HTML parser at some point in a template. The names of variants appear in Go's
+//! error messages.
 
 use std::fmt;
 
@@ -160,19 +161,32 @@ impl Attr {
 
 impl Context {
     pub(super) fn from_parser_state(state: State) -> Self {
-        Self { state, ..Self::default() }
+        Self {
+            state,
+            ..Self::default()
+        }
     }
 
     pub(super) fn from_parser_state_and_element(state: State, element: Element) -> Self {
-        Self { element, ..Self::from_parser_state(state) }
+        Self {
+            element,
+            ..Self::from_parser_state(state)
+        }
     }
 
     /// Returns the HTML context of a template action (`{{…}}`) whose output may start an attribute
     /// name or value (Go's `nudge`).
     pub(super) fn html_context_for_action_output(&self) -> Self {
         match self.state {
-            State::Tag => Self { state: State::AttrName, ..self.clone() },
-            State::AfterName => Self { state: State::AttrName, attr: Attr::None, ..self.clone() },
+            State::Tag => Self {
+                state: State::AttrName,
+                ..self.clone()
+            },
+            State::AfterName => Self {
+                state: State::AttrName,
+                attr: Attr::None,
+                ..self.clone()
+            },
             State::BeforeValue => Self {
                 state: self.attr.parser_state_at_attribute_value(),
                 delim: Delim::SpaceOrTagEnd,
@@ -190,10 +204,26 @@ impl Context {
             Some(other.clone())
         } else if other.state == State::Dead || self == other {
             Some(self.clone())
-        } else if *other == (Self { url_part: other.url_part, ..self.clone() }) {
-            Some(Self { url_part: UrlPart::Unknown, ..self.clone() })
-        } else if *other == (Self { js: other.js, ..self.clone() }) {
-            Some(Self { js: JsCtx::Unknown, ..self.clone() })
+        } else if *other
+            == (Self {
+                url_part: other.url_part,
+                ..self.clone()
+            })
+        {
+            Some(Self {
+                url_part: UrlPart::Unknown,
+                ..self.clone()
+            })
+        } else if *other
+            == (Self {
+                js: other.js,
+                ..self.clone()
+            })
+        {
+            Some(Self {
+                js: JsCtx::Unknown,
+                ..self.clone()
+            })
         } else {
             let first = self.html_context_for_action_output();
             let second = other.html_context_for_action_output();
@@ -229,12 +259,18 @@ impl Context {
             .into_iter()
             .zip(Self::default().format_context_fields_like_go())
             .filter(|(actual, default)| actual != default);
-        parts.fold(format!("{name}$htmltemplate"), |name, (part, _)| format!("{name}_{part}"))
+        parts.fold(format!("{name}$htmltemplate"), |name, (part, _)| {
+            format!("{name}_{part}")
+        })
     }
 }
 
 impl fmt::Display for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{{{} <nil>}}", self.format_context_fields_like_go().join(" "))
+        write!(
+            f,
+            "{{{} <nil>}}",
+            self.format_context_fields_like_go().join(" ")
+        )
     }
 }

@@ -97,7 +97,11 @@ impl Escaper {
                 percent_encode(&text, is_url || self == Self::UrlNormalize)
             }
             Self::Srcset if is_url => percent_encode(&text, true).replace(',', "%2c"),
-            Self::Srcset => text.split(',').map(escape_srcset_entry).collect::<Vec<_>>().join(","),
+            Self::Srcset => text
+                .split(',')
+                .map(escape_srcset_entry)
+                .collect::<Vec<_>>()
+                .join(","),
             Self::JsValue => encode_js_value(value),
             Self::JsString => escape_js_literal(&text, "`", ""),
             Self::JsTemplate => escape_js_literal(&text, "`${}", ""),
@@ -140,13 +144,23 @@ fn filter_attribute_name(text: &str) -> String {
         && attribute_content_type(&name) == Attr::None
         && name != "srcdoc"
         && !SENSITIVE_ATTRIBUTES.contains(&name.as_str());
-    if is_harmless { name } else { UNSAFE_VALUE_PLACEHOLDER.into() }
+    if is_harmless {
+        name
+    } else {
+        UNSAFE_VALUE_PLACEHOLDER.into()
+    }
 }
 
 fn has_safe_scheme(url: &str) -> bool {
-    let scheme = url.split_once(':').map(|(scheme, _)| scheme).filter(|scheme| !scheme.contains('/'));
-    scheme
-        .is_none_or(|scheme| ["http", "https", "mailto"].iter().any(|safe| scheme.eq_ignore_ascii_case(safe)))
+    let scheme = url
+        .split_once(':')
+        .map(|(scheme, _)| scheme)
+        .filter(|scheme| !scheme.contains('/'));
+    scheme.is_none_or(|scheme| {
+        ["http", "https", "mailto"]
+            .iter()
+            .any(|safe| scheme.eq_ignore_ascii_case(safe))
+    })
 }
 
 /// Percent-encodes `text`. With `is_whole_url`, reserved characters and existing escapes are kept.
@@ -177,8 +191,16 @@ fn percent_encode(text: &str, is_whole_url: bool) -> String {
 fn escape_srcset_entry(entry: &str) -> String {
     let rest = entry.trim_ascii_start();
     let (address, descriptor) = rest.split_at(rest.find(is_space).unwrap_or(rest.len()));
-    if has_safe_scheme(address) && descriptor.chars().all(|c| is_space(c) || c.is_ascii_alphanumeric()) {
-        format!("{}{}{descriptor}", &entry[..entry.len() - rest.len()], percent_encode(address, true))
+    if has_safe_scheme(address)
+        && descriptor
+            .chars()
+            .all(|c| is_space(c) || c.is_ascii_alphanumeric())
+    {
+        format!(
+            "{}{}{descriptor}",
+            &entry[..entry.len() - rest.len()],
+            percent_encode(address, true)
+        )
     } else {
         format!("#{UNSAFE_VALUE_PLACEHOLDER}")
     }
@@ -186,7 +208,10 @@ fn escape_srcset_entry(entry: &str) -> String {
 
 /// Encodes a value as a JavaScript expression.
 fn encode_js_value(value: &Value) -> String {
-    let as_string = value.call_string_method().filter(|_| !matches!(value, Value::Time(_))).map(Value::from);
+    let as_string = value
+        .call_string_method()
+        .filter(|_| !matches!(value, Value::Time(_)))
+        .map(Value::from);
     match crate::encode_go_value_as_json(as_string.as_ref().unwrap_or(value)) {
         // Spaces keep a number or keyword apart from adjacent words.
         Ok(json) if json.ends_with(script::is_js_identifier_char) => format!(" {json} "),
@@ -208,7 +233,10 @@ fn escape_js_literal(text: &str, unicode_escaped: &str, backslash_escaped: &str)
             '\x0c' => out.push_str("\\f"),
             '\r' => out.push_str("\\r"),
             _ if matches!(c, '/' | '\\') || backslash_escaped.contains(c) => out.extend(['\\', c]),
-            _ if c < ' ' || "\"&'+<>\u{2028}\u{2029}".contains(c) || unicode_escaped.contains(c) => {
+            _ if c < ' '
+                || "\"&'+<>\u{2028}\u{2029}".contains(c)
+                || unicode_escaped.contains(c) =>
+            {
                 out.push_str(&format!("\\u{:04x}", u32::from(c)));
             }
             _ => out.push(c),
@@ -221,13 +249,21 @@ fn escape_js_literal(text: &str, unicode_escaped: &str, backslash_escaped: &str)
 /// structure of the style sheet or run code.
 fn filter_css_value(text: &str) -> String {
     let value = style::decode_css_escapes(text);
-    let letters =
-        value.replace(|c: char| !c.is_ascii() || !style::is_css_name_char(c) || c == '-', "").to_lowercase();
+    let letters = value
+        .replace(
+            |c: char| !c.is_ascii() || !style::is_css_name_char(c) || c == '-',
+            "",
+        )
+        .to_lowercase();
     let is_unsafe = value.contains(|c| "\0\"'()/;@[\\]`{}<>".contains(c))
         || value.contains("--")
         || letters.contains("expression")
         || letters.contains("mozbinding");
-    if is_unsafe { UNSAFE_VALUE_PLACEHOLDER.into() } else { value }
+    if is_unsafe {
+        UNSAFE_VALUE_PLACEHOLDER.into()
+    } else {
+        value
+    }
 }
 
 fn escape_css_string(text: &str) -> String {
@@ -239,8 +275,14 @@ fn escape_css_string(text: &str) -> String {
         } else if "\0\t\n\x0c\r\"&'()+/:;<>{}".contains(c) {
             // Terminate the CSS hex escape with a space if the next character could be read as part
             // of it.
-            let needs_space = chars.peek().is_none_or(|next| next.is_ascii_hexdigit() || is_space(*next));
-            out.push_str(&format!("\\{:x}{}", u32::from(c), if needs_space { " " } else { "" }));
+            let needs_space = chars
+                .peek()
+                .is_none_or(|next| next.is_ascii_hexdigit() || is_space(*next));
+            out.push_str(&format!(
+                "\\{:x}{}",
+                u32::from(c),
+                if needs_space { " " } else { "" }
+            ));
         } else {
             out.push(c);
         }

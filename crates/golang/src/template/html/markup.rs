@@ -37,7 +37,9 @@ fn leading_whitespace_len(text: &str) -> usize {
 }
 
 pub(super) fn starts_with_ignoring_case(text: &str, prefix: &str) -> bool {
-    text.as_bytes().get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
+    text.as_bytes()
+        .get(..prefix.len())
+        .is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
 }
 
 /// Returns the start of `text`, quoted for an error message.
@@ -58,10 +60,12 @@ pub(super) fn scan_to_next_html_context(context: &mut Context, text: &str) -> Tr
             }
             Ok(len)
         }
-        State::AfterName | State::BeforeValue => Ok(scan_attribute_equals_sign_or_quote(context, text)),
-        State::Rcdata => {
-            Ok(find_end_tag(context, text).inspect(|_| *context = Context::default()).unwrap_or(text.len()))
+        State::AfterName | State::BeforeValue => {
+            Ok(scan_attribute_equals_sign_or_quote(context, text))
         }
+        State::Rcdata => Ok(find_end_tag(context, text)
+            .inspect(|_| *context = Context::default())
+            .unwrap_or(text.len())),
         State::Attr | State::Dead => Ok(text.len()),
         State::Url | State::Srcset => {
             track_url_query_or_fragment_start(context, text);
@@ -91,7 +95,9 @@ pub(super) fn scan_to_next_html_context(context: &mut Context, text: &str) -> Tr
             script::advance_escaping_context_over_js_literal(context, text)
         }
         State::Css => Ok(style::update_escape_context_in_css(context, text)),
-        State::CssString(_) | State::CssUrl(_) => style::update_escape_context_in_css_string(context, text),
+        State::CssString(_) | State::CssUrl(_) => {
+            style::update_escape_context_in_css_string(context, text)
+        }
         State::Comment(kind) => {
             let after = |end: &str| text.find(end).map(|offset| offset + end.len());
             let (state, end) = match kind {
@@ -103,7 +109,9 @@ pub(super) fn scan_to_next_html_context(context: &mut Context, text: &str) -> Tr
                     (State::Js, text.find(script::LINE_ENDS))
                 }
             };
-            Ok(switch_html_parser_state_at_offset(context, state, end, text))
+            Ok(switch_html_parser_state_at_offset(
+                context, state, end, text,
+            ))
         }
     }
 }
@@ -116,7 +124,9 @@ fn switch_html_parser_state_at_offset(
     offset: Option<usize>,
     text: &str,
 ) -> usize {
-    offset.inspect(|_| context.state = state).unwrap_or(text.len())
+    offset
+        .inspect(|_| context.state = state)
+        .unwrap_or(text.len())
 }
 
 fn scan_to_next_html_tag_or_comment(context: &mut Context, text: &str) -> usize {
@@ -190,15 +200,23 @@ fn scan_attribute_name_or_tag_end(context: &mut Context, text: &str) -> Transiti
         (Element::Meta, "content") => Attr::MetaContent,
         (_, name) => attribute_content_type(name),
     };
-    let state = if end == text.len() { State::AttrName } else { State::AfterName };
-    *context = Context { attr, ..Context::from_parser_state_and_element(state, element) };
+    let state = if end == text.len() {
+        State::AttrName
+    } else {
+        State::AfterName
+    };
+    *context = Context {
+        attr,
+        ..Context::from_parser_state_and_element(state, element)
+    };
     Ok(end)
 }
 
 /// Returns the end offset of the attribute name at `start`.
 fn attribute_name_end(text: &str, start: usize) -> TransitionResult {
-    let end =
-        text[start..].find(|c| is_space(c) || "=>'\"<".contains(c)).map_or(text.len(), |len| start + len);
+    let end = text[start..]
+        .find(|c| is_space(c) || "=>'\"<".contains(c))
+        .map_or(text.len(), |len| start + len);
     if text[end..].starts_with(['\'', '"', '<']) {
         return Err(format!(
             "{} in attribute name: {}",
@@ -238,9 +256,21 @@ fn scan_attribute_equals_sign_or_quote(context: &mut Context, text: &str) -> usi
         (_, None) => return start,
         (State::AfterName, Some('=')) => (State::BeforeValue, Delim::None, 1),
         (State::AfterName, _) => (State::Tag, Delim::None, 0),
-        (_, Some('"')) => (context.attr.parser_state_at_attribute_value(), Delim::DoubleQuote, 1),
-        (_, Some('\'')) => (context.attr.parser_state_at_attribute_value(), Delim::SingleQuote, 1),
-        _ => (context.attr.parser_state_at_attribute_value(), Delim::SpaceOrTagEnd, 0),
+        (_, Some('"')) => (
+            context.attr.parser_state_at_attribute_value(),
+            Delim::DoubleQuote,
+            1,
+        ),
+        (_, Some('\'')) => (
+            context.attr.parser_state_at_attribute_value(),
+            Delim::SingleQuote,
+            1,
+        ),
+        _ => (
+            context.attr.parser_state_at_attribute_value(),
+            Delim::SpaceOrTagEnd,
+            0,
+        ),
     };
     (context.state, context.delim) = (state, delim);
     start + len
@@ -270,9 +300,11 @@ pub(super) fn find_end_tag(context: &Context, text: &str) -> Option<usize> {
         Element::Title => "title",
         Element::Meta => "",
     };
-    text.match_indices("</").map(|(offset, _)| offset).find(|offset| {
-        let rest = &text[offset + 2..];
-        starts_with_ignoring_case(rest, name)
-            && rest[name.len()..].starts_with(['>', ' ', '\t', '\n', '\x0c', '/'])
-    })
+    text.match_indices("</")
+        .map(|(offset, _)| offset)
+        .find(|offset| {
+            let rest = &text[offset + 2..];
+            starts_with_ignoring_case(rest, name)
+                && rest[name.len()..].starts_with(['>', ' ', '\t', '\n', '\x0c', '/'])
+        })
 }

@@ -35,7 +35,10 @@ fn ends_with_css_url_keyword(text: &str) -> bool {
 
 /// Updates the template's escaping context for text in a CSS string or `url(…)`. Any string may be
 /// a URL, so the context tracks which part of the URL has been reached.
-pub(super) fn update_escape_context_in_css_string(context: &mut Context, text: &str) -> TransitionResult {
+pub(super) fn update_escape_context_in_css_string(
+    context: &mut Context,
+    text: &str,
+) -> TransitionResult {
     let state = context.state;
     let is_terminator = |c: char| match state {
         State::CssString(quote) | State::CssUrl(Some(quote)) => c == quote,
@@ -53,8 +56,12 @@ pub(super) fn update_escape_context_in_css_string(context: &mut Context, text: &
             return Ok(offset + 1);
         }
         if c == '\\' {
-            let unfinished =
-                || format!("unfinished escape sequence in CSS string: {}", crate::quote_go_string(text));
+            let unfinished = || {
+                format!(
+                    "unfinished escape sequence in CSS string: {}",
+                    crate::quote_go_string(text)
+                )
+            };
             after_escape = offset + 1 + chars.next().ok_or_else(unfinished)?.1.len_utf8();
         }
     }
@@ -69,7 +76,11 @@ pub(super) fn decode_css_escapes(mut text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     while let Some((before, after)) = text.split_once('\\') {
         out.push_str(before);
-        let digits = after.bytes().take(6).take_while(u8::is_ascii_hexdigit).count();
+        let digits = after
+            .bytes()
+            .take(6)
+            .take_while(u8::is_ascii_hexdigit)
+            .count();
         let Ok(code) = u32::from_str_radix(&after[..digits], 16) else {
             let mut chars = after.chars();
             out.extend(chars.next());
@@ -77,10 +88,16 @@ pub(super) fn decode_css_escapes(mut text: &str) -> String {
             continue;
         };
 
-        let (code, rest) =
-            if code > 0x10_ffff { (code / 16, &after[digits - 1..]) } else { (code, &after[digits..]) };
+        let (code, rest) = if code > 0x10_ffff {
+            (code / 16, &after[digits - 1..])
+        } else {
+            (code, &after[digits..])
+        };
         out.push(char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER));
-        text = rest.strip_prefix("\r\n").or_else(|| rest.strip_prefix(is_space)).unwrap_or(rest);
+        text = rest
+            .strip_prefix("\r\n")
+            .or_else(|| rest.strip_prefix(is_space))
+            .unwrap_or(rest);
     }
     out + text
 }

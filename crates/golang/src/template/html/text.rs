@@ -42,7 +42,8 @@ const CHARACTER_REFERENCES: [(&str, char); 32] = [
     ("NewLine;", '\n'),
 ];
 
-/// Advances `context` over a text node, and returns the text without comments and with stray `<` escaped.
+/// Advances `context` over a text node, and returns the text without comments and with stray `<`
+/// escaped.
 pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<String, String> {
     let mut out = String::with_capacity(text.len());
     let mut end_tag = None;
@@ -57,7 +58,9 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
             // Cache the offset of the element's end tag, and search again only once it has been
             // passed, so that a long script takes linear time.
             let end = match end_tag {
-                _ if markup::is_end_tag_ignored(context) || context.element == Element::None => text.len(),
+                _ if markup::is_end_tag_ignored(context) || context.element == Element::None => {
+                    text.len()
+                }
                 Some((element, end)) if element == context.element && end >= position => end,
                 _ => {
                     let end = markup::find_end_tag(context, &text[position..])
@@ -67,11 +70,13 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
                 }
             };
             if end == position {
-                out.push_str(if position > 0 && state == State::Comment(Comment::CssBlock) {
-                    " "
-                } else {
-                    ""
-                });
+                out.push_str(
+                    if position > 0 && state == State::Comment(Comment::CssBlock) {
+                        " "
+                    } else {
+                        ""
+                    },
+                );
                 *context = Context::default();
                 continue;
             }
@@ -93,10 +98,13 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
 
         match state {
             State::Text | State::Rcdata => {
-                let tag_start =
-                    piece.rfind('<').filter(|_| context.state == State::Tag).unwrap_or(piece.len());
+                let tag_start = piece
+                    .rfind('<')
+                    .filter(|_| context.state == State::Tag)
+                    .unwrap_or(piece.len());
                 replace_selected_less_than_signs(&mut out, piece, "&lt;", |offset| {
-                    offset < tag_start && !starts_with_ignoring_case(&text[position + offset..], "<!DOCTYPE")
+                    offset < tag_start
+                        && !starts_with_ignoring_case(&text[position + offset..], "<!DOCTYPE")
                 });
             }
             State::Comment(_) if in_attribute => out.push_str(piece),
@@ -128,7 +136,10 @@ fn replace_selected_less_than_signs(
     should_replace: impl Fn(usize) -> bool,
 ) {
     let mut written = 0;
-    for (offset, _) in text.match_indices('<').filter(|(offset, _)| should_replace(*offset)) {
+    for (offset, _) in text
+        .match_indices('<')
+        .filter(|(offset, _)| should_replace(*offset))
+    {
         out.extend([&text[written..offset], replacement]);
         written = offset + 1;
     }
@@ -140,7 +151,9 @@ fn find_attribute_value_end(delim: Delim, text: &str) -> Option<(usize, usize)> 
     match delim {
         Delim::DoubleQuote => text.find('"').map(|end| (end, end + 1)),
         Delim::SingleQuote => text.find('\'').map(|end| (end, end + 1)),
-        Delim::SpaceOrTagEnd | Delim::None => text.find(|c| is_space(c) || c == '>').map(|end| (end, end)),
+        Delim::SpaceOrTagEnd | Delim::None => {
+            text.find(|c| is_space(c) || c == '>').map(|end| (end, end))
+        }
     }
 }
 
@@ -150,7 +163,11 @@ fn advance_context_over_attribute_value(context: &mut Context, text: &str) -> Tr
     if context.delim == Delim::SpaceOrTagEnd
         && let Some(bad) = value.matches(['"', '\'', '<', '=', '`']).next()
     {
-        return Err(format!("{} in unquoted attr: {}", quote_go_string(bad), quote_go_string(value)));
+        return Err(format!(
+            "{} in unquoted attr: {}",
+            quote_go_string(bad),
+            quote_go_string(value)
+        ));
     }
 
     let Some((_, len)) = end else {
@@ -165,7 +182,11 @@ fn advance_context_over_attribute_value(context: &mut Context, text: &str) -> Tr
     let holds_data = context.attr == Attr::ScriptType && !script::is_js_mime_type(value);
     *context = Context::from_parser_state_and_element(
         State::Tag,
-        if holds_data { Element::None } else { context.element },
+        if holds_data {
+            Element::None
+        } else {
+            context.element
+        },
     );
     Ok(len)
 }
@@ -185,13 +206,20 @@ fn decode_character_references(text: &str) -> String {
 fn parse_character_reference(text: &str) -> Option<(char, &str)> {
     let (c, rest) = match text.strip_prefix('#') {
         Some(number) => {
-            let (base, digits) = number.strip_prefix(['x', 'X']).map_or((10, number), |digits| (16, digits));
+            let (base, digits) = number
+                .strip_prefix(['x', 'X'])
+                .map_or((10, number), |digits| (16, digits));
             let rest = digits.trim_start_matches(|c: char| c.is_digit(base));
             let code = u32::from_str_radix(&digits[..digits.len() - rest.len()], base).ok()?;
-            (char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER), rest)
+            (
+                char::from_u32(code).unwrap_or(char::REPLACEMENT_CHARACTER),
+                rest,
+            )
         }
         None => {
-            let (name, c) = CHARACTER_REFERENCES.iter().find(|(name, _)| text.starts_with(name))?;
+            let (name, c) = CHARACTER_REFERENCES
+                .iter()
+                .find(|(name, _)| text.starts_with(name))?;
             (*c, &text[name.trim_end_matches(';').len()..])
         }
     };
@@ -206,9 +234,13 @@ pub(super) fn strip_tags(html: &str) -> String {
     let mut is_all_text = true;
     while !rest.is_empty() {
         if context.delim != Delim::None {
-            let Some((_, len)) = find_attribute_value_end(context.delim, rest) else { break };
-            (context, rest) =
-                (Context::from_parser_state_and_element(State::Tag, context.element), &rest[len..]);
+            let Some((_, len)) = find_attribute_value_end(context.delim, rest) else {
+                break;
+            };
+            (context, rest) = (
+                Context::from_parser_state_and_element(State::Tag, context.element),
+                &rest[len..],
+            );
             continue;
         }
 
@@ -226,7 +258,12 @@ pub(super) fn strip_tags(html: &str) -> String {
         let piece;
         (piece, rest) = rest.split_at(len);
         if matches!(state, State::Text | State::Rcdata) {
-            out.push_str(&piece[..piece.rfind('<').filter(|_| context.state != state).unwrap_or(len)]);
+            out.push_str(
+                &piece[..piece
+                    .rfind('<')
+                    .filter(|_| context.state != state)
+                    .unwrap_or(len)],
+            );
         } else {
             is_all_text = false;
         }

@@ -18,30 +18,54 @@ fn go_command(arguments: &[&str]) -> Command {
 }
 
 fn is_recent_go_installed() -> bool {
-    let output = go_command(&["env", "GOVERSION"]).output().map(|output| output.stdout).unwrap_or_default();
+    let output = go_command(&["env", "GOVERSION"])
+        .output()
+        .map(|output| output.stdout)
+        .unwrap_or_default();
     let version = String::from_utf8_lossy(&output);
-    version.split(|c: char| !c.is_ascii_digit()).filter_map(|part| part.parse::<u32>().ok()).ge(OLDEST_GO)
+    version
+        .split(|c: char| !c.is_ascii_digit())
+        .filter_map(|part| part.parse::<u32>().ok())
+        .ge(OLDEST_GO)
 }
 
 /// Executes each test template with Go's own packages, and returns its output and error message.
 fn execute_test_templates_with_go(cases: &[(&str, String)]) -> Vec<(String, String)> {
     let mut input = tempfile::tempfile().unwrap();
-    input.write_all(&serde_json::to_vec(cases).unwrap()).unwrap();
+    input
+        .write_all(&serde_json::to_vec(cases).unwrap())
+        .unwrap();
     input.rewind().unwrap();
-    let output = go_command(&["run", "main.go"]).stdin(input).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = go_command(&["run", "main.go"])
+        .stdin(input)
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
 /// Normalizes an error for comparison. Values have no static types here, so an error names the
 /// actual type where Go's names `interface {}`.
 fn normalize_error(error: &str) -> String {
-    let error = error.replace("invalid value;", "wrong type for value;").replace("; got interface {}", "");
-    error.split(" in type ").next().unwrap_or_default().to_owned()
+    let error = error
+        .replace("invalid value;", "wrong type for value;")
+        .replace("; got interface {}", "");
+    error
+        .split(" in type ")
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 #[test]
-#[allow(clippy::disallowed_methods, reason = "the environment selects the seed")]
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the environment selects the seed"
+)]
 fn random_templates_produce_the_same_output_as_in_go() {
     if !is_recent_go_installed() {
         println!(
@@ -56,12 +80,20 @@ fn random_templates_produce_the_same_output_as_in_go() {
     let mut cases = Vec::new();
     for _ in 0..2_000 {
         cases.extend(
-            [generator.random_text_template(), generator.random_printf(), generator.random_time_action()]
-                .map(|text| ("text", text)),
+            [
+                generator.random_text_template(),
+                generator.random_printf(),
+                generator.random_time_action(),
+            ]
+            .map(|text| ("text", text)),
         );
         cases.push(("text", generator.random_mutated_template()));
         cases.extend(
-            [generator.random_html_page(), generator.random_malformed_markup()].map(|text| ("html", text)),
+            [
+                generator.random_html_page(),
+                generator.random_malformed_markup(),
+            ]
+            .map(|text| ("html", text)),
         );
     }
 
@@ -70,18 +102,36 @@ fn random_templates_produce_the_same_output_as_in_go() {
 
     let mut differences = Vec::new();
     for ((mode, text), (go_output, go_error)) in cases.iter().zip(&expected) {
-        let (output, result) =
-            execute_template_with_test_data(text, if *mode == "html" { Mode::Html } else { Mode::Text });
+        let (output, result) = execute_template_with_test_data(
+            text,
+            if *mode == "html" {
+                Mode::Html
+            } else {
+                Mode::Text
+            },
+        );
         let error = result.err().map(|error| error.0).unwrap_or_default();
         if output != *go_output || normalize_error(&error) != normalize_error(go_error) {
-            differences
-                .push(format!("{mode} {text:?}\n  here {output:?} {error}\n  Go   {go_output:?} {go_error}"));
+            differences.push(format!(
+                "{mode} {text:?}\n  here {output:?} {error}\n  Go   {go_output:?} {go_error}"
+            ));
         }
     }
 
     differences.sort_by_key(String::len);
     let shortest = differences[..differences.len().min(40)].join("\n");
-    assert!(differences.is_empty(), "{} of {} differ:\n{shortest}", differences.len(), cases.len());
-    let rendered = expected.iter().filter(|(_, error)| error.is_empty()).count();
-    assert!(rendered > cases.len() / 2, "only {rendered} templates rendered without an error");
+    assert!(
+        differences.is_empty(),
+        "{} of {} differ:\n{shortest}",
+        differences.len(),
+        cases.len()
+    );
+    let rendered = expected
+        .iter()
+        .filter(|(_, error)| error.is_empty())
+        .count();
+    assert!(
+        rendered > cases.len() / 2,
+        "only {rendered} templates rendered without an error"
+    );
 }

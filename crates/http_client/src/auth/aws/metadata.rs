@@ -1,4 +1,5 @@
-//! Credentials from the host: the container credentials endpoint, and the instance metadata service (IMDS).
+//! Credentials from the host: the container credentials endpoint, and the instance metadata service
+//! (IMDS).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -31,11 +32,15 @@ pub(super) async fn fetch_container_credentials(
     settings: &Settings<'_>,
 ) -> Result<Option<Keys>, ApiError> {
     let variable = |name: &str| settings.environment_variable(&format!("AWS_CONTAINER_{name}"));
-    let url = match (variable("CREDENTIALS_RELATIVE_URI"), variable("CREDENTIALS_FULL_URI")) {
+    let url = match (
+        variable("CREDENTIALS_RELATIVE_URI"),
+        variable("CREDENTIALS_FULL_URI"),
+    ) {
         ("", "") => return Ok(None),
         ("", url) => {
-            let invalid =
-                |reason| ApiError::from_message(format!("AWS_CONTAINER_CREDENTIALS_FULL_URI: {reason}"));
+            let invalid = |reason| {
+                ApiError::from_message(format!("AWS_CONTAINER_CREDENTIALS_FULL_URI: {reason}"))
+            };
             check_credentials_url(url).await.map_err(invalid)?;
             url.to_owned()
         }
@@ -69,7 +74,9 @@ async fn check_credentials_url(url: &str) -> Result<(), String> {
     if url.is_https() {
         return Ok(());
     }
-    let mut addresses = tokio::net::lookup_host((url.host(), url.port())).await.map_err(|e| e.to_string())?;
+    let mut addresses = tokio::net::lookup_host((url.host(), url.port()))
+        .await
+        .map_err(|e| e.to_string())?;
     if addresses.all(|address| is_loopback_or_aws_container_credentials_host(address.ip())) {
         return Ok(());
     }
@@ -87,12 +94,20 @@ pub(super) async fn fetch_instance_role_credentials(
 ) -> Result<Keys, ApiError> {
     let mut imds = Imds::open_imds_session(api, settings).await?;
     let roles = imds.fetch_metadata("iam/security-credentials/").await?;
-    let role = roles.lines().next().ok_or_else(|| ApiError::from_message("the instance has no role"))?;
+    let role = roles
+        .lines()
+        .next()
+        .ok_or_else(|| ApiError::from_message("the instance has no role"))?;
     let response = imds
-        .fetch_metadata(&format!("iam/security-credentials/{}", percent_encode_role_name(role.trim())))
+        .fetch_metadata(&format!(
+            "iam/security-credentials/{}",
+            percent_encode_role_name(role.trim())
+        ))
         .await?;
-    let mut keys =
-        Keys::from_credentials_response(&parse_json_response(&imds.server, response.as_bytes())?, "Token")?;
+    let mut keys = Keys::from_credentials_response(
+        &parse_json_response(&imds.server, response.as_bytes())?,
+        "Token",
+    )?;
     // While IMDS cannot renew keys, it returns expired ones, which AWS keeps accepting.
     keys.expiry = keys.expiry.filter(|expiry| *expiry > api.now_ms());
     Ok(keys)
@@ -102,13 +117,25 @@ pub(super) async fn fetch_instance_role_credentials(
 /// in a path.
 fn percent_encode_role_name(role: &str) -> String {
     role.chars()
-        .map(|c| if "+=,@".contains(c) { c.to_string() } else { percent_encode(&c.to_string()) })
+        .map(|c| {
+            if "+=,@".contains(c) {
+                c.to_string()
+            } else {
+                percent_encode(&c.to_string())
+            }
+        })
         .collect()
 }
 
 /// Fetches the region of the instance.
-pub(super) async fn fetch_instance_region(api: &Api, settings: &Settings<'_>) -> Result<String, ApiError> {
-    let region = Imds::open_imds_session(api, settings).await?.fetch_metadata("placement/region").await?;
+pub(super) async fn fetch_instance_region(
+    api: &Api,
+    settings: &Settings<'_>,
+) -> Result<String, ApiError> {
+    let region = Imds::open_imds_session(api, settings)
+        .await?
+        .fetch_metadata("placement/region")
+        .await?;
     Ok(region.trim().to_owned())
 }
 
@@ -121,25 +148,33 @@ struct Imds {
 
 impl Imds {
     async fn open_imds_session(api: &Api, settings: &Settings<'_>) -> Result<Self, ApiError> {
-        if settings.environment_variable("AWS_EC2_METADATA_DISABLED").eq_ignore_ascii_case("true") {
+        if settings
+            .environment_variable("AWS_EC2_METADATA_DISABLED")
+            .eq_ignore_ascii_case("true")
+        {
             return Err(ApiError::from_message(
                 "the instance metadata service is disabled by AWS_EC2_METADATA_DISABLED",
             ));
         }
 
-        let server = match settings.env_variable_or_profile_property("ec2_metadata_service_endpoint") {
-            "" if settings
-                .env_variable_or_profile_property("ec2_metadata_service_endpoint_mode")
-                .eq_ignore_ascii_case("ipv6") =>
-            {
-                IMDS_IPV6
-            }
-            "" => IMDS_IPV4,
-            configured => configured.trim_end_matches('/'),
-        };
+        let server =
+            match settings.env_variable_or_profile_property("ec2_metadata_service_endpoint") {
+                "" if settings
+                    .env_variable_or_profile_property("ec2_metadata_service_endpoint_mode")
+                    .eq_ignore_ascii_case("ipv6") =>
+                {
+                    IMDS_IPV6
+                }
+                "" => IMDS_IPV4,
+                configured => configured.trim_end_matches('/'),
+            };
 
         let may_fall_back = !settings.is_enabled("ec2_metadata_v1_disabled");
-        let timeout = if may_fall_back { TOKEN_TIMEOUT } else { TIMEOUT };
+        let timeout = if may_fall_back {
+            TOKEN_TIMEOUT
+        } else {
+            TIMEOUT
+        };
         let token = match fetch_session_token(&api.cloud_metadata_client(timeout), server).await {
             Err(error) if may_fall_back && error.status() != Some(400) => {
                 tracing::warn!(%error, "got no session token from the instance metadata service; falling back to IMDSv1");
@@ -147,7 +182,11 @@ impl Imds {
             }
             outcome => Some(outcome?),
         };
-        Ok(Self { api: api.cloud_metadata_client(TIMEOUT), server: server.to_owned(), token })
+        Ok(Self {
+            api: api.cloud_metadata_client(TIMEOUT),
+            server: server.to_owned(),
+            token,
+        })
     }
 
     async fn fetch_metadata(&mut self, path: &str) -> Result<String, ApiError> {
@@ -164,7 +203,9 @@ impl Imds {
                     let hint = "the instance requires IMDSv2; a container needs a hop limit of 2";
                     let token = fetch_session_token(&self.api, &self.server).await;
                     self.token =
-                        Some(token.map_err(|error| ApiError::from_message(format!("{error} ({hint})")))?);
+                        Some(token.map_err(|error| {
+                            ApiError::from_message(format!("{error} ({hint})"))
+                        })?);
                 }
                 outcome => return Ok(String::from_utf8_lossy(&outcome?.body).into_owned()),
             }
@@ -177,5 +218,7 @@ async fn fetch_session_token(api: &Api, server: &str) -> Result<String, ApiError
     let request = request
         .with_header("x-aws-ec2-metadata-token-ttl-seconds", "300")?
         .with_header("content-length", "0")?;
-    Ok(String::from_utf8_lossy(&api.send(request).await?.body).trim().to_owned())
+    Ok(String::from_utf8_lossy(&api.send(request).await?.body)
+        .trim()
+        .to_owned())
 }

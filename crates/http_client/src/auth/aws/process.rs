@@ -33,19 +33,28 @@ pub(super) async fn aws_keys_from_credential_process(command: &str) -> Result<Ke
     let output: Value =
         serde_json::from_slice(&output.map_err(|e| error(e.to_string()))?).unwrap_or_default();
     if output["Version"] != 1 {
-        return Err(error("the output is not a JSON object with Version 1".into()));
+        return Err(error(
+            "the output is not a JSON object with Version 1".into(),
+        ));
     }
     Keys::from_credentials_response(&output, "SessionToken").map_err(|e| error(e.to_string()))
 }
 
 async fn run_aws_credential_process(command: &str) -> io::Result<Vec<u8>> {
-    let child = Command::new("sh").args(["-c", command]).stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
+    let child = Command::new("sh")
+        .args(["-c", command])
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn();
     let mut child = KillOnDrop(child?);
     let stdout = child.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
 
     let read = tokio::task::spawn_blocking(move || {
         let mut output = Vec::new();
-        stdout.take(MAX_OUTPUT).read_to_end(&mut output).map(|_| output)
+        stdout
+            .take(MAX_OUTPUT)
+            .read_to_end(&mut output)
+            .map(|_| output)
     });
     let output = read.await??;
 

@@ -26,17 +26,22 @@ impl Profile {
 /// takes precedence over the config file.
 pub(super) async fn load_profiles(environment: &Environment) -> BTreeMap<String, Profile> {
     let mut profiles: BTreeMap<String, Profile> = BTreeMap::new();
-    for (header, properties) in parse_ini(&read_shared_file(environment, "AWS_CONFIG_FILE", "config").await) {
+    for (header, properties) in
+        parse_ini(&read_shared_file(environment, "AWS_CONFIG_FILE", "config").await)
+    {
         let is_plain = header == "default" || header.starts_with("services ");
         // `[profile default]` sorts after `[default]`, and replaces it.
-        if let Some(name) = header.strip_prefix("profile ").or(is_plain.then_some(&*header)) {
+        if let Some(name) = header
+            .strip_prefix("profile ")
+            .or(is_plain.then_some(&*header))
+        {
             profiles.insert(name.to_owned(), Profile(properties));
         }
     }
 
-    for (name, properties) in
-        parse_ini(&read_shared_file(environment, "AWS_SHARED_CREDENTIALS_FILE", "credentials").await)
-    {
+    for (name, properties) in parse_ini(
+        &read_shared_file(environment, "AWS_SHARED_CREDENTIALS_FILE", "credentials").await,
+    ) {
         let profile = &mut profiles.entry(name).or_default().0;
         if properties.contains_key("aws_access_key_id") {
             profile.remove("aws_session_token");
@@ -77,28 +82,42 @@ pub fn parse_ini(text: &str) -> BTreeMap<String, BTreeMap<String, String>> {
 
     for line in text.trim_start_matches('\u{feff}').lines() {
         let bare = line.split(['#', ';']).next().unwrap_or_default().trim();
-        if let Some(header) = bare.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        if let Some(header) = bare
+            .strip_prefix('[')
+            .and_then(|rest| rest.strip_suffix(']'))
+        {
             let header = header.split_whitespace().collect::<Vec<_>>().join(" ");
             section = Some(sections.entry(header).or_default());
             parent.clear();
             continue;
         }
 
-        let (Some(section), true) = (&mut section, bare.contains(['=', ':'])) else { continue };
+        let (Some(section), true) = (&mut section, bare.contains(['=', ':'])) else {
+            continue;
+        };
         // In a value, a comment starts only after white space.
-        let end = [" #", " ;", "\t#", "\t;"].into_iter().filter_map(|mark| line.find(mark)).min();
-        let Some((key, value)) = line[..end.unwrap_or(line.len())].split_once(['=', ':']) else { continue };
+        let end = [" #", " ;", "\t#", "\t;"]
+            .into_iter()
+            .filter_map(|mark| line.find(mark))
+            .min();
+        let Some((key, value)) = line[..end.unwrap_or(line.len())].split_once(['=', ':']) else {
+            continue;
+        };
         let key = key.trim().to_lowercase();
         let value = value.trim();
-        let unquoted =
-            ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+        let unquoted = ['"', '\'']
+            .into_iter()
+            .find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
         let value = unquoted.unwrap_or(value).to_owned();
 
         if line.starts_with([' ', '\t']) && !parent.is_empty() {
             section.insert(format!("{parent}.{key}"), value);
         } else {
-            parent =
-                if value.is_empty() && key.len() <= MAX_PARENT_LEN { key.clone() } else { String::new() };
+            parent = if value.is_empty() && key.len() <= MAX_PARENT_LEN {
+                key.clone()
+            } else {
+                String::new()
+            };
             section.insert(key, value);
         }
     }
@@ -114,10 +133,20 @@ mod tests {
         let text = "global = 1\r\n [ profile \t a ] ; note\r\nRegion: eu-1 # note\r\n  indented = 'x'\n# a = b\nnoise\n\
                     secret=a#b;c=\nsts =\n  endpoint_url = http://h:1\n[profile a]\nquoted = \"y\"\n";
         let sections = parse_ini(text);
-        let shown: Vec<String> = sections["profile a"].iter().map(|(k, v)| format!("{k}={v}")).collect();
+        let shown: Vec<String> = sections["profile a"]
+            .iter()
+            .map(|(k, v)| format!("{k}={v}"))
+            .collect();
         assert_eq!(
             shown,
-            ["indented=x", "quoted=y", "region=eu-1", "secret=a#b;c=", "sts=", "sts.endpoint_url=http://h:1"]
+            [
+                "indented=x",
+                "quoted=y",
+                "region=eu-1",
+                "secret=a#b;c=",
+                "sts=",
+                "sts.endpoint_url=http://h:1"
+            ]
         );
         assert_eq!(sections.len(), 1);
     }

@@ -49,16 +49,27 @@ impl S3Signer {
         proxy: Option<ProxyConfig>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        let mut http = HttpConfig { proxy, follow_redirects: false, ..HttpConfig::default() };
+        let mut http = HttpConfig {
+            proxy,
+            follow_redirects: false,
+            ..HttpConfig::default()
+        };
         http.tls.ca = account.ca_bundle_path().map(Pem::File);
 
-        let context =
-            ConnectionContext { user_agent: user_agent(USER_AGENT), clock, firewall: Firewall::default() };
+        let context = ConnectionContext {
+            user_agent: user_agent(USER_AGENT),
+            clock,
+            firewall: Firewall::default(),
+        };
         let signing_name = match service {
             S3Service::Standard => SERVICE,
             S3Service::Express => "s3express",
         };
-        Self { account, signing_name, api: Api::new(&http, &context, TIMEOUT) }
+        Self {
+            account,
+            signing_name,
+            api: Api::new(&http, &context, TIMEOUT),
+        }
     }
 
     /// Returns the region that the environment or the profile sets, if any.
@@ -70,7 +81,9 @@ impl S3Signer {
     /// Returns the S3 URL that the environment or the profile sets, or else the AWS endpoint for
     /// `region`.
     pub async fn default_endpoint(&self, region: &str) -> Result<String, ApiError> {
-        Ok(Settings::load(&self.account).await?.service_endpoint(SERVICE, region, None))
+        Ok(Settings::load(&self.account)
+            .await?
+            .service_endpoint(SERVICE, region, None))
     }
 
     /// Adds the signature to `headers`, and returns the URL to request.
@@ -84,20 +97,36 @@ impl S3Signer {
     ) -> Result<String, ApiError> {
         let fetch = Box::pin(async {
             let settings = Settings::load(&self.account).await?;
-            let sts_region = if settings.region().is_empty() { region } else { settings.region() };
+            let sts_region = if settings.region().is_empty() {
+                region
+            } else {
+                settings.region()
+            };
             resolve_aws_credentials(
-                &CredentialChain { api: &self.api, settings: &settings, region: sts_region, fips_sts: None },
+                &CredentialChain {
+                    api: &self.api,
+                    settings: &settings,
+                    region: sts_region,
+                    fips_sts: None,
+                },
                 SERVICE,
             )
             .await
         });
-        let credentials =
-            Credentials { region: region.to_owned(), ..self.api.cached_credentials(fetch).await? };
+        let credentials = Credentials {
+            region: region.to_owned(),
+            ..self.api.cached_credentials(fetch).await?
+        };
 
         let url = Url::parse(url).map_err(ApiError::from_message)?;
         let url = build_sigv4_canonical_url(&url, url.uri().path())?;
         let added = build_sigv4_signature_headers(
-            &SigningInput { method, url: &url, headers, body },
+            &SigningInput {
+                method,
+                url: &url,
+                headers,
+                body,
+            },
             &credentials,
             self.signing_name,
             self.api.now_ms(),
@@ -120,8 +149,14 @@ mod tests {
 
     #[tokio::test]
     async fn s3_dual_stack_endpoint_is_under_amazonaws_com() {
-        let account = Account::new(&|name| (name == "AWS_USE_DUALSTACK_ENDPOINT").then(|| "true".to_owned()));
-        let signer = S3Signer::new(account, S3Service::Standard, None, Arc::new(SystemClock::new()));
+        let account =
+            Account::new(&|name| (name == "AWS_USE_DUALSTACK_ENDPOINT").then(|| "true".to_owned()));
+        let signer = S3Signer::new(
+            account,
+            S3Service::Standard,
+            None,
+            Arc::new(SystemClock::new()),
+        );
 
         let endpoint = signer.default_endpoint("eu-west-1").await.unwrap();
         assert_eq!(endpoint, "https://s3.dualstack.eu-west-1.amazonaws.com");

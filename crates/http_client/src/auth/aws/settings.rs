@@ -1,4 +1,5 @@
-//! Settings that come from the configuration, the environment or the selected profile, in this order.
+//! Settings that come from the configuration, the environment or the selected profile, in this
+//! order.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,10 @@ pub(super) struct Settings<'a> {
 impl<'a> Settings<'a> {
     /// Reads the AWS config and credentials files. Fails if they lack the configured profile.
     pub(super) async fn load(account: &'a Account) -> Result<Self, ApiError> {
-        let settings = Self { account, profiles: profiles::load_profiles(&account.environment).await };
+        let settings = Self {
+            account,
+            profiles: profiles::load_profiles(&account.environment).await,
+        };
         if !account.profile.is_empty() {
             settings.find_profile(&account.profile)?;
         }
@@ -39,7 +43,9 @@ impl<'a> Settings<'a> {
 
     pub(super) fn find_profile(&self, name: &str) -> Result<&Profile, ApiError> {
         let missing = || {
-            ApiError::from_message(format!("profile {name:?} is not in the AWS config or credentials file"))
+            ApiError::from_message(format!(
+                "profile {name:?} is not in the AWS config or credentials file"
+            ))
         };
         self.profiles.get(name).ok_or_else(missing)
     }
@@ -47,7 +53,11 @@ impl<'a> Settings<'a> {
     /// Returns the name of the selected profile, or an empty string if none is selected and there
     /// is no default one.
     pub(super) fn selected_profile_name(&self) -> &str {
-        let default = if self.profiles.contains_key("default") { "default" } else { "" };
+        let default = if self.profiles.contains_key("default") {
+            "default"
+        } else {
+            ""
+        };
         first_non_empty_string([
             &self.account.profile,
             self.environment_variable("AWS_PROFILE"),
@@ -57,17 +67,23 @@ impl<'a> Settings<'a> {
     }
 
     fn aws_config_section_value(&self, section: &str, key: &str) -> &str {
-        self.profiles.get(section).map_or("", |profile| profile.get(key))
+        self.profiles
+            .get(section)
+            .map_or("", |profile| profile.get(key))
     }
 
     /// Returns the variable `AWS_<KEY>`, or else the property `key` of the selected profile.
     pub(super) fn env_variable_or_profile_property(&self, key: &str) -> &str {
         let variable = self.environment_variable(&format!("AWS_{}", key.to_ascii_uppercase()));
-        first_non_empty_string([variable, self.aws_config_section_value(self.selected_profile_name(), key)])
+        first_non_empty_string([
+            variable,
+            self.aws_config_section_value(self.selected_profile_name(), key),
+        ])
     }
 
     pub(super) fn is_enabled(&self, key: &str) -> bool {
-        self.env_variable_or_profile_property(key).eq_ignore_ascii_case("true")
+        self.env_variable_or_profile_property(key)
+            .eq_ignore_ascii_case("true")
     }
 
     /// Returns the region, or an empty string if none is set.
@@ -85,10 +101,21 @@ impl<'a> Settings<'a> {
 
     /// Returns the URL of `service`, without a trailing slash. `fips` overrides the setting
     /// `use_fips_endpoint`.
-    pub(super) fn service_endpoint(&self, service: &str, region: &str, fips: Option<bool>) -> String {
-        let services = format!("services {}", self.env_variable_or_profile_property("services"));
+    pub(super) fn service_endpoint(
+        &self,
+        service: &str,
+        region: &str,
+        fips: Option<bool>,
+    ) -> String {
+        let services = format!(
+            "services {}",
+            self.env_variable_or_profile_property("services")
+        );
         let configured = first_non_empty_string([
-            self.environment_variable(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase())),
+            self.environment_variable(&format!(
+                "AWS_ENDPOINT_URL_{}",
+                service.to_ascii_uppercase()
+            )),
             self.environment_variable("AWS_ENDPOINT_URL"),
             self.aws_config_section_value(&services, &format!("{service}.endpoint_url")),
             self.env_variable_or_profile_property("endpoint_url"),
@@ -97,7 +124,9 @@ impl<'a> Settings<'a> {
             return configured.trim_end_matches('/').to_owned();
         }
 
-        let partition = PARTITIONS.into_iter().find(|(prefix, ..)| region.starts_with(prefix));
+        let partition = PARTITIONS
+            .into_iter()
+            .find(|(prefix, ..)| region.starts_with(prefix));
         let (_, domain, dual_domain) = partition.unwrap_or(("", "amazonaws.com", "api.aws"));
         let is_dual = self.is_enabled("use_dualstack_endpoint");
         let wants_fips = fips.unwrap_or_else(|| self.is_enabled("use_fips_endpoint"));

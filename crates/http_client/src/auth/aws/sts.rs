@@ -23,9 +23,14 @@ pub(super) struct Role<'a> {
 impl CredentialChain<'_> {
     pub(super) async fn assume_role(&self, role: &Role<'_>, keys: Keys) -> Result<Keys, ApiError> {
         let request = self.build_sts_request("AssumeRole", role, ("ExternalId", role.external_id));
-        let credentials = Credentials { region: self.region.to_owned(), endpoint: String::new(), keys };
+        let credentials = Credentials {
+            region: self.region.to_owned(),
+            endpoint: String::new(),
+            keys,
+        };
         let request = request.with_aws_signature(&credentials, "sts", self.api.now_ms())?;
-        self.send_sts_request(request, role, credentials.keys.token.expose()).await
+        self.send_sts_request(request, role, credentials.keys.token.expose())
+            .await
     }
 
     /// Assumes `role` with the web identity token in `file`. The file is read each time, because
@@ -36,25 +41,47 @@ impl CredentialChain<'_> {
         file: &str,
     ) -> Result<Keys, ApiError> {
         let token = read_credentials_file(Path::new(file)).await?;
-        let request =
-            self.build_sts_request("AssumeRoleWithWebIdentity", role, ("WebIdentityToken", token.trim()));
+        let request = self.build_sts_request(
+            "AssumeRoleWithWebIdentity",
+            role,
+            ("WebIdentityToken", token.trim()),
+        );
         self.send_sts_request(request, role, token.trim()).await
     }
 
     fn build_sts_request(&self, action: &str, role: &Role<'_>, extra: (&str, &str)) -> Request {
         // STS rejects durations of less than 15 minutes.
-        let is_valid = role.duration_seconds.parse::<u32>().is_ok_and(|seconds| seconds >= 900);
+        let is_valid = role
+            .duration_seconds
+            .parse::<u32>()
+            .is_ok_and(|seconds| seconds >= 900);
         let fields = [
             ("Action", action),
             ("Version", "2011-06-15"),
             ("RoleArn", role.arn),
-            ("RoleSessionName", first_non_empty_string([role.session_name, "isobar"])),
-            ("DurationSeconds", if is_valid { role.duration_seconds } else { "" }),
+            (
+                "RoleSessionName",
+                first_non_empty_string([role.session_name, "isobar"]),
+            ),
+            (
+                "DurationSeconds",
+                if is_valid { role.duration_seconds } else { "" },
+            ),
             extra,
         ];
-        let body = encode_url_query_string(fields.into_iter().filter(|(_, value)| !value.is_empty()));
-        let url = format!("{}/", self.settings.service_endpoint("sts", self.region, self.fips_sts));
-        Request::post(url, "application/x-www-form-urlencoded; charset=utf-8", body).with_accept("text/xml")
+        let body =
+            encode_url_query_string(fields.into_iter().filter(|(_, value)| !value.is_empty()));
+        let url = format!(
+            "{}/",
+            self.settings
+                .service_endpoint("sts", self.region, self.fips_sts)
+        );
+        Request::post(
+            url,
+            "application/x-www-form-urlencoded; charset=utf-8",
+            body,
+        )
+        .with_accept("text/xml")
     }
 
     async fn send_sts_request(

@@ -69,7 +69,10 @@ async fn start_mock_with_aws_profiles() -> Mock {
     let mock = Mock::start().await;
     mock.write_file(".aws/config", CONFIG);
     let keys = |name: &str| {
-        format!("[{name}]\naws_access_key_id={}\naws_secret_access_key=s\n", name.to_uppercase())
+        format!(
+            "[{name}]\naws_access_key_id={}\naws_secret_access_key=s\n",
+            name.to_uppercase()
+        )
     };
     mock.write_file(".aws/credentials", &(keys("static") + &keys("own")));
     mock.write_file("token", "jwt\n");
@@ -77,7 +80,10 @@ async fn start_mock_with_aws_profiles() -> Mock {
 }
 
 fn mock_aws_account(mock: &Mock, variables: &str) -> Account {
-    Account { region: "r-1".into(), ..Account::new(&mock.mock_env_var_lookup(variables)) }
+    Account {
+        region: "r-1".into(),
+        ..Account::new(&mock.mock_env_var_lookup(variables))
+    }
 }
 
 /// Returns the ID of the access key that the chain finds, or the error message.
@@ -93,10 +99,16 @@ async fn credential_sources_are_tried_in_aws_sdk_order() {
     let mock = start_mock_with_aws_profiles().await;
     let sources = [
         ("", "INSTANCE"),
-        ("AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container", "CONTAINER"),
+        (
+            "AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container",
+            "CONTAINER",
+        ),
         ("AWS_DEFAULT_PROFILE=static", "STATIC"),
         ("AWS_PROFILE=role", "STATIC>a"),
-        ("AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/token AWS_ROLE_ARN=w", "jwt>w"),
+        (
+            "AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/token AWS_ROLE_ARN=w",
+            "jwt>w",
+        ),
         ("AWS_ACCESS_KEY=OLD AWS_SECRET_KEY=s", "OLD"),
         (KEYS, "ENV"),
     ];
@@ -104,18 +116,40 @@ async fn credential_sources_are_tried_in_aws_sdk_order() {
     let mut variables = String::new();
     for (added, expected) in sources {
         variables = format!("{variables} {added}");
-        assert_eq!(resolve_aws_access_key_id(&mock, mock_aws_account(&mock, &variables)).await, expected);
+        assert_eq!(
+            resolve_aws_access_key_id(&mock, mock_aws_account(&mock, &variables)).await,
+            expected
+        );
     }
 
-    let profile = Account { profile: "static".into(), ..mock_aws_account(&mock, &variables) };
-    assert_eq!(resolve_aws_access_key_id(&mock, profile.clone()).await, "STATIC");
-    let keys = Account { keys: Some((Secret::new("CONFIG"), Secret::new("s"))), ..profile };
+    let profile = Account {
+        profile: "static".into(),
+        ..mock_aws_account(&mock, &variables)
+    };
     assert_eq!(
-        resolve_aws_access_key_id(&mock, Account { role_arn: "c".into(), external_id: "e".into(), ..keys })
-            .await,
+        resolve_aws_access_key_id(&mock, profile.clone()).await,
+        "STATIC"
+    );
+    let keys = Account {
+        keys: Some((Secret::new("CONFIG"), Secret::new("s"))),
+        ..profile
+    };
+    assert_eq!(
+        resolve_aws_access_key_id(
+            &mock,
+            Account {
+                role_arn: "c".into(),
+                external_id: "e".into(),
+                ..keys
+            }
+        )
+        .await,
         "CONFIG>c"
     );
-    assert_eq!(parse_urlencoded_form_body(&mock.server.take_requests().pop().unwrap())["ExternalId"], "e");
+    assert_eq!(
+        parse_urlencoded_form_body(&mock.server.take_requests().pop().unwrap())["ExternalId"],
+        "e"
+    );
 }
 
 #[tokio::test]
@@ -137,7 +171,10 @@ async fn aws_profiles_assume_their_configured_iam_roles() {
         assert_eq!(
             resolve_aws_access_key_id(
                 &mock,
-                Account { profile: profile.into(), ..mock_aws_account(&mock, &variables) }
+                Account {
+                    profile: profile.into(),
+                    ..mock_aws_account(&mock, &variables)
+                }
             )
             .await,
             expected
@@ -157,23 +194,50 @@ async fn aws_profiles_assume_their_configured_iam_roles() {
 async fn unusable_aws_credential_source_never_falls_back_to_the_instance_role() {
     let mock = start_mock_with_aws_profiles().await;
     for (variables, expected) in [
-        ("AWS_PROFILE=sso", "profile \"sso\": sso_session is not supported"),
+        (
+            "AWS_PROFILE=sso",
+            "profile \"sso\": sso_session is not supported",
+        ),
         ("AWS_PROFILE=mfa", "mfa_serial is not supported"),
         ("AWS_PROFILE=cycle", "source_profile forms a cycle"),
-        ("AWS_PROFILE=empty-source", "\"region-only\": it is a source_profile without credentials"),
+        (
+            "AWS_PROFILE=empty-source",
+            "\"region-only\": it is a source_profile without credentials",
+        ),
         ("AWS_PROFILE=no-role", "source_profile requires role_arn"),
-        ("AWS_PROFILE=two", "only one of source_profile and credential_source"),
+        (
+            "AWS_PROFILE=two",
+            "only one of source_profile and credential_source",
+        ),
         ("AWS_PROFILE=partial", "must be set together"),
         ("AWS_PROFILE=unprefixed", "profile \"unprefixed\" is not in"),
-        ("AWS_PROFILE=from-environment", "credential_source needs AWS_ACCESS_KEY_ID"),
-        ("AWS_PROFILE=from-container", "credential_source needs AWS_CONTAINER"),
+        (
+            "AWS_PROFILE=from-environment",
+            "credential_source needs AWS_ACCESS_KEY_ID",
+        ),
+        (
+            "AWS_PROFILE=from-container",
+            "credential_source needs AWS_CONTAINER",
+        ),
         ("AWS_PROFILE=failing", "credential_process: exit status: 3"),
-        ("AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/token", "without AWS_ROLE_ARN"),
-        ("AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/none AWS_ROLE_ARN=w", "none: No such file"),
-        ("AWS_EC2_METADATA_DISABLED=TRUE", "disabled by AWS_EC2_METADATA_DISABLED"),
+        (
+            "AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/token",
+            "without AWS_ROLE_ARN",
+        ),
+        (
+            "AWS_WEB_IDENTITY_TOKEN_FILE=$DIR/none AWS_ROLE_ARN=w",
+            "none: No such file",
+        ),
+        (
+            "AWS_EC2_METADATA_DISABLED=TRUE",
+            "disabled by AWS_EC2_METADATA_DISABLED",
+        ),
     ] {
         let error = resolve_aws_access_key_id(&mock, mock_aws_account(&mock, variables)).await;
-        assert!(error.contains(expected) && !error.contains("canary"), "{variables}: {error}");
+        assert!(
+            error.contains(expected) && !error.contains("canary"),
+            "{variables}: {error}"
+        );
     }
     assert_eq!(mock.server.take_requests().len(), 0);
 }
@@ -182,8 +246,11 @@ async fn unusable_aws_credential_source_never_falls_back_to_the_instance_role() 
 async fn an_unreadable_config_file_is_skipped() {
     let mock = start_mock_with_aws_profiles().await;
     assert_eq!(
-        resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static"))
-            .await,
+        resolve_aws_access_key_id(
+            &mock,
+            mock_aws_account(&mock, "AWS_CONFIG_FILE=$DIR AWS_PROFILE=static")
+        )
+        .await,
         "STATIC"
     );
 }
@@ -192,12 +259,21 @@ async fn an_unreadable_config_file_is_skipped() {
 async fn imdsv1_is_used_if_no_session_token_is_available() {
     for code in [403, 404, 405, 0] {
         let respond = move || {
-            if code == 0 { response_whose_body_never_arrives() } else { http_response_with_status(code, "") }
+            if code == 0 {
+                response_whose_body_never_arrives()
+            } else {
+                http_response_with_status(code, "")
+            }
         };
-        let mock =
-            Mock::start_with_overrides(move |request| (request.uri == "/latest/api/token").then(respond))
-                .await;
-        assert_eq!(resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE", "{code}");
+        let mock = Mock::start_with_overrides(move |request| {
+            (request.uri == "/latest/api/token").then(respond)
+        })
+        .await;
+        assert_eq!(
+            resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await,
+            "INSTANCE",
+            "{code}"
+        );
         if code != 0 {
             let error = resolve_aws_access_key_id(
                 &mock,
@@ -217,14 +293,20 @@ async fn ec2_instance_credentials_are_fetched_when_imdsv2_is_required() {
         is_denied.then(|| http_response_with_status(401, ""))
     })
     .await;
-    assert_eq!(resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE");
+    assert_eq!(
+        resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await,
+        "INSTANCE"
+    );
 }
 
 #[tokio::test]
 async fn expired_aws_credentials_are_accepted_only_from_the_instance_metadata_service() {
     let mock = start_mock_with_aws_profiles().await;
     mock.clock.advance(Duration::from_secs(3600));
-    assert_eq!(resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await, "INSTANCE");
+    assert_eq!(
+        resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "")).await,
+        "INSTANCE"
+    );
     assert!(
         resolve_aws_access_key_id(&mock, mock_aws_account(&mock, "AWS_PROFILE=role"))
             .await
@@ -235,16 +317,26 @@ async fn expired_aws_credentials_are_accepted_only_from_the_instance_metadata_se
 #[tokio::test]
 async fn the_container_token_is_sent_and_never_shown() {
     let mock = Mock::start_with_overrides(|request| {
-        Some(http_response_with_status(403, format!("bad token {}", request.header("authorization"))))
+        Some(http_response_with_status(
+            403,
+            format!("bad token {}", request.header("authorization")),
+        ))
     })
     .await;
     mock.write_file("token", "canary-token\n");
-    let variables =
-        "AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=$DIR/token";
+    let variables = "AWS_CONTAINER_CREDENTIALS_FULL_URI=$URL/container AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE=$DIR/token";
     let error = resolve_aws_access_key_id(&mock, mock_aws_account(&mock, variables)).await;
-    assert!(error.contains("403") && !error.contains("canary"), "{error}");
-    assert_eq!(mock.server.take_requests()[0].header("authorization"), "canary-token");
-    assert!(!metadata::is_loopback_or_aws_container_credentials_host([192, 0, 2, 1].into()));
+    assert!(
+        error.contains("403") && !error.contains("canary"),
+        "{error}"
+    );
+    assert_eq!(
+        mock.server.take_requests()[0].header("authorization"),
+        "canary-token"
+    );
+    assert!(!metadata::is_loopback_or_aws_container_credentials_host(
+        [192, 0, 2, 1].into()
+    ));
 }
 
 #[tokio::test]
@@ -257,7 +349,14 @@ async fn aws_region_comes_from_the_environment_the_profile_or_instance_metadata(
         ("", "imds-1"),
     ] {
         let account = Account::new(&mock.mock_env_var_lookup(variables));
-        assert_eq!(account.discovery_credentials(&mock.api_client(), "ec2").await.unwrap().region, expected);
+        assert_eq!(
+            account
+                .discovery_credentials(&mock.api_client(), "ec2")
+                .await
+                .unwrap()
+                .region,
+            expected
+        );
     }
     let sigv4 = Sigv4 {
         account: Account::new(&mock.mock_env_var_lookup(KEYS)),
@@ -283,9 +382,27 @@ async fn aws_endpoint_urls_follow_the_region_partition_and_configured_overrides(
         "[profile p]\nservices = s\nendpoint_url = http://p\n[services s]\nsns =\n endpoint_url = http://s/",
     );
     for (variables, service, region, fips, expected) in [
-        ("", "ec2", "eu-west-1", None, "https://ec2.eu-west-1.amazonaws.com"),
-        ("", "sns", "cn-north-1", None, "https://sns.cn-north-1.amazonaws.com.cn"),
-        ("AWS_ENDPOINT_URL_STS=", "sts", "us-east-1", Some(true), "https://sts-fips.us-east-1.amazonaws.com"),
+        (
+            "",
+            "ec2",
+            "eu-west-1",
+            None,
+            "https://ec2.eu-west-1.amazonaws.com",
+        ),
+        (
+            "",
+            "sns",
+            "cn-north-1",
+            None,
+            "https://sns.cn-north-1.amazonaws.com.cn",
+        ),
+        (
+            "AWS_ENDPOINT_URL_STS=",
+            "sts",
+            "us-east-1",
+            Some(true),
+            "https://sts-fips.us-east-1.amazonaws.com",
+        ),
         (
             "AWS_ENDPOINT_URL_STS=",
             "sts",
@@ -300,11 +417,29 @@ async fn aws_endpoint_urls_follow_the_region_partition_and_configured_overrides(
             None,
             "https://ec2-fips.r.api.aws",
         ),
-        ("AWS_USE_FIPS_ENDPOINT=true", "ec2", "r", Some(false), "https://ec2.r.amazonaws.com"),
+        (
+            "AWS_USE_FIPS_ENDPOINT=true",
+            "ec2",
+            "r",
+            Some(false),
+            "https://ec2.r.amazonaws.com",
+        ),
         ("AWS_PROFILE=p", "ec2", "r", None, "http://p"),
         ("AWS_PROFILE=p", "sns", "r", None, "http://s"),
-        ("AWS_PROFILE=p AWS_ENDPOINT_URL=http://all", "sns", "r", None, "http://all"),
-        ("AWS_ENDPOINT_URL=http://all AWS_ENDPOINT_URL_SNS=http://one", "sns", "r", None, "http://one"),
+        (
+            "AWS_PROFILE=p AWS_ENDPOINT_URL=http://all",
+            "sns",
+            "r",
+            None,
+            "http://all",
+        ),
+        (
+            "AWS_ENDPOINT_URL=http://all AWS_ENDPOINT_URL_SNS=http://one",
+            "sns",
+            "r",
+            None,
+            "http://one",
+        ),
         (
             "AWS_PROFILE=p AWS_IGNORE_CONFIGURED_ENDPOINT_URLS=true",
             "sns",
@@ -314,6 +449,12 @@ async fn aws_endpoint_urls_follow_the_region_partition_and_configured_overrides(
         ),
     ] {
         let account = mock_aws_account(&mock, variables);
-        assert_eq!(Settings::load(&account).await.unwrap().service_endpoint(service, region, fips), expected);
+        assert_eq!(
+            Settings::load(&account)
+                .await
+                .unwrap()
+                .service_endpoint(service, region, fips),
+            expected
+        );
     }
 }

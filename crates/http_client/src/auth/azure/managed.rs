@@ -28,17 +28,24 @@ pub(super) async fn request_managed_identity_token(
 ) -> Result<Token, ApiError> {
     let api = &api.cloud_metadata_client(TIMEOUT);
     let variable = |name: &str| azure.environment.get(name);
-    let resource = azure.scope.strip_suffix("/.default").unwrap_or(&azure.scope);
+    let resource = azure
+        .scope
+        .strip_suffix("/.default")
+        .unwrap_or(&azure.scope);
     let get = |url: &str, version: &str, identity: (&str, &str)| {
         let fields = [("api-version", version), ("resource", resource), identity];
-        let fields = encode_url_query_string(fields.into_iter().filter(|(_, value)| !value.is_empty()));
-        Request::get(format!("{url}{}{fields}", if url.contains('?') { '&' } else { '?' }))
+        let fields =
+            encode_url_query_string(fields.into_iter().filter(|(_, value)| !value.is_empty()));
+        Request::get(format!(
+            "{url}{}{fields}",
+            if url.contains('?') { '&' } else { '?' }
+        ))
     };
     let require_system_identity = |host: &str| match client {
         "" => Ok(()),
-        _ => {
-            Err(ApiError::from_message(format!("{host} cannot select a user-assigned identity by client ID")))
-        }
+        _ => Err(ApiError::from_message(format!(
+            "{host} cannot select a user-assigned identity by client ID"
+        ))),
     };
 
     let [endpoint, header, msi_endpoint, msi_secret, pod_host] = [
@@ -61,12 +68,19 @@ pub(super) async fn request_managed_identity_token(
         }
     } else if !msi_endpoint.is_empty() && !msi_secret.is_empty() {
         // Use the managed identity protocol of Azure Machine Learning.
-        let identity = ("clientid", first_non_empty_string([client, variable("DEFAULT_IDENTITY_CLIENT_ID")]));
+        let identity = (
+            "clientid",
+            first_non_empty_string([client, variable("DEFAULT_IDENTITY_CLIENT_ID")]),
+        );
         get(msi_endpoint, "2017-09-01", identity).with_header("secret", msi_secret)?
     } else if !msi_endpoint.is_empty() {
         require_system_identity("Cloud Shell")?;
-        Request::post(msi_endpoint, FORM_CONTENT_TYPE, encode_url_query_string([("resource", resource)]))
-            .with_header("metadata", "true")?
+        Request::post(
+            msi_endpoint,
+            FORM_CONTENT_TYPE,
+            encode_url_query_string([("resource", resource)]),
+        )
+        .with_header("metadata", "true")?
     } else if (!endpoint.is_empty() && !variable("IMDS_ENDPOINT").is_empty())
         || (pod_host.is_empty() && tokio::fs::try_exists(ARC_AGENT).await.unwrap_or(false))
     {
@@ -76,11 +90,16 @@ pub(super) async fn request_managed_identity_token(
             "2020-06-01",
             identity,
         );
-        return token_from_arc_challenge(api, request.with_header("metadata", "true")?, Path::new(ARC_KEYS))
-            .await;
+        return token_from_arc_challenge(
+            api,
+            request.with_header("metadata", "true")?,
+            Path::new(ARC_KEYS),
+        )
+        .await;
     } else {
         let server = first_non_empty_string([pod_host, IMDS]).trim_end_matches('/');
-        get(&format!("{server}{TOKEN_PATH}"), "2018-02-01", identity).with_header("metadata", "true")?
+        get(&format!("{server}{TOKEN_PATH}"), "2018-02-01", identity)
+            .with_header("metadata", "true")?
     };
 
     fetch_access_token(api, request, &[header, msi_secret]).await
@@ -94,10 +113,16 @@ pub(super) async fn token_from_arc_challenge(
     directory: &Path,
 ) -> Result<Token, ApiError> {
     let (response, _) = api.send_without_status_check(request.clone()).await?;
-    let challenge = response.headers().get(WWW_AUTHENTICATE).and_then(|value| value.to_str().ok());
-    let file = challenge.and_then(|challenge| challenge.strip_prefix("Basic realm=")).map(Path::new);
-    let is_key =
-        |file: &&Path| file.parent() == Some(directory) && file.extension().is_some_and(|e| e == "key");
+    let challenge = response
+        .headers()
+        .get(WWW_AUTHENTICATE)
+        .and_then(|value| value.to_str().ok());
+    let file = challenge
+        .and_then(|challenge| challenge.strip_prefix("Basic realm="))
+        .map(Path::new);
+    let is_key = |file: &&Path| {
+        file.parent() == Some(directory) && file.extension().is_some_and(|e| e == "key")
+    };
     let Some(file) = file.filter(is_key) else {
         let status = response.status();
         let directory = directory.display();

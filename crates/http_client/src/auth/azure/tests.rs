@@ -26,7 +26,10 @@ async fn fetch_azure_token_and_capture_request(
         credential,
         environment: read_azure_environment_variables(&mock.mock_env_var_lookup(variables)),
     };
-    let token = azure.access_token(&mock.api_client()).await.map_err(|error| error.to_string())?;
+    let token = azure
+        .access_token(&mock.api_client())
+        .await
+        .map_err(|error| error.to_string())?;
     let request = mock.server.take_requests().pop().unwrap();
     assert!(request.uri.starts_with(token.expose()));
     Ok(request)
@@ -37,13 +40,36 @@ async fn default_azure_credential_is_selected_by_environment_variables() {
     let mock = Mock::start().await;
     mock.write_file("token", "jwt\n");
     let mut variables = IDS.to_owned();
-    let managed = fetch_azure_token_and_capture_request(&mock, Credential::Sdk, &variables).await.unwrap();
-    assert!(managed.uri.ends_with(&format!("{RESOURCE}&client_id=client")), "{}", managed.uri);
+    let managed = fetch_azure_token_and_capture_request(&mock, Credential::Sdk, &variables)
+        .await
+        .unwrap();
+    assert!(
+        managed
+            .uri
+            .ends_with(&format!("{RESOURCE}&client_id=client")),
+        "{}",
+        managed.uri
+    );
 
     for (added, grant, field, value) in [
-        ("AZURE_FEDERATED_TOKEN_FILE=$DIR/token", "client_credentials", "client_assertion", "jwt"),
-        ("AZURE_USERNAME=u AZURE_PASSWORD=p", "password", "password", "p"),
-        ("AZURE_CLIENT_SECRET=s", "client_credentials", "client_secret", "s"),
+        (
+            "AZURE_FEDERATED_TOKEN_FILE=$DIR/token",
+            "client_credentials",
+            "client_assertion",
+            "jwt",
+        ),
+        (
+            "AZURE_USERNAME=u AZURE_PASSWORD=p",
+            "password",
+            "password",
+            "p",
+        ),
+        (
+            "AZURE_CLIENT_SECRET=s",
+            "client_credentials",
+            "client_secret",
+            "s",
+        ),
         (
             "AZURE_TOKEN_CREDENTIALS=workloadIdentityCredential",
             "client_credentials",
@@ -52,16 +78,19 @@ async fn default_azure_credential_is_selected_by_environment_variables() {
         ),
     ] {
         variables = format!("{variables} {added}");
-        let sent = fetch_azure_token_and_capture_request(&mock, Credential::Sdk, &variables).await.unwrap();
+        let sent = fetch_azure_token_and_capture_request(&mock, Credential::Sdk, &variables)
+            .await
+            .unwrap();
         assert_eq!(sent.uri, "/tenant/oauth2/v2.0/token");
         let form = parse_urlencoded_form_body(&sent);
         let fields = ["grant_type", "client_id", "scope", field].map(|name| &*form[name]);
         assert_eq!(fields, [grant, "client", "api://monitor//.default", value]);
     }
 
-    for (variables, expected) in
-        [("AZURE_TOKEN_CREDENTIALS=dev", "not supported"), ("AZURE_CLIENT_SECRET=s", "no tenant")]
-    {
+    for (variables, expected) in [
+        ("AZURE_TOKEN_CREDENTIALS=dev", "not supported"),
+        ("AZURE_CLIENT_SECRET=s", "no tenant"),
+    ] {
         assert!(
             fetch_azure_token_and_capture_request(&mock, Credential::Sdk, variables)
                 .await
@@ -78,16 +107,40 @@ async fn managed_identity_protocol_depends_on_the_host_environment() {
     let fabric = format!("{hosted} IDENTITY_SERVER_THUMBPRINT=x");
 
     for (variables, uri, header, value) in [
-        (IDS, "/metadata/identity/oauth2/token?api-version=2018-02-01&", "metadata", "true"),
-        (hosted, "/token?api-version=2019-08-01&", "x-identity-header", "h"),
-        (&fabric, "/token?api-version=2019-07-01-preview&", "secret", "h"),
-        ("MSI_ENDPOINT=$URL/token MSI_SECRET=m", "/token?api-version=2017-09-01&", "secret", "m"),
+        (
+            IDS,
+            "/metadata/identity/oauth2/token?api-version=2018-02-01&",
+            "metadata",
+            "true",
+        ),
+        (
+            hosted,
+            "/token?api-version=2019-08-01&",
+            "x-identity-header",
+            "h",
+        ),
+        (
+            &fabric,
+            "/token?api-version=2019-07-01-preview&",
+            "secret",
+            "h",
+        ),
+        (
+            "MSI_ENDPOINT=$URL/token MSI_SECRET=m",
+            "/token?api-version=2017-09-01&",
+            "secret",
+            "m",
+        ),
         ("MSI_ENDPOINT=$URL/token", "/token", "metadata", "true"),
     ] {
-        let sent = fetch_azure_token_and_capture_request(&mock, Credential::ManagedIdentity, variables)
-            .await
-            .unwrap();
-        assert_eq!(sent.uri.clone() + &String::from_utf8_lossy(&sent.body), format!("{uri}{RESOURCE}"));
+        let sent =
+            fetch_azure_token_and_capture_request(&mock, Credential::ManagedIdentity, variables)
+                .await
+                .unwrap();
+        assert_eq!(
+            sent.uri.clone() + &String::from_utf8_lossy(&sent.body),
+            format!("{uri}{RESOURCE}")
+        );
         assert_eq!(sent.header(header), value);
     }
 
@@ -106,9 +159,10 @@ async fn arc_key_files_outside_the_agent_directory_are_rejected() {
     static FILE: OnceLock<String> = OnceLock::new();
     let mock = Mock::start_with_overrides(|request| {
         let mut challenge = http_response_with_status(401, "");
-        challenge
-            .headers_mut()
-            .insert("www-authenticate", format!("Basic realm={}", FILE.get()?).parse().unwrap());
+        challenge.headers_mut().insert(
+            "www-authenticate",
+            format!("Basic realm={}", FILE.get()?).parse().unwrap(),
+        );
         (request.header("authorization") != "Basic key").then_some(challenge)
     })
     .await;
@@ -126,7 +180,13 @@ async fn arc_key_files_outside_the_agent_directory_are_rejected() {
     };
 
     assert_eq!(token("$DIR").await.unwrap().0.expose(), "/token");
-    assert!(token("$DIR/other").await.unwrap_err().to_string().contains("without a key file"));
+    assert!(
+        token("$DIR/other")
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("without a key file")
+    );
 }
 
 #[tokio::test]
@@ -139,21 +199,48 @@ async fn certificate_credential_sends_a_signed_assertion() {
         &(encode_pem("CERTIFICATE", b"issuer") + &encode_pem("CERTIFICATE", test_public_key())),
     );
     mock.write_file("key", &test_private_key_pem());
-    let files = ["$DIR/cert", "$DIR/key"].map(|file| mock.expand_placeholders(file).into()).to_vec();
-    let certificate = Certificate { files, has_password: false, send_chain: true };
+    let files = ["$DIR/cert", "$DIR/key"]
+        .map(|file| mock.expand_placeholders(file).into())
+        .to_vec();
+    let certificate = Certificate {
+        files,
+        has_password: false,
+        send_chain: true,
+    };
 
-    let sent =
-        fetch_azure_token_and_capture_request(&mock, Credential::Certificate(certificate.clone()), IDS)
-            .await
-            .unwrap();
+    let sent = fetch_azure_token_and_capture_request(
+        &mock,
+        Credential::Certificate(certificate.clone()),
+        IDS,
+    )
+    .await
+    .unwrap();
     let (header, claims) = verify_jwt(&parse_urlencoded_form_body(&sent)["client_assertion"]);
-    assert_eq!(header["x5t#S256"], URL_SAFE_NO_PAD.encode(digest(&SHA256, test_public_key())));
-    assert_eq!(header["x5c"], json!([STANDARD.encode(test_public_key()), STANDARD.encode("issuer")]));
-    assert_eq!((&claims["aud"], &claims["sub"]), (&json!(mock.server.url(&sent.uri)), &json!("client")));
+    assert_eq!(
+        header["x5t#S256"],
+        URL_SAFE_NO_PAD.encode(digest(&SHA256, test_public_key()))
+    );
+    assert_eq!(
+        header["x5c"],
+        json!([
+            STANDARD.encode(test_public_key()),
+            STANDARD.encode("issuer")
+        ])
+    );
+    assert_eq!(
+        (&claims["aud"], &claims["sub"]),
+        (&json!(mock.server.url(&sent.uri)), &json!("client"))
+    );
 
-    let protected = Credential::Certificate(Certificate { has_password: true, ..certificate });
+    let protected = Credential::Certificate(Certificate {
+        has_password: true,
+        ..certificate
+    });
     assert!(
-        fetch_azure_token_and_capture_request(&mock, protected, IDS).await.unwrap_err().ends_with(NO_PKCS12)
+        fetch_azure_token_and_capture_request(&mock, protected, IDS)
+            .await
+            .unwrap_err()
+            .ends_with(NO_PKCS12)
     );
 }
 
@@ -166,9 +253,15 @@ async fn client_secret_is_redacted_from_azure_token_errors() {
         ))
     })
     .await;
-    let error =
-        fetch_azure_token_and_capture_request(&mock, Credential::Secret(Secret::new("canary-secret")), IDS)
-            .await
-            .unwrap_err();
-    assert!(error.contains("AADSTS7000215") && !error.contains("canary"), "{error}");
+    let error = fetch_azure_token_and_capture_request(
+        &mock,
+        Credential::Secret(Secret::new("canary-secret")),
+        IDS,
+    )
+    .await
+    .unwrap_err();
+    assert!(
+        error.contains("AADSTS7000215") && !error.contains("canary"),
+        "{error}"
+    );
 }

@@ -11,20 +11,33 @@ use crate::request_client::{CallError, OutboundRequest, RequestClient};
 use crate::test_server::{Server, prometheus_text_format_response, redirect_response};
 
 fn client_with_cloud_auth_provider(mock: &Mock, provider: Provider) -> RequestClient {
-    let http =
-        HttpConfig { auth: provider.into_cloud_auth_with_env_proxy(&|_| None), ..HttpConfig::default() };
+    let http = HttpConfig {
+        auth: provider.into_cloud_auth_with_env_proxy(&|_| None),
+        ..HttpConfig::default()
+    };
     RequestClient::new(&http, "test", mock.clock.clone())
 }
 
 fn aws_provider_with_role(mock: &Mock) -> Provider {
-    let environment = mock
-        .mock_env_var_lookup("AWS_REGION=r AWS_ACCESS_KEY=USER AWS_SECRET_KEY=s AWS_ENDPOINT_URL_SNS=$URL");
-    let account = Account { role_arn: "role".into(), ..Account::new(&environment) };
-    Provider::Aws(Sigv4 { account, service: "sns".into(), fips_sts: None })
+    let environment = mock.mock_env_var_lookup(
+        "AWS_REGION=r AWS_ACCESS_KEY=USER AWS_SECRET_KEY=s AWS_ENDPOINT_URL_SNS=$URL",
+    );
+    let account = Account {
+        role_arn: "role".into(),
+        ..Account::new(&environment)
+    };
+    Provider::Aws(Sigv4 {
+        account,
+        service: "sns".into(),
+        fips_sts: None,
+    })
 }
 
 /// Posts to `url`, and returns the secrets that were sent.
-async fn send_test_post_request(client: &RequestClient, url: String) -> Result<Vec<Secret>, CallError> {
+async fn send_test_post_request(
+    client: &RequestClient,
+    url: String,
+) -> Result<Vec<Secret>, CallError> {
     let request = OutboundRequest {
         method: http::Method::POST,
         url: &Secret::new(url),
@@ -33,7 +46,10 @@ async fn send_test_post_request(client: &RequestClient, url: String) -> Result<V
         response_limit: 0,
         timeout: Duration::from_secs(60),
     };
-    client.send_request_ignoring_body_errors(request).await.map(|(_, secrets)| secrets)
+    client
+        .send_request_ignoring_body_errors(request)
+        .await
+        .map(|(_, secrets)| secrets)
 }
 
 #[tokio::test]
@@ -41,15 +57,21 @@ async fn sigv4_request_is_not_sent_until_the_aws_role_is_assumed() {
     let is_down = Arc::new(AtomicBool::new(true));
     let down = Arc::clone(&is_down);
     let mock = Mock::start_with_overrides(move |_| {
-        down.load(Ordering::SeqCst).then(|| http_response_with_status(403, "AccessDenied"))
+        down.load(Ordering::SeqCst)
+            .then(|| http_response_with_status(403, "AccessDenied"))
     })
     .await;
     let client = client_with_cloud_auth_provider(&mock, aws_provider_with_role(&mock));
     let url = mock.server.url("//write/");
 
-    let error = send_test_post_request(&client, url.clone()).await.unwrap_err();
+    let error = send_test_post_request(&client, url.clone())
+        .await
+        .unwrap_err();
     assert!(
-        !error.sent && error.reason.contains("sigv4: failed to get credentials: failed to assume role role"),
+        !error.sent
+            && error
+                .reason
+                .contains("sigv4: failed to get credentials: failed to assume role role"),
         "{error}"
     );
 
@@ -63,8 +85,10 @@ async fn sigv4_request_is_not_sent_until_the_aws_role_is_assumed() {
     }
 
     let requests = mock.server.take_requests();
-    let shown: Vec<String> =
-        requests.iter().map(|sent| format!("{} {}", sent.uri, signing_key_id(sent))).collect();
+    let shown: Vec<String> = requests
+        .iter()
+        .map(|sent| format!("{} {}", sent.uri, signing_key_id(sent)))
+        .collect();
     let sts = "/sts/ USER";
     let write = "/write USER>role";
     assert_eq!(shown, [sts, sts, write, write, sts, write]);
@@ -73,7 +97,10 @@ async fn sigv4_request_is_not_sent_until_the_aws_role_is_assumed() {
             .header("authorization")
             .contains("/r/sns/aws4_request, SignedHeaders=host;x-amz-date;x-amz-sec")
     );
-    assert_eq!(client.aws_endpoint().await.unwrap().expose(), mock.server.url(""));
+    assert_eq!(
+        client.aws_endpoint().await.unwrap().expose(),
+        mock.server.url("")
+    );
 }
 
 #[tokio::test]
@@ -91,7 +118,13 @@ async fn redirect_to_another_host_gets_no_aws_credentials() {
     .await
     .unwrap();
     let request = &other.take_requests()[0];
-    assert_eq!((request.header("authorization"), request.header("x-amz-security-token")), ("", ""));
+    assert_eq!(
+        (
+            request.header("authorization"),
+            request.header("x-amz-security-token")
+        ),
+        ("", "")
+    );
 }
 
 #[tokio::test]
@@ -113,14 +146,22 @@ async fn google_and_azure_tokens_are_sent_as_bearer_tokens_and_cached() {
     };
 
     for (provider, token, project) in [
-        (Provider::Google(google), "Bearer /computeMetadata/", "project"),
+        (
+            Provider::Google(google),
+            "Bearer /computeMetadata/",
+            "project",
+        ),
         (Provider::Azure(azure), "Bearer /metadata/", ""),
     ] {
         let client = client_with_cloud_auth_provider(&mock, provider);
         for _ in 0..2 {
-            send_test_post_request(&client, mock.server.url("/write")).await.unwrap();
+            send_test_post_request(&client, mock.server.url("/write"))
+                .await
+                .unwrap();
         }
-        let [_, _, second] = &mock.server.take_requests()[..] else { panic!("expected one token request") };
+        let [_, _, second] = &mock.server.take_requests()[..] else {
+            panic!("expected one token request")
+        };
         assert!(second.header("authorization").starts_with(token));
         assert_eq!(second.header("x-goog-user-project"), project);
     }

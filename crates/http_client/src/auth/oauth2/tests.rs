@@ -22,7 +22,11 @@ fn test_oauth2_settings(mock: &Mock) -> OAuth2 {
 }
 
 async fn fetch_authorization(settings: &OAuth2) -> String {
-    TokenSource::new(settings, &test_connection_context()).unwrap().authorization_header().await.unwrap()
+    TokenSource::new(settings, &test_connection_context())
+        .unwrap()
+        .authorization_header()
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
@@ -38,13 +42,21 @@ async fn the_jwt_bearer_grant_sends_a_signed_assertion() {
     };
 
     assert_eq!(
-        fetch_authorization(&OAuth2 { jwt: Some(jwt), ..test_oauth2_settings(&mock) }).await,
+        fetch_authorization(&OAuth2 {
+            jwt: Some(jwt),
+            ..test_oauth2_settings(&mock)
+        })
+        .await,
         "Bearer /token"
     );
     let request = &mock.server.take_requests()[0];
     let form = parse_urlencoded_form_body(request);
     assert_eq!(
-        (&*form["grant_type"], &*form["scope"], request.header("authorization")),
+        (
+            &*form["grant_type"],
+            &*form["scope"],
+            request.header("authorization")
+        ),
         (JWT_BEARER, "a b", "")
     );
 
@@ -57,20 +69,33 @@ async fn the_jwt_bearer_grant_sends_a_signed_assertion() {
 #[tokio::test]
 async fn oauth2_supports_a_custom_grant_type_and_a_form_encoded_token_response() {
     let mock = Mock::start_with_overrides(|_| {
-        Some(http_response_with_status(200, "access_token=a%2Fb&token_type=bearer&expires_in=60"))
+        Some(http_response_with_status(
+            200,
+            "access_token=a%2Fb&token_type=bearer&expires_in=60",
+        ))
     })
     .await;
     let endpoint_params = [("grant_type".to_owned(), Secret::new("password"))].into();
     assert_eq!(
-        fetch_authorization(&OAuth2 { endpoint_params, ..test_oauth2_settings(&mock) }).await,
+        fetch_authorization(&OAuth2 {
+            endpoint_params,
+            ..test_oauth2_settings(&mock)
+        })
+        .await,
         "Bearer a/b"
     );
-    assert_eq!(mock.server.take_requests()[0].body, b"scope=a+b&grant_type=password");
+    assert_eq!(
+        mock.server.take_requests()[0].body,
+        b"scope=a+b&grant_type=password"
+    );
 }
 
 #[tokio::test]
 async fn oauth2_debug_output_omits_jwt_fields_unless_the_jwt_grant_is_used() {
     let shown = format!("{:?}", test_oauth2_settings(&Mock::start().await));
     let start = r#"OAuth2 { client_id: "me", client_secret: Inline(), scopes: ["a", "b"], token_url: <secret>, endpoint_params: {}, tls: "#;
-    assert!(shown.starts_with(start) && shown.ends_with(" }, proxy: None }"), "{shown}");
+    assert!(
+        shown.starts_with(start) && shown.ends_with(" }, proxy: None }"),
+        "{shown}"
+    );
 }

@@ -13,7 +13,8 @@ use crate::error::QueryError;
 use crate::federation::missing_regions::Warnings;
 use crate::federation::provenance::Provenance;
 
-const PARTIAL_RECORDING: &str = "some samples of global rules were recorded while a region was unavailable";
+const PARTIAL_RECORDING: &str =
+    "some samples of global rules were recorded while a region was unavailable";
 
 /// The state with which the node that received a query merges the responses of regions. Responses
 /// from the nodes of one cluster are merged without region handling.
@@ -28,12 +29,22 @@ pub(super) struct RegionMerger {
 
 fn has_range_selector_or_subquery(expr: &Expr) -> bool {
     matches!(expr.kind, ExprKind::Matrix(_) | ExprKind::Subquery(_))
-        || expr.children().into_iter().any(has_range_selector_or_subquery)
+        || expr
+            .children()
+            .into_iter()
+            .any(has_range_selector_or_subquery)
 }
 
 impl RegionMerger {
-    pub(super) fn new(fan_out: &FanOut<'_>, groups: &[NodeShards], expr: &Expr, grid: StepGrid) -> Self {
-        let shards = groups.iter().filter_map(|(_, shards)| shards.first().copied());
+    pub(super) fn new(
+        fan_out: &FanOut<'_>,
+        groups: &[NodeShards],
+        expr: &Expr,
+        grid: StepGrid,
+    ) -> Self {
+        let shards = groups
+            .iter()
+            .filter_map(|(_, shards)| shards.first().copied());
         Self {
             region_names: shards
                 .filter_map(|shard| Some((shard, fan_out.reader.region_of_shard(shard)?)))
@@ -65,7 +76,8 @@ impl RegionMerger {
                 FanOutResponse::Encoded(_, shard) => self.region_names.get_key_value(shard),
                 _ => None,
             };
-            let mut partial = merge_partial_query_results(parts, vec![response], context, &context.budget)?;
+            let mut partial =
+                merge_partial_query_results(parts, vec![response], context, &context.budget)?;
             if let Some((shard, name)) = region {
                 partial.set_series_merge_priority(if self.provenance.is_own_region(name) {
                     0
@@ -84,13 +96,19 @@ impl RegionMerger {
     /// Merges the series that global recording rules wrote in several regions, and warns if samples
     /// were recorded while a region was unavailable. `partial` holds the results of all regions.
     pub(super) fn merge_global_rule_series(&self, partial: &mut Partial) {
-        let Some(gaps) =
-            (!self.region_names.is_empty()).then(|| partial.merge_global_rule_series()).flatten()
+        let Some(gaps) = (!self.region_names.is_empty())
+            .then(|| partial.merge_global_rule_series())
+            .flatten()
         else {
             return;
         };
-        let in_many = if self.reads_ranges { gaps.in_many } else { gaps.in_some_newest };
-        self.provenance.set_regions_missing_from_rules(RecordedGaps { in_many, ..gaps });
+        let in_many = if self.reads_ranges {
+            gaps.in_many
+        } else {
+            gaps.in_some_newest
+        };
+        self.provenance
+            .set_regions_missing_from_rules(RecordedGaps { in_many, ..gaps });
         if let Some(warnings) = self.warnings.as_ref().filter(|_| !in_many.is_empty()) {
             warnings.add_warning(PARTIAL_RECORDING);
         }

@@ -32,7 +32,8 @@ pub(crate) fn is_cross_region_reader(reader: &dyn ShardReader) -> bool {
 impl FanOut<'_> {
     fn may_omit_shards_from_result(&self, shards: &[ShardId]) -> bool {
         self.missing_regions.is_some_and(|missing_regions| {
-            self.reader.may_omit_shards(shards, missing_regions.is_partial_response_requested())
+            self.reader
+                .may_omit_shards(shards, missing_regions.is_partial_response_requested())
         })
     }
 
@@ -45,9 +46,14 @@ impl FanOut<'_> {
         response: &mut Vec<u8>,
         elapsed: Duration,
     ) -> u64 {
-        let Some(region) = super::region_name_of_shards(self.reader, shards) else { return 0 };
-        let Some((rest, seconds)) = response.split_last_chunk() else { return 0 };
-        let timeout = Duration::try_from_secs_f64(f64::from_le_bytes(*seconds)).unwrap_or(Duration::MAX);
+        let Some(region) = super::region_name_of_shards(self.reader, shards) else {
+            return 0;
+        };
+        let Some((rest, seconds)) = response.split_last_chunk() else {
+            return 0;
+        };
+        let timeout =
+            Duration::try_from_secs_f64(f64::from_le_bytes(*seconds)).unwrap_or(Duration::MAX);
         response.truncate(rest.len());
 
         let mut time_left = self.time_left.lock();
@@ -55,9 +61,13 @@ impl FanOut<'_> {
         *remaining = remaining.saturating_sub(elapsed);
         drop(time_left);
 
-        let Some((lines, store_bytes)) = Warnings::split_off_warnings_trailer(response) else { return 0 };
+        let Some((lines, store_bytes)) = Warnings::split_off_warnings_trailer(response) else {
+            return 0;
+        };
         if let Some(warnings) = self.warnings {
-            lines.lines().for_each(|line| warnings.add_warning(&format!("region {region}: {line}")));
+            lines
+                .lines()
+                .for_each(|line| warnings.add_warning(&format!("region {region}: {line}")));
         }
         if let Some(missing_regions) = self.missing_regions {
             missing_regions.record_region_warnings(&region, &lines);
@@ -73,22 +83,28 @@ impl FanOut<'_> {
         if self.may_omit_shards_from_result(shards) {
             remaining -= (remaining / 5).min(MAX_RESERVED_TIME);
         }
-        let Some(region) = super::region_name_of_shards(self.reader, shards) else { return now + remaining };
-        if self
-            .missing_regions
-            .is_some_and(|missing_regions| missing_regions.is_result_complete_without_region(&region))
-        {
+        let Some(region) = super::region_name_of_shards(self.reader, shards) else {
+            return now + remaining;
+        };
+        if self.missing_regions.is_some_and(|missing_regions| {
+            missing_regions.is_result_complete_without_region(&region)
+        }) {
             remaining = remaining.min(DISPENSABLE_WAIT);
         }
         now + self
             .time_left
             .lock()
             .get(&region)
-            .map_or(remaining, |region_remaining| remaining.min(*region_remaining))
+            .map_or(remaining, |region_remaining| {
+                remaining.min(*region_remaining)
+            })
     }
 
     /// Returns the outcome of a request that has reached its [`FanOut::response_deadline`].
-    pub(super) fn handle_request_timeout(&self, shards: Vec<ShardId>) -> Result<RequestOutcome, QueryError> {
+    pub(super) fn handle_request_timeout(
+        &self,
+        shards: Vec<ShardId>,
+    ) -> Result<RequestOutcome, QueryError> {
         let was_limited = super::region_name_of_shards(self.reader, &shards)
             .is_some_and(|region| self.time_left.lock().contains_key(&region));
         if was_limited && Instant::now() < self.deadline {
@@ -105,8 +121,8 @@ impl FanOut<'_> {
         }
 
         self.budget.mark_timed_out();
-        let location =
-            super::region_name_of_shards(self.reader, &shards).map(|name| format!(" in region {name}"));
+        let location = super::region_name_of_shards(self.reader, &shards)
+            .map(|name| format!(" in region {name}"));
         Err(QueryError::Timeout(format!(
             "query timed out in expression evaluation{}",
             location.unwrap_or_default()
@@ -123,8 +139,9 @@ impl FanOut<'_> {
             return Err(failure.into());
         };
         let message = format!("region {region} returned an error: {}", failure.message);
-        if let Some(missing_regions) =
-            self.missing_regions.filter(|_| self.may_omit_shards_from_result(shards))
+        if let Some(missing_regions) = self
+            .missing_regions
+            .filter(|_| self.may_omit_shards_from_result(shards))
         {
             missing_regions.record_missing_region(region, message);
             return Ok(RequestOutcome::Omitted);
@@ -136,13 +153,21 @@ impl FanOut<'_> {
             Code::Invalid => Code::Execution,
             code => code,
         };
-        Err(Failure { code, message, ..failure }.into())
+        Err(Failure {
+            code,
+            message,
+            ..failure
+        }
+        .into())
     }
 
     /// Awaits `responses`, and marks the query as stalled if regions are slow. The responses of
     /// fast regions hold memory in the meantime, and a stalled query is the first to give up memory
     /// that other queries need.
-    pub(super) async fn await_with_stall_tracking<T>(&self, responses: impl Future<Output = T>) -> T {
+    pub(super) async fn await_with_stall_tracking<T>(
+        &self,
+        responses: impl Future<Output = T>,
+    ) -> T {
         let mut responses = pin!(responses);
         if is_cross_region_reader(self.reader) {
             match timeout(STALL_THRESHOLD, &mut responses).await {

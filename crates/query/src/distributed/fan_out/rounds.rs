@@ -57,8 +57,11 @@ impl Rounds<'_> {
                 break;
             };
             let request = self.build_pushdown_request(&parts);
-            let responses =
-                self.fan_out.fan_out_and_collect_responses(&request, self.groups.clone(), &mut self.network);
+            let responses = self.fan_out.fan_out_and_collect_responses(
+                &request,
+                self.groups.clone(),
+                &mut self.network,
+            );
             let Some(responses) = self.fan_out.await_with_stall_tracking(responses).await? else {
                 return Ok(None);
             };
@@ -66,7 +69,9 @@ impl Rounds<'_> {
             let regions = self.regions.clone();
             let next_plan = self.run_on_query_compute_thread(move |context| {
                 let merged = regions.merge_region_responses(&parts, responses, context)?;
-                Ok(plan.evaluate_broadcast_join_operand(merged, context)?.then_some(plan))
+                Ok(plan
+                    .evaluate_broadcast_join_operand(merged, context)?
+                    .then_some(plan))
             });
             let Some(next) = next_plan.await? else {
                 return Ok(Some(Err("failed to encode one side of a join".into())));
@@ -83,14 +88,19 @@ impl Rounds<'_> {
 
         let mut replica_network = NetworkStats::default();
         let both = futures::future::try_join(
-            self.fan_out.fan_out_and_collect_responses(&pushed, self.groups.clone(), &mut self.network),
+            self.fan_out.fan_out_and_collect_responses(
+                &pushed,
+                self.groups.clone(),
+                &mut self.network,
+            ),
             self.fan_out.fan_out_and_collect_responses(
                 &unpushed,
                 self.replicated_groups.clone(),
                 &mut replica_network,
             ),
         );
-        let (Some(responses), Some(replica_responses)) = self.fan_out.await_with_stall_tracking(both).await?
+        let (Some(responses), Some(replica_responses)) =
+            self.fan_out.await_with_stall_tracking(both).await?
         else {
             return Ok(None);
         };
@@ -100,7 +110,13 @@ impl Rounds<'_> {
         let regions = self.regions.clone();
         let (result, moved) = self
             .run_on_query_compute_thread(move |context| {
-                merge_responses_and_finish_query(plan, responses, replica_responses, &regions, context)
+                merge_responses_and_finish_query(
+                    plan,
+                    responses,
+                    replica_responses,
+                    &regions,
+                    context,
+                )
             })
             .await?;
         self.network.add_network_traffic(moved);
@@ -118,20 +134,34 @@ impl Rounds<'_> {
     }
 
     fn build_pushdown_request(&self, parts: &[Part]) -> FanOutRequest {
-        FanOutRequest::Parts { parts: parts.into(), context: self.context.clone() }
+        FanOutRequest::Parts {
+            parts: parts.into(),
+            context: self.context.clone(),
+        }
     }
 
     async fn run_on_query_compute_thread<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&EvalContext) -> Result<T, QueryError> + Send + 'static,
     ) -> Result<T, QueryError> {
-        let FanOut { root_pool, deadline, budget, .. } = *self.fan_out;
+        let FanOut {
+            root_pool,
+            deadline,
+            budget,
+            ..
+        } = *self.fan_out;
         let permit = match self.permit.take() {
             Some(permit) => permit,
-            None => root_pool.acquire_permit(self.fan_out.tenant, deadline).await?,
+            None => {
+                root_pool
+                    .acquire_permit(self.fan_out.tenant, deadline)
+                    .await?
+            }
         };
         let context = self.context.clone();
-        root_pool.run_on_compute_thread(permit, deadline, budget, move || work(&context)).await
+        root_pool
+            .run_on_compute_thread(permit, deadline, budget, move || work(&context))
+            .await
     }
 }
 
@@ -146,10 +176,15 @@ fn merge_responses_and_finish_query(
 ) -> Result<(Result<EvalResult, String>, NetworkStats), QueryError> {
     let transfer_stats = |partial: &Partial| {
         let (moved_series, moved_bytes) = partial.transferred_series_and_bytes();
-        NetworkStats { moved_series, moved_bytes, ..NetworkStats::default() }
+        NetworkStats {
+            moved_series,
+            moved_bytes,
+            ..NetworkStats::default()
+        }
     };
 
-    let mut merged = regions.merge_region_responses(plan.pushed_down_subexpressions(), responses, context)?;
+    let mut merged =
+        regions.merge_region_responses(plan.pushed_down_subexpressions(), responses, context)?;
     let mut moved = transfer_stats(&merged);
     if let Some((raw, responses)) = replica_responses {
         // The raw series of regions that replicate each other are deduplicated, and then evaluated
@@ -158,7 +193,9 @@ fn merge_responses_and_finish_query(
             regions.merge_region_responses(raw.pushed_down_subexpressions(), responses, context)?;
         series.merge_duplicate_series(replicas::merge_replica_samples);
         moved.add_network_traffic(transfer_stats(&series));
-        let source = raw.merged_raw_series_source(series).map_err(Failure::from)?;
+        let source = raw
+            .merged_raw_series_source(series)
+            .map_err(Failure::from)?;
         merged
             .merge(evaluate_pushed_down_subexpressions(
                 plan.pushed_down_subexpressions(),
@@ -173,5 +210,10 @@ fn merge_responses_and_finish_query(
         return Ok((Err(error.to_owned()), moved));
     }
     regions.merge_global_rule_series(&mut merged);
-    Ok((Ok(plan.evaluate_query_from_merged_partials(merged, context).map_err(Failure::from)?), moved))
+    Ok((
+        Ok(plan
+            .evaluate_query_from_merged_partials(merged, context)
+            .map_err(Failure::from)?),
+        moved,
+    ))
 }

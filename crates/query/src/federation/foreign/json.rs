@@ -1,4 +1,5 @@
-//! The text formats of Prometheus's HTTP API: selectors and times in requests, and the JSON of responses.
+//! The text formats of Prometheus's HTTP API: selectors and times in requests, and the JSON of
+//! responses.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -42,7 +43,10 @@ impl ResultSeries {
 
     /// Returns the float samples as (timestamp in ms, value).
     pub(super) fn float_samples(&self) -> impl Iterator<Item = (i64, f64)> {
-        self.values.iter().chain(&self.value).map(|(time, value)| (seconds_to_ms(*time), value.0))
+        self.values
+            .iter()
+            .chain(&self.value)
+            .map(|(time, value)| (seconds_to_ms(*time), value.0))
     }
 }
 
@@ -66,12 +70,17 @@ impl Visitor<'_> for QuotedFloatVisitor {
     }
 
     fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<QuotedFloat, E> {
-        model::number::parse_float(text).map(QuotedFloat).map_err(E::custom)
+        model::number::parse_float(text)
+            .map(QuotedFloat)
+            .map_err(E::custom)
     }
 }
 
 pub(super) fn invalid_response_error(error: impl fmt::Display) -> Failure {
-    Failure::new(Code::Unavailable, format!("failed to parse the response: {error}"))
+    Failure::new(
+        Code::Unavailable,
+        format!("failed to parse the response: {error}"),
+    )
 }
 
 pub(super) fn is_legacy_label_name(name: &str) -> bool {
@@ -82,10 +91,25 @@ pub(super) fn is_legacy_label_name(name: &str) -> bool {
 pub(super) fn format_selector(matchers: &[Matcher]) -> String {
     let format_matcher = |matcher: &Matcher| {
         let name = matcher.name();
-        let name = if is_legacy_label_name(name) { name.to_owned() } else { golang::quote_go_string(name) };
-        format!("{name}{}{}", matcher.match_op().as_str(), golang::quote_go_string(matcher.value()))
+        let name = if is_legacy_label_name(name) {
+            name.to_owned()
+        } else {
+            golang::quote_go_string(name)
+        };
+        format!(
+            "{name}{}{}",
+            matcher.match_op().as_str(),
+            golang::quote_go_string(matcher.value())
+        )
     };
-    format!("{{{}}}", matchers.iter().map(format_matcher).collect::<Vec<_>>().join(","))
+    format!(
+        "{{{}}}",
+        matchers
+            .iter()
+            .map(format_matcher)
+            .collect::<Vec<_>>()
+            .join(",")
+    )
 }
 
 pub(super) fn seconds_to_ms(seconds: f64) -> i64 {

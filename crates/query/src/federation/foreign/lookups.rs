@@ -9,8 +9,8 @@ use model::{Exemplar, Failure, Labels, MatchOp, Matcher, MetricKind, MetricMetad
 use serde::Deserialize;
 
 use super::json::{
-    QuotedFloat, format_ms_as_decimal_seconds, format_selector, invalid_response_error, is_legacy_label_name,
-    seconds_to_ms,
+    QuotedFloat, format_ms_as_decimal_seconds, format_selector, invalid_response_error,
+    is_legacy_label_name, seconds_to_ms,
 };
 use super::session::{Params, Session};
 use crate::StoreKind;
@@ -55,8 +55,10 @@ fn escape_label_name_for_url_path(name: &str) -> String {
 impl Session<'_> {
     /// Returns the request parameters that select the series of `selectors` in `range`.
     fn series_selection_params(&self, selectors: &[Vec<Matcher>], range: TimeRange) -> Params {
-        let mut fields: Params =
-            selectors.iter().map(|matchers| ("match[]", format_selector(matchers))).collect();
+        let mut fields: Params = selectors
+            .iter()
+            .map(|matchers| ("match[]", format_selector(matchers)))
+            .collect();
         let start = range.after.saturating_add(1);
         if self.store.store_kind() == StoreKind::VictoriaMetrics {
             // Without a `start` parameter later than the Unix epoch, VictoriaMetrics searches only
@@ -71,9 +73,14 @@ impl Session<'_> {
         fields
     }
 
-    fn stored_to_query_result_labels(&self, stored: &BTreeMap<String, String>) -> Result<Labels, Failure> {
+    fn stored_to_query_result_labels(
+        &self,
+        stored: &BTreeMap<String, String>,
+    ) -> Result<Labels, Failure> {
         let labels = Labels::from_pairs(stored).map_err(invalid_response_error)?;
-        Ok(self.profile.without_replica_labels(&self.profile.external.add_missing_external_labels(labels)))
+        Ok(self
+            .profile
+            .without_replica_labels(&self.profile.external.add_missing_external_labels(labels)))
     }
 
     /// Fetches the stored label names of the series of `selectors`.
@@ -97,15 +104,28 @@ impl Session<'_> {
         matchers: &[Matcher],
         range: TimeRange,
     ) -> Result<Vec<Labels>, Failure> {
-        let fields = self
-            .series_selection_params(&self.profile.external.translate_to_exact_selectors(matchers), range);
+        let fields = self.series_selection_params(
+            &self.profile.external.translate_to_exact_selectors(matchers),
+            range,
+        );
         let parsed = self
-            .call_prometheus_api::<Vec<BTreeMap<String, String>>>(Method::POST, "/api/v1/series", fields)
+            .call_prometheus_api::<Vec<BTreeMap<String, String>>>(
+                Method::POST,
+                "/api/v1/series",
+                fields,
+            )
             .await?;
-        parsed.data.iter().map(|stored| self.stored_to_query_result_labels(stored)).collect()
+        parsed
+            .data
+            .iter()
+            .map(|stored| self.stored_to_query_result_labels(stored))
+            .collect()
     }
 
-    pub(super) async fn fetch_label_names(&self, request: &SelectRequest) -> Result<Vec<String>, Failure> {
+    pub(super) async fn fetch_label_names(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<Vec<String>, Failure> {
         let external = &self.profile.external;
         let mut names = self
             .fetch_stored_label_names(
@@ -131,18 +151,33 @@ impl Session<'_> {
             let mut matchers = request.matchers.clone();
             matchers.extend(Matcher::new(name, MatchOp::NotEqual, ""));
             let series = self.fetch_series(&matchers, request.range).await?;
-            return Ok(series.iter().filter_map(|labels| labels.get(name).map(str::to_owned)).collect());
+            return Ok(series
+                .iter()
+                .filter_map(|labels| labels.get(name).map(str::to_owned))
+                .collect());
         }
 
         let external = &self.profile.external;
         let mut selectors = external.translate_to_exact_selectors(&request.matchers);
-        let path = format!("/api/v1/label/{}/values", escape_label_name_for_url_path(name));
+        let path = format!(
+            "/api/v1/label/{}/values",
+            escape_label_name_for_url_path(name)
+        );
         let fields = self.series_selection_params(&selectors, request.range);
-        let mut values: Vec<String> = self.call_prometheus_api(Method::GET, &path, fields).await?.data;
+        let mut values: Vec<String> = self
+            .call_prometheus_api(Method::GET, &path, fields)
+            .await?
+            .data;
 
         if let Some((_, value)) = external.iter().find(|(external, _)| *external == name) {
-            selectors.iter_mut().for_each(|selector| selector.push(Matcher::equal(name, "")));
-            if !self.fetch_stored_label_names(&selectors, request.range).await?.is_empty() {
+            selectors
+                .iter_mut()
+                .for_each(|selector| selector.push(Matcher::equal(name, "")));
+            if !self
+                .fetch_stored_label_names(&selectors, request.range)
+                .await?
+                .is_empty()
+            {
                 values.push(value.to_owned());
             }
         }
@@ -156,7 +191,12 @@ impl Session<'_> {
         let mut fields = self.series_selection_params(&[], request.range);
         fields.push((
             "query",
-            format_selector(&self.profile.external.translate_to_superset_selector(&request.matchers)),
+            format_selector(
+                &self
+                    .profile
+                    .external
+                    .translate_to_superset_selector(&request.matchers),
+            ),
         ));
         // VictoriaMetrics has no exemplars, and returns null.
         let parsed = self
@@ -169,29 +209,50 @@ impl Session<'_> {
 
         let convert = |exemplar: ExemplarJson| -> Result<Exemplar, Failure> {
             let labels = Labels::from_pairs(&exemplar.labels).map_err(invalid_response_error)?;
-            Ok(Exemplar { labels, value: exemplar.value.0, timestamp: seconds_to_ms(exemplar.timestamp) })
+            Ok(Exemplar {
+                labels,
+                value: exemplar.value.0,
+                timestamp: seconds_to_ms(exemplar.timestamp),
+            })
         };
         let mut matching = Vec::new();
         for ExemplarsJson { series, exemplars } in parsed.data.into_iter().flatten() {
             let labels = self.stored_to_query_result_labels(&series)?;
             if labels_match_all(&request.matchers, &labels) {
-                let exemplars = exemplars.into_iter().map(convert).collect::<Result<_, _>>()?;
+                let exemplars = exemplars
+                    .into_iter()
+                    .map(convert)
+                    .collect::<Result<_, _>>()?;
                 matching.push(SeriesExemplars { labels, exemplars });
             }
         }
         Ok(matching)
     }
 
-    pub(super) async fn fetch_metadata(&self, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
+    pub(super) async fn fetch_metadata(
+        &self,
+        family: Option<&str>,
+    ) -> Result<Vec<MetricMetadata>, Failure> {
         let fields = Vec::from_iter(family.map(|family| ("metric", family.to_owned())));
-        let families: BTreeMap<String, Vec<MetadataJson>> =
-            self.call_prometheus_api(Method::GET, "/api/v1/metadata", fields).await?.data;
+        let families: BTreeMap<String, Vec<MetadataJson>> = self
+            .call_prometheus_api(Method::GET, "/api/v1/metadata", fields)
+            .await?
+            .data;
 
         let metadata = families.into_iter().flat_map(|(family, entries)| {
-            entries.into_iter().map(move |MetadataJson { kind, help, unit }| {
-                let kind = (1..=7).map(MetricKind::from_number).find(|candidate| candidate.as_str() == kind);
-                MetricMetadata { family: family.clone(), kind: kind.unwrap_or_default(), help, unit }
-            })
+            entries
+                .into_iter()
+                .map(move |MetadataJson { kind, help, unit }| {
+                    let kind = (1..=7)
+                        .map(MetricKind::from_number)
+                        .find(|candidate| candidate.as_str() == kind);
+                    MetricMetadata {
+                        family: family.clone(),
+                        kind: kind.unwrap_or_default(),
+                        help,
+                        unit,
+                    }
+                })
         });
         Ok(metadata.collect())
     }
@@ -204,6 +265,9 @@ mod tests {
     #[test]
     fn label_names_are_escaped_as_prometheus_expects() {
         assert_eq!(escape_label_name_for_url_path("job_name"), "job_name");
-        assert_eq!(escape_label_name_for_url_path("k8s.pod_name/é"), "U__k8s_2e_pod__name_2f__e9_");
+        assert_eq!(
+            escape_label_name_for_url_path("k8s.pod_name/é"),
+            "U__k8s_2e_pod__name_2f__e9_"
+        );
     }
 }

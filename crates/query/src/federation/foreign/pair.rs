@@ -1,7 +1,8 @@
-//! Reads all replicas of a Prometheus pair at once, and decides how long to wait for the slower ones.
+//! Reads all replicas of a Prometheus pair at once, and decides how long to wait for the slower
+//! ones.
 //!
-//! The first response is not enough: a replica that has lost its data is the fastest. So the others are awaited while they
-//! respond to probes, for up to half of the region's timeout.
+//! The first response is not enough: a replica that has lost its data is the fastest. So the others
+//! are awaited while they respond to probes, for up to half of the region's timeout.
 
 use std::sync::atomic::Ordering;
 
@@ -32,12 +33,18 @@ pub(super) async fn read_from_all_prometheus_replicas<T>(
             () = give_up => None,
         };
 
-        server.is_lagging.store(outcome.is_none(), Ordering::Relaxed);
+        server
+            .is_lagging
+            .store(outcome.is_none(), Ordering::Relaxed);
         if matches!(outcome, Some(Ok(_))) {
             first_result.cancel();
         }
-        outcome
-            .unwrap_or_else(|| Err(Failure::new(Code::Unavailable, "it is much slower than another replica")))
+        outcome.unwrap_or_else(|| {
+            Err(Failure::new(
+                Code::Unavailable,
+                "it is much slower than another replica",
+            ))
+        })
     };
     futures::future::join_all(servers.iter().map(read_one)).await
 }
@@ -59,10 +66,16 @@ async fn wait_for_slower_replica(server: &Server, tenant: &TenantId, started: In
     };
     // The result is ignored: the wait ends whether the timeout expired or the replica was given up
     // on.
-    timeout_at(started + config.timeout / 2, wait).await.unwrap_or_default();
+    timeout_at(started + config.timeout / 2, wait)
+        .await
+        .unwrap_or_default();
 }
 
 async fn is_replica_responding_to_probe(server: &Server, tenant: &TenantId) -> bool {
-    let status = timeout(server.link.config.hedge_after, server.link.probe_region_endpoints(tenant)).await;
+    let status = timeout(
+        server.link.config.hedge_after,
+        server.link.probe_region_endpoints(tenant),
+    )
+    .await;
     status.is_ok_and(|status| status.endpoints.iter().any(|(_, outcome)| outcome.is_ok()))
 }

@@ -1,4 +1,5 @@
-//! Sends simple aggregations to the query API of another store, which returns groups instead of raw series.
+//! Sends simple aggregations to the query API of another store, which returns groups instead of raw
+//! series.
 //!
 //! Aggregations are never pushed down to replicas: each may have missed different scrapes, and a
 //! sum does not reveal missing samples.
@@ -81,14 +82,19 @@ struct SimpleAggregation {
 fn parse_simple_aggregation(text: &str) -> Option<SimpleAggregation> {
     use AggregateOp::{Avg, Count, Group, Max, Min, Sum};
     let expr = promql::parse(text, &promql::ParseOptions::ALL).ok()?;
-    let ExprKind::Aggregate(aggregate) = &expr.kind else { return None };
+    let ExprKind::Aggregate(aggregate) = &expr.kind else {
+        return None;
+    };
     let mut inner = aggregate.expr.clone();
     let (selector, range_ms) = find_sole_selector_for_pushdown(&mut inner)?;
 
     // The selector must name one metric, and the grouping must not use the name. It then does not
     // matter at which point the store's engine drops the name.
     let is_simple = [Sum, Avg, Min, Max, Count, Group].contains(&aggregate.op)
-        && aggregate.grouping.iter().all(|name| name == REGION_LABEL || !name.starts_with("__"))
+        && aggregate
+            .grouping
+            .iter()
+            .all(|name| name == REGION_LABEL || !name.starts_with("__"))
         && selector
             .matchers
             .iter()
@@ -114,7 +120,10 @@ impl SimpleAggregation {
 
         let with_op = |op| Expr {
             span: aggregate.expr.span,
-            kind: ExprKind::Aggregate(Box::new(Aggregate { op, ..aggregate.clone() })),
+            kind: ExprKind::Aggregate(Box::new(Aggregate {
+                op,
+                ..aggregate.clone()
+            })),
         };
         match aggregate.op {
             AggregateOp::Avg => {
@@ -128,8 +137,11 @@ impl SimpleAggregation {
 
     /// Returns the subset of `labels` that the aggregation keeps in its groups.
     fn group_labels(&self, labels: &Labels) -> Labels {
-        let Aggregate { grouping, without, .. } = &self.aggregate;
-        labels.filter_labels_by_name(|name| grouping.iter().any(|listed| listed == name) != *without)
+        let Aggregate {
+            grouping, without, ..
+        } = &self.aggregate;
+        labels
+            .filter_labels_by_name(|name| grouping.iter().any(|listed| listed == name) != *without)
     }
 }
 
@@ -152,15 +164,25 @@ fn convert_series_to_aggregation_group(
     for (time, value) in floats {
         let step = usize::try_from(time.saturating_sub(grid.start) / grid.step).ok();
         let step = step.filter(|step| *step < grid.count && grid.time_at_step(*step) == time);
-        let step =
-            step.ok_or_else(|| inexact_pushdown_error("the store has aligned the query to other steps"))?;
+        let step = step.ok_or_else(|| {
+            inexact_pushdown_error("the store has aligned the query to other steps")
+        })?;
         if op == AggregateOp::Avg && value.is_infinite() {
-            return Err(inexact_pushdown_error("the sum for an average may have overflowed"));
+            return Err(inexact_pushdown_error(
+                "the sum for an average may have overflowed",
+            ));
         }
-        (values[step], members[step]) =
-            if is_count { (None, value as u32) } else { (Some(value), u32::from(op != AggregateOp::Avg)) };
+        (values[step], members[step]) = if is_count {
+            (None, value as u32)
+        } else {
+            (Some(value), u32::from(op != AggregateOp::Avg))
+        };
     }
-    Ok(GroupValues { labels: labels.without_label(COUNT_LABEL), values, members })
+    Ok(GroupValues {
+        labels: labels.without_label(COUNT_LABEL),
+        values,
+        members,
+    })
 }
 
 impl Store {
@@ -172,7 +194,8 @@ impl Store {
         label: Option<&(String, String)>,
         context: &EvalContext,
     ) -> Result<Option<Vec<GroupValues>>, Failure> {
-        let (Some(mut simple), Some((name, region))) = (parse_simple_aggregation(part.promql_text()), label)
+        let (Some(mut simple), Some((name, region))) =
+            (parse_simple_aggregation(part.promql_text()), label)
         else {
             return Ok(None);
         };
@@ -186,8 +209,11 @@ impl Store {
             _ => false,
         };
 
-        let is_selected =
-            simple.selector.matchers.iter().all(|matcher| matcher.name() != name || matcher.matches(region));
+        let is_selected = simple
+            .selector
+            .matchers
+            .iter()
+            .all(|matcher| matcher.name() != name || matcher.matches(region));
         if !is_enabled
             || !is_selected
             || self.link.config.is_prometheus_ha_pair()
@@ -197,10 +223,16 @@ impl Store {
             return Ok(None);
         }
 
-        simple.selector.matchers.retain(|matcher| matcher.name() != name);
-        let outcome = self.read_from_all_store_replicas(&context.tenant, &context.budget, async |session| {
-            session.evaluate_aggregation(&simple, part.step_grid(), context.lookback_ms).await
-        });
+        simple
+            .selector
+            .matchers
+            .retain(|matcher| matcher.name() != name);
+        let outcome =
+            self.read_from_all_store_replicas(&context.tenant, &context.budget, async |session| {
+                session
+                    .evaluate_aggregation(&simple, part.step_grid(), context.lookback_ms)
+                    .await
+            });
         let mut groups = match outcome {
             Err(failure) if is_pushdown_rejected_by_store(&failure) => {
                 self.record_raw_series_fallback(&failure.message);
@@ -227,7 +259,8 @@ impl Session<'_> {
     ) -> Result<Option<Vec<GroupValues>>, Failure> {
         let profile = &self.profile;
         if self.server.link.config.pushdown == StorePushdown::Exact {
-            // Thanos's own deduplication skips samples when it switches replicas, and prolongs series that have ended.
+            // Thanos's own deduplication skips samples when it switches replicas, and prolongs
+            // series that have ended.
             if !profile.replica_label_names.is_empty() {
                 return Ok(None);
             }
@@ -245,13 +278,22 @@ impl Session<'_> {
         }
 
         let mut groups = Vec::new();
-        for matchers in profile.external.translate_to_exact_selectors(&simple.selector.matchers) {
+        for matchers in profile
+            .external
+            .translate_to_exact_selectors(&simple.selector.matchers)
+        {
             for group in self
-                .query_aggregation_groups(simple.to_promql(&matchers), simple.aggregate.op, grid, lookback_ms)
+                .query_aggregation_groups(
+                    simple.to_promql(&matchers),
+                    simple.aggregate.op,
+                    grid,
+                    lookback_ms,
+                )
                 .await?
             {
-                let labels = profile
-                    .without_replica_labels(&profile.external.add_missing_external_labels(group.labels));
+                let labels = profile.without_replica_labels(
+                    &profile.external.add_missing_external_labels(group.labels),
+                );
                 groups.push(GroupValues { labels, ..group });
             }
         }
@@ -265,8 +307,13 @@ impl Session<'_> {
         grid: StepGrid,
         lookback_ms: i64,
     ) -> Result<Vec<GroupValues>, Failure> {
-        let parsed =
-            self.evaluate_query(query, grid, vec![("lookback_delta", format!("{lookback_ms}ms"))]).await?;
+        let parsed = self
+            .evaluate_query(
+                query,
+                grid,
+                vec![("lookback_delta", format!("{lookback_ms}ms"))],
+            )
+            .await?;
         if let Some(warning) = &parsed.promql_warning {
             // After a PromQL warning the result is not used: the store may have dropped a group
             // that mixes floats and histograms, and other regions may have that group too.
@@ -280,9 +327,15 @@ impl Session<'_> {
                     "the query API does not return native histograms exactly",
                 ));
             }
-            self.budget.charge_memory(GROUP_STEP_BYTES * grid.count as u64)?;
+            self.budget
+                .charge_memory(GROUP_STEP_BYTES * grid.count as u64)?;
             let labels = Labels::from_pairs(&series.metric).map_err(invalid_response_error)?;
-            groups.push(convert_series_to_aggregation_group(&labels, series.float_samples(), op, grid)?);
+            groups.push(convert_series_to_aggregation_group(
+                &labels,
+                series.float_samples(),
+                op,
+                grid,
+            )?);
         }
         Ok(groups)
     }
@@ -295,11 +348,19 @@ impl Session<'_> {
             return Ok(is_compatible);
         }
 
-        let second = StepGrid::for_instant_query(self.server.link.context.clock.now_ms() / 1_000 * 1_000);
+        let second =
+            StepGrid::for_instant_query(self.server.link.context.clock.now_ms() / 1_000 * 1_000);
         let groups = self
-            .query_aggregation_groups(ENGINE_PROBE_QUERY.to_owned(), AggregateOp::Sum, second, 1_000)
+            .query_aggregation_groups(
+                ENGINE_PROBE_QUERY.to_owned(),
+                AggregateOp::Sum,
+                second,
+                1_000,
+            )
             .await?;
-        let is_compatible = groups.first().is_some_and(|group| group.values == [Some(2.0)]);
+        let is_compatible = groups
+            .first()
+            .is_some_and(|group| group.values == [Some(2.0)]);
         *self.server.is_compatible.lock() = Some((Instant::now(), is_compatible));
         Ok(is_compatible)
     }
@@ -317,7 +378,10 @@ mod tests {
 
     #[test]
     fn only_simple_aggregations_are_pushed_down() {
-        for text in ["sum by (job, __region__) (rate(a[5m] offset 1h) * 8)", "count without (b) (up == 0)"] {
+        for text in [
+            "sum by (job, __region__) (rate(a[5m] offset 1h) * 8)",
+            "count without (b) (up == 0)",
+        ] {
             assert!(parse_simple_aggregation(text).is_some(), "{text}");
         }
         for text in [
@@ -340,9 +404,15 @@ mod tests {
             convert_series_to_aggregation_group(&Labels::empty(), std::iter::once(point), op, grid)
         };
 
-        assert_eq!(read(AggregateOp::Sum, (3_500, 7.0)).unwrap().values, [None, Some(7.0)]);
+        assert_eq!(
+            read(AggregateOp::Sum, (3_500, 7.0)).unwrap().values,
+            [None, Some(7.0)]
+        );
         for point in [(2_000, 7.0), (5_500, 7.0), (3_500, f64::INFINITY)] {
-            assert!(is_pushdown_rejected_by_store(&read(AggregateOp::Avg, point).unwrap_err()), "{point:?}");
+            assert!(
+                is_pushdown_rejected_by_store(&read(AggregateOp::Avg, point).unwrap_err()),
+                "{point:?}"
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Fetches raw series, by remote read or by a range selector, and merges those of replicas.
 //!
-//! Chunks stay compressed until their series is evaluated, so a query holds about two bytes for each sample.
+//! Chunks stay compressed until their series is evaluated, so a query holds about two bytes for
+//! each sample.
 
 use std::iter::Peekable;
 
@@ -48,9 +49,9 @@ impl RawSeries {
 
     fn decode(self, range: TimeRange) -> Result<SeriesData, Failure> {
         match self {
-            Self::Chunks(series) => {
-                series.decode_samples(MAX_DECODED_CHUNK, range).map_err(invalid_response_error)
-            }
+            Self::Chunks(series) => series
+                .decode_samples(MAX_DECODED_CHUNK, range)
+                .map_err(invalid_response_error),
             Self::Samples(series) => Ok(series),
         }
     }
@@ -80,7 +81,11 @@ impl MergedSeries {
             charges.push(charge);
         }
         all_series.sort_by(|a, b| a.labels().cmp(b.labels()));
-        Self { remaining: all_series.into_iter().peekable(), range, _charges: charges }
+        Self {
+            remaining: all_series.into_iter().peekable(),
+            range,
+            _charges: charges,
+        }
     }
 }
 
@@ -91,7 +96,10 @@ impl SeriesIter for MergedSeries {
             return Ok(false);
         };
         *out = preferred.decode(self.range)?;
-        while let Some(other) = self.remaining.next_if(|other| *other.labels() == out.labels) {
+        while let Some(other) = self
+            .remaining
+            .next_if(|other| *other.labels() == out.labels)
+        {
             replicas::merge_replica_samples(out, other.decode(self.range)?);
         }
         Ok(true)
@@ -100,50 +108,77 @@ impl SeriesIter for MergedSeries {
 
 impl Session<'_> {
     /// Selects series by remote read, which preserves staleness markers and native histograms.
-    pub(super) async fn select_by_remote_read(&self, request: &SelectRequest) -> Result<Selection, Failure> {
+    pub(super) async fn select_by_remote_read(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<Selection, Failure> {
         if self.profile.has_remote_read {
             return self.select_by_chained_remote_read(request).await;
         }
 
-        let matchers = self.profile.external.translate_to_superset_selector(&request.matchers);
+        let matchers = self
+            .profile
+            .external
+            .translate_to_superset_selector(&request.matchers);
         let mut selected = Vec::new();
         let mut charge = MemoryCharge::new(self.budget);
         for read in split_remote_read_by_replica_label(&matchers, &self.profile.replica) {
-            for mut series in self.remote_read_series(&read.matchers, request.range, &mut charge).await? {
+            for mut series in self
+                .remote_read_series(&read.matchers, request.range, &mut charge)
+                .await?
+            {
                 series.set_labels(
-                    self.profile.without_replica_labels(&read.strip_added_replica_labels(series.labels())),
+                    self.profile
+                        .without_replica_labels(&read.strip_added_replica_labels(series.labels())),
                 );
                 if labels_match_all(&request.matchers, series.labels()) {
                     selected.push(series);
                 }
             }
         }
-        Ok(Selection { series: selected, charge })
+        Ok(Selection {
+            series: selected,
+            charge,
+        })
     }
 
     /// Selects series by remote read from a Prometheus that has `remote_read` configured itself.
-    async fn select_by_chained_remote_read(&self, request: &SelectRequest) -> Result<Selection, Failure> {
+    async fn select_by_chained_remote_read(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<Selection, Failure> {
         // Matchers on the replica label are removed: Prometheus would pass them to its remote
         // store, and get the series of all replicas.
         let mut matchers = request.matchers.clone();
         matchers.retain(|matcher| self.profile.replica.get(matcher.name()).is_none());
-        let matchers = self.profile.external.translate_to_superset_selector(&matchers);
+        let matchers = self
+            .profile
+            .external
+            .translate_to_superset_selector(&matchers);
 
         let mut charge = MemoryCharge::new(self.budget);
-        let returned = self.remote_read_series(&matchers, request.range, &mut charge).await?;
+        let returned = self
+            .remote_read_series(&matchers, request.range, &mut charge)
+            .await?;
         // Fetch the label sets as the server stores them only after the remote read, so that they
         // cover every series that it returned.
         let stored = self.fetch_stored_labels(&matchers, request.range).await?;
 
         let mut selected = Vec::new();
         for mut series in returned {
-            if let Some(labels) = stored.restore_stored_labels(series.labels(), &request.matchers)? {
+            if let Some(labels) =
+                stored.restore_stored_labels(series.labels(), &request.matchers)?
+            {
                 series.set_labels(labels);
                 selected.push(series);
             }
         }
-        self.collect_server_warnings(matchers, request.range).await?;
-        Ok(Selection { series: selected, charge })
+        self.collect_server_warnings(matchers, request.range)
+            .await?;
+        Ok(Selection {
+            series: selected,
+            charge,
+        })
     }
 
     async fn remote_read_series(
@@ -165,7 +200,10 @@ impl Session<'_> {
             outcome => outcome?,
         };
 
-        let media_type = response.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+        let media_type = response
+            .headers
+            .get(CONTENT_TYPE)
+            .map_or(&[][..], HeaderValue::as_bytes);
         if media_type.starts_with(STREAMED_MEDIA_TYPE) {
             parse_streamed_response(&response.body, charge)
         } else {
@@ -173,11 +211,20 @@ impl Session<'_> {
         }
     }
 
-    async fn send_remote_read(&self, body: Vec<u8>) -> Result<(OutboundResponse, MemoryCharge), Failure> {
+    async fn send_remote_read(
+        &self,
+        body: Vec<u8>,
+    ) -> Result<(OutboundResponse, MemoryCharge), Failure> {
         let headers = vec![
-            (CONTENT_TYPE, HeaderValue::from_static(remote_read::SAMPLES_CONTENT_TYPE)),
+            (
+                CONTENT_TYPE,
+                HeaderValue::from_static(remote_read::SAMPLES_CONTENT_TYPE),
+            ),
             (CONTENT_ENCODING, HeaderValue::from_static("snappy")),
-            (HeaderName::from_static("x-prometheus-remote-read-version"), HeaderValue::from_static("0.1.0")),
+            (
+                HeaderName::from_static("x-prometheus-remote-read-version"),
+                HeaderValue::from_static("0.1.0"),
+            ),
         ];
         let path = "/api/v1/read";
         self.send_request(RegionRequest {
@@ -200,16 +247,20 @@ impl Session<'_> {
         // Charge twice the decompressed size to the query's memory budget, because the response and
         // the samples decoded from it are briefly in memory together.
         let mut transient = MemoryCharge::new(self.budget);
-        let declared_bytes = model::varint::read_varint(body).map_or(0, |(length, _)| length as u32 as usize);
+        let declared_bytes =
+            model::varint::read_varint(body).map_or(0, |(length, _)| length as u32 as usize);
         let limit = self.server.link.context.max_response_bytes;
         transient.charge_bytes_to_query_budget(2 * declared_bytes.min(limit))?;
 
-        let batch =
-            remote_read::decode_remote_read_response(body, limit).map_err(invalid_response_error)?.batch;
+        let batch = remote_read::decode_remote_read_response(body, limit)
+            .map_err(invalid_response_error)?
+            .batch;
         let mut builder = LabelsBuilder::new();
         let mut parsed = Vec::with_capacity(batch.series.len());
         for series in &batch.series {
-            let labels = batch.series_labels(series, &mut builder).map_err(invalid_response_error)?;
+            let labels = batch
+                .series_labels(series, &mut builder)
+                .map_err(invalid_response_error)?;
             let data = SeriesData {
                 labels,
                 ..formats::import::extract_series_samples_from_batch(&batch, series, range)
@@ -274,18 +325,24 @@ impl Session<'_> {
                 return Err(Failure::new(Code::Unimplemented, reason));
             }
             let labels = Labels::from_pairs(&series.metric).map_err(invalid_response_error)?;
-            let mut data = SeriesData { labels, ..SeriesData::default() };
+            let mut data = SeriesData {
+                labels,
+                ..SeriesData::default()
+            };
 
             // Filter by the time range, because older engines include the sample at the start of
             // the range.
-            for (timestamp, value) in
-                series.float_samples().filter(|(timestamp, _)| request.range.contains(*timestamp))
+            for (timestamp, value) in series
+                .float_samples()
+                .filter(|(timestamp, _)| request.range.contains(*timestamp))
             {
                 // A NaN from VictoriaMetrics is always a staleness marker, because it stores no
                 // other NaN.
-                let is_marker = self.store.store_kind() == StoreKind::VictoriaMetrics && value.is_nan();
+                let is_marker =
+                    self.store.store_kind() == StoreKind::VictoriaMetrics && value.is_nan();
                 data.timestamps.push(timestamp);
-                data.values.push(if is_marker { model::stale_nan() } else { value });
+                data.values
+                    .push(if is_marker { model::stale_nan() } else { value });
             }
             results.push(data);
         }
@@ -306,20 +363,32 @@ impl Session<'_> {
                 ..data
             })
         });
-        Selection { series: series.collect(), charge }
+        Selection {
+            series: series.collect(),
+            charge,
+        }
     }
 }
 
 fn is_aborted_remote_read_stream(failure: &Failure) -> bool {
     failure.message.contains(TRUNCATED)
-        || failure.message.contains("connection closed before message completed")
+        || failure
+            .message
+            .contains("connection closed before message completed")
 }
 
 fn format_range_selector(matchers: &[Matcher], range: TimeRange) -> String {
-    format!("{}[{}ms]", format_selector(matchers), range.until.saturating_sub(range.after))
+    format!(
+        "{}[{}ms]",
+        format_selector(matchers),
+        range.until.saturating_sub(range.after)
+    )
 }
 
-fn parse_streamed_response(mut body: &[u8], charge: &mut MemoryCharge) -> Result<Vec<RawSeries>, Failure> {
+fn parse_streamed_response(
+    mut body: &[u8],
+    charge: &mut MemoryCharge,
+) -> Result<Vec<RawSeries>, Failure> {
     let mut parsed = Vec::new();
     while let Some((frame, length)) =
         remote_read::decode_remote_read_frame(body).map_err(invalid_response_error)?
@@ -339,7 +408,9 @@ fn parse_streamed_response(mut body: &[u8], charge: &mut MemoryCharge) -> Result
     if !body.is_empty() {
         // Prometheus appends the text of an error that occurs after the first frame.
         let rest = String::from_utf8_lossy(&body[..body.len().min(200)]);
-        return Err(invalid_response_error(format!("it ends within a frame: {rest:?}")));
+        return Err(invalid_response_error(format!(
+            "it ends within a frame: {rest:?}"
+        )));
     }
     Ok(parsed)
 }

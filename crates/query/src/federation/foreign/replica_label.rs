@@ -31,31 +31,48 @@ impl ReplicaRead {
 
 /// Returns `labels` without those that `added` has with the same value.
 fn remove_matching_label_pairs(labels: &Labels, added: &Labels) -> Labels {
-    labels.filter_labels_by_name(|name| added.get(name).is_none_or(|value| labels.get(name) != Some(value)))
+    labels.filter_labels_by_name(|name| {
+        added
+            .get(name)
+            .is_none_or(|value| labels.get(name) != Some(value))
+    })
 }
 
 /// Splits `matchers` into remote read requests that together return each selected series exactly
 /// once, and possibly other series. `replica` holds the server's external labels that name the
 /// replica.
-pub(super) fn split_remote_read_by_replica_label(matchers: &[Matcher], replica: &Labels) -> Vec<ReplicaRead> {
-    let mut reads = vec![ReplicaRead { matchers: matchers.to_vec(), added: Labels::empty() }];
+pub(super) fn split_remote_read_by_replica_label(
+    matchers: &[Matcher],
+    replica: &Labels,
+) -> Vec<ReplicaRead> {
+    let mut reads = vec![ReplicaRead {
+        matchers: matchers.to_vec(),
+        added: Labels::empty(),
+    }];
     for (name, value) in replica.iter() {
-        let selects_absent = matchers.iter().all(|matcher| matcher.name() != name || matcher.matches_empty());
+        let selects_absent = matchers
+            .iter()
+            .all(|matcher| matcher.name() != name || matcher.matches_empty());
 
         for mut read in std::mem::take(&mut reads) {
             if selects_absent {
                 let mut matchers = read.matchers.clone();
                 matchers.push(Matcher::equal(name, ""));
-                reads.push(ReplicaRead { matchers, added: read.added.with_label(name, value) });
+                reads.push(ReplicaRead {
+                    matchers,
+                    added: read.added.with_label(name, value),
+                });
             }
 
             // In remote read, Prometheus interprets an equality matcher on its own external label
             // as selecting the series without that label. Remove such a matcher, because this
             // request is for the series that have the label.
             read.matchers.retain(|matcher| {
-                (matcher.name(), matcher.match_op(), matcher.value()) != (name, MatchOp::Equal, value)
+                (matcher.name(), matcher.match_op(), matcher.value())
+                    != (name, MatchOp::Equal, value)
             });
-            read.matchers.extend(Matcher::new(name, MatchOp::NotEqual, ""));
+            read.matchers
+                .extend(Matcher::new(name, MatchOp::NotEqual, ""));
             reads.push(read);
         }
     }
@@ -76,9 +93,15 @@ impl StoredLabels {
         let added = ExternalLabels(Some(replica.clone()));
         let mut by_returned = BTreeMap::<_, BTreeSet<_>>::new();
         for labels in series {
-            by_returned.entry(added.add_missing_external_labels(labels.clone())).or_default().insert(labels);
+            by_returned
+                .entry(added.add_missing_external_labels(labels.clone()))
+                .or_default()
+                .insert(labels);
         }
-        Self { replica: replica.clone(), by_returned }
+        Self {
+            replica: replica.clone(),
+            by_returned,
+        }
     }
 
     /// Returns the stored labels of a series that remote read `returned`, if `matchers` select it.
@@ -90,7 +113,9 @@ impl StoredLabels {
     ) -> Result<Option<Labels>, Failure> {
         let is_selected = |labels: &Labels| labels_match_all(matchers, labels);
         let Some(stored) = self.by_returned.get(returned) else {
-            return Ok(Some(remove_matching_label_pairs(returned, &self.replica)).filter(is_selected));
+            return Ok(
+                Some(remove_matching_label_pairs(returned, &self.replica)).filter(is_selected)
+            );
         };
 
         let selected = stored.iter().find(|labels| is_selected(labels));
@@ -115,25 +140,40 @@ impl Session<'_> {
         range: TimeRange,
     ) -> Result<StoredLabels, Failure> {
         let replica = &self.profile.replica;
-        let own_label_selectors =
-            replica.iter().map(|(name, value)| [matchers, &[Matcher::equal(name, value)]].concat());
+        let own_label_selectors = replica
+            .iter()
+            .map(|(name, value)| [matchers, &[Matcher::equal(name, value)]].concat());
         let own_label_selectors: Vec<_> = own_label_selectors.collect();
 
         // Prometheus looks up label names in its local storage only, which is cheap. It always
         // warns about that, so these warnings are discarded.
-        let store = Store { warnings: Some(Warnings::default()), ..self.store.clone() };
-        let local = Session { store: &store, profile: Arc::clone(&self.profile), ..*self };
+        let store = Store {
+            warnings: Some(Warnings::default()),
+            ..self.store.clone()
+        };
+        let local = Session {
+            store: &store,
+            profile: Arc::clone(&self.profile),
+            ..*self
+        };
         // If Prometheus itself reads from a `remote_read` store, its label name lookup misses the
         // replica labels of the series there, and the responses of the two servers of an HA pair
         // would have them removed from different series. In that case the full list of series is
         // needed.
-        let needs_series_list = self.profile.has_unfiltered_remote_read && self.store.servers.len() > 1;
+        let needs_series_list =
+            self.profile.has_unfiltered_remote_read && self.store.servers.len() > 1;
         let may_have_own_replica_label = !own_label_selectors.is_empty()
             && (needs_series_list
-                || !local.fetch_stored_label_names(&own_label_selectors, range).await?.is_empty());
+                || !local
+                    .fetch_stored_label_names(&own_label_selectors, range)
+                    .await?
+                    .is_empty());
 
-        let series =
-            if may_have_own_replica_label { self.fetch_series(matchers, range).await? } else { Vec::new() };
+        let series = if may_have_own_replica_label {
+            self.fetch_series(matchers, range).await?
+        } else {
+            Vec::new()
+        };
         Ok(StoredLabels::new(replica, series))
     }
 }

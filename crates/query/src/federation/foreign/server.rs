@@ -73,7 +73,11 @@ impl Profile {
 
     /// Returns `labels` without the replica labels that [`Self::replica_label_names`] lists.
     pub(super) fn without_replica_labels(&self, labels: &Labels) -> Labels {
-        labels.filter_labels_by_name(|name| self.replica_label_names.iter().all(|replica| replica != name))
+        labels.filter_labels_by_name(|name| {
+            self.replica_label_names
+                .iter()
+                .all(|replica| replica != name)
+        })
     }
 }
 
@@ -142,8 +146,11 @@ impl Server {
             return Profile::without_external_or_replica_labels();
         }
         let config = self.identity.config();
-        let replica_names =
-            config.ha.replica_labels().filter(|_| config.is_prometheus_ha_pair()).map(str::to_owned);
+        let replica_names = config
+            .ha
+            .replica_labels()
+            .filter(|_| config.is_prometheus_ha_pair())
+            .map(str::to_owned);
         Profile {
             external: ExternalLabels(None),
             replica_label_names: replica_names.collect(),
@@ -154,7 +161,10 @@ impl Server {
     /// Fetches the configuration profile of a Prometheus from its status API. Returns `None` on a
     /// transient error.
     async fn fetch_prometheus_config(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
-        let yaml = match self.fetch_from_status_api::<Configuration>(tenant, "/api/v1/status/config").await? {
+        let yaml = match self
+            .fetch_from_status_api::<Configuration>(tenant, "/api/v1/status/config")
+            .await?
+        {
             StatusResponse::Available(configuration) => configuration.yaml,
             StatusResponse::Hidden => return Ok(Some(self.fallback_server_config())),
             StatusResponse::Failing => return Ok(None),
@@ -164,12 +174,17 @@ impl Server {
         };
 
         let visible = external.filter_labels_by_name(|name| !self.is_replica_label(name));
-        let process =
-            match self.fetch_from_status_api::<RuntimeInfo>(tenant, "/api/v1/status/runtimeinfo").await? {
-                StatusResponse::Available(info) => Some(format!("{} {}", info.start_time, info.directory)),
-                StatusResponse::Hidden | StatusResponse::Failing => None,
-            };
-        self.identity.record_prometheus_identity(self.position, visible.clone(), process);
+        let process = match self
+            .fetch_from_status_api::<RuntimeInfo>(tenant, "/api/v1/status/runtimeinfo")
+            .await?
+        {
+            StatusResponse::Available(info) => {
+                Some(format!("{} {}", info.start_time, info.directory))
+            }
+            StatusResponse::Hidden | StatusResponse::Failing => None,
+        };
+        self.identity
+            .record_prometheus_identity(self.position, visible.clone(), process);
 
         Ok(Some(Profile {
             external: ExternalLabels(Some(visible)),
@@ -195,12 +210,18 @@ impl Server {
     /// Fetches the configuration profile of a Thanos querier from its status API. Returns `None` on
     /// a transient error.
     async fn fetch_thanos_config(&self, tenant: &TenantId) -> Result<Option<Profile>, Failure> {
-        let list = match self.fetch_command_line_flag(tenant, "query.replica-label").await? {
+        let list = match self
+            .fetch_command_line_flag(tenant, "query.replica-label")
+            .await?
+        {
             StatusResponse::Available(list) => list,
             StatusResponse::Hidden => String::new(),
             StatusResponse::Failing => return Ok(None),
         };
-        let names = list.split(',').map(str::trim).filter(|name| !name.is_empty());
+        let names = list
+            .split(',')
+            .map(str::trim)
+            .filter(|name| !name.is_empty());
         Ok(Some(Profile {
             replica_label_names: names.map(str::to_owned).collect(),
             ..Profile::without_external_or_replica_labels()
@@ -217,9 +238,9 @@ impl Server {
                 .fetch_from_status_api::<BTreeMap<String, String>>(tenant, "/api/v1/status/flags")
                 .await?
             {
-                StatusResponse::Available(mut flags) => {
-                    flags.remove(name).map_or(StatusResponse::Hidden, StatusResponse::Available)
-                }
+                StatusResponse::Available(mut flags) => flags
+                    .remove(name)
+                    .map_or(StatusResponse::Hidden, StatusResponse::Available),
                 StatusResponse::Hidden => StatusResponse::Hidden,
                 StatusResponse::Failing => StatusResponse::Failing,
             },
@@ -232,10 +253,20 @@ impl Server {
         tenant: &TenantId,
         path: &str,
     ) -> Result<StatusResponse<T>, Failure> {
-        let request = RegionRequest { path, is_path_optional: true, ..RegionRequest::default() };
-        match self.link.fetch_response_body_from_region(tenant, &request).await {
+        let request = RegionRequest {
+            path,
+            is_path_optional: true,
+            ..RegionRequest::default()
+        };
+        match self
+            .link
+            .fetch_response_body_from_region(tenant, &request)
+            .await
+        {
             Ok(body) => Ok(serde_json::from_slice::<Envelope<T>>(&body)
-                .map_or(StatusResponse::Hidden, |envelope| StatusResponse::Available(envelope.data))),
+                .map_or(StatusResponse::Hidden, |envelope| {
+                    StatusResponse::Available(envelope.data)
+                })),
             Err(failure) if failure.code != Code::Unavailable || failure.is_http_rejection() => {
                 Ok(StatusResponse::Hidden)
             }
@@ -263,14 +294,20 @@ impl Server {
 
             let config = self.identity.config();
             if config.is_prometheus_ha_pair() && config.pushdown == StorePushdown::Always {
-                findings
-                    .push("`pushdown: always` has no effect on a pair, which returns raw series".to_owned());
+                findings.push(
+                    "`pushdown: always` has no effect on a pair, which returns raw series"
+                        .to_owned(),
+                );
             }
 
-            let has_flags = matches!(self.link.config.kind, StoreKind::Prometheus | StoreKind::Thanos);
+            let has_flags = matches!(
+                self.link.config.kind,
+                StoreKind::Prometheus | StoreKind::Thanos
+            );
             if has_flags
-                && let Ok(StatusResponse::Available(text)) =
-                    self.fetch_command_line_flag(tenant, "query.lookback-delta").await
+                && let Ok(StatusResponse::Available(text)) = self
+                    .fetch_command_line_flag(tenant, "query.lookback-delta")
+                    .await
                 && let Ok(store_lookback_ms) = parse_duration(&text)
                 && store_lookback_ms > lookback_ms
             {
@@ -286,20 +323,31 @@ impl Server {
 
         // If reading the server's configuration times out, return no warnings, because the health
         // probes already report an unresponsive server.
-        tokio::time::timeout(INSPECTION_TIMEOUT, inspection).await.ok().flatten().unwrap_or_default()
+        tokio::time::timeout(INSPECTION_TIMEOUT, inspection)
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default()
     }
 }
 
 /// Returns the lines of the `remote_read` section of a configuration, as Prometheus formats it.
 fn remote_read_config_lines(yaml: &str) -> impl Iterator<Item = &str> {
-    let following = yaml.lines().skip_while(|line| !line.starts_with("remote_read:")).skip(1);
+    let following = yaml
+        .lines()
+        .skip_while(|line| !line.starts_with("remote_read:"))
+        .skip(1);
     following.take_while(|line| line.is_empty() || line.starts_with([' ', '-']))
 }
 
 /// Whether any `remote_read` entry has `filter_external_labels` disabled, in which case Prometheus
 /// omits the key.
 fn has_remote_read_without_external_label_filter(yaml: &str) -> bool {
-    let count = |text: &str| remote_read_config_lines(yaml).filter(|line| line.contains(text)).count();
+    let count = |text: &str| {
+        remote_read_config_lines(yaml)
+            .filter(|line| line.contains(text))
+            .count()
+    };
     count("filter_external_labels: true") < count("- url:")
 }
 

@@ -54,9 +54,16 @@ impl Session<'_> {
         &self,
         request: RegionRequest<'_>,
     ) -> Result<(OutboundResponse, MemoryCharge), Failure> {
-        let request = RegionRequest { budget: Some(self.budget), ..request };
-        let response =
-            self.server.link.send_to_region(self.tenant, &request).await.map_err(reclassify_thanos_outage)?;
+        let request = RegionRequest {
+            budget: Some(self.budget),
+            ..request
+        };
+        let response = self
+            .server
+            .link
+            .send_to_region(self.tenant, &request)
+            .await
+            .map_err(reclassify_thanos_outage)?;
         let mut charge = MemoryCharge::new(self.budget);
         charge.charge_bytes_to_query_budget(response.body.len())?;
         Ok((response, charge))
@@ -72,7 +79,9 @@ impl Session<'_> {
     ) -> Result<ParsedResponse<T>, Failure> {
         // `partial_response=false` makes a store return an error rather than incomplete results.
         fields.push(("partial_response", "false".to_owned()));
-        let form = fields.iter().map(|(name, value)| format!("{name}={}", golang::query_escape(value)));
+        let form = fields
+            .iter()
+            .map(|(name, value)| format!("{name}={}", golang::query_escape(value)));
         let form = form.collect::<Vec<_>>().join("&");
         let (path, body) = if method == Method::GET {
             (format!("{path}?{form}"), String::new())
@@ -84,14 +93,22 @@ impl Session<'_> {
             (CONTENT_TYPE, HeaderValue::from_static(FORM_CONTENT_TYPE)),
             (ACCEPT_ENCODING, HeaderValue::from_static("gzip")),
         ];
-        let request =
-            RegionRequest { method, path: &path, headers, body: body.into(), ..RegionRequest::default() };
+        let request = RegionRequest {
+            method,
+            path: &path,
+            headers,
+            body: body.into(),
+            ..RegionRequest::default()
+        };
         let (response, _body_charge) = self.send_request(request).await?;
 
         let mut charge = MemoryCharge::new(self.budget);
         let envelope: Envelope<T> = parse_json_body(&response, &mut charge)?;
         if envelope.is_partial {
-            return Err(Failure::new(Code::Unavailable, "some parts of the store are unavailable"));
+            return Err(Failure::new(
+                Code::Unavailable,
+                "some parts of the store are unavailable",
+            ));
         }
 
         let mut promql_warning = None;
@@ -103,7 +120,11 @@ impl Session<'_> {
                 self.store.report_warning(&warning);
             }
         }
-        Ok(ParsedResponse { data: envelope.data, promql_warning, charge })
+        Ok(ParsedResponse {
+            data: envelope.data,
+            promql_warning,
+            charge,
+        })
     }
 
     /// Evaluates `query` in the store, with the additional parameters `fields`.
@@ -117,22 +138,34 @@ impl Session<'_> {
         fields.extend([("query", query), ("max_source_resolution", "0s".to_owned())]);
         if grid.count == 1 {
             fields.push(("time", format_ms_as_decimal_seconds(grid.start)));
-            return self.call_prometheus_api(Method::POST, "/api/v1/query", fields).await;
+            return self
+                .call_prometheus_api(Method::POST, "/api/v1/query", fields)
+                .await;
         }
         fields.extend([
             ("start", format_ms_as_decimal_seconds(grid.start)),
             ("end", format_ms_as_decimal_seconds(grid.last_step_time())),
             ("step", format!("{}ms", grid.step)),
         ]);
-        self.call_prometheus_api(Method::POST, "/api/v1/query_range", fields).await
+        self.call_prometheus_api(Method::POST, "/api/v1/query_range", fields)
+            .await
     }
 }
 
 /// Reclassifies a failure as `Unavailable` if Thanos could not reach a store. Thanos reports that
 /// as a query error, although a retry can succeed.
 fn reclassify_thanos_outage(failure: Failure) -> Failure {
-    let is_outage = THANOS_OUTAGES.iter().any(|text| failure.message.contains(text));
-    if is_outage { Failure { code: Code::Unavailable, ..failure } } else { failure }
+    let is_outage = THANOS_OUTAGES
+        .iter()
+        .any(|text| failure.message.contains(text));
+    if is_outage {
+        Failure {
+            code: Code::Unavailable,
+            ..failure
+        }
+    } else {
+        failure
+    }
 }
 
 /// Parses the JSON while it is decompressed, so that its text is never in memory as a whole.
@@ -141,12 +174,23 @@ fn parse_json_body<T: DeserializeOwned>(
     charge: &mut MemoryCharge,
 ) -> Result<T, Failure> {
     let body = response.body.as_slice();
-    let reader: Box<dyn Read> =
-        if is_gzipped(response) { Box::new(MultiGzDecoder::new(body)) } else { Box::new(body) };
-    let mut reader = ChargingReader { reader, charge, failure: None };
+    let reader: Box<dyn Read> = if is_gzipped(response) {
+        Box::new(MultiGzDecoder::new(body))
+    } else {
+        Box::new(body)
+    };
+    let mut reader = ChargingReader {
+        reader,
+        charge,
+        failure: None,
+    };
 
     let parsed = serde_json::from_reader(BufReader::with_capacity(JSON_CHUNK_BYTES, &mut reader));
-    parsed.map_err(|error| reader.failure.unwrap_or_else(|| invalid_response_error(error)))
+    parsed.map_err(|error| {
+        reader
+            .failure
+            .unwrap_or_else(|| invalid_response_error(error))
+    })
 }
 
 #[cfg(test)]
@@ -160,29 +204,44 @@ mod tests {
     #[test]
     fn outage_behind_thanos_is_classified_as_unavailable() {
         let code = |error| reclassify_thanos_outage(Failure::new(Code::Execution, error)).code;
-        assert_eq!(code("expanding series: proxy Series(): No StoreAPIs available"), Code::Unavailable);
+        assert_eq!(
+            code("expanding series: proxy Series(): No StoreAPIs available"),
+            Code::Unavailable
+        );
         assert_eq!(
             code("fetch series: rpc error: code = Unavailable desc = connection error"),
             Code::Unavailable
         );
-        assert_eq!(code("query processing would load too many samples"), Code::Execution);
+        assert_eq!(
+            code("query processing would load too many samples"),
+            Code::Execution
+        );
     }
 
     #[test]
     fn compressed_json_stops_at_the_memory_limit() {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         write!(encoder, "[{}0]", "0,".repeat(500_000)).unwrap();
-        let headers = [(CONTENT_ENCODING, HeaderValue::from_static("gzip"))].into_iter().collect();
-        let response = OutboundResponse { status: 200, headers, body: encoder.finish().unwrap() };
+        let headers = [(CONTENT_ENCODING, HeaderValue::from_static("gzip"))]
+            .into_iter()
+            .collect();
+        let response = OutboundResponse {
+            status: 200,
+            headers,
+            body: encoder.finish().unwrap(),
+        };
 
         let enough = QueryBudget::new(2_000_000);
         assert_eq!(
-            parse_json_body::<Vec<u8>>(&response, &mut MemoryCharge::new(&enough)).unwrap().len(),
+            parse_json_body::<Vec<u8>>(&response, &mut MemoryCharge::new(&enough))
+                .unwrap()
+                .len(),
             500_001
         );
 
         let small = QueryBudget::new(100_000);
-        let failure = parse_json_body::<Vec<u8>>(&response, &mut MemoryCharge::new(&small)).unwrap_err();
+        let failure =
+            parse_json_body::<Vec<u8>>(&response, &mut MemoryCharge::new(&small)).unwrap_err();
         assert_eq!(failure.code, Code::TooMany);
         assert!(small.peak_bytes() <= 100_000 + JSON_CHUNK_BYTES as u64);
         assert_eq!(small.used_bytes(), 0);

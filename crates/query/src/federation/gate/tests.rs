@@ -8,7 +8,8 @@ use prometheus_client::registry::Registry;
 
 use super::*;
 use crate::{
-    Config, Federation, Frontend, LinkStatus, MissingRegions, Options, QueryError, Region, RegionLink,
+    Config, Federation, Frontend, LinkStatus, MissingRegions, Options, QueryError, Region,
+    RegionLink,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -22,14 +23,26 @@ impl ShardReader for SingleShardReader {
         vec![ShardId(0)]
     }
 
-    fn snapshot(&self, _: ShardId, _: ReadLevel) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
+    fn snapshot(
+        &self,
+        _: ShardId,
+        _: ReadLevel,
+    ) -> BoxFuture<'_, Result<Arc<dyn SeriesSource>, Failure>> {
         Box::pin(async { Ok(Arc::clone(&self.0) as _) })
     }
 }
 
 fn query_frontend_with_shard_reader(reader: Arc<dyn ShardReader>) -> Frontend {
-    let config = Config { max_concurrency: 2, ..Config::default() };
-    Frontend::new(reader, config, Arc::new(SystemClock::new()), &mut Registry::default())
+    let config = Config {
+        max_concurrency: 2,
+        ..Config::default()
+    };
+    Frontend::new(
+        reader,
+        config,
+        Arc::new(SystemClock::new()),
+        &mut Registry::default(),
+    )
 }
 
 /// A mock region that responds after `delay`, or fails with `error` if that is set.
@@ -74,7 +87,11 @@ impl RegionTransport for MockRegion {
 }
 
 impl RegionLink for MockRegion {
-    fn get<'a>(&'a self, _: &'a TenantId, _: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, Failure>> {
+    fn get<'a>(
+        &'a self,
+        _: &'a TenantId,
+        _: &'a str,
+    ) -> BoxFuture<'a, Result<Option<Vec<u8>>, Failure>> {
         unreachable!("queries use the transport")
     }
 
@@ -104,7 +121,12 @@ fn request_limiter_for_mock_region(name: &str, mock: &Arc<MockRegion>) -> Arc<Re
         max_concurrency: 2,
         max_queued: 100,
     };
-    RegionGate::new(name.to_owned(), Arc::clone(mock) as _, limits, Counter::default())
+    RegionGate::new(
+        name.to_owned(),
+        Arc::clone(mock) as _,
+        limits,
+        Counter::default(),
+    )
 }
 
 /// Returns a frontend over the regions `eu` (healthy) and `lab`, and the mock of `lab`.
@@ -132,7 +154,9 @@ fn query_frontend_over_two_regions_with_mock(
         store: None,
     };
 
-    let federation = Arc::new(Federation::new(Arc::new(SingleShardReader(Arc::new(MemorySource::new())))));
+    let federation = Arc::new(Federation::new(Arc::new(SingleShardReader(Arc::new(
+        MemorySource::new(),
+    )))));
     federation.set_regions(vec![
         region("eu", Arc::default(), true),
         region("lab", Arc::clone(&lab), is_lab_required),
@@ -175,24 +199,36 @@ async fn a_short_query_timeout_omits_an_optional_region() {
 
     // Tokio's paused clock advances only while no task is running.
     tokio::time::pause();
-    let mut query =
-        std::pin::pin!(run_instant_query_and_return_warnings(&frontend, "sum(up)", Some(25 * SECOND)));
+    let mut query = std::pin::pin!(run_instant_query_and_return_warnings(
+        &frontend,
+        "sum(up)",
+        Some(25 * SECOND)
+    ));
     assert!(timeout(19 * SECOND, &mut query).await.is_err());
     tokio::time::advance(SECOND).await;
     tokio::time::resume();
 
-    assert_eq!(query.await.unwrap(), ["region lab is not available: no response within the query's timeout"]);
+    assert_eq!(
+        query.await.unwrap(),
+        ["region lab is not available: no response within the query's timeout"]
+    );
 }
 
 #[tokio::test]
 async fn region_that_the_result_does_not_need_is_omitted_before_its_timeout() {
     let (frontend, lab) = query_frontend_over_two_regions(true);
     *lab.delay.lock() = HOUR;
-    let missing = MissingRegions::new(true).with_regions_not_needed_for_result(["lab".to_owned()].into());
-    let options =
-        Options { missing_regions: Some(missing.clone()), ..Options::for_tenant(TenantId::anonymous()) };
+    let missing =
+        MissingRegions::new(true).with_regions_not_needed_for_result(["lab".to_owned()].into());
+    let options = Options {
+        missing_regions: Some(missing.clone()),
+        ..Options::for_tenant(TenantId::anonymous())
+    };
 
-    frontend.instant_query("sum(up)", 0, &options).await.unwrap();
+    frontend
+        .instant_query("sum(up)", 0, &options)
+        .await
+        .unwrap();
 
     // The message shows that the short wait expired; the region's own timeout has a different
     // message.
@@ -204,30 +240,50 @@ async fn region_that_the_result_does_not_need_is_omitted_before_its_timeout() {
 
 #[tokio::test]
 async fn the_timeout_of_a_region_covers_both_round_trips_of_a_join() {
-    let lab =
-        MockRegion { delay: Mutex::new(SECOND * 3 / 5), timeout: Some(SECOND), ..MockRegion::default() };
+    let lab = MockRegion {
+        delay: Mutex::new(SECOND * 3 / 5),
+        timeout: Some(SECOND),
+        ..MockRegion::default()
+    };
     let (frontend, _) = query_frontend_over_two_regions_with_mock(Arc::new(lab), false);
-    let warnings =
-        run_instant_query_and_return_warnings(&frontend, "sum(up * on () group_left count(up))", None)
-            .await
-            .unwrap();
-    assert!(warnings.concat().starts_with("region lab is not available"), "{warnings:?}");
+    let warnings = run_instant_query_and_return_warnings(
+        &frontend,
+        "sum(up * on () group_left count(up))",
+        None,
+    )
+    .await
+    .unwrap();
+    assert!(
+        warnings.concat().starts_with("region lab is not available"),
+        "{warnings:?}"
+    );
 }
 
 #[tokio::test]
 async fn region_errors_name_the_region_and_fail_the_query_only_if_it_is_required() {
-    for code in
-        [Code::Invalid, Code::Execution, Code::TooMany, Code::Timeout, Code::Internal, Code::Unavailable]
-    {
+    for code in [
+        Code::Invalid,
+        Code::Execution,
+        Code::TooMany,
+        Code::Timeout,
+        Code::Internal,
+        Code::Unavailable,
+    ] {
         for is_required in [false, true] {
             let (frontend, lab) = query_frontend_over_two_regions(is_required);
             *lab.error.lock() = Some(code);
 
             let outcome = run_instant_query_and_return_warnings(&frontend, "sum(up)", None).await;
             assert_eq!(outcome.is_err(), is_required, "{code:?}");
-            assert!(!matches!(outcome, Err(QueryError::Parse(_))), "it is not the user's mistake");
+            assert!(
+                !matches!(outcome, Err(QueryError::Parse(_))),
+                "it is not the user's mistake"
+            );
             let text = outcome.map_or_else(|error| error.to_string(), |warnings| warnings.concat());
-            assert!(text.starts_with("region lab ") && text.contains("over its limit"), "{text}");
+            assert!(
+                text.starts_with("region lab ") && text.contains("over its limit"),
+                "{text}"
+            );
         }
     }
 }
@@ -267,11 +323,18 @@ fn encode_empty_query_fragment() -> Vec<u8> {
 /// Returns a region's request limiter, whose circuit breaker is open for the queries of tenant `a`,
 /// and the mock of the region.
 async fn region_with_open_circuit_breaker() -> (Arc<RegionGate>, Arc<MockRegion>) {
-    let lab = Arc::new(MockRegion { delay: HOUR.into(), ..MockRegion::default() });
+    let lab = Arc::new(MockRegion {
+        delay: HOUR.into(),
+        ..MockRegion::default()
+    });
     let gate = request_limiter_for_mock_region("lab", &lab);
 
-    let waits = join_all((0..9).map(|_| measure_request_seconds(&gate, "a", RequestClass::Query))).await;
-    assert_eq!(waits, [30; 9], "the wait for a permit counts against the timeout");
+    let waits =
+        join_all((0..9).map(|_| measure_request_seconds(&gate, "a", RequestClass::Query))).await;
+    assert_eq!(
+        waits, [30; 9],
+        "the wait for a permit counts against the timeout"
+    );
     (gate, lab)
 }
 
@@ -279,13 +342,25 @@ async fn region_with_open_circuit_breaker() -> (Arc<RegionGate>, Arc<MockRegion>
 async fn repeated_timeouts_open_the_circuit_breaker_for_one_tenant_and_request_class() {
     let (gate, _) = region_with_open_circuit_breaker().await;
     for _ in 0..200 {
-        assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 1);
+        assert_eq!(
+            measure_request_seconds(&gate, "a", RequestClass::Query).await,
+            1
+        );
     }
-    assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Rule).await, 30);
-    assert_eq!(measure_request_seconds(&gate, "b", RequestClass::Query).await, 30);
+    assert_eq!(
+        measure_request_seconds(&gate, "a", RequestClass::Rule).await,
+        30
+    );
+    assert_eq!(
+        measure_request_seconds(&gate, "b", RequestClass::Query).await,
+        30
+    );
 
     tokio::time::sleep(HOUR).await;
-    assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 30);
+    assert_eq!(
+        measure_request_seconds(&gate, "a", RequestClass::Query).await,
+        30
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -293,7 +368,13 @@ async fn success_closes_the_circuit_breaker_even_after_the_caller_gave_up() {
     let (gate, lab) = region_with_open_circuit_breaker().await;
     *lab.delay.lock() = 5 * SECOND;
 
-    assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 1);
+    assert_eq!(
+        measure_request_seconds(&gate, "a", RequestClass::Query).await,
+        1
+    );
     tokio::time::sleep(5 * SECOND).await;
-    assert_eq!(measure_request_seconds(&gate, "a", RequestClass::Query).await, 5);
+    assert_eq!(
+        measure_request_seconds(&gate, "a", RequestClass::Query).await,
+        5
+    );
 }

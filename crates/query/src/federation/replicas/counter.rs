@@ -38,9 +38,10 @@ impl ReplicaCounter {
     /// Whether, judging by counter values, the sample of `other` at `timestamp` was scraped before
     /// the preceding sample of this replica or after the following one.
     pub(super) fn is_out_of_order_by_counter_value(&self, other: &Self, timestamp: i64) -> bool {
-        let (Err(insertion_index), Ok(position)) =
-            (self.binary_search_by_timestamp(timestamp), other.binary_search_by_timestamp(timestamp))
-        else {
+        let (Err(insertion_index), Ok(position)) = (
+            self.binary_search_by_timestamp(timestamp),
+            other.binary_search_by_timestamp(timestamp),
+        ) else {
             return false;
         };
         let [previous, next] = self
@@ -56,8 +57,9 @@ impl ReplicaCounter {
     pub(super) fn compare_counter_with_replica(&self, other: &Self) -> CounterMatch {
         let mut agreeing = 0;
         let mut disagreeing = 0;
-        for agrees in
-            self.compare_each_sample_with_replica(other).chain(other.compare_each_sample_with_replica(self))
+        for agrees in self
+            .compare_each_sample_with_replica(other)
+            .chain(other.compare_each_sample_with_replica(self))
         {
             agreeing += usize::from(agrees);
             disagreeing += usize::from(!agrees);
@@ -76,31 +78,36 @@ impl ReplicaCounter {
     /// consistent with the counter `other`. Samples inside a gap of `other` are skipped, because a
     /// restart could explain any value.
     fn compare_each_sample_with_replica(&self, other: &Self) -> impl Iterator<Item = bool> {
-        self.0.iter().enumerate().filter_map(move |(index, &(timestamp, value))| {
-            let [Some(before), Some(after)] =
-                other.neighbouring_samples(other.insertion_index_by_time(timestamp))
-            else {
-                return None;
-            };
-            let is_only_sample_between = self.neighbouring_samples(index)[0]
-                .is_none_or(|previous| previous.0 <= before.0)
-                && self.0.get(index + 1).is_none_or(|next| next.0 > after.0);
-            if !is_only_sample_between {
-                return None;
-            }
+        self.0
+            .iter()
+            .enumerate()
+            .filter_map(move |(index, &(timestamp, value))| {
+                let [Some(before), Some(after)] =
+                    other.neighbouring_samples(other.insertion_index_by_time(timestamp))
+                else {
+                    return None;
+                };
+                let is_only_sample_between = self.neighbouring_samples(index)[0]
+                    .is_none_or(|previous| previous.0 <= before.0)
+                    && self.0.get(index + 1).is_none_or(|next| next.0 > after.0);
+                if !is_only_sample_between {
+                    return None;
+                }
 
-            // A value between its two neighbours agrees even if they decrease, because some gauges
-            // are named like counters.
-            if (before.1.min(after.1)..=before.1.max(after.1)).contains(&value) {
-                return Some(true);
-            }
-            match other.insertion_index_by_counter_value((timestamp, value)) {
-                // Any counter value fits before the first or after the last sample, so a fit there
-                // is no evidence that both replicas scraped the same counter.
-                Some(insertion_index) => (1..other.0.len()).contains(&insertion_index).then_some(true),
-                None => Some(false),
-            }
-        })
+                // A value between its two neighbours agrees even if they decrease, because some gauges
+                // are named like counters.
+                if (before.1.min(after.1)..=before.1.max(after.1)).contains(&value) {
+                    return Some(true);
+                }
+                match other.insertion_index_by_counter_value((timestamp, value)) {
+                    // Any counter value fits before the first or after the last sample, so a fit there
+                    // is no evidence that both replicas scraped the same counter.
+                    Some(insertion_index) => (1..other.0.len())
+                        .contains(&insertion_index)
+                        .then_some(true),
+                    None => Some(false),
+                }
+            })
     }
 
     /// Returns the position among this replica's counter samples at which a sample of another HA
@@ -112,7 +119,11 @@ impl ReplicaCounter {
         let last = self.insertion_index_by_time(timestamp.saturating_add_unsigned(MAX_SKEW_MS));
 
         let candidates = (first..=last).filter_map(|slot| {
-            Some((self.counter_increase_added_by_insertion(slot, value)?, slot.abs_diff(by_time), slot))
+            Some((
+                self.counter_increase_added_by_insertion(slot, value)?,
+                slot.abs_diff(by_time),
+                slot,
+            ))
         });
         let (_, _, slot) = candidates.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)))?;
         Some(slot)
@@ -120,9 +131,14 @@ impl ReplicaCounter {
 
     /// Returns by how much inserting `value` at `insertion_index` would add to the counter's
     /// increase, or `None` if it would add a counter reset.
-    fn counter_increase_added_by_insertion(&self, insertion_index: usize, value: f64) -> Option<f64> {
-        let [before, after] =
-            self.neighbouring_samples(insertion_index).map(|sample| sample.map(|(_, value)| value));
+    fn counter_increase_added_by_insertion(
+        &self,
+        insertion_index: usize,
+        value: f64,
+    ) -> Option<f64> {
+        let [before, after] = self
+            .neighbouring_samples(insertion_index)
+            .map(|sample| sample.map(|(_, value)| value));
         if let (Some(before), Some(after)) = (before, after)
             && before <= after
         {
@@ -131,8 +147,15 @@ impl ReplicaCounter {
 
         // At a counter reset or at either end of the samples, the value has to fit only one of its
         // neighbours.
-        let rises = [before.map(|before| value - before), after.map(|after| after - value)];
-        rises.into_iter().flatten().filter(|rise| *rise >= 0.0).reduce(f64::min)
+        let rises = [
+            before.map(|before| value - before),
+            after.map(|after| after - value),
+        ];
+        rises
+            .into_iter()
+            .flatten()
+            .filter(|rise| *rise >= 0.0)
+            .reduce(f64::min)
     }
 
     fn binary_search_by_timestamp(&self, timestamp: i64) -> Result<usize, usize> {
@@ -145,6 +168,9 @@ impl ReplicaCounter {
 
     /// Returns the samples just before and just after `insertion_index`.
     fn neighbouring_samples(&self, insertion_index: usize) -> [Option<CounterSample>; 2] {
-        [self.0[..insertion_index].last().copied(), self.0.get(insertion_index).copied()]
+        [
+            self.0[..insertion_index].last().copied(),
+            self.0.get(insertion_index).copied(),
+        ]
     }
 }

@@ -15,7 +15,10 @@ struct Random(u64);
 
 impl Random {
     fn next_random_below(&mut self, limit: i64) -> i64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as i64 % limit
     }
 }
@@ -45,11 +48,12 @@ impl Target {
 
     /// Generates the true times of a replica's scrapes, with random gaps.
     fn scrape_times(&self, random: &mut Random) -> Vec<i64> {
-        let mut times: Vec<i64> =
-            (random.next_random_below(INTERVAL)..self.duration).step_by(INTERVAL as usize).collect();
+        let mut times: Vec<i64> = (random.next_random_below(INTERVAL)..self.duration)
+            .step_by(INTERVAL as usize)
+            .collect();
         for _ in 0..random.next_random_below(4) {
-            let longest =
-                [2 * INTERVAL, self.duration / 4, self.duration][random.next_random_below(3) as usize];
+            let longest = [2 * INTERVAL, self.duration / 4, self.duration]
+                [random.next_random_below(3) as usize];
             let length = random.next_random_below(longest);
             let from = random.next_random_below(self.duration + length) - length;
             times.retain(|time| !(from..from + length).contains(time));
@@ -61,7 +65,10 @@ impl Target {
         SeriesData {
             labels: Labels::from_pairs([("__name__", "orders_total")]).unwrap(),
             timestamps: times.iter().map(|time| time + skew).collect(),
-            values: times.iter().map(|time| self.counter_value_at(*time)).collect(),
+            values: times
+                .iter()
+                .map(|time| self.counter_value_at(*time))
+                .collect(),
             ..SeriesData::default()
         }
     }
@@ -69,7 +76,16 @@ impl Target {
 
 /// Computes the increase of a counter as PromQL's `increase` does, without extrapolation.
 fn counter_increase_without_extrapolation(data: &SeriesData) -> f64 {
-    data.values.windows(2).map(|pair| if pair[1] < pair[0] { pair[1] } else { pair[1] - pair[0] }).sum()
+    data.values
+        .windows(2)
+        .map(|pair| {
+            if pair[1] < pair[0] {
+                pair[1]
+            } else {
+                pair[1] - pair[0]
+            }
+        })
+        .sum()
 }
 
 #[test]
@@ -79,7 +95,11 @@ fn merged_counter_has_no_false_resets_and_preserves_the_increase() {
         let target = Target::with_random_restarts(&mut random);
         let first = target.scrape_times(&mut random);
         let second = target.scrape_times(&mut random);
-        let skew = if seed % 2 == 0 { 0 } else { random.next_random_below(2 * MAX_SKEW) - MAX_SKEW };
+        let skew = if seed % 2 == 0 {
+            0
+        } else {
+            random.next_random_below(2 * MAX_SKEW) - MAX_SKEW
+        };
 
         let mut merged = target.scraped_series(&first, 0);
         merge_replica_samples(&mut merged, target.scraped_series(&second, skew));
@@ -97,6 +117,9 @@ fn merged_counter_has_no_false_resets_and_preserves_the_increase() {
         let loss = counter_increase_without_extrapolation(&all_scrapes)
             - counter_increase_without_extrapolation(&merged);
         let has_interval = first.len().max(second.len()) > 1;
-        assert!(loss >= 0.0 && (loss <= tolerance as f64 || !has_interval), "seed {seed}: {loss}");
+        assert!(
+            loss >= 0.0 && (loss <= tolerance as f64 || !has_interval),
+            "seed {seed}: {loss}"
+        );
     }
 }

@@ -24,7 +24,10 @@ pub(super) fn last_raft_log_term_and_index(log: &ReplicaLog) -> (u64, u64) {
 
 pub(super) fn assess_group_for_recovery(logs: &[ReplicaLog], group: Subject) -> Assessment<'_> {
     let survivors: Vec<&ReplicaLog> = logs.iter().filter(|log| log.group == group).collect();
-    if survivors.iter().any(|candidate| can_win_raft_election_among_survivors(candidate, &survivors)) {
+    if survivors
+        .iter()
+        .any(|candidate| can_win_raft_election_among_survivors(candidate, &survivors))
+    {
         return Assessment::HasQuorum;
     }
 
@@ -36,16 +39,24 @@ pub(super) fn assess_group_for_recovery(logs: &[ReplicaLog], group: Subject) -> 
         .map_or(Assessment::NoSurvivor, Assessment::RecoverFrom)
 }
 
-fn can_win_raft_election_among_survivors(candidate: &ReplicaLog, survivors: &[&ReplicaLog]) -> bool {
+fn can_win_raft_election_among_survivors(
+    candidate: &ReplicaLog,
+    survivors: &[&ReplicaLog],
+) -> bool {
     let grants_vote = |id: u64| {
         survivors.iter().any(|log| {
-            log.replica == id && last_raft_log_term_and_index(log) <= last_raft_log_term_and_index(candidate)
+            log.replica == id
+                && last_raft_log_term_and_index(log) <= last_raft_log_term_and_index(candidate)
         })
     };
     let mut voter_sets = candidate.membership.get_joint_config().iter();
 
-    candidate.membership.voter_ids().any(|id| id == candidate.replica)
-        && voter_sets.all(|voters| voters.iter().filter(|id| grants_vote(**id)).count() * 2 > voters.len())
+    candidate
+        .membership
+        .voter_ids()
+        .any(|id| id == candidate.replica)
+        && voter_sets
+            .all(|voters| voters.iter().filter(|id| grants_vote(**id)).count() * 2 > voters.len())
 }
 
 #[cfg(test)]
@@ -58,9 +69,17 @@ mod tests {
     use super::*;
     use crate::raft::types::{Membership, Peer};
 
-    fn build_test_raft_log_summary(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaLog {
+    fn build_test_raft_log_summary(
+        replica: u64,
+        term: u64,
+        index: u64,
+        voters: &[&[u64]],
+    ) -> ReplicaLog {
         let nodes: BTreeMap<_, _> = (1..=5).map(|id| (id, Peer { node: id })).collect();
-        let voters = voters.iter().map(|set| set.iter().copied().collect()).collect();
+        let voters = voters
+            .iter()
+            .map(|set| set.iter().copied().collect())
+            .collect();
         let membership = Membership::new(voters, nodes).unwrap();
         ReplicaLog {
             node: NodeId(replica),
@@ -79,27 +98,42 @@ mod tests {
 
         assert_eq!(
             assess_group_for_recovery(
-                &[build_test_raft_log_summary(1, 1, 9, three), build_test_raft_log_summary(2, 1, 5, three)],
+                &[
+                    build_test_raft_log_summary(1, 1, 9, three),
+                    build_test_raft_log_summary(2, 1, 5, three)
+                ],
                 Subject::Meta
             ),
             Assessment::HasQuorum
         );
         assert_eq!(
-            assess_group_for_recovery(&[build_test_raft_log_summary(4, 0, 0, three)], Subject::Meta),
+            assess_group_for_recovery(
+                &[build_test_raft_log_summary(4, 0, 0, three)],
+                Subject::Meta
+            ),
             Assessment::NoSurvivor
         );
         for (case, logs) in [
             (
                 "a learner is ahead",
-                [build_test_raft_log_summary(4, 1, 9, three), build_test_raft_log_summary(1, 1, 5, three)],
+                [
+                    build_test_raft_log_summary(4, 1, 9, three),
+                    build_test_raft_log_summary(1, 1, 5, three),
+                ],
             ),
             (
                 "the term counts first",
-                [build_test_raft_log_summary(1, 2, 6, five), build_test_raft_log_summary(2, 1, 9, five)],
+                [
+                    build_test_raft_log_summary(1, 2, 6, five),
+                    build_test_raft_log_summary(2, 1, 9, five),
+                ],
             ),
             (
                 "one of two quorums",
-                [build_test_raft_log_summary(1, 1, 9, joint), build_test_raft_log_summary(4, 1, 8, joint)],
+                [
+                    build_test_raft_log_summary(1, 1, 9, joint),
+                    build_test_raft_log_summary(4, 1, 8, joint),
+                ],
             ),
         ] {
             assert_eq!(

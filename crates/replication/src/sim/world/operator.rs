@@ -22,7 +22,9 @@ impl World {
 
     /// Whether any message for administrators in the cluster status of `node` contains `text`.
     pub(super) fn has_cluster_status_message(&self, node: usize, text: &str) -> bool {
-        let parts = self.nodes[node].running_node_components().expect("the node runs");
+        let parts = self.nodes[node]
+            .running_node_components()
+            .expect("the node runs");
         crate::membership::collect_cluster_status_messages(&parts.membership)
             .iter()
             .any(|note| note.contains(text))
@@ -43,7 +45,11 @@ impl World {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        let running = command(Arc::clone(self.nodes[node].running_node_components().expect("the node runs")));
+        let running = command(Arc::clone(
+            self.nodes[node]
+                .running_node_components()
+                .expect("the node runs"),
+        ));
         let result = Arc::new(Mutex::new(None));
         let sender = Arc::clone(&result);
         self.nodes[node].spawn_on_runtime(async move {
@@ -57,8 +63,9 @@ impl World {
 
     pub(super) fn change_cluster_setting(&mut self, key: &str, value: &str) -> CheckResult {
         let cluster = self.cluster_state_on(0);
-        let settings =
-            cluster.settings_with_changes(&[(key.to_owned(), value.to_owned())]).expect("a valid setting");
+        let settings = cluster
+            .settings_with_changes(&[(key.to_owned(), value.to_owned())])
+            .expect("a valid setting");
         let command = replace_cluster_settings(&cluster.settings, &settings);
 
         assert!(

@@ -21,9 +21,15 @@ pub(super) struct ZoneChecker {
 
 impl ZoneChecker {
     pub(super) fn check_zone_spread(&mut self, cluster: &Cluster) -> CheckResult {
-        let evicted = cluster.lost.union(&cluster.drained).filter_map(|node| cluster.members.get(node));
-        self.evicted.extend(evicted.map(|member| member.name.clone()));
-        let usable = cluster.storage_members().filter(|(_, member)| !self.evicted.contains(&member.name));
+        let evicted = cluster
+            .lost
+            .union(&cluster.drained)
+            .filter_map(|node| cluster.members.get(node));
+        self.evicted
+            .extend(evicted.map(|member| member.name.clone()));
+        let usable = cluster
+            .storage_members()
+            .filter(|(_, member)| !self.evicted.contains(&member.name));
         let available: BTreeSet<_> = usable.map(|(_, member)| &member.zone).collect();
 
         for shard in cluster.replicas.keys() {
@@ -57,11 +63,21 @@ impl World {
         }
 
         let cluster = self.cluster_state_on(0);
-        let used = |node: &NodeId| cluster.replicas_on(*node).iter().map(|(shard, ..)| sizes[shard]).sum();
+        let used = |node: &NodeId| {
+            cluster
+                .replicas_on(*node)
+                .iter()
+                .map(|(shard, ..)| sizes[shard])
+                .sum()
+        };
         cluster.members.keys().map(used).max().unwrap_or(0)
     }
 
-    fn limit_storage_by_disk_or_retention_size(&mut self, by_disk: bool, bytes: u64) -> CheckResult {
+    fn limit_storage_by_disk_or_retention_size(
+        &mut self,
+        by_disk: bool,
+        bytes: u64,
+    ) -> CheckResult {
         if by_disk {
             self.nodes.iter().for_each(|node| node.set_disk_size(bytes));
             return Ok(());
@@ -80,8 +96,9 @@ fn rebuilding_replicas_of_a_lost_zone_waits_for_disk_space() -> CheckResult {
         world.limit_storage_by_disk_or_retention_size(by_disk, limit)?;
 
         let zone = [2, 5, 8];
-        zone.into_iter()
-            .for_each(|node| world.nodes[node].kill_or_cut_power(&world.net, ShutdownKind::PowerCut));
+        zone.into_iter().for_each(|node| {
+            world.nodes[node].kill_or_cut_power(&world.net, ShutdownKind::PowerCut)
+        });
         world.wait_until("the zone is lost, and its shards wait for space", |world| {
             world.cluster_state_on(0).lost.len() == 3
                 && world.has_cluster_status_message(0, "waiting for space")
@@ -98,11 +115,14 @@ fn rebuilding_replicas_of_a_lost_zone_waits_for_disk_space() -> CheckResult {
 
         world.limit_storage_by_disk_or_retention_size(by_disk, LARGE_DISK)?;
         world.wait_until("repair ends", |world| {
-            world.has_cluster_status_message(0, "shards 1, 2, 3, 4, 5, 6 have their quorum in one zone")
-                && !world.has_cluster_status_message(0, "waiting for space")
+            world.has_cluster_status_message(
+                0,
+                "shards 1, 2, 3, 4, 5, 6 have their quorum in one zone",
+            ) && !world.has_cluster_status_message(0, "waiting for space")
         })?;
 
-        zone.into_iter().try_for_each(|node| world.start_node(node))?;
+        zone.into_iter()
+            .try_for_each(|node| world.start_node(node))?;
         world.wait_until("all shards span three zones", |world| {
             !world.has_cluster_status_message(0, "quorum in one zone")
         })?;
@@ -123,7 +143,9 @@ fn draining_a_node_keeps_every_shard_in_three_zones() -> CheckResult {
     );
 
     world.toggle_node_drain(0, 1);
-    world.wait_until("the node is empty", |world| world.cluster_state_on(0).replicas_on(node).is_empty())?;
+    world.wait_until("the node is empty", |world| {
+        world.cluster_state_on(0).replicas_on(node).is_empty()
+    })?;
     world.await_convergence_and_verify_samples()
 }
 
@@ -161,8 +183,9 @@ fn replacement_node_waits_while_its_shards_exceed_the_size_limit() -> CheckResul
     // node in the other zones holds one.
     let drained = world.nodes[5].node_id().expect("the node runs");
     world.toggle_node_drain(0, 5);
-    world
-        .wait_until("the node is empty", |world| world.cluster_state_on(0).replicas_on(drained).is_empty())?;
+    world.wait_until("the node is empty", |world| {
+        world.cluster_state_on(0).replicas_on(drained).is_empty()
+    })?;
     world.await_convergence_and_verify_samples()?;
     let needed = world.fullest_node_bytes();
 

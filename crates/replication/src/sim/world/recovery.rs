@@ -14,10 +14,14 @@ impl World {
         // A recovery breaks Raft's invariants on purpose, so skip the per-tick checks. The clients'
         // reads are still checked.
         self.skip_tick_checks = true;
-        lost.iter().for_each(|node| self.nodes[*node].kill_or_cut_power(&self.net, ShutdownKind::PowerCut));
+        lost.iter().for_each(|node| {
+            self.nodes[*node].kill_or_cut_power(&self.net, ShutdownKind::PowerCut)
+        });
         self.simulate_with_client_traffic(7000)?;
 
-        let survivor = (0..self.nodes.len()).find(|node| !lost.contains(node)).expect("a survivor");
+        let survivor = (0..self.nodes.len())
+            .find(|node| !lost.contains(node))
+            .expect("a survivor");
         let options = RecoveryOptions {
             lost: lost.iter().map(|node| format!("n{node}")).collect(),
             accept_data_loss: true,
@@ -30,23 +34,35 @@ impl World {
             Ok(report.map_err(|failure| failure.to_string())?.join("\n"))
         };
         let report = run_recovery()?;
-        assert!(run_recovery()?.starts_with("all shards have a quorum"), "a second recovery changes nothing");
-        self.wait_until("every write is acknowledged", |world| world.history.unacknowledged.is_empty())?;
+        assert!(
+            run_recovery()?.starts_with("all shards have a quorum"),
+            "a second recovery changes nothing"
+        );
+        self.wait_until("every write is acknowledged", |world| {
+            world.history.unacknowledged.is_empty()
+        })?;
 
         // Keep the node addresses unchanged, so that wiped nodes can find the cluster.
         self.is_bootstrapped = false;
         self.heal_all_faults()?;
         self.wait_until("the lost nodes report their removal", |world| {
-            lost.iter().all(|node| world.has_cluster_status_message(*node, "permanently removed"))
+            lost.iter()
+                .all(|node| world.has_cluster_status_message(*node, "permanently removed"))
         })?;
 
         // Cut the power of all nodes, to check that the result of the recovery is durable.
-        self.nodes.iter_mut().for_each(|node| node.kill_or_cut_power(&self.net, ShutdownKind::PowerCut));
+        self.nodes
+            .iter_mut()
+            .for_each(|node| node.kill_or_cut_power(&self.net, ShutdownKind::PowerCut));
         lost.iter().for_each(|node| self.nodes[*node].wipe_disk());
         self.heal_all_faults()?;
         self.await_convergence_and_verify_samples()?;
         self.wait_until("every shard has three replicas", |world| {
-            world.cluster_state_on(survivor).replicas.values().all(|replicas| replicas.len() == 3)
+            world
+                .cluster_state_on(survivor)
+                .replicas
+                .values()
+                .all(|replicas| replicas.len() == 3)
         })?;
         self.await_convergence_and_verify_samples()?;
         Ok(report)
@@ -61,7 +77,9 @@ fn recovery_succeeds_after_losing_any_two_of_six_nodes() -> CheckResult {
         let mut world = World::new(RunOptions::in_three_zones(6, 2), dir.path());
         world.bootstrap_cluster_with_flushed_samples()?;
 
-        let report = world.lose_nodes_and_recover(&lost).map_err(|error| format!("{lost:?}: {error}"))?;
+        let report = world
+            .lose_nodes_and_recover(&lost)
+            .map_err(|error| format!("{lost:?}: {error}"))?;
         recovered_shards += report.matches("continues from").count();
     }
     assert!(recovered_shards > 0, "no shard lost its quorum");
@@ -76,7 +94,9 @@ fn recovery_restores_a_meta_group_that_lost_its_quorum() -> CheckResult {
         let dir = create_scratch_dir();
         let mut world = World::new(RunOptions::in_three_zones(nodes, 2), dir.path());
         world.bootstrap_cluster_with_flushed_samples()?;
-        drained.iter().for_each(|node| world.toggle_node_drain(0, *node));
+        drained
+            .iter()
+            .for_each(|node| world.toggle_node_drain(0, *node));
         world.advance_simulation_without_writes(10_000)?;
 
         let report = world.lose_nodes_and_recover(&[0, 1])?;
@@ -92,11 +112,19 @@ fn a_recovery_during_a_move_keeps_the_replica_that_was_leaving() -> CheckResult 
     world.bootstrap_cluster_with_flushed_samples()?;
     world.toggle_node_drain(2, 2);
     world.wait_until("the move begins", |world| {
-        world.cluster_state_on(2).replicas.values().flatten().any(|(_, placed)| placed.leaving)
+        world
+            .cluster_state_on(2)
+            .replicas
+            .values()
+            .flatten()
+            .any(|(_, placed)| placed.leaving)
     })?;
 
     let report = world.lose_nodes_and_recover(&[0, 1])?;
-    assert!(report.contains("shard 1 continues from node n2"), "{report}");
+    assert!(
+        report.contains("shard 1 continues from node n2"),
+        "{report}"
+    );
     Ok(())
 }
 
@@ -117,7 +145,9 @@ fn partitioned_nodes_declared_lost_report_their_removal_after_reconnecting() -> 
         ..RecoveryOptions::default()
     };
     world
-        .run_admin_command_on_node(2, |parts| recover_lost_nodes(parts.membership.clone(), options))?
+        .run_admin_command_on_node(2, |parts| {
+            recover_lost_nodes(parts.membership.clone(), options)
+        })?
         .expect("the recovery succeeds");
     world.net.heal_faults();
     world.wait_until("the lost nodes report their removal", |world| {

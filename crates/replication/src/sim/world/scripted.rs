@@ -16,14 +16,19 @@ impl World {
         self.await_convergence_and_verify_samples()?;
 
         let leaders = |world: &Self| {
-            let nodes = world.nodes.iter().filter_map(SimNode::running_node_components).map(|parts| {
-                let led = parts
-                    .context
-                    .running_shards()
-                    .into_iter()
-                    .filter(|(_, group)| group.leader_term().is_some());
-                led.map(|(shard, group)| (shard, group.leader_term())).collect()
-            });
+            let nodes = world
+                .nodes
+                .iter()
+                .filter_map(SimNode::running_node_components)
+                .map(|parts| {
+                    let led = parts
+                        .context
+                        .running_shards()
+                        .into_iter()
+                        .filter(|(_, group)| group.leader_term().is_some());
+                    led.map(|(shard, group)| (shard, group.leader_term()))
+                        .collect()
+                });
             nodes.collect::<Vec<BTreeMap<_, _>>>()
         };
 
@@ -42,16 +47,25 @@ impl World {
         let after = leaders(self);
 
         if before != after {
-            return Err(format!("leaderships still move: {before:?}, then {after:?}"));
+            return Err(format!(
+                "leaderships still move: {before:?}, then {after:?}"
+            ));
         }
         let is_balanced = after.iter().all(|led| (1..=3).contains(&led.len()));
-        if is_balanced { Ok(()) } else { Err(format!("leaderships are not spread: {after:?}")) }
+        if is_balanced {
+            Ok(())
+        } else {
+            Err(format!("leaderships are not spread: {after:?}"))
+        }
     }
 
     /// Makes one replica, the leader or a follower, apply an entry that no other replica has. Fails
     /// unless it is quarantined and then equals the others again, even though its node loses power
     /// in between.
-    pub(crate) fn check_diverged_replica_is_rebuilt(&mut self, victim_is_leader: bool) -> CheckResult {
+    pub(crate) fn check_diverged_replica_is_rebuilt(
+        &mut self,
+        victim_is_leader: bool,
+    ) -> CheckResult {
         self.bootstrap_cluster()?;
         self.await_convergence_and_verify_samples()?;
 
@@ -71,15 +85,22 @@ impl World {
         // at one log index. Later entries remain valid for both states. The leader builds the
         // correct entry first, before any replica has diverged.
         let leader = self.nodes.iter().find_map(|node| {
-            let led = node.running_node_components()?.local.ready_shards().into_iter();
-            led.filter_map(|(_, led)| Some((node.index, led.group.leader_term()?, led))).next()
+            let led = node
+                .running_node_components()?
+                .local
+                .ready_shards()
+                .into_iter();
+            led.filter_map(|(_, led)| Some((node.index, led.group.leader_term()?, led)))
+                .next()
         });
         let (leader_index, term, leader_handle) = leader.ok_or("the shard has no leader")?;
         let correct_entry = leader_handle.shard.build_retention_floor_entry(1, 1);
 
         let (index, mark) = handle.shard.applied_raft_state();
         let diverging_entry = handle.shard.build_retention_floor_entry(2, 1);
-        let applied = handle.shard.apply_entry(LogIndex(index.0 + 1), &diverging_entry, &mark);
+        let applied = handle
+            .shard
+            .apply_entry(LogIndex(index.0 + 1), &diverging_entry, &mark);
         applied.map_err(|error| error.to_string())?;
         drop(handle);
         self.nodes[leader_index].spawn_on_runtime(async move {
@@ -93,25 +114,42 @@ impl World {
             let status = world.nodes[victim_index]
                 .running_node_components()
                 .map(|parts| crate::shard::status::local_node_status(&parts.local));
-            status.is_some_and(|status| status.replicas.values().any(|view| view.quarantined && view.failed))
+            status.is_some_and(|status| {
+                status
+                    .replicas
+                    .values()
+                    .any(|view| view.quarantined && view.failed)
+            })
         };
-        self.wait_until("the diverged replica is quarantined", |world| is_quarantined(world))?;
+        self.wait_until("the diverged replica is quarantined", |world| {
+            is_quarantined(world)
+        })?;
 
-        let parts = self.nodes[victim_index].running_node_components().ok_or("the node has stopped")?;
+        let parts = self.nodes[victim_index]
+            .running_node_components()
+            .ok_or("the node has stopped")?;
         if crate::shard::readiness::unready_reason(&parts.local)
             .is_none_or(|reason| !reason.contains("quarantine"))
         {
-            return Err("the node does not report the quarantine as its reason for being unready".to_owned());
+            return Err(
+                "the node does not report the quarantine as its reason for being unready"
+                    .to_owned(),
+            );
         }
         if parts.local.ready_shards().iter().any(|(_, h)| {
-            h.shard.series_reader().label_names(&crate::node_test::select_all_request(), 0).is_ok()
+            h.shard
+                .series_reader()
+                .label_names(&crate::node_test::select_all_request(), 0)
+                .is_ok()
         }) {
             return Err("the quarantined replica still serves reads".to_owned());
         }
 
         let differing = parts.context.metrics.differing_replicas.get();
         if differing != 1 {
-            return Err(format!("{differing} diverged replicas in the metric instead of 1"));
+            return Err(format!(
+                "{differing} diverged replicas in the metric instead of 1"
+            ));
         }
 
         self.nodes[victim_index].kill_or_cut_power(&self.net, ShutdownKind::PowerCut);
@@ -121,20 +159,29 @@ impl World {
             return Err("the replica is still quarantined".to_owned());
         }
 
-        let parts = self.nodes[victim_index].running_node_components().ok_or("the node has stopped")?;
-        let saved =
-            std::fs::read_dir(parts.context.data_dir.dir().join("quarantine")).map_err(|e| e.to_string())?;
-        let saved: Vec<_> = saved.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+        let parts = self.nodes[victim_index]
+            .running_node_components()
+            .ok_or("the node has stopped")?;
+        let saved = std::fs::read_dir(parts.context.data_dir.dir().join("quarantine"))
+            .map_err(|e| e.to_string())?;
+        let saved: Vec<_> = saved
+            .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+            .collect();
         match saved.as_slice() {
             [name] if name.starts_with("state-") => Ok(()),
-            _ => Err(format!("expected one saved state in the quarantine directory, found: {saved:?}")),
+            _ => Err(format!(
+                "expected one saved state in the quarantine directory, found: {saved:?}"
+            )),
         }
     }
 
     /// Restores a node's disk to a state from before writes that it acknowledged together with a
     /// second node, the witness, while the third was down. Then the witness stops and the third
     /// node returns. Fails if any acknowledged write is missing, then or later.
-    pub(crate) fn check_restoring_stale_disk_loses_no_writes(&mut self, trusts_disk: bool) -> CheckResult {
+    pub(crate) fn check_restoring_stale_disk_loses_no_writes(
+        &mut self,
+        trusts_disk: bool,
+    ) -> CheckResult {
         self.bootstrap_cluster()?;
         self.await_convergence_and_verify_samples()?;
 

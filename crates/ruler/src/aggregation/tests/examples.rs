@@ -28,23 +28,43 @@ async fn all_aggregation_outputs_are_computed_for_floats_and_histograms() {
             ("b", 40, 15.0),
         ];
         for (name, second, number) in samples {
-            world.insert_sample(&test_series_labels_with_pod(name), START + second * 1000, value(number));
+            world.insert_sample(
+                &test_series_labels_with_pod(name),
+                START + second * 1000,
+                value(number),
+            );
         }
-        world.insert_sample(&test_series_labels_with_pod("c"), START + 1000, value(f64::NAN));
+        world.insert_sample(
+            &test_series_labels_with_pod("c"),
+            START + 1000,
+            value(f64::NAN),
+        );
 
         let outputs = AggregationOutput::ALL.map(|(output, _)| output);
-        world.evaluate_aggregation_each_minute(&aggregation_dropping_pod_label(&["m"], &outputs), 1..2).await;
+        world
+            .evaluate_aggregation_each_minute(
+                &aggregation_dropping_pod_label(&["m"], &outputs),
+                1..2,
+            )
+            .await;
 
         let actual: Vec<f64> = AggregationOutput::ALL
             .iter()
             .filter_map(|(_, name)| world.aggregation_output_values(name).last().copied())
             .collect();
-        let (extremes, ignored) =
-            if matches!(value(0.0), Float(_)) { (&[5.0, 5030.0][..], 1) } else { (&[][..], 5) };
+        let (extremes, ignored) = if matches!(value(0.0), Float(_)) {
+            (&[5.0, 5030.0][..], 1)
+        } else {
+            (&[][..], 5)
+        };
         assert_eq!(
             actual,
-            [&[75.0, 70.0, 75.0, 70.0, 1.5, 0.75, 5080.0, 4.0, 2.0], extremes, &[1270.0, 30.0, 45.0]]
-                .concat()
+            [
+                &[75.0, 70.0, 75.0, 70.0, 1.5, 0.75, 5080.0, 4.0, 2.0],
+                extremes,
+                &[1270.0, 30.0, 45.0]
+            ]
+            .concat()
         );
         assert_eq!(world.ignored_samples, ignored);
     }
@@ -52,7 +72,9 @@ async fn all_aggregation_outputs_are_computed_for_floats_and_histograms() {
 
 #[tokio::test]
 async fn aggregation_counts_a_first_sample_as_increase_only_if_the_counter_is_new() {
-    let new = test_series_labels_with_pod("a").with_label("instance", "i").with_label("zone", "eu");
+    let new = test_series_labels_with_pod("a")
+        .with_label("instance", "i")
+        .with_label("zone", "eu");
     let replica = new.with_label("replica", "0");
     let renamed = new.with_label("zone", "old");
     let other_id = new.with_label("zone", "third");
@@ -68,11 +90,15 @@ async fn aggregation_counts_a_first_sample_as_increase_only_if_the_counter_is_ne
         (vec![&replica], 1, 900.0, 901.0, 901.0, 0),
         (vec![&renamed, &other_id], 3, 900.0, 901.0, 901.0, 0),
     ] {
-        let spec = clone_aggregation_with_edit(&aggregation_dropping_pod_label(&["m"], &[Total]), |spec| {
-            spec.by = Some(Vec::new())
-        });
+        let spec = clone_aggregation_with_edit(
+            &aggregation_dropping_pod_label(&["m"], &[Total]),
+            |spec| spec.by = Some(Vec::new()),
+        );
         let mut world = Harness::default();
-        for (labels, age) in ended.iter().flat_map(|labels| (0..old_samples).map(move |age| (labels, age))) {
+        for (labels, age) in ended
+            .iter()
+            .flat_map(|labels| (0..old_samples).map(move |age| (labels, age)))
+        {
             world.insert_sample(labels, START + 55_000 - age * 15_000, Float(880.0));
         }
         world.evaluate_aggregation_each_minute(&spec, 1..2).await;
@@ -82,7 +108,10 @@ async fn aggregation_counts_a_first_sample_as_increase_only_if_the_counter_is_ne
         world.insert_sample(&new, START + 85_000, Float(second));
         world.evaluate_aggregation_each_minute(&spec, 2..3).await;
         assert_eq!(
-            (world.last_value_of_total_output() - before, world.skipped_first_values),
+            (
+                world.last_value_of_total_output() - before,
+                world.skipped_first_values
+            ),
             (rise, skipped),
             "{ended:?} {first}"
         );
@@ -95,10 +124,19 @@ async fn aggregation_does_not_treat_a_counter_that_continues_after_its_deletion_
     let mut world = Harness::default();
     world.write_counter_samples(&test_series_labels_with_pod("a"), -99..1);
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
-    world.store.0.get_mut().series.remove(&test_series_labels_with_pod("a"));
+    world
+        .store
+        .0
+        .get_mut()
+        .series
+        .remove(&test_series_labels_with_pod("a"));
     world.evaluate_aggregation_each_minute(&spec, 1..2).await;
 
-    world.insert_sample(&test_series_labels_with_pod("a"), START + 90_000, Float(100.0));
+    world.insert_sample(
+        &test_series_labels_with_pod("a"),
+        START + 90_000,
+        Float(100.0),
+    );
     world.write_counter_samples(&test_series_labels_with_pod("a"), 3..5);
     world.write_counter_samples(&test_series_labels_with_pod("new"), 3..4);
     world.evaluate_aggregation_each_minute(&spec, 2..5).await;
@@ -106,22 +144,37 @@ async fn aggregation_does_not_treat_a_counter_that_continues_after_its_deletion_
 }
 
 #[tokio::test]
-async fn switching_aggregation_inputs_never_lowers_the_total_and_protects_the_new_inputs_from_expiry() {
+async fn switching_aggregation_inputs_never_lowers_the_total_and_protects_the_new_inputs_from_expiry()
+ {
     for is_edit in [true, false] {
         let blue = aggregation_dropping_pod_label(&["m{pod='blue'}"], &[Total]);
         let mut world = Harness::default();
-        world.write_counter_samples(&test_series_labels_with_pod("blue"), -3 * DAY_MINUTES + 1..1);
+        world.write_counter_samples(
+            &test_series_labels_with_pod("blue"),
+            -3 * DAY_MINUTES + 1..1,
+        );
         world.write_counter_samples(
             &test_series_labels_with_pod("green"),
             -2 * DAY_MINUTES..-2 * DAY_MINUTES + 9,
         );
-        world.insert_sample(&test_series_labels_with_pod("green"), START - 5000, Float(9.0));
-        world.insert_sample(&test_series_labels_with_pod("green"), START - 2 * DAY + 30_000, Float(50.0));
+        world.insert_sample(
+            &test_series_labels_with_pod("green"),
+            START - 5000,
+            Float(9.0),
+        );
+        world.insert_sample(
+            &test_series_labels_with_pod("green"),
+            START - 2 * DAY + 30_000,
+            Float(50.0),
+        );
         world.evaluate_aggregation_each_minute(&blue, 0..5).await;
 
         let green = clone_aggregation_with_edit(
             &aggregation_dropping_pod_label(&["m{pod='green'}"], &[Total]),
-            |spec| spec.siblings.extend((!is_edit).then(|| blue.output_settings_hash())),
+            |spec| {
+                spec.siblings
+                    .extend((!is_edit).then(|| blue.output_settings_hash()))
+            },
         );
         world.evaluate_aggregation_each_minute(&green, 5..10).await;
         assert!(
@@ -138,7 +191,11 @@ async fn aggregation_counts_a_large_first_counter_value_in_the_interval_of_the_s
     let mut world = Harness::default();
     world.insert_sample(&test_series_labels_with_pod("a"), START - 1000, Float(5e4));
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
-    world.insert_sample(&test_series_labels_with_pod("a"), START + 14_000, Float(1e5));
+    world.insert_sample(
+        &test_series_labels_with_pod("a"),
+        START + 14_000,
+        Float(1e5),
+    );
     world.evaluate_aggregation_each_minute(&spec, 1..2).await;
     assert_eq!(world.aggregation_output_values("increase"), [0.0, 1e5]);
 }
@@ -158,14 +215,19 @@ async fn aggregation_inputs_expire_only_after_their_outputs_are_stored() {
         world.evaluate_aggregation_at_minute(&spec, minute).await;
     }
     assert_eq!(
-        (&world.error, world.last_value_of_total_output(), world.input_days_protected_from_expiry(&spec)),
+        (
+            &world.error,
+            world.last_value_of_total_output(),
+            world.input_days_protected_from_expiry(&spec)
+        ),
         (&None, 7201.0, 0)
     );
     assert_eq!(world.aggregation_output_values("total").len(), 7200 + 15);
 }
 
 #[tokio::test]
-async fn samples_too_late_for_aggregation_are_counted_and_kept_until_the_lateness_limit_is_raised() {
+async fn samples_too_late_for_aggregation_are_counted_and_kept_until_the_lateness_limit_is_raised()
+{
     let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
     world.write_counter_samples(&test_series_labels_with_pod("a"), -DAY_MINUTES..1);
@@ -203,9 +265,13 @@ async fn backlog_is_aggregated_after_an_outage_longer_than_the_lateness_limit() 
     let mut world = Harness::default();
     world.write_counter_samples(&test_series_labels_with_pod("a"), 0..1);
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
-    world.evaluate_aggregation_each_minute(&spec, 300..320).await;
+    world
+        .evaluate_aggregation_each_minute(&spec, 300..320)
+        .await;
     world.write_counter_samples(&test_series_labels_with_pod("a"), 1..321);
-    world.evaluate_aggregation_each_minute(&spec, 320..321).await;
+    world
+        .evaluate_aggregation_each_minute(&spec, 320..321)
+        .await;
     assert_eq!(
         (
             world.last_value_of_total_output(),
@@ -223,10 +289,17 @@ async fn deleting_aggregation_inputs_does_not_change_their_outputs() {
     world.write_counter_samples(&test_series_labels_with_pod("a"), -99..1);
     world.write_counter_samples(&test_series_labels_with_pod("b"), -99..1);
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
-    world.store.0.get_mut().series.remove(&test_series_labels_with_pod("b"));
+    world
+        .store
+        .0
+        .get_mut()
+        .series
+        .remove(&test_series_labels_with_pod("b"));
     for minute in 1..4 {
         world.write_counter_samples(&test_series_labels_with_pod("a"), minute..minute + 1);
-        world.evaluate_aggregation_each_minute(&spec, minute..minute + 1).await;
+        world
+            .evaluate_aggregation_each_minute(&spec, minute..minute + 1)
+            .await;
     }
     assert_eq!(world.last_value_of_total_output(), 203.0);
 }
@@ -255,7 +328,11 @@ async fn narrowed_aggregation_continues_its_total_and_counts_late_samples() {
 }
 
 fn build_test_relabel_rule(action: relabel::Action, source: &str, regex: &str) -> RelabelRule {
-    let mut config = relabel::RelabelConfig { action, regex: regex.into(), ..Default::default() };
+    let mut config = relabel::RelabelConfig {
+        action,
+        regex: regex.into(),
+        ..Default::default()
+    };
     config.source_labels = vec![source.into()];
     if action == relabel::Action::Replace {
         (config.target_label, config.replacement) = ("team".into(), "new".into());
@@ -274,7 +351,9 @@ async fn aggregation_of_late_samples_uses_the_relabeling_that_applied_at_their_t
     world.write_counter_samples(&test_series_labels_with_pod("a"), -999..-99);
     world.write_counter_samples(&test_series_labels_with_pod("b"), -999..-9);
     world.evaluate_aggregation_each_minute(&plain, 0..1).await;
-    world.evaluate_aggregation_each_minute(&dropping, 1..6).await;
+    world
+        .evaluate_aggregation_each_minute(&dropping, 1..6)
+        .await;
     // The relabeling edit is reverted, and then the senders of both pods deliver their late
     // samples.
     world.evaluate_aggregation_each_minute(&plain, 6..9).await;
@@ -283,32 +362,53 @@ async fn aggregation_of_late_samples_uses_the_relabeling_that_applied_at_their_t
     world.write_counter_samples(&test_series_labels_with_pod("a"), -99..12);
     world.write_counter_samples(&test_series_labels_with_pod("b"), -9..12);
     world.evaluate_aggregation_each_minute(&plain, 9..12).await;
-    assert_eq!((world.last_value_of_total_output(), world.late_samples), (1011.0 + 1006.0, 0));
+    assert_eq!(
+        (world.last_value_of_total_output(), world.late_samples),
+        (1011.0 + 1006.0, 0)
+    );
     let increases = world.aggregation_output_values("increase");
     assert_eq!(increases.len(), 1011);
-    assert_eq!(increases[998..1007], [2.0, 2.0, 1.0, 1.0, 1.0, 1.0, 1.0, 2.0, 2.0]);
+    assert_eq!(
+        increases[998..1007],
+        [2.0, 2.0, 1.0, 1.0, 1.0, 1.0, 1.0, 2.0, 2.0]
+    );
 }
 
 #[tokio::test]
 async fn late_samples_update_the_aggregation_output_series_from_before_a_relabeling_edit() {
     let plain = aggregation_dropping_pod_label(&["m"], &[Total]);
     let renaming = clone_aggregation_with_edit(&plain, |spec| {
-        spec.output_relabeling = vec![build_test_relabel_rule(relabel::Action::Replace, "team", "")]
+        spec.output_relabeling = vec![build_test_relabel_rule(
+            relabel::Action::Replace,
+            "team",
+            "",
+        )]
     });
 
     let mut world = Harness::default();
     world.write_counter_samples(&test_series_labels_with_pod("a"), -999..-59);
     world.evaluate_aggregation_each_minute(&plain, 0..1).await;
-    world.evaluate_aggregation_each_minute(&renaming, 1..4).await;
+    world
+        .evaluate_aggregation_each_minute(&renaming, 1..4)
+        .await;
 
     world.write_counter_samples(&test_series_labels_with_pod("a"), -59..6);
-    world.evaluate_aggregation_each_minute(&renaming, 4..6).await;
+    world
+        .evaluate_aggregation_each_minute(&renaming, 4..6)
+        .await;
 
     let renamed = world.stored_non_stale_samples_of_series(
-        &Labels::empty().with_label(METRIC_NAME, "m:1m_without_pod_total").with_label("team", "new"),
+        &Labels::empty()
+            .with_label(METRIC_NAME, "m:1m_without_pod_total")
+            .with_label("team", "new"),
     );
     assert_eq!(
-        (world.last_value_of_total_output(), renamed.len(), renamed[1004].1, world.late_samples),
+        (
+            world.last_value_of_total_output(),
+            renamed.len(),
+            renamed[1004].1,
+            world.late_samples
+        ),
         (1000.0, 1005, 1005.0, 0)
     );
     assert_eq!(world.input_days_protected_from_expiry(&renaming), 0);
@@ -323,10 +423,15 @@ async fn aggregation_inputs_that_an_earlier_relabeling_dropped_do_not_expire() {
     let mut world = Harness::default();
     world.write_counter_samples(&test_series_labels_with_pod("a"), -2 * DAY_MINUTES + 1..1);
     world.write_counter_samples(&test_series_labels_with_pod("b"), -2 * DAY_MINUTES + 1..1);
-    world.evaluate_aggregation_each_minute(&dropping, 0..1).await;
+    world
+        .evaluate_aggregation_each_minute(&dropping, 0..1)
+        .await;
     world.evaluate_aggregation_each_minute(&plain, 1..4).await;
     assert_eq!(
-        (world.last_value_of_total_output(), world.input_days_protected_from_expiry(&plain)),
+        (
+            world.last_value_of_total_output(),
+            world.input_days_protected_from_expiry(&plain)
+        ),
         (2880.0, 2)
     );
 }
@@ -336,13 +441,19 @@ async fn aggregation_inputs_added_by_an_edit_are_retained_if_past_outputs_omit_t
     let narrow = aggregation_dropping_pod_label(&["m{pod='a'}"], &[Total]);
     let mut world = Harness::default();
     let other = test_series_labels_with_pod("a").with_label(METRIC_NAME, "n");
-    for labels in [test_series_labels_with_pod("a"), test_series_labels_with_pod("b"), other] {
+    for labels in [
+        test_series_labels_with_pod("a"),
+        test_series_labels_with_pod("b"),
+        other,
+    ] {
         world.write_counter_samples(&labels, -2 * DAY_MINUTES + 1..1);
     }
     world.evaluate_aggregation_each_minute(&narrow, 0..1).await;
 
     let more_metrics = aggregation_dropping_pod_label(&["m{pod='a'}", "n"], &[Total]);
-    world.evaluate_aggregation_each_minute(&more_metrics, 1..4).await;
+    world
+        .evaluate_aggregation_each_minute(&more_metrics, 1..4)
+        .await;
     let added = world.stored_non_stale_samples_of_series(
         &Labels::empty().with_label(METRIC_NAME, "n:1m_without_pod_total"),
     );
@@ -356,9 +467,14 @@ async fn aggregation_inputs_added_by_an_edit_are_retained_if_past_outputs_omit_t
     );
 
     let more_pods = aggregation_dropping_pod_label(&["m", "n"], &[Total]);
-    world.evaluate_aggregation_each_minute(&more_pods, 4..7).await;
+    world
+        .evaluate_aggregation_each_minute(&more_pods, 4..7)
+        .await;
     assert_eq!(
-        (world.last_value_of_total_output(), world.input_days_protected_from_expiry(&more_pods)),
+        (
+            world.last_value_of_total_output(),
+            world.input_days_protected_from_expiry(&more_pods)
+        ),
         (2880.0 + 177.0, 2)
     );
 }
@@ -367,19 +483,22 @@ async fn aggregation_inputs_added_by_an_edit_are_retained_if_past_outputs_omit_t
 async fn aggregated_total_continues_from_state_stored_by_an_earlier_version() {
     let spec = aggregation_dropping_pod_label(&["m"], &[Total]);
     let mut world = Harness::default();
-    let output =
-        |suffix: &str| Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_total{suffix}"));
+    let output = |suffix: &str| {
+        Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_total{suffix}"))
+    };
     world.write_counter_samples(&test_series_labels_with_pod("a"), -29..1);
     for minute in -30..0 {
-        world.insert_sample(&output(""), START + minute * MINUTE, Float(5028.0 + minute as f64));
+        world.insert_sample(
+            &output(""),
+            START + minute * MINUTE,
+            Float(5028.0 + minute as f64),
+        );
     }
     world.insert_sample(&output(SETTLED_SUFFIX), START - 16 * MINUTE, Float(5014.0));
-    world
-        .store
-        .0
-        .get_mut()
-        .keys
-        .insert("legacy".into(), format!("[{}, []]", START - 16 * MINUTE).into_bytes());
+    world.store.0.get_mut().keys.insert(
+        "legacy".into(),
+        format!("[{}, []]", START - 16 * MINUTE).into_bytes(),
+    );
 
     world.evaluate_aggregation_each_minute(&spec, 0..1).await;
     assert_eq!(world.last_value_of_total_output(), 5030.0);
@@ -398,9 +517,13 @@ async fn chained_aggregation_is_recomputed_when_upstream_outputs_change() {
 
     for minute in 0..3 {
         world.write_counter_samples(&test_series_labels_with_pod("b"), minute - 9..minute - 8);
-        world.evaluate_aggregation_each_minute(&first, minute..minute + 1).await;
+        world
+            .evaluate_aggregation_each_minute(&first, minute..minute + 1)
+            .await;
         std::mem::swap(&mut world.cache, &mut other_cache);
-        world.evaluate_aggregation_each_minute(&second, minute..minute + 1).await;
+        world
+            .evaluate_aggregation_each_minute(&second, minute..minute + 1)
+            .await;
         std::mem::swap(&mut world.cache, &mut other_cache);
     }
 
@@ -427,27 +550,46 @@ async fn aggregation_fails_and_retains_its_inputs_if_its_output_series_has_anoth
     );
     world.evaluate_aggregation_at_minute(&spec, 1).await;
     assert!(
-        world.error.as_ref().is_some_and(|error| error.starts_with("another entry")),
+        world
+            .error
+            .as_ref()
+            .is_some_and(|error| error.starts_with("another entry")),
         "{:?}",
         world.error
     );
 
-    world.evaluate_aggregation_each_minute(&spec, 2 * DAY_MINUTES..2 * DAY_MINUTES + 1).await;
-    let checkpoint = world.store.get(&spec.checkpoint_key(&TenantId::anonymous())).unwrap().unwrap();
+    world
+        .evaluate_aggregation_each_minute(&spec, 2 * DAY_MINUTES..2 * DAY_MINUTES + 1)
+        .await;
+    let checkpoint = world
+        .store
+        .get(&spec.checkpoint_key(&TenantId::anonymous()))
+        .unwrap()
+        .unwrap();
     assert_eq!(
-        checkpoint::Checkpoint::decode(&checkpoint).unwrap().earliest_time_with_missing_output(),
+        checkpoint::Checkpoint::decode(&checkpoint)
+            .unwrap()
+            .earliest_time_with_missing_output(),
         Some(START)
     );
 }
 
 #[test]
 fn aggregation_by_labels_keeps_the_le_label_of_classic_histograms() {
-    let spec =
-        Aggregation { by: Some(vec!["job".into()]), interval_text: "60s".into(), ..Aggregation::default() };
-    let kept =
-        Labels::empty().with_label(METRIC_NAME, "m_bucket").with_label("job", "a").with_label("le", "1");
+    let spec = Aggregation {
+        by: Some(vec!["job".into()]),
+        interval_text: "60s".into(),
+        ..Aggregation::default()
+    };
+    let kept = Labels::empty()
+        .with_label(METRIC_NAME, "m_bucket")
+        .with_label("job", "a")
+        .with_label("le", "1");
     assert_eq!(
-        (spec.grouping_labels_of_input(&kept.with_label("pod", "b")), spec.output_metric_name_suffix()),
+        (
+            spec.grouping_labels_of_input(&kept.with_label("pod", "b")),
+            spec.output_metric_name_suffix()
+        ),
         (Some(kept), ":60s_by_job".into())
     );
 }
@@ -467,10 +609,18 @@ fn rule_that_reads_expired_aggregation_inputs_gets_a_warning() {
         ("rate(other[3d])", 0),
     ] {
         let text = format!("groups: [{{name: g, rules: [{{alert: A, expr: '{expr}'}}]}}]");
-        let defaults = Defaults { interval: MINUTE, query_offset: 0 };
+        let defaults = Defaults {
+            interval: MINUTE,
+            query_offset: 0,
+        };
         let mut groups =
-            crate::load_rule_groups_from_text("f", &text, defaults, &ParseOptions::default()).unwrap();
+            crate::load_rule_groups_from_text("f", &text, defaults, &ParseOptions::default())
+                .unwrap();
         groups.push(aggregation.to_rule_group(&TenantId::anonymous()).unwrap());
-        assert_eq!(warnings_for_rules_reading_expired_inputs(&groups).len(), warnings, "{expr}");
+        assert_eq!(
+            warnings_for_rules_reading_expired_inputs(&groups).len(),
+            warnings,
+            "{expr}"
+        );
     }
 }

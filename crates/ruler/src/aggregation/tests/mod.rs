@@ -62,13 +62,19 @@ impl AggregationStore for MemoryStore {
         let mut contents = self.0.lock();
         contents.reads += 1;
         for (position, matchers) in selectors.iter().enumerate() {
-            for (labels, samples) in
-                contents.series.iter().filter(|(labels, _)| labels_match_all_matchers(matchers, labels))
+            for (labels, samples) in contents
+                .series
+                .iter()
+                .filter(|(labels, _)| labels_match_all_matchers(matchers, labels))
             {
-                let mut data = SeriesData { labels: labels.clone(), ..SeriesData::default() };
+                let mut data = SeriesData {
+                    labels: labels.clone(),
+                    ..SeriesData::default()
+                };
                 for (time, value) in samples.range(range.after + 1..=range.until) {
                     if let Histogram(histogram) = value {
-                        data.histograms.push((data.timestamps.len() as u32, Arc::clone(histogram)));
+                        data.histograms
+                            .push((data.timestamps.len() as u32, Arc::clone(histogram)));
                     }
                     data.timestamps.push(*time);
                     data.values.push(value.float_or_zero());
@@ -87,13 +93,17 @@ impl AggregationStore for MemoryStore {
         range: TimeRange,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
         let contents = self.0.lock();
-        let mut series = contents
-            .series
-            .iter()
-            .filter(|(labels, _)| selectors.iter().any(|m| labels_match_all_matchers(m, labels)));
-        ready_future(Ok(
-            series.any(|(_, samples)| samples.range(range.after + 1..=range.until).next().is_some())
-        ))
+        let mut series = contents.series.iter().filter(|(labels, _)| {
+            selectors
+                .iter()
+                .any(|m| labels_match_all_matchers(m, labels))
+        });
+        ready_future(Ok(series.any(|(_, samples)| {
+            samples
+                .range(range.after + 1..=range.until)
+                .next()
+                .is_some()
+        })))
     }
 
     fn write_samples(
@@ -131,8 +141,18 @@ impl AggregationStore for MemoryStore {
         Ok(self.0.lock().keys.get(key).cloned())
     }
 
-    fn list_entries_with_key_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        Ok(self.0.lock().keys.clone().into_iter().filter(|(key, _)| key.starts_with(prefix)).collect())
+    fn list_entries_with_key_prefix(
+        &self,
+        prefix: &str,
+    ) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+        Ok(self
+            .0
+            .lock()
+            .keys
+            .clone()
+            .into_iter()
+            .filter(|(key, _)| key.starts_with(prefix))
+            .collect())
     }
 
     fn compare_and_set(
@@ -167,27 +187,47 @@ struct Harness {
 }
 
 fn test_series_labels_with_pod(name: &str) -> Labels {
-    Labels::empty().with_label(METRIC_NAME, "m").with_label("pod", name)
+    Labels::empty()
+        .with_label(METRIC_NAME, "m")
+        .with_label("pod", name)
 }
 
 impl Harness {
     fn insert_sample(&mut self, labels: &Labels, time: i64, value: SampleValue) {
-        self.store.0.get_mut().series.entry(labels.clone()).or_default().entry(time).or_insert(value);
+        self.store
+            .0
+            .get_mut()
+            .series
+            .entry(labels.clone())
+            .or_default()
+            .entry(time)
+            .or_insert(value);
     }
 
     /// Writes a counter sample in each of `minutes`. The counter rises by 1 per minute, and starts
     /// at 1 if it is new.
     fn write_counter_samples(&mut self, labels: &Labels, minutes: std::ops::Range<i64>) {
-        let before = self.stored_non_stale_samples_of_series(labels).last().map_or(0.0, |(_, value)| *value);
+        let before = self
+            .stored_non_stale_samples_of_series(labels)
+            .last()
+            .map_or(0.0, |(_, value)| *value);
         for (count, minute) in (1..).zip(minutes) {
-            self.insert_sample(labels, START + minute * MINUTE - 10_000, Float(before + f64::from(count)));
+            self.insert_sample(
+                labels,
+                START + minute * MINUTE - 10_000,
+                Float(before + f64::from(count)),
+            );
         }
     }
 
     async fn evaluate_aggregation_at_minute(&mut self, spec: &Arc<Aggregation>, minute: i64) {
         let tenant = TenantId::anonymous();
         let mut report = Report::default();
-        let target = EvaluationTarget { spec, tenant: &tenant, legacy_key: "legacy" };
+        let target = EvaluationTarget {
+            spec,
+            tenant: &tenant,
+            legacy_key: "legacy",
+        };
         self.store.0.get_mut().reads = 0;
 
         let mut outcome = evaluate_stream_aggregation(
@@ -213,7 +253,10 @@ impl Harness {
         self.late_samples += report.late_samples;
         self.ignored_samples += report.ignored_samples;
         self.skipped_first_values += report.skipped_first_values;
-        self.error = outcome.err().map(|failure| failure.message).or(report.output_error);
+        self.error = outcome
+            .err()
+            .map(|failure| failure.message)
+            .or(report.output_error);
     }
 
     async fn evaluate_aggregation_each_minute(
@@ -231,14 +274,23 @@ impl Harness {
     /// their counts.
     fn stored_non_stale_samples_of_series(&self, labels: &Labels) -> Vec<(i64, f64)> {
         let contents = self.store.0.lock();
-        let samples =
-            contents.series.get(labels).into_iter().flatten().filter(|(_, value)| !value.is_stale_marker());
-        samples.map(|(time, value)| (*time, value.value_or_count())).collect()
+        let samples = contents
+            .series
+            .get(labels)
+            .into_iter()
+            .flatten()
+            .filter(|(_, value)| !value.is_stale_marker());
+        samples
+            .map(|(time, value)| (*time, value.value_or_count()))
+            .collect()
     }
 
     fn aggregation_output_values(&self, name: &str) -> Vec<f64> {
         let labels = Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_{name}"));
-        self.stored_non_stale_samples_of_series(&labels).into_iter().map(|(_, value)| value).collect()
+        self.stored_non_stale_samples_of_series(&labels)
+            .into_iter()
+            .map(|(_, value)| value)
+            .collect()
     }
 
     /// Returns the last value of the `total` output, and asserts that it never decreased.
@@ -252,22 +304,36 @@ impl Harness {
     /// the aggregation has not marked them as processed. Yesterday's inputs are always kept,
     /// because they are within the staleness interval.
     fn input_days_protected_from_expiry(&self, spec: &Aggregation) -> i64 {
-        let bytes =
-            self.store.get(&spec.input_expiry_watermark_key(&TenantId::anonymous())).unwrap().unwrap();
+        let bytes = self
+            .store
+            .get(&spec.input_expiry_watermark_key(&TenantId::anonymous()))
+            .unwrap()
+            .unwrap();
         (START - Watermark::decode(&bytes).unwrap().until) / DAY - 1
     }
 }
 
-fn aggregation_dropping_pod_label(selectors: &[&str], outputs: &[AggregationOutput]) -> Arc<Aggregation> {
-    let selector =
-        |text: &&str| ((*text).to_owned(), promql::parse_selector(text, &ParseOptions::default()).unwrap());
+fn aggregation_dropping_pod_label(
+    selectors: &[&str],
+    outputs: &[AggregationOutput],
+) -> Arc<Aggregation> {
+    let selector = |text: &&str| {
+        (
+            (*text).to_owned(),
+            promql::parse_selector(text, &ParseOptions::default()).unwrap(),
+        )
+    };
     Arc::new(Aggregation {
         selectors: selectors.iter().map(selector).collect(),
         interval: MINUTE,
         interval_text: "1m".into(),
         without: vec!["pod".into()],
         outputs: outputs.to_vec(),
-        quantiles: if outputs.contains(&AggregationOutput::Quantiles) { vec![0.5] } else { Vec::new() },
+        quantiles: if outputs.contains(&AggregationOutput::Quantiles) {
+            vec![0.5]
+        } else {
+            Vec::new()
+        },
         settle: 3 * HOUR,
         staleness_interval: DAY,
         max_initial_value: 1000.0,
@@ -276,7 +342,10 @@ fn aggregation_dropping_pod_label(selectors: &[&str], outputs: &[AggregationOutp
 }
 
 fn histogram_with_count(count: f64) -> SampleValue {
-    let positive_spans = vec![Span { offset: 0, length: 1 }];
+    let positive_spans = vec![Span {
+        offset: 0,
+        length: 1,
+    }];
     let positive_buckets = vec![count];
     Histogram(Arc::new(model::Histogram {
         count,

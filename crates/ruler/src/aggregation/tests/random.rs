@@ -13,7 +13,10 @@ struct Random(u64);
 
 impl Random {
     fn random_below(&mut self, bound: i64) -> i64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as i64 % bound
     }
 }
@@ -27,8 +30,9 @@ struct Input {
 fn random_aggregation_input_series(random: &mut Random, number: usize) -> Input {
     let labels = test_series_labels_with_pod(&number.to_string())
         .with_label("job", GROUPS[random.random_below(3) as usize]);
-    let mut time =
-        START + MINUTES.start * MINUTE + random.random_below((MINUTES.end - MINUTES.start) * MINUTE);
+    let mut time = START
+        + MINUTES.start * MINUTE
+        + random.random_below((MINUTES.end - MINUTES.start) * MINUTE);
     let step = [15_000, 40_000, 130_000][random.random_below(3) as usize];
     let lag = random.random_below(4);
     let mut value = 0;
@@ -47,8 +51,20 @@ fn random_aggregation_input_series(random: &mut Random, number: usize) -> Input 
             // Simulates a sender that delivers its buffered samples every two hours.
             _ => time + 2 * HOUR - time % (2 * HOUR),
         };
-        samples.push((time, if random.random_below(25) == 0 { f64::NAN } else { value as f64 }, arrival));
-        time += if random.random_below(30) == 0 { 35 * MINUTE } else { step };
+        samples.push((
+            time,
+            if random.random_below(25) == 0 {
+                f64::NAN
+            } else {
+                value as f64
+            },
+            arrival,
+        ));
+        time += if random.random_below(30) == 0 {
+            35 * MINUTE
+        } else {
+            step
+        };
     }
 
     samples.retain(|(time, ..)| *time <= START + MINUTES.end * MINUTE);
@@ -65,8 +81,12 @@ fn compute_reference_aggregation_value(output: Output, series: &[&Input], end: i
     let mut increase = 0.0;
     let mut series_count = 0;
     for input in series {
-        let samples_so_far: Vec<(i64, f64)> =
-            input.samples.iter().map(|sample| (sample.0, sample.1)).filter(|s| s.0 <= end).collect();
+        let samples_so_far: Vec<(i64, f64)> = input
+            .samples
+            .iter()
+            .map(|sample| (sample.0, sample.1))
+            .filter(|s| s.0 <= end)
+            .collect();
         gauges.extend(
             samples_so_far
                 .last()
@@ -74,20 +94,28 @@ fn compute_reference_aggregation_value(output: Output, series: &[&Input], end: i
                 .map(|s| s.1),
         );
 
-        let non_stale: Vec<(i64, f64)> =
-            samples_so_far.into_iter().filter(|(_, value)| !value.is_nan()).collect();
+        let non_stale: Vec<(i64, f64)> = samples_so_far
+            .into_iter()
+            .filter(|(_, value)| !value.is_nan())
+            .collect();
         let mut own_increase = 0.0;
         let mut elapsed = 0;
         for (position, (time, value)) in non_stale.iter().copied().enumerate() {
             let previous = position.checked_sub(1).map(|position| non_stale[position]);
             let step = match previous {
                 Some((_, before)) if value >= before => value - before,
-                None if matches!(output, Output::TotalPrometheus | Output::IncreasePrometheus) => 0.0,
+                None if matches!(output, Output::TotalPrometheus | Output::IncreasePrometheus) => {
+                    0.0
+                }
                 _ => value,
             };
-            increase += if output.is_running_total() || is_inside(time) { step } else { 0.0 };
-            if let Some((before, _)) =
-                previous.filter(|(before, _)| is_inside(time) && time - before <= TOTAL_IDLE_TIMEOUT)
+            increase += if output.is_running_total() || is_inside(time) {
+                step
+            } else {
+                0.0
+            };
+            if let Some((before, _)) = previous
+                .filter(|(before, _)| is_inside(time) && time - before <= TOTAL_IDLE_TIMEOUT)
             {
                 own_increase += step;
                 elapsed += time - before;
@@ -113,7 +141,10 @@ fn compute_reference_aggregation_value(output: Output, series: &[&Input], end: i
         Output::Min => values.first().copied(),
         Output::Max => values.last().copied(),
         Output::Avg => sum(&values).map(|sum| sum / values.len() as f64),
-        Output::Last => samples.into_iter().max_by(|a, b| a.partial_cmp(b).unwrap()).map(|(_, value)| value),
+        Output::Last => samples
+            .into_iter()
+            .max_by(|a, b| a.partial_cmp(b).unwrap())
+            .map(|(_, value)| value),
         Output::SumLast => sum(&gauges),
         Output::Quantiles => values.get(values.len() / 2).copied(),
     }
@@ -126,19 +157,31 @@ fn compare_stream_aggregation_with_reference_values(
     job: &str,
     last_minute: i64,
 ) -> Result<usize, String> {
-    let series: Vec<&Input> = inputs.iter().filter(|input| input.labels.get("job") == Some(job)).collect();
+    let series: Vec<&Input> = inputs
+        .iter()
+        .filter(|input| input.labels.get("job") == Some(job))
+        .collect();
     let labels = Labels::empty()
         .with_label(METRIC_NAME, &format!("m:1m_without_pod_{}", output.name()))
         .with_label("job", job);
-    let labels = if output == Output::Quantiles { labels.with_label("quantile", "0.5") } else { labels };
-    let stored: BTreeMap<i64, f64> = world.stored_non_stale_samples_of_series(&labels).into_iter().collect();
+    let labels = if output == Output::Quantiles {
+        labels.with_label("quantile", "0.5")
+    } else {
+        labels
+    };
+    let stored: BTreeMap<i64, f64> = world
+        .stored_non_stale_samples_of_series(&labels)
+        .into_iter()
+        .collect();
 
     for end in (MINUTES.start..=last_minute).map(|minute| START + minute * MINUTE) {
         let is_recent = |(time, value, _): &(i64, f64, i64)| {
             !value.is_nan() && (0..TOTAL_IDLE_TIMEOUT).contains(&(end - time))
         };
-        let is_required =
-            !output.is_running_total() || series.iter().any(|input| input.samples.iter().any(is_recent));
+        let is_required = !output.is_running_total()
+            || series
+                .iter()
+                .any(|input| input.samples.iter().any(is_recent));
         let actual = stored.get(&end).copied();
         let expected = compute_reference_aggregation_value(output, &series, end);
         let is_correct = match (actual, expected) {
@@ -163,8 +206,9 @@ async fn aggregated_series_equal_a_naive_computation() {
     let mut rejections = 0;
     for seed in 1..=6_u64 {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let inputs: Vec<Input> =
-            (0..30).map(|number| random_aggregation_input_series(&mut random, number)).collect();
+        let inputs: Vec<Input> = (0..30)
+            .map(|number| random_aggregation_input_series(&mut random, number))
+            .collect();
         let has_histograms = seed % 5 == 0;
         let mut outputs = Vec::from(Output::ALL.map(|(output, _)| output));
         outputs.retain(|output| !(has_histograms && output.requires_float_samples()));
@@ -176,8 +220,10 @@ async fn aggregated_series_equal_a_naive_computation() {
             aggregation_dropping_pod_label(&["m{pod='1'}", "{__name__=~'m.*'}"], &outputs),
         ];
 
-        let mut pending: Vec<_> =
-            inputs.iter().flat_map(|input| input.samples.iter().map(move |s| (&input.labels, *s))).collect();
+        let mut pending: Vec<_> = inputs
+            .iter()
+            .flat_map(|input| input.samples.iter().map(move |s| (&input.labels, *s)))
+            .collect();
         let mut world = Harness::default();
         let mut version = 0;
         let outage_start = random.random_below(100);
@@ -207,25 +253,48 @@ async fn aggregated_series_equal_a_naive_computation() {
             let contents = world.store.0.get_mut();
             contents.steps_before_crash =
                 (has_faults && random.random_below(6) == 0).then(|| random.random_below(30) as u64);
-            contents.rejects_writes = seed % 3 == 0 && (limit_start..limit_start + 40).contains(&minute);
+            contents.rejects_writes =
+                seed % 3 == 0 && (limit_start..limit_start + 40).contains(&minute);
 
-            world.evaluate_aggregation_at_minute(&specs[version], minute).await;
+            world
+                .evaluate_aggregation_at_minute(&specs[version], minute)
+                .await;
             match world.error.as_deref() {
-                Some("crashed") => (crashes, world.cache) = (crashes + 1, AggregationCache::default()),
+                Some("crashed") => {
+                    (crashes, world.cache) = (crashes + 1, AggregationCache::default())
+                }
                 Some("over the limit") => rejections += 1,
                 Some(other) => {
-                    assert!(other.starts_with("catching up"), "seed {seed}, minute {minute}: {other}")
+                    assert!(
+                        other.starts_with("catching up"),
+                        "seed {seed}, minute {minute}: {other}"
+                    )
                 }
                 None => {}
             }
         }
 
-        assert_eq!((&world.error, world.late_samples, pending.len()), (&None, 0, 0), "seed {seed}");
-        for (output, job) in outputs.iter().flat_map(|output| GROUPS.map(|job| (*output, job))) {
-            compared +=
-                compare_stream_aggregation_with_reference_values(&world, &inputs, output, job, last_minute)
-                    .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        assert_eq!(
+            (&world.error, world.late_samples, pending.len()),
+            (&None, 0, 0),
+            "seed {seed}"
+        );
+        for (output, job) in outputs
+            .iter()
+            .flat_map(|output| GROUPS.map(|job| (*output, job)))
+        {
+            compared += compare_stream_aggregation_with_reference_values(
+                &world,
+                &inputs,
+                output,
+                job,
+                last_minute,
+            )
+            .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         }
     }
-    assert!(compared > 20_000 && crashes > 50 && rejections > 10, "{compared} {crashes} {rejections}");
+    assert!(
+        compared > 20_000 && crashes > 50 && rejections > 10,
+        "{compared} {crashes} {rejections}"
+    );
 }

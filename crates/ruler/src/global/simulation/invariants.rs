@@ -62,11 +62,18 @@ pub(super) fn check_global_alert_notification_invariants(
     }
 
     for (service, incident) in world.incidents.iter().enumerate() {
-        let Some(deadline) = incident_notification_deadline(world, incident) else { continue };
+        let Some(deadline) = incident_notification_deadline(world, incident) else {
+            continue;
+        };
         tally.pages_due += 1;
         for name in ALERT_NAMES {
-            if !received.iter().any(|sent| sent.at <= deadline && sent.has_firing_alert(name, service)) {
-                return Err(format!("lost page: {name} for service {service} by {deadline}"));
+            if !received
+                .iter()
+                .any(|sent| sent.at <= deadline && sent.has_firing_alert(name, service))
+            {
+                return Err(format!(
+                    "lost page: {name} for service {service} by {deadline}"
+                ));
             }
         }
     }
@@ -83,19 +90,28 @@ impl ReceivedNotification {
 /// observe it for long enough.
 fn incident_notification_deadline(world: &World, incident: &Incident) -> Option<i64> {
     let is_visible = |evaluator: usize, at: i64| {
-        let is_readable =
-            |region| world.delay_until_cross_region_request_fails(evaluator, region, at).is_none();
+        let is_readable = |region| {
+            world
+                .delay_until_cross_region_request_fails(evaluator, region, at)
+                .is_none()
+        };
         incident.time.contains(&at)
             && world.is_region_up(evaluator, at)
             && world.newest_delivered_sample_time_in_region(incident.region, at) == at
-            && if world.is_partial { is_readable(incident.region) } else { (0..3).all(is_readable) }
+            && if world.is_partial {
+                is_readable(incident.region)
+            } else {
+                (0..3).all(is_readable)
+            }
     };
 
     let step = 5 * SECOND as usize;
     let mut starts = incident.time.clone().step_by(step);
     let start = starts.find(|start| {
         EVALUATORS.iter().any(|evaluator| {
-            (*start..start + TIME_TO_PAGE).step_by(step).all(|at| is_visible(*evaluator, at))
+            (*start..start + TIME_TO_PAGE)
+                .step_by(step)
+                .all(|at| is_visible(*evaluator, at))
         })
     });
     start.map(|start| start + TIME_TO_PAGE)
@@ -109,7 +125,11 @@ fn check_no_active_alert_was_resolved(
     earlier: &[ReceivedNotification],
 ) -> Result<(), String> {
     let is_live = |service: usize| world.incidents[service].time.contains(&notification.at);
-    let mut resolved: Vec<_> = notification.alerts.iter().filter(|(.., is_firing)| !is_firing).collect();
+    let mut resolved: Vec<_> = notification
+        .alerts
+        .iter()
+        .filter(|(.., is_firing)| !is_firing)
+        .collect();
     if notification.reason == NotifyReason::AllResolved {
         let could_know = |previous: &&ReceivedNotification| {
             previous.sender == notification.sender || previous.at < notification.polled_at
@@ -123,8 +143,14 @@ fn check_no_active_alert_was_resolved(
         );
     }
 
-    match resolved.into_iter().find(|(_, service, _)| is_live(*service)) {
-        Some(alert) => Err(format!("false resolution of {alert:?} at {}", notification.at)),
+    match resolved
+        .into_iter()
+        .find(|(_, service, _)| is_live(*service))
+    {
+        Some(alert) => Err(format!(
+            "false resolution of {alert:?} at {}",
+            notification.at
+        )),
         None => Ok(()),
     }
 }
@@ -140,10 +166,18 @@ fn check_no_notification_for_long_ended_incident(
         // The alert that queries a recording rule's output may fire longer, because queries keep
         // finding the last recorded sample for the lookback delta.
         let lookback = if name == "Recorded" { 5 * MINUTE } else { 0 };
-        let is_recent = notification.at < world.incidents[*service].time.end + TIME_TO_PAGE + lookback;
-        *is_firing && (is_recent || !earlier.iter().any(|previous| previous.has_firing_alert(name, *service)))
+        let is_recent =
+            notification.at < world.incidents[*service].time.end + TIME_TO_PAGE + lookback;
+        *is_firing
+            && (is_recent
+                || !earlier
+                    .iter()
+                    .any(|previous| previous.has_firing_alert(name, *service)))
     };
-    let is_page = !matches!(notification.reason, NotifyReason::SomeResolved | NotifyReason::AllResolved);
+    let is_page = !matches!(
+        notification.reason,
+        NotifyReason::SomeResolved | NotifyReason::AllResolved
+    );
     if is_page && !notification.alerts.iter().any(is_justified) {
         return Err(format!(
             "notification from stale state at {}: {:?}",
@@ -155,14 +189,23 @@ fn check_no_notification_for_long_ended_incident(
 
 /// Checks that, long after the last simulated fault, the only alert groups still firing are those
 /// of the one incident that never ends.
-fn check_only_alerts_of_ongoing_incident_still_fire(received: &[ReceivedNotification]) -> Result<(), String> {
-    let last: BTreeMap<&str, &ReceivedNotification> =
-        received.iter().map(|notification| (notification.group.as_str(), notification)).collect();
-    let open: Vec<&ReceivedNotification> =
-        last.into_values().filter(|notification| notification.reason != NotifyReason::AllResolved).collect();
+fn check_only_alerts_of_ongoing_incident_still_fire(
+    received: &[ReceivedNotification],
+) -> Result<(), String> {
+    let last: BTreeMap<&str, &ReceivedNotification> = received
+        .iter()
+        .map(|notification| (notification.group.as_str(), notification))
+        .collect();
+    let open: Vec<&ReceivedNotification> = last
+        .into_values()
+        .filter(|notification| notification.reason != NotifyReason::AllResolved)
+        .collect();
     let is_expected = |notification: &&ReceivedNotification| {
         notification.at > END - 6 * MINUTE
-            && notification.alerts.iter().all(|(_, service, is_firing)| *is_firing == (*service == 0))
+            && notification
+                .alerts
+                .iter()
+                .all(|(_, service, is_firing)| *is_firing == (*service == 0))
     };
     if open.len() == ALERT_NAMES.len() && open.iter().all(is_expected) {
         Ok(())

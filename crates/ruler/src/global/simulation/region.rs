@@ -1,4 +1,5 @@
-//! A region that evaluates the rules: the real ruler and alerting state, on a simulated disk and network.
+//! A region that evaluates the rules: the real ruler and alerting state, on a simulated disk and
+//! network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,8 +19,8 @@ use super::world::{EPOCH, MINUTE, REGIONS, ReceivedNotification, SECOND, World};
 use crate::unit::Engine as _;
 use crate::unit::tests::Promql;
 use crate::{
-    AlertSink, CoordinationStore, Coverage, Defaults, Group, LastSample, Manager, OutgoingAlert, Peer,
-    Queries,
+    AlertSink, CoordinationStore, Coverage, Defaults, Group, LastSample, Manager, OutgoingAlert,
+    Peer, Queries,
 };
 use crate::{
     RegionalResult, RuleScope, Sample, SeriesVisitor, Settings, TemplateEnvironment,
@@ -59,16 +60,25 @@ impl Disk {
         range: Range<i64>,
     ) -> Vec<SeriesData> {
         let stored = self.series.lock();
-        let series = stored.iter().filter(|(labels, _)| is_wanted(labels)).map(|(labels, samples)| {
-            let mut series = SeriesData { labels: labels.clone(), ..SeriesData::default() };
-            for (at, (value, start)) in samples.range(range.clone()) {
-                series.timestamps.push(*at);
-                series.values.push(*value);
-                series.starts.push(*start);
-            }
-            series
-        });
-        series.filter(|series| !series.timestamps.is_empty()).collect()
+        let series =
+            stored
+                .iter()
+                .filter(|(labels, _)| is_wanted(labels))
+                .map(|(labels, samples)| {
+                    let mut series = SeriesData {
+                        labels: labels.clone(),
+                        ..SeriesData::default()
+                    };
+                    for (at, (value, start)) in samples.range(range.clone()) {
+                        series.timestamps.push(*at);
+                        series.values.push(*value);
+                        series.starts.push(*start);
+                    }
+                    series
+                });
+        series
+            .filter(|series| !series.timestamps.is_empty())
+            .collect()
     }
 }
 
@@ -91,14 +101,19 @@ pub(super) struct Process {
 
 impl Process {
     pub(super) async fn start(world: &Arc<World>, index: usize) -> Self {
-        let group_by = if world.shares_groups { "alertname" } else { "alertname, service" };
+        let group_by = if world.shares_groups {
+            "alertname"
+        } else {
+            "alertname, service"
+        };
         let config = format!(
             "route: {{receiver: r, group_by: [{group_by}], group_wait: 10s, group_interval: 30s, repeat_interval: 4m}}
 receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
         );
         let config = Config::parse(&config, Path::new("")).unwrap();
 
-        let (mut state, errors) = State::from_records(world.disks[index].alert_records.lock().clone());
+        let (mut state, errors) =
+            State::from_records(world.disks[index].alert_records.lock().clone());
         assert_eq!(errors, Vec::<String>::new());
         let now = world.now_ms();
         state.resume_alerting_after_lease_takeover(&config, now);
@@ -106,7 +121,11 @@ receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
         let region = Arc::new(Region {
             world: Arc::clone(world),
             index,
-            peer: Peer { node: 1, incarnation: now.unsigned_abs(), live_since: now },
+            peer: Peer {
+                node: 1,
+                incarnation: now.unsigned_abs(),
+                live_since: now,
+            },
             changes: watch::channel(0).0,
             config,
             state: Mutex::new(state),
@@ -126,18 +145,30 @@ receivers: [{{name: r, webhook_configs: [{{url: 'http://pager/'}}]}}]"
             &mut Default::default(),
         ));
 
-        let scope = if world.is_partial { RuleScope::Partial } else { RuleScope::Global };
-        let defaults = Defaults { interval: 30 * SECOND, query_offset: 0 };
+        let scope = if world.is_partial {
+            RuleScope::Partial
+        } else {
+            RuleScope::Global
+        };
+        let defaults = Defaults {
+            interval: 30 * SECOND,
+            query_offset: 0,
+        };
         let group = load_rule_groups_from_text("rules", RULES, defaults, &Default::default())
             .unwrap()
             .remove(0)
             .with_region_scope(scope);
 
-        manager.replace_running_rule_groups(vec![group.clone()], TemplateEnvironment::default()).await;
+        manager
+            .replace_running_rule_groups(vec![group.clone()], TemplateEnvironment::default())
+            .await;
         let mut tasks = JoinSet::new();
         tasks.spawn(this().run_alert_dispatch_loop());
         tasks.spawn(this().poll_other_region_alerting_state(Arc::clone(&manager), group));
-        Self { manager, _tasks: tasks }
+        Self {
+            manager,
+            _tasks: tasks,
+        }
     }
 }
 
@@ -174,7 +205,11 @@ impl Region {
         for notification in state.flush_due_alert_groups(&self.config, now) {
             let describe = |alert: &alert::Alert| {
                 let label = |name| alert.labels.get(name).unwrap();
-                (label("alertname").to_owned(), label("service").parse().unwrap(), !alert.is_resolved(now))
+                (
+                    label("alertname").to_owned(),
+                    label("service").parse().unwrap(),
+                    !alert.is_resolved(now),
+                )
             };
             self.world.received.lock().push(ReceivedNotification {
                 at: now - EPOCH,
@@ -199,7 +234,11 @@ impl Region {
         }
     }
 
-    async fn poll_other_region_alerting_state(self: Arc<Self>, manager: Arc<Manager>, group: Group) {
+    async fn poll_other_region_alerting_state(
+        self: Arc<Self>,
+        manager: Arc<Manager>,
+        group: Group,
+    ) {
         let world = &self.world;
         let other = 1 - self.index;
         let names: BTreeSet<String> = group.rules.iter().map(|rule| rule.name.clone()).collect();
@@ -207,33 +246,51 @@ impl Region {
         loop {
             sleep_ms(2 * SECOND).await;
 
-            let failure = world.delay_until_cross_region_request_fails(self.index, other, world.elapsed_ms());
-            let peer = world.disks[other].running.lock().upgrade().filter(|_| failure.is_none());
+            let failure =
+                world.delay_until_cross_region_request_fails(self.index, other, world.elapsed_ms());
+            let peer = world.disks[other]
+                .running
+                .lock()
+                .upgrade()
+                .filter(|_| failure.is_none());
             if let Some(peer) = &peer {
-                let shared =
-                    peer.state.lock().global_alerting_state_to_share(&names, |_| true, world.now_ms());
-                self.state.lock().merge_peer_state(REGIONS[other], &shared, world.now_ms());
+                let shared = peer.state.lock().global_alerting_state_to_share(
+                    &names,
+                    |_| true,
+                    world.now_ms(),
+                );
+                self.state
+                    .lock()
+                    .merge_peer_state(REGIONS[other], &shared, world.now_ms());
                 *self.polled_at.lock() = world.elapsed_ms();
             }
             let peer = peer.map(|peer| (REGIONS[other], peer.standby.lock().is_catching_up));
             sleep_ms(failure.unwrap_or(0).min(5 * SECOND)).await;
 
-            let is_catching_up =
-                !manager.was_rule_group_evaluated_since(&group, self.peer.live_since).unwrap();
+            let is_catching_up = !manager
+                .was_rule_group_evaluated_since(&group, self.peer.live_since)
+                .unwrap();
             let mut standby = self.standby.lock();
             *standby = standby.rank_among_polled_regions(
                 Some(REGIONS[self.index]),
                 is_catching_up,
                 peer.into_iter(),
             );
-            standby.unreachable =
-                Arc::new(peer.is_none().then(|| REGIONS[other].to_owned()).into_iter().collect());
+            standby.unreachable = Arc::new(
+                peer.is_none()
+                    .then(|| REGIONS[other].to_owned())
+                    .into_iter()
+                    .collect(),
+            );
         }
     }
 
     async fn simulate_cross_region_query(&self, expr: &str, time: i64) -> RegionalResult {
         let world = &self.world;
-        let mut coverage = Coverage { regions: REGIONS.map(str::to_owned).into(), ..Coverage::default() };
+        let mut coverage = Coverage {
+            regions: REGIONS.map(str::to_owned).into(),
+            ..Coverage::default()
+        };
         coverage.own_region = Some(REGIONS[self.index].to_owned());
         coverage.past_outages =
             world.region_outages_seen_by_health_probes(self.index, self.peer.live_since - EPOCH);
@@ -242,10 +299,15 @@ impl Region {
         let names_region = (0..3).any(|region| is_named(&region));
         let mut readable = Vec::new();
         let mut latency_ms = 5;
-        for region in
-            (0..3).map(|offset| (self.index + offset) % 3).filter(|region| !names_region || is_named(region))
+        for region in (0..3)
+            .map(|offset| (self.index + offset) % 3)
+            .filter(|region| !names_region || is_named(region))
         {
-            match world.delay_until_cross_region_request_fails(self.index, region, world.elapsed_ms()) {
+            match world.delay_until_cross_region_request_fails(
+                self.index,
+                region,
+                world.elapsed_ms(),
+            ) {
                 Some(timeout) => {
                     coverage.unavailable.insert(REGIONS[region].to_owned());
                     latency_ms = latency_ms.max(timeout);
@@ -258,10 +320,17 @@ impl Region {
         let source = match (expr.contains("global:errors"), names_region) {
             (true, _) => world.merged_errors_recording_rule_series(&readable, time, &mut coverage),
             (false, true) => world.simulated_errors_series(&readable, EPOCH, time, &mut coverage),
-            (false, false) => world.simulated_errors_series(&readable, time - MINUTE, time, &mut coverage),
+            (false, false) => {
+                world.simulated_errors_series(&readable, time - MINUTE, time, &mut coverage)
+            }
         };
         sleep_ms(latency_ms).await;
-        (Ok(Promql.evaluate_instant(&source, expr, time, MINUTE).unwrap()), coverage)
+        (
+            Ok(Promql
+                .evaluate_instant(&source, expr, time, MINUTE)
+                .unwrap()),
+            coverage,
+        )
     }
 }
 
@@ -303,11 +372,19 @@ impl Queries for Region {
         range: TimeRange,
     ) -> BoxFuture<'a, Result<Vec<LastSample>, Failure>> {
         let is_wanted = |labels: &Labels| {
-            matchers.iter().all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
+            matchers
+                .iter()
+                .all(|matcher| matcher.matches(labels.get(matcher.name()).unwrap_or_default()))
         };
-        let found = self.simulated_disk().read_series(is_wanted, range.after + 1..range.until + 1);
+        let found = self
+            .simulated_disk()
+            .read_series(is_wanted, range.after + 1..range.until + 1);
         let last = |series: SeriesData| {
-            (series.labels, *series.timestamps.last().unwrap(), *series.values.last().unwrap())
+            (
+                series.labels,
+                *series.timestamps.last().unwrap(),
+                *series.values.last().unwrap(),
+            )
         };
         Box::pin(async move { Ok(found.into_iter().map(last).collect()) })
     }
@@ -316,9 +393,15 @@ impl Queries for Region {
 impl SampleSink for Region {
     fn write(&self, batch: WriteBatch) -> BoxFuture<'_, Result<WriteReport, Failure>> {
         let mut series = self.simulated_disk().series.lock();
-        for (position, (labels, at, value)) in RecordingSink::float_samples(&batch).into_iter().enumerate() {
+        for (position, (labels, at, value)) in
+            RecordingSink::float_samples(&batch).into_iter().enumerate()
+        {
             let start = batch.starts.get(position).copied().unwrap_or(0);
-            series.entry(labels).or_default().entry(at).or_insert((value, start));
+            series
+                .entry(labels)
+                .or_default()
+                .entry(at)
+                .or_insert((value, start));
         }
         Box::pin(async { Ok(WriteReport::default()) })
     }
@@ -334,13 +417,32 @@ impl AlertSink for Region {
             updated_at: alert.evaluated_at,
             timeout: false,
             generator_url: String::new(),
-            expiry: if alert.ends_at > alert.evaluated_at { Expiry::Held } else { Expiry::Unknown },
+            expiry: if alert.ends_at > alert.evaluated_at {
+                Expiry::Held
+            } else {
+                Expiry::Unknown
+            },
             owner: None,
-            evidence: alert.evidence.map(|crate::Evidence { at, regions, missing, is_current, .. }| {
-                Box::new(alert::Evidence { at, regions, missing, is_current })
-            }),
+            evidence: alert.evidence.map(
+                |crate::Evidence {
+                     at,
+                     regions,
+                     missing,
+                     is_current,
+                     ..
+                 }| {
+                    Box::new(alert::Evidence {
+                        at,
+                        regions,
+                        missing,
+                        is_current,
+                    })
+                },
+            ),
         });
-        self.state.lock().insert_alerts(&self.config, alerts.collect(), self.world.now_ms());
+        self.state
+            .lock()
+            .insert_alerts(&self.config, alerts.collect(), self.world.now_ms());
         Box::pin(async {})
     }
 }

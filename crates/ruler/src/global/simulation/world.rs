@@ -35,7 +35,10 @@ struct Random(u64);
 
 impl Random {
     fn next_in_range(&mut self, range: Range<i64>) -> i64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         range.start + (self.0 >> 33) as i64 % (range.end - range.start)
     }
 
@@ -56,7 +59,11 @@ pub(super) struct Incident {
 #[derive(Debug)]
 pub(super) enum Fault {
     /// Requests from region `from` to region `to` fail after `timeout` ms.
-    Link { from: usize, to: usize, timeout: i64 },
+    Link {
+        from: usize,
+        to: usize,
+        timeout: i64,
+    },
     /// The simulated region is down. Delivery of its samples resumes `backlog` ms after it
     /// recovers.
     Down { region: usize, backlog: i64 },
@@ -106,7 +113,10 @@ impl World {
         let incident = |service| {
             let time = random.random_time_range(1..10);
             let end = if service == 0 { END } else { time.end };
-            Incident { region: random.next_in_range(0..3) as usize, time: time.start..end }
+            Incident {
+                region: random.next_in_range(0..3) as usize,
+                time: time.start..end,
+            }
         };
         let incidents = (0..6).map(incident).collect();
 
@@ -116,14 +126,39 @@ impl World {
             let from = random.next_in_range(0..2) as usize;
             let to = (from + random.next_in_range(1..3) as usize) % 3;
             match random.next_in_range(0..5) {
-                0 => faults.push((time, Fault::Link { from, to, timeout: 0 })),
-                1 => faults
-                    .push((time, Fault::Link { from, to, timeout: random.next_in_range(5..45) * SECOND })),
-                2 => faults.extend(
-                    EVALUATORS.map(|from| (time.clone(), Fault::Link { from, to: 1 - from, timeout: 0 })),
-                ),
-                _ => faults
-                    .push((time, Fault::Down { region: to, backlog: random.next_in_range(0..90) * SECOND })),
+                0 => faults.push((
+                    time,
+                    Fault::Link {
+                        from,
+                        to,
+                        timeout: 0,
+                    },
+                )),
+                1 => faults.push((
+                    time,
+                    Fault::Link {
+                        from,
+                        to,
+                        timeout: random.next_in_range(5..45) * SECOND,
+                    },
+                )),
+                2 => faults.extend(EVALUATORS.map(|from| {
+                    (
+                        time.clone(),
+                        Fault::Link {
+                            from,
+                            to: 1 - from,
+                            timeout: 0,
+                        },
+                    )
+                })),
+                _ => faults.push((
+                    time,
+                    Fault::Down {
+                        region: to,
+                        backlog: random.next_in_range(0..90) * SECOND,
+                    },
+                )),
             }
         }
 
@@ -144,7 +179,10 @@ impl World {
     }
 
     fn faults_active_at(&self, at: i64) -> impl Iterator<Item = &Fault> {
-        self.faults.iter().filter(move |(time, _)| time.contains(&at)).map(|(_, fault)| fault)
+        self.faults
+            .iter()
+            .filter(move |(time, _)| time.contains(&at))
+            .map(|(_, fault)| fault)
     }
 
     pub(super) fn is_region_up(&self, region: usize, at: i64) -> bool {
@@ -162,7 +200,9 @@ impl World {
         at: i64,
     ) -> Option<i64> {
         let timeouts = self.faults_active_at(at).filter_map(|fault| match *fault {
-            Fault::Link { from, to, timeout } => ((from, to) == (source, target)).then_some(timeout),
+            Fault::Link { from, to, timeout } => {
+                ((from, to) == (source, target)).then_some(timeout)
+            }
             Fault::Down { region, .. } => (region == target).then_some(0),
         });
         timeouts.max()
@@ -177,7 +217,11 @@ impl World {
     ) -> BTreeMap<String, Range<i64>> {
         let outages = self.faults.iter().filter_map(|(time, fault)| {
             let target = match *fault {
-                Fault::Link { from, to, timeout: 0 } if from == source => to,
+                Fault::Link {
+                    from,
+                    to,
+                    timeout: 0,
+                } if from == source => to,
                 Fault::Down { region, .. } => region,
                 Fault::Link { .. } => return None,
             };
@@ -193,12 +237,14 @@ impl World {
     /// `at`.
     pub(super) fn newest_delivered_sample_time_in_region(&self, target: usize, at: i64) -> i64 {
         let interruptions = self.faults.iter().filter_map(|(time, fault)| match *fault {
-            Fault::Down { region, backlog } if region == target => {
-                (time.start..time.end + backlog).contains(&at).then_some(time.start)
-            }
+            Fault::Down { region, backlog } if region == target => (time.start..time.end + backlog)
+                .contains(&at)
+                .then_some(time.start),
             _ => None,
         });
-        interruptions.min().map_or(at, |start| self.newest_delivered_sample_time_in_region(target, start - 1))
+        interruptions.min().map_or(at, |start| {
+            self.newest_delivered_sample_time_in_region(target, start - 1)
+        })
     }
 
     /// Returns the simulated samples of the metric `errors` in `regions` from `after` until `time`,
@@ -212,20 +258,24 @@ impl World {
     ) -> MemorySource {
         let mut source = MemorySource::new();
         for (service, incident) in self.incidents.iter().enumerate() {
-            for region in
-                regions.iter().copied().filter(|region| *region == incident.region || !self.is_sparse)
+            for region in regions
+                .iter()
+                .copied()
+                .filter(|region| *region == incident.region || !self.is_sparse)
             {
                 let labels = Labels::empty()
                     .with_label(METRIC_NAME, "errors")
                     .with_label(REGION_LABEL, REGIONS[region])
                     .with_label("service", &service.to_string());
 
-                let until =
-                    self.newest_delivered_sample_time_in_region(region, self.elapsed_ms()).min(time - EPOCH);
+                let until = self
+                    .newest_delivered_sample_time_in_region(region, self.elapsed_ms())
+                    .min(time - EPOCH);
                 for at in ((after - EPOCH) / SCRAPE_INTERVAL..=until / SCRAPE_INTERVAL)
                     .map(|scrape| scrape * SCRAPE_INTERVAL)
                 {
-                    let is_failing = |at: i64| region == incident.region && incident.time.contains(&at);
+                    let is_failing =
+                        |at: i64| region == incident.region && incident.time.contains(&at);
                     let value = match (is_failing(at), self.is_sparse) {
                         (true, _) => 10.0,
                         (false, false) => 0.0,
@@ -252,21 +302,40 @@ impl World {
     ) -> MemorySource {
         let mut merged: BTreeMap<Labels, SeriesData> = BTreeMap::new();
         for disk in regions.iter().filter_map(|region| self.disks.get(*region)) {
-            for series in
-                disk.read_series(|labels| labels.metric_name() == "global:errors", time - LOOKBACK..time + 1)
-            {
+            for series in disk.read_series(
+                |labels| labels.metric_name() == "global:errors",
+                time - LOOKBACK..time + 1,
+            ) {
                 merge_samples_from_other_region(
-                    merged.entry(series.labels.without_label(SCOPE_LABEL)).or_default(),
+                    merged
+                        .entry(series.labels.without_label(SCOPE_LABEL))
+                        .or_default(),
                     &series,
                 );
             }
         }
 
-        if let Some(gaps) = merged.values().filter_map(RecordedGaps::from_series).reduce(RecordedGaps::merge)
+        if let Some(gaps) = merged
+            .values()
+            .filter_map(RecordedGaps::from_series)
+            .reduce(RecordedGaps::merge)
         {
-            let unseen: Vec<&String> = gaps.in_all_newest.filter_region_names(&coverage.regions).collect();
-            coverage.with_data.extend(coverage.regions.iter().filter(|name| !unseen.contains(name)).cloned());
-            coverage.missing.extend(gaps.in_some_newest.filter_region_names(&coverage.regions).cloned());
+            let unseen: Vec<&String> = gaps
+                .in_all_newest
+                .filter_region_names(&coverage.regions)
+                .collect();
+            coverage.with_data.extend(
+                coverage
+                    .regions
+                    .iter()
+                    .filter(|name| !unseen.contains(name))
+                    .cloned(),
+            );
+            coverage.missing.extend(
+                gaps.in_some_newest
+                    .filter_region_names(&coverage.regions)
+                    .cloned(),
+            );
         }
 
         let mut source = MemorySource::new();
@@ -282,9 +351,21 @@ impl World {
 
     pub(super) fn format_simulation_report(&self) -> String {
         let mut text = format!("partial: {}, sparse: {}\n", self.is_partial, self.is_sparse);
-        self.incidents.iter().enumerate().for_each(|incident| writeln!(text, "{incident:?}").unwrap());
-        self.faults.iter().for_each(|fault| writeln!(text, "{fault:?}").unwrap());
-        for ReceivedNotification { at, sender, reason, alerts, .. } in self.received.lock().iter() {
+        self.incidents
+            .iter()
+            .enumerate()
+            .for_each(|incident| writeln!(text, "{incident:?}").unwrap());
+        self.faults
+            .iter()
+            .for_each(|fault| writeln!(text, "{fault:?}").unwrap());
+        for ReceivedNotification {
+            at,
+            sender,
+            reason,
+            alerts,
+            ..
+        } in self.received.lock().iter()
+        {
             writeln!(text, "{at} {} {reason:?} {alerts:?}", REGIONS[*sender]).unwrap();
         }
         text

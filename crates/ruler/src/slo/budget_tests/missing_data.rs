@@ -17,7 +17,12 @@ fn list_firing_paging_and_no_data_alerts(
     states: &mut Vec<RuleState>,
     minute: i64,
 ) -> Vec<String> {
-    let firing = store.evaluate_rules(group, states, START + minute * MINUTE, is_slo_rule_fast_to_evaluate);
+    let firing = store.evaluate_rules(
+        group,
+        states,
+        START + minute * MINUTE,
+        is_slo_rule_fast_to_evaluate,
+    );
     firing
         .into_keys()
         .filter(|alert| alert.contains(" page") || alert.starts_with("SLOMetricAbsent"))
@@ -42,10 +47,11 @@ fn store_with_dead_idle_and_busy_jobs() -> MemoryStore {
 #[test]
 fn vanished_slo_label_group_fires_no_data_and_burn_rate_alerts_until_the_timeout() {
     let joined = |query: &str| {
-        format!("sum by (job) (sum by (pod) (rate({query}[W])) * on (pod) group_left (job) (owner + 1))")
+        format!(
+            "sum by (job) (sum by (pod) (rate({query}[W])) * on (pod) group_left (job) (owner + 1))"
+        )
     };
-    let events_sli =
-        |errors: &str, total: &str| json!({"events": {"error_query": errors, "total_query": total}});
+    let events_sli = |errors: &str, total: &str| json!({"events": {"error_query": errors, "total_query": total}});
 
     for sli in [
         events_sli(FAILED_BY_JOB, TOTAL_BY_JOB),
@@ -64,8 +70,8 @@ fn vanished_slo_label_group_fires_no_data_and_burn_rate_alerts_until_the_timeout
         let mut states = Vec::new();
 
         for minute in 9..24 {
-            let expected =
-                &["Burn page dead", "SLOMetricAbsent ticket dead"][..if minute < 17 { 1 } else { 2 }];
+            let expected = &["Burn page dead", "SLOMetricAbsent ticket dead"]
+                [..if minute < 17 { 1 } else { 2 }];
             assert_eq!(
                 list_firing_paging_and_no_data_alerts(&store, &group, &mut states, minute),
                 expected,
@@ -73,11 +79,24 @@ fn vanished_slo_label_group_fires_no_data_and_burn_rate_alerts_until_the_timeout
             );
         }
 
-        let firing =
-            store.evaluate_rules(&group, &mut states, START + 24 * MINUTE, is_slo_rule_fast_to_evaluate);
-        let summary = firing["SLOMetricAbsent ticket dead"].get("summary").unwrap();
-        assert!(summary.starts_with("The SLO slo of shop job=dead has no data"), "{summary}");
-        assert_eq!(list_firing_paging_and_no_data_alerts(&store, &group, &mut states, 44), [""; 0], "{sli}");
+        let firing = store.evaluate_rules(
+            &group,
+            &mut states,
+            START + 24 * MINUTE,
+            is_slo_rule_fast_to_evaluate,
+        );
+        let summary = firing["SLOMetricAbsent ticket dead"]
+            .get("summary")
+            .unwrap();
+        assert!(
+            summary.starts_with("The SLO slo of shop job=dead has no data"),
+            "{summary}"
+        );
+        assert_eq!(
+            list_firing_paging_and_no_data_alerts(&store, &group, &mut states, 44),
+            [""; 0],
+            "{sli}"
+        );
     }
 }
 
@@ -96,13 +115,21 @@ fn slo_label_group_is_not_reported_missing_if_it_returns_is_excluded_or_may_disa
         list_firing_paging_and_no_data_alerts(&store, later, &mut states, 44)
     };
 
-    assert_eq!(pages_after_loss(&build_slo_rule_group(&sli), false), ["SLOMetricAbsent ticket dead"]);
+    assert_eq!(
+        pages_after_loss(&build_slo_rule_group(&sli), false),
+        ["SLOMetricAbsent ticket dead"]
+    );
     assert_eq!(pages_after_loss(&build_slo_rule_group(&sli), true), [""; 0]);
-    let excluded =
-        build_event_based_slo_rule_group(FAILED_BY_JOB, "sum by (job) (rate(requests{job!='dead'}[W]))");
+    let excluded = build_event_based_slo_rule_group(
+        FAILED_BY_JOB,
+        "sum by (job) (rate(requests{job!='dead'}[W]))",
+    );
     assert_eq!(pages_after_loss(&excluded, false), [""; 0]);
     let alerting = json!({"name": "Burn", "no_data_alert": {"group_timeout": "0s"}});
-    assert_eq!(pages_after_loss(&build_slo_rule_group_with_alerting(&sli, &alerting), false), [""; 0]);
+    assert_eq!(
+        pages_after_loss(&build_slo_rule_group_with_alerting(&sli, &alerting), false),
+        [""; 0]
+    );
 }
 
 #[test]
@@ -124,13 +151,18 @@ fn series_without_latency_bucket_fires_invalid_sli_alert_and_is_excluded_from_er
             store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, |_| true);
             let end = START + 25 * MINUTE;
             let firing = store.evaluate_rules(&group, &mut states, end, |_| true);
-            assert_eq!(Vec::from_iter(firing.into_keys()), [format!("SLOIndicatorInvalid ticket{job}")]);
+            assert_eq!(
+                Vec::from_iter(firing.into_keys()),
+                [format!("SLOIndicatorInvalid ticket{job}")]
+            );
 
             let ratios = "{__name__=~'slo:sli_error:ratio_rate5m|slo:sli_error:ratio_rate3d|slo:sli_error:ratio_rate1w'}";
             let ratios = store.instant_query(ratios, end);
             assert_eq!(ratios.len(), 3, "{errors}");
             assert!(
-                ratios.iter().all(|ratio| (ratio.value.float_or_zero() - 0.001).abs() < 1e-9),
+                ratios
+                    .iter()
+                    .all(|ratio| (ratio.value.float_or_zero() - 0.001).abs() < 1e-9),
                 "{errors}"
             );
         }
@@ -142,7 +174,11 @@ fn paging_alert_keeps_firing_when_a_failing_job_loses_its_latency_bucket() {
     let store = MemoryStore::default();
     for (job, until, good) in [("a", 30, 100.0), ("b", 10, 50.0)] {
         store.scrape_counter(&format!("latency_count{{job='{job}'}}"), 0..30, 100.0);
-        store.scrape_counter(&format!("latency_bucket{{job='{job}', le='0.3'}}"), 0..until, good);
+        store.scrape_counter(
+            &format!("latency_bucket{{job='{job}', le='0.3'}}"),
+            0..until,
+            good,
+        );
     }
     let total = "sum by (job) (rate(latency_count[W]))";
     let group = build_event_based_slo_rule_group(
@@ -167,15 +203,20 @@ fn paging_alert_keeps_firing_when_a_failing_job_loses_its_latency_bucket() {
 #[test]
 fn latency_slo_counts_failed_requests_without_histogram_buckets_as_errors() {
     let store = MemoryStore::default();
-    for series in
-        ["latency_count{code='200'}", "latency_bucket{code='200', le='0.3'}", "latency_count{code='500'}"]
-    {
+    for series in [
+        "latency_count{code='200'}",
+        "latency_bucket{code='200', le='0.3'}",
+        "latency_count{code='500'}",
+    ] {
         store.scrape_counter(series, 0..10, 50.0);
     }
     let total = "sum(rate(latency_count[W]))";
     let errors = format!("{total} - sum(rate(latency_bucket{{le='0.3', code='200'}}[W]))");
 
-    assert_eq!(store.error_ratio(&build_event_based_slo_rule_group(&errors, total), "5m", 9), Some(0.5));
+    assert_eq!(
+        store.error_ratio(&build_event_based_slo_rule_group(&errors, total), "5m", 9),
+        Some(0.5)
+    );
 }
 
 #[test]
@@ -191,10 +232,18 @@ fn latency_slo_accepts_bucket_series_with_fewer_labels_than_the_count_series() {
     let mut states = Vec::new();
 
     for minute in [10, 26] {
-        assert!(store.evaluate_rules(&group, &mut states, START + minute * MINUTE, |_| true).is_empty());
+        assert!(
+            store
+                .evaluate_rules(&group, &mut states, START + minute * MINUTE, |_| true)
+                .is_empty()
+        );
     }
     for window in ["5m", "1h"] {
-        assert_eq!(store.error_ratio(&group, window, 26), Some(0.001), "{window}");
+        assert_eq!(
+            store.error_ratio(&group, window, 26),
+            Some(0.001),
+            "{window}"
+        );
     }
 }
 
@@ -210,7 +259,11 @@ fn maintenance_filter_suppresses_all_burn_rate_windows_of_a_latency_slo() {
     let group = build_event_based_slo_rule_group(&errors, &format!("{count} {filter}"));
     store.backfill_slo_event_counts(&group, START + 28 * MINUTE);
 
-    assert!(store.evaluate_rules(&group, &mut Vec::new(), START + 29 * MINUTE, |_| true).is_empty());
+    assert!(
+        store
+            .evaluate_rules(&group, &mut Vec::new(), START + 29 * MINUTE, |_| true)
+            .is_empty()
+    );
 }
 
 #[test]
@@ -229,7 +282,11 @@ fn new_histogram_bucket_does_not_inflate_the_slo_error_ratio_of_any_window() {
         store.scrape_counter("latency_bucket{le='0.3'}", 60..100, 999.0);
         store.backfill_slo_event_counts(&group, START + 79 * MINUTE);
 
-        assert!(store.evaluate_rules(&group, &mut Vec::new(), START + 80 * MINUTE, |_| true).is_empty());
+        assert!(
+            store
+                .evaluate_rules(&group, &mut Vec::new(), START + 80 * MINUTE, |_| true)
+                .is_empty()
+        );
         for window in ["30m", "1h", "6h", "3d"] {
             assert_eq!(
                 store.error_ratio(&group, window, 80),
@@ -246,13 +303,21 @@ fn latency_slo_counts_good_events_from_either_of_two_bucket_bounds() {
     let store = MemoryStore::default();
     for (pod, bound) in [("old", "0.5"), ("new", "0.512")] {
         store.scrape_counter(&format!("latency_count{{pod='{pod}'}}"), 0..10, 10.0);
-        store.scrape_counter(&format!("latency_bucket{{pod='{pod}', le='{bound}'}}"), 0..10, 9.0);
+        store.scrape_counter(
+            &format!("latency_bucket{{pod='{pod}', le='{bound}'}}"),
+            0..10,
+            9.0,
+        );
     }
     let total = "sum(rate(latency_count[W]))";
     let good = "sum(rate(latency_bucket{le='0.5'}[W]) or rate(latency_bucket{le='0.512'}[W]))";
 
     assert_eq!(
-        store.error_ratio(&build_event_based_slo_rule_group(&format!("{total} - {good}"), total), "5m", 9),
+        store.error_ratio(
+            &build_event_based_slo_rule_group(&format!("{total} - {good}"), total),
+            "5m",
+            9
+        ),
         Some(0.1)
     );
 }
@@ -260,7 +325,11 @@ fn latency_slo_counts_good_events_from_either_of_two_bucket_bounds() {
 #[test]
 fn slo_detects_outage_when_the_filtered_good_events_query_has_no_series() {
     let store = MemoryStore::default();
-    for series in ["route='api', code='500'", "route='api', code='503'", "route='health', code='500'"] {
+    for series in [
+        "route='api', code='500'",
+        "route='api', code='503'",
+        "route='health', code='500'",
+    ] {
         store.scrape_counter(&format!("requests{{{series}}}"), 0..10, 300.0);
     }
     store.scrape_counter("enabled{route='api'}", 0..10, 0.0);
@@ -275,16 +344,34 @@ fn slo_detects_outage_when_the_filtered_good_events_query_has_no_series() {
         (format!("{TOTAL} - (sum({good}) > 0)"), 1.0),
         (format!("{TOTAL} - sum({good} {join})"), 1.0),
         (format!("{TOTAL} - sum(topk(5, {good}))"), 1.0),
-        (format!("{TOTAL} - sum({good} * on (route) (enabled + 1))"), 1.0),
+        (
+            format!("{TOTAL} - sum({good} * on (route) (enabled + 1))"),
+            1.0,
+        ),
         // The SLO's missing series of good events are treated as zero only for the `route` label
         // value that their expression selects.
-        (format!("sum({all_by_route} - {good_by_route} {join})"), 0.666_667),
-        (format!("sum({all_by_route} - ({good_by_route} unless on (route) enabled))"), 0.333_333),
-        (format!("sum({all_by_route} - rate(good{{route='api'}}[W]))"), 0.666_667),
-        (format!("sum(rate(timeouts[W]) {join}) + sum(rate(requests[W]) {join})"), 0.666_667),
+        (
+            format!("sum({all_by_route} - {good_by_route} {join})"),
+            0.666_667,
+        ),
+        (
+            format!("sum({all_by_route} - ({good_by_route} unless on (route) enabled))"),
+            0.333_333,
+        ),
+        (
+            format!("sum({all_by_route} - rate(good{{route='api'}}[W]))"),
+            0.666_667,
+        ),
+        (
+            format!("sum(rate(timeouts[W]) {join}) + sum(rate(requests[W]) {join})"),
+            0.666_667,
+        ),
         // These PromQL filters would drop the SLO's good events even if there were any, so the
         // empty result does not count as an outage.
-        (format!("{TOTAL} - (sum({good}) and on () vector(0) > 1)"), 0.0),
+        (
+            format!("{TOTAL} - (sum({good}) and on () vector(0) > 1)"),
+            0.0,
+        ),
         (format!("{TOTAL} - (sum({good}) > 100)"), 0.0),
     ] {
         assert_eq!(
@@ -305,7 +392,12 @@ fn slo_detects_outage_when_the_filtered_good_events_query_has_no_series() {
             slices,
         ),
     ] {
-        assert_eq!(store.error_ratio(&group, "5m", 9), Some(1.0), "{}", group.rules[0].expr);
+        assert_eq!(
+            store.error_ratio(&group, "5m", 9),
+            Some(1.0),
+            "{}",
+            group.rules[0].expr
+        );
     }
 }
 
@@ -319,9 +411,18 @@ fn slo_indicator_is_invalid_if_absent_good_events_cannot_be_treated_as_zero() {
         let group = build_event_based_slo_rule_group(&errors, TOTAL);
         let mut states = Vec::new();
 
-        store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, is_slo_rule_fast_to_evaluate);
-        let firing =
-            store.evaluate_rules(&group, &mut states, START + 25 * MINUTE, is_slo_rule_fast_to_evaluate);
+        store.evaluate_rules(
+            &group,
+            &mut states,
+            START + 10 * MINUTE,
+            is_slo_rule_fast_to_evaluate,
+        );
+        let firing = store.evaluate_rules(
+            &group,
+            &mut states,
+            START + 25 * MINUTE,
+            is_slo_rule_fast_to_evaluate,
+        );
         assert_eq!(Vec::from_iter(firing.into_keys()), expected);
     }
 }
@@ -366,22 +467,38 @@ fn edited_query_that_finds_no_errors_replaces_the_recorded_errors() {
     store.backfill_slo_event_counts(&corrected, end);
     store.assert_error_ratio(&corrected, end, 0.0, "corrected");
     assert!(
-        !block_on(corrected.slo.as_ref().unwrap().has_slo_counts_from_other_query_revision(&store, end))
-            .unwrap()
+        !block_on(
+            corrected
+                .slo
+                .as_ref()
+                .unwrap()
+                .has_slo_counts_from_other_query_revision(&store, end)
+        )
+        .unwrap()
     );
 }
 
 #[test]
 fn error_series_starting_at_midnight_counts_as_expired_under_selective_retention() {
-    for (has_selective_retention, first_minute, first_counted) in
-        [(true, 1_440, START + DAY + 10 * MINUTE), (true, 1_460, START), (false, 1_440, START)]
-    {
-        let store = MemoryStore { has_selective_retention, ..MemoryStore::default() };
+    for (has_selective_retention, first_minute, first_counted) in [
+        (true, 1_440, START + DAY + 10 * MINUTE),
+        (true, 1_460, START),
+        (false, 1_440, START),
+    ] {
+        let store = MemoryStore {
+            has_selective_retention,
+            ..MemoryStore::default()
+        };
         store.scrape_counter("requests", 1_380..1_500, 100.0);
         store.scrape_counter("failures", first_minute..1_500, 2.0);
-        let history = build_event_based_slo_rule_group("sum(rate(failures[W]))", TOTAL).slo.unwrap();
+        let history = build_event_based_slo_rule_group("sum(rate(failures[W]))", TOTAL)
+            .slo
+            .unwrap();
 
-        let range = TimeRange { after: START, until: START + DAY + HOUR };
+        let range = TimeRange {
+            after: START,
+            until: START + DAY + HOUR,
+        };
         assert_eq!(
             block_on(history.earliest_time_with_complete_slo_inputs(&store, range)).unwrap(),
             first_counted

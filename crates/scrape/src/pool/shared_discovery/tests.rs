@@ -24,7 +24,9 @@ async fn start_discovery_service(targets: &Server) -> (Server, Arc<AtomicUsize>)
     let served_count = Arc::clone(&count);
     let server = Server::start_on_other_host(move |_| {
         let group = |n| format!(r#"{{"targets": ["{host}"], "labels": {{"instance": "t{n}"}}}}"#);
-        let groups: Vec<String> = (0..served_count.load(Ordering::SeqCst)).map(group).collect();
+        let groups: Vec<String> = (0..served_count.load(Ordering::SeqCst))
+            .map(group)
+            .collect();
         match groups.len() {
             0 => http_200_response("text/plain", "no"),
             _ => http_200_response("application/json", format!("[{}]", groups.join(","))),
@@ -37,9 +39,14 @@ async fn start_discovery_service(targets: &Server) -> (Server, Arc<AtomicUsize>)
 fn configure_http_discovery(job: &mut JobConfig, service: &Server) {
     let url = Secret::new(service.url("/"));
     let refresh = Duration::from_millis(400);
-    job.discovery = vec![Discovery::Http { url, refresh, http: Box::new(HttpConfig::default()) }];
-    let dropped_instances: Vec<String> =
-        (TARGETS..TARGETS + DROPPED_TARGETS).map(|n| format!("t{n}")).collect();
+    job.discovery = vec![Discovery::Http {
+        url,
+        refresh,
+        http: Box::new(HttpConfig::default()),
+    }];
+    let dropped_instances: Vec<String> = (TARGETS..TARGETS + DROPPED_TARGETS)
+        .map(|n| format!("t{n}"))
+        .collect();
     let rule = RelabelConfig {
         source_labels: vec!["instance".into()],
         regex: dropped_instances.join("|"),
@@ -51,7 +58,11 @@ fn configure_http_discovery(job: &mut JobConfig, service: &Server) {
 
 /// Returns the nodes that have queried `service` since the last call.
 fn take_nodes_that_queried_discovery(service: &Server) -> BTreeSet<String> {
-    service.take_requests().iter().map(|request| request.header("user-agent").to_owned()).collect()
+    service
+        .take_requests()
+        .iter()
+        .map(|request| request.header("user-agent").to_owned())
+        .collect()
 }
 
 fn to_string_set(names: &[&str]) -> BTreeSet<String> {
@@ -59,7 +70,11 @@ fn to_string_set(names: &[&str]) -> BTreeSet<String> {
 }
 
 fn discovered_target_count(node: &Manager) -> usize {
-    node.scrape_pools_by_job()["j"].state.lock().discovered.len()
+    node.scrape_pools_by_job()["j"]
+        .state
+        .lock()
+        .discovered
+        .len()
 }
 
 async fn poll_until_condition_holds(description: &str, mut condition: impl AsyncFnMut() -> bool) {
@@ -79,37 +94,60 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
     let mut cluster =
         TestCluster::start_with_scrape_job(|job, _| configure_http_discovery(job, &service)).await;
     cluster.wait_until_targets_scraped_by(&NODES).await;
-    assert_eq!(take_nodes_that_queried_discovery(&service), to_string_set(&["node0"]));
+    assert_eq!(
+        take_nodes_that_queried_discovery(&service),
+        to_string_set(&["node0"])
+    );
 
     let nodes = cluster.nodes.clone();
-    poll_until_condition_holds("the second node receives all targets, the third only its own", async || {
-        let active_count = nodes[2].active_targets().len();
-        discovered_target_count(&nodes[1]) == TARGETS
-            && discovered_target_count(&nodes[2]) == active_count
-            && active_count < TARGETS
-    })
+    poll_until_condition_holds(
+        "the second node receives all targets, the third only its own",
+        async || {
+            let active_count = nodes[2].active_targets().len();
+            discovered_target_count(&nodes[1]) == TARGETS
+                && discovered_target_count(&nodes[2]) == active_count
+                && active_count < TARGETS
+        },
+    )
     .await;
 
     // Every node lists all targets.
     for node in &nodes {
         let cluster_targets = node.targets_on_all_nodes().await;
-        assert_eq!((cluster_targets.active.len(), cluster_targets.notes), (TARGETS, vec![]));
+        assert_eq!(
+            (cluster_targets.active.len(), cluster_targets.notes),
+            (TARGETS, vec![])
+        );
         let (dropped, counts) = node.dropped_targets_on_all_nodes().await;
-        assert_eq!((dropped.len(), counts["j"]), (DROPPED_TARGETS, DROPPED_TARGETS));
+        assert_eq!(
+            (dropped.len(), counts["j"]),
+            (DROPPED_TARGETS, DROPPED_TARGETS)
+        );
     }
 
     // Removed targets disappear on all nodes, and reappear when they are added again.
     count.store(TARGETS / 2, Ordering::SeqCst);
     poll_until_condition_holds("half of the targets are removed", async || {
-        nodes.iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS / 2
+        nodes
+            .iter()
+            .map(|node| node.active_targets().len())
+            .sum::<usize>()
+            == TARGETS / 2
     })
     .await;
     count.store(TARGETS + DROPPED_TARGETS, Ordering::SeqCst);
     poll_until_condition_holds("all targets are scraped again", async || {
-        nodes.iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS
+        nodes
+            .iter()
+            .map(|node| node.active_targets().len())
+            .sum::<usize>()
+            == TARGETS
     })
     .await;
-    assert_eq!(take_nodes_that_queried_discovery(&service), to_string_set(&["node0"]));
+    assert_eq!(
+        take_nodes_that_queried_discovery(&service),
+        to_string_set(&["node0"])
+    );
 
     // The discovery node and the service fail together, but no target is lost.
     count.store(0, Ordering::SeqCst);
@@ -125,13 +163,24 @@ async fn one_node_runs_discovery_and_the_next_takes_over_on_failure() {
 
     count.store(TARGETS / 2, Ordering::SeqCst);
     poll_until_condition_holds("its discovery results are applied", async || {
-        nodes[1..].iter().map(|node| node.active_targets().len()).sum::<usize>() == TARGETS / 2
+        nodes[1..]
+            .iter()
+            .map(|node| node.active_targets().len())
+            .sum::<usize>()
+            == TARGETS / 2
     })
     .await;
     take_nodes_that_queried_discovery(&service);
-    poll_until_condition_holds("a node queries the service", async || !service.take_requests().is_empty())
-        .await;
-    assert_eq!(take_nodes_that_queried_discovery(&service).difference(&to_string_set(&["node1"])).count(), 0);
+    poll_until_condition_holds("a node queries the service", async || {
+        !service.take_requests().is_empty()
+    })
+    .await;
+    assert_eq!(
+        take_nodes_that_queried_discovery(&service)
+            .difference(&to_string_set(&["node1"]))
+            .count(),
+        0
+    );
 
     for node in &nodes {
         node.shutdown().await;
@@ -166,12 +215,20 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
         },
     )
     .await;
-    assert_eq!(take_nodes_that_queried_discovery(&service), to_string_set(&["node1"]));
+    assert_eq!(
+        take_nodes_that_queried_discovery(&service),
+        to_string_set(&["node1"])
+    );
 
     // Once it has the same configuration as the others, the first node scrapes its share of the
     // targets.
     let job = nodes[1].scrape_pools_by_job()["j"].job_config();
-    nodes[0].apply_config(crate::Config { jobs: vec![(*job).clone()] }).await.unwrap();
+    nodes[0]
+        .apply_config(crate::Config {
+            jobs: vec![(*job).clone()],
+        })
+        .await
+        .unwrap();
     cluster.wait_until_targets_scraped_by(&NODES).await;
     poll_until_condition_holds("only the first node runs discovery", async || {
         take_nodes_that_queried_discovery(&service);
@@ -179,9 +236,13 @@ async fn node_with_different_configuration_runs_its_own_discovery() {
             !service.take_requests().is_empty()
         })
         .await;
-        nodes[1..]
-            .iter()
-            .all(|node| node.scrape_pools_by_job()["j"].state.lock().discovery_fingerprint.is_none())
+        nodes[1..].iter().all(|node| {
+            node.scrape_pools_by_job()["j"]
+                .state
+                .lock()
+                .discovery_fingerprint
+                .is_none()
+        })
     })
     .await;
 

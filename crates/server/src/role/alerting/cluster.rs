@@ -1,4 +1,5 @@
-//! Alerting in a cluster: forwards API requests and the alerts of rules to the holder of the alerting lease.
+//! Alerting in a cluster: forwards API requests and the alerts of rules to the holder of the
+//! alerting lease.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,8 +40,12 @@ impl Responder for ForwardedRequestResponder {
 }
 
 /// Registers `handler` for the alerting requests that other nodes forward to this one.
-pub(super) fn register_forward_handler(coordinator: &Coordinator, handler: ForwardedRequestHandler) {
-    coordinator.register_peer_request_handler(LEASE_NAME, Arc::new(ForwardedRequestResponder(handler)));
+pub(super) fn register_forward_handler(
+    coordinator: &Coordinator,
+    handler: ForwardedRequestHandler,
+) {
+    coordinator
+        .register_peer_request_handler(LEASE_NAME, Arc::new(ForwardedRequestResponder(handler)));
 }
 
 #[derive(Serialize)]
@@ -91,7 +96,12 @@ async fn forward_alerts(lease_holder: &RemoteLeaseHolder, alerts: &[Alert]) -> R
 }
 
 fn check_forwarded_alerts_response(status: u16, body: &[u8]) -> Result<(), Failure> {
-    let error = || format!("status {status}: {}", first_chars(&String::from_utf8_lossy(body), 300));
+    let error = || {
+        format!(
+            "status {status}: {}",
+            first_chars(&String::from_utf8_lossy(body), 300)
+        )
+    };
     match status {
         200 => Ok(()),
         // A 400 response whose body is a JSON string describes the alerts that the lease holder

@@ -24,7 +24,11 @@ pub(super) struct Senders {
 impl Senders {
     /// Creates a notification transport that has no HTTP clients yet.
     pub(super) fn new(clock: Arc<dyn Clock>, firewall: Firewall) -> Self {
-        Self { clients: ArcSwap::default(), clock, firewall }
+        Self {
+            clients: ArcSwap::default(),
+            clock,
+            firewall,
+        }
     }
 
     /// Replaces the HTTP clients that notifications are sent with.
@@ -44,7 +48,10 @@ impl Senders {
             if !by_config.contains_key(http) {
                 let client = match existing.get(http) {
                     Some(client) => Arc::clone(client),
-                    None => Arc::new(self.build_client(http).map_err(|error| format!("{name}: {error}"))?),
+                    None => Arc::new(
+                        self.build_client(http)
+                            .map_err(|error| format!("{name}: {error}"))?,
+                    ),
                 };
                 by_config.insert(http.clone(), client);
             }
@@ -72,7 +79,10 @@ impl alert::Transport for Senders {
         timeout: Duration,
     ) -> BoxFuture<'a, Result<ServiceResponse, TransportFailure>> {
         Box::pin(async move {
-            let not_sent = |reason: String| TransportFailure { reason, may_have_arrived: false };
+            let not_sent = |reason: String| TransportFailure {
+                reason,
+                may_have_arrived: false,
+            };
             let existing = self.clients.load().get(http).cloned();
             let client = match existing {
                 Some(client) => client,
@@ -84,9 +94,10 @@ impl alert::Transport for Senders {
             // The SNS endpoint depends on the AWS region, which is resolved together with the
             // credentials.
             let url = match http.sigv4_yaml() {
-                Some(_) if request.url.is_empty() => {
-                    client.aws_endpoint().await.map_err(|e| not_sent(e.to_string()))?
-                }
+                Some(_) if request.url.is_empty() => client
+                    .aws_endpoint()
+                    .await
+                    .map_err(|e| not_sent(e.to_string()))?,
                 _ => request.url.clone(),
             };
             let outbound = OutboundRequest {
@@ -106,8 +117,10 @@ impl alert::Transport for Senders {
                 reason: error.to_string(),
                 may_have_arrived: error.sent,
             };
-            let (response, credentials) =
-                client.send_request_ignoring_body_errors(outbound).await.map_err(failed)?;
+            let (response, credentials) = client
+                .send_request_ignoring_body_errors(outbound)
+                .await
+                .map_err(failed)?;
             let text = |name| header_text(&response.headers, name);
             Ok(ServiceResponse {
                 status: response.status,
@@ -120,7 +133,9 @@ impl alert::Transport for Senders {
     }
 }
 
-fn build_notification_request_headers(request: &Request) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
+fn build_notification_request_headers(
+    request: &Request,
+) -> Result<Vec<(HeaderName, HeaderValue)>, String> {
     let key = HeaderValue::from_str(&request.idempotency_key).map_err(|error| error.to_string())?;
     let mut headers = vec![
         (CONTENT_TYPE, HeaderValue::from_static(request.content_type)),
@@ -128,8 +143,9 @@ fn build_notification_request_headers(request: &Request) -> Result<Vec<(HeaderNa
     ];
 
     for (name, value) in &request.headers {
-        let mut value = HeaderValue::from_str(value.expose())
-            .map_err(|_| "the credentials contain characters that are invalid in a header".to_owned())?;
+        let mut value = HeaderValue::from_str(value.expose()).map_err(|_| {
+            "the credentials contain characters that are invalid in a header".to_owned()
+        })?;
         value.set_sensitive(true);
         headers.push((HeaderName::from_static(name), value));
     }
@@ -137,5 +153,9 @@ fn build_notification_request_headers(request: &Request) -> Result<Vec<(HeaderNa
 }
 
 fn header_text(headers: &HeaderMap, name: &HeaderName) -> String {
-    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned()
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
+        .to_owned()
 }

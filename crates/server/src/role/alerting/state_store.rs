@@ -1,4 +1,5 @@
-//! The alerting state in the coordination store: one node holds the lease, and all nodes replicate the state.
+//! The alerting state in the coordination store: one node holds the lease, and all nodes replicate
+//! the state.
 
 use std::time::Duration;
 
@@ -27,13 +28,23 @@ pub(super) struct ReplicatedStateStore {
 
 impl ReplicatedStateStore {
     pub(super) fn new(coordinator: Coordinator, may_alert: watch::Receiver<bool>) -> Self {
-        Self { coordinator, may_alert, held_lease: Mutex::default() }
+        Self {
+            coordinator,
+            may_alert,
+            held_lease: Mutex::default(),
+        }
     }
 
     /// Waits until this node's permission to hold the alerting lease equals `wanted`. Never returns
     /// if the node stops first.
     async fn wait_for_lease_eligibility(&self, wanted: bool) {
-        if self.may_alert.clone().wait_for(|may_alert| *may_alert == wanted).await.is_err() {
+        if self
+            .may_alert
+            .clone()
+            .wait_for(|may_alert| *may_alert == wanted)
+            .await
+            .is_err()
+        {
             std::future::pending::<()>().await;
         }
     }
@@ -74,26 +85,46 @@ impl alert::AlertStateStore for ReplicatedStateStore {
         })
     }
 
-    fn write_alert_state_changes(&self, changes: Vec<RecordChange>) -> BoxFuture<'_, Result<(), WriteError>> {
+    fn write_alert_state_changes(
+        &self,
+        changes: Vec<RecordChange>,
+    ) -> BoxFuture<'_, Result<(), WriteError>> {
         Box::pin(async move {
-            let held = self.held_lease.lock().as_ref().map(|(lease, _)| lease.clone());
+            let held = self
+                .held_lease
+                .lock()
+                .as_ref()
+                .map(|(lease, _)| lease.clone());
             let lease = held.ok_or(WriteError::LeaseLost)?;
-            let writes = changes.into_iter().map(|(key, value)| ([PREFIX, &key].concat(), value)).collect();
-            self.coordinator.write_if_lease_is_held(&lease, writes).await.map_err(|error| match error {
-                LeaseWriteError::Lost => WriteError::LeaseLost,
-                LeaseWriteError::Failed(failure) => WriteError::Failed(failure.message),
-            })
+            let writes = changes
+                .into_iter()
+                .map(|(key, value)| ([PREFIX, &key].concat(), value))
+                .collect();
+            self.coordinator
+                .write_if_lease_is_held(&lease, writes)
+                .await
+                .map_err(|error| match error {
+                    LeaseWriteError::Lost => WriteError::LeaseLost,
+                    LeaseWriteError::Failed(failure) => WriteError::Failed(failure.message),
+                })
         })
     }
 
     fn wait_for_lease_loss(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let held = self.held_lease.lock().clone();
-            let Some((lease, mut lease_updates)) = held else { return };
+            let Some((lease, mut lease_updates)) = held else {
+                return;
+            };
             // An error from the lease channel means that the node is stopping, which also ends the
             // lease.
-            let lost =
-                async { drop(lease_updates.wait_for(|current| current.as_ref() != Some(&lease)).await) };
+            let lost = async {
+                drop(
+                    lease_updates
+                        .wait_for(|current| current.as_ref() != Some(&lease))
+                        .await,
+                )
+            };
             tokio::select! {
                 () = lost => {}
                 () = self.wait_for_lease_eligibility(false) => self.release_lease().await,

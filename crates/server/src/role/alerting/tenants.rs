@@ -53,11 +53,19 @@ impl TenantConfigs {
         is_enabled: bool,
     ) -> Arc<Self> {
         let applied = AppliedConfigs {
-            tenants: Tenants { is_enabled, ..Tenants::default() },
+            tenants: Tenants {
+                is_enabled,
+                ..Tenants::default()
+            },
             ..AppliedConfigs::default()
         };
         alerting.set_tenant_limits_and_configs(applied.tenants.clone());
-        Arc::new(Self { store, alerting, clock: Arc::clone(clock), applied: Mutex::new(applied) })
+        Arc::new(Self {
+            store,
+            alerting,
+            clock: Arc::clone(clock),
+            applied: Mutex::new(applied),
+        })
     }
 
     fn build_tenant_alertmanager_config(
@@ -75,7 +83,12 @@ impl TenantConfigs {
         for warning in parsed.0.warnings.iter().chain(&parsed.0.inactive_settings) {
             tracing::warn!(%tenant, %warning, "mistake or inactive setting in a tenant's Alertmanager configuration");
         }
-        Ok(TenantConfig::new(tenant, parsed, Arc::new(senders), firewall.clone()))
+        Ok(TenantConfig::new(
+            tenant,
+            parsed,
+            Arc::new(senders),
+            firewall.clone(),
+        ))
     }
 
     /// Applies the stored tenant configurations that have changed, and the tenant `limits` if they
@@ -90,7 +103,11 @@ impl TenantConfigs {
         &self,
         limits: Option<&Arc<LimitTable>>,
     ) -> Result<(), Failure> {
-        let AppliedConfigs { tenants, version, sources } = &mut *self.applied.lock();
+        let AppliedConfigs {
+            tenants,
+            version,
+            sources,
+        } = &mut *self.applied.lock();
         let stored_version = self.store.get(VERSION_KEY)?;
         if stored_version == *version && limits.is_none_or(|limits| *limits == tenants.limits) {
             return Ok(());
@@ -104,11 +121,16 @@ impl TenantConfigs {
         };
         let previous_sources = std::mem::take(sources);
         for (key, document) in records {
-            let Ok(tenant) = TenantId::new(&String::from_utf8_lossy(&key[PREFIX.len()..])) else { continue };
+            let Ok(tenant) = TenantId::new(&String::from_utf8_lossy(&key[PREFIX.len()..])) else {
+                continue;
+            };
             let source = (
                 document,
                 Firewall::allow_public_and_networks(
-                    &tenants.limits.for_tenant(tenant.as_str()).allowed_receiver_networks,
+                    &tenants
+                        .limits
+                        .for_tenant(tenant.as_str())
+                        .allowed_receiver_networks,
                 ),
             );
             if previous_sources.get(&tenant) != Some(&source) {
@@ -116,12 +138,16 @@ impl TenantConfigs {
                     tracing::error!(%tenant, %error, "failed to load a tenant's Alertmanager configuration; its alerts follow isobar.alertmanager_file");
                 });
                 tenants.configs.remove(&tenant);
-                tenants.configs.extend(built.map(|config| (tenant.clone(), Arc::new(config))));
+                tenants
+                    .configs
+                    .extend(built.map(|config| (tenant.clone(), Arc::new(config))));
             }
             sources.insert(tenant, source);
         }
 
-        tenants.configs.retain(|tenant, _| sources.contains_key(tenant));
+        tenants
+            .configs
+            .retain(|tenant, _| sources.contains_key(tenant));
         self.alerting.set_tenant_limits_and_configs(tenants.clone());
         *version = stored_version;
         Ok(())
@@ -144,7 +170,8 @@ impl TenantConfigs {
         while changes.changed().await.is_ok() {
             let version = self.store.get(VERSION_KEY);
             if version != applied_version {
-                self.run_blocking(|this| this.refresh_tenant_alertmanager_configs(None)).await?;
+                self.run_blocking(|this| this.refresh_tenant_alertmanager_configs(None))
+                    .await?;
                 applied_version = version;
             }
         }
@@ -182,17 +209,23 @@ impl api::AlertmanagerConfigStore for TenantConfigs {
             self.store
                 .compare_and_set(
                     Vec::new(),
-                    vec![(key.clone(), document.clone()), (VERSION_KEY.to_vec(), Some(version))],
+                    vec![
+                        (key.clone(), document.clone()),
+                        (VERSION_KEY.to_vec(), Some(version)),
+                    ],
                 )
                 .await?;
 
             let visible = async {
-                while self.store.get(&key).as_ref() != Ok(&document) && changes.changed().await.is_ok() {}
+                while self.store.get(&key).as_ref() != Ok(&document)
+                    && changes.changed().await.is_ok()
+                {}
             };
             // A timeout is harmless: the change is committed, and a later change may already have
             // replaced it.
             let _ = tokio::time::timeout(VISIBILITY_TIMEOUT, visible).await;
-            self.run_blocking(|this| this.refresh_tenant_alertmanager_configs(None)).await
+            self.run_blocking(|this| this.refresh_tenant_alertmanager_configs(None))
+                .await
         })
     }
 }

@@ -41,7 +41,11 @@ impl ApiComponents {
         let not_active: Arc<dyn Fn() -> Vec<String> + Send + Sync> = {
             let node = Arc::clone(node);
             Arc::new(move || {
-                [node.current.load().inactive_keys.clone(), node.rules.settings_without_effect()].concat()
+                [
+                    node.current.load().inactive_keys.clone(),
+                    node.rules.settings_without_effect(),
+                ]
+                .concat()
             })
         };
 
@@ -55,7 +59,16 @@ impl ApiComponents {
         let registry = Arc::new(registry);
         let readiness = Arc::clone(&node.readiness);
         let stop = CancellationToken::new();
-        Self { sink, registry, metrics, settings, inactive_settings: not_active, start_ms, readiness, stop }
+        Self {
+            sink,
+            registry,
+            metrics,
+            settings,
+            inactive_settings: not_active,
+            start_ms,
+            readiness,
+            stop,
+        }
     }
 }
 
@@ -76,29 +89,38 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
     let type_and_unit_labels = settings.type_and_unit_labels;
     let delta_mode = settings.delta_mode;
     let data_dir = node.roles.store.then(|| flags.data_dir.clone());
-    let usage = super::usage::Usage::start_measuring_ingestion_rate(data_dir, Arc::downgrade(&node.ingest));
+    let usage =
+        super::usage::Usage::start_measuring_ingestion_rate(data_dir, Arc::downgrade(&node.ingest));
 
     ApiState {
         frontend: node.frontend.with_shard_reader(node.regions.shard_reader()),
         local_frontend: node.frontend.clone(),
         federation: node.regions.shard_reader(),
-        sink: node.limiter.with_rate_limit(node.restore_guard.wrap_sink_to_detect_new_samples(sink)),
+        sink: node
+            .limiter
+            .with_rate_limit(node.restore_guard.wrap_sink_to_detect_new_samples(sink)),
         targets: Arc::clone(&node.scraper) as _,
         storage: Arc::clone(&replication) as _,
-        import_space: Some(super::retention::disk_space_reservation_callback_for_imports(Arc::clone(
-            &replication,
-        ))),
+        import_space: Some(
+            super::retention::disk_space_reservation_callback_for_imports(Arc::clone(&replication)),
+        ),
         cardinality: Some(Arc::clone(&node.statistics) as _),
         cluster: Arc::new(replication::Operator(Arc::clone(&replication))),
         recover: {
             let replication = Arc::clone(&replication);
-            Some(Arc::new(move |api::RecoverRequest { lost, accept_data_loss, allow_empty_shards }| {
-                replication.recover_cluster_from_node_loss(replication::RecoveryOptions {
-                    lost,
-                    accept_data_loss,
-                    allow_empty_shards,
-                })
-            }))
+            Some(Arc::new(
+                move |api::RecoverRequest {
+                          lost,
+                          accept_data_loss,
+                          allow_empty_shards,
+                      }| {
+                    replication.recover_cluster_from_node_loss(replication::RecoveryOptions {
+                        lost,
+                        accept_data_loss,
+                        allow_empty_shards,
+                    })
+                },
+            ))
         },
         rules: Some(node.rules.rule_and_alerting_api_handles()),
         registry,
@@ -119,20 +141,31 @@ pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> 
         read_permits: crate::role::start::remote_read_permits(flags),
         write_permits: WritePermits::default(),
         rejections: super::peer_lists::serve_rejected_writes_to_peers(&replication),
-        ha: Some(super::peer_lists::serve_ha_pair_statuses_to_peers(&replication, &node.ingest)),
+        ha: Some(super::peer_lists::serve_ha_pair_statuses_to_peers(
+            &replication,
+            &node.ingest,
+        )),
         recent_queries: super::peer_lists::serve_recent_queries_to_peers(
             &replication,
             Arc::clone(&node.clock),
         ),
-        usage: Some(super::peer_lists::serve_usage_stats_to_peers(&replication, usage)),
-        ui: Some(crate::role::ui::new_web_ui_content_provider(build_active_config_getter(node, |loaded| {
-            loaded.isobar.ui.clone()
-        }))),
+        usage: Some(super::peer_lists::serve_usage_stats_to_peers(
+            &replication,
+            usage,
+        )),
+        ui: Some(crate::role::ui::new_web_ui_content_provider(
+            build_active_config_getter(node, |loaded| loaded.isobar.ui.clone()),
+        )),
         otlp_settings: {
             let lookback = Duration::from_millis(flags.lookback.0.unsigned_abs());
             build_active_config_getter(node, move |loaded| {
                 let otlp = loaded.otlp.clone();
-                Arc::new(api::OtlpSettings { lookback, type_and_unit_labels, delta_mode, ..otlp })
+                Arc::new(api::OtlpSettings {
+                    lookback,
+                    type_and_unit_labels,
+                    delta_mode,
+                    ..otlp
+                })
             })
         },
         runtime_info: runtime_info_callback(node, start_ms),
@@ -176,12 +209,22 @@ fn runtime_info_callback(
         let retention_floor = Some(node.replication.oldest_retained_time_and_check_time().floor)
             .filter(|floor| *floor > i64::MIN);
         let reload_error = node.reload_state.last_reload_error();
-        let floors = node.replication.oldest_timestamps_per_retention_rule().0.into_iter();
+        let floors = node
+            .replication
+            .oldest_timestamps_per_retention_rule()
+            .0
+            .into_iter();
         let loaded = node.current.load();
-        let tenant_rules = loaded.isobar.retention.iter().filter(|rule| rule.matchers.is_empty());
+        let tenant_rules = loaded
+            .isobar
+            .retention
+            .iter()
+            .filter(|rule| rule.matchers.is_empty());
 
         RuntimeInfo {
-            series_floors: floors.map(|(series, floor)| (series.tenant, series.matchers, floor)).collect(),
+            series_floors: floors
+                .map(|(series, floor)| (series.tenant, series.matchers, floor))
+                .collect(),
             tenant_retentions: tenant_rules
                 .filter_map(|rule| Some((rule.tenant.clone()?, rule.time_ms)))
                 .collect(),

@@ -24,14 +24,21 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Creates the record of rejected writes. It is served to the other nodes, and can collect their
 /// rejected writes too.
 pub(super) fn serve_rejected_writes_to_peers(replication: &Arc<Replication>) -> Arc<Rejections> {
-    let rejections = Arc::new(Rejections::with_peer_rejection_lists(Arc::new(ListCollector(
-        Arc::clone(replication),
-        REJECTIONS,
-    ))));
+    let rejections = Arc::new(Rejections::with_peer_rejection_lists(Arc::new(
+        ListCollector(Arc::clone(replication), REJECTIONS),
+    )));
     let local = Arc::downgrade(&rejections);
     let storage = Arc::downgrade(replication);
-    let export = move || Some(local.upgrade()?.encode_rejected_writes_for_peer(&*storage.upgrade()?));
-    replication.coordinator().register_peer_request_handler(REJECTIONS, Arc::new(ExportResponder(export)));
+    let export = move || {
+        Some(
+            local
+                .upgrade()?
+                .encode_rejected_writes_for_peer(&*storage.upgrade()?),
+        )
+    };
+    replication
+        .coordinator()
+        .register_peer_request_handler(REJECTIONS, Arc::new(ExportResponder(export)));
     rejections
 }
 
@@ -47,21 +54,32 @@ pub(super) fn serve_ha_pair_statuses_to_peers(
         pairs.extend(router.upgrade()?.undeduplicated_ha_replicas());
         Some(api::encode_ha_pair_statuses_as_json(pairs))
     };
-    replication.coordinator().register_peer_request_handler(HA_PAIRS, Arc::new(ExportResponder(export)));
-    Arc::new(HaPairCollector(ListCollector(Arc::clone(replication), HA_PAIRS), Arc::clone(ingest)))
+    replication
+        .coordinator()
+        .register_peer_request_handler(HA_PAIRS, Arc::new(ExportResponder(export)));
+    Arc::new(HaPairCollector(
+        ListCollector(Arc::clone(replication), HA_PAIRS),
+        Arc::clone(ingest),
+    ))
 }
 
 pub(super) fn serve_recent_queries_to_peers(
     replication: &Arc<Replication>,
     clock: Arc<dyn Clock>,
 ) -> Arc<RecentQueries> {
-    let queries =
-        Arc::new(RecentQueries::with_peers(Arc::new(ListCollector(Arc::clone(replication), QUERIES))));
+    let queries = Arc::new(RecentQueries::with_peers(Arc::new(ListCollector(
+        Arc::clone(replication),
+        QUERIES,
+    ))));
     let local = Arc::downgrade(&queries);
     replication.coordinator().register_peer_request_handler(
         QUERIES,
         Arc::new(ExportResponder(move || {
-            Some(local.upgrade()?.export_recent_queries(clock.monotonic_time()))
+            Some(
+                local
+                    .upgrade()?
+                    .export_recent_queries(clock.monotonic_time()),
+            )
         })),
     );
     queries
@@ -71,7 +89,9 @@ pub(super) fn serve_usage_stats_to_peers(
     replication: &Arc<Replication>,
     local_usage: Arc<dyn Responder>,
 ) -> Arc<dyn PeerLists> {
-    replication.coordinator().register_peer_request_handler(USAGE, local_usage);
+    replication
+        .coordinator()
+        .register_peer_request_handler(USAGE, local_usage);
     Arc::new(ListCollector(Arc::clone(replication), USAGE))
 }
 
@@ -81,14 +101,23 @@ struct ListCollector(Arc<Replication>, &'static str);
 
 impl PeerLists for ListCollector {
     fn collect_status_lists_from_nodes(&self) -> BoxFuture<'_, Vec<NodeResponse>> {
-        Box::pin(join_all(self.0.member_names().into_iter().map(|(node, name)| async move {
-            let response = tokio::time::timeout(
-                TIMEOUT,
-                self.0.coordinator().send_request_to_node(node, self.1, Vec::new()),
-            )
-            .await;
-            (name, response.unwrap_or_else(|_| Err(Failure::new(Code::Timeout, "it does not respond"))))
-        })))
+        Box::pin(join_all(self.0.member_names().into_iter().map(
+            |(node, name)| async move {
+                let response = tokio::time::timeout(
+                    TIMEOUT,
+                    self.0
+                        .coordinator()
+                        .send_request_to_node(node, self.1, Vec::new()),
+                )
+                .await;
+                (
+                    name,
+                    response.unwrap_or_else(|_| {
+                        Err(Failure::new(Code::Timeout, "it does not respond"))
+                    }),
+                )
+            },
+        )))
     }
 }
 
@@ -108,7 +137,9 @@ impl HaPeers for HaPairCollector {
 /// `None` once the node is stopping.
 struct ExportResponder<F>(F);
 
-impl<F: Fn() -> Option<Result<Vec<u8>, Failure>> + Send + Sync + 'static> Responder for ExportResponder<F> {
+impl<F: Fn() -> Option<Result<Vec<u8>, Failure>> + Send + Sync + 'static> Responder
+    for ExportResponder<F>
+{
     fn respond(&self, _: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         let stopping = || Err(Failure::new(Code::Unavailable, "the node is stopping"));
         Box::pin(std::future::ready((self.0)().unwrap_or_else(stopping)))

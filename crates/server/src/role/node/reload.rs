@@ -1,4 +1,5 @@
-//! Applies the configuration: at startup, on request, and when its files or Prometheus Operator objects change.
+//! Applies the configuration: at startup, on request, and when its files or Prometheus Operator
+//! objects change.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,9 +18,12 @@ impl RunningNode {
         // The note in the cluster status omits the reload error, because the error can quote the
         // configuration file and the status is visible to all tenants.
         let note = "the configuration files of this node are invalid and not in effect: see its log, or run isobar check config";
-        self.replication.set_cluster_status_message("configuration", outcome.is_err().then_some(note));
-        self.reload_state.record_reload_outcome(&outcome, self.clock.now_ms());
-        self.notifications.set_banner_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
+        self.replication
+            .set_cluster_status_message("configuration", outcome.is_err().then_some(note));
+        self.reload_state
+            .record_reload_outcome(&outcome, self.clock.now_ms());
+        self.notifications
+            .set_banner_active(RELOAD_FAILED, outcome.is_err(), self.clock.now_ms());
 
         match &outcome {
             Ok(()) => tracing::info!("configuration loaded"),
@@ -33,7 +37,9 @@ impl RunningNode {
     /// Applies the configuration files, falling back to the last good configuration. This does not
     /// fail on a storage node that has run before.
     pub(super) async fn apply_config_at_startup(&self) -> anyhow::Result<()> {
-        let Err(error) = self.reload_config().await else { return Ok(()) };
+        let Err(error) = self.reload_config().await else {
+            return Ok(());
+        };
         let last_good = start::load_last_good_config(&self.flags, &self.web, error)?.sources;
         if let Err(error) = self.load_and_apply_config(|| last_good).await {
             tracing::error!(%error, "failed to apply the last good configuration; this node runs no scrape jobs or rules until a reload succeeds");
@@ -48,18 +54,30 @@ impl RunningNode {
         if self.reload_config().await.is_ok() {
             return Ok(());
         }
-        let outcome = self.load_and_apply_config(|| self.current.load().sources.clone()).await;
-        outcome
-            .inspect_err(|error| tracing::error!(%error, "failed to apply the Prometheus Operator objects"))
+        let outcome = self
+            .load_and_apply_config(|| self.current.load().sources.clone())
+            .await;
+        outcome.inspect_err(
+            |error| tracing::error!(%error, "failed to apply the Prometheus Operator objects"),
+        )
     }
 
     /// Loads and applies a configuration. Calls `sources` only once no other configuration is being
     /// applied.
-    async fn load_and_apply_config(&self, sources: impl FnOnce() -> ConfigSources) -> Result<(), String> {
+    async fn load_and_apply_config(
+        &self,
+        sources: impl FnOnce() -> ConfigSources,
+    ) -> Result<(), String> {
         let _applying = self.apply_lock.lock().await;
-        let mut loaded = load_config(&self.flags, &self.web, sources()).map_err(|e| e.to_string())?;
-        start::merge_prometheus_operator_objects(&self.operator, &mut loaded, &self.frontend.config().parser);
-        self.restore_guard.restrict_config_for_restore_drill(&mut loaded);
+        let mut loaded =
+            load_config(&self.flags, &self.web, sources()).map_err(|e| e.to_string())?;
+        start::merge_prometheus_operator_objects(
+            &self.operator,
+            &mut loaded,
+            &self.frontend.config().parser,
+        );
+        self.restore_guard
+            .restrict_config_for_restore_drill(&mut loaded);
         if let Some(name) = self.replication.node_name_if_clustered() {
             for job in &mut loaded.scrape.jobs {
                 job.loopback_name = Some(name.clone());
@@ -67,17 +85,27 @@ impl RunningNode {
         }
 
         let rules = self.rules.load_rule_and_alerting_config(&loaded)?;
-        let endpoints = self.remote_write.build_remote_write_transports(&loaded.remote_write)?;
+        let endpoints = self
+            .remote_write
+            .build_remote_write_transports(&loaded.remote_write)?;
         web::reload_web_config(self.flags.web_config.as_deref(), &self.web)?;
         let log = loaded.global.query_log.clone();
-        self.frontend.set_query_log(log.as_deref()).map_err(|error| {
-            let file = log.unwrap_or_default();
-            format!("global.query_log_file {}: {error}", file.display())
-        })?;
+        self.frontend
+            .set_query_log(log.as_deref())
+            .map_err(|error| {
+                let file = log.unwrap_or_default();
+                format!("global.query_log_file {}: {error}", file.display())
+            })?;
 
-        self.remote_write.activate_remote_write_endpoints(endpoints).await?;
+        self.remote_write
+            .activate_remote_write_endpoints(endpoints)
+            .await?;
         self.regions.apply_region_configs(&loaded.isobar.regions);
-        let mut files = loaded.isobar.global_rule_files.iter().chain(&loaded.isobar.slo_files);
+        let mut files = loaded
+            .isobar
+            .global_rule_files
+            .iter()
+            .chain(&loaded.isobar.slo_files);
         if files.any(|(_, scope)| *scope != ruler::RuleScope::Local)
             && self.regions.shard_reader().find_local_region().is_none()
         {
@@ -88,10 +116,12 @@ impl RunningNode {
 
         self.apply_scrape_config(&loaded).await?;
         self.scraping.join_distributed_scraping(&self.scraper);
-        self.frontend.set_subquery_step(loaded.global.evaluation_interval);
+        self.frontend
+            .set_subquery_step(loaded.global.evaluation_interval);
         self.rules.apply_config(rules, &self.scraper).await;
 
-        let retention_rules = retention::retention_rules_with_slo_minimum(&loaded, &self.rules.tenant);
+        let retention_rules =
+            retention::retention_rules_with_slo_minimum(&loaded, &self.rules.tenant);
         if self.roles.store {
             retention::warn_of_unknown_tenants(
                 &retention_rules,
@@ -107,8 +137,10 @@ impl RunningNode {
             retention_rules,
         );
 
-        self.replication.set_max_exemplars(loaded.storage.max_exemplars);
-        self.replication.set_out_of_order_window(loaded.storage.out_of_order_window_ms);
+        self.replication
+            .set_max_exemplars(loaded.storage.max_exemplars);
+        self.replication
+            .set_out_of_order_window(loaded.storage.out_of_order_window_ms);
         self.ingest.set_ha_config(&loaded.isobar.ha);
         self.ingest.set_tenant_limits(&loaded.isobar.limits);
         self.limiter.set_limits(&loaded.isobar.limits);
@@ -125,7 +157,11 @@ impl RunningNode {
 
     /// Updates the settings that this node compares with those of the other nodes.
     fn update_settings_for_drift_detection(&self, loaded: &LoadedConfig) {
-        self.config_comparison.update_local_settings(loaded, self.rules.config_summary(), &self.rules.tenant);
+        self.config_comparison.update_local_settings(
+            loaded,
+            self.rules.config_summary(),
+            &self.rules.tenant,
+        );
     }
 
     async fn save_last_good_config(&self) {
@@ -141,10 +177,18 @@ impl RunningNode {
     /// suspended.
     async fn apply_scrape_config(&self, loaded: &LoadedConfig) -> Result<(), String> {
         let mut scrape = loaded.scrape.clone();
-        if !self.roles.scrape || *self.config_comparison.watch_scrape_and_rule_suspension().borrow() {
+        if !self.roles.scrape
+            || *self
+                .config_comparison
+                .watch_scrape_and_rule_suspension()
+                .borrow()
+        {
             scrape.jobs.clear();
         }
-        self.scraper.apply_config(scrape).await.map_err(|e| e.to_string())
+        self.scraper
+            .apply_config(scrape)
+            .await
+            .map_err(|e| e.to_string())
     }
 
     /// Suspends scrape jobs and rule files while this node's default tenant differs from the
@@ -174,7 +218,8 @@ impl RunningNode {
             if self.flags.auto_reload
                 && let Some(file) = self.flags.config_path()
             {
-                let interval = Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
+                let interval =
+                    Duration::from_millis(self.flags.auto_reload_interval.0.unsigned_abs());
                 config::reload_config_on_change(file, self.initial_fingerprint, interval, || {
                     self.reload_config()
                 })

@@ -36,16 +36,26 @@ pub(super) fn requested_retention_settings(
     loaded: &LoadedConfig,
 ) -> BTreeMap<String, String> {
     let (time_ms, limit) = match loaded.storage.retention {
-        Some(file) if file.percentage > 0.0 => (Some(file.time_ms), Some(format!("{}%", file.percentage))),
-        Some(file) => (Some(file.time_ms), Some(format_size_setting(file.size_bytes))),
+        Some(file) if file.percentage > 0.0 => {
+            (Some(file.time_ms), Some(format!("{}%", file.percentage)))
+        }
+        Some(file) => (
+            Some(file.time_ms),
+            Some(format_size_setting(file.size_bytes)),
+        ),
         None => {
             let limit = flags.retention_size.map(|bytes| bytes.0);
             let unlimited_time = limit.filter(|bytes| *bytes > 0).map(|_| 0);
-            (flags.retention.map(|time| time.0).or(unlimited_time), limit.map(format_size_setting))
+            (
+                flags.retention.map(|time| time.0).or(unlimited_time),
+                limit.map(format_size_setting),
+            )
         }
     };
     let time = time_ms.map(|ms| ("retention".to_owned(), time::format_duration(ms)));
-    time.into_iter().chain(limit.map(|limit| ("retention-size".to_owned(), limit))).collect()
+    time.into_iter()
+        .chain(limit.map(|limit| ("retention-size".to_owned(), limit)))
+        .collect()
 }
 
 /// Returns the retention rules of the configuration file.
@@ -56,9 +66,22 @@ fn configured_retention_rules(loaded: &LoadedConfig, default_tenant: &TenantId) 
             .iter()
             .filter_map(|key| Watermark::matcher_for_watermark_key(&format!("{PREFIX}{key}")));
         rule.matchers.extend(watermarks);
-        (SeriesSelector { tenant: rule.tenant, matchers: rule.matchers }, rule.time_ms)
+        (
+            SeriesSelector {
+                tenant: rule.tenant,
+                matchers: rule.matchers,
+            },
+            rule.time_ms,
+        )
     };
-    SelectorTable(loaded.isobar.retention_rules(default_tenant).into_iter().map(row).collect())
+    SelectorTable(
+        loaded
+            .isobar
+            .retention_rules(default_tenant)
+            .into_iter()
+            .map(row)
+            .collect(),
+    )
 }
 
 /// Returns the configured retention rules, plus the minimum retention that the configured SLOs
@@ -71,23 +94,42 @@ pub(super) fn retention_rules_with_slo_minimum(
     if loaded.has_slos()
         && let Ok(slo_matcher) = Matcher::new(ruler::SLO_ID_LABEL, MatchOp::NotEqual, "")
     {
-        let series = SeriesSelector { tenant: Some(default_tenant.clone()), matchers: vec![slo_matcher] };
-        rows.push(replication::new_minimum_retention_rule(series, ruler::SLO_RETENTION));
+        let series = SeriesSelector {
+            tenant: Some(default_tenant.clone()),
+            matchers: vec![slo_matcher],
+        };
+        rows.push(replication::new_minimum_retention_rule(
+            series,
+            ruler::SLO_RETENTION,
+        ));
     }
     SelectorTable(rows)
 }
 
 /// Logs the retention policy at startup. It uses the `requested` retention, which the cluster may
 /// not have applied yet, and otherwise the cluster's current retention.
-pub(super) fn log_retention_policy(requested: &BTreeMap<String, String>, replication: &Replication) {
-    let retention =
-        requested.get("retention").cloned().unwrap_or_else(|| replication.format_effective_retention());
-    tracing::info!(retention, size = requested.get("retention-size"), "retention policy");
+pub(super) fn log_retention_policy(
+    requested: &BTreeMap<String, String>,
+    replication: &Replication,
+) {
+    let retention = requested
+        .get("retention")
+        .cloned()
+        .unwrap_or_else(|| replication.format_effective_retention());
+    tracing::info!(
+        retention,
+        size = requested.get("retention-size"),
+        "retention policy"
+    );
 }
 
 /// Formats a size as the value of a cluster setting.
 fn format_size_setting(bytes: u64) -> String {
-    if bytes == 0 { "0".to_owned() } else { size::format_byte_size(bytes) }
+    if bytes == 0 {
+        "0".to_owned()
+    } else {
+        size::format_byte_size(bytes)
+    }
 }
 
 /// Keeps the time limits of ingest up to date, so that it rejects samples that are too old or too
@@ -109,15 +151,26 @@ pub(super) async fn update_ingest_limits(
             (cluster_time, observed_at) = (horizon.now, clock.monotonic_time());
         }
 
-        let elapsed_ms =
-            i64::try_from(clock.monotonic_time().saturating_sub(observed_at).as_millis()).unwrap_or(i64::MAX);
+        let elapsed_ms = i64::try_from(
+            clock
+                .monotonic_time()
+                .saturating_sub(observed_at)
+                .as_millis(),
+        )
+        .unwrap_or(i64::MAX);
         // `i64::MIN` means that the cluster's time is not known yet.
-        let now =
-            if cluster_time == i64::MIN { cluster_time } else { cluster_time.saturating_add(elapsed_ms) };
+        let now = if cluster_time == i64::MIN {
+            cluster_time
+        } else {
+            cluster_time.saturating_add(elapsed_ms)
+        };
         let is_lagging = now.abs_diff(applied.min_now) >= MAX_LAG_MS.unsigned_abs();
         if horizon.floor != applied.retention_floor || is_lagging {
-            applied =
-                ingest::Limits { retention_floor: horizon.floor, min_now: now, ..ingest::Limits::default() };
+            applied = ingest::Limits {
+                retention_floor: horizon.floor,
+                min_now: now,
+                ..ingest::Limits::default()
+            };
             ingest.set_limits(applied);
         }
 
@@ -127,7 +180,12 @@ pub(super) async fn update_ingest_limits(
             // The channel's receiver is gone if the node is stopping, so a send error is ignored.
             let _ = horizon_known.send(());
         }
-        tokio::time::sleep(if horizon_known.is_some() { STARTUP_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        tokio::time::sleep(if horizon_known.is_some() {
+            STARTUP_POLL_INTERVAL
+        } else {
+            POLL_INTERVAL
+        })
+        .await;
     }
 }
 
@@ -138,7 +196,11 @@ pub(super) async fn show_retention_warnings(
     clock: &dyn Clock,
 ) -> Infallible {
     loop {
-        banners.replace_banners_of_topic("retention", replication.retention_warnings(), clock.now_ms());
+        banners.replace_banners_of_topic(
+            "retention",
+            replication.retention_warnings(),
+            clock.now_ms(),
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -160,9 +222,18 @@ pub(super) fn warn_of_unknown_tenants(
     default_tenant: &TenantId,
     has_tenancy: bool,
 ) {
-    let tenants = rules.0.iter().filter_map(|(selector, _)| selector.tenant.as_ref());
-    for tenant in tenants.filter(|tenant| *tenant != default_tenant && !replication.stores_tenant(tenant)) {
-        let reason = if has_tenancy { "this node has no series of it" } else { "multi-tenancy is off" };
+    let tenants = rules
+        .0
+        .iter()
+        .filter_map(|(selector, _)| selector.tenant.as_ref());
+    for tenant in
+        tenants.filter(|tenant| *tenant != default_tenant && !replication.stores_tenant(tenant))
+    {
+        let reason = if has_tenancy {
+            "this node has no series of it"
+        } else {
+            "multi-tenancy is off"
+        };
         tracing::warn!(%tenant, "a rule in isobar.retention names an unknown tenant: {reason}");
     }
 }
@@ -177,9 +248,17 @@ mod tests {
 
     fn assert_requested_retention(flags: &[&str], file: &str, want: &[(&str, &str)]) {
         let flags = ServeFlags::try_parse_from(["isobar"].iter().chain(flags)).unwrap();
-        let loaded = config::load_config_from_str(file, "p.yml", Path::new("/"), &|_| None).unwrap();
-        let want = want.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
-        assert_eq!(requested_retention_settings(&flags, &loaded), want, "{flags:?} {file}");
+        let loaded =
+            config::load_config_from_str(file, "p.yml", Path::new("/"), &|_| None).unwrap();
+        let want = want
+            .iter()
+            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
+            .collect();
+        assert_eq!(
+            requested_retention_settings(&flags, &loaded),
+            want,
+            "{flags:?} {file}"
+        );
     }
 
     #[test]
@@ -190,8 +269,16 @@ mod tests {
         assert_requested_retention(&[], "", &[]);
         assert_requested_retention(&[], "storage: {tsdb: {out_of_order_time_window: 30m}}", &[]);
         assert_requested_retention(&[time], "", &[("retention", "30d")]);
-        assert_requested_retention(&[size], "", &[("retention", "0s"), ("retention-size", "10GiB")]);
-        assert_requested_retention(&[time, size], "", &[("retention", "30d"), ("retention-size", "10GiB")]);
+        assert_requested_retention(
+            &[size],
+            "",
+            &[("retention", "0s"), ("retention-size", "10GiB")],
+        );
+        assert_requested_retention(
+            &[time, size],
+            "",
+            &[("retention", "30d"), ("retention-size", "10GiB")],
+        );
         assert_requested_retention(
             &[time, size],
             &file("{time: 1y}"),
@@ -207,7 +294,11 @@ mod tests {
             &file("{time: 0}"),
             &[("retention", "0s"), ("retention-size", "0")],
         );
-        assert_requested_retention(&[], &file("{}"), &[("retention", "0s"), ("retention-size", "0")]);
+        assert_requested_retention(
+            &[],
+            &file("{}"),
+            &[("retention", "0s"), ("retention-size", "0")],
+        );
         assert_requested_retention(
             &[],
             &file("{percentage: 80, size: 1GB}"),

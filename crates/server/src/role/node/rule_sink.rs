@@ -24,13 +24,23 @@ impl RuleSink {
         for series in batch.series.iter() {
             let labels = Labels::from_canonical_bytes(batch.raw_label_bytes(series))
                 .map_err(|error| Failure::internal(error.to_string()))?;
-            let shard = self.replication.shard_for_series(&batch.tenant, &labels, time);
+            let shard = self
+                .replication
+                .shard_for_series(&batch.tenant, &labels, time);
             let (series_labels, part) = parts.entry(shard).or_insert_with(|| {
                 let empty = WriteBatch::new(batch.tenant.clone());
-                (Vec::new(), WriteBatch { backfill: true, origin: batch.origin, ..empty })
+                (
+                    Vec::new(),
+                    WriteBatch {
+                        backfill: true,
+                        origin: batch.origin,
+                        ..empty
+                    },
+                )
             });
 
-            let samples = &batch.samples[series.samples.start as usize..series.samples.end as usize];
+            let samples =
+                &batch.samples[series.samples.start as usize..series.samples.end as usize];
             let histograms =
                 &batch.histograms[series.histograms.start as usize..series.histograms.end as usize];
             part.push(&labels, samples.iter().copied(), histograms.iter().cloned());
@@ -53,14 +63,19 @@ impl SampleSink for RuleSink {
         Box::pin(async move {
             // Replace the samples of each shard separately, so that reads of one shard do not wait
             // for another shard that is unavailable.
-            let parts =
-                self.split_by_shard(&batch, range.until)?.into_iter().map(|(shard, (series, part))| {
+            let parts = self.split_by_shard(&batch, range.until)?.into_iter().map(
+                |(shard, (series, part))| {
                     // The async block defers the call, because a sink may start writing before its
                     // future is polled.
                     let write = async move { self.inner.write(part).await };
-                    self.replication.replace_samples(shard, &batch.tenant, series, range, write)
-                });
-            futures::future::join_all(parts.collect::<Vec<_>>()).await.into_iter().collect()
+                    self.replication
+                        .replace_samples(shard, &batch.tenant, series, range, write)
+                },
+            );
+            futures::future::join_all(parts.collect::<Vec<_>>())
+                .await
+                .into_iter()
+                .collect()
         })
     }
 }

@@ -1,4 +1,5 @@
-//! Shuts a node down without data loss, and within 30 s even if steps hang, as any of them may without a quorum.
+//! Shuts a node down without data loss, and within 30 s even if steps hang, as any of them may
+//! without a quorum.
 
 use std::time::Duration;
 
@@ -23,7 +24,11 @@ const STORAGE_DEADLINE: Duration = Duration::from_secs(28);
 const EXIT_DEADLINE: Duration = Duration::from_secs(29);
 
 /// Runs one shutdown step. Logs a warning and returns `None` if it does not finish by `deadline`.
-async fn run_shutdown_step<T>(name: &str, deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
+async fn run_shutdown_step<T>(
+    name: &str,
+    deadline: Instant,
+    work: impl Future<Output = T>,
+) -> Option<T> {
     let output = timeout_at(deadline, work).await.ok();
     if output.is_none() {
         tracing::warn!(step = name, "a shutdown step timed out and was abandoned");
@@ -35,7 +40,10 @@ async fn run_shutdown_step<T>(name: &str, deadline: Instant, work: impl Future<O
 /// writes are in the WAL.
 fn start_shutdown_watchdog() {
     std::thread::spawn(|| {
-        #[allow(clippy::disallowed_methods, reason = "this thread sleeps outside the runtime")]
+        #[allow(
+            clippy::disallowed_methods,
+            reason = "this thread sleeps outside the runtime"
+        )]
         std::thread::sleep(EXIT_DEADLINE);
         tracing::error!(
             "the shutdown did not finish within {EXIT_DEADLINE:?}; exiting, and the next start replays the WAL"
@@ -58,7 +66,8 @@ impl RunningNode {
             systemd::notify_service_manager("STOPPING=1");
             start_shutdown_watchdog();
         }
-        self.notifications.set_banner_active(STOPPING, true, self.clock.now_ms());
+        self.notifications
+            .set_banner_active(STOPPING, true, self.clock.now_ms());
 
         let scrapes = async {
             // Hand the targets over to other nodes before stopping the scraper.
@@ -70,21 +79,34 @@ impl RunningNode {
         tokio::join!(
             run_shutdown_step("scrapes", started + WORK_DEADLINE, scrapes),
             self.statistics.shutdown(),
-            run_shutdown_step("rules and notifications", started + WORK_DEADLINE, self.rules.shutdown())
+            run_shutdown_step(
+                "rules and notifications",
+                started + WORK_DEADLINE,
+                self.rules.shutdown()
+            )
         );
 
         self.notifications.close_notification_streams();
         drained.cancel();
-        let server_result = run_shutdown_step("requests", started + REQUESTS_DEADLINE, server).await;
-        run_shutdown_step("remote write", started + REMOTE_WRITE_DEADLINE, self.remote_write.shutdown())
-            .await;
+        let server_result =
+            run_shutdown_step("requests", started + REQUESTS_DEADLINE, server).await;
+        run_shutdown_step(
+            "remote write",
+            started + REMOTE_WRITE_DEADLINE,
+            self.remote_write.shutdown(),
+        )
+        .await;
 
         let remaining = STORAGE_DEADLINE.saturating_sub(started.elapsed());
         self.replication
             .shutdown_within(remaining)
             .await
             .context("flushing and closing the node's groups")?;
-        server_result.transpose().context("the HTTP server")?.transpose().context("the HTTP server")?;
+        server_result
+            .transpose()
+            .context("the HTTP server")?
+            .transpose()
+            .context("the HTTP server")?;
         tracing::info!("stopped");
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! The cardinality statistics behind the API: series counts, the usage of limits, and the metric reads of all nodes.
+//! The cardinality statistics behind the API: series counts, the usage of limits, and the metric
+//! reads of all nodes.
 //!
 //! Each node periodically adds its read counts to the coordination store (`reads/TENANT`), so they
 //! outlive stateless nodes.
@@ -57,7 +58,9 @@ impl CardinalityStatistics {
             started_ms: clock.now_ms(),
             clock,
         });
-        statistics.store.register_peer_request_handler(TOPIC, Arc::clone(&statistics) as _);
+        statistics
+            .store
+            .register_peer_request_handler(TOPIC, Arc::clone(&statistics) as _);
         statistics
     }
 
@@ -99,14 +102,20 @@ impl CardinalityStatistics {
             }
             tokio::time::sleep(TIMEOUT / 10).await;
         }
-        Err(Failure::unavailable("other nodes are saving theirs", TIMEOUT))
+        Err(Failure::unavailable(
+            "other nodes are saving theirs",
+            TIMEOUT,
+        ))
     }
 
     async fn save_metric_read_counts(&self) {
-        for tenant in
-            self.frontend.with_metric_read_stats(|by_tenant| by_tenant.keys().cloned().collect::<Vec<_>>())
+        for tenant in self
+            .frontend
+            .with_metric_read_stats(|by_tenant| by_tenant.keys().cloned().collect::<Vec<_>>())
         {
-            let Some(new) = self.frontend.with_metric_read_stats(|by_tenant| by_tenant.remove(&tenant))
+            let Some(new) = self
+                .frontend
+                .with_metric_read_stats(|by_tenant| by_tenant.remove(&tenant))
             else {
                 continue;
             };
@@ -131,14 +140,20 @@ impl CardinalityStatistics {
     }
 
     pub(super) async fn shutdown(&self) {
-        if tokio::time::timeout(TIMEOUT, self.save_metric_read_counts()).await.is_err() {
+        if tokio::time::timeout(TIMEOUT, self.save_metric_read_counts())
+            .await
+            .is_err()
+        {
             tracing::info!("the latest counts of metric reads were not saved in time");
         }
     }
 }
 
 impl api::CardinalitySource for CardinalityStatistics {
-    fn count_series(&self, request: CardinalityRequest) -> BoxFuture<'_, Result<CardinalityReport, Failure>> {
+    fn count_series(
+        &self,
+        request: CardinalityRequest,
+    ) -> BoxFuture<'_, Result<CardinalityReport, Failure>> {
         Box::pin(self.explorer.count_series(request))
     }
 
@@ -158,15 +173,20 @@ impl api::CardinalitySource for CardinalityStatistics {
         tenant: &'a TenantId,
     ) -> BoxFuture<'a, Result<(MetricReads, Vec<String>), Failure>> {
         Box::pin(async move {
-            let members =
-                self.replication.upgrade().map(|replication| replication.member_names()).unwrap_or_default();
+            let members = self
+                .replication
+                .upgrade()
+                .map(|replication| replication.member_names())
+                .unwrap_or_default();
             let responses = join_all(members.iter().map(|(node, _)| async {
                 let response = tokio::time::timeout(
                     TIMEOUT,
-                    self.store.send_request_to_node(*node, TOPIC, tenant.as_str().into()),
+                    self.store
+                        .send_request_to_node(*node, TOPIC, tenant.as_str().into()),
                 );
-                let response =
-                    response.await.map_err(|_| Failure::unavailable("it does not respond", TIMEOUT))??;
+                let response = response
+                    .await
+                    .map_err(|_| Failure::unavailable("it does not respond", TIMEOUT))??;
                 map_json_error(serde_json::from_slice::<Option<MetricReads>>(&response))
             }))
             .await;
@@ -175,12 +195,12 @@ impl api::CardinalitySource for CardinalityStatistics {
             let mut warnings = Vec::new();
             for ((_, name), response) in members.iter().zip(responses) {
                 match response {
-                    Ok(unsaved) => unsaved
-                        .iter()
-                        .for_each(|unsaved| reads.merge_unexpired_read_counts(unsaved, self.clock.now_ms())),
-                    Err(error) => {
-                        warnings.push(format!("the latest reads on node {name} are missing: {error}"))
-                    }
+                    Ok(unsaved) => unsaved.iter().for_each(|unsaved| {
+                        reads.merge_unexpired_read_counts(unsaved, self.clock.now_ms())
+                    }),
+                    Err(error) => warnings.push(format!(
+                        "the latest reads on node {name} are missing: {error}"
+                    )),
                 }
             }
             Ok((reads, warnings))
@@ -190,9 +210,11 @@ impl api::CardinalitySource for CardinalityStatistics {
 
 impl Responder for CardinalityStatistics {
     fn respond(&self, tenant: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        let unsaved = self
-            .frontend
-            .with_metric_read_stats(|by_tenant| by_tenant.get(&*String::from_utf8_lossy(&tenant)).cloned());
-        Box::pin(std::future::ready(map_json_error(serde_json::to_vec(&unsaved))))
+        let unsaved = self.frontend.with_metric_read_stats(|by_tenant| {
+            by_tenant.get(&*String::from_utf8_lossy(&tenant)).cloned()
+        });
+        Box::pin(std::future::ready(map_json_error(serde_json::to_vec(
+            &unsaved,
+        ))))
     }
 }

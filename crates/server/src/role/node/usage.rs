@@ -1,4 +1,5 @@
-//! Reports the disk use and ingestion rate of this node, whether or not anything scrapes its metrics.
+//! Reports the disk use and ingestion rate of this node, whether or not anything scrapes its
+//! metrics.
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
@@ -30,7 +31,10 @@ impl Usage {
         data_dir: Option<PathBuf>,
         ingest: Weak<Ingest>,
     ) -> Arc<Self> {
-        let usage = Arc::new(Self { data_dir, readings: Mutex::default() });
+        let usage = Arc::new(Self {
+            data_dir,
+            readings: Mutex::default(),
+        });
         let sampler = Arc::clone(&usage);
         tokio::spawn(async move {
             while let Some(count) = ingest.upgrade().map(|ingest| ingest.stored_sample_count()) {
@@ -44,7 +48,10 @@ impl Usage {
 
     fn samples_per_second(&self) -> Option<f64> {
         let readings = self.readings.lock();
-        let (last, first) = readings.front().zip(readings.back()).filter(|_| readings.len() > 1)?;
+        let (last, first) = readings
+            .front()
+            .zip(readings.back())
+            .filter(|_| readings.len() > 1)?;
         Some((last.1 - first.1) as f64 / (last.0 - first.0).as_secs_f64())
     }
 }
@@ -55,14 +62,21 @@ fn directory_size_bytes(path: &Path, seen: &mut HashSet<u64>) -> io::Result<u64>
     let mut bytes = 0;
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
-        let size = entry.metadata().and_then(|metadata| match metadata.is_dir() {
-            true if entry.file_name() == "lost+found" => Ok(0),
-            true => directory_size_bytes(&entry.path(), seen),
-            false => Ok(u64::from(seen.insert(metadata.ino())) * metadata.blocks() * 512),
-        });
+        let size = entry
+            .metadata()
+            .and_then(|metadata| match metadata.is_dir() {
+                true if entry.file_name() == "lost+found" => Ok(0),
+                true => directory_size_bytes(&entry.path(), seen),
+                false => Ok(u64::from(seen.insert(metadata.ino())) * metadata.blocks() * 512),
+            });
         // Compaction may delete files during the scan.
-        bytes +=
-            size.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(0) } else { Err(error) })?;
+        bytes += size.or_else(|error| {
+            if error.kind() == io::ErrorKind::NotFound {
+                Ok(0)
+            } else {
+                Err(error)
+            }
+        })?;
     }
     Ok(bytes)
 }
@@ -83,10 +97,16 @@ impl Responder for Usage {
                 dir.as_deref().map(measure_disk_usage_as_json).transpose()
             })
             .await;
-            let disk = disk.unwrap_or_else(|error| Err(error.into())).map_err(|error| {
-                Failure::internal(format!("failed to measure the data directory: {error}"))
-            })?;
-            Ok(json!({"disk": disk, "samplesPerSecond": self.samples_per_second()}).to_string().into_bytes())
+            let disk = disk
+                .unwrap_or_else(|error| Err(error.into()))
+                .map_err(|error| {
+                    Failure::internal(format!("failed to measure the data directory: {error}"))
+                })?;
+            Ok(
+                json!({"disk": disk, "samplesPerSecond": self.samples_per_second()})
+                    .to_string()
+                    .into_bytes(),
+            )
         })
     }
 }

@@ -41,9 +41,14 @@ impl remote::Peers for ClusterPeers {
     }
 
     fn other_members(&self) -> Option<Vec<(NodeId, String)>> {
-        let members =
-            Some(self.replication.upgrade()?.member_names()).filter(|members| !members.is_empty())?;
-        Some(members.into_iter().filter(|(node, _)| *node != self.node).collect())
+        let members = Some(self.replication.upgrade()?.member_names())
+            .filter(|members| !members.is_empty())?;
+        Some(
+            members
+                .into_iter()
+                .filter(|(node, _)| *node != self.node)
+                .collect(),
+        )
     }
 
     fn request_peer_queue_status(
@@ -52,7 +57,11 @@ impl remote::Peers for ClusterPeers {
         request: Vec<u8>,
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, Failure>> {
         Box::pin(async move {
-            match self.coordinator.send_request_to_node(node, STATUS_HANDLER, request).await {
+            match self
+                .coordinator
+                .send_request_to_node(node, STATUS_HANDLER, request)
+                .await
+            {
                 Err(failure) if failure.message.contains(NO_RESPONDER) => Ok(None),
                 response => response.map(Some),
             }
@@ -61,8 +70,14 @@ impl remote::Peers for ClusterPeers {
 }
 
 /// Registers the RPC handlers through which the remote-write queue responds to other nodes.
-pub(super) fn register_remote_write_rpc_handlers(coordinator: &Coordinator, remote: &Arc<RemoteWriter>) {
-    coordinator.register_peer_request_handler(STATUS_HANDLER, Arc::new(StatusResponder(Arc::clone(remote))));
+pub(super) fn register_remote_write_rpc_handlers(
+    coordinator: &Coordinator,
+    remote: &Arc<RemoteWriter>,
+) {
+    coordinator.register_peer_request_handler(
+        STATUS_HANDLER,
+        Arc::new(StatusResponder(Arc::clone(remote))),
+    );
     coordinator.register_peer_request_handler(
         Operator::UNSENT_DATA_REQUEST,
         Arc::new(FlushResponder(Arc::clone(remote))),
@@ -89,7 +104,11 @@ impl Responder for FlushResponder {
 
             let samples: u64 = unsent.iter().map(|(_, samples)| samples).sum();
             let names: Vec<&str> = unsent.iter().map(|(name, _)| name.as_str()).collect();
-            Ok(format!("{samples}{UNSENT_SAMPLES} (remote_name {})", names.join(", ")).into_bytes())
+            Ok(format!(
+                "{samples}{UNSENT_SAMPLES} (remote_name {})",
+                names.join(", ")
+            )
+            .into_bytes())
         })
     }
 }

@@ -59,14 +59,26 @@ impl NotificationHold {
         }
     }
 
-    pub(super) fn compute_hold_delays_from_alerting_rules(&mut self, groups: &[Group], scrape_interval: i64) {
+    pub(super) fn compute_hold_delays_from_alerting_rules(
+        &mut self,
+        groups: &[Group],
+        scrape_interval: i64,
+    ) {
         self.scrape_interval = scrape_interval;
         self.rules.clear();
 
         let windows = RecordedWindows::new(groups);
         for group in groups {
-            for rule in group.rules.iter().filter(|rule| !rule.name.starts_with(SELF_MONITORING_PREFIX)) {
-                let RuleKind::Alerting { for_duration: hold, keep_firing_for: keep_firing, .. } = rule.kind
+            for rule in group
+                .rules
+                .iter()
+                .filter(|rule| !rule.name.starts_with(SELF_MONITORING_PREFIX))
+            {
+                let RuleKind::Alerting {
+                    for_duration: hold,
+                    keep_firing_for: keep_firing,
+                    ..
+                } = rule.kind
                 else {
                     continue;
                 };
@@ -75,7 +87,9 @@ impl NotificationHold {
 
                 let evaluations = group.query_offset + 2 * group.interval;
                 let warm_up = windows.alert_warm_up_after_gap(&group.tenant, rule);
-                let to_resolve = warm_up.false_firing.saturating_add(keep_firing + evaluations);
+                let to_resolve = warm_up
+                    .false_firing
+                    .saturating_add(keep_firing + evaluations);
                 let to_fire = warm_up.false_resolution.saturating_add(hold + evaluations);
                 longest.to_resolve = longest.to_resolve.max(to_resolve);
                 longest.to_fire = longest.to_fire.max(to_fire);
@@ -87,28 +101,41 @@ impl NotificationHold {
     pub(super) fn should_hold_notification(&self, alert: &AlertFacts<'_>, now: i64) -> bool {
         let name = alert.labels.get("alertname").unwrap_or_default();
         let default = self.default_tenant.as_str();
-        let alert_tenant =
-            alert.owner.or_else(|| alert.labels.get(TenantId::LABEL)).filter(|_| self.has_tenancy);
+        let alert_tenant = alert
+            .owner
+            .or_else(|| alert.labels.get(TenantId::LABEL))
+            .filter(|_| self.has_tenancy);
         // Alerts that an administrator posts belong to the anonymous tenant, which may have no
         // samples at all.
-        let has_samples = |name: &&str| *name != TenantId::ANONYMOUS || self.rules.contains_key(*name);
+        let has_samples =
+            |name: &&str| *name != TenantId::ANONYMOUS || self.rules.contains_key(*name);
         let alert_tenant = alert_tenant.filter(has_samples).unwrap_or(default);
 
         // If no tenant is recorded as the alert's owner, its tenant label may just be a label of a
         // series of the default tenant.
         let find_rule = |tenant| Some((tenant, *self.rules.get(tenant)?.get(name)?));
-        let (owner, delays) = find_rule(alert_tenant).or_else(|| find_rule(default)).unzip();
+        let (owner, delays) = find_rule(alert_tenant)
+            .or_else(|| find_rule(default))
+            .unzip();
         let tenant = owner.unwrap_or(alert_tenant);
 
         // Alerts that external senders post to this cluster do not depend on its samples.
         let is_external = !(alert.is_from_rule || alert.is_resolved && delays.is_some());
-        let is_current =
-            self.started_at <= if alert.is_resolved { alert.starts_at } else { alert.updated_at };
-        if name == QUORUM_ALERT || (is_external || name.starts_with(SELF_MONITORING_PREFIX)) && is_current {
+        let is_current = self.started_at
+            <= if alert.is_resolved {
+                alert.starts_at
+            } else {
+                alert.updated_at
+            };
+        if name == QUORUM_ALERT
+            || (is_external || name.starts_with(SELF_MONITORING_PREFIX)) && is_current
+        {
             return false;
         }
 
-        let Some(resumed_at) = self.resumed_at.get(tenant) else { return true };
+        let Some(resumed_at) = self.resumed_at.get(tenant) else {
+            return true;
+        };
         let delays = delays.unwrap_or_default();
         if alert.starts_at >= *resumed_at && (alert.is_resolved || !delays.fires_on_undercount) {
             return false;
@@ -121,7 +148,9 @@ impl NotificationHold {
 
     fn time_until_alert_is_reliable(&self, delays: RuleDelays, is_resolved: bool) -> i64 {
         if is_resolved {
-            delays.to_fire.saturating_add(WARM_UP_SCRAPES * self.scrape_interval)
+            delays
+                .to_fire
+                .saturating_add(WARM_UP_SCRAPES * self.scrape_interval)
         } else {
             delays.to_resolve.saturating_add(self.scrape_interval)
         }
@@ -129,7 +158,9 @@ impl NotificationHold {
 
     /// Returns the tenants that have alerting rules but have sent no samples since the restore.
     pub(super) fn tenants_awaiting_samples(&self) -> impl Iterator<Item = &TenantId> {
-        self.rules.keys().filter(|tenant| !self.resumed_at.contains_key(*tenant))
+        self.rules
+            .keys()
+            .filter(|tenant| !self.resumed_at.contains_key(*tenant))
     }
 
     /// Returns whether the restored cluster is in use and the notifications of no rule need to be
@@ -141,11 +172,13 @@ impl NotificationHold {
                     .time_until_alert_is_reliable(*delays, true)
                     .max(self.time_until_alert_is_reliable(*delays, false))
         };
-        self.resumed_at.values().any(|resumed_at| has_settled(resumed_at, &RuleDelays::default()))
+        self.resumed_at
+            .values()
+            .any(|resumed_at| has_settled(resumed_at, &RuleDelays::default()))
             && self.rules.iter().all(|(tenant, rules)| {
-                self.resumed_at
-                    .get(tenant)
-                    .is_some_and(|resumed_at| rules.values().all(|rule| has_settled(resumed_at, rule)))
+                self.resumed_at.get(tenant).is_some_and(|resumed_at| {
+                    rules.values().all(|rule| has_settled(resumed_at, rule))
+                })
             })
     }
 }
@@ -161,8 +194,15 @@ mod tests {
         hold.scrape_interval = 10;
         hold.rules.insert(
             shop.clone(),
-            [("Down".to_owned(), RuleDelays { to_resolve: 5, to_fire: 100, fires_on_undercount: false })]
-                .into(),
+            [(
+                "Down".to_owned(),
+                RuleDelays {
+                    to_resolve: 5,
+                    to_fire: 100,
+                    fires_on_undercount: false,
+                },
+            )]
+            .into(),
         );
         let labels = &Labels::from_pairs([("alertname", "Down"), ("tenant", "shop")]).unwrap();
         let firing = AlertFacts {
@@ -173,7 +213,11 @@ mod tests {
             is_resolved: false,
             is_from_rule: true,
         };
-        let resolved = AlertFacts { is_resolved: true, is_from_rule: false, ..firing };
+        let resolved = AlertFacts {
+            is_resolved: true,
+            is_from_rule: false,
+            ..firing
+        };
 
         hold.resumed_at.insert(bank, 1000);
         assert!(
@@ -181,28 +225,49 @@ mod tests {
                 && hold.should_hold_notification(&resolved, 9000)
                 && !hold.can_release_all_notifications(9000)
         );
-        assert!(!hold.should_hold_notification(&AlertFacts { is_from_rule: false, ..firing }, 1500));
+        assert!(!hold.should_hold_notification(
+            &AlertFacts {
+                is_from_rule: false,
+                ..firing
+            },
+            1500
+        ));
 
         hold.resumed_at.insert(shop, 2000);
         assert!(
-            !hold.should_hold_notification(&AlertFacts { starts_at: 2001, ..firing }, 2001),
+            !hold.should_hold_notification(
+                &AlertFacts {
+                    starts_at: 2001,
+                    ..firing
+                },
+                2001
+            ),
             "a new incident pages at once"
         );
         assert!(
-            hold.should_hold_notification(&firing, 2014) && !hold.should_hold_notification(&firing, 2015)
+            hold.should_hold_notification(&firing, 2014)
+                && !hold.should_hold_notification(&firing, 2015)
         );
         assert!(
-            hold.should_hold_notification(&resolved, 2129) && !hold.should_hold_notification(&resolved, 2130)
+            hold.should_hold_notification(&resolved, 2129)
+                && !hold.should_hold_notification(&resolved, 2130)
         );
-        assert!(!hold.can_release_all_notifications(2129) && hold.can_release_all_notifications(2130));
+        assert!(
+            !hold.can_release_all_notifications(2129) && hold.can_release_all_notifications(2130)
+        );
     }
 
     #[test]
     fn low_traffic_alert_is_held_after_restore_until_its_range_has_samples() {
         let tenant = TenantId::anonymous();
         let mut hold = NotificationHold::new(tenant.clone(), false, 1000);
-        let delays = RuleDelays { to_resolve: 600, to_fire: 600, fires_on_undercount: true };
-        hold.rules.insert(tenant.clone(), [("LowTraffic".to_owned(), delays)].into());
+        let delays = RuleDelays {
+            to_resolve: 600,
+            to_fire: 600,
+            fires_on_undercount: true,
+        };
+        hold.rules
+            .insert(tenant.clone(), [("LowTraffic".to_owned(), delays)].into());
         hold.resumed_at.insert(tenant, 2000);
 
         let labels = &Labels::from_pairs([("alertname", "LowTraffic")]).unwrap();
@@ -215,7 +280,8 @@ mod tests {
             is_from_rule: true,
         };
         assert!(
-            hold.should_hold_notification(&firing, 2599) && !hold.should_hold_notification(&firing, 2600)
+            hold.should_hold_notification(&firing, 2599)
+                && !hold.should_hold_notification(&firing, 2600)
         );
     }
 
@@ -233,7 +299,10 @@ mod tests {
         };
 
         assert!(!hold.should_hold_notification(&firing, 1500));
-        let resolved = AlertFacts { is_resolved: true, ..firing };
+        let resolved = AlertFacts {
+            is_resolved: true,
+            ..firing
+        };
         assert!(
             hold.should_hold_notification(&resolved, 1500),
             "it began in the original cluster, where it may still fire"

@@ -24,7 +24,10 @@ impl RestoreGuard {
         self: &Arc<Self>,
         inner: Arc<dyn SampleSink>,
     ) -> Arc<dyn SampleSink> {
-        Arc::new(ObservingSink { guard: Arc::clone(self), inner })
+        Arc::new(ObservingSink {
+            guard: Arc::clone(self),
+            inner,
+        })
     }
 }
 
@@ -43,7 +46,11 @@ impl SampleSink for ObservingSink {
             let arrived = guard.clock.now_ms();
             let report = self.inner.write(batch).await?;
             if report.written.samples + report.written.histograms > 0 {
-                guard.first_write_times.lock().entry(tenant).or_insert(arrived);
+                guard
+                    .first_write_times
+                    .lock()
+                    .entry(tenant)
+                    .or_insert(arrived);
             }
             Ok(report)
         })
@@ -64,7 +71,9 @@ fn is_successful_scrape_of_non_isobar_target(batch: &WriteBatch) -> bool {
     let mut has_target_series = false;
     for series in batch.series.iter() {
         let bytes = &batch.buffer[series.labels.start as usize..series.labels.end as usize];
-        let Ok(labels) = Labels::from_canonical_bytes(bytes) else { continue };
+        let Ok(labels) = Labels::from_canonical_bytes(bytes) else {
+            continue;
+        };
         let name = labels.metric_name();
         if name.starts_with("isobar_") {
             return false;

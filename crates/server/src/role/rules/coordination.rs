@@ -44,15 +44,25 @@ pub(super) struct RuleCoordination {
 }
 
 fn participant_to_peer(participant: &Participant) -> Peer {
-    Peer { node: participant.node.0, incarnation: participant.incarnation, live_since: participant.since }
+    Peer {
+        node: participant.node.0,
+        incarnation: participant.incarnation,
+        live_since: participant.since,
+    }
 }
 
 impl RuleCoordination {
     /// Creates the ruler's client of the coordination store. This node evaluates no rules until
     /// `register_as_rule_evaluator` is called. Must be called inside a Tokio runtime.
-    pub(super) fn new(coordinator: Coordinator, availability: Arc<Availability>) -> Result<Self, Failure> {
+    pub(super) fn new(
+        coordinator: Coordinator,
+        availability: Arc<Availability>,
+    ) -> Result<Self, Failure> {
         let (changes, pending) = mpsc::unbounded_channel();
-        tokio::spawn(commit_coordination_changes_in_batches(coordinator.clone(), pending));
+        tokio::spawn(commit_coordination_changes_in_batches(
+            coordinator.clone(),
+            pending,
+        ));
         let me = participant_to_peer(&coordinator.local_lease_participant()?);
         Ok(Self {
             peers: coordinator.watch_lease_participants(LEASE_NAME),
@@ -66,8 +76,10 @@ impl RuleCoordination {
     /// Registers this node as an evaluator of rules. `rules` responds to the requests of other
     /// nodes.
     pub(super) fn register_as_rule_evaluator(&self, rules: &Arc<ruler::Manager>) {
-        self.coordinator
-            .register_peer_request_handler(LEASE_NAME, Arc::new(RulesResponder(Arc::downgrade(rules))));
+        self.coordinator.register_peer_request_handler(
+            LEASE_NAME,
+            Arc::new(RulesResponder(Arc::downgrade(rules))),
+        );
         // Offering to hold the lease is only a way to be listed among the nodes that evaluate
         // rules. All listed nodes evaluate rules, so it does not matter which one gets the lease.
         drop(self.coordinator.offer_to_hold_lease(LEASE_NAME));
@@ -87,13 +99,22 @@ impl ruler::CoordinationStore for RuleCoordination {
     }
 
     fn live_peers(&self) -> Vec<Peer> {
-        self.peers.borrow().iter().map(participant_to_peer).collect()
+        self.peers
+            .borrow()
+            .iter()
+            .map(participant_to_peer)
+            .collect()
     }
 
     fn list_prefix(&self, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Failure> {
-        let pairs = self.coordinator.list_entries_with_key_prefix(format!("{PREFIX}{prefix}").as_bytes())?;
+        let pairs = self
+            .coordinator
+            .list_entries_with_key_prefix(format!("{PREFIX}{prefix}").as_bytes())?;
         let name = |key: Vec<u8>| String::from_utf8_lossy(&key[PREFIX.len()..]).into_owned();
-        Ok(pairs.into_iter().map(|(key, value)| (name(key), value)).collect())
+        Ok(pairs
+            .into_iter()
+            .map(|(key, value)| (name(key), value))
+            .collect())
     }
 
     fn get(&self, key: &str) -> Result<Option<Vec<u8>>, Failure> {
@@ -107,7 +128,12 @@ impl ruler::CoordinationStore for RuleCoordination {
         after: Option<Vec<u8>>,
     ) -> BoxFuture<'_, Result<bool, Failure>> {
         let (done, outcome) = oneshot::channel();
-        let change = PendingChange { key: format!("{PREFIX}{key}").into_bytes(), before, after, done };
+        let change = PendingChange {
+            key: format!("{PREFIX}{key}").into_bytes(),
+            before,
+            after,
+            done,
+        };
         Box::pin(async move {
             let stopping = || Failure::unavailable("the node is stopping", Duration::from_secs(1));
             self.changes.send(change).map_err(|_| stopping())?;
@@ -124,7 +150,10 @@ impl ruler::CoordinationStore for RuleCoordination {
     }
 
     fn fetch_rule_group_statuses(&self, peer: Peer) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
-        Box::pin(self.coordinator.send_request_to_node(NodeId(peer.node), LEASE_NAME, Vec::new()))
+        Box::pin(
+            self.coordinator
+                .send_request_to_node(NodeId(peer.node), LEASE_NAME, Vec::new()),
+        )
     }
 }
 
@@ -136,7 +165,11 @@ async fn commit_coordination_changes_in_batches(
     while let Some(first) = pending.recv().await {
         tokio::time::sleep(BATCH_DELAY).await;
         let size = |change: &PendingChange| {
-            [&change.before, &change.after].into_iter().flatten().map(Vec::len).sum::<usize>()
+            [&change.before, &change.after]
+                .into_iter()
+                .flatten()
+                .map(Vec::len)
+                .sum::<usize>()
         };
 
         let mut bytes = size(&first);
@@ -158,8 +191,14 @@ async fn commit_coordination_changes_in_batches(
 async fn commit_coordination_batch(coordinator: Coordinator, changes: Vec<PendingChange>) {
     let keys: BTreeSet<&[u8]> = changes.iter().map(|change| change.key.as_slice()).collect();
     if keys.len() == changes.len() {
-        let expect = changes.iter().map(|change| (change.key.clone(), change.before.clone())).collect();
-        let writes = changes.iter().map(|change| (change.key.clone(), change.after.clone())).collect();
+        let expect = changes
+            .iter()
+            .map(|change| (change.key.clone(), change.before.clone()))
+            .collect();
+        let writes = changes
+            .iter()
+            .map(|change| (change.key.clone(), change.after.clone()))
+            .collect();
         let outcome = coordinator.compare_and_set(expect, writes).await;
         if outcome != Ok(false) {
             for change in changes {
@@ -183,11 +222,15 @@ async fn commit_coordination_change(
     coordinator: &Coordinator,
     change: &PendingChange,
 ) -> Result<bool, Failure> {
-    let PendingChange { key, before, after, .. } = change;
+    let PendingChange {
+        key, before, after, ..
+    } = change;
     let pair = |value: &Option<Vec<u8>>| vec![(key.clone(), value.clone())];
-    Ok(coordinator.compare_and_set(pair(before), pair(after)).await?
+    Ok(
+        coordinator.compare_and_set(pair(before), pair(after)).await?
         // The change may have been committed earlier, with only the response lost.
-        || coordinator.compare_and_set(pair(after), Vec::new()).await?)
+        || coordinator.compare_and_set(pair(after), Vec::new()).await?,
+    )
 }
 
 /// Responds to other nodes with the state of this node's rules.
@@ -197,7 +240,11 @@ impl Responder for RulesResponder {
     fn respond(&self, _request: Vec<u8>) -> BoxFuture<'_, Result<Vec<u8>, Failure>> {
         Box::pin(async move {
             let stopping = || Failure::unavailable("the node is stopping", Duration::from_secs(1));
-            Ok(self.0.upgrade().ok_or_else(stopping)?.encode_owned_group_views())
+            Ok(self
+                .0
+                .upgrade()
+                .ok_or_else(stopping)?
+                .encode_owned_group_views())
         })
     }
 }

@@ -17,7 +17,9 @@ pub(super) const VERSION_KEY: &[u8] = b"rules/files-version";
 fn read_rule_file_aliases(coordinator: &Coordinator) -> Result<RuleFileAliases, Failure> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let pairs = coordinator.list_entries_with_key_prefix(PREFIX.as_bytes())?;
-    let records = pairs.iter().map(|(key, value)| (text(&key[PREFIX.len()..]), text(value)));
+    let records = pairs
+        .iter()
+        .map(|(key, value)| (text(&key[PREFIX.len()..]), text(value)));
     Ok(RuleFileAliases::from_names_by_path(records.collect()))
 }
 
@@ -36,9 +38,17 @@ pub(super) async fn register_rule_file_aliases(
     }
 
     let expect = records.keys().map(|path| (key(path), None)).collect();
-    let version = (VERSION_KEY.to_vec(), Some(aliases.path_count().to_string().into_bytes()));
-    let writes = records.into_iter().map(|(path, source)| (key(&path), Some(source.into_bytes())));
+    let version = (
+        VERSION_KEY.to_vec(),
+        Some(aliases.path_count().to_string().into_bytes()),
+    );
+    let writes = records
+        .into_iter()
+        .map(|(path, source)| (key(&path), Some(source.into_bytes())));
     let change = coordinator.compare_and_set(expect, writes.chain([version]).collect());
-    let is_recorded = matches!(tokio::time::timeout(super::RECORD_TIMEOUT, change).await, Ok(Ok(true)));
+    let is_recorded = matches!(
+        tokio::time::timeout(super::RECORD_TIMEOUT, change).await,
+        Ok(Ok(true))
+    );
     Ok((aliases, is_recorded))
 }

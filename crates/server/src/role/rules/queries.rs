@@ -10,7 +10,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use query::{Federation, Frontend, MissingRegions, Options, Provenance, RawSelection, Value};
-use ruler::{Coverage, LastSample, RegionFilter, RegionalResult, RuleScope, Sample, to_instant_vector};
+use ruler::{
+    Coverage, LastSample, RegionFilter, RegionalResult, RuleScope, Sample, to_instant_vector,
+};
 
 use super::region_outages::RegionOutages;
 
@@ -62,11 +64,17 @@ impl RuleQueries {
         time: i64,
         depends_on: &RegionFilter<'_>,
     ) -> RegionalResult {
-        let own_region = self.federation.find_local_region().map(|region| region.name);
+        let own_region = self
+            .federation
+            .find_local_region()
+            .map(|region| region.name);
         let provenance = Provenance::new(own_region.clone());
         let dispensable = self.federation.regions().into_iter().filter(|region| {
             own_region.as_ref() != Some(&region.name)
-                && region.label.as_deref().is_some_and(|label| !depends_on(label))
+                && region
+                    .label
+                    .as_deref()
+                    .is_some_and(|label| !depends_on(label))
         });
 
         // Always collect the unavailable regions instead of failing the query, so that the metric
@@ -74,20 +82,27 @@ impl RuleQueries {
         let missing_regions = MissingRegions::new(true)
             .with_recording_of_source_regions(provenance.clone())
             .with_regions_not_needed_for_result(dispensable.map(|region| region.name).collect());
-        let options =
-            Options { missing_regions: Some(missing_regions.clone()), ..Options::for_tenant(tenant.clone()) };
+        let options = Options {
+            missing_regions: Some(missing_regions.clone()),
+            ..Options::for_tenant(tenant.clone())
+        };
         let outcome = self.frontend.instant_query(expr, time, &options).await;
 
         let missing = missing_regions.missing_region_names();
         let warnings = missing_regions.warning_messages().join("; ");
-        for region in
-            missing.iter().filter(|region| !missing_regions.is_result_complete_without_region(region))
+        for region in missing
+            .iter()
+            .filter(|region| !missing_regions.is_result_complete_without_region(region))
         {
-            self.missing_region_counts.get_or_create(&[("region", region.clone())]).inc();
+            self.missing_region_counts
+                .get_or_create(&[("region", region.clone())])
+                .inc();
         }
 
-        let mut coverage =
-            Coverage { own_region, ..self.compute_regions_covered_by_query(&missing_regions, &provenance) };
+        let mut coverage = Coverage {
+            own_region,
+            ..self.compute_regions_covered_by_query(&missing_regions, &provenance)
+        };
         if self.scope != RuleScope::Local {
             coverage.past_outages = self.outages.latest_outages(tenant);
         }
@@ -98,7 +113,12 @@ impl RuleQueries {
         if !warnings.is_empty() {
             tracing::warn!(expr, warnings, "a global rule was evaluated with warnings");
         }
-        (outcome.map_err(Failure::from).and_then(|result| to_instant_vector(result.value)), coverage)
+        (
+            outcome
+                .map_err(Failure::from)
+                .and_then(|result| to_instant_vector(result.value)),
+            coverage,
+        )
     }
 
     fn compute_regions_covered_by_query(
@@ -107,7 +127,10 @@ impl RuleQueries {
         provenance: &Provenance,
     ) -> Coverage {
         let all_regions = self.federation.regions();
-        let mut regions: Vec<String> = all_regions.iter().map(|region| region.name.clone()).collect();
+        let mut regions: Vec<String> = all_regions
+            .iter()
+            .map(|region| region.name.clone())
+            .collect();
         regions.sort();
 
         // The series of a region that replicates another region carry the original's region label,
@@ -147,10 +170,20 @@ impl RuleQueries {
 
 impl ruler::Queries for RuleQueries {
     fn query_engine_for_rule_scope(&self, scope: RuleScope) -> Option<Arc<dyn ruler::Queries>> {
-        let frontend = self.frontend.frontend_for_global_rules(Arc::clone(&self.federation));
-        let background = self.background.with_shard_reader(Arc::clone(&self.federation) as _);
-        (scope != RuleScope::Local)
-            .then(|| Arc::new(Self { frontend, background, scope, ..self.clone() }) as _)
+        let frontend = self
+            .frontend
+            .frontend_for_global_rules(Arc::clone(&self.federation));
+        let background = self
+            .background
+            .with_shard_reader(Arc::clone(&self.federation) as _);
+        (scope != RuleScope::Local).then(|| {
+            Arc::new(Self {
+                frontend,
+                background,
+                scope,
+                ..self.clone()
+            }) as _
+        })
     }
 
     fn instant_query<'a>(
@@ -161,9 +194,15 @@ impl ruler::Queries for RuleQueries {
         _rule: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Sample>, Failure>> {
         Box::pin(async move {
-            let (result, coverage) = self.evaluate_query_across_regions(tenant, expr, time, &|_| true).await;
+            let (result, coverage) = self
+                .evaluate_query_across_regions(tenant, expr, time, &|_| true)
+                .await;
             let is_allowed = self.scope == RuleScope::Partial || coverage.unavailable.is_empty();
-            if is_allowed { result } else { Err(regions_unavailable_error(coverage.warnings)) }
+            if is_allowed {
+                result
+            } else {
+                Err(regions_unavailable_error(coverage.warnings))
+            }
         })
     }
 
@@ -184,10 +223,15 @@ impl ruler::Queries for RuleQueries {
         time: i64,
     ) -> BoxFuture<'a, Vec<ruler::TimedQueryResult>> {
         Box::pin(async move {
-            let results =
-                self.frontend.instant_query_batch(&exprs, time, &Options::for_tenant(tenant.clone())).await;
+            let results = self
+                .frontend
+                .instant_query_batch(&exprs, time, &Options::for_tenant(tenant.clone()))
+                .await;
             let to_vector = |value: Result<Value, query::QueryError>| to_instant_vector(value?);
-            results.into_iter().map(|(value, duration)| (to_vector(value), duration)).collect()
+            results
+                .into_iter()
+                .map(|(value, duration)| (to_vector(value), duration))
+                .collect()
         })
     }
 
@@ -224,7 +268,10 @@ impl ruler::Queries for RuleQueries {
         mut visitor: ruler::SeriesVisitor,
     ) -> BoxFuture<'a, Result<(), Failure>> {
         Box::pin(async move {
-            let selections = selectors.into_iter().map(|matchers| RawSelection { matchers, range }).collect();
+            let selections = selectors
+                .into_iter()
+                .map(|matchers| RawSelection { matchers, range })
+                .collect();
             let visit = move |(): &mut (), index, series: &model::seam::SeriesData| {
                 visitor(index, series);
                 Ok(0)
@@ -273,7 +320,9 @@ impl ruler::Queries for RuleQueries {
                 &options,
                 Vec::new(),
                 |samples: &mut Vec<LastSample>, _, series| {
-                    if let (Some(timestamp), Some(value)) = (series.timestamps.last(), series.values.last()) {
+                    if let (Some(timestamp), Some(value)) =
+                        (series.timestamps.last(), series.values.last())
+                    {
                         samples.push((series.labels.clone(), *timestamp, *value));
                     }
                     Ok(series

@@ -1,5 +1,6 @@
-//! Alerting while the cluster has no quorum and so evaluates no rules. The node keeps alerts firing, locally and in external
-//! Alertmanagers, and sends the built-in alert `IsobarQuorumLost`. None of this needs a lease or a write.
+//! Alerting while the cluster has no quorum and so evaluates no rules. The node keeps alerts
+//! firing, locally and in external Alertmanagers, and sends the built-in alert `IsobarQuorumLost`.
+//! None of this needs a lease or a write.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -59,7 +60,12 @@ pub(super) fn start_quorum_watcher(
         clock,
         external_url,
     };
-    tokio::spawn(alerting.stopping.clone().run_until_cancelled_owned(watcher.watch_quorum()));
+    tokio::spawn(
+        alerting
+            .stopping
+            .clone()
+            .run_until_cancelled_owned(watcher.watch_quorum()),
+    );
 }
 
 impl Rules {
@@ -75,13 +81,21 @@ impl Rules {
         match self
             .external_alertmanagers
             .validate_config_and_build_clients(&loaded.alerting)
-            .and_then(|a| Ok((a, self.alerting.load_and_validate_alertmanager_config(&loaded)?)))
-        {
+            .and_then(|a| {
+                Ok((
+                    a,
+                    self.alerting
+                        .load_and_validate_alertmanager_config(&loaded)?,
+                ))
+            }) {
             Ok((notifier, alerting)) => {
-                self.external_alertmanagers.apply_config(notifier, scraper.discovery_context());
+                self.external_alertmanagers
+                    .apply_config(notifier, scraper.discovery_context());
                 self.alerting.apply_config_to_built_in_alerts(alerting);
             }
-            Err(error) => tracing::error!(%error, "{NAME} cannot be sent before this node is ready"),
+            Err(error) => {
+                tracing::error!(%error, "{NAME} cannot be sent before this node is ready")
+            }
         }
         std::future::pending().await
     }
@@ -103,11 +117,17 @@ impl QuorumWatcher {
         let mut unassigned_checks = 0u64;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let Some(quorum) = self.coordinator.quorum_status() else { continue };
+            let Some(quorum) = self.coordinator.quorum_status() else {
+                continue;
+            };
             let has_quorum = quorum.has_meta_quorum && quorum.lost_shards.is_empty();
             detector.record_quorum_check(has_quorum);
 
-            unassigned_checks = if *self.rules_unassigned.borrow() { unassigned_checks + 1 } else { 0 };
+            unassigned_checks = if *self.rules_unassigned.borrow() {
+                unassigned_checks + 1
+            } else {
+                0
+            };
             if has_quorum && unassigned_checks == 0 {
                 built_in.record_quorum_seen();
             } else if has_quorum
@@ -125,12 +145,19 @@ impl QuorumWatcher {
                 (next_hold, next_resend) = (FALLBACK_AFTER_CHECKS, 0);
                 if let Some(alert) = firing.take() {
                     tracing::info!("quorum restored: {NAME} is resolved");
-                    self.send_alert(OutgoingAlert { ends_at: now, evaluated_at: now, ..alert }).await;
+                    self.send_alert(OutgoingAlert {
+                        ends_at: now,
+                        evaluated_at: now,
+                        ..alert
+                    })
+                    .await;
                 }
                 continue;
             }
 
-            let Some(labels) = self.alerting.external_labels.load_full() else { continue };
+            let Some(labels) = self.alerting.external_labels.load_full() else {
+                continue;
+            };
             let needs_replica = !quorum.has_meta_quorum
                 && !built_in.holds_lease()
                 && !built_in.is_serving_reads_from_replica();
@@ -158,8 +185,19 @@ impl QuorumWatcher {
                 }
                 // Keep the labels of the firing alert, even if a reload has changed the external
                 // labels.
-                let OutgoingAlert { labels, starts_at, .. } = firing.take().unwrap_or_else(|| fresh.clone());
-                self.send_alert(firing.insert(OutgoingAlert { labels, starts_at, ..fresh }).clone()).await;
+                let OutgoingAlert {
+                    labels, starts_at, ..
+                } = firing.take().unwrap_or_else(|| fresh.clone());
+                self.send_alert(
+                    firing
+                        .insert(OutgoingAlert {
+                            labels,
+                            starts_at,
+                            ..fresh
+                        })
+                        .clone(),
+                )
+                .await;
             }
         }
     }
@@ -170,15 +208,27 @@ impl QuorumWatcher {
     fn should_send_alert(&self, quorum: &Quorum) -> bool {
         self.alerting.alerting_api_handle().holds_lease()
             || !quorum.has_meta_quorum && self.alerting.has_role
-            || !self.alerting.has_alerting_lease_candidate_among(&quorum.reachable)
+            || !self
+                .alerting
+                .has_alerting_lease_candidate_among(&quorum.reachable)
     }
 
     async fn send_alert(&self, outgoing: OutgoingAlert) {
         let link = format!("{}/cluster", self.external_url);
         let relabeled = self.external_alertmanagers.relabel_alerts(vec![outgoing]);
-        self.external_alertmanagers.enqueue_alerts(&relabeled, |_| link.clone());
+        self.external_alertmanagers
+            .enqueue_alerts(&relabeled, |_| link.clone());
 
-        for OutgoingAlert { labels, annotations, starts_at, ends_at, evaluated_at, owner, .. } in relabeled {
+        for OutgoingAlert {
+            labels,
+            annotations,
+            starts_at,
+            ends_at,
+            evaluated_at,
+            owner,
+            ..
+        } in relabeled
+        {
             let alert = Alert {
                 labels,
                 annotations,
@@ -191,14 +241,23 @@ impl QuorumWatcher {
                 owner: owner.map(|tenant| tenant.to_string()),
                 evidence: None,
             };
-            self.alerting.alerting_api_handle().put_built_in_alert(alert).await;
+            self.alerting
+                .alerting_api_handle()
+                .put_built_in_alert(alert)
+                .await;
         }
     }
 
     /// Resends the firing alerts of all rules to the external Alertmanagers, because the nodes that
     /// sent them may be gone.
     async fn resend_firing_alerts(&self, now: i64) {
-        if !self.alerting.has_role || self.external_alertmanagers.active_and_dropped_urls().0.is_empty() {
+        if !self.alerting.has_role
+            || self
+                .external_alertmanagers
+                .active_and_dropped_urls()
+                .0
+                .is_empty()
+        {
             return;
         }
 
@@ -223,7 +282,8 @@ impl QuorumWatcher {
             .into_iter()
             .map(to_outgoing)
             .collect();
-        self.external_alertmanagers.enqueue_alerts(&alerts, |alert| alert.expr.clone());
+        self.external_alertmanagers
+            .enqueue_alerts(&alerts, |alert| alert.expr.clone());
     }
 }
 

@@ -37,8 +37,15 @@ pub(super) struct RegionOutages {
 
 impl RegionOutages {
     /// Starts the task that probes the regions for outages. Must be called inside a Tokio runtime.
-    pub(super) fn start_probing_regions(federation: Arc<Federation>, clock: Arc<dyn Clock>) -> Arc<Self> {
-        let outages = Arc::new(Self { clock, outages: Mutex::default(), last_use: Mutex::default() });
+    pub(super) fn start_probing_regions(
+        federation: Arc<Federation>,
+        clock: Arc<dyn Clock>,
+    ) -> Arc<Self> {
+        let outages = Arc::new(Self {
+            clock,
+            outages: Mutex::default(),
+            last_use: Mutex::default(),
+        });
         tokio::spawn(Self::probe_regions(Arc::downgrade(&outages), federation));
         outages
     }
@@ -48,17 +55,22 @@ impl RegionOutages {
     pub(super) fn latest_outages(&self, tenant: &TenantId) -> BTreeMap<String, Range<i64>> {
         *self.last_use.lock() = Some((tenant.clone(), self.clock.now_ms()));
         let outages = self.outages.lock();
-        let trusted = outages
-            .iter()
-            .filter(|(_, outage)| outage.is_over || outage.time.end - outage.time.start < TRUSTED_FOR_MS);
-        trusted.map(|(region, outage)| (region.clone(), outage.time.clone())).collect()
+        let trusted = outages.iter().filter(|(_, outage)| {
+            outage.is_over || outage.time.end - outage.time.start < TRUSTED_FOR_MS
+        });
+        trusted
+            .map(|(region, outage)| (region.clone(), outage.time.clone()))
+            .collect()
     }
 
     async fn probe_regions(this: Weak<Self>, federation: Arc<Federation>) {
         while let Some(this) = this.upgrade() {
             let previous_probe_ms = this.clock.now_ms();
-            let last_use =
-                this.last_use.lock().clone().filter(|(_, at)| previous_probe_ms - at < IDLE_AFTER_MS);
+            let last_use = this
+                .last_use
+                .lock()
+                .clone()
+                .filter(|(_, at)| previous_probe_ms - at < IDLE_AFTER_MS);
             tokio::time::sleep(PROBE_INTERVAL).await;
             if let Some((tenant, _)) = last_use {
                 join_all(
@@ -79,13 +91,20 @@ impl RegionOutages {
         let is_available = status.endpoints.iter().any(|(_, outcome)| outcome.is_ok());
         let mut outages = self.outages.lock();
         let now = self.clock.now_ms();
-        match outages.get_mut(&region.name).filter(|outage| !outage.is_over) {
+        match outages
+            .get_mut(&region.name)
+            .filter(|outage| !outage.is_over)
+        {
             Some(outage) if is_available => outage.is_over = true,
             Some(outage) => outage.time.end = now,
             None if is_available => {}
-            None => drop(
-                outages.insert(region.name.clone(), Outage { time: previous_probe_ms..now, is_over: false }),
-            ),
+            None => drop(outages.insert(
+                region.name.clone(),
+                Outage {
+                    time: previous_probe_ms..now,
+                    is_over: false,
+                },
+            )),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Rule groups stored through the HTTP API. They are in the coordination store, so all nodes have the same groups.
+//! Rule groups stored through the HTTP API. They are in the coordination store, so all nodes have
+//! the same groups.
 //!
 //! | key | value |
 //! |---|---|
@@ -50,7 +51,10 @@ fn stored_rule_group_key(tenant: &TenantId, namespace: &str, group: &str) -> Vec
 
 /// Splits the key of a stored rule group into its tenant, namespace and group name.
 fn parse_stored_rule_group_key(key: &[u8]) -> Option<(TenantId, String, String)> {
-    let mut parts = std::str::from_utf8(key).ok()?.strip_prefix(KEY_PREFIX)?.split('/');
+    let mut parts = std::str::from_utf8(key)
+        .ok()?
+        .strip_prefix(KEY_PREFIX)?
+        .split('/');
     let tenant = TenantId::new(parts.next()?).ok()?;
     let mut name = || golang::query_unescape(parts.next()?).ok();
     Some((tenant, name()?, name()?))
@@ -58,7 +62,12 @@ fn parse_stored_rule_group_key(key: &[u8]) -> Option<(TenantId, String, String)>
 
 impl StoredRuleGroups {
     pub(super) fn new(coordinator: Coordinator, options: ParseOptions) -> Self {
-        Self { coordinator, options, limits: Arc::default(), loaded: Arc::default() }
+        Self {
+            coordinator,
+            options,
+            limits: Arc::default(),
+            loaded: Arc::default(),
+        }
     }
 
     /// Returns a version that changes whenever the stored rule groups change.
@@ -83,8 +92,12 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
         (text, defaults, min_interval): &(Vec<u8>, Defaults, i64),
     ) -> Option<Group> {
         let (namespace, spec) = self.parse_group(key, text)?;
-        let groups =
-            Group::from_rule_file(&namespace, &RuleFile { groups: vec![spec] }, *defaults, &self.options);
+        let groups = Group::from_rule_file(
+            &namespace,
+            &RuleFile { groups: vec![spec] },
+            *defaults,
+            &self.options,
+        );
         let mut group = groups
             .inspect_err(|error| tracing::error!(%error, "failed to load a stored rule group"))
             .ok()?
@@ -99,19 +112,34 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
 
     /// Returns the stored groups of all tenants, ready to run.
     pub(super) fn load_all_groups(&self, defaults: Defaults) -> Result<Vec<Group>, Failure> {
-        let records = self.coordinator.list_entries_with_key_prefix(KEY_PREFIX.as_bytes())?;
+        let records = self
+            .coordinator
+            .list_entries_with_key_prefix(KEY_PREFIX.as_bytes())?;
         let limits = self.limits.load();
         let mut loaded = self.loaded.lock();
         let mut previous = std::mem::take(&mut *loaded);
         for (key, text) in records {
-            let Some((tenant, ..)) = parse_stored_rule_group_key(&key) else { continue };
-            let source = (text, defaults, limits.for_tenant(tenant.as_str()).min_rule_interval);
-            let unchanged = previous.remove(&key).filter(|cached| cached.source == source);
-            let group =
-                unchanged.map_or_else(|| self.load_group(&key, tenant, &source), |cached| cached.group);
+            let Some((tenant, ..)) = parse_stored_rule_group_key(&key) else {
+                continue;
+            };
+            let source = (
+                text,
+                defaults,
+                limits.for_tenant(tenant.as_str()).min_rule_interval,
+            );
+            let unchanged = previous
+                .remove(&key)
+                .filter(|cached| cached.source == source);
+            let group = unchanged.map_or_else(
+                || self.load_group(&key, tenant, &source),
+                |cached| cached.group,
+            );
             loaded.insert(key, LoadedGroup { source, group });
         }
-        Ok(loaded.values().filter_map(|loaded| loaded.group.clone()).collect())
+        Ok(loaded
+            .values()
+            .filter_map(|loaded| loaded.group.clone())
+            .collect())
     }
 
     /// Fails if storing `group` under `key` would exceed a limit of `tenant`.
@@ -124,21 +152,29 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
         let table = self.limits.load();
         let limits = table.for_tenant(tenant.as_str());
         let rules = group.rules.len() as u64;
-        let stored =
-            self.coordinator.list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
+        let stored = self
+            .coordinator
+            .list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
         let is_new = stored.iter().all(|(stored_key, _)| stored_key != key);
 
         let exceeded = if (1..limits.min_rule_interval).contains(&group.interval) {
-            let [interval, min_interval] = [group.interval, limits.min_rule_interval].map(format_duration);
+            let [interval, min_interval] =
+                [group.interval, limits.min_rule_interval].map(format_duration);
             format!("its interval of {interval} is below min_rule_interval of {min_interval}")
         } else if (1..rules).contains(&limits.max_rules_per_group) {
-            format!("its {rules} rules exceed max_rules_per_group of {}", limits.max_rules_per_group)
+            format!(
+                "its {rules} rules exceed max_rules_per_group of {}",
+                limits.max_rules_per_group
+            )
         } else if is_new && (1..=stored.len() as u64).contains(&limits.max_rule_groups) {
             format!("max_rule_groups of {} is reached", limits.max_rule_groups)
         } else {
             return Ok(());
         };
-        Err(Failure::invalid(format!("rule group {:?} of tenant {tenant}: {exceeded}", group.name)))
+        Err(Failure::invalid(format!(
+            "rule group {:?} of tenant {tenant}: {exceeded}",
+            group.name
+        )))
     }
 
     /// Commits the writes that `plan` returns, retrying on conflicts. Returns `false` if `plan`
@@ -150,12 +186,20 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
         let (tries, retry_delay) = CHANGE_TRIES;
         for _ in 0..tries {
             let before = self.coordinator.get(VERSION_KEY)?;
-            let Some(mut writes) = plan()? else { return Ok(false) };
-            let count = before.as_ref().and_then(|text| std::str::from_utf8(text).ok()?.parse::<u64>().ok());
+            let Some(mut writes) = plan()? else {
+                return Ok(false);
+            };
+            let count = before
+                .as_ref()
+                .and_then(|text| std::str::from_utf8(text).ok()?.parse::<u64>().ok());
             let after = (count.unwrap_or(0) + 1).to_string().into_bytes();
             writes.push((VERSION_KEY.to_vec(), Some(after)));
 
-            if self.coordinator.compare_and_set(vec![(VERSION_KEY.to_vec(), before.clone())], writes).await? {
+            if self
+                .coordinator
+                .compare_and_set(vec![(VERSION_KEY.to_vec(), before.clone())], writes)
+                .await?
+            {
                 // Wait until this node's replica of the coordination store has applied the change,
                 // so that the next read on this node sees it.
                 for _ in 0..tries {
@@ -179,9 +223,13 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
 impl RuleStore for StoredRuleGroups {
     fn list_rule_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure> {
         let mut namespaces = Namespaces::new();
-        let records =
-            self.coordinator.list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
-        for (namespace, group) in records.iter().filter_map(|(key, text)| self.parse_group(key, text)) {
+        let records = self
+            .coordinator
+            .list_entries_with_key_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
+        for (namespace, group) in records
+            .iter()
+            .filter_map(|(key, text)| self.parse_group(key, text))
+        {
             namespaces.entry(namespace).or_default().push(group);
         }
         Ok(namespaces)
@@ -199,7 +247,8 @@ impl RuleStore for StoredRuleGroups {
                 Some(group.to_yaml_document().into_bytes()),
             );
             self.commit_rule_group_change(|| {
-                self.check_tenant_rule_limits(tenant, &write.0, &group).map(|()| Some(vec![write.clone()]))
+                self.check_tenant_rule_limits(tenant, &write.0, &group)
+                    .map(|()| Some(vec![write.clone()]))
             })
             .await
             .map(|_| ())
@@ -216,7 +265,10 @@ impl RuleStore for StoredRuleGroups {
             let prefix = stored_rule_group_key(tenant, namespace, "");
             let wanted = group.map(|group| stored_rule_group_key(tenant, namespace, group));
             let plan = || {
-                let pairs = self.coordinator.list_entries_with_key_prefix(&prefix)?.into_iter();
+                let pairs = self
+                    .coordinator
+                    .list_entries_with_key_prefix(&prefix)?
+                    .into_iter();
                 let deletions: Vec<CoordinationWrite> = pairs
                     .filter(|(key, _)| wanted.as_ref().is_none_or(|wanted| wanted == key))
                     .map(|(key, _)| (key, None))

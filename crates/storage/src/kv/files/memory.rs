@@ -22,7 +22,9 @@ struct Contents {
 
 impl Contents {
     fn file_bytes(&self, name: &str) -> io::Result<&Vec<u8>> {
-        self.files.get(name).ok_or_else(|| ErrorKind::NotFound.into())
+        self.files
+            .get(name)
+            .ok_or_else(|| ErrorKind::NotFound.into())
     }
 
     fn files_mut_unless_disk_full(&mut self) -> io::Result<&mut BTreeMap<String, Vec<u8>>> {
@@ -72,10 +74,19 @@ impl Files for MemoryFiles {
         Ok(())
     }
 
-    fn read_range(&self, name: &str, offset: u64, len: usize, readahead_bytes: u64) -> io::Result<Vec<u8>> {
+    fn read_range(
+        &self,
+        name: &str,
+        offset: u64,
+        len: usize,
+        readahead_bytes: u64,
+    ) -> io::Result<Vec<u8>> {
         let mut contents = self.0.lock();
         contents.read_bytes += len as u64 + readahead_bytes;
-        let bytes = contents.file_bytes(name)?.get(offset as usize..).and_then(|rest| rest.get(..len));
+        let bytes = contents
+            .file_bytes(name)?
+            .get(offset as usize..)
+            .and_then(|rest| rest.get(..len));
         Ok(bytes.ok_or(ErrorKind::UnexpectedEof)?.to_vec())
     }
 
@@ -89,7 +100,14 @@ impl Files for MemoryFiles {
     }
 
     fn list_file_names(&self, prefix: &str) -> io::Result<Vec<String>> {
-        Ok(self.0.lock().files.keys().filter(|name| name.starts_with(prefix)).cloned().collect())
+        Ok(self
+            .0
+            .lock()
+            .files
+            .keys()
+            .filter(|name| name.starts_with(prefix))
+            .cloned()
+            .collect())
     }
 
     fn file_size(&self, name: &str) -> io::Result<u64> {
@@ -101,7 +119,10 @@ impl Files for MemoryFiles {
     }
 
     fn import_by_hard_link(&self, path: &Path, name: &str) -> io::Result<()> {
-        self.0.lock().files_mut_unless_disk_full()?.insert(name.to_owned(), std::fs::read(path)?);
+        self.0
+            .lock()
+            .files_mut_unless_disk_full()?
+            .insert(name.to_owned(), std::fs::read(path)?);
         Ok(())
     }
 }

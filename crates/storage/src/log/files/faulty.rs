@@ -1,5 +1,5 @@
-//! In-memory WAL files for tests that fail as disks do: they lose unsynced data, tear writes at sector boundaries, fail
-//! fsync and fill up. The seed determines all faults.
+//! In-memory WAL files for tests that fail as disks do: they lose unsynced data, tear writes at
+//! sector boundaries, fail fsync and fill up. The seed determines all faults.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -123,11 +123,21 @@ impl FaultyFiles {
                 }
                 surviving[range.clone()].copy_from_slice(&file.visible[range]);
             }
-            let content = Content { visible: surviving.clone(), durable: surviving, dirty: Vec::new() };
+            let content = Content {
+                visible: surviving.clone(),
+                durable: surviving,
+                dirty: Vec::new(),
+            };
             files.insert(name, Arc::new(Mutex::new(content)));
         }
 
-        Self { disk: Arc::new(Mutex::new(Disk { durable_names: files.clone(), files, ..Disk::default() })) }
+        Self {
+            disk: Arc::new(Mutex::new(Disk {
+                durable_names: files.clone(),
+                files,
+                ..Disk::default()
+            })),
+        }
     }
 
     /// Returns the directory as it would be after kill -9: all written data is visible, synced or
@@ -145,11 +155,23 @@ impl FaultyFiles {
             Arc::new(Mutex::new(copy))
         };
 
-        let files: BTreeMap<_, _> =
-            disk.files.iter().map(|(name, file)| (name.clone(), copy(file))).collect();
-        let durable_names =
-            disk.durable_names.keys().filter_map(|n| Some((n.clone(), Arc::clone(files.get(n)?)))).collect();
-        Self { disk: Arc::new(Mutex::new(Disk { files, durable_names, ..Disk::default() })) }
+        let files: BTreeMap<_, _> = disk
+            .files
+            .iter()
+            .map(|(name, file)| (name.clone(), copy(file)))
+            .collect();
+        let durable_names = disk
+            .durable_names
+            .keys()
+            .filter_map(|n| Some((n.clone(), Arc::clone(files.get(n)?))))
+            .collect();
+        Self {
+            disk: Arc::new(Mutex::new(Disk {
+                files,
+                durable_names,
+                ..Disk::default()
+            })),
+        }
     }
 
     /// Returns an independent copy of the directory and leaves this one usable.
@@ -175,7 +197,9 @@ impl FaultyFiles {
 
     fn trigger_fault_if_due(&self, is_due: impl Fn(&mut Fault) -> bool, kind: usize) -> bool {
         let mut disk = self.disk.lock();
-        let Some(position) = disk.faults.iter_mut().position(is_due) else { return false };
+        let Some(position) = disk.faults.iter_mut().position(is_due) else {
+            return false;
+        };
         if disk.faults[position] != Fault::Full {
             disk.faults.remove(position);
         }
@@ -184,7 +208,11 @@ impl FaultyFiles {
     }
 
     fn check_powered_on(&self) -> io::Result<()> {
-        if self.disk.lock().is_powered_off { Err(io::Error::other("the power was cut")) } else { Ok(()) }
+        if self.disk.lock().is_powered_off {
+            Err(io::Error::other("the power was cut"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -211,21 +239,35 @@ impl LogFiles for FaultyFiles {
             return Err(io::Error::from(io::ErrorKind::AlreadyExists));
         }
         let size = usize::try_from(size).map_err(io::Error::other)?;
-        let content = Arc::new(Mutex::new(Content { visible: vec![0; size], ..Content::default() }));
+        let content = Arc::new(Mutex::new(Content {
+            visible: vec![0; size],
+            ..Content::default()
+        }));
         disk.files.insert(name.to_owned(), Arc::clone(&content));
-        Ok(Arc::new(FaultyFile { files: self.clone(), content }))
+        Ok(Arc::new(FaultyFile {
+            files: self.clone(),
+            content,
+        }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn LogFile>> {
         self.check_powered_on()?;
         let disk = self.disk.lock();
         let content = disk.files.get(name).ok_or(io::ErrorKind::NotFound)?;
-        Ok(Arc::new(FaultyFile { files: self.clone(), content: Arc::clone(content) }))
+        Ok(Arc::new(FaultyFile {
+            files: self.clone(),
+            content: Arc::clone(content),
+        }))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         self.check_powered_on()?;
-        self.disk.lock().files.remove(name).map(|_| ()).ok_or(io::ErrorKind::NotFound.into())
+        self.disk
+            .lock()
+            .files
+            .remove(name)
+            .map(|_| ())
+            .ok_or(io::ErrorKind::NotFound.into())
     }
 
     fn copy_to_quarantine(&self, _name: &str) -> io::Result<()> {
@@ -259,7 +301,10 @@ impl LogFile for FaultyFile {
         self.files.check_powered_on()?;
         let content = self.content.lock();
         let start = usize::try_from(offset).map_err(io::Error::other)?;
-        let bytes = content.visible.get(start..start + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let bytes = content
+            .visible
+            .get(start..start + buffer.len())
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         buffer.copy_from_slice(bytes);
         Ok(())
     }
@@ -267,7 +312,13 @@ impl LogFile for FaultyFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.files.check_powered_on()?;
         if self.files.trigger_fault_if_due(
-            |f| if let Fault::Write(n) = f { decrement_fault_countdown(n) } else { false },
+            |f| {
+                if let Fault::Write(n) = f {
+                    decrement_fault_countdown(n)
+                } else {
+                    false
+                }
+            },
             1,
         ) {
             return Err(io::Error::other("injected write error"));
@@ -288,7 +339,13 @@ impl LogFile for FaultyFile {
         self.files.check_powered_on()?;
         self.files.disk.lock().syncs += 1;
         let failed = self.files.trigger_fault_if_due(
-            |f| if let Fault::Sync(n) = f { decrement_fault_countdown(n) } else { false },
+            |f| {
+                if let Fault::Sync(n) = f {
+                    decrement_fault_countdown(n)
+                } else {
+                    false
+                }
+            },
             0,
         );
         let mut content = self.content.lock();
@@ -300,7 +357,9 @@ impl LogFile for FaultyFile {
         let mut dirty = std::mem::take(&mut content.dirty);
         dirty.sort_unstable();
         dirty.dedup();
-        let Content { visible, durable, .. } = &mut *content;
+        let Content {
+            visible, durable, ..
+        } = &mut *content;
         durable.resize(visible.len(), 0);
         for sector in dirty {
             let range = sector * SECTOR..((sector + 1) * SECTOR).min(visible.len());

@@ -75,15 +75,23 @@ impl Shard {
 
         let result = rewrite.and_then(|rewrite| {
             work.is_dir_reconciled &= rewrite.is_none();
-            rewrite.map_or(Ok(None), |rewrite| rewrite.continue_day_file_rewrite(self, max_bytes))
+            rewrite.map_or(Ok(None), |rewrite| {
+                rewrite.continue_day_file_rewrite(self, max_bytes)
+            })
         });
         match result {
             Ok(unfinished) => work.rewrite = unfinished,
             Err(error) => {
                 tracing::error!(shard = %self.id, day = format_day_as_date(day), %error, "failed to write a day file; the day stays as it is, and is tried again later");
                 self.metrics.day_file_failures.inc();
-                work.postponed
-                    .insert(day, if error.is_disk_full() { NO_SPACE_RETRY_STEPS } else { RETRY_STEPS });
+                work.postponed.insert(
+                    day,
+                    if error.is_disk_full() {
+                        NO_SPACE_RETRY_STEPS
+                    } else {
+                        RETRY_STEPS
+                    },
+                );
                 work.checked.remove(&day);
             }
         }
@@ -103,7 +111,12 @@ impl Shard {
             !head.tombstones.is_empty() || !head.series_floors.0.is_empty()
         };
 
-        for day in self.stored_days().into_iter().rev().filter(|day| !work.postponed.contains_key(day)) {
+        for day in self
+            .stored_days()
+            .into_iter()
+            .rev()
+            .filter(|day| !work.postponed.contains_key(day))
+        {
             let stored = self.days.get(day);
             if (stored.has_pages || !stored.is_sealed) && self.is_day_complete(day) {
                 match self.begin_day_file_rewrite(day, true) {
@@ -138,15 +151,19 @@ impl Shard {
     fn has_deleted_series(&self, file: &Arc<DayFile>) -> Result<bool, StorageError> {
         let pending = file.record.sequence + 1..=self.durable.lock().0;
         let mut tombstones = Vec::clone(&self.state.read().head.tombstones);
-        tombstones
-            .retain(|t| pending.contains(&t.index) && ranges_overlap(t.range, time_range_of_day(file.day)));
+        tombstones.retain(|t| {
+            pending.contains(&t.index) && ranges_overlap(t.range, time_range_of_day(file.day))
+        });
         if tombstones.is_empty() {
             return Ok(false);
         }
         let mut reader = DayReader::new(file)?;
         for ordinal in 0..reader.series_count() {
             let (.., series_ref) = reader.locate_series_by_ordinal(ordinal)?;
-            if tombstones.iter().any(|tombstone| tombstone.refs.binary_search(&series_ref).is_ok()) {
+            if tombstones
+                .iter()
+                .any(|tombstone| tombstone.refs.binary_search(&series_ref).is_ok())
+            {
                 return Ok(true);
             }
         }
@@ -167,13 +184,27 @@ impl Shard {
             return Ok(());
         }
 
-        self.files.cache.evict_cached_day_files_and_indexes(&released);
+        self.files
+            .cache
+            .evict_cached_day_files_and_indexes(&released);
         let io_error = |error| {
-            StorageError::from_io_error(format!("remove unused day files of shard {}", self.id), &error)
+            StorageError::from_io_error(
+                format!("remove unused day files of shard {}", self.id),
+                &error,
+            )
         };
-        let names = self.files.files.list_file_names(&shard_file_name_prefix(self.id)).map_err(io_error)?;
+        let names = self
+            .files
+            .files
+            .list_file_names(&shard_file_name_prefix(self.id))
+            .map_err(io_error)?;
         let mut unused: hashbrown::HashSet<String> = names.into_iter().collect();
-        for file in self.days.day_files().iter().filter(|file| !unused.remove(&file.name)) {
+        for file in self
+            .days
+            .day_files()
+            .iter()
+            .filter(|file| !unused.remove(&file.name))
+        {
             let error = file.report_corruption(&"it is missing");
             tracing::error!(%error,  "queries of this day will fail on this replica");
         }
@@ -188,16 +219,26 @@ impl Shard {
                     // cutoff can be deleted without one: after a crash the WAL restores the cutoff,
                     // so nothing reads them.
                     let first_kept = shard_file_name_prefix(self.id)
-                        + &format_day_as_date(day_number_of_timestamp(self.retention_floor().max(0)));
+                        + &format_day_as_date(day_number_of_timestamp(
+                            self.retention_floor().max(0),
+                        ));
                     let mut expired = unused.extract_if(|name| *name < first_kept);
-                    expired.try_for_each(|name| self.files.files.remove(&name)).map_err(io_error)?;
-                    self.kv
-                        .flush_using_reserved_disk_space()
-                        .inspect_err(|_| self.compaction.space.is_exhausted.store(true, Ordering::Relaxed))?;
+                    expired
+                        .try_for_each(|name| self.files.files.remove(&name))
+                        .map_err(io_error)?;
+                    self.kv.flush_using_reserved_disk_space().inspect_err(|_| {
+                        self.compaction
+                            .space
+                            .is_exhausted
+                            .store(true, Ordering::Relaxed)
+                    })?;
                 }
                 flushed => flushed?,
             }
-            unused.iter().try_for_each(|name| self.files.files.remove(name)).map_err(io_error)?;
+            unused
+                .iter()
+                .try_for_each(|name| self.files.files.remove(name))
+                .map_err(io_error)?;
         }
         work.is_dir_reconciled = true;
         Ok(())

@@ -1,7 +1,8 @@
-//! Background work of a shard, in bounded steps: turns closed tiles into pages, drops expired data, compacts small pages,
-//! seals completed days, and removes series that left the head.
+//! Background work of a shard, in bounded steps: turns closed tiles into pages, drops expired data,
+//! compacts small pages, seals completed days, and removes series that left the head.
 //!
-//! None of it changes query results or is part of the replicated state, so each replica does it on its own schedule.
+//! None of it changes query results or is part of the replicated state, so each replica does it on
+//! its own schedule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -59,7 +60,10 @@ pub(in crate::shard) struct MaintenanceState {
 impl MaintenanceState {
     /// Counts a flushed page as waiting for compaction.
     pub(in crate::shard) fn count_page_pending_compaction(&mut self, key: &PageKey) {
-        let pending = self.pending_pages.entry((key.day, key.source, key.group)).or_default();
+        let pending = self
+            .pending_pages
+            .entry((key.day, key.source, key.group))
+            .or_default();
         if key.is_out_of_order {
             pending.out_of_order += 1;
         } else {
@@ -71,7 +75,10 @@ impl MaintenanceState {
 impl Shard {
     /// Does about `max_bytes` of background work: compacts small pages, seals completed days, and
     /// drops data before the retention floor. Concurrent calls run one at a time.
-    pub fn run_maintenance_step(&self, max_bytes: u64) -> Result<MaintenanceProgress, StorageError> {
+    pub fn run_maintenance_step(
+        &self,
+        max_bytes: u64,
+    ) -> Result<MaintenanceProgress, StorageError> {
         let mut maintenance = self.maintenance.lock();
         if self.state.read().apply_error.is_some() || self.files.is_removed.load(Ordering::SeqCst) {
             // Skip maintenance: the shard has failed or its data was removed, so its database
@@ -80,7 +87,11 @@ impl Shard {
         }
 
         self.encode_closed_tiles_into_pages(usize::MAX, true);
-        self.state.write().head.exemplars.drop_exemplars_over_limit();
+        self.state
+            .write()
+            .head
+            .exemplars
+            .drop_exemplars_over_limit();
         std::mem::take(&mut *self.newly_flushed_pages.lock())
             .iter()
             .for_each(|key| maintenance.count_page_pending_compaction(key));
@@ -108,13 +119,23 @@ impl Shard {
 
         // Only complete days are considered: a day that is still being imported would be compacted
         // and sealed again after each flush.
-        let mut days: BTreeSet<i64> = maintenance.pending_pages.keys().map(|(day, ..)| *day).collect();
+        let mut days: BTreeSet<i64> = maintenance
+            .pending_pages
+            .keys()
+            .map(|(day, ..)| *day)
+            .collect();
         days.extend(self.days.unsealed_days());
         days.retain(|day| self.is_day_complete(*day));
         let writes_files = self.compaction.writes_day_files.load(Ordering::Relaxed);
-        let mut day_file_days: BTreeSet<i64> = maintenance.files.day_being_rewritten().into_iter().collect();
+        let mut day_file_days: BTreeSet<i64> = maintenance
+            .files
+            .day_being_rewritten()
+            .into_iter()
+            .collect();
         day_file_days.extend(
-            days.iter().filter(|day| writes_files && !maintenance.files.is_day_file_write_postponed(**day)),
+            days.iter().filter(|day| {
+                writes_files && !maintenance.files.is_day_file_write_postponed(**day)
+            }),
         );
         days.retain(|day| !day_file_days.contains(day));
         let is_complete = |day: i64| days.contains(&day);
@@ -141,7 +162,8 @@ impl Shard {
 
         let live = self.days.unsealed_days();
         for day in live {
-            if is_complete(day) && !head_has_unflushed_samples_of_day(&self.state.read().head, day) {
+            if is_complete(day) && !head_has_unflushed_samples_of_day(&self.state.read().head, day)
+            {
                 self.seal_day(day)?;
                 maintenance.pending_pages.retain(|(d, ..), _| *d != day);
                 progress.has_more = true;
@@ -153,7 +175,9 @@ impl Shard {
             writes_files && self.write_day_file_incrementally(&mut maintenance.files, max_bytes);
         if maintenance.files.day_being_rewritten().is_none() {
             day_file_days.retain(|day| !self.days.get(*day).has_pages);
-            maintenance.pending_pages.retain(|(day, ..), _| !day_file_days.contains(day));
+            maintenance
+                .pending_pages
+                .retain(|(day, ..), _| !day_file_days.contains(day));
             progress.has_more |= self.unload_evicted_series()?;
             self.remove_retired_targets_from_head()?;
         }
@@ -167,12 +191,22 @@ impl Shard {
     }
 
     /// Drops the days that lie entirely before the retention floor.
-    fn drop_expired_days(&self, floor: i64, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
-        let expired: Vec<i64> =
-            self.days.stored.read().range(..day_number_of_timestamp(floor)).map(|(day, _)| *day).collect();
+    fn drop_expired_days(
+        &self,
+        floor: i64,
+        maintenance: &mut MaintenanceState,
+    ) -> Result<(), StorageError> {
+        let expired: Vec<i64> = self
+            .days
+            .stored
+            .read()
+            .range(..day_number_of_timestamp(floor))
+            .map(|(day, _)| *day)
+            .collect();
         for day in expired {
             let from = keys::shard_day_key_prefix(day, self.id);
-            let until = crate::kv::key_prefix_exclusive_upper_bound(&from).unwrap_or_else(|| vec![0xff; 10]);
+            let until = crate::kv::key_prefix_exclusive_upper_bound(&from)
+                .unwrap_or_else(|| vec![0xff; 10]);
             self.kv.drop_range(Family::Pages, &from, &until)?;
             self.kv.drop_range(Family::Index, &from, &until)?;
             self.days.remove(day);
@@ -186,7 +220,10 @@ impl Shard {
 
     /// Scans the storage pages of the days that are not sealed yet, to count those that need
     /// compaction and to record the time spans of all. Neither is known after a restart.
-    fn scan_pages_of_unsealed_days(&self, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
+    fn scan_pages_of_unsealed_days(
+        &self,
+        maintenance: &mut MaintenanceState,
+    ) -> Result<(), StorageError> {
         let live = self.days.unsealed_days();
         let spans = self.stored_page_time_spans();
         maintenance.pending_pages.clear();
@@ -200,7 +237,8 @@ impl Shard {
                         spans.record_page_time_span(&key);
                         // A corrupt storage page does not count as small enough to need compaction,
                         // and is not reported here; the queries that need it report the corruption.
-                        let rows = PageReader::open(value).map_or(usize::MAX, |page| max_series_rows(&page));
+                        let rows = PageReader::open(value)
+                            .map_or(usize::MAX, |page| max_series_rows(&page));
                         if key.is_out_of_order || rows < SMALL_ROWS {
                             maintenance.count_page_pending_compaction(&key);
                         }
@@ -228,12 +266,15 @@ impl Shard {
             Family::Pages,
             &keys::page_key_prefix_for_series_group(day, self.id, source, group),
             |key, value| {
-                let Some(key) = PageKey::decode(key) else { return Ok(()) };
+                let Some(key) = PageKey::decode(key) else {
+                    return Ok(());
+                };
                 match PageReader::open(value.to_vec()) {
                     Ok(page) => pages.push((key, page)),
                     Err(e) => {
-                        corruption =
-                            Some(self.report_corruption(&key.format_page_description(), e.to_string()))
+                        corruption = Some(
+                            self.report_corruption(&key.format_page_description(), e.to_string()),
+                        )
                     }
                 }
                 Ok(())
@@ -259,16 +300,29 @@ impl Shard {
             }
             max_series_rows(page) < SMALL_ROWS
                 || includes_out_of_order
-                    && out_of_order_ranges.iter().any(|range| page.overlaps_time_range(*range))
+                    && out_of_order_ranges
+                        .iter()
+                        .any(|range| page.overlaps_time_range(*range))
         });
         if pages.len() < 2 && !includes_out_of_order {
             return Ok(());
         }
 
-        pages.sort_by_key(|(key, page)| (key.is_out_of_order, page.page_metadata().sequence, key.min_time));
-        let Some(masks) = self.deleted_time_ranges_per_page((day, source), &pages)? else { return Ok(()) };
-        let inputs: Vec<MergeInput<'_, Vec<u8>>> =
-            pages.iter().zip(&masks).map(|((_, page), masks)| MergeInput { page, masks }).collect();
+        pages.sort_by_key(|(key, page)| {
+            (
+                key.is_out_of_order,
+                page.page_metadata().sequence,
+                key.min_time,
+            )
+        });
+        let Some(masks) = self.deleted_time_ranges_per_page((day, source), &pages)? else {
+            return Ok(());
+        };
+        let inputs: Vec<MergeInput<'_, Vec<u8>>> = pages
+            .iter()
+            .zip(&masks)
+            .map(|((_, page), masks)| MergeInput { page, masks })
+            .collect();
 
         let mut batch = Batch::default();
         for (key, page) in &pages {
@@ -330,7 +384,12 @@ impl Shard {
         let mut evicted_refs = None;
         let mut masks_by_page = Vec::with_capacity(pages.len());
         for (_, page) in pages {
-            match self.tombstoned_time_ranges_in_page((day, source), page, &tombstones, &mut evicted_refs)? {
+            match self.tombstoned_time_ranges_in_page(
+                (day, source),
+                page,
+                &tombstones,
+                &mut evicted_refs,
+            )? {
                 Some(masks) => masks_by_page.push(masks),
                 None => return Ok(None),
             }
@@ -347,14 +406,17 @@ impl Shard {
             Family::Pages,
             &keys::shard_day_key_prefix(day, self.id),
             |key, value| {
-                let Some(key) = PageKey::decode(key) else { return Ok(()) };
+                let Some(key) = PageKey::decode(key) else {
+                    return Ok(());
+                };
                 match PageReader::open(value) {
                     Ok(page) => slots.extend(page.iter_series().map(|s| (key.source, s.slot))),
                     // A corrupt storage page is skipped while building the day's label index. Its
                     // series are still indexed if they have other pages, and queries that read it
                     // report the corruption.
                     Err(e) => {
-                        let error = self.report_corruption(&key.format_page_description(), e.to_string());
+                        let error =
+                            self.report_corruption(&key.format_page_description(), e.to_string());
                         tracing::error!(shard = %self.id, %error, "corrupt page while sealing an index");
                     }
                 }
@@ -371,7 +433,10 @@ impl Shard {
             for (source, slot) in part {
                 match lookup_head_series_by_slot(&state.head, *source, *slot) {
                     Some((tenant, labels, series_ref)) => {
-                        by_tenant.entry(tenant).or_default().push((labels, (*source, *slot, series_ref)));
+                        by_tenant
+                            .entry(tenant)
+                            .or_default()
+                            .push((labels, (*source, *slot, series_ref)));
                     }
                     None => {
                         not_in_head.insert((*source, *slot));
@@ -386,7 +451,10 @@ impl Shard {
             for tenant in 0..self.state.read().head.tenants.len() as u32 {
                 self.visit_indexed_series(day, tenant, |labels, location| {
                     if not_in_head.contains(&(location.0, location.1)) {
-                        by_tenant.entry(tenant).or_default().push((labels, location));
+                        by_tenant
+                            .entry(tenant)
+                            .or_default()
+                            .push((labels, location));
                     }
                 })?;
             }
@@ -420,20 +488,36 @@ impl Shard {
 
         let mut batch = Batch::default();
         let seal_key = |part| keys::day_index_key(day, self.id, SEAL_TENANT, part);
-        batch.put(Family::Index, seal_key(PART_SEALED), encode_checksummed_record(1, b"sealed"));
+        batch.put(
+            Family::Index,
+            seal_key(PART_SEALED),
+            encode_checksummed_record(1, b"sealed"),
+        );
         batch.delete(Family::Index, seal_key(PART_REVIVED));
         self.kv.write(batch)
     }
 
     /// Returns whether a flush has added a series to `day` since this maintenance step collected
     /// `slots`, the ascending list of the day's series.
-    fn has_newly_flushed_series(&self, day: i64, slots: &[(u32, u32)]) -> Result<bool, StorageError> {
-        let new_pages: Vec<PageKey> =
-            self.newly_flushed_pages.lock().iter().filter(|key| key.day == day).copied().collect();
+    fn has_newly_flushed_series(
+        &self,
+        day: i64,
+        slots: &[(u32, u32)],
+    ) -> Result<bool, StorageError> {
+        let new_pages: Vec<PageKey> = self
+            .newly_flushed_pages
+            .lock()
+            .iter()
+            .filter(|key| key.day == day)
+            .copied()
+            .collect();
         for key in new_pages {
-            let Some(bytes) = self.kv.get(Family::Pages, &key.encode())? else { return Ok(true) };
+            let Some(bytes) = self.kv.get(Family::Pages, &key.encode())? else {
+                return Ok(true);
+            };
             let is_new = |slot| slots.binary_search(&(key.source, slot)).is_err();
-            if PageReader::open(bytes).is_ok_and(|page| page.iter_series().any(|series| is_new(series.slot)))
+            if PageReader::open(bytes)
+                .is_ok_and(|page| page.iter_series().any(|series| is_new(series.slot)))
             {
                 return Ok(true);
             }
@@ -452,7 +536,9 @@ pub(in crate::shard) fn add_day_label_index_to_batch(
     batch: &mut Batch,
 ) -> Result<(), StorageError> {
     series.sort_by(|(a, pa), (b, pb)| {
-        (pa.0, a.metric_name(), a).cmp(&(pb.0, b.metric_name(), b)).then(pa.1.cmp(&pb.1))
+        (pa.0, a.metric_name(), a)
+            .cmp(&(pb.0, b.metric_name(), b))
+            .then(pa.1.cmp(&pb.1))
     });
 
     let mut index = MemIndex::new();
@@ -461,10 +547,17 @@ pub(in crate::shard) fn add_day_label_index_to_batch(
     }
     let mut bytes = Vec::new();
     let name = || format!("index of day {day}, tenant {tenant}");
-    index.serialize_index_into(&mut bytes).map_err(|e| StorageError::corrupt(name(), e.to_string()))?;
+    index
+        .serialize_index_into(&mut bytes)
+        .map_err(|e| StorageError::corrupt(name(), e.to_string()))?;
 
-    let locations: Vec<(u32, u32, u64)> = series.into_iter().map(|(_, location)| location).collect();
-    batch.put(Family::Index, keys::day_index_key(day, shard, tenant, PART_INDEX), bytes);
+    let locations: Vec<(u32, u32, u64)> =
+        series.into_iter().map(|(_, location)| location).collect();
+    batch.put(
+        Family::Index,
+        keys::day_index_key(day, shard, tenant, PART_INDEX),
+        bytes,
+    );
     batch.put(
         Family::Index,
         keys::day_index_key(day, shard, tenant, PART_LOCATIONS),
@@ -479,18 +572,35 @@ pub(in crate::shard) fn head_has_unflushed_samples_of_day(head: &Head, day: i64)
     let overlaps = |first: i64, last: i64| first <= *range.end() && last >= *range.start();
     head.sources.iter().any(|source| {
         source.tile.as_ref().is_some_and(|t| {
-            t.time_range().is_some_and(|(first, last)| overlaps(first, last))
+            t.time_range()
+                .is_some_and(|(first, last)| overlaps(first, last))
                 && t.days_with_samples().contains(&day)
         }) || source.sealed.iter().any(|p| p.day == day)
-            || source.closed.iter().any(|c| c.tile.days_with_samples().contains(&day))
-            || source.out_of_order.iter().flat_map(|l| l.samples()).any(|s| range.contains(&s.timestamp))
+            || source
+                .closed
+                .iter()
+                .any(|c| c.tile.days_with_samples().contains(&day))
+            || source
+                .out_of_order
+                .iter()
+                .flat_map(|l| l.samples())
+                .any(|s| range.contains(&s.timestamp))
     })
 }
 
-pub(super) fn lookup_head_series_by_slot(head: &Head, source: u32, slot: u32) -> Option<(u32, Labels, u64)> {
+pub(super) fn lookup_head_series_by_slot(
+    head: &Head,
+    source: u32,
+    slot: u32,
+) -> Option<(u32, Labels, u64)> {
     let sid = head.sources.get(source)?.slots.get(slot as usize)?.series;
-    (sid != NO_SERIES)
-        .then(|| (head.series.tenant_number(sid), head.series_labels(sid), head.series.series_ref(sid)))
+    (sid != NO_SERIES).then(|| {
+        (
+            head.series.tenant_number(sid),
+            head.series_labels(sid),
+            head.series.series_ref(sid),
+        )
+    })
 }
 
 fn max_series_rows<B: AsRef<[u8]>>(page: &PageReader<B>) -> usize {

@@ -32,7 +32,11 @@ impl Shard {
         let mut stats = CleanupStats::default();
         let durable = self.durable.lock().0;
         let tombstones = Arc::clone(&self.state.read().head.tombstones);
-        let tombstones: Vec<Tombstone> = tombstones.iter().filter(|t| t.index <= durable).cloned().collect();
+        let tombstones: Vec<Tombstone> = tombstones
+            .iter()
+            .filter(|t| t.index <= durable)
+            .cloned()
+            .collect();
         if tombstones.is_empty() {
             return Ok(stats);
         }
@@ -42,14 +46,20 @@ impl Shard {
         maintenance.files.abandon_day_file_rewrite();
         let mut days = self.stored_days();
         days.retain(|day| {
-            tombstones.iter().any(|tombstone| ranges_overlap(tombstone.range, time_range_of_day(*day)))
+            tombstones
+                .iter()
+                .any(|tombstone| ranges_overlap(tombstone.range, time_range_of_day(*day)))
         });
 
         // Tombstones that only hide replaced samples can be created every minute, and the old
         // values need not be physically erased. If all tombstones are of this kind, rewrite only
         // the affected targets' pages instead of scanning the whole day.
         let must_erase = !tombstones.iter().all(Tombstone::is_sample_replacement);
-        let sources = if must_erase { None } else { self.source_ids_of_tombstoned_series(&tombstones) };
+        let sources = if must_erase {
+            None
+        } else {
+            self.source_ids_of_tombstoned_series(&tombstones)
+        };
         let mut rewritten: BTreeSet<i64> = BTreeSet::new();
         for day in days {
             let stored = self.days.get(day);
@@ -57,7 +67,12 @@ impl Shard {
                 self.purge_from_day_file(&file, &mut stats)?;
             }
             if stored.has_pages
-                && self.purge_deleted_samples_from_pages(day, sources.as_ref(), &tombstones, &mut stats)?
+                && self.purge_deleted_samples_from_pages(
+                    day,
+                    sources.as_ref(),
+                    &tombstones,
+                    &mut stats,
+                )?
                 && must_erase
             {
                 rewritten.insert(day);
@@ -66,7 +81,8 @@ impl Shard {
         }
 
         self.remove_unused_day_files(&mut maintenance.files)?;
-        self.compaction.reclaim_space_of_deleted_pages(&*self.kv, 0)?;
+        self.compaction
+            .reclaim_space_of_deleted_pages(&*self.kv, 0)?;
 
         // The deleted samples stay in the key-value store's files until it compacts them, so force
         // a compaction. If that fails, return the error and keep the tombstones, so that the purge
@@ -88,10 +104,20 @@ impl Shard {
         Ok(stats)
     }
 
-    fn purge_from_day_file(&self, file: &Arc<DayFile>, stats: &mut CleanupStats) -> Result<(), StorageError> {
-        let Some(rewrite) = self.begin_day_file_rewrite_if_samples_removed(file)? else { return Ok(()) };
+    fn purge_from_day_file(
+        &self,
+        file: &Arc<DayFile>,
+        stats: &mut CleanupStats,
+    ) -> Result<(), StorageError> {
+        let Some(rewrite) = self.begin_day_file_rewrite_if_samples_removed(file)? else {
+            return Ok(());
+        };
         rewrite.continue_day_file_rewrite(self, u64::MAX)?;
-        let size = self.days.get(file.day).file.map_or(0, |new| new.record.id.size);
+        let size = self
+            .days
+            .get(file.day)
+            .file
+            .map_or(0, |new| new.record.id.size);
         stats.pages += 1;
         stats.freed_bytes += file.record.id.size.saturating_sub(size);
         Ok(())
@@ -102,8 +128,14 @@ impl Shard {
     fn source_ids_of_tombstoned_series(&self, tombstones: &[Tombstone]) -> Option<BTreeSet<u32>> {
         let series = &self.state.read().head.series;
         let refs = tombstones.iter().flat_map(Tombstone::series_refs);
-        refs.map(|series_ref| Some(series.series_location_in_head(series.find_any_by_ref(*series_ref)?).0))
-            .collect()
+        refs.map(|series_ref| {
+            Some(
+                series
+                    .series_location_in_head(series.find_any_by_ref(*series_ref)?)
+                    .0,
+            )
+        })
+        .collect()
     }
 
     /// Removes deleted samples from a day's storage pages of the targets in `sources`, or of all
@@ -117,12 +149,15 @@ impl Shard {
     ) -> Result<bool, StorageError> {
         let mut page_keys: Vec<PageKey> = Vec::new();
         let overlaps = |key: &PageKey| {
-            tombstones.iter().any(|t| key.max_time > t.range.after && key.min_time <= t.range.until)
+            tombstones
+                .iter()
+                .any(|t| key.max_time > t.range.after && key.min_time <= t.range.until)
         };
         let prefixes = match sources {
-            Some(sources) => {
-                sources.iter().map(|source| keys::page_key_prefix_for_target(day, self.id, *source)).collect()
-            }
+            Some(sources) => sources
+                .iter()
+                .map(|source| keys::page_key_prefix_for_target(day, self.id, *source))
+                .collect(),
             None => vec![keys::shard_day_key_prefix(day, self.id)],
         };
         for prefix in prefixes {
@@ -135,19 +170,26 @@ impl Shard {
         let mut evicted_refs: Option<EvictedRefs> = None;
         let mut any_rewritten = false;
         for key in page_keys {
-            let Some(bytes) = self.kv.get(Family::Pages, &key.encode())? else { continue };
+            let Some(bytes) = self.kv.get(Family::Pages, &key.encode())? else {
+                continue;
+            };
             let page = match PageReader::open(bytes) {
                 Ok(page) => page,
                 Err(error) => {
-                    let error = self.report_corruption(&key.format_page_description(), error.to_string());
+                    let error =
+                        self.report_corruption(&key.format_page_description(), error.to_string());
                     tracing::error!(shard = %self.id, %error, "corrupt page; its deleted samples stay on disk");
                     stats.skipped_pages += 1;
                     continue;
                 }
             };
 
-            let Some(masks) =
-                self.tombstoned_time_ranges_in_page((day, key.source), &page, tombstones, &mut evicted_refs)?
+            let Some(masks) = self.tombstoned_time_ranges_in_page(
+                (day, key.source),
+                &page,
+                tombstones,
+                &mut evicted_refs,
+            )?
             else {
                 stats.skipped_pages += 1;
                 continue;
@@ -171,9 +213,16 @@ impl Shard {
     ) -> Result<Option<Vec<Mask>>, StorageError> {
         let in_head: Vec<Option<u64>> = {
             let head = &self.state.read().head;
-            let slots = head.sources.get(source).map_or(&[][..], |source| &source.slots);
-            let series_in_slot =
-                |slot: u32| slots.get(slot as usize).map(|s| s.series).filter(|sid| *sid != NO_SERIES);
+            let slots = head
+                .sources
+                .get(source)
+                .map_or(&[][..], |source| &source.slots);
+            let series_in_slot = |slot: u32| {
+                slots
+                    .get(slot as usize)
+                    .map(|s| s.series)
+                    .filter(|sid| *sid != NO_SERIES)
+            };
             page.iter_series()
                 .map(|series| Some(head.series.series_ref(series_in_slot(series.slot)?)))
                 .collect()
@@ -187,17 +236,24 @@ impl Shard {
                     if evicted_refs.is_none() {
                         *evicted_refs = Some(self.load_evicted_series_refs(day)?);
                     }
-                    evicted_refs.as_ref().and_then(|refs| refs.get(&(source, series.slot)).copied())
+                    evicted_refs
+                        .as_ref()
+                        .and_then(|refs| refs.get(&(source, series.slot)).copied())
                 }
             };
-            let Some(series_ref) = series_ref else { return Ok(None) };
+            let Some(series_ref) = series_ref else {
+                return Ok(None);
+            };
 
             for tombstone in tombstones {
                 if page.page_metadata().last_sequence.0 <= tombstone.index
                     && page.overlaps_time_range(tombstone.range)
                     && tombstone.refs.binary_search(&series_ref).is_ok()
                 {
-                    masks.push(Mask { slot: series.slot, range: tombstone.range });
+                    masks.push(Mask {
+                        slot: series.slot,
+                        range: tombstone.range,
+                    });
                 }
             }
         }
@@ -210,9 +266,14 @@ impl Shard {
         let n_tenants = self.state.read().head.tenants.len() as u32;
         let mut refs = EvictedRefs::new();
         for tenant in 0..n_tenants {
-            let Some(sealed) = self.cached_day_label_index_from_database(day, tenant)? else { continue };
+            let Some(sealed) = self.cached_day_label_index_from_database(day, tenant)? else {
+                continue;
+            };
             refs.extend(
-                sealed.locations.iter().map(|(source, slot, series_ref)| ((*source, *slot), *series_ref)),
+                sealed
+                    .locations
+                    .iter()
+                    .map(|(source, slot, series_ref)| ((*source, *slot), *series_ref)),
             );
         }
         Ok(refs)
@@ -226,14 +287,23 @@ impl Shard {
         stats: &mut CleanupStats,
     ) -> Result<(), StorageError> {
         let mut pages: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-        let rewritten =
-            compact_storage_pages(&[MergeInput { page, masks }], TARGET_ROWS, |bytes, summary| {
+        let rewritten = compact_storage_pages(
+            &[MergeInput { page, masks }],
+            TARGET_ROWS,
+            |bytes, summary| {
                 let min_time = summary.min_time;
                 let max_time = summary.max_time;
-                let new_key = PageKey { min_time, max_time, number: key.number | COMPACTED_BIT, ..*key };
+                let new_key = PageKey {
+                    min_time,
+                    max_time,
+                    number: key.number | COMPACTED_BIT,
+                    ..*key
+                };
                 pages.push((new_key.encode(), bytes));
-            });
-        rewritten.map_err(|e| self.report_corruption(&key.format_page_description(), e.to_string()))?;
+            },
+        );
+        rewritten
+            .map_err(|e| self.report_corruption(&key.format_page_description(), e.to_string()))?;
 
         let old_key = key.encode();
         let mut batch = Batch::default();
@@ -269,7 +339,8 @@ impl Shard {
             );
         }
         self.kv.write(batch)?;
-        Arc::make_mut(&mut self.state.write().head.tombstones).retain(|t| !indexes.contains(&t.index));
+        Arc::make_mut(&mut self.state.write().head.tombstones)
+            .retain(|t| !indexes.contains(&t.index));
         Ok(())
     }
 }

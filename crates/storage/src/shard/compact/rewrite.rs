@@ -1,8 +1,9 @@
 //! Writes the file that holds one day's samples, in bounded steps. It merges the day's sample pages
 //! in the database with the day's previous file, and drops deleted and expired samples.
 //!
-//! The file is fsynced, then recorded in the database, then published to readers, and only then are the pages deleted.
-//! After a crash in between, a sample may be stored twice, which reads tolerate, but is never lost.
+//! The file is fsynced, then recorded in the database, then published to readers, and only then are
+//! the pages deleted. After a crash in between, a sample may be stored twice, which reads tolerate,
+//! but is never lost.
 
 use std::sync::Arc;
 
@@ -79,31 +80,43 @@ impl Shard {
         }
         let changed_at = with_pages.then(|| self.days.log_index_of_last_day_change(day));
         let sequence = self.durable.lock().0;
-        let tombstones = head.tombstones.iter().filter(|t| t.index <= sequence).cloned().collect();
+        let tombstones = head
+            .tombstones
+            .iter()
+            .filter(|t| t.index <= sequence)
+            .cloned()
+            .collect();
         let floors = Arc::clone(&head.series_floors);
         let tenants = head.tenants.clone();
         drop(state);
 
         let frees_space = !with_pages
-            || tenants
-                .iter()
-                .any(|tenant| day < day_number_of_timestamp(floors.highest_retention_floor(tenant)));
+            || tenants.iter().any(|tenant| {
+                day < day_number_of_timestamp(floors.highest_retention_floor(tenant))
+            });
         let space = if frees_space {
             Some(self.compaction.space.create_growable_disk_reservation())
         } else {
-            self.compaction.space.reserve_disk_space(SPACE_FACTOR * self.disk_bytes_of_day(day))?
+            self.compaction
+                .space
+                .reserve_disk_space(SPACE_FACTOR * self.disk_bytes_of_day(day))?
         };
         let Some(space) = space else { return Ok(None) };
 
         let mut indexed = HashMap::new();
         for tenant in (0..tenants.len() as u32).filter(|_| with_pages) {
-            let Some(index) = self.cached_day_label_index_from_database(day, tenant)? else { continue };
+            let Some(index) = self.cached_day_label_index_from_database(day, tenant)? else {
+                continue;
+            };
             for (ordinal, (source, slot, _)) in (0..).zip(&index.locations) {
                 indexed.insert((*source, *slot), (tenant, Arc::clone(&index), ordinal));
             }
         }
         let previous = match self.days.get(day).file {
-            Some(file) => Some((SeriesScan::new(&file, &file.tenant_numbers()?)?, file.record.sequence)),
+            Some(file) => Some((
+                SeriesScan::new(&file, &file.tenant_numbers()?)?,
+                file.record.sequence,
+            )),
             None => None,
         };
 
@@ -166,12 +179,16 @@ impl DayRewrite {
             let tenant = self.tenants.get(series.tenant as usize);
             if tenant.is_some_and(|tenant| {
                 self.day
-                    < day_number_of_timestamp(self.floors.retention_floor_for_series(tenant, &series.labels))
+                    < day_number_of_timestamp(
+                        self.floors
+                            .retention_floor_for_series(tenant, &series.labels),
+                    )
             }) {
                 self.expired_samples += data.timestamps.len() as u64;
             } else {
                 let bytes = self.writer.add_series(&series, &data)?;
-                self.space.reserve_more_disk_space_if_growable(SPACE_FACTOR * bytes)?;
+                self.space
+                    .reserve_more_disk_space_if_growable(SPACE_FACTOR * bytes)?;
                 work_bytes += bytes;
             }
             // Count each series and its samples towards this step's byte limit too, because
@@ -182,7 +199,8 @@ impl DayRewrite {
     }
 
     fn has_day_data_changed(&self, shard: &Shard) -> bool {
-        self.changed_at.is_some_and(|index| index != shard.days.log_index_of_last_day_change(self.day))
+        self.changed_at
+            .is_some_and(|index| index != shard.days.log_index_of_last_day_change(self.day))
     }
 
     /// Opens all pages that hold samples of the next group of 64 adjacent series, starting at the
@@ -199,8 +217,9 @@ impl DayRewrite {
 
         let prefix = keys::shard_day_key_prefix(self.day, shard.id);
         let mut group = None;
-        while let Some((bytes, value)) =
-            cursor.current_key_and_value().filter(|(key, _)| key.starts_with(&prefix))
+        while let Some((bytes, value)) = cursor
+            .current_key_and_value()
+            .filter(|(key, _)| key.starts_with(&prefix))
         {
             let key = PageKey::decode(bytes)
                 .ok_or_else(|| shard.report_corruption("page key", format!("{bytes:02x?}")))?;
@@ -208,9 +227,11 @@ impl DayRewrite {
                 self.next_page = Some(bytes.to_vec());
                 break;
             }
-            let page = PageReader::open(value.to_vec())
-                .map_err(|e| shard.report_corruption(&key.format_page_description(), e.to_string()))?;
-            self.slots.extend(page.iter_series().map(|series| (key.source, series.slot)));
+            let page = PageReader::open(value.to_vec()).map_err(|e| {
+                shard.report_corruption(&key.format_page_description(), e.to_string())
+            })?;
+            self.slots
+                .extend(page.iter_series().map(|series| (key.source, series.slot)));
             self.pages.push((page, PageScratch::new()));
             cursor.move_to_next_key();
         }
@@ -238,16 +259,28 @@ impl DayRewrite {
             parts.push((Precedence::for_in_order_samples(LogIndex(0)), part));
         }
 
-        let is_same =
-            |next: &mut SlotId| series.as_ref().is_none_or(|s| (s.location.0, s.location.1) == *next);
-        let Some((source, slot)) = self.slots.pop_if(is_same) else { return Ok(series) };
-        let series = series.map_or_else(|| self.look_up_series_identity(shard, (source, slot)), Ok)?;
+        let is_same = |next: &mut SlotId| {
+            series
+                .as_ref()
+                .is_none_or(|s| (s.location.0, s.location.1) == *next)
+        };
+        let Some((source, slot)) = self.slots.pop_if(is_same) else {
+            return Ok(series);
+        };
+        let series =
+            series.map_or_else(|| self.look_up_series_identity(shard, (source, slot)), Ok)?;
         for (page, scratch) in &mut self.pages {
-            let Some(position) = page.series_position_of_slot(slot) else { continue };
+            let Some(position) = page.series_position_of_slot(slot) else {
+                continue;
+            };
             let mut part = SeriesData::default();
-            page.read_series(position, TimeRange::ALL, scratch, &mut part).map_err(|e| {
-                shard.report_corruption(&format!("page of source {source}, slot {slot}"), e.to_string())
-            })?;
+            page.read_series(position, TimeRange::ALL, scratch, &mut part)
+                .map_err(|e| {
+                    shard.report_corruption(
+                        &format!("page of source {source}, slot {slot}"),
+                        e.to_string(),
+                    )
+                })?;
             remove_deleted_samples(
                 &self.tombstones,
                 series.location.2,
@@ -267,25 +300,48 @@ impl DayRewrite {
         if let Some((tenant, labels, series_ref)) =
             lookup_head_series_by_slot(&shard.state.read().head, source, slot)
         {
-            return Ok(SeriesIdentity { tenant, labels, location: (source, slot, series_ref) });
+            return Ok(SeriesIdentity {
+                tenant,
+                labels,
+                location: (source, slot, series_ref),
+            });
         }
 
         let name = || format!("index of day {}", format_day_as_date(self.day));
         // A series' labels can be missing from this day's index after a corrupt shard was salvaged.
         // Queries may still find its samples through the label indexes of other days, so fail
         // instead of dropping them, which keeps their storage pages.
-        let unknown =
-            || StorageError::corrupt(name(), format!("slot {slot} of source {source} has no labels"));
+        let unknown = || {
+            StorageError::corrupt(
+                name(),
+                format!("slot {slot} of source {source} has no labels"),
+            )
+        };
         let (tenant, loaded, ordinal) = self.indexed.get(&(source, slot)).ok_or_else(unknown)?;
-        let labels =
-            loaded.index.get_labels(*ordinal).map_err(|e| shard.report_corruption(&name(), e.to_string()))?;
+        let labels = loaded
+            .index
+            .get_labels(*ordinal)
+            .map_err(|e| shard.report_corruption(&name(), e.to_string()))?;
         let location = loaded.locations[*ordinal as usize];
-        Ok(SeriesIdentity { tenant: *tenant, labels: labels.ok_or_else(unknown)?, location })
+        Ok(SeriesIdentity {
+            tenant: *tenant,
+            labels: labels.ok_or_else(unknown)?,
+            location,
+        })
     }
 
     fn commit_day_file(self, shard: &Shard) -> Result<(), StorageError> {
-        let Self { day, changed_at, sequence, writer, expired_samples, .. } = self;
-        let record = writer.finish_day_file()?.map(|id| FileRecord { id, sequence });
+        let Self {
+            day,
+            changed_at,
+            sequence,
+            writer,
+            expired_samples,
+            ..
+        } = self;
+        let record = writer
+            .finish_day_file()?
+            .map(|id| FileRecord { id, sequence });
         let key = day_file_key(day, shard.id);
         let mut batch = Batch::default();
         match record {
@@ -293,7 +349,10 @@ impl DayRewrite {
             None => batch.delete(Family::Index, key.clone()),
         }
         shard.kv.write(batch)?;
-        shard.days.set_day_file(day, record.map(|record| DayFile::new(&shard.files, day, record)));
+        shard.days.set_day_file(
+            day,
+            record.map(|record| DayFile::new(&shard.files, day, record)),
+        );
 
         shard.metrics.day_files_written.inc();
         shard.metrics.expired_samples.inc_by(expired_samples);
@@ -312,7 +371,9 @@ impl DayRewrite {
         batch.delete_range(Family::Index, from.clone(), key);
         batch.delete_range(Family::Pages, from.clone(), until.clone());
         shard.kv.write(batch)?;
-        shard.compaction.record_key_range_of_deleted_pages(from..until, bytes);
+        shard
+            .compaction
+            .record_key_range_of_deleted_pages(from..until, bytes);
 
         {
             // Holding the state lock keeps Raft log entries from adding samples to the day between
@@ -328,9 +389,15 @@ impl DayRewrite {
 
 /// Removes from the series data `part` the samples deleted by tombstones with a log index of at
 /// least `min_index`.
-fn remove_deleted_samples(tombstones: &[Tombstone], series_ref: u64, min_index: u64, part: &mut SeriesData) {
-    for tombstone in
-        tombstones.iter().filter(|t| t.index >= min_index && t.refs.binary_search(&series_ref).is_ok())
+fn remove_deleted_samples(
+    tombstones: &[Tombstone],
+    series_ref: u64,
+    min_index: u64,
+    part: &mut SeriesData,
+) {
+    for tombstone in tombstones
+        .iter()
+        .filter(|t| t.index >= min_index && t.refs.binary_search(&series_ref).is_ok())
     {
         remove_samples_in_range(part, tombstone.range);
     }

@@ -79,14 +79,19 @@ impl Shard {
         } else if head.floor != floor {
             let between = day_number_of_timestamp(head.floor.min(floor))
                 ..=day_number_of_timestamp(head.floor.max(floor));
-            self.days.record_sample_visibility_change(index, |day| between.contains(&day));
+            self.days
+                .record_sample_visibility_change(index, |day| between.contains(&day));
         }
     }
 
     /// Returns a description of the first corruption found in this shard, if any.
     pub fn first_corruption_message(&self) -> Option<String> {
-        self.first_corruption_outside_day_files()
-            .or_else(|| self.corrupt_day_files().into_iter().next().map(|file| file.reason))
+        self.first_corruption_outside_day_files().or_else(|| {
+            self.corrupt_day_files()
+                .into_iter()
+                .next()
+                .map(|file| file.reason)
+        })
     }
 
     /// Verifies the checksums of about `max_bytes` of the records of `day` (`None` for the state
@@ -99,7 +104,10 @@ impl Shard {
         max_bytes: u64,
     ) -> Result<(u64, Option<CheckedUpTo>), StorageError> {
         let (families, prefix): (&[Family], _) = match day {
-            Some(day) => (&[Family::Pages, Family::Index], keys::shard_day_key_prefix(day, self.id)),
+            Some(day) => (
+                &[Family::Pages, Family::Index],
+                keys::shard_day_key_prefix(day, self.id),
+            ),
             None => (&[Family::State], self.id.0.to_be_bytes().to_vec()),
         };
 
@@ -107,7 +115,9 @@ impl Shard {
             // Evict cached blocks, or frequently read data would never be checked on disk and its
             // corruption would only show at the next start.
             let until = key_prefix_exclusive_upper_bound(&prefix).unwrap_or_else(|| vec![0xff; 10]);
-            families.iter().try_for_each(|family| self.kv.evict_from_caches(*family, &prefix, &until))?;
+            families
+                .iter()
+                .try_for_each(|family| self.kv.evict_from_caches(*family, &prefix, &until))?;
         }
 
         let file = day.and_then(|day| self.days.get(day).file);
@@ -115,11 +125,14 @@ impl Shard {
             None => (0, prefix.clone()),
             Some(CheckedUpTo::Record(family, key)) => (family, key),
             Some(CheckedUpTo::File(offset)) => {
-                let Some(file) = file else { return Ok((0, None)) };
+                let Some(file) = file else {
+                    return Ok((0, None));
+                };
                 let bytes = file.read_checksum_verified_bytes(offset, max_bytes)?.len() as u64;
                 return Ok((
                     bytes,
-                    (offset + bytes < file.record.id.size).then_some(CheckedUpTo::File(offset + bytes)),
+                    (offset + bytes < file.record.id.size)
+                        .then_some(CheckedUpTo::File(offset + bytes)),
                 ));
             }
         };
@@ -128,11 +141,15 @@ impl Shard {
         for (family_index, family) in families.iter().enumerate().skip(first_family) {
             let mut cursor = self.kv.open_uncached_cursor(*family);
             cursor.seek(&key);
-            while let Some((record_key, value)) =
-                cursor.current_key_and_value().filter(|(record_key, _)| record_key.starts_with(&prefix))
+            while let Some((record_key, value)) = cursor
+                .current_key_and_value()
+                .filter(|(record_key, _)| record_key.starts_with(&prefix))
             {
                 if bytes >= max_bytes {
-                    return Ok((bytes, Some(CheckedUpTo::Record(family_index, record_key.to_vec()))));
+                    return Ok((
+                        bytes,
+                        Some(CheckedUpTo::Record(family_index, record_key.to_vec())),
+                    ));
                 }
                 bytes += (record_key.len() + value.len()) as u64;
                 let checked = match family {
@@ -151,7 +168,11 @@ impl Shard {
             key.clone_from(&prefix);
         }
 
-        Ok((bytes, file.map(|file| file.evict_from_os_cache().map(|()| CheckedUpTo::File(0))).transpose()?))
+        Ok((
+            bytes,
+            file.map(|file| file.evict_from_os_cache().map(|()| CheckedUpTo::File(0)))
+                .transpose()?,
+        ))
     }
 
     /// Returns whether a day ended at least `late_window_ms` before the newest leader time in the
@@ -162,17 +183,31 @@ impl Shard {
     }
 
     /// Starts computing the digest of a day.
-    pub fn begin_hashing_samples_of_day(self: &Arc<Self>, day: i64) -> Result<DigestBuilder, Failure> {
+    pub fn begin_hashing_samples_of_day(
+        self: &Arc<Self>,
+        day: i64,
+    ) -> Result<DigestBuilder, Failure> {
         let from = self.days.log_index_of_last_day_change(day);
         let tenants = self.state.read().head.tenants.clone();
         let mut remaining_metrics = Vec::new();
         for tenant in tenants {
             let request = self.select_request_for_metric(day, &tenant, MatchOp::NotEqual, "")?;
-            let names = self.series_reader().label_values(&request, METRIC_NAME_LABEL, 0)?;
-            remaining_metrics
-                .extend(names.into_iter().chain([String::new()]).map(|name| (tenant.clone(), name)));
+            let names = self
+                .series_reader()
+                .label_values(&request, METRIC_NAME_LABEL, 0)?;
+            remaining_metrics.extend(
+                names
+                    .into_iter()
+                    .chain([String::new()])
+                    .map(|name| (tenant.clone(), name)),
+            );
         }
-        Ok(DigestBuilder { day, from, remaining_metrics, hash: 0 })
+        Ok(DigestBuilder {
+            day,
+            from,
+            remaining_metrics,
+            hash: 0,
+        })
     }
 
     /// Adds further metrics to the digest until about `max_samples` are read. Returns the number of
@@ -189,7 +224,8 @@ impl Shard {
         while samples < max_samples
             && let Some((tenant, name)) = builder.remaining_metrics.pop()
         {
-            let request = self.select_request_for_metric(builder.day, &tenant, MatchOp::Equal, &name)?;
+            let request =
+                self.select_request_for_metric(builder.day, &tenant, MatchOp::Equal, &name)?;
             let reader = self.series_reader();
             let mut series = reader.select(&request)?;
             while series.next_series(&mut data)? {
@@ -218,7 +254,11 @@ impl Shard {
     pub fn finish_day_digest(&self, builder: &DigestBuilder) -> Option<Digest> {
         self.revalidate_day_digest(
             builder.day,
-            Digest { hash: builder.hash, from: LogIndex(builder.from), until: LogIndex(builder.from) },
+            Digest {
+                hash: builder.hash,
+                from: LogIndex(builder.from),
+                until: LogIndex(builder.from),
+            },
         )
     }
 
@@ -229,7 +269,10 @@ impl Shard {
         // last change and the current index.
         let state = self.state.read();
         let is_unchanged = self.days.log_index_of_last_day_change(day) == digest.from.0;
-        is_unchanged.then_some(Digest { until: LogIndex(state.mark.index), ..digest })
+        is_unchanged.then_some(Digest {
+            until: LogIndex(state.mark.index),
+            ..digest
+        })
     }
 
     fn select_request_for_metric(
@@ -263,8 +306,19 @@ fn encode_series_for_digest(data: &SeriesData, out: &mut Vec<u8>) {
                 // Counter reset hints depend on page boundaries, so they are left out of the
                 // digest.
                 let is_gauge = histogram.reset_hint == ResetHint::Gauge;
-                let reset_hint = if is_gauge { ResetHint::Gauge } else { ResetHint::Unknown };
-                encode_histogram(None, &Histogram { reset_hint, ..Histogram::clone(histogram) }, out);
+                let reset_hint = if is_gauge {
+                    ResetHint::Gauge
+                } else {
+                    ResetHint::Unknown
+                };
+                encode_histogram(
+                    None,
+                    &Histogram {
+                        reset_hint,
+                        ..Histogram::clone(histogram)
+                    },
+                    out,
+                );
             }
         }
         let start = data.starts.get(row as usize).copied().unwrap_or(0);
@@ -279,7 +333,11 @@ mod tests {
 
     fn compute_day_digest(shard: &Arc<Shard>, day: i64) -> Option<Digest> {
         let mut builder = shard.begin_hashing_samples_of_day(day).unwrap();
-        while shard.hash_next_metrics_into_day_digest(&mut builder, 1000).unwrap() > 0 {}
+        while shard
+            .hash_next_metrics_into_day_digest(&mut builder, 1000)
+            .unwrap()
+            > 0
+        {}
         shard.finish_day_digest(&builder)
     }
 
@@ -287,8 +345,9 @@ mod tests {
         let mut node = Node::new();
         for step in 0..150_i64 {
             let timestamp = START + step * 1_000_000;
-            let samples: Vec<_> =
-                (0..SERIES).map(|i| (i, vec![(timestamp, (step * 31 + i as i64) as u64)])).collect();
+            let samples: Vec<_> = (0..SERIES)
+                .map(|i| (i, vec![(timestamp, (step * 31 + i as i64) as u64)]))
+                .collect();
             node.write_batch(build_shard_write_batch(&samples, None));
             if step % flush_every == 0 {
                 node.shard.flush().unwrap();
@@ -318,7 +377,10 @@ mod tests {
         let digest_a = compute_day_digest(&a.shard, day).unwrap();
         let digest_b = compute_day_digest(&b.shard, day).unwrap();
         assert_eq!(digest_a.hash, digest_b.hash);
-        assert_ne!(Some(digest_a.hash), compute_day_digest(&a.shard, day + 1).map(|digest| digest.hash));
+        assert_ne!(
+            Some(digest_a.hash),
+            compute_day_digest(&a.shard, day + 1).map(|digest| digest.hash)
+        );
 
         // Samples of another day keep the digest valid; new samples of the same day invalidate it.
         let batch_at = |timestamp| build_shard_write_batch(&[(0, vec![(timestamp, 7)])], None);
@@ -330,7 +392,10 @@ mod tests {
         );
         b.write_batch(batch_at(START + 100_000));
         assert_eq!(b.shard.revalidate_day_digest(day, digest_b), None);
-        assert_ne!(compute_day_digest(&b.shard, day).unwrap().hash, digest_a.hash);
+        assert_ne!(
+            compute_day_digest(&b.shard, day).unwrap().hash,
+            digest_a.hash
+        );
     }
 
     #[test]
@@ -346,8 +411,13 @@ mod tests {
             .list_keys(Family::Pages)
             .into_iter()
             .find(|key| keys::day_of_database_key(key) == Some(day));
-        node.kv.corrupt_value(Family::Pages, &key.unwrap(), |value| *value.last_mut().unwrap() ^= 1);
-        let error = verify_all_checksums(&node.shard, Some(day)).unwrap_err().to_string();
+        node.kv
+            .corrupt_value(Family::Pages, &key.unwrap(), |value| {
+                *value.last_mut().unwrap() ^= 1
+            });
+        let error = verify_all_checksums(&node.shard, Some(day))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(&format!("page of day {day}")), "{error}");
         assert_eq!(node.shard.first_corruption_message(), Some(error));
     }

@@ -25,7 +25,10 @@ impl SharedCompaction {
     pub(super) fn record_key_range_of_deleted_pages(&self, keys: Range<Vec<u8>>, bytes: u64) {
         let mut deleted = self.deleted.lock();
         *deleted = Some(match deleted.take() {
-            Some((range, sum)) => (range.start.min(keys.start)..range.end.max(keys.end), sum + bytes),
+            Some((range, sum)) => (
+                range.start.min(keys.start)..range.end.max(keys.end),
+                sum + bytes,
+            ),
             None => (keys, bytes),
         });
     }
@@ -39,7 +42,11 @@ impl SharedCompaction {
         min_bytes: u64,
     ) -> Result<(), StorageError> {
         let _guard = self.reclaiming.lock();
-        let Some((keys, bytes)) = self.deleted.lock().take_if(|(_, bytes)| *bytes >= min_bytes) else {
+        let Some((keys, bytes)) = self
+            .deleted
+            .lock()
+            .take_if(|(_, bytes)| *bytes >= min_bytes)
+        else {
             return Ok(());
         };
         let compacted = [Family::Pages, Family::Index]

@@ -49,30 +49,41 @@ impl DiskSpace {
                 "about {bytes} bytes are needed, and {available} are available above --storage.min-free"
             )));
         }
-        Ok(self.try_add_reserved_bytes(bytes, available).then(|| Reservation {
-            space: Arc::clone(self),
-            bytes,
-            is_on_demand: false,
-        }))
+        Ok(self
+            .try_add_reserved_bytes(bytes, available)
+            .then(|| Reservation {
+                space: Arc::clone(self),
+                bytes,
+                is_on_demand: false,
+            }))
     }
 
     /// Returns a disk space reservation that grows as it is used, for rewriting a day file to
     /// remove samples. Such a rewrite needs space only for the remaining samples, and may go below
     /// `--storage.min-free`.
     pub(super) fn create_growable_disk_reservation(self: &Arc<Self>) -> Reservation {
-        Reservation { space: Arc::clone(self), bytes: 0, is_on_demand: true }
+        Reservation {
+            space: Arc::clone(self),
+            bytes: 0,
+            is_on_demand: true,
+        }
     }
 
     fn try_add_reserved_bytes(&self, bytes: u64, limit: u64) -> bool {
         let add = |reserved: u64| reserved.checked_add(bytes).filter(|sum| *sum <= limit);
-        self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+        self.reserved
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .is_ok()
     }
 }
 
 impl Reservation {
     /// Reserves disk space for `bytes` that are about to be written, if this reservation grows on
     /// demand; one of fixed size is unchanged. Fails if the disk lacks the space.
-    pub(super) fn reserve_more_disk_space_if_growable(&mut self, bytes: u64) -> Result<(), StorageError> {
+    pub(super) fn reserve_more_disk_space_if_growable(
+        &mut self,
+        bytes: u64,
+    ) -> Result<(), StorageError> {
         if !self.is_on_demand {
             return Ok(());
         }
@@ -95,7 +106,11 @@ impl Drop for Reservation {
 }
 
 fn no_space_error(message: String) -> StorageError {
-    StorageError::Io { what: "no space left".to_owned(), message, full: true }
+    StorageError::Io {
+        what: "no space left".to_owned(),
+        message,
+        full: true,
+    }
 }
 
 #[cfg(test)]
@@ -104,7 +119,10 @@ mod tests {
 
     #[test]
     fn one_day_file_rewrite_may_reserve_all_disk_space_while_others_wait() {
-        let space = Arc::new(DiskSpace { available: 100.into(), ..DiskSpace::default() });
+        let space = Arc::new(DiskSpace {
+            available: 100.into(),
+            ..DiskSpace::default()
+        });
         assert!(space.reserve_disk_space(101).is_err());
 
         let first = space.reserve_disk_space(100).unwrap();

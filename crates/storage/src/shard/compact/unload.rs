@@ -49,7 +49,12 @@ impl Shard {
     /// removal.
     pub(in crate::shard) fn unload_evicted_series(&self) -> Result<bool, StorageError> {
         let idle = self.evicted_series_without_head_samples();
-        let oldest_live = self.days.unsealed_days().first().copied().unwrap_or(i64::MAX);
+        let oldest_live = self
+            .days
+            .unsealed_days()
+            .first()
+            .copied()
+            .unwrap_or(i64::MAX);
         let (ready, waiting): (Vec<IdleSeries>, Vec<IdleSeries>) =
             idle.into_iter().partition(|s| s.day < oldest_live);
         if !ready.is_empty() {
@@ -113,8 +118,14 @@ impl Shard {
         }
 
         let unfinalized = evicted_series_still_referable_by_log_entries(&state);
-        for (id, source) in head.sources.iter_with_ids().filter(|(_, source)| source.n_evicted > 0) {
-            let Some(oldest) = oldest_unflushed_timestamp(source) else { continue };
+        for (id, source) in head
+            .sources
+            .iter_with_ids()
+            .filter(|(_, source)| source.n_evicted > 0)
+        {
+            let Some(oldest) = oldest_unflushed_timestamp(source) else {
+                continue;
+            };
             for (slot, slot_state) in (0u32..).zip(&source.slots) {
                 let is_idle = slot_state.series != NO_SERIES
                     && slot_state.last_timestamp < oldest
@@ -149,7 +160,9 @@ impl Shard {
         let mut oldest: HashMap<u32, Option<i64>> = HashMap::new();
         for idle in idle.iter().take(MAX_UNLOADS_PER_STEP) {
             let source = &mut head.sources[idle.source];
-            let oldest = *oldest.entry(idle.source).or_insert_with(|| oldest_unflushed_timestamp(source));
+            let oldest = *oldest
+                .entry(idle.source)
+                .or_insert_with(|| oldest_unflushed_timestamp(source));
             let slot = &mut source.slots[idle.slot as usize];
             // Check again that the series has no samples in memory: a Raft log entry that was built
             // before its eviction may have added one since the idle series were listed.
@@ -168,7 +181,10 @@ impl Shard {
                 head.series.series_ref(idle.sid),
             );
             batch.delete(Family::State, key);
-            removed_by_tenant.entry(head.series.tenant_number(idle.sid)).or_default().insert(idle.sid);
+            removed_by_tenant
+                .entry(head.series.tenant_number(idle.sid))
+                .or_default()
+                .insert(idle.sid);
             head.series.remove(idle.sid);
         }
 
@@ -183,9 +199,21 @@ impl Shard {
 
     /// Adds the evicted series in `waiting` to the label index of each day that has no day file yet
     /// and on which they have stored samples, so that they can leave memory.
-    fn index_evicted_series_in_unsealed_days(&self, waiting: &[IdleSeries]) -> Result<(), StorageError> {
-        let newest = waiting.iter().map(|series| series.day).max().unwrap_or(i64::MIN);
-        for day in self.days.unsealed_days().into_iter().filter(|day| *day <= newest) {
+    fn index_evicted_series_in_unsealed_days(
+        &self,
+        waiting: &[IdleSeries],
+    ) -> Result<(), StorageError> {
+        let newest = waiting
+            .iter()
+            .map(|series| series.day)
+            .max()
+            .unwrap_or(i64::MIN);
+        for day in self
+            .days
+            .unsealed_days()
+            .into_iter()
+            .filter(|day| *day <= newest)
+        {
             let on_pages = self.series_with_stored_samples_on_day(day, waiting)?;
             if on_pages.is_empty() {
                 continue;
@@ -196,7 +224,11 @@ impl Shard {
                 let state = self.state.read();
                 let head = &state.head;
                 for series in part {
-                    let location = (series.source, series.slot, head.series.series_ref(series.sid));
+                    let location = (
+                        series.source,
+                        series.slot,
+                        head.series.series_ref(series.sid),
+                    );
                     let labels: Labels = head.series_labels(series.sid);
                     by_tenant
                         .entry(head.series.tenant_number(series.sid))
@@ -207,8 +239,10 @@ impl Shard {
 
             let mut batch = Batch::default();
             for (tenant, mut series) in by_tenant {
-                let added: BTreeSet<(u32, u32)> =
-                    series.iter().map(|(_, (source, slot, _))| (*source, *slot)).collect();
+                let added: BTreeSet<(u32, u32)> = series
+                    .iter()
+                    .map(|(_, (source, slot, _))| (*source, *slot))
+                    .collect();
                 self.visit_indexed_series(day, tenant, |labels, location| {
                     if !added.contains(&(location.0, location.1)) {
                         series.push((labels, location));
@@ -226,7 +260,12 @@ impl Shard {
 
             self.kv.write(batch)?;
             self.invalidate_page_label_indexes(|indexed_day| indexed_day == day);
-            self.days.stored.write().entry(day).or_default().has_page_index = true;
+            self.days
+                .stored
+                .write()
+                .entry(day)
+                .or_default()
+                .has_page_index = true;
         }
         Ok(())
     }
@@ -237,7 +276,13 @@ impl Shard {
         &self,
         day: i64,
     ) -> Result<(), StorageError> {
-        if !self.days.stored.read().get(&day).is_some_and(|stored| stored.has_page_index) {
+        if !self
+            .days
+            .stored
+            .read()
+            .get(&day)
+            .is_some_and(|stored| stored.has_page_index)
+        {
             return Ok(());
         }
 
@@ -249,9 +294,8 @@ impl Shard {
             &keys::shard_day_key_prefix(day, self.id),
             |key, value| {
                 match (PageKey::decode(key), PageReader::open(value)) {
-                    (Some(key), Ok(page)) => {
-                        slots_on_pages.extend(page.iter_series().map(|series| (key.source, series.slot)))
-                    }
+                    (Some(key), Ok(page)) => slots_on_pages
+                        .extend(page.iter_series().map(|series| (key.source, series.slot))),
                     _ => has_corrupt_page = true,
                 }
                 Ok(())
@@ -310,7 +354,11 @@ impl Shard {
                     Ok(())
                 },
             )?;
-            found.extend(group_series.iter().filter(|series| slots.contains(&series.slot)));
+            found.extend(
+                group_series
+                    .iter()
+                    .filter(|series| slots.contains(&series.slot)),
+            );
         }
         Ok(found)
     }
@@ -323,14 +371,18 @@ impl Shard {
         tenant: u32,
         mut visit: impl FnMut(Labels, (u32, u32, u64)),
     ) -> Result<(), StorageError> {
-        let Some(loaded) = self.cached_day_label_index_from_database(day, tenant)? else { return Ok(()) };
+        let Some(loaded) = self.cached_day_label_index_from_database(day, tenant)? else {
+            return Ok(());
+        };
         let ordinals = loaded.index.all_series().into_owned();
-        let visited = loaded.index.visit_labels(&ordinals, &mut |ordinal, labels| {
-            if let Some(location) = loaded.locations.get(ordinal as usize).copied() {
-                visit(labels, location);
-            }
-            true
-        });
+        let visited = loaded
+            .index
+            .visit_labels(&ordinals, &mut |ordinal, labels| {
+                if let Some(location) = loaded.locations.get(ordinal as usize).copied() {
+                    visit(labels, location);
+                }
+                true
+            });
         visited.map_err(|e| self.report_corruption(&format!("index of day {day}"), e.to_string()))
     }
 }
@@ -342,9 +394,18 @@ fn oldest_unflushed_timestamp(source: &Source) -> Option<i64> {
     if source.out_of_order.is_some() || !source.closed.is_empty() {
         return None;
     }
-    let oldest_in_tile =
-        source.tile.as_ref().and_then(|tile| tile.time_range()).map_or(i64::MAX, |(first, _)| first);
-    Some(source.sealed.iter().map(|page| page.min_time).fold(oldest_in_tile, i64::min))
+    let oldest_in_tile = source
+        .tile
+        .as_ref()
+        .and_then(|tile| tile.time_range())
+        .map_or(i64::MAX, |(first, _)| first);
+    Some(
+        source
+            .sealed
+            .iter()
+            .map(|page| page.min_time)
+            .fold(oldest_in_tile, i64::min),
+    )
 }
 
 /// Returns the evicted series that a Raft log entry may still refer to, because the entry is
@@ -352,6 +413,14 @@ fn oldest_unflushed_timestamp(source: &Source) -> Option<i64> {
 /// yet, or was flushed before a log entry finalized it.
 fn evicted_series_still_referable_by_log_entries(state: &State) -> RoaringBitmap {
     let series = &state.head.series;
-    let changed = state.head.changes.series.iter().copied().filter(|sid| series.is_evicted(*sid));
-    changed.chain(state.unfinalized_evictions.iter().copied()).collect()
+    let changed = state
+        .head
+        .changes
+        .series
+        .iter()
+        .copied()
+        .filter(|sid| series.is_evicted(*sid));
+    changed
+        .chain(state.unfinalized_evictions.iter().copied())
+        .collect()
 }

@@ -52,8 +52,13 @@ struct SourceSeries {
 
 impl SourceSeries {
     fn group_series_by_activity(head: &Head, source_id: u32, since: i64, next_ref: u64) -> Self {
-        let Some(source) = head.sources.get(source_id) else { return Self::default() };
-        let mut series = Self { key: source.key, ..Self::default() };
+        let Some(source) = head.sources.get(source_id) else {
+            return Self::default();
+        };
+        let mut series = Self {
+            key: source.key,
+            ..Self::default()
+        };
         let mut ended_at = i64::MIN;
 
         for (slot_index, slot) in (0u32..).zip(&source.slots) {
@@ -66,7 +71,9 @@ impl SourceSeries {
                 Activity::Active => series.active.push((reference, slot.series, slot.bits == 0)),
                 Activity::Ended if slot.last_timestamp >= ended_at => {
                     if slot.last_timestamp > ended_at {
-                        series.inactive.extend(series.ended_last.drain(..).map(|(reference, _)| reference));
+                        series
+                            .inactive
+                            .extend(series.ended_last.drain(..).map(|(reference, _)| reference));
                         ended_at = slot.last_timestamp;
                     }
                     series.ended_last.push((reference, slot.series));
@@ -92,7 +99,11 @@ impl Shard {
             let head = &self.state.read().head;
             let tenant = head.find_tenant(tenant.as_str());
             let find = |labels: &&Labels| head.find_series(tenant?, labels.hash128(), labels);
-            refs.extend(chunk.iter().map(|labels| find(labels).map(|sid| head.series.series_ref(sid))));
+            refs.extend(
+                chunk
+                    .iter()
+                    .map(|labels| find(labels).map(|sid| head.series.series_ref(sid))),
+            );
         }
         refs
     }
@@ -115,9 +126,13 @@ impl Shard {
                     .find_active_by_ref(*reference)
                     .filter(|sid| Some(head.series.tenant_number(*sid)) == tenant)?;
                 let (source, slot) = head.series.series_location_in_head(sid);
-                let is_inactive = head.classify_series_activity((source, slot), since) != Activity::Active;
+                let is_inactive =
+                    head.classify_series_activity((source, slot), since) != Activity::Active;
                 is_inactive.then(|| {
-                    (head.series_labels(sid), head.sources[source].slots[slot as usize].last_timestamp)
+                    (
+                        head.series_labels(sid),
+                        head.sources[source].slots[slot as usize].last_timestamp,
+                    )
                 })
             }));
         }
@@ -126,7 +141,10 @@ impl Shard {
 
     /// Returns a function that maps a series of `tenant` to the oldest timestamp that retention
     /// currently accepts.
-    pub fn retention_cutoff_by_series<'a>(&self, tenant: &'a TenantId) -> impl Fn(&Labels) -> i64 + use<'a> {
+    pub fn retention_cutoff_by_series<'a>(
+        &self,
+        tenant: &'a TenantId,
+    ) -> impl Fn(&Labels) -> i64 + use<'a> {
         let head = &self.state.read().head;
         let floor = head.floor;
         let floors = Arc::clone(&head.series_floors);
@@ -157,8 +175,13 @@ impl Shard {
         let _selection = self.selection_lock.read();
         let (index, sources) = {
             let head = &self.state.read().head;
-            let Some((tenant_number, index)) = head.tenant_label_index(tenant) else { return };
-            let sources = head.sources.iter_with_ids().filter(|(_, source)| source.tenant == tenant_number);
+            let Some((tenant_number, index)) = head.tenant_label_index(tenant) else {
+                return;
+            };
+            let sources = head
+                .sources
+                .iter_with_ids()
+                .filter(|(_, source)| source.tenant == tenant_number);
             (index, sources.map(|(id, _)| id).collect::<Vec<_>>())
         };
 
@@ -167,9 +190,21 @@ impl Shard {
         let mut is_down = HashMap::new();
         let mut ended = Vec::new();
         for id in sources {
-            let SourceSeries { key, active, ended_last, ended_at, inactive } =
-                SourceSeries::group_series_by_activity(&self.state.read().head, id, since, next_ref);
-            inactive.into_iter().for_each(|reference| visit(reference, None));
+            let SourceSeries {
+                key,
+                active,
+                ended_last,
+                ended_at,
+                inactive,
+            } = SourceSeries::group_series_by_activity(
+                &self.state.read().head,
+                id,
+                since,
+                next_ref,
+            );
+            inactive
+                .into_iter()
+                .for_each(|reference| visit(reference, None));
 
             let index = index.read_lock_index();
             let mut labels_of = index.series_labels_lookup_fn(Some(names));
@@ -182,7 +217,9 @@ impl Shard {
             }
 
             if was_failed_scrape(ended_at)
-                && ended_last.iter().any(|(_, sid)| labels_of(*sid).metric_name() == "up")
+                && ended_last
+                    .iter()
+                    .any(|(_, sid)| labels_of(*sid).metric_name() == "up")
             {
                 // `up` itself has a staleness marker, so the target was removed and is not down.
                 is_down.entry(key).or_insert(false);
@@ -191,17 +228,23 @@ impl Shard {
         }
 
         for (key, ended_at, series) in ended {
-            let is_down = is_down.get(&key).copied().unwrap_or_else(|| was_failed_scrape(ended_at));
+            let is_down = is_down
+                .get(&key)
+                .copied()
+                .unwrap_or_else(|| was_failed_scrape(ended_at));
             let index = index.read_lock_index();
             let mut labels_of = index.series_labels_lookup_fn(Some(names));
-            series.into_iter().for_each(|(reference, sid)| visit(reference, is_down.then(|| labels_of(sid))));
+            series
+                .into_iter()
+                .for_each(|(reference, sid)| visit(reference, is_down.then(|| labels_of(sid))));
         }
     }
 
     /// Returns the number of metadata entries of `tenant`.
     pub fn metadata_count(&self, tenant: &TenantId) -> u64 {
         let head = &self.state.read().head;
-        head.find_tenant(tenant.as_str()).map_or(0, |tenant| head.metadata.entry_count(tenant) as u64)
+        head.find_tenant(tenant.as_str())
+            .map_or(0, |tenant| head.metadata.entry_count(tenant) as u64)
     }
 
     /// Returns the indexes of the metadata `entries` that the shard has not stored yet.

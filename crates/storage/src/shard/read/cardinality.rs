@@ -7,9 +7,9 @@ use roaring::RoaringBitmap;
 
 use super::samples::MemoryCharge;
 use super::selection::{
-    Presence, SampleLocation, clip_time_range_to_retention, corrupt_label_index_error, is_day_within_range,
-    locate_head_series_and_check_samples_in_range, may_have_deleted_samples, split_series_ids_into_batches,
-    time_range_of_day,
+    Presence, SampleLocation, clip_time_range_to_retention, corrupt_label_index_error,
+    is_day_within_range, locate_head_series_and_check_samples_in_range, may_have_deleted_samples,
+    split_series_ids_into_batches, time_range_of_day,
 };
 use crate::head::{Head, day_number_of_timestamp};
 use crate::index::{LabelTable, SeriesIndex as _};
@@ -18,8 +18,8 @@ use crate::shard::compact::merge::head_has_unflushed_samples_of_day;
 
 /// A callback that receives a series' row in the label table, and a function that returns the
 /// approximate size of its samples in bytes. That function may read from disk.
-type SeriesVisitor<'v> =
-    dyn FnMut(&LabelTable, &[u32], &mut dyn FnMut() -> Result<u64, Failure>) -> Result<(), Failure> + 'v;
+type SeriesVisitor<'v> = dyn FnMut(&LabelTable, &[u32], &mut dyn FnMut() -> Result<u64, Failure>) -> Result<(), Failure>
+    + 'v;
 
 /// Where the samples of a matching series are stored, and whether the series is known to have had a
 /// sample in the queried range.
@@ -45,7 +45,8 @@ impl Shard {
 
         let (table, candidates) = self.find_candidate_series(request, range)?;
         let locations = candidates.iter().map(|(location, _)| *location);
-        let mut samples = self.sample_reader(locations, request, MemoryCharge::new(&request.budget, 0)?)?;
+        let mut samples =
+            self.sample_reader(locations, request, MemoryCharge::new(&request.budget, 0)?)?;
         drop(selection);
 
         let start = range.after.saturating_add(1);
@@ -102,36 +103,62 @@ impl Shard {
         let to_failure = |e| corrupt_label_index_error(&e);
         let (index, needs_head) = {
             let head = &self.lock_state_unless_reads_blocked()?.head;
-            (head.tenant_label_index(&request.tenant), !self.is_sealed_day(head, range))
+            (
+                head.tenant_label_index(&request.tenant),
+                !self.is_sealed_day(head, range),
+            )
         };
-        let Some((tenant, index)) = index else { return Ok((table, candidates)) };
+        let Some((tenant, index)) = index else {
+            return Ok((table, candidates));
+        };
 
         if needs_head {
-            let ids = index.read_lock_index().select_series(&request.matchers).map_err(to_failure)?;
+            let ids = index
+                .read_lock_index()
+                .select_series(&request.matchers)
+                .map_err(to_failure)?;
             for chunk in split_series_ids_into_batches(&ids) {
                 let located = locate_head_series_and_check_samples_in_range(
                     &self.lock_state_unless_reads_blocked()?.head,
                     chunk.iter().copied(),
                     range,
                 );
-                let found =
-                    chunk.into_iter().zip(located).filter(|(_, (_, presence))| *presence != Presence::None);
+                let found = chunk
+                    .into_iter()
+                    .zip(located)
+                    .filter(|(_, (_, presence))| *presence != Presence::None);
                 candidates.extend(
-                    found.clone().map(|(_, (location, presence))| (location, presence == Presence::Some)),
+                    found
+                        .clone()
+                        .map(|(_, (location, presence))| (location, presence == Presence::Some)),
                 );
                 let found: RoaringBitmap = found.map(|(id, _)| id).collect();
-                table.add_series_from_head_index(&index.read_lock_index(), &found).map_err(to_failure)?;
+                table
+                    .add_series_from_head_index(&index.read_lock_index(), &found)
+                    .map_err(to_failure)?;
             }
         }
 
         for day in self.indexed_days(range) {
             for index in self.label_indexes_of_day(day, tenant)? {
-                let ids = index.label_index().select_series(&request.matchers).map_err(to_failure)?;
+                let ids = index
+                    .label_index()
+                    .select_series(&request.matchers)
+                    .map_err(to_failure)?;
                 let candidate = |(source, slot, reference)| {
-                    (SampleLocation { source, slot, reference }, is_day_within_range(day, range))
+                    (
+                        SampleLocation {
+                            source,
+                            slot,
+                            reference,
+                        },
+                        is_day_within_range(day, range),
+                    )
                 };
                 candidates.extend(index.series_locations(&ids)?.into_iter().map(candidate));
-                table.add_series_from_sealed_index(index.label_index(), &ids).map_err(to_failure)?;
+                table
+                    .add_series_from_sealed_index(index.label_index(), &ids)
+                    .map_err(to_failure)?;
             }
         }
         Ok((table, candidates))

@@ -59,13 +59,19 @@ impl Shard {
             return request.budget.fail_if_blocking_is_forbidden();
         };
         let _selection = self.lock_for_series_selection(request)?;
-        let Some((_, index)) =
-            self.lock_state_unless_reads_blocked()?.head.tenant_label_index(&request.tenant)
+        let Some((_, index)) = self
+            .lock_state_unless_reads_blocked()?
+            .head
+            .tenant_label_index(&request.tenant)
         else {
             return Ok(());
         };
-        let values = index.read_lock_index_with_query_budget(&request.budget)?.n_label_values(name);
-        request.budget.charge_shared_thread_work(LABEL_VALUE_COST * values as u64)
+        let values = index
+            .read_lock_index_with_query_budget(&request.budget)?
+            .n_label_values(name);
+        request
+            .budget
+            .charge_shared_thread_work(LABEL_VALUE_COST * values as u64)
     }
 
     /// Adds to `found` the label names or values of the matching series that have samples in the
@@ -79,7 +85,9 @@ impl Shard {
         let _selection = self.lock_for_series_selection(request)?;
         let search = {
             let head = &self.lock_state_unless_reads_blocked()?.head;
-            let Some((tenant, head_index)) = head.tenant_label_index(&request.tenant) else { return Ok(()) };
+            let Some((tenant, head_index)) = head.tenant_label_index(&request.tenant) else {
+                return Ok(());
+            };
             let range = clip_time_range_to_retention(head, request.range);
             let tombstones = Arc::clone(&head.tombstones);
             let floors = (head.series_floors.highest_retention_floor(&request.tenant)
@@ -89,7 +97,10 @@ impl Shard {
                 && range.after < head.floor.max(i64::MIN + 1)
                 && range.until == i64::MAX
                 && tombstones.iter().all(Tombstone::is_sample_replacement)
-                && head.sources.iter().all(|source| source.slots_with_newest_deleted.is_empty());
+                && head
+                    .sources
+                    .iter()
+                    .all(|source| source.slots_with_newest_deleted.is_empty());
             LabelSearch {
                 shard: self,
                 request,
@@ -107,7 +118,9 @@ impl Shard {
             request.budget.check_cancellation_and_limits()?;
             self.label_indexes_of_day(day, search.tenant)?
                 .into_iter()
-                .try_for_each(|sealed| search.collect_from_label_index(&Index::Day(day, sealed), found))
+                .try_for_each(|sealed| {
+                    search.collect_from_label_index(&Index::Day(day, sealed), found)
+                })
         };
 
         // Decide whether the head must be searched, and only then list the days that have a label
@@ -143,18 +156,27 @@ impl Shard {
 impl LabelSearch<'_> {
     /// Adds the label names or values in `index` that belong to a series with samples and are not
     /// in `found` yet.
-    fn collect_from_label_index(&self, index: &Index, found: &mut StringSet) -> Result<(), Failure> {
+    fn collect_from_label_index(
+        &self,
+        index: &Index,
+        found: &mut StringSet,
+    ) -> Result<(), Failure> {
         let matchers = &self.request.matchers;
-        let (matching, TermsWithSeries { terms, series }) = self.query_label_index(index, |labels| {
-            let mut matching = (!matchers.is_empty()).then(|| labels.select_series(matchers)).transpose()?;
-            if let (Some(floors), Index::Day(day, _)) = (&self.floors, index) {
-                *matching.get_or_insert_with(|| labels.all_series().into_owned()) -=
-                    floors.expired_series(&self.request.tenant, labels, *day)?;
-            }
-            let witnesses = labels
-                .find_label_names_or_values(self.terms, matching.as_ref(), &|term| !found.contains(term))?;
-            Ok((matching, witnesses))
-        })?;
+        let (matching, TermsWithSeries { terms, series }) =
+            self.query_label_index(index, |labels| {
+                let mut matching = (!matchers.is_empty())
+                    .then(|| labels.select_series(matchers))
+                    .transpose()?;
+                if let (Some(floors), Index::Day(day, _)) = (&self.floors, index) {
+                    *matching.get_or_insert_with(|| labels.all_series().into_owned()) -=
+                        floors.expired_series(&self.request.tenant, labels, *day)?;
+                }
+                let witnesses =
+                    labels.find_label_names_or_values(self.terms, matching.as_ref(), &|term| {
+                        !found.contains(term)
+                    })?;
+                Ok((matching, witnesses))
+            })?;
         if series.is_empty() {
             return Ok(());
         }
@@ -171,9 +193,12 @@ impl LabelSearch<'_> {
                 continue;
             }
             self.request.budget.check_cancellation_and_limits()?;
-            let mut others = self
-                .query_label_index(index, |index| index.series_with_label_name_or_value(self.terms, term))?;
-            self.request.budget.charge_shared_thread_work(LABEL_VALUE_COST * others.len())?;
+            let mut others = self.query_label_index(index, |index| {
+                index.series_with_label_name_or_value(self.terms, term)
+            })?;
+            self.request
+                .budget
+                .charge_shared_thread_work(LABEL_VALUE_COST * others.len())?;
             others.remove(*witness);
             if let Some(matching) = &matching {
                 others &= matching;
@@ -181,7 +206,11 @@ impl LabelSearch<'_> {
             for series in others.iter().rev() {
                 candidates.push((term_index, series));
                 if candidates.len() == SERIES_PER_LOCK {
-                    self.mark_labels_with_samples(index, &std::mem::take(&mut candidates), &mut has_samples)?;
+                    self.mark_labels_with_samples(
+                        index,
+                        &std::mem::take(&mut candidates),
+                        &mut has_samples,
+                    )?;
                     if has_samples[term_index] {
                         break;
                     }
@@ -190,7 +219,12 @@ impl LabelSearch<'_> {
         }
 
         self.mark_labels_with_samples(index, &candidates, &mut has_samples)?;
-        found.extend(terms.iter().zip(has_samples).filter_map(|(term, has)| has.then_some(term)));
+        found.extend(
+            terms
+                .iter()
+                .zip(has_samples)
+                .filter_map(|(term, has)| has.then_some(term)),
+        );
         Ok(())
     }
 
@@ -200,7 +234,11 @@ impl LabelSearch<'_> {
         query: impl FnOnce(&dyn SeriesIndex) -> Result<T, IndexError>,
     ) -> Result<T, Failure> {
         let result = match index {
-            Index::Head => query(&*self.head_index.read_lock_index_with_query_budget(&self.request.budget)?),
+            Index::Head => query(
+                &*self
+                    .head_index
+                    .read_lock_index_with_query_budget(&self.request.budget)?,
+            ),
             Index::Day(_, sealed) => query(sealed.label_index()),
         };
         result.map_err(|error| corrupt_label_index_error(&error))
@@ -215,14 +253,18 @@ impl LabelSearch<'_> {
         candidates: &[(usize, u32)],
         has_samples: &mut [bool],
     ) -> Result<(), Failure> {
-        self.request.budget.check_cancellation_and_limits_after_series(candidates.len())?;
+        self.request
+            .budget
+            .check_cancellation_and_limits_after_series(candidates.len())?;
         let mut uncertain: Vec<(SampleLocation, usize, i64)> = Vec::new();
         let mut record = |term_index: usize,
                           location: SampleLocation,
                           presence: Presence,
                           times: TimeRange| match presence {
             Presence::None => {}
-            Presence::Some if !may_have_deleted_samples(&self.tombstones, location.reference, times) => {
+            Presence::Some
+                if !may_have_deleted_samples(&self.tombstones, location.reference, times) =>
+            {
                 has_samples[term_index] = true
             }
             Presence::Some | Presence::Unknown => {
@@ -234,17 +276,23 @@ impl LabelSearch<'_> {
             Index::Head => {
                 let head = &self.shard.lock_state_unless_reads_blocked()?.head;
                 for ((term_index, id), (location, presence)) in
-                    candidates.iter().zip(locate_head_series_and_check_samples_in_range(
-                        head,
-                        candidates.iter().map(|(_, id)| *id),
-                        self.range,
-                    ))
+                    candidates
+                        .iter()
+                        .zip(locate_head_series_and_check_samples_in_range(
+                            head,
+                            candidates.iter().map(|(_, id)| *id),
+                            self.range,
+                        ))
                 {
                     if let Some(floors) = &self.floors {
-                        let floor =
-                            floors.retention_floor_for_series(&self.request.tenant, &head.series_labels(*id));
-                        let retained =
-                            TimeRange { after: self.range.after.max(floor.saturating_sub(1)), ..self.range };
+                        let floor = floors.retention_floor_for_series(
+                            &self.request.tenant,
+                            &head.series_labels(*id),
+                        );
+                        let retained = TimeRange {
+                            after: self.range.after.max(floor.saturating_sub(1)),
+                            ..self.range
+                        };
                         record(
                             *term_index,
                             location,
@@ -255,20 +303,32 @@ impl LabelSearch<'_> {
                         record(
                             *term_index,
                             location,
-                            if self.all_head_series_have_samples { Presence::Some } else { presence },
+                            if self.all_head_series_have_samples {
+                                Presence::Some
+                            } else {
+                                presence
+                            },
                             self.range,
                         );
                     }
                 }
             }
             Index::Day(day, sealed) => {
-                let presence =
-                    if is_day_within_range(*day, self.range) { Presence::Some } else { Presence::Unknown };
+                let presence = if is_day_within_range(*day, self.range) {
+                    Presence::Some
+                } else {
+                    Presence::Unknown
+                };
                 let locations = sealed.series_locations(candidates.iter().map(|(_, id)| *id))?;
-                for ((term_index, _), (source, slot, reference)) in candidates.iter().zip(locations) {
+                for ((term_index, _), (source, slot, reference)) in candidates.iter().zip(locations)
+                {
                     record(
                         *term_index,
-                        SampleLocation { source, slot, reference },
+                        SampleLocation {
+                            source,
+                            slot,
+                            reference,
+                        },
                         presence,
                         time_range_of_day(*day),
                     );
@@ -291,7 +351,8 @@ impl LabelSearch<'_> {
         )?;
         for (location, term_index, floor) in uncertain {
             self.request.budget.check_cancellation_and_limits()?;
-            has_samples[term_index] = has_samples[term_index] || samples.has_samples(location, floor)?;
+            has_samples[term_index] =
+                has_samples[term_index] || samples.has_samples(location, floor)?;
         }
         Ok(())
     }

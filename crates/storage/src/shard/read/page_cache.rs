@@ -1,10 +1,10 @@
 //! Access to the stored pages of a page group (64 adjacent series of one target) through a cache
 //! that all shards of a node share.
 //!
-//! A query for one series of each target spends most of its time finding, verifying and opening pages of 64 series.
-//! Dashboards and rules repeat such queries, so the pages stay open until their shard's day is written to. If only a few
-//! series of a group are selected, only those are cached: allocating memory for the others would take longer than reading
-//! their bytes.
+//! A query for one series of each target spends most of its time finding, verifying and opening
+//! pages of 64 series. Dashboards and rules repeat such queries, so the pages stay open until their
+//! shard's day is written to. If only a few series of a group are selected, only those are cached:
+//! allocating memory for the others would take longer than reading their bytes.
 
 use std::sync::Arc;
 
@@ -39,7 +39,9 @@ type Key = (i64, u32, (u32, u32));
 
 /// A cache of opened pages, shared by the shards of a node.
 #[derive(Debug)]
-pub(crate) struct PageCache(Cache<Key, Arc<CachedPages>, MemoryWeighter, hashbrown::DefaultHashBuilder>);
+pub(crate) struct PageCache(
+    Cache<Key, Arc<CachedPages>, MemoryWeighter, hashbrown::DefaultHashBuilder>,
+);
 
 /// The cached storage pages of one page group (64 adjacent series of one target) on one day.
 #[derive(Debug)]
@@ -97,7 +99,10 @@ pub(in crate::shard) struct StoredPages<'a> {
 
 impl<'a> StoredPages<'a> {
     pub(in crate::shard) fn new(shard: &'a Shard, spans: Arc<Spans>) -> Self {
-        let version = shard.kv.storage_page_write_versions().current_page_write_version();
+        let version = shard
+            .kv
+            .storage_page_write_versions()
+            .current_page_write_version();
         // Bypass the database's block cache: the pages are cached here, and would otherwise take
         // twice the memory.
         Self {
@@ -137,13 +142,16 @@ impl<'a> StoredPages<'a> {
         let entry = match shard.page_cache.0.get(&key) {
             Some(cached) if is_usable(&cached) => cached,
             cached => {
-                let ScanStart { min_time: Some(min_time), skipped_until } =
-                    self.spans.find_page_scan_start(day, group.0, range.after)
+                let ScanStart {
+                    min_time: Some(min_time),
+                    skipped_until,
+                } = self.spans.find_page_scan_start(day, group.0, range.after)
                 else {
                     return Ok(());
                 };
                 budget.fail_if_blocking_is_forbidden()?;
-                let slots = choose_series_mask_for_page_cache(slots, cached.map(|cached| cached.slots));
+                let slots =
+                    choose_series_mask_for_page_cache(slots, cached.map(|cached| cached.slots));
                 let loaded = Arc::new(self.read_page_group_from_database(
                     prefix,
                     (min_time, skipped_until),
@@ -157,7 +165,10 @@ impl<'a> StoredPages<'a> {
 
         // Count the storage pages in a separate pass before visiting them: that pass touches all of
         // them in quick succession, so their CPU cache misses overlap.
-        let wanted = entry.pages.iter().filter(|page| page.overlaps_time_range(range));
+        let wanted = entry
+            .pages
+            .iter()
+            .filter(|page| page.overlaps_time_range(range));
         budget.charge_shared_thread_work(PAGE_READ_COST * wanted.clone().count() as u64)?;
         wanted.for_each(visit);
         Ok(())
@@ -174,28 +185,44 @@ impl<'a> StoredPages<'a> {
         range: TimeRange,
     ) -> Result<CachedPages, StorageError> {
         let mut pages = Vec::new();
-        let mut covered_range = TimeRange { after: skipped_until, until: i64::MAX };
+        let mut covered_range = TimeRange {
+            after: skipped_until,
+            until: i64::MAX,
+        };
 
         // Seek only if necessary: a seek takes longer than reading a small page group, and the
         // database cursor is often already at the next wanted group.
         let seek_key = keys::storage_page_seek_key(&prefix, false, min_time);
-        let is_ahead = self.last_group_prefix.take().is_some_and(|last_prefix| last_prefix < prefix);
-        if !is_ahead || self.cursor.current_key_and_value().is_some_and(|(key, _)| key < &seek_key[..]) {
+        let is_ahead = self
+            .last_group_prefix
+            .take()
+            .is_some_and(|last_prefix| last_prefix < prefix);
+        if !is_ahead
+            || self
+                .cursor
+                .current_key_and_value()
+                .is_some_and(|(key, _)| key < &seek_key[..])
+        {
             self.cursor.seek(&seek_key);
         }
 
-        while let Some((key, value)) =
-            self.cursor.current_key_and_value().filter(|(key, _)| key.starts_with(&prefix))
+        while let Some((key, value)) = self
+            .cursor
+            .current_key_and_value()
+            .filter(|(key, _)| key.starts_with(&prefix))
         {
             let Some(page_key) = PageKey::decode(key) else {
-                return Err(self.shard.report_corruption("page key", format!("{key:02x?}")));
+                return Err(self
+                    .shard
+                    .report_corruption("page key", format!("{key:02x?}")));
             };
             if page_key.max_time <= range.after {
                 covered_range.after = covered_range.after.max(page_key.max_time);
             } else if page_key.min_time > range.until {
                 covered_range.until = covered_range.until.min(page_key.min_time - 1);
                 if !page_key.is_out_of_order {
-                    self.cursor.seek(&keys::storage_page_seek_key(&prefix, true, min_time));
+                    self.cursor
+                        .seek(&keys::storage_page_seek_key(&prefix, true, min_time));
                     continue;
                 }
             } else {
@@ -204,7 +231,8 @@ impl<'a> StoredPages<'a> {
                     _ => PageReader::open(value).and_then(|page| page.copy_selected_series(slots)),
                 };
                 pages.push(Arc::new(page.map_err(|e| {
-                    self.shard.report_corruption(&page_key.format_page_description(), e.to_string())
+                    self.shard
+                        .report_corruption(&page_key.format_page_description(), e.to_string())
                 })?));
             }
             self.cursor.move_to_next_key();
@@ -212,8 +240,15 @@ impl<'a> StoredPages<'a> {
 
         self.cursor.check_iteration_error()?;
         self.last_group_prefix = Some(prefix);
-        let memory_bytes = ENTRY_OVERHEAD_BYTES + pages.iter().map(|page| page.memory_bytes()).sum::<usize>();
-        Ok(CachedPages { version: self.version, covered_range, slots, pages, memory_bytes })
+        let memory_bytes =
+            ENTRY_OVERHEAD_BYTES + pages.iter().map(|page| page.memory_bytes()).sum::<usize>();
+        Ok(CachedPages {
+            version: self.version,
+            covered_range,
+            slots,
+            pages,
+            memory_bytes,
+        })
     }
 }
 
@@ -222,5 +257,9 @@ impl<'a> StoredPages<'a> {
 /// one, the whole group is cached; otherwise each panel of a dashboard would read the group again.
 fn choose_series_mask_for_page_cache(wanted: u64, cached: Option<u64>) -> u64 {
     let slots = cached.unwrap_or(wanted);
-    if wanted & !slots == 0 && slots.count_ones() <= MAX_EXCERPT_SERIES { slots } else { ALL_SLOTS }
+    if wanted & !slots == 0 && slots.count_ones() <= MAX_EXCERPT_SERIES {
+        slots
+    } else {
+        ALL_SLOTS
+    }
 }

@@ -27,10 +27,16 @@ impl Shard {
     ) -> Result<Vec<Labels>, Failure> {
         let _selection = self.selection_lock.read();
         let mut selected = self.select_series(request, None, &Projection::default())?;
-        let label_bytes: u64 = selected.iter().map(|p| p.labels.as_bytes().len() as u64 + 16).sum();
+        let label_bytes: u64 = selected
+            .iter()
+            .map(|p| p.labels.as_bytes().len() as u64 + 16)
+            .sum();
         let charge = MemoryCharge::new(&request.budget, label_bytes)?;
 
-        if selected.iter().any(|series| !series.has_samples_for_certain) {
+        if selected
+            .iter()
+            .any(|series| !series.has_samples_for_certain)
+        {
             selected.sort_by_key(|series| series.location);
             let unconfirmed = selected
                 .iter()
@@ -46,7 +52,8 @@ impl Shard {
                 if !has_samples {
                     request.budget.check_cancellation_and_limits()?;
                     for location in series.all_sample_locations() {
-                        has_samples = has_samples || samples.has_samples(*location, series.floor)?;
+                        has_samples =
+                            has_samples || samples.has_samples(*location, series.floor)?;
                     }
                 }
                 if has_samples {
@@ -70,16 +77,26 @@ impl Shard {
         request: &SelectRequest,
     ) -> Result<Digest, Failure> {
         let _selection = self.selection_lock.read();
-        let Some((tenant, index)) =
-            self.lock_state_unless_reads_blocked()?.head.tenant_label_index(&request.tenant)
+        let Some((tenant, index)) = self
+            .lock_state_unless_reads_blocked()?
+            .head
+            .tenant_label_index(&request.tenant)
         else {
             return Ok(Digest::default());
         };
-        let mut digest = index.read_lock_index().label_digest().map_err(|e| corrupt_label_index_error(&e))?;
+        let mut digest = index
+            .read_lock_index()
+            .label_digest()
+            .map_err(|e| corrupt_label_index_error(&e))?;
         for day in self.indexed_days(request.range) {
             request.budget.check_cancellation_and_limits()?;
             for sealed in self.label_indexes_of_day(day, tenant)? {
-                digest.merge(sealed.label_index().label_digest().map_err(|e| corrupt_label_index_error(&e))?);
+                digest.merge(
+                    sealed
+                        .label_index()
+                        .label_digest()
+                        .map_err(|e| corrupt_label_index_error(&e))?,
+                );
             }
         }
         Ok(digest)
@@ -104,7 +121,11 @@ impl Shard {
                     }
                 }
             }
-            (vec![RoaringBitmap::new(); head.tenants.len()], candidates, Arc::clone(&head.tombstones))
+            (
+                vec![RoaringBitmap::new(); head.tenants.len()],
+                candidates,
+                Arc::clone(&head.tombstones),
+            )
         };
         if candidates.is_empty() {
             return deleted;
@@ -112,19 +133,28 @@ impl Shard {
 
         let range = TimeRange::ALL;
         let budget = QueryBudget::unlimited();
-        let request = SelectRequest { tenant: TenantId::anonymous(), matchers: Vec::new(), range, budget };
+        let request = SelectRequest {
+            tenant: TenantId::anonymous(),
+            matchers: Vec::new(),
+            range,
+            budget,
+        };
         let charge = MemoryCharge::new(&request.budget, 0);
         let locations = candidates.iter().map(|(.., location)| *location);
-        let Ok(mut samples) = charge.and_then(|charge| self.sample_reader(locations, &request, charge))
+        let Ok(mut samples) =
+            charge.and_then(|charge| self.sample_reader(locations, &request, charge))
         else {
             return deleted;
         };
 
-        let full_deletions: Vec<&Tombstone> =
-            tombstones.iter().filter(|t| t.range == TimeRange::ALL).collect();
+        let full_deletions: Vec<&Tombstone> = tombstones
+            .iter()
+            .filter(|t| t.range == TimeRange::ALL)
+            .collect();
         for (tenant, sid, location) in &candidates {
-            let is_fully_deleted =
-                full_deletions.iter().any(|t| t.refs.binary_search(&location.reference).is_ok());
+            let is_fully_deleted = full_deletions
+                .iter()
+                .any(|t| t.refs.binary_search(&location.reference).is_ok());
             // A series whose samples cannot be read counts as not deleted.
             if is_fully_deleted || matches!(samples.has_samples(*location, i64::MIN), Ok(false)) {
                 deleted[*tenant as usize].insert(*sid);

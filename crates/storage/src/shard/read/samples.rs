@@ -2,8 +2,9 @@
 //! in memory (encoded pages, the buffer of recent samples, and out-of-order samples). The first
 //! value at a timestamp wins.
 //!
-//! The in-memory data is captured under one short lock when the select begins, and the disk is read afterwards. Data that a
-//! flush or a new day file moves meanwhile is therefore seen twice, never missed, and the join deduplicates it.
+//! The in-memory data is captured under one short lock when the select begins, and the disk is read
+//! afterwards. Data that a flush or a new day file moves meanwhile is therefore seen twice, never
+//! missed, and the join deduplicates it.
 
 use std::sync::Arc;
 
@@ -12,7 +13,9 @@ use model::seam::{QueryBudget, SelectRequest, SeriesData, Windows};
 use model::{Failure, Histogram, LogIndex, TimeRange, is_stale};
 
 use super::page_cache::StoredPages;
-use super::selection::{SampleLocation, clip_time_range_to_retention, ranges_overlap, time_range_of_day};
+use super::selection::{
+    SampleLocation, clip_time_range_to_retention, ranges_overlap, time_range_of_day,
+};
 use crate::day_file::{DayFile, DayReader};
 use crate::head::Tombstone;
 use crate::head::histograms_and_starts::Extras;
@@ -51,7 +54,9 @@ impl SourceSnapshot {
         let is_wanted = |page: &&SealedPage| {
             page.min_time <= range.until
                 && page.max_time > range.after
-                && groups.binary_search_by_key(&page.group, |((_, group), _)| *group).is_ok()
+                && groups
+                    .binary_search_by_key(&page.group, |((_, group), _)| *group)
+                    .is_ok()
         };
         Self {
             tile: source.tile.clone(),
@@ -71,19 +76,27 @@ impl SourceSnapshot {
     /// Returns the samples of the closed and open tiles (buffers not yet encoded into pages),
     /// oldest tile first.
     fn samples_of_unsealed_tiles(&self) -> impl Iterator<Item = OpenSamples<'_>> {
-        self.closed.iter().map(ClosedTile::samples).chain(self.samples_of_open_head_tile())
+        self.closed
+            .iter()
+            .map(ClosedTile::samples)
+            .chain(self.samples_of_open_head_tile())
     }
 
     /// Returns the samples of the open tile (the buffer that receives new samples).
     fn samples_of_open_head_tile(&self) -> Option<OpenSamples<'_>> {
-        self.tile.as_ref().map(|tile| OpenSamples { tile, extras: self.extras.as_deref() })
+        self.tile.as_ref().map(|tile| OpenSamples {
+            tile,
+            extras: self.extras.as_deref(),
+        })
     }
 
     fn sort_out_of_order_samples(&mut self) {
         if let Some(samples) = self.out_of_order.take() {
             self.sorted_out_of_order = samples.samples().to_vec();
-            self.sorted_out_of_order.sort_by_key(|s| (s.slot, s.timestamp, s.sequence));
-            self.sorted_out_of_order.dedup_by_key(|s| (s.slot, s.timestamp));
+            self.sorted_out_of_order
+                .sort_by_key(|s| (s.slot, s.timestamp, s.sequence));
+            self.sorted_out_of_order
+                .dedup_by_key(|s| (s.slot, s.timestamp));
         }
     }
 
@@ -102,7 +115,10 @@ pub(in crate::shard) struct MemoryCharge {
 
 impl MemoryCharge {
     pub(in crate::shard) fn new(budget: &Arc<QueryBudget>, bytes: u64) -> Result<Self, Failure> {
-        let charge = Self { budget: Arc::clone(budget), bytes };
+        let charge = Self {
+            budget: Arc::clone(budget),
+            bytes,
+        };
         charge.budget.charge_memory(bytes)?;
         Ok(charge)
     }
@@ -141,11 +157,17 @@ impl DecodedBytes {
         data: &SeriesData,
         first_row: usize,
     ) -> Result<(), Failure> {
-        let histograms = data.histograms.iter().rev().take_while(|(at, _)| *at as usize >= first_row);
-        let sizes = histograms
-            .map(|(_, h)| size_of::<Histogram>() + 8 * (h.positive_buckets.len() + h.negative_buckets.len()));
+        let histograms = data
+            .histograms
+            .iter()
+            .rev()
+            .take_while(|(at, _)| *at as usize >= first_row);
+        let sizes = histograms.map(|(_, h)| {
+            size_of::<Histogram>() + 8 * (h.positive_buckets.len() + h.negative_buckets.len())
+        });
         let sample_bytes = if data.starts.is_empty() { 16 } else { 24 };
-        self.current += ((data.timestamps.len() - first_row) * sample_bytes + sizes.sum::<usize>()) as u64;
+        self.current +=
+            ((data.timestamps.len() - first_row) * sample_bytes + sizes.sum::<usize>()) as u64;
         if self.current > self.charge.bytes {
             self.charge.set_bytes_charged_to_budget(0, self.current)
         } else {
@@ -166,11 +188,15 @@ impl LazyFile {
     fn is_needed_by_query(&self, floor: i64, windows: Option<&Windows>) -> bool {
         let day = time_range_of_day(self.file.day);
         day.until >= floor
-            && windows
-                .is_none_or(|windows| !windows.has_gaps() || windows.overlaps_range(day.after + 1, day.until))
+            && windows.is_none_or(|windows| {
+                !windows.has_gaps() || windows.overlaps_range(day.after + 1, day.until)
+            })
     }
 
-    fn get_or_open_day_file_reader(&mut self, charge: &mut MemoryCharge) -> Result<&mut DayReader, Failure> {
+    fn get_or_open_day_file_reader(
+        &mut self,
+        charge: &mut MemoryCharge,
+    ) -> Result<&mut DayReader, Failure> {
         match &mut self.reader {
             Some(reader) => Ok(reader),
             unopened => {
@@ -242,7 +268,15 @@ impl Shard {
         charge: MemoryCharge,
     ) -> Result<SampleReader<'_>, Failure> {
         let (mut groups, mut refs): (Vec<GroupSlots>, Vec<u64>) = locations
-            .map(|p| ((p.storage_page_group_id(), page_bitmask_for_series_slot(p.slot)), p.reference))
+            .map(|p| {
+                (
+                    (
+                        p.storage_page_group_id(),
+                        page_bitmask_for_series_slot(p.slot),
+                    ),
+                    p.reference,
+                )
+            })
             .unzip();
         groups.sort_unstable_by_key(|(group, _)| *group);
         groups.dedup_by(|next, kept| {
@@ -273,22 +307,41 @@ impl Shard {
             // file before it deletes the pages that the file replaces, so this order misses no
             // samples.
             let range = clip_time_range_to_retention(head, request.range);
-            (sources, head.tombstones.clone(), range, stored, self.days_with_pages_and_day_files(range))
+            (
+                sources,
+                head.tombstones.clone(),
+                range,
+                stored,
+                self.days_with_pages_and_day_files(range),
+            )
         };
 
         let mut tombstones: HashMap<u64, Vec<(u64, TimeRange)>> = HashMap::new();
-        let overlapping: Vec<&Tombstone> =
-            all_tombstones.iter().filter(|t| ranges_overlap(t.range, range)).collect();
+        let overlapping: Vec<&Tombstone> = all_tombstones
+            .iter()
+            .filter(|t| ranges_overlap(t.range, range))
+            .collect();
         if !overlapping.is_empty() {
             refs.sort_unstable();
-            for Tombstone { index, range, refs: deleted_refs } in overlapping {
+            for Tombstone {
+                index,
+                range,
+                refs: deleted_refs,
+            } in overlapping
+            {
                 let (shorter, longer) = if deleted_refs.len() < refs.len() {
                     (&deleted_refs[..], &refs[..])
                 } else {
                     (&refs[..], &deleted_refs[..])
                 };
-                for reference in shorter.iter().filter(|reference| longer.binary_search(reference).is_ok()) {
-                    tombstones.entry(*reference).or_default().push((*index, *range));
+                for reference in shorter
+                    .iter()
+                    .filter(|reference| longer.binary_search(reference).is_ok())
+                {
+                    tombstones
+                        .entry(*reference)
+                        .or_default()
+                        .push((*index, *range));
                 }
             }
         }
@@ -298,8 +351,14 @@ impl Shard {
             stored,
             groups,
             days,
-            files: files.into_iter().map(|file| LazyFile { file, reader: None }).collect(),
-            decoded: DecodedBytes { charge: MemoryCharge::new(&request.budget, 0)?, current: 0 },
+            files: files
+                .into_iter()
+                .map(|file| LazyFile { file, reader: None })
+                .collect(),
+            decoded: DecodedBytes {
+                charge: MemoryCharge::new(&request.budget, 0)?,
+                current: 0,
+            },
             range,
             sources,
             tombstones,
@@ -323,7 +382,10 @@ impl SampleReader<'_> {
         floor: i64,
     ) -> Result<bool, Failure> {
         self.load_page_group(location)?;
-        let range = TimeRange { after: self.range.after.max(floor.saturating_sub(1)), ..self.range };
+        let range = TimeRange {
+            after: self.range.after.max(floor.saturating_sub(1)),
+            ..self.range
+        };
         let mut data = SeriesData::default();
 
         if !self.tombstones.contains_key(&location.reference) {
@@ -343,13 +405,13 @@ impl SampleReader<'_> {
                 return Ok(true);
             }
 
-            for file in self.files.iter_mut().filter(|file| file.is_needed_by_query(floor, None)) {
-                file.get_or_open_day_file_reader(&mut self.charge)?.read_samples(
-                    location.to_source_slot_ref_tuple(),
-                    range,
-                    None,
-                    &mut data,
-                )?;
+            for file in self
+                .files
+                .iter_mut()
+                .filter(|file| file.is_needed_by_query(floor, None))
+            {
+                file.get_or_open_day_file_reader(&mut self.charge)?
+                    .read_samples(location.to_source_slot_ref_tuple(), range, None, &mut data)?;
                 if has_non_stale_sample(&data) {
                     return Ok(true);
                 }
@@ -371,10 +433,16 @@ impl SampleReader<'_> {
         windows: Option<&Windows>,
         out: &mut SeriesData,
     ) -> Result<(), Failure> {
-        let range = TimeRange { after: self.range.after.max(floor.saturating_sub(1)), ..self.range };
+        let range = TimeRange {
+            after: self.range.after.max(floor.saturating_sub(1)),
+            ..self.range
+        };
         self.decoded.current = 0;
         self.load_page_group(location)?;
-        self.group.pages.iter().for_each(|open| open.page.prefetch_series(location.slot));
+        self.group
+            .pages
+            .iter()
+            .for_each(|open| open.page.prefetch_series(location.slot));
 
         let snapshot = self.sources.get(&location.source);
         let has_out_of_order = snapshot
@@ -388,30 +456,43 @@ impl SampleReader<'_> {
         if !has_out_of_order && !self.tombstones.contains_key(&location.reference) {
             // The retention cutoff `floor` falls on a day boundary, so a day file is either read or
             // skipped as a whole.
-            for file in self.files.iter_mut().filter(|file| file.is_needed_by_query(floor, windows)) {
+            for file in self
+                .files
+                .iter_mut()
+                .filter(|file| file.is_needed_by_query(floor, windows))
+            {
                 let previous_len = out.timestamps.len();
-                file.get_or_open_day_file_reader(&mut self.charge)?.read_samples(
-                    location.to_source_slot_ref_tuple(),
-                    self.range,
-                    windows,
-                    out,
-                )?;
-                self.decoded.charge_samples_to_memory_budget(out, previous_len)?;
+                file.get_or_open_day_file_reader(&mut self.charge)?
+                    .read_samples(
+                        location.to_source_slot_ref_tuple(),
+                        self.range,
+                        windows,
+                        out,
+                    )?;
+                self.decoded
+                    .charge_samples_to_memory_budget(out, previous_len)?;
             }
 
             let mut is_in_order = true;
             for open in &mut self.group.pages {
-                let Some(position) = open.page.series_position_of_slot(location.slot) else { continue };
+                let Some(position) = open.page.series_position_of_slot(location.slot) else {
+                    continue;
+                };
                 let previous_len = out.timestamps.len();
                 read_series_from_page(self.shard, location, open, position, range, out)?;
                 is_in_order &= are_appended_samples_in_time_order(out, previous_len);
-                self.decoded.charge_samples_to_memory_budget(out, previous_len)?;
+                self.decoded
+                    .charge_samples_to_memory_budget(out, previous_len)?;
             }
-            for open in snapshot.into_iter().flat_map(SourceSnapshot::samples_of_unsealed_tiles) {
+            for open in snapshot
+                .into_iter()
+                .flat_map(SourceSnapshot::samples_of_unsealed_tiles)
+            {
                 let previous_len = out.timestamps.len();
                 open.read_series(location.slot, &inclusive_range, out);
                 is_in_order &= are_appended_samples_in_time_order(out, previous_len);
-                self.decoded.charge_samples_to_memory_budget(out, previous_len)?;
+                self.decoded
+                    .charge_samples_to_memory_budget(out, previous_len)?;
             }
             if is_in_order {
                 return Ok(());
@@ -433,33 +514,43 @@ impl SampleReader<'_> {
     ) -> Result<(), Failure> {
         self.parts.clear();
         let no_tombstones = Vec::new();
-        let tombstones = self.tombstones.get(&location.reference).unwrap_or(&no_tombstones);
+        let tombstones = self
+            .tombstones
+            .get(&location.reference)
+            .unwrap_or(&no_tombstones);
 
-        for file in
-            self.files.iter_mut().filter(|file| file.is_needed_by_query(range.after.saturating_add(1), None))
+        for file in self
+            .files
+            .iter_mut()
+            .filter(|file| file.is_needed_by_query(range.after.saturating_add(1), None))
         {
             let mut part = SeriesData::default();
-            file.get_or_open_day_file_reader(&mut self.charge)?.read_samples(
-                location.to_source_slot_ref_tuple(),
-                range,
-                None,
-                &mut part,
-            )?;
-            for (_, range) in tombstones.iter().filter(|(index, _)| file.file.record.sequence < *index) {
+            file.get_or_open_day_file_reader(&mut self.charge)?
+                .read_samples(location.to_source_slot_ref_tuple(), range, None, &mut part)?;
+            for (_, range) in tombstones
+                .iter()
+                .filter(|(index, _)| file.file.record.sequence < *index)
+            {
                 remove_samples_in_range(&mut part, *range);
             }
             self.decoded.charge_samples_to_memory_budget(&part, 0)?;
             // All other samples of that day were written after its day file was, and the first
             // write wins, so the file's samples take precedence at equal timestamps.
-            self.parts.push((Precedence::for_in_order_samples(LogIndex(0)), part));
+            self.parts
+                .push((Precedence::for_in_order_samples(LogIndex(0)), part));
         }
 
         for open in &mut self.group.pages {
-            let Some(position) = open.page.series_position_of_slot(location.slot) else { continue };
+            let Some(position) = open.page.series_position_of_slot(location.slot) else {
+                continue;
+            };
             let meta = open.page.page_metadata();
             let mut part = SeriesData::default();
             read_series_from_page(self.shard, location, open, position, range, &mut part)?;
-            for (_, range) in tombstones.iter().filter(|(index, _)| meta.last_sequence.0 <= *index) {
+            for (_, range) in tombstones
+                .iter()
+                .filter(|(index, _)| meta.last_sequence.0 <= *index)
+            {
                 remove_samples_in_range(&mut part, *range);
             }
             self.decoded.charge_samples_to_memory_budget(&part, 0)?;
@@ -470,17 +561,23 @@ impl SampleReader<'_> {
             let inclusive_range = range.after.saturating_add(1)..=range.until;
             for tile in &snapshot.closed {
                 let mut part = SeriesData::default();
-                tile.samples().read_series(location.slot, &inclusive_range, &mut part);
-                for (_, range) in tombstones.iter().filter(|(index, _)| tile.sequence <= *index) {
+                tile.samples()
+                    .read_series(location.slot, &inclusive_range, &mut part);
+                for (_, range) in tombstones
+                    .iter()
+                    .filter(|(index, _)| tile.sequence <= *index)
+                {
                     remove_samples_in_range(&mut part, *range);
                 }
-                self.parts.push((tile.page_meta().duplicate_sample_precedence(), part));
+                self.parts
+                    .push((tile.page_meta().duplicate_sample_precedence(), part));
             }
 
             if let Some(open) = snapshot.samples_of_open_head_tile() {
                 let mut part = SeriesData::default();
                 open.read_series(location.slot, &inclusive_range, &mut part);
-                self.parts.push((Precedence::for_in_order_samples(LogIndex(u64::MAX)), part));
+                self.parts
+                    .push((Precedence::for_in_order_samples(LogIndex(u64::MAX)), part));
             }
 
             let mut part = SeriesData::default();
@@ -493,7 +590,10 @@ impl SampleReader<'_> {
             }
             // The out-of-order samples in memory arrived after those of every stored page, so they
             // lose at equal timestamps.
-            self.parts.push((Precedence::for_out_of_order_samples(LogIndex(u64::MAX)), part));
+            self.parts.push((
+                Precedence::for_out_of_order_samples(LogIndex(u64::MAX)),
+                part,
+            ));
         }
 
         merge_samples_by_precedence(&self.parts, out);
@@ -504,7 +604,9 @@ impl SampleReader<'_> {
     pub(super) fn series_stored_bytes(&mut self, location: SampleLocation) -> Result<u64, Failure> {
         self.load_page_group(location)?;
         let in_pages = self.group.pages.iter().filter_map(|open| {
-            open.page.iter_series().nth(open.page.series_position_of_slot(location.slot)?)
+            open.page
+                .iter_series()
+                .nth(open.page.series_position_of_slot(location.slot)?)
         });
         let mut bytes = in_pages.map(|series| series.bytes as u64).sum();
         for file in &mut self.files {
@@ -520,14 +622,22 @@ impl SampleReader<'_> {
     fn load_page_group(&mut self, location: SampleLocation) -> Result<(), Failure> {
         let group_key @ (source, group) = location.storage_page_group_id();
         let own_slot = page_bitmask_for_series_slot(location.slot);
-        if self.group.loaded.is_some_and(|(open, slots)| open == group_key && slots & own_slot != 0) {
+        if self
+            .group
+            .loaded
+            .is_some_and(|(open, slots)| open == group_key && slots & own_slot != 0)
+        {
             return Ok(());
         }
 
-        let group_index = self.groups.binary_search_by_key(&group_key, |(group, _)| *group);
+        let group_index = self
+            .groups
+            .binary_search_by_key(&group_key, |(group, _)| *group);
         let slots = own_slot | group_index.map_or(0, |at| self.groups[at].1);
         self.group.loaded = None;
-        self.group.spare_scratch.extend(self.group.pages.drain(..).rev().map(|open| open.scratch));
+        self.group
+            .spare_scratch
+            .extend(self.group.pages.drain(..).rev().map(|open| open.scratch));
         let base = self.charge.bytes - self.group.bytes;
         self.group.bytes = 0;
         self.charge.set_bytes_charged_to_budget(base, 0)?;
@@ -550,18 +660,28 @@ impl SampleReader<'_> {
                 self.charge.budget.fail_if_blocking_is_forbidden()?;
             }
             snapshot.sort_out_of_order_samples();
-            for (_, page) in snapshot.sealed.iter().filter(|(page_group, _)| *page_group == group) {
-                self.group.add_page(
-                    page.get_or_open_page_reader()
-                        .map_err(|e| self.shard.report_corruption("page in memory", e.to_string()))?,
-                );
+            for (_, page) in snapshot
+                .sealed
+                .iter()
+                .filter(|(page_group, _)| *page_group == group)
+            {
+                self.group
+                    .add_page(page.get_or_open_page_reader().map_err(|e| {
+                        self.shard
+                            .report_corruption("page in memory", e.to_string())
+                    })?);
             }
         }
 
         self.group.pages.sort_by_key(|open| {
-            (open.page.page_metadata().is_out_of_order, open.page.min_time(), open.page.max_time())
+            (
+                open.page.page_metadata().is_out_of_order,
+                open.page.min_time(),
+                open.page.max_time(),
+            )
         });
-        self.charge.set_bytes_charged_to_budget(base, self.group.bytes)?;
+        self.charge
+            .set_bytes_charged_to_budget(base, self.group.bytes)?;
         self.group.loaded = Some((group_key, slots));
         Ok(())
     }
@@ -575,19 +695,24 @@ fn read_series_from_page(
     range: TimeRange,
     out: &mut SeriesData,
 ) -> Result<(), Failure> {
-    open.page.read_series(position, range, &mut open.scratch, out).map(|_| ()).map_err(|e| {
-        let name = format!("page of source {}, slot {}", location.source, location.slot);
-        shard.report_corruption(&name, e.to_string()).into()
-    })
+    open.page
+        .read_series(position, range, &mut open.scratch, out)
+        .map(|_| ())
+        .map_err(|e| {
+            let name = format!("page of source {}, slot {}", location.source, location.slot);
+            shard.report_corruption(&name, e.to_string()).into()
+        })
 }
 
 /// Returns whether `data` has any sample that is not a staleness marker.
 fn has_non_stale_sample(data: &SeriesData) -> bool {
     let mut histograms = data.histograms.iter().peekable();
-    (0u32..).zip(&data.values).any(|(row, value)| match histograms.next_if(|(at, _)| *at == row) {
-        Some((_, histogram)) => !histogram.is_stale(),
-        None => !is_stale(*value),
-    })
+    (0u32..).zip(&data.values).any(
+        |(row, value)| match histograms.next_if(|(at, _)| *at == row) {
+            Some((_, histogram)) => !histogram.is_stale(),
+            None => !is_stale(*value),
+        },
+    )
 }
 
 fn are_appended_samples_in_time_order(out: &SeriesData, previous_len: usize) -> bool {
@@ -599,7 +724,11 @@ fn are_appended_samples_in_time_order(out: &SeriesData, previous_len: usize) -> 
 /// Removes the samples with timestamps in `range` from a series' decoded data, including their
 /// histograms and start timestamps.
 pub(in crate::shard) fn remove_samples_in_range(part: &mut SeriesData, range: TimeRange) {
-    let keep: Vec<bool> = part.timestamps.iter().map(|t| !range.contains(*t)).collect();
+    let keep: Vec<bool> = part
+        .timestamps
+        .iter()
+        .map(|t| !range.contains(*t))
+        .collect();
     if keep.iter().all(|k| *k) {
         return;
     }
@@ -610,7 +739,8 @@ pub(in crate::shard) fn remove_samples_in_range(part: &mut SeriesData, range: Ti
         let histogram = histograms.next_if(|(at, _)| *at == row);
         if *keep {
             if let Some((_, histogram)) = histogram {
-                kept.histograms.push((kept.timestamps.len() as u32, Arc::clone(histogram)));
+                kept.histograms
+                    .push((kept.timestamps.len() as u32, Arc::clone(histogram)));
             }
             kept.timestamps.push(part.timestamps[row as usize]);
             kept.values.push(part.values[row as usize]);

@@ -1,7 +1,8 @@
 //! Finds the series that match a selector in the per-day label indexes.
 //!
-//! A year has an index for each of its days, and a dashboard repeats its selectors. The matches in a set of day files are
-//! therefore cached. The key has the hashes of the files, so an entry is never outdated.
+//! A year has an index for each of its days, and a dashboard repeats its selectors. The matches in
+//! a set of day files are therefore cached. The key has the hashes of the files, so an entry is
+//! never outdated.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use model::{Failure, TimeRange};
 use roaring::RoaringBitmap;
 
 use super::selection::{
-    SampleLocation, SelectedSeries, corrupt_label_index_error, is_day_within_range, may_have_deleted_samples,
+    SampleLocation, SelectedSeries, corrupt_label_index_error, is_day_within_range,
+    may_have_deleted_samples,
 };
 use crate::codec::put_length_prefixed_bytes;
 use crate::day_file::DayFile;
@@ -31,9 +33,13 @@ impl SeriesUnion {
     /// Returns the selected series whose samples are stored at `location`, adding it if needed, and
     /// whether it was added. An added series has no labels yet.
     fn get_or_insert_series(&mut self, location: SampleLocation) -> (&mut SelectedSeries, bool) {
-        let position = *self.positions.entry((location.source, location.slot)).or_insert(self.series.len());
+        let position = *self
+            .positions
+            .entry((location.source, location.slot))
+            .or_insert(self.series.len());
         let is_new = position == self.series.len();
-        self.series.extend(is_new.then(|| SelectedSeries::without_labels(location)));
+        self.series
+            .extend(is_new.then(|| SelectedSeries::without_labels(location)));
         (&mut self.series[position], is_new)
     }
 
@@ -57,16 +63,23 @@ impl SeriesUnion {
         let mut new_ids = RoaringBitmap::new();
         let mut next_unlabeled = self.series.len();
         for (id, (source, slot, reference)) in ids.iter().zip(index.series_locations(&ids)?) {
-            let (series, is_new) = self.get_or_insert_series(SampleLocation { source, slot, reference });
-            series.has_samples_for_certain = series.has_samples_for_certain || has_samples(reference);
+            let (series, is_new) = self.get_or_insert_series(SampleLocation {
+                source,
+                slot,
+                reference,
+            });
+            series.has_samples_for_certain =
+                series.has_samples_for_certain || has_samples(reference);
             new_ids.extend(is_new.then_some(id));
         }
 
-        let visited = index.label_index().visit_labels(&new_ids, &mut |_, labels| {
-            self.series[next_unlabeled].labels = labels;
-            next_unlabeled += 1;
-            true
-        });
+        let visited = index
+            .label_index()
+            .visit_labels(&new_ids, &mut |_, labels| {
+                self.series[next_unlabeled].labels = labels;
+                next_unlabeled += 1;
+                true
+            });
         visited.map_err(|e| corrupt_label_index_error(&e))
     }
 }
@@ -82,18 +95,24 @@ impl Shard {
         (range, mut days): (TimeRange, Vec<i64>),
         tombstones: &[Tombstone],
     ) -> Result<Vec<SelectedSeries>, Failure> {
-        let positions =
-            (0..).zip(&series).map(|(at, s)| ((s.location.source, s.location.slot), at)).collect();
+        let positions = (0..)
+            .zip(&series)
+            .map(|(at, s)| ((s.location.source, s.location.slot), at))
+            .collect();
         let mut union = SeriesUnion { series, positions };
         let has_no_deletions = |reference| !may_have_deleted_samples(tombstones, reference, range);
 
         let (days_with_pages, mut files) = self.days_with_pages_and_day_files(range);
         files.retain(|file| {
-            is_day_within_range(file.day, range) && days_with_pages.binary_search(&file.day).is_err()
+            is_day_within_range(file.day, range)
+                && days_with_pages.binary_search(&file.day).is_err()
         });
         if !files.is_empty() {
             days.retain(|day| files.binary_search_by_key(day, |file| file.day).is_err());
-            for cached in self.matching_series_in_day_files(&files, request, tenant)?.iter() {
+            for cached in self
+                .matching_series_in_day_files(&files, request, tenant)?
+                .iter()
+            {
                 let (series, is_new) = union.get_or_insert_series(cached.location);
                 series.has_samples_for_certain =
                     series.has_samples_for_certain || has_no_deletions(cached.location.reference);
@@ -120,7 +139,9 @@ impl Shard {
         tenant: u32,
     ) -> Result<Arc<Vec<SelectedSeries>>, Failure> {
         let mut key = files.len().to_le_bytes().to_vec();
-        files.iter().for_each(|file| file.record.id.encode_into(&mut key));
+        files
+            .iter()
+            .for_each(|file| file.record.id.encode_into(&mut key));
         for matcher in request.matchers.iter() {
             key.push(matcher.match_op() as u8);
             put_length_prefixed_bytes(&mut key, matcher.name().as_bytes());
@@ -137,7 +158,11 @@ impl Shard {
                     union.add_matching_series(&index, request, |_| false)?;
                 }
             }
-            let labels: usize = union.series.iter().map(|series| series.labels.as_bytes().len()).sum();
+            let labels: usize = union
+                .series
+                .iter()
+                .map(|series| series.labels.as_bytes().len())
+                .sum();
             let bytes = labels + union.series.capacity() * size_of::<SelectedSeries>();
             Ok((union.series, bytes))
         })?)

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use model::histogram::ResetHint;
 use model::seam::{
-    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, Terms, Windows,
+    Projection, SelectRequest, SeriesData, SeriesExemplars, SeriesIter, SeriesSource, Terms,
+    Windows,
 };
 use model::{Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, StringSet, TenantId};
 
@@ -32,17 +33,23 @@ impl SeriesSource for Reader {
     ) -> Result<Box<dyn SeriesIter + 'a>, Failure> {
         let _selection = self.0.lock_for_series_selection(request)?;
         let mut selected = self.0.select_series(request, None, projection)?;
-        let selected_bytes: u64 =
-            selected.iter().map(|p| (p.labels.as_bytes().len() + size_of::<SelectedSeries>()) as u64).sum();
+        let selected_bytes: u64 = selected
+            .iter()
+            .map(|p| (p.labels.as_bytes().len() + size_of::<SelectedSeries>()) as u64)
+            .sum();
         let charge = MemoryCharge::new(&request.budget, selected_bytes)?;
 
         // Open a database cursor only if needed: it costs more than most small selects, and many
         // shards have no match or only need the newest samples from the head.
         let mut samples = None;
         if selected.iter().any(|series| series.newest.is_none()) {
-            request.budget.check_cancellation_and_limits_after_series(selected.len())?;
+            request
+                .budget
+                .check_cancellation_and_limits_after_series(selected.len())?;
             selected.sort_unstable_by_key(|series| series.location);
-            request.budget.check_cancellation_and_limits_after_series(selected.len())?;
+            request
+                .budget
+                .check_cancellation_and_limits_after_series(selected.len())?;
             let locations = selected
                 .iter()
                 .filter(|series| series.newest.is_none())
@@ -72,7 +79,9 @@ impl SeriesSource for Reader {
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
-        Terms::Names.collect_sorted_label_names_or_values(self, request, limit).map(|names| Vec::from(&names))
+        Terms::Names
+            .collect_sorted_label_names_or_values(self, request, limit)
+            .map(|names| Vec::from(&names))
     }
 
     fn label_values(
@@ -104,7 +113,10 @@ impl SeriesSource for Reader {
         self.0.collect_label_names_or_values(request, terms, found)
     }
 
-    fn compute_label_digest(&self, request: &SelectRequest) -> Result<model::digest::Digest, Failure> {
+    fn compute_label_digest(
+        &self,
+        request: &SelectRequest,
+    ) -> Result<model::digest::Digest, Failure> {
         self.0.compute_indexed_labels_digest(request)
     }
 
@@ -113,15 +125,20 @@ impl SeriesSource for Reader {
         let (exemplars_by_ref, bytes) = {
             let state = self.0.lock_state_unless_reads_blocked()?;
             let head = &state.head;
-            let Some(tenant) = head.find_tenant(request.tenant.as_str()) else { return Ok(Vec::new()) };
+            let Some(tenant) = head.find_tenant(request.tenant.as_str()) else {
+                return Ok(Vec::new());
+            };
             let mut exemplars_by_ref: HashMap<u64, Vec<Exemplar>> = HashMap::new();
             let mut bytes = 0;
-            for numbered in head
-                .exemplars
-                .visible_exemplars_in_range(tenant, clip_time_range_to_retention(head, request.range))
-            {
+            for numbered in head.exemplars.visible_exemplars_in_range(
+                tenant,
+                clip_time_range_to_retention(head, request.range),
+            ) {
                 bytes += (size_of::<Exemplar>() + numbered.exemplar.labels.as_bytes().len()) as u64;
-                exemplars_by_ref.entry(numbered.series_ref).or_default().push(numbered.exemplar.clone());
+                exemplars_by_ref
+                    .entry(numbered.series_ref)
+                    .or_default()
+                    .push(numbered.exemplar.clone());
             }
             (exemplars_by_ref, bytes)
         };
@@ -143,19 +160,31 @@ impl SeriesSource for Reader {
                     .filter_map(|location| exemplars_by_ref.get(&location.reference));
                 let mut exemplars: Vec<Exemplar> = found.flatten().cloned().collect();
                 exemplars.sort_by_key(|e| e.timestamp);
-                SeriesExemplars { labels: series.labels, exemplars }
+                SeriesExemplars {
+                    labels: series.labels,
+                    exemplars,
+                }
             })
             .collect();
         result.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
         Ok(result)
     }
 
-    fn metadata(&self, tenant: &TenantId, family: Option<&str>) -> Result<Vec<MetricMetadata>, Failure> {
+    fn metadata(
+        &self,
+        tenant: &TenantId,
+        family: Option<&str>,
+    ) -> Result<Vec<MetricMetadata>, Failure> {
         let state = self.0.lock_state_unless_reads_blocked()?;
         let head = &state.head;
-        let Some(tenant) = head.find_tenant(tenant.as_str()) else { return Ok(Vec::new()) };
+        let Some(tenant) = head.find_tenant(tenant.as_str()) else {
+            return Ok(Vec::new());
+        };
         Ok(match family {
-            Some(family) => head.metadata.metadata_of_metric_family(tenant, family).to_vec(),
+            Some(family) => head
+                .metadata
+                .metadata_of_metric_family(tenant, family)
+                .to_vec(),
             None => head.metadata.metadata_of_tenant(tenant).cloned().collect(),
         })
     }
@@ -185,13 +214,16 @@ impl SeriesIter for SelectedSeriesIter<'_> {
 
         self.charge.budget.check_cancellation_and_limits()?;
         let (Some(samples), None) = (&mut self.samples, series.newest) else {
-            out.timestamps.extend(series.newest.map(|(timestamp, _)| timestamp));
+            out.timestamps
+                .extend(series.newest.map(|(timestamp, _)| timestamp));
             out.values.extend(series.newest.map(|(_, value)| value));
             out.labels = series.labels;
             return Ok(true);
         };
 
-        let windows = self.windows.filter(|_| series.extra_locations.is_empty() && samples.has_day_files());
+        let windows = self
+            .windows
+            .filter(|_| series.extra_locations.is_empty() && samples.has_day_files());
         samples.read_samples(series.location, series.floor, windows.as_ref(), out)?;
         if windows.is_some() && !out.histograms.is_empty() {
             // A histogram's counter reset hint depends on the sample before it, which a read
@@ -202,7 +234,10 @@ impl SeriesIter for SelectedSeriesIter<'_> {
         }
 
         if !series.extra_locations.is_empty() {
-            let mut parts = vec![(Precedence::for_in_order_samples(LogIndex(0)), std::mem::take(out))];
+            let mut parts = vec![(
+                Precedence::for_in_order_samples(LogIndex(0)),
+                std::mem::take(out),
+            )];
             for (rank, location) in (1..).zip(&series.extra_locations) {
                 let mut part = SeriesData::default();
                 samples.read_samples(*location, series.floor, None, &mut part)?;
@@ -211,7 +246,9 @@ impl SeriesIter for SelectedSeriesIter<'_> {
             merge_samples_by_precedence(&parts, out);
         }
 
-        self.charge.budget.charge_shared_thread_work(out.timestamps.len() as u64)?;
+        self.charge
+            .budget
+            .charge_shared_thread_work(out.timestamps.len() as u64)?;
         if !out.histograms.is_empty() {
             self.charge.budget.fail_if_blocking_is_forbidden()?;
             set_reset_hints(out);
@@ -222,8 +259,8 @@ impl SeriesIter for SelectedSeriesIter<'_> {
 }
 
 /// Sets the counter reset hint of each histogram from the sample before it
-/// ([`Histogram::derive_counter_reset_hint`]). The first sample has no predecessor here, so its hint relies on
-/// what was known when it was stored.
+/// ([`Histogram::derive_counter_reset_hint`]). The first sample has no predecessor here, so its
+/// hint relies on what was known when it was stored.
 fn set_reset_hints(out: &mut SeriesData) {
     let mut previous: Option<(u32, Arc<Histogram>)> = None;
     for (row, histogram) in &mut out.histograms {

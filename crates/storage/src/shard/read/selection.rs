@@ -1,4 +1,5 @@
-//! Selects a request's series from the head's label index and the indexes of the sealed days in its range.
+//! Selects a request's series from the head's label index and the indexes of the sealed days in its
+//! range.
 //!
 //! The shard's lock is held only to look up a few thousand series at a time, because writes wait
 //! for it even while the query's thread is descheduled. No series is removed from memory meanwhile
@@ -35,7 +36,11 @@ impl SampleLocation {
     #[inline]
     fn from_head_series(head: &Head, sid: u32) -> Self {
         let (source, slot) = head.series.series_location_in_head(sid);
-        Self { source, slot, reference: head.series.series_ref(sid) }
+        Self {
+            source,
+            slot,
+            reference: head.series.series_ref(sid),
+        }
     }
 
     pub(super) fn to_source_slot_ref_tuple(self) -> SeriesLocation {
@@ -106,8 +111,14 @@ pub(in crate::shard) fn locate_head_series_and_check_samples_in_range(
     sids: impl Iterator<Item = u32>,
     range: TimeRange,
 ) -> Vec<(SampleLocation, Presence)> {
-    let mut located: Vec<_> =
-        sids.map(|sid| (SampleLocation::from_head_series(head, sid), Presence::Unknown)).collect();
+    let mut located: Vec<_> = sids
+        .map(|sid| {
+            (
+                SampleLocation::from_head_series(head, sid),
+                Presence::Unknown,
+            )
+        })
+        .collect();
     located.iter_mut().for_each(|(location, presence)| {
         *presence = check_head_series_has_samples_in_range(head, *location, range)
     });
@@ -129,7 +140,11 @@ pub(super) fn check_head_series_has_samples_in_range(
     let has_sample = state.last_timestamp <= range.until
         && state.bits != STALE_NAN_BITS
         && !source.slots_with_newest_deleted.contains(&slot);
-    if has_sample { Presence::Some } else { Presence::Unknown }
+    if has_sample {
+        Presence::Some
+    } else {
+        Presence::Unknown
+    }
 }
 
 /// Returns the newest float sample of a series in the head, or `None` if that sample may be a
@@ -137,7 +152,10 @@ pub(super) fn check_head_series_has_samples_in_range(
 fn newest_float_sample_in_head(head: &Head, location: SampleLocation) -> Option<(i64, f64)> {
     let source = &head.sources[location.source];
     let slot = &source.slots[location.slot as usize];
-    source.extras.is_none().then(|| (slot.last_timestamp, f64::from_bits(slot.bits)))
+    source
+        .extras
+        .is_none()
+        .then(|| (slot.last_timestamp, f64::from_bits(slot.bits)))
 }
 
 /// Returns whether a tombstone may hide samples of series `reference` in `range`.
@@ -146,7 +164,9 @@ pub(in crate::shard) fn may_have_deleted_samples(
     reference: u64,
     range: TimeRange,
 ) -> bool {
-    tombstones.iter().any(|t| ranges_overlap(t.range, range) && t.refs.binary_search(&reference).is_ok())
+    tombstones
+        .iter()
+        .any(|t| ranges_overlap(t.range, range) && t.refs.binary_search(&reference).is_ok())
 }
 
 pub(in crate::shard) fn ranges_overlap(a: TimeRange, b: TimeRange) -> bool {
@@ -167,7 +187,10 @@ pub(in crate::shard) fn is_day_within_range(day: i64, range: TimeRange) -> bool 
 
 /// Returns `range` without the part before the shard's retention floor.
 pub(in crate::shard) fn clip_time_range_to_retention(head: &Head, range: TimeRange) -> TimeRange {
-    TimeRange { after: range.after.max(head.floor.saturating_sub(1)), until: range.until }
+    TimeRange {
+        after: range.after.max(head.floor.saturating_sub(1)),
+        until: range.until,
+    }
 }
 
 pub(in crate::shard) fn corrupt_label_index_error(error: &IndexError) -> Failure {
@@ -198,7 +221,9 @@ impl Shard {
         self.find_series_refs_in_label_indexes(tenant, range, |index| {
             selectors
                 .iter()
-                .try_fold(RoaringBitmap::new(), |found, matchers| Ok(found | index.select_series(matchers)?))
+                .try_fold(RoaringBitmap::new(), |found, matchers| {
+                    Ok(found | index.select_series(matchers)?)
+                })
         })
     }
 
@@ -225,7 +250,12 @@ impl Shard {
         for day in self.indexed_days(range) {
             for sealed in self.label_indexes_of_day(day, tenant)? {
                 let found = find(sealed.label_index()).map_err(corrupt)?;
-                refs.extend(sealed.series_locations(found)?.into_iter().map(|(.., reference)| reference));
+                refs.extend(
+                    sealed
+                        .series_locations(found)?
+                        .into_iter()
+                        .map(|(.., reference)| reference),
+                );
             }
         }
 
@@ -269,9 +299,13 @@ impl Shard {
     ) -> Result<Vec<SelectedSeries>, Failure> {
         let ((tenant, index), range, allowed_ids, tombstones, floors) = {
             let head = &self.lock_state_unless_reads_blocked()?.head;
-            let Some(found) = head.tenant_label_index(&request.tenant) else { return Ok(Vec::new()) };
+            let Some(found) = head.tenant_label_index(&request.tenant) else {
+                return Ok(Vec::new());
+            };
             let allowed_ids: Option<RoaringBitmap> = refs.map(|refs| {
-                refs.iter().filter_map(|reference| head.series.find_any_by_ref(*reference)).collect()
+                refs.iter()
+                    .filter_map(|reference| head.series.find_any_by_ref(*reference))
+                    .collect()
             });
             (
                 found,
@@ -289,25 +323,42 @@ impl Shard {
         if let Some(allowed_ids) = allowed_ids {
             ids &= allowed_ids;
         }
-        request.budget.charge_shared_thread_work(SERIES_LOOKUP_COST * ids.len())?;
+        request
+            .budget
+            .charge_shared_thread_work(SERIES_LOOKUP_COST * ids.len())?;
 
         let days = self.indexed_days(range);
-        let has_floors = floors.highest_retention_floor(&request.tenant) > range.after.saturating_add(1);
-        let names = projection.labels.as_deref().filter(|_| days.is_empty() && !has_floors);
+        let has_floors =
+            floors.highest_retention_floor(&request.tenant) > range.after.saturating_add(1);
+        let names = projection
+            .labels
+            .as_deref()
+            .filter(|_| days.is_empty() && !has_floors);
 
         let mut selected = Vec::with_capacity(usize::try_from(ids.len()).unwrap_or(0));
         let mut found = Vec::with_capacity(selected.capacity().min(SERIES_PER_LOCK));
         let mut may_have_duplicates = false;
         for chunk in split_series_ids_into_batches(&ids) {
-            request.budget.check_cancellation_and_limits_after_series(chunk.len())?;
+            request
+                .budget
+                .check_cancellation_and_limits_after_series(chunk.len())?;
             found.clear();
             {
                 let head = &self.lock_state_unless_reads_blocked()?.head;
-                for (&sid, (location, presence)) in chunk
-                    .iter()
-                    .zip(locate_head_series_and_check_samples_in_range(head, chunk.iter().copied(), range))
+                for (&sid, (location, presence)) in
+                    chunk
+                        .iter()
+                        .zip(locate_head_series_and_check_samples_in_range(
+                            head,
+                            chunk.iter().copied(),
+                            range,
+                        ))
                 {
-                    let presence = if refs.is_some() { Presence::Unknown } else { presence };
+                    let presence = if refs.is_some() {
+                        Presence::Unknown
+                    } else {
+                        presence
+                    };
                     if presence != Presence::None {
                         may_have_duplicates |= head.series.is_evicted(sid);
                         let has_sample = presence == Presence::Some;
@@ -323,7 +374,14 @@ impl Shard {
 
             if may_have_duplicates && names.is_some() {
                 // The full labels are needed to recognize locations that belong to the same series.
-                return self.select_series(request, refs, &Projection { labels: None, ..*projection });
+                return self.select_series(
+                    request,
+                    refs,
+                    &Projection {
+                        labels: None,
+                        ..*projection
+                    },
+                );
             }
 
             let index = index.read_lock_index_with_query_budget(&request.budget)?;
@@ -353,7 +411,8 @@ impl Shard {
                 &tombstones,
             )?;
             may_have_duplicates |= selected.len() > in_head;
-            selected.retain(|series| refs.is_none_or(|refs| refs.contains(&series.location.reference)));
+            selected
+                .retain(|series| refs.is_none_or(|refs| refs.contains(&series.location.reference)));
         }
         if has_floors {
             selected.retain_mut(|series| {
@@ -363,14 +422,19 @@ impl Shard {
                 )
             });
         }
-        Ok(if may_have_duplicates { merge_duplicate_series(selected) } else { selected })
+        Ok(if may_have_duplicates {
+            merge_duplicate_series(selected)
+        } else {
+            selected
+        })
     }
 }
 
 /// Merges selected series that have the same labels, oldest ref first.
 fn merge_duplicate_series(mut selected: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
     selected.sort_by(|a, b| {
-        (a.labels.as_bytes(), a.location.reference).cmp(&(b.labels.as_bytes(), b.location.reference))
+        (a.labels.as_bytes(), a.location.reference)
+            .cmp(&(b.labels.as_bytes(), b.location.reference))
     });
 
     let mut merged: Vec<SelectedSeries> = Vec::with_capacity(selected.len());

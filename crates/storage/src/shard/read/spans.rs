@@ -1,8 +1,9 @@
 //! Finds the first stored page of a page group that can have samples after a given time, so that
 //! reading recent data costs the same at any time of day.
 //!
-//! Keys are ordered by a page's oldest sample, and pages may have any length. The keys alone therefore do not show which
-//! earlier pages reach into a range, and the database must read a page to return its key.
+//! Keys are ordered by a page's oldest sample, and pages may have any length. The keys alone
+//! therefore do not show which earlier pages reach into a range, and the database must read a page
+//! to return its key.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +45,10 @@ impl Spans {
     /// Creates an empty table of page time spans for a database that already has pages on `days`.
     /// The spans of those days count as unknown.
     pub(in crate::shard) fn new(days: impl IntoIterator<Item = i64>) -> Self {
-        Self(RwLock::new(SpanTable { unknown_days: days.into_iter().collect(), spans: HashMap::new() }))
+        Self(RwLock::new(SpanTable {
+            unknown_days: days.into_iter().collect(),
+            spans: HashMap::new(),
+        }))
     }
 
     /// Records the time span that a page covers. Must be called before the page is written.
@@ -71,12 +75,23 @@ impl Spans {
 
     /// Returns where to start reading the pages of one target's series (`source`) on `day` to find
     /// the samples newer than `after` (ms).
-    pub(in crate::shard) fn find_page_scan_start(&self, day: i64, source: u32, after: i64) -> ScanStart {
+    pub(in crate::shard) fn find_page_scan_start(
+        &self,
+        day: i64,
+        source: u32,
+        after: i64,
+    ) -> ScanStart {
         let table = self.0.read();
         if table.unknown_days.contains(&day) {
-            return ScanStart { min_time: Some(i64::MIN), skipped_until: i64::MIN };
+            return ScanStart {
+                min_time: Some(i64::MIN),
+                skipped_until: i64::MIN,
+            };
         }
-        let spans = table.spans.get(&(day, source)).map_or(&[][..], Vec::as_slice);
+        let spans = table
+            .spans
+            .get(&(day, source))
+            .map_or(&[][..], Vec::as_slice);
         let (older, rest) = spans.split_at(spans.partition_point(|(_, newest)| *newest <= after));
         ScanStart {
             min_time: rest.first().map(|(oldest, _)| *oldest),
@@ -85,13 +100,19 @@ impl Spans {
     }
 }
 
-fn insert_page_time_span_merging_over_limit(spans: &mut Vec<(i64, i64)>, (oldest, newest): (i64, i64)) {
-    if spans[..spans.partition_point(|span| span.0 <= oldest)].last().is_some_and(|span| span.1 >= newest) {
+fn insert_page_time_span_merging_over_limit(
+    spans: &mut Vec<(i64, i64)>,
+    (oldest, newest): (i64, i64),
+) {
+    if spans[..spans.partition_point(|span| span.0 <= oldest)]
+        .last()
+        .is_some_and(|span| span.1 >= newest)
+    {
         return;
     }
 
-    let within =
-        spans.partition_point(|span| span.0 < oldest)..spans.partition_point(|span| span.1 <= newest);
+    let within = spans.partition_point(|span| span.0 < oldest)
+        ..spans.partition_point(|span| span.1 <= newest);
     spans.splice(within, [(oldest, newest)]);
 
     // If there are more than `MAX_SPANS` time spans, merge the two adjacent ones with the shortest
@@ -145,12 +166,26 @@ mod tests {
     #[test]
     fn day_with_unknown_page_time_spans_is_read_from_its_first_page() {
         let spans = Spans::new([1]);
-        [page_key(0, 9), page_key(10, 19)].iter().for_each(|page| spans.record_page_time_span(page));
-        assert_eq!(spans.find_page_scan_start(1, 7, 15).min_time, Some(i64::MIN));
+        [page_key(0, 9), page_key(10, 19)]
+            .iter()
+            .for_each(|page| spans.record_page_time_span(page));
+        assert_eq!(
+            spans.find_page_scan_start(1, 7, 15).min_time,
+            Some(i64::MIN)
+        );
         spans.mark_day_time_spans_known(1);
-        assert_eq!(spans.find_page_scan_start(1, 7, 15), ScanStart { min_time: Some(10), skipped_until: 9 });
+        assert_eq!(
+            spans.find_page_scan_start(1, 7, 15),
+            ScanStart {
+                min_time: Some(10),
+                skipped_until: 9
+            }
+        );
         spans.clear_day_time_spans(1);
-        assert_eq!(spans.find_page_scan_start(1, 7, 15).min_time, Some(i64::MIN));
+        assert_eq!(
+            spans.find_page_scan_start(1, 7, 15).min_time,
+            Some(i64::MIN)
+        );
         assert!(spans.0.read().spans.is_empty());
     }
 }

@@ -37,11 +37,19 @@ impl Shard {
         let (found, floor) = {
             let head = &self.state.read().head;
             let sources = |tenant_number| {
-                head.sources.iter_with_ids().filter(move |(_, source)| source.tenant == tenant_number)
+                head.sources
+                    .iter_with_ids()
+                    .filter(move |(_, source)| source.tenant == tenant_number)
             };
-            let found = head.tenant_label_index(tenant).map(|(tenant_number, index)| {
-                (tenant_number, index, sources(tenant_number).map(|(id, _)| id).collect::<Vec<_>>())
-            });
+            let found = head
+                .tenant_label_index(tenant)
+                .map(|(tenant_number, index)| {
+                    (
+                        tenant_number,
+                        index,
+                        sources(tenant_number).map(|(id, _)| id).collect::<Vec<_>>(),
+                    )
+                });
             (found, head.floor)
         };
         let Some((tenant_number, index, sources)) = found else {
@@ -55,7 +63,12 @@ impl Shard {
             let state = self.state.read();
             for source in ids.iter().filter_map(|id| state.head.sources.get(*id)) {
                 extend_time_range_to_head_samples(source, floor, &mut totals);
-                pages.extend(source.sealed.iter().map(|page| Arc::clone(&page.content.bytes)));
+                pages.extend(
+                    source
+                        .sealed
+                        .iter()
+                        .map(|page| Arc::clone(&page.content.bytes)),
+                );
             }
             drop(state);
             for bytes in pages {
@@ -64,15 +77,25 @@ impl Shard {
             }
         }
 
-        totals.min_time =
-            totals.min_time.min(self.oldest_timestamp_on_disk((tenant, tenant_number), &sources, floor)?);
+        totals.min_time = totals.min_time.min(self.oldest_timestamp_on_disk(
+            (tenant, tenant_number),
+            &sources,
+            floor,
+        )?);
 
         let _selection = self.selection_lock.read();
-        let deleted = self.fully_deleted_series().into_iter().nth(tenant_number as usize).unwrap_or_default();
+        let deleted = self
+            .fully_deleted_series()
+            .into_iter()
+            .nth(tenant_number as usize)
+            .unwrap_or_default();
         let index = index.read_lock_index();
         totals.series = index.len().saturating_sub(deleted.len());
         totals.chunks += totals.series;
-        Ok(encode_shard_tsdb_status(totals, index.series_counts_by_label_pair(&deleted)))
+        Ok(encode_shard_tsdb_status(
+            totals,
+            index.series_counts_by_label_pair(&deleted),
+        ))
     }
 
     /// Returns the oldest sample timestamp at or after `floor` that is stored on disk for the
@@ -83,7 +106,11 @@ impl Shard {
         sources: &[u32],
         floor: i64,
     ) -> Result<i64, StorageError> {
-        for day in self.stored_days().into_iter().filter(|day| *day >= day_number_of_timestamp(floor)) {
+        for day in self
+            .stored_days()
+            .into_iter()
+            .filter(|day| *day >= day_number_of_timestamp(floor))
+        {
             let version = (day, self.days.log_index_of_last_day_change(day));
             if let Some((cached_version, oldest)) = self.oldest_samples.0.lock().get(tenant)
                 && *cached_version == version
@@ -93,14 +120,26 @@ impl Shard {
 
             let is_flushed = version.1 <= self.durable_raft_state().0.0;
             let in_pages = self.oldest_timestamp_in_day_pages(day, sources, floor)?;
-            let in_file =
-                self.days.get(day).file.map(|file| file.min_time(tenant_number)).transpose()?.flatten();
-            let Some(oldest) = in_pages.into_iter().chain(in_file.map(|time| time.max(floor))).min() else {
+            let in_file = self
+                .days
+                .get(day)
+                .file
+                .map(|file| file.min_time(tenant_number))
+                .transpose()?
+                .flatten();
+            let Some(oldest) = in_pages
+                .into_iter()
+                .chain(in_file.map(|time| time.max(floor)))
+                .min()
+            else {
                 continue;
             };
 
             if is_flushed {
-                self.oldest_samples.0.lock().insert(tenant.clone(), (version, oldest));
+                self.oldest_samples
+                    .0
+                    .lock()
+                    .insert(tenant.clone(), (version, oldest));
             }
             return Ok(oldest);
         }
@@ -120,12 +159,16 @@ impl Shard {
         let mut cursor = self.kv.open_cursor(Family::Pages);
         cursor.seek(&keys::shard_day_key_prefix(day, self.id));
         while oldest != Some(floor)
-            && let Some(page) = cursor.current_key_and_value().and_then(|(key, _)| PageKey::decode(key))
+            && let Some(page) = cursor
+                .current_key_and_value()
+                .and_then(|(key, _)| PageKey::decode(key))
             && (page.day, page.shard) == (day, self.id.0)
             && let Some(source) = sources.get(sources.partition_point(|id| *id < page.source))
         {
             if *source != page.source {
-                cursor.seek(&keys::page_key_prefix_for_series_group(day, self.id, *source, 0));
+                cursor.seek(&keys::page_key_prefix_for_series_group(
+                    day, self.id, *source, 0,
+                ));
             } else if page.max_time < floor {
                 cursor.move_to_next_key();
             } else {
@@ -139,7 +182,11 @@ impl Shard {
                     page.source,
                     page.group + u32::from(page.is_out_of_order),
                 );
-                cursor.seek(&keys::storage_page_seek_key(&group, !page.is_out_of_order, i64::MIN));
+                cursor.seek(&keys::storage_page_seek_key(
+                    &group,
+                    !page.is_out_of_order,
+                    i64::MIN,
+                ));
             }
         }
         cursor.check_iteration_error()?;
@@ -150,14 +197,25 @@ impl Shard {
 /// Extends the min and max time in `totals` to cover the in-memory samples of one scrape source
 /// that are at or after the retention cutoff `floor`.
 fn extend_time_range_to_head_samples(source: &Source, floor: i64, totals: &mut Totals) {
-    let tiles = source.tile.iter().chain(source.closed.iter().map(|closed| &closed.tile));
-    let pages = source.sealed.iter().map(|page| (page.min_time, page.max_time));
+    let tiles = source
+        .tile
+        .iter()
+        .chain(source.closed.iter().map(|closed| &closed.tile));
+    let pages = source
+        .sealed
+        .iter()
+        .map(|page| (page.min_time, page.max_time));
     let out_of_order = source
         .out_of_order
         .iter()
         .flat_map(|out_of_order| out_of_order.samples())
         .map(|sample| sample.timestamp);
-    let newest = source.slots.iter().map(|slot| slot.last_timestamp).filter(|last| *last != NEVER).max();
+    let newest = source
+        .slots
+        .iter()
+        .map(|slot| slot.last_timestamp)
+        .filter(|last| *last != NEVER)
+        .max();
     let ranges = tiles
         .filter_map(|tile| tile.time_range())
         .chain(pages)

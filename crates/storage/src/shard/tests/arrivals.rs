@@ -45,7 +45,12 @@ fn is_day_sealed_after_maintenance(node: &mut Node) -> bool {
     node.advance_shard_clock();
     node.shard.flush().unwrap();
     while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
-    node.shard.days.stored.read().get(&day_number_of_timestamp(PAST)).is_some_and(|day| day.is_sealed)
+    node.shard
+        .days
+        .stored
+        .read()
+        .get(&day_number_of_timestamp(PAST))
+        .is_some_and(|day| day.is_sealed)
 }
 
 #[test]
@@ -60,10 +65,16 @@ fn imported_series_are_created_once_and_evicted_when_nothing_arrives() {
     }
 
     assert_eq!(node.shard.metrics.series_created.get(), 2);
-    assert_eq!(advance_clock_and_evict_series(&mut node, IDLE_TIMEOUT - 70 * MINUTE), 2);
+    assert_eq!(
+        advance_clock_and_evict_series(&mut node, IDLE_TIMEOUT - 70 * MINUTE),
+        2
+    );
     assert_eq!(advance_clock_and_evict_series(&mut node, 1), 0);
     let expected: Vec<(i64, u64)> = (0..5).map(|day| (PAST + day * DAY_MS, 7)).collect();
-    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL)[&series_labels(0)], expected);
+    assert_eq!(
+        node.query_samples(all_series_matchers(), TimeRange::ALL)[&series_labels(0)],
+        expected
+    );
 }
 
 #[test]
@@ -78,14 +89,20 @@ fn eviction_timeout_of_imported_staleness_marker_starts_at_arrival() {
         ),
         (1, 0)
     );
-    assert_eq!(node.shard.count_ended_series(node.now - ENDED_TIMEOUT + 1), 1);
+    assert_eq!(
+        node.shard.count_ended_series(node.now - ENDED_TIMEOUT + 1),
+        1
+    );
     assert_eq!(advance_clock_and_evict_series(&mut node, 1), 0);
 }
 
 #[test]
 fn import_does_not_delay_eviction_of_other_series_of_its_target() {
     let mut node = Node::new();
-    node.write_batch(build_shard_write_batch(&[(0, vec![(START, 7)]), (1, vec![(START, 7)])], None));
+    node.write_batch(build_shard_write_batch(
+        &[(0, vec![(START, 7)]), (1, vec![(START, 7)])],
+        None,
+    ));
     node.now += IDLE_TIMEOUT;
     import_historical_sample(&mut node, 0, PAST, 7);
     assert_eq!(advance_clock_and_evict_series(&mut node, 1), 1);
@@ -112,7 +129,10 @@ fn imported_series_is_evicted_early_once_samples_two_days_newer_are_imported() {
         );
     }
 
-    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL)[&series_labels(0)], [(PAST, 7)]);
+    assert_eq!(
+        node.query_samples(all_series_matchers(), TimeRange::ALL)[&series_labels(0)],
+        [(PAST, 7)]
+    );
 }
 
 #[test]
@@ -142,8 +162,10 @@ fn imported_day_is_compacted_and_sealed_only_after_samples_stop_arriving() {
         assert!(node.shard.metrics.compacted_bytes.get() > compacted_before);
         node.crash_and_recover();
         assert_eq!(
-            node.query_samples(all_series_matchers(), TimeRange::from_inclusive_bounds(PAST, START - 1))
-                [&series_labels(0)],
+            node.query_samples(
+                all_series_matchers(),
+                TimeRange::from_inclusive_bounds(PAST, START - 1)
+            )[&series_labels(0)],
             expected
         );
     }

@@ -11,28 +11,42 @@ use super::*;
 /// histograms with `amount` observations for series 1. Each point lists its series again, as in
 /// OTLP.
 fn build_otlp_delta_batch(points: &[(i64, u32)]) -> ShardBatch {
-    let mut out = ShardBatch { is_delta: true, ..build_shard_write_batch(&[], None) };
+    let mut out = ShardBatch {
+        is_delta: true,
+        ..build_shard_write_batch(&[], None)
+    };
     for (second, amount) in points {
         let timestamp = START + second * 1000;
         let value = f64::from(*amount);
         out.samples.push(Sample { timestamp, value });
         out.starts.push(timestamp - 1000);
-        out.series.push(ShardSeries::New { labels: series_labels(0), key: 0 });
-        out.ends.push((out.samples.len() as u32, out.histograms.len() as u32));
+        out.series.push(ShardSeries::New {
+            labels: series_labels(0),
+            key: 0,
+        });
+        out.ends
+            .push((out.samples.len() as u32, out.histograms.len() as u32));
 
         let histogram = Histogram {
             integer: true,
             schema: 8 - (amount % 3) as i8,
             count: value,
             sum: value,
-            positive_spans: vec![Span { offset: *amount as i32 * 20, length: 1 }],
+            positive_spans: vec![Span {
+                offset: *amount as i32 * 20,
+                length: 1,
+            }],
             positive_buckets: vec![value],
             ..Histogram::default()
         };
         out.histograms.push((timestamp, Arc::new(histogram)));
         out.histogram_starts.push(timestamp - 1000);
-        out.series.push(ShardSeries::New { labels: series_labels(1), key: 7 });
-        out.ends.push((out.samples.len() as u32, out.histograms.len() as u32));
+        out.series.push(ShardSeries::New {
+            labels: series_labels(1),
+            key: 7,
+        });
+        out.ends
+            .push((out.samples.len() as u32, out.histograms.len() as u32));
     }
     out
 }
@@ -40,8 +54,12 @@ fn build_otlp_delta_batch(points: &[(i64, u32)]) -> ShardBatch {
 /// Returns a batch of delta points from `worker`, tagged with their origin as the current version's
 /// router does. Each point is `(start, end, amount)`, with times in ms after `START`.
 fn build_otlp_delta_batch_from_sender(worker: u64, points: &[(i64, i64, u32)]) -> ShardBatch {
-    let mut out =
-        build_otlp_delta_batch(&points.iter().map(|(_, _, amount)| (0, *amount)).collect::<Vec<_>>());
+    let mut out = build_otlp_delta_batch(
+        &points
+            .iter()
+            .map(|(_, _, amount)| (0, *amount))
+            .collect::<Vec<_>>(),
+    );
     for (position, (start, end, _)) in points.iter().enumerate() {
         let point = (worker + 1) << 20 | *end as u64;
         let origin = DeltaOrigin::new(START + start, START + end, point).to_start_timestamp();
@@ -52,11 +70,19 @@ fn build_otlp_delta_batch_from_sender(worker: u64, points: &[(i64, i64, u32)]) -
 }
 
 fn read_stored_series_by_number(node: &Node, i: usize) -> SeriesData {
-    let request =
-        build_series_select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
+    let request = build_series_select_request(
+        vec![Matcher::equal("__name__", format!("m{i}"))],
+        TimeRange::ALL,
+    );
     let reader = node.shard.series_reader();
     let mut data = SeriesData::default();
-    assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
+    assert!(
+        reader
+            .select(&request)
+            .unwrap()
+            .next_series(&mut data)
+            .unwrap()
+    );
     data
 }
 
@@ -68,26 +94,55 @@ fn stored_cumulative_totals(node: &Node) -> Vec<(i64, f64)> {
     assert_eq!(floats.timestamps, histograms.timestamps);
     for (row, histogram) in &histograms.histograms {
         let in_buckets: f64 = histogram.positive_buckets.iter().sum();
-        assert_eq!([histogram.count, histogram.sum, in_buckets], [floats.values[*row as usize]; 3]);
+        assert_eq!(
+            [histogram.count, histogram.sum, in_buckets],
+            [floats.values[*row as usize]; 3]
+        );
     }
-    floats.timestamps.iter().map(|timestamp| timestamp - START).zip(floats.values).collect()
+    floats
+        .timestamps
+        .iter()
+        .map(|timestamp| timestamp - START)
+        .zip(floats.values)
+        .collect()
 }
 
 fn cumulative_totals_in_write_report(report: &ShardReport) -> Vec<f64> {
-    report.totals.iter().filter(|total| total.series == 0).map(|total| total.sample.value).collect()
+    report
+        .totals
+        .iter()
+        .filter(|total| total.series == 0)
+        .map(|total| total.sample.value)
+        .collect()
 }
 
 #[test]
 fn otlp_deltas_are_added_once_across_retries_and_a_failover() {
     let mut node = Node::new();
     assert_eq!(
-        cumulative_totals_in_write_report(&node.write_batch(build_otlp_delta_batch(&[(20, 2), (10, 1)]))),
+        cumulative_totals_in_write_report(
+            &node.write_batch(build_otlp_delta_batch(&[(20, 2), (10, 1)]))
+        ),
         [0.0, 1.0, 3.0]
     );
     node.crash_and_recover();
-    let retry = node.write_batch(build_otlp_delta_batch(&[(20, 2), (10, 1), (30, 4), (30, 4)]));
-    assert_eq!((cumulative_totals_in_write_report(&retry), retry.rejected.len()), (vec![1.0, 3.0, 7.0], 0));
-    assert_eq!(stored_cumulative_totals(&node), [(9000, 0.0), (10_000, 1.0), (20_000, 3.0), (30_000, 7.0)]);
+    let retry = node.write_batch(build_otlp_delta_batch(&[
+        (20, 2),
+        (10, 1),
+        (30, 4),
+        (30, 4),
+    ]));
+    assert_eq!(
+        (
+            cumulative_totals_in_write_report(&retry),
+            retry.rejected.len()
+        ),
+        (vec![1.0, 3.0, 7.0], 0)
+    );
+    assert_eq!(
+        stored_cumulative_totals(&node),
+        [(9000, 0.0), (10_000, 1.0), (20_000, 3.0), (30_000, 7.0)]
+    );
 }
 
 #[test]
@@ -96,20 +151,35 @@ fn an_out_of_order_otlp_delta_is_added_after_the_newest_sample() {
     let mut node = Node::with_store(&kv, &store, 0);
     node.write_batch(build_otlp_delta_batch(&[(20, 2), (40, 8)]));
     for _retry in 0..2 {
-        assert!(node.write_batch(build_otlp_delta_batch(&[(10, 1), (30, 4)])).rejected.is_empty());
+        assert!(
+            node.write_batch(build_otlp_delta_batch(&[(10, 1), (30, 4)]))
+                .rejected
+                .is_empty()
+        );
         assert_eq!(
             stored_cumulative_totals(&node),
-            [(10_000, 0.0), (19_000, 0.0), (20_000, 2.0), (30_000, 2.0), (40_000, 10.0), (40_001, 15.0)]
+            [
+                (10_000, 0.0),
+                (19_000, 0.0),
+                (20_000, 2.0),
+                (30_000, 2.0),
+                (40_000, 10.0),
+                (40_001, 15.0)
+            ]
         );
     }
     assert!(store.out_of_order_warnings().is_empty());
 
     store.set_out_of_order_window(Some(0));
     assert_eq!(
-        node.write_batch(build_otlp_delta_batch(&[(35, 1)])).rejected,
+        node.write_batch(build_otlp_delta_batch(&[(35, 1)]))
+            .rejected,
         [(RejectReason::OutOfOrder, 2)].into()
     );
-    assert_eq!(stored_cumulative_totals(&node).last(), Some(&(40_001, 15.0)));
+    assert_eq!(
+        stored_cumulative_totals(&node).last(),
+        Some(&(40_001, 15.0))
+    );
 }
 
 #[test]
@@ -118,12 +188,18 @@ fn otlp_deltas_with_the_same_timestamp_are_all_counted() {
     for _retry in 0..2 {
         for (worker, amount) in [(0, 1), (1, 1), (0, 5)] {
             assert!(
-                node.write_batch(build_otlp_delta_batch_from_sender(worker, &[(0, 1000, amount)]))
-                    .rejected
-                    .is_empty()
+                node.write_batch(build_otlp_delta_batch_from_sender(
+                    worker,
+                    &[(0, 1000, amount)]
+                ))
+                .rejected
+                .is_empty()
             );
         }
-        assert_eq!(stored_cumulative_totals(&node), [(0, 0.0), (1000, 1.0), (1001, 2.0), (1002, 7.0)]);
+        assert_eq!(
+            stored_cumulative_totals(&node),
+            [(0, 0.0), (1000, 1.0), (1001, 2.0), (1002, 7.0)]
+        );
         node.crash_and_recover();
     }
 }
@@ -142,7 +218,10 @@ fn identical_delta_from_second_worker_is_not_taken_for_a_retry_after_failover() 
             assert!(node.write_batch(batch.clone()).rejected.is_empty());
             node.crash_and_recover();
         }
-        assert_eq!(stored_cumulative_totals(&node), [(0, 0.0), (1000, 1.0), (2000, 2.0), (2001, 3.0)]);
+        assert_eq!(
+            stored_cumulative_totals(&node),
+            [(0, 0.0), (1000, 1.0), (2000, 2.0), (2001, 3.0)]
+        );
         node.shard.flush().unwrap();
     }
 }
@@ -154,14 +233,28 @@ fn otlp_delta_is_rejected_when_all_nearby_timestamps_already_have_samples() {
         0,
         &(1..=1000).map(|end| (0, end, 1)).collect::<Vec<_>>(),
     ));
-    let report = node.write_batch(build_otlp_delta_batch_from_sender(1, &[(0, 1, 1), (0, 2, 1)]));
-    assert_eq!(report.rejected, [(RejectReason::DuplicateTimestamp, 2)].into());
-    assert_eq!(stored_cumulative_totals(&node).last(), Some(&(1001, 1001.0)));
+    let report = node.write_batch(build_otlp_delta_batch_from_sender(
+        1,
+        &[(0, 1, 1), (0, 2, 1)],
+    ));
+    assert_eq!(
+        report.rejected,
+        [(RejectReason::DuplicateTimestamp, 2)].into()
+    );
+    assert_eq!(
+        stored_cumulative_totals(&node).last(),
+        Some(&(1001, 1001.0))
+    );
 }
 
 #[test]
 fn initial_zero_sample_is_at_most_a_minute_before_the_first_otlp_delta() {
-    for (start, zero_at) in [(-5000, -5000), (-600_000, -60_000), (-START, -60_000), (0, -60_000)] {
+    for (start, zero_at) in [
+        (-5000, -5000),
+        (-600_000, -60_000),
+        (-START, -60_000),
+        (0, -60_000),
+    ] {
         let mut node = Node::new();
         node.write_batch(build_otlp_delta_batch_from_sender(0, &[(start, 0, 50)]));
         assert_eq!(stored_cumulative_totals(&node), [(zero_at, 0.0), (0, 50.0)]);
@@ -173,14 +266,23 @@ fn retried_otlp_delta_is_deduplicated_across_old_and_new_node_versions() {
     // A leader of an older version has stored this total without recording which delta it came
     // from.
     let mut node = Node::new();
-    node.write_batch(ShardBatch { is_delta: false, ..build_otlp_delta_batch(&[(10, 3)]) });
+    node.write_batch(ShardBatch {
+        is_delta: false,
+        ..build_otlp_delta_batch(&[(10, 3)])
+    });
     node.write_batch(build_otlp_delta_batch_from_sender(0, &[(9000, 10_000, 3)]));
     // Each of these deltas arrives twice, through a node of an older version and one of the current
     // version, in both orders.
     node.write_batch(build_otlp_delta_batch(&[(20, 1)]));
-    node.write_batch(build_otlp_delta_batch_from_sender(0, &[(19_000, 20_000, 1), (29_000, 30_000, 1)]));
+    node.write_batch(build_otlp_delta_batch_from_sender(
+        0,
+        &[(19_000, 20_000, 1), (29_000, 30_000, 1)],
+    ));
     node.write_batch(build_otlp_delta_batch(&[(30, 1)]));
-    assert_eq!(stored_cumulative_totals(&node), [(10_000, 3.0), (20_000, 4.0), (30_000, 5.0)]);
+    assert_eq!(
+        stored_cumulative_totals(&node),
+        [(10_000, 3.0), (20_000, 4.0), (30_000, 5.0)]
+    );
 }
 
 #[test]
@@ -189,8 +291,12 @@ fn otlp_delta_is_rejected_as_retryable_until_the_previous_total_is_committed() {
     for second in [10, 30] {
         let first = Arc::new(build_otlp_delta_batch(&[(second, 1)]));
         let next = Arc::new(build_otlp_delta_batch(&[(second + 10, 1)]));
-        let plan = node.shard.plan_raft_write_entry(&[first, Arc::clone(&next)], node.now);
-        let pipelined = node.shard.plan_raft_write_entry(std::slice::from_ref(&next), node.now);
+        let plan = node
+            .shard
+            .plan_raft_write_entry(&[first, Arc::clone(&next)], node.now);
+        let pipelined = node
+            .shard
+            .plan_raft_write_entry(std::slice::from_ref(&next), node.now);
         for verdict in [&plan.verdicts[1], &pipelined.verdicts[0]] {
             assert!(
                 matches!(verdict, PlannedBatch::Rejected(ShardWriteError::Failed(f)) if f.code == Code::Unavailable)
@@ -217,7 +323,10 @@ fn otlp_delta_is_rejected_as_retryable_until_the_previous_total_is_committed() {
 fn cumulative_total_of_otlp_deltas_restarts_after_a_staleness_marker() {
     let mut node = Node::new();
     node.write_batch(build_otlp_delta_batch(&[(10, 5)]));
-    node.write_batch(build_shard_write_batch(&[(0, vec![(START + 11_000, STALE_NAN_BITS)])], None));
+    node.write_batch(build_shard_write_batch(
+        &[(0, vec![(START + 11_000, STALE_NAN_BITS)])],
+        None,
+    ));
     assert_eq!(
         cumulative_totals_in_write_report(&node.write_batch(build_otlp_delta_batch(&[(20, 1)]))),
         [0.0, 1.0]

@@ -7,36 +7,65 @@ use super::*;
 
 /// Returns a scrape batch with one series, whose fencing token has the ownership `epoch`.
 fn build_scrape_batch_with_fencing_epoch(timestamp: i64, epoch: u64) -> ShardBatch {
-    let mark = ScrapeMark { target: 9, timestamp };
-    let token = Some(FencingToken { bucket: 70, epoch, due: timestamp });
-    ShardBatch { token, ..build_shard_write_batch(&[(0, vec![(timestamp, 5)])], Some(mark)) }
+    let mark = ScrapeMark {
+        target: 9,
+        timestamp,
+    };
+    let token = Some(FencingToken {
+        bucket: 70,
+        epoch,
+        due: timestamp,
+    });
+    ShardBatch {
+        token,
+        ..build_shard_write_batch(&[(0, vec![(timestamp, 5)])], Some(mark))
+    }
 }
 
 fn is_write_rejected_by_fencing(report: &ShardReport) -> bool {
-    (report.written.samples, report.rejected.get(&RejectReason::Fenced)) == (0, Some(&1))
+    (
+        report.written.samples,
+        report.rejected.get(&RejectReason::Fenced),
+    ) == (0, Some(&1))
 }
 
 #[test]
 fn former_scraper_of_a_target_cannot_write_from_the_handover_time_on() {
     let mut node = Node::new();
-    assert_eq!(node.write_batch(build_scrape_batch_with_fencing_epoch(START, 1)).written.samples, 1);
-    let fence = Fence { buckets: vec![69, 70], epoch: 2, from: START + 10 };
+    assert_eq!(
+        node.write_batch(build_scrape_batch_with_fencing_epoch(START, 1))
+            .written
+            .samples,
+        1
+    );
+    let fence = Fence {
+        buckets: vec![69, 70],
+        epoch: 2,
+        from: START + 10,
+    };
     let entry = node.shard.build_scrape_fence_entry(&fence, START);
     assert!(
-        is_write_rejected_by_fencing(&node.write_batch(build_scrape_batch_with_fencing_epoch(START + 10, 1))),
+        is_write_rejected_by_fencing(
+            &node.write_batch(build_scrape_batch_with_fencing_epoch(START + 10, 1))
+        ),
         "the fence holds even before it is applied"
     );
     node.append_and_apply_log_entry(entry);
-    assert!(node.shard.build_scrape_fence_entry(&fence, START).is_empty(), "the fence already exists");
+    assert!(
+        node.shard
+            .build_scrape_fence_entry(&fence, START)
+            .is_empty(),
+        "the fence already exists"
+    );
 
     for round in 0..3 {
         let timestamp = START + 20 + round * 10;
-        assert!(is_write_rejected_by_fencing(
-            &node.write_batch(build_scrape_batch_with_fencing_epoch(timestamp, 1))
-        ));
-        assert!(!is_write_rejected_by_fencing(
-            &node.write_batch(build_scrape_batch_with_fencing_epoch(timestamp, 2))
-        ));
+        assert!(is_write_rejected_by_fencing(&node.write_batch(
+            build_scrape_batch_with_fencing_epoch(timestamp, 1)
+        )));
+        assert!(!is_write_rejected_by_fencing(&node.write_batch(
+            build_scrape_batch_with_fencing_epoch(timestamp, 2)
+        )));
         // The former scraper must stay locked out after a crash. The three rounds recover that
         // state from the Raft log, then from the flushed database, then from both.
         if round == 1 {
@@ -46,7 +75,9 @@ fn former_scraper_of_a_target_cannot_write_from_the_handover_time_on() {
     }
 
     assert_eq!(
-        node.write_batch(build_scrape_batch_with_fencing_epoch(START + 5, 1)).written.samples,
+        node.write_batch(build_scrape_batch_with_fencing_epoch(START + 5, 1))
+            .written
+            .samples,
         1,
         "a scrape due before the handover is accepted"
     );
@@ -59,7 +90,9 @@ fn former_scraper_of_a_target_cannot_write_from_the_handover_time_on() {
     );
 
     let stored = node.query_samples(all_series_matchers(), TimeRange::ALL);
-    let timestamps: Vec<i64> =
-        stored[&series_labels(0)].iter().map(|(timestamp, _)| timestamp - START).collect();
+    let timestamps: Vec<i64> = stored[&series_labels(0)]
+        .iter()
+        .map(|(timestamp, _)| timestamp - START)
+        .collect();
     assert_eq!(timestamps, [0, 5, 20, 30, 40, 60]);
 }

@@ -12,9 +12,14 @@ fn node_with_two_scrapes() -> Node {
     let mut node = Node::new();
     for k in 0..2 {
         node.now = START + k * 15_000;
-        let mark = ScrapeMark { target: 9, timestamp: node.now };
-        let series =
-            [(0, vec![(node.now, (3.0 + k as f64).to_bits())]), (1, vec![(node.now, 0.5f64.to_bits())])];
+        let mark = ScrapeMark {
+            target: 9,
+            timestamp: node.now,
+        };
+        let series = [
+            (0, vec![(node.now, (3.0 + k as f64).to_bits())]),
+            (1, vec![(node.now, 0.5f64.to_bits())]),
+        ];
         node.write_batch(build_shard_write_batch(&series, Some(mark)));
     }
     node.shard.flush().unwrap();
@@ -43,7 +48,14 @@ fn node_with_histogram_and_exemplar() -> Node {
     node.now = START + 30_000;
     let mut request = build_shard_write_batch(&[(0, vec![(node.now, HISTOGRAM | 8)])], None);
     let labels = Labels::from_pairs([("id", "a")]).unwrap();
-    request.exemplars = vec![(0, Exemplar { labels, value: 1.0, timestamp: node.now })];
+    request.exemplars = vec![(
+        0,
+        Exemplar {
+            labels,
+            value: 1.0,
+            timestamp: node.now,
+        },
+    )];
     node.write_batch(request);
     node.shard.flush().unwrap();
     node
@@ -65,15 +77,24 @@ fn log_entries_match_the_format_examples() {
         ("shard delete entry", &delete),
     ]);
     let bytes = read_example_bytes_from_format_doc("shard write entry");
-    let (head, Entry::Write(write)) = entry::decode_log_entry(&bytes).unwrap() else { panic!("not a write") };
-    assert_eq!((head.now_ms, write.n_batches, write.series.len()), (START, 1, 2));
+    let (head, Entry::Write(write)) = entry::decode_log_entry(&bytes).unwrap() else {
+        panic!("not a write")
+    };
+    assert_eq!(
+        (head.now_ms, write.n_batches, write.series.len()),
+        (START, 1, 2)
+    );
 }
 
 #[test]
 fn shard_state_records_match_the_storage_format_docs() {
     let node = node_with_two_scrapes();
     let later = node_with_histogram_and_exemplar();
-    let exemplar = later.kv.get(Family::State, &[&[0, 0, 0, 3, 6][..], &[0; 12]].concat()).unwrap().unwrap();
+    let exemplar = later
+        .kv
+        .get(Family::State, &[&[0, 0, 0, 3, 6][..], &[0; 12]].concat())
+        .unwrap()
+        .unwrap();
     let value = |kind: u8, rest: &[u8]| {
         let key = [&[0, 0, 0, 3, kind][..], rest].concat();
         node.kv.get(Family::State, &key).unwrap().unwrap()
@@ -98,26 +119,43 @@ fn legacy_exemplar_keys_are_migrated() {
         let found = node
             .shard
             .series_reader()
-            .exemplars(&build_series_select_request(all_series_matchers(), TimeRange::ALL))
+            .exemplars(&build_series_select_request(
+                all_series_matchers(),
+                TimeRange::ALL,
+            ))
             .unwrap();
-        found.into_iter().map(|s| (s.labels, s.exemplars)).collect::<Vec<_>>()
+        found
+            .into_iter()
+            .map(|s| (s.labels, s.exemplars))
+            .collect::<Vec<_>>()
     };
     let before = query_exemplars(&node);
     assert_eq!(before.len(), 1);
 
     let keys = |node: &Node| -> Vec<Vec<u8>> {
-        node.kv.list_keys(Family::State).into_iter().filter(|key| key[4] == 6).collect()
+        node.kv
+            .list_keys(Family::State)
+            .into_iter()
+            .filter(|key| key[4] == 6)
+            .collect()
     };
     let new_key = keys(&node).remove(0);
     let old_key = [&new_key[..9], &[0, 0, 0, 0]].concat();
     let mut batch = Batch::default();
-    batch.put(Family::State, old_key.clone(), node.kv.get(Family::State, &new_key).unwrap().unwrap());
+    batch.put(
+        Family::State,
+        old_key.clone(),
+        node.kv.get(Family::State, &new_key).unwrap().unwrap(),
+    );
     batch.delete(Family::State, new_key.clone());
     node.kv.write(batch).unwrap();
     node.kv.flush().unwrap();
 
     node.crash_and_recover();
-    assert_eq!((query_exemplars(&node), keys(&node)), (before.clone(), vec![old_key]));
+    assert_eq!(
+        (query_exemplars(&node), keys(&node)),
+        (before.clone(), vec![old_key])
+    );
 
     node.advance_shard_clock();
     node.shard.flush().unwrap();

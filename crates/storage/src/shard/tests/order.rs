@@ -9,8 +9,10 @@ use super::*;
 const MINUTE: i64 = 60_000;
 
 fn shard_leader_with_out_of_order_window(window_ms: Option<i64>) -> (Arc<Store>, Node) {
-    let (kv, store) =
-        memory_store(StoreConfig { out_of_order_window_ms: window_ms, ..StoreConfig::default() });
+    let (kv, store) = memory_store(StoreConfig {
+        out_of_order_window_ms: window_ms,
+        ..StoreConfig::default()
+    });
     let node = Node::with_store(&kv, &store, 0);
     (store, node)
 }
@@ -22,28 +24,55 @@ fn write_batch_with_samples_at_seconds(
     seconds: impl IntoIterator<Item = i64>,
 ) -> ShardBatch {
     build_shard_write_batch(
-        &[(i, seconds.into_iter().map(|second| (START + second * 1000, value)).collect())],
+        &[(
+            i,
+            seconds
+                .into_iter()
+                .map(|second| (START + second * 1000, value))
+                .collect(),
+        )],
         None,
     )
 }
 
 fn count_out_of_order_rejections(report: &ShardReport) -> u64 {
-    assert!(report.rejected.keys().all(|reason| *reason == RejectReason::OutOfOrder), "{report:?}");
+    assert!(
+        report
+            .rejected
+            .keys()
+            .all(|reason| *reason == RejectReason::OutOfOrder),
+        "{report:?}"
+    );
     report.rejected.values().sum()
 }
 
 /// Returns the seconds after `START` at which series `i` has samples or staleness markers.
 fn stored_sample_seconds(node: &Node, i: usize) -> Vec<i64> {
-    let request =
-        build_series_select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
+    let request = build_series_select_request(
+        vec![Matcher::equal("__name__", format!("m{i}"))],
+        TimeRange::ALL,
+    );
     let reader = node.shard.series_reader();
     let mut data = SeriesData::default();
-    assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
-    data.timestamps.iter().map(|timestamp| (timestamp - START) / 1000).collect()
+    assert!(
+        reader
+            .select(&request)
+            .unwrap()
+            .next_series(&mut data)
+            .unwrap()
+    );
+    data.timestamps
+        .iter()
+        .map(|timestamp| (timestamp - START) / 1000)
+        .collect()
 }
 
 fn out_of_order_warning_counts(store: &Store) -> Vec<(&'static str, u64)> {
-    store.out_of_order_warnings().iter().map(|warning| (warning.reason, warning.samples)).collect()
+    store
+        .out_of_order_warnings()
+        .iter()
+        .map(|warning| (warning.reason, warning.samples))
+        .collect()
 }
 
 fn is_rejected_as_unavailable(verdict: &PlannedBatch) -> bool {
@@ -54,12 +83,19 @@ fn is_rejected_as_unavailable(verdict: &PlannedBatch) -> bool {
 fn zero_out_of_order_window_rejects_older_samples_and_accepts_retries() {
     for value in [1, HISTOGRAM | 4] {
         let (store, mut node) = shard_leader_with_out_of_order_window(Some(0));
-        let all_samples = || write_batch_with_samples_at_seconds(0, value, (0..100).map(|k| k * 15));
-        assert_eq!(count_out_of_order_rejections(&node.write_batch(all_samples())), 0);
+        let all_samples =
+            || write_batch_with_samples_at_seconds(0, value, (0..100).map(|k| k * 15));
+        assert_eq!(
+            count_out_of_order_rejections(&node.write_batch(all_samples())),
+            0
+        );
         node.shard.flush().unwrap();
         let retry = node.write_batch(all_samples());
         assert_eq!(
-            (retry.written.samples + retry.written.histograms, count_out_of_order_rejections(&retry)),
+            (
+                retry.written.samples + retry.written.histograms,
+                count_out_of_order_rejections(&retry)
+            ),
             (100, 0)
         );
         assert_eq!(
@@ -80,8 +116,10 @@ fn zero_out_of_order_window_rejects_older_samples_and_accepts_retries() {
             0,
             "old, but in order"
         );
-        let twice =
-            build_shard_write_batch(&[(2, vec![(START + 9, value)]), (2, vec![(START, value)])], None);
+        let twice = build_shard_write_batch(
+            &[(2, vec![(START + 9, value)]), (2, vec![(START, value)])],
+            None,
+        );
         assert_eq!(
             count_out_of_order_rejections(&node.write_batch(twice)),
             1,
@@ -113,7 +151,8 @@ fn out_of_order_window_is_relative_to_the_tenants_newest_sample() {
     let (store, mut node) = shard_leader_with_out_of_order_window(Some(10 * MINUTE));
     node.write_batch(write_batch_with_samples_at_seconds(0, 1, [1000]));
     assert_eq!(
-        node.write_batch(write_batch_with_samples_at_seconds(0, 1, [400, 399])).rejections,
+        node.write_batch(write_batch_with_samples_at_seconds(0, 1, [400, 399]))
+            .rejections,
         [(0, START + 399_000, RejectReason::OutOfOrder)]
     );
 
@@ -141,15 +180,24 @@ fn write_that_depends_on_an_uncommitted_log_entry_must_be_retried() {
     let first = Arc::new(write_batch_with_samples_at_seconds(0, 1, [10, 20]));
     let other_sender = Arc::new(write_batch_with_samples_at_seconds(0, 2, [15]));
 
-    let in_flight =
-        node.shard.plan_raft_write_entry(&[Arc::clone(&first), Arc::clone(&other_sender)], node.now);
+    let in_flight = node
+        .shard
+        .plan_raft_write_entry(&[Arc::clone(&first), Arc::clone(&other_sender)], node.now);
     assert!(is_rejected_as_unavailable(&in_flight.verdicts[1]));
-    let retry = node.shard.plan_raft_write_entry(&[Arc::clone(&first)], node.now);
+    let retry = node
+        .shard
+        .plan_raft_write_entry(&[Arc::clone(&first)], node.now);
     assert!(is_rejected_as_unavailable(&retry.verdicts[0]) && retry.entry.is_empty());
 
     node.append_and_apply_log_entry(in_flight.entry);
-    assert_eq!(count_out_of_order_rejections(&node.write_batch((*first).clone())), 0);
-    assert_eq!(count_out_of_order_rejections(&node.write_batch((*other_sender).clone())), 1);
+    assert_eq!(
+        count_out_of_order_rejections(&node.write_batch((*first).clone())),
+        0
+    );
+    assert_eq!(
+        count_out_of_order_rejections(&node.write_batch((*other_sender).clone())),
+        1
+    );
     assert_eq!(stored_sample_seconds(&node, 0), [0, 10, 20]);
 }
 
@@ -162,34 +210,62 @@ fn staleness_marker_does_not_end_a_series_that_has_continued() {
     };
     let scrapes = || (0..100).map(|k| k * 15);
     node.write_batch(write_batch_with_samples_at_seconds(0, 1, scrapes()));
-    node.write_batch(write_batch_with_samples_at_seconds(1, HISTOGRAM | 4, scrapes()));
+    node.write_batch(write_batch_with_samples_at_seconds(
+        1,
+        HISTOGRAM | 4,
+        scrapes(),
+    ));
 
     // The staleness markers are out of order. They fall just before midnight, among samples that
     // are already in chunks, and among the head's newest samples. The second round repeats the
     // writes after a flush.
     for _ in 0..2 {
         for second in [29, 100, 1480] {
-            let marker = node.write_batch(write_batch_with_samples_at_seconds(0, STALE_NAN_BITS, [second]));
-            assert_eq!((marker.written.samples, count_out_of_order_rejections(&marker)), (1, 0));
-            assert_eq!(node.write_batch(stale_histogram(second)).written.histograms, 1);
+            let marker = node.write_batch(write_batch_with_samples_at_seconds(
+                0,
+                STALE_NAN_BITS,
+                [second],
+            ));
+            assert_eq!(
+                (
+                    marker.written.samples,
+                    count_out_of_order_rejections(&marker)
+                ),
+                (1, 0)
+            );
+            assert_eq!(
+                node.write_batch(stale_histogram(second)).written.histograms,
+                1
+            );
         }
         node.shard.flush().unwrap();
     }
     assert_eq!(
-        [stored_sample_seconds(&node, 0), stored_sample_seconds(&node, 1)],
+        [
+            stored_sample_seconds(&node, 0),
+            stored_sample_seconds(&node, 1)
+        ],
         [(); 2].map(|()| scrapes().collect::<Vec<_>>())
     );
-    assert_eq!(out_of_order_warning_counts(&store), [("late_staleness_marker", 12)]);
+    assert_eq!(
+        out_of_order_warning_counts(&store),
+        [("late_staleness_marker", 12)]
+    );
 
     // The staleness marker is also dropped if the newer sample is still uncommitted, or in the same
     // batch.
-    let in_flight = node
-        .shard
-        .plan_raft_write_entry(&[Arc::new(write_batch_with_samples_at_seconds(0, 1, [1600]))], node.now);
+    let in_flight = node.shard.plan_raft_write_entry(
+        &[Arc::new(write_batch_with_samples_at_seconds(0, 1, [1600]))],
+        node.now,
+    );
     assert!(
         node.shard
             .plan_raft_write_entry(
-                &[Arc::new(write_batch_with_samples_at_seconds(0, STALE_NAN_BITS, [1550]))],
+                &[Arc::new(write_batch_with_samples_at_seconds(
+                    0,
+                    STALE_NAN_BITS,
+                    [1550]
+                ))],
                 node.now
             )
             .entry
@@ -197,15 +273,25 @@ fn staleness_marker_does_not_end_a_series_that_has_continued() {
     );
     node.append_and_apply_log_entry(in_flight.entry);
     node.write_batch(build_shard_write_batch(
-        &[(2, vec![(START + 50_000, 1)]), (2, vec![(START, STALE_NAN_BITS)])],
+        &[
+            (2, vec![(START + 50_000, 1)]),
+            (2, vec![(START, STALE_NAN_BITS)]),
+        ],
         None,
     ));
     assert_eq!(stored_sample_seconds(&node, 2), [50]);
 
     // The shard generates a staleness marker when the series vanishes from a scrape, but drops it
     // because another sender has already written a newer sample.
-    let scrape =
-        |series: &[_], timestamp| build_shard_write_batch(series, Some(ScrapeMark { target: 1, timestamp }));
+    let scrape = |series: &[_], timestamp| {
+        build_shard_write_batch(
+            series,
+            Some(ScrapeMark {
+                target: 1,
+                timestamp,
+            }),
+        )
+    };
     node.write_batch(scrape(&[(3, vec![(START, 1)])], START));
     node.write_batch(write_batch_with_samples_at_seconds(3, 1, [110]));
     node.write_batch(scrape(&[], START + MINUTE));
@@ -225,16 +311,27 @@ fn backfill_keeps_staleness_markers_and_causes_no_interleaving_warning() {
         node.write_batch(past);
         node.shard.flush().unwrap();
     }
-    assert_eq!(stored_sample_seconds(&node, 0), [0, 15, 30, 60, 3570, 3585, 3600]);
+    assert_eq!(
+        stored_sample_seconds(&node, 0),
+        [0, 15, 30, 60, 3570, 3585, 3600]
+    );
     assert_eq!(out_of_order_warning_counts(&store), []);
 }
 
 #[test]
 fn samples_of_a_second_sender_are_reported_as_interleaved() {
     let (store, mut node) = shard_leader_with_out_of_order_window(None);
-    node.write_batch(write_batch_with_samples_at_seconds(0, 1, (0..100).map(|k| k * 15)));
+    node.write_batch(write_batch_with_samples_at_seconds(
+        0,
+        1,
+        (0..100).map(|k| k * 15),
+    ));
     node.write_batch(write_batch_with_samples_at_seconds(0, 1, [15, 30]));
-    assert_eq!(out_of_order_warning_counts(&store), [], "a retry is not interleaved");
+    assert_eq!(
+        out_of_order_warning_counts(&store),
+        [],
+        "a retry is not interleaved"
+    );
     node.shard.flush().unwrap();
     assert_eq!(
         count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(
@@ -245,25 +342,39 @@ fn samples_of_a_second_sender_are_reported_as_interleaved() {
         0
     );
     assert_eq!(out_of_order_warning_counts(&store), [("interleaved", 3)]);
-    let example = format!(r#"sample at {} of m0{{instance="h:1", job="a"}}"#, START + 16_000);
+    let example = format!(
+        r#"sample at {} of m0{{instance="h:1", job="a"}}"#,
+        START + 16_000
+    );
     assert_eq!(store.out_of_order_warnings()[0].example, example);
 }
 
 #[test]
 fn excess_out_of_order_samples_wait_for_a_flush_and_none_is_rejected() {
-    let (kv, store) = memory_store(StoreConfig { max_out_of_order_samples: 10, ..StoreConfig::default() });
+    let (kv, store) = memory_store(StoreConfig {
+        max_out_of_order_samples: 10,
+        ..StoreConfig::default()
+    });
     let mut node = Node::with_store(&kv, &store, 0);
     node.write_batch(write_batch_with_samples_at_seconds(0, 1, [1000]));
     assert!(!node.shard.unflushed_data_stats().is_urgent);
     assert_eq!(
-        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, 0..15))),
+        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(
+            0,
+            1,
+            0..15
+        ))),
         0
     );
     assert!(node.shard.unflushed_data_stats().is_urgent);
 
     for value in [1, HISTOGRAM | 4] {
         let plan = node.shard.plan_raft_write_entry(
-            &[Arc::new(write_batch_with_samples_at_seconds(0, value, [1001, 15]))],
+            &[Arc::new(write_batch_with_samples_at_seconds(
+                0,
+                value,
+                [1001, 15],
+            ))],
             node.now,
         );
         assert!(is_rejected_as_unavailable(&plan.verdicts[0]) && plan.entry.is_empty());
@@ -280,7 +391,11 @@ fn excess_out_of_order_samples_wait_for_a_flush_and_none_is_rejected() {
 
     node.shard.flush().unwrap();
     assert_eq!(
-        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(0, 1, [15]))),
+        count_out_of_order_rejections(&node.write_batch(write_batch_with_samples_at_seconds(
+            0,
+            1,
+            [15]
+        ))),
         0
     );
     assert_eq!(stored_sample_seconds(&node, 0).len(), 18);
@@ -288,15 +403,29 @@ fn excess_out_of_order_samples_wait_for_a_flush_and_none_is_rejected() {
 
 #[test]
 fn out_of_order_up_samples_from_two_targets_with_equal_labels_cause_no_warning() {
-    for (name, is_scrape, expected) in [("up", true, 0), ("up", false, 0), ("scrape_errors_total", true, 1)] {
+    for (name, is_scrape, expected) in [
+        ("up", true, 0),
+        ("up", false, 0),
+        ("scrape_errors_total", true, 1),
+    ] {
         let (store, mut node) = shard_leader_with_out_of_order_window(None);
         for (target, second) in [(1, 0), (1, 5), (2, 3)] {
             let mut batch = write_batch_with_samples_at_seconds(0, 1, [second]);
-            let ShardSeries::New { labels, .. } = &mut batch.series[0] else { unreachable!() };
-            *labels = Labels::from_pairs([("__name__", name), ("instance", "h:1"), ("job", "a")]).unwrap();
-            batch.scrape = is_scrape.then_some(ScrapeMark { target, timestamp: START + second * 1000 });
+            let ShardSeries::New { labels, .. } = &mut batch.series[0] else {
+                unreachable!()
+            };
+            *labels = Labels::from_pairs([("__name__", name), ("instance", "h:1"), ("job", "a")])
+                .unwrap();
+            batch.scrape = is_scrape.then_some(ScrapeMark {
+                target,
+                timestamp: START + second * 1000,
+            });
             assert_eq!(node.write_batch(batch).written.samples, 1);
         }
-        assert_eq!(store.out_of_order_warnings().len(), expected, "{name}, scraped: {is_scrape}");
+        assert_eq!(
+            store.out_of_order_warnings().len(),
+            expected,
+            "{name}, scraped: {is_scrape}"
+        );
     }
 }

@@ -17,7 +17,15 @@ fn nth_test_sample_value(series: usize, row: i64) -> u64 {
 
 fn write_one_sample_per_series(node: &mut Node, row: i64) -> ShardReport {
     let series: Vec<_> = (0..SOURCE_SERIES)
-        .map(|i| (i, vec![(nth_test_sample_timestamp(row), nth_test_sample_value(i, row))]))
+        .map(|i| {
+            (
+                i,
+                vec![(
+                    nth_test_sample_timestamp(row),
+                    nth_test_sample_value(i, row),
+                )],
+            )
+        })
         .collect();
     node.write_batch(build_shard_write_batch(&series, None))
 }
@@ -36,7 +44,11 @@ fn node_with_small_pages() -> Node {
 
 /// Reads `rows` of a series, asserts that the samples are correct, and returns the number of
 /// database keys that the read visited.
-fn count_database_keys_read_by_query(node: &Node, series: usize, rows: std::ops::RangeInclusive<i64>) -> u64 {
+fn count_database_keys_read_by_query(
+    node: &Node,
+    series: usize,
+    rows: std::ops::RangeInclusive<i64>,
+) -> u64 {
     let before = node.kv.visited_keys();
     let name = Matcher::new("__name__", MatchOp::Equal, format!("m{series}")).unwrap();
     let found = node.query_samples(
@@ -48,8 +60,11 @@ fn count_database_keys_read_by_query(node: &Node, series: usize, rows: std::ops:
     );
     assert_eq!(
         found[&series_labels(series)],
-        rows.map(|row| (nth_test_sample_timestamp(row), nth_test_sample_value(series, row)))
-            .collect::<Vec<_>>()
+        rows.map(|row| (
+            nth_test_sample_timestamp(row),
+            nth_test_sample_value(series, row)
+        ))
+        .collect::<Vec<_>>()
     );
     node.kv.visited_keys() - before
 }
@@ -78,7 +93,13 @@ fn full_head_tiles_are_sealed_in_the_background_unless_the_sealer_thread_lags() 
 
     let row = until_closed(&mut node).unwrap();
     write_one_sample_per_series(&mut node, row + 1);
-    assert_eq!((closed(&node), count_database_keys_read_by_query(&node, 0, 0..=row + 1)), (0, 0));
+    assert_eq!(
+        (
+            closed(&node),
+            count_database_keys_read_by_query(&node, 0, 0..=row + 1)
+        ),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -86,8 +107,14 @@ fn short_range_query_reads_only_overlapping_pages() {
     let node = node_with_small_pages();
     let end = PAGES * ROWS;
     assert_eq!(count_database_keys_read_by_query(&node, 0, end..=end), 0);
-    assert_eq!(count_database_keys_read_by_query(&node, 0, end - 5..=end), 1);
-    assert_eq!(count_database_keys_read_by_query(&node, 0, end - ROWS - 1..=end), 2);
+    assert_eq!(
+        count_database_keys_read_by_query(&node, 0, end - 5..=end),
+        1
+    );
+    assert_eq!(
+        count_database_keys_read_by_query(&node, 0, end - ROWS - 1..=end),
+        2
+    );
     assert_eq!(
         count_database_keys_read_by_query(&node, 0, 10 * ROWS..=10 * ROWS + 5),
         2,
@@ -103,8 +130,22 @@ fn duplicate_check_of_resent_samples_skips_earlier_storage_pages() {
     write_one_sample_per_series(&mut node, PAGES * ROWS - 5);
     assert_eq!(node.kv.visited_keys() - before, 1);
     let newer_first: Vec<_> = (0..SOURCE_SERIES)
-        .zip((0..PAGES * ROWS).step_by(100).collect::<Vec<_>>().into_iter().rev())
-        .map(|(i, row)| (i, vec![(nth_test_sample_timestamp(row), nth_test_sample_value(i, row))]))
+        .zip(
+            (0..PAGES * ROWS)
+                .step_by(100)
+                .collect::<Vec<_>>()
+                .into_iter()
+                .rev(),
+        )
+        .map(|(i, row)| {
+            (
+                i,
+                vec![(
+                    nth_test_sample_timestamp(row),
+                    nth_test_sample_value(i, row),
+                )],
+            )
+        })
         .collect();
     node.write_batch(build_shard_write_batch(&newer_first, None));
     assert_eq!(node.log.len(), entries, "all resent samples were found");
@@ -123,22 +164,37 @@ fn storage_pages_are_found_after_restart_compaction_and_out_of_order_samples() {
 
     node.shard.run_maintenance_step(u64::MAX).unwrap();
     assert_eq!(node.kv.list_keys(Family::Pages).len(), 3);
-    assert_eq!(count_database_keys_read_by_query(&node, 0, end - 200..=end), 1);
+    assert_eq!(
+        count_database_keys_read_by_query(&node, 0, end - 200..=end),
+        1
+    );
 
     node.write_batch(build_shard_write_batch(
-        &[(0, vec![(nth_test_sample_timestamp(7) + 1, nth_test_sample_value(0, 0))])],
+        &[(
+            0,
+            vec![(
+                nth_test_sample_timestamp(7) + 1,
+                nth_test_sample_value(0, 0),
+            )],
+        )],
         None,
     ));
     node.shard.flush().unwrap();
     let found = node.query_samples(
         all_series_matchers(),
-        TimeRange::from_inclusive_bounds(nth_test_sample_timestamp(7), nth_test_sample_timestamp(7) + 1),
+        TimeRange::from_inclusive_bounds(
+            nth_test_sample_timestamp(7),
+            nth_test_sample_timestamp(7) + 1,
+        ),
     );
     assert_eq!(
         found[&series_labels(0)],
         [
             (nth_test_sample_timestamp(7), nth_test_sample_value(0, 7)),
-            (nth_test_sample_timestamp(7) + 1, nth_test_sample_value(0, 0))
+            (
+                nth_test_sample_timestamp(7) + 1,
+                nth_test_sample_value(0, 0)
+            )
         ]
     );
 }

@@ -19,12 +19,26 @@ fn counter_labels(name: &str) -> Labels {
 /// Returns a batch from the HA `replica` that lists the series again for each sample, as Prometheus
 /// does. Timestamps are in ms after `START`.
 fn build_ha_replica_batch(replica: &str, samples: &[(&str, i64, u64)]) -> ShardBatch {
-    let series: Vec<_> = samples.iter().map(|(_, at, bits)| (0, vec![(START + at, *bits)])).collect();
+    let series: Vec<_> = samples
+        .iter()
+        .map(|(_, at, bits)| (0, vec![(START + at, *bits)]))
+        .collect();
     let mut batch = build_shard_write_batch(&series, None);
-    batch.series =
-        samples.iter().map(|(name, ..)| ShardSeries::New { labels: counter_labels(name), key: 0 }).collect();
+    batch.series = samples
+        .iter()
+        .map(|(name, ..)| ShardSeries::New {
+            labels: counter_labels(name),
+            key: 0,
+        })
+        .collect();
     let pair = Labels::from_pairs([("cluster", "eu")]).unwrap();
-    batch.replicas = vec![Some(Arc::new(HaReplica { pair, name: replica.into() })); samples.len()];
+    batch.replicas = vec![
+        Some(Arc::new(HaReplica {
+            pair,
+            name: replica.into()
+        }));
+        samples.len()
+    ];
     (batch.starts, batch.histogram_starts) = (Vec::new(), Vec::new());
     batch
 }
@@ -32,12 +46,20 @@ fn build_ha_replica_batch(replica: &str, samples: &[(&str, i64, u64)]) -> ShardB
 impl Node {
     /// Writes samples from the HA `replica` that arrive at `now` (ms after `START`). Returns
     /// whether the write is acknowledged.
-    fn write_ha_replica_samples(&mut self, replica: &str, now: i64, samples: &[(&str, i64, u64)]) -> bool {
+    fn write_ha_replica_samples(
+        &mut self,
+        replica: &str,
+        now: i64,
+        samples: &[(&str, i64, u64)],
+    ) -> bool {
         self.now = START + now;
         match self.try_write_batch(build_ha_replica_batch(replica, samples)) {
             Ok(report) => {
                 assert!(report.rejected.is_empty(), "{report:?}");
-                assert_eq!(report.written.samples + report.written.histograms, samples.len() as u64);
+                assert_eq!(
+                    report.written.samples + report.written.histograms,
+                    samples.len() as u64
+                );
                 true
             }
             Err(ShardWriteError::NotCovered) => false,
@@ -56,15 +78,29 @@ impl Node {
     }
 
     fn stored_samples(&self, name: &str) -> Vec<(i64, f64)> {
-        let request = build_series_select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
+        let request =
+            build_series_select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
         let reader = self.shard.series_reader();
         let mut data = SeriesData::default();
-        assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
-        data.timestamps.iter().map(|at| at - START).zip(data.values).collect()
+        assert!(
+            reader
+                .select(&request)
+                .unwrap()
+                .next_series(&mut data)
+                .unwrap()
+        );
+        data.timestamps
+            .iter()
+            .map(|at| at - START)
+            .zip(data.values)
+            .collect()
     }
 
     fn stored_sample_seconds(&self, name: &str) -> Vec<i64> {
-        self.stored_samples(name).iter().map(|(at, _)| at / SECOND).collect()
+        self.stored_samples(name)
+            .iter()
+            .map(|(at, _)| at / SECOND)
+            .collect()
     }
 
     fn begin_new_term(&mut self) {
@@ -83,7 +119,8 @@ fn build_node_with_healthy_ha_pair() -> Node {
     let mut node = Node::new();
     for at in [0, 15, 30, 45] {
         assert!(
-            node.write_ha_replica_scrape("a", at, at) && node.write_ha_replica_scrape("b", at + 7, at + 7)
+            node.write_ha_replica_scrape("a", at, at)
+                && node.write_ha_replica_scrape("b", at + 7, at + 7)
         );
     }
     node
@@ -106,11 +143,15 @@ fn standby_sample_is_acked_after_the_active_replica_writes_and_is_not_stored() {
 fn standby_sample_is_not_acked_while_the_active_sample_is_uncommitted() {
     let node = build_node_with_healthy_ha_pair();
     let sample = |replica, at| {
-        Arc::new(build_ha_replica_batch(replica, &[("x_total", at * SECOND, (at as f64).to_bits())]))
+        Arc::new(build_ha_replica_batch(
+            replica,
+            &[("x_total", at * SECOND, (at as f64).to_bits())],
+        ))
     };
-    let plan = node
-        .shard
-        .plan_raft_write_entry(&[sample("a", 60), sample("b", 67), sample("b", 52)], START + 67 * SECOND);
+    let plan = node.shard.plan_raft_write_entry(
+        &[sample("a", 60), sample("b", 67), sample("b", 52)],
+        START + 67 * SECOND,
+    );
     assert!(matches!(
         plan.verdicts[..],
         [
@@ -136,9 +177,24 @@ fn ha_failover_continues_where_the_active_replica_stopped() {
             && node.write_ha_replica_scrape("a", 90, 75)
             && node.write_ha_replica_scrape("a", 90, 90)
     );
-    assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 82]);
-    let failover = node.shard.ha_pair_statuses(node.now).remove(0).last_failover.unwrap();
-    assert_eq!((failover.at_ms - START, failover.from.as_deref(), &*failover.to), (78_000, Some("a"), "b"));
+    assert_eq!(
+        node.stored_sample_seconds("x_total"),
+        [0, 15, 30, 45, 67, 82]
+    );
+    let failover = node
+        .shard
+        .ha_pair_statuses(node.now)
+        .remove(0)
+        .last_failover
+        .unwrap();
+    assert_eq!(
+        (
+            failover.at_ms - START,
+            failover.from.as_deref(),
+            &*failover.to
+        ),
+        (78_000, Some("a"), "b")
+    );
 }
 
 #[test]
@@ -150,20 +206,28 @@ fn delayed_ha_standby_fills_a_sample_gap_only_once() {
             assert!(node.write_ha_replica_scrape(replica, 151, at + offset));
         }
     }
-    assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 82, 97, 112, 127, 150]);
+    assert_eq!(
+        node.stored_sample_seconds("x_total"),
+        [0, 15, 30, 45, 67, 82, 97, 112, 127, 150]
+    );
 }
 
 #[test]
 fn new_leader_does_not_refill_a_sample_gap_that_an_ha_standby_filled() {
     for flushes in [false, true] {
         let mut node = build_node_with_healthy_ha_pair();
-        assert!(node.write_ha_replica_scrape("a", 90, 90) && node.write_ha_replica_scrape("b", 91, 67));
+        assert!(
+            node.write_ha_replica_scrape("a", 90, 90) && node.write_ha_replica_scrape("b", 91, 67)
+        );
         if flushes {
             node.shard.flush().unwrap();
         }
         node.begin_new_term();
         assert!(node.write_ha_replica_scrape("c", 92, 71));
-        assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 90]);
+        assert_eq!(
+            node.stored_sample_seconds("x_total"),
+            [0, 15, 30, 45, 67, 90]
+        );
     }
 }
 
@@ -171,10 +235,15 @@ fn new_leader_does_not_refill_a_sample_gap_that_an_ha_standby_filled() {
 fn a_new_leader_recognises_the_active_replica_by_its_schedule() {
     let mut node = build_node_with_healthy_ha_pair();
     node.begin_new_term();
-    assert!(node.write_ha_replica_scrape("b", 53, 52) && !node.write_ha_replica_scrape("b", 67, 67));
+    assert!(
+        node.write_ha_replica_scrape("b", 53, 52) && !node.write_ha_replica_scrape("b", 67, 67)
+    );
     assert!(node.write_ha_replica_scrape("a", 68, 60) && node.write_ha_replica_scrape("b", 68, 67));
     assert_eq!(
-        (node.stored_sample_seconds("x_total"), node.active_ha_replica()),
+        (
+            node.stored_sample_seconds("x_total"),
+            node.active_ha_replica()
+        ),
         (vec![0, 15, 30, 45, 60], Some("a".into()))
     );
 }
@@ -184,7 +253,11 @@ fn new_leader_deduplicates_an_ha_series_that_has_only_one_sample() {
     let mut node = Node::new();
     assert!(node.write_ha_replica_scrape("a", 0, 0));
     node.begin_new_term();
-    assert!([3, 18, 33].into_iter().all(|at| node.write_ha_replica_scrape("b", at, at)));
+    assert!(
+        [3, 18, 33]
+            .into_iter()
+            .all(|at| node.write_ha_replica_scrape("b", at, at))
+    );
     assert_eq!(node.stored_sample_seconds("x_total"), [0, 18, 33]);
 }
 
@@ -195,10 +268,14 @@ fn standby_samples_are_stored_while_the_active_replicas_scrapes_fail() {
     assert!(node.write_ha_replica_scrape("b", 67, 67) && node.write_ha_replica_scrape("b", 82, 82));
     for at in [90, 105, 120] {
         assert!(
-            node.write_ha_replica_scrape("a", at, at) && node.write_ha_replica_scrape("b", at + 7, at + 7)
+            node.write_ha_replica_scrape("a", at, at)
+                && node.write_ha_replica_scrape("b", at + 7, at + 7)
         );
     }
-    assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 67, 82, 105, 120]);
+    assert_eq!(
+        node.stored_sample_seconds("x_total"),
+        [0, 15, 30, 45, 67, 82, 105, 120]
+    );
     assert_eq!(node.active_ha_replica().as_deref(), Some("a"));
 }
 
@@ -216,7 +293,10 @@ fn ha_standby_continues_a_series_abandoned_by_the_active_replica_without_failove
             && node.write_ha_replica_scrape("b", 78, 67)
     );
     assert_eq!(
-        (node.stored_sample_seconds("x_total"), node.active_ha_replica()),
+        (
+            node.stored_sample_seconds("x_total"),
+            node.active_ha_replica()
+        ),
         (vec![0, 15, 30, 45, 67], Some("a".into()))
     );
 }
@@ -246,18 +326,28 @@ fn ha_pair_histograms_are_deduplicated() {
 fn ha_deadlock_across_two_shards_is_resolved_by_replica_name() {
     let mut shard_of_a = build_node_with_healthy_ha_pair();
     let mut shard_of_b = Node::new();
-    assert!([7, 22, 37].into_iter().all(|at| shard_of_b.write_ha_replica_scrape("b", at, at)));
     assert!(
-        !shard_of_a.write_ha_replica_scrape("b", 67, 67) && !shard_of_b.write_ha_replica_scrape("a", 67, 60)
+        [7, 22, 37]
+            .into_iter()
+            .all(|at| shard_of_b.write_ha_replica_scrape("b", at, at))
     );
     assert!(
-        !shard_of_a.write_ha_replica_scrape("b", 77, 67) && shard_of_b.write_ha_replica_scrape("a", 77, 60)
+        !shard_of_a.write_ha_replica_scrape("b", 67, 67)
+            && !shard_of_b.write_ha_replica_scrape("a", 67, 60)
     );
     assert!(
-        shard_of_a.write_ha_replica_scrape("a", 77, 60) && shard_of_a.write_ha_replica_scrape("b", 78, 67)
+        !shard_of_a.write_ha_replica_scrape("b", 77, 67)
+            && shard_of_b.write_ha_replica_scrape("a", 77, 60)
+    );
+    assert!(
+        shard_of_a.write_ha_replica_scrape("a", 77, 60)
+            && shard_of_a.write_ha_replica_scrape("b", 78, 67)
     );
     assert_eq!(
-        [shard_of_a.active_ha_replica(), shard_of_b.active_ha_replica()],
+        [
+            shard_of_a.active_ha_replica(),
+            shard_of_b.active_ha_replica()
+        ],
         [Some("a".into()), Some("a".into())]
     );
 }
@@ -283,12 +373,19 @@ fn series_sent_only_by_the_ha_standby_is_stored_from_its_second_sample() {
 /// `change_at` on, and `old` again a minute later. The active replica stops at `failure_at`. Times
 /// are in seconds.
 fn simulate_ha_pair_scraping_renamed_metric(change_at: i64, failure_at: i64) -> Node {
-    let exposed = |at| if (change_at..change_at + 60).contains(&at) { "new" } else { "old" };
+    let exposed = |at| {
+        if (change_at..change_at + 60).contains(&at) {
+            "new"
+        } else {
+            "old"
+        }
+    };
     let mut node = Node::new();
     let mut next = [("a", 0), ("b", 7)];
     for now in 0..240 {
-        for (replica, at) in
-            next.iter_mut().filter(|(replica, at)| *at <= now && (*replica == "b" || now < failure_at))
+        for (replica, at) in next
+            .iter_mut()
+            .filter(|(replica, at)| *at <= now && (*replica == "b" || now < failure_at))
         {
             let mut scrape = vec![(exposed(*at), *at * SECOND, 0), ("up", *at * SECOND, 0)];
             if exposed(*at - 15) != exposed(*at) {
@@ -306,16 +403,25 @@ fn simulate_ha_pair_scraping_renamed_metric(change_at: i64, failure_at: i64) -> 
 fn ha_pair_never_has_old_and_renamed_series_live_at_the_same_time() {
     // The standby is the first to see a series change at 50 s, and the active replica is the first
     // to see one at 55 s.
-    for (change, death) in
-        [50, 55].into_iter().flat_map(|at| [20, 35, 46, 61, 106, 999].map(|death| (at, death)))
+    for (change, death) in [50, 55]
+        .into_iter()
+        .flat_map(|at| [20, 35, 46, 61, 106, 999].map(|death| (at, death)))
     {
         let node = simulate_ha_pair_scraping_renamed_metric(change, death);
-        assert_eq!(node.active_ha_replica().as_deref(), Some(if death < 240 { "b" } else { "a" }));
+        assert_eq!(
+            node.active_ha_replica().as_deref(),
+            Some(if death < 240 { "b" } else { "a" })
+        );
         let stored = [node.stored_samples("old"), node.stored_samples("new")];
         for at in (0..240).map(|at| at * SECOND) {
-            let newest = stored.iter().filter_map(|samples| samples.iter().rfind(|sample| sample.0 <= at));
+            let newest = stored
+                .iter()
+                .filter_map(|samples| samples.iter().rfind(|sample| sample.0 <= at));
             let live = newest.filter(|sample| !sample.1.is_nan()).count();
-            assert_eq!(live, 1, "at {at}, change at {change}, death at {death}: {stored:?}");
+            assert_eq!(
+                live, 1,
+                "at {at}, change at {change}, death at {death}: {stored:?}"
+            );
         }
     }
 }
@@ -327,15 +433,25 @@ fn staleness_marker_from_a_failed_standby_scrape_is_never_stored() {
         node.write_ha_replica_scrape("a", 60, 60)
             && node.write_ha_replica_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)])
     );
-    assert!([75, 90, 105].into_iter().all(|at| node.write_ha_replica_scrape("a", at, at)));
-    assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 60, 75, 90, 105]);
+    assert!(
+        [75, 90, 105]
+            .into_iter()
+            .all(|at| node.write_ha_replica_scrape("a", at, at))
+    );
+    assert_eq!(
+        node.stored_sample_seconds("x_total"),
+        [0, 15, 30, 45, 60, 75, 90, 105]
+    );
 }
 
 #[test]
 fn retries_of_the_active_replica_do_not_delay_a_failover() {
     let mut node = build_node_with_healthy_ha_pair();
     for now in 67..78 {
-        assert!(node.write_ha_replica_scrape("a", now, 45) && !node.write_ha_replica_scrape("b", now, 67));
+        assert!(
+            node.write_ha_replica_scrape("a", now, 45)
+                && !node.write_ha_replica_scrape("b", now, 67)
+        );
     }
     assert!(node.write_ha_replica_scrape("a", 78, 45) && node.write_ha_replica_scrape("b", 78, 67));
 }
@@ -354,8 +470,8 @@ fn ha_standby_takes_over_a_new_series_after_a_raft_leader_change() {
     assert_eq!(node.stored_sample_seconds("x_total"), [0, 23, 33]);
 }
 
-/// Returns [`build_node_with_healthy_ha_pair`] after the active replica has sent a staleness marker at 60
-/// s, in one request with the samples `others`.
+/// Returns [`build_node_with_healthy_ha_pair`] after the active replica has sent a staleness marker
+/// at 60 s, in one request with the samples `others`.
 fn build_node_after_ha_staleness_marker(others: &[(&str, i64, u64)]) -> Node {
     let mut node = build_node_with_healthy_ha_pair();
     assert!(node.write_ha_replica_samples(
@@ -369,14 +485,28 @@ fn build_node_after_ha_staleness_marker(others: &[(&str, i64, u64)]) -> Node {
 #[test]
 fn ha_staleness_marker_is_stored_immediately_only_if_the_scrape_succeeded() {
     let one = 1.0_f64.to_bits();
-    for (name, bits, is_stored) in
-        [("up", 0, false), ("scrape_duration_seconds", one, false), ("up", one, true), ("successor", 0, true)]
-    {
+    for (name, bits, is_stored) in [
+        ("up", 0, false),
+        ("scrape_duration_seconds", one, false),
+        ("up", one, true),
+        ("successor", 0, true),
+    ] {
         let mut earlier = build_node_with_healthy_ha_pair();
         assert!(earlier.write_ha_replica_samples("a", 60_000, &[(name, 60_000, bits)]));
-        assert!(earlier.write_ha_replica_samples("a", 60_000, &[("x_total", 60_000, STALE_NAN_BITS)]));
-        for node in [build_node_after_ha_staleness_marker(&[(name, 60_000, bits)]), earlier] {
-            assert_eq!(node.stored_sample_seconds("x_total").contains(&60), is_stored, "{name}");
+        assert!(earlier.write_ha_replica_samples(
+            "a",
+            60_000,
+            &[("x_total", 60_000, STALE_NAN_BITS)]
+        ));
+        for node in [
+            build_node_after_ha_staleness_marker(&[(name, 60_000, bits)]),
+            earlier,
+        ] {
+            assert_eq!(
+                node.stored_sample_seconds("x_total").contains(&60),
+                is_stored,
+                "{name}"
+            );
         }
     }
 }
@@ -385,10 +515,18 @@ fn ha_staleness_marker_is_stored_immediately_only_if_the_scrape_succeeded() {
 fn deferred_staleness_marker_is_stored_once_the_ha_standby_confirms_it_or_stops_writing() {
     let mut confirmed = build_node_after_ha_staleness_marker(&[]);
     for _retry in 0..2 {
-        assert!(confirmed.write_ha_replica_samples("b", 67_000, &[("x_total", 67_000, STALE_NAN_BITS)]));
+        assert!(confirmed.write_ha_replica_samples(
+            "b",
+            67_000,
+            &[("x_total", 67_000, STALE_NAN_BITS)]
+        ));
     }
     let mut alone = build_node_after_ha_staleness_marker(&[]);
-    assert!([75_000, 90_000].into_iter().all(|at| alone.write_ha_replica_samples("a", at, &[("up", at, 0)])));
+    assert!(
+        [75_000, 90_000]
+            .into_iter()
+            .all(|at| alone.write_ha_replica_samples("a", at, &[("up", at, 0)]))
+    );
     for node in [confirmed, alone] {
         assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 30, 45, 60]);
         assert!(node.stored_samples("x_total")[4].1.is_nan());

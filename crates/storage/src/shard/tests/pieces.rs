@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use model::seam::{RejectReason, ScrapeMark, ShardBatch, ShardReport, ShardSeries, ShardWriteError};
+use model::seam::{
+    RejectReason, ScrapeMark, ShardBatch, ShardReport, ShardSeries, ShardWriteError,
+};
 use model::{Exemplar, Labels, MetricKind, MetricMetadata, ReplicaId, TimeRange};
 use proptest::prelude::*;
 
@@ -28,7 +30,10 @@ fn write_batch_split_into_log_entries(
             pieces.into_write_report()
         }
     };
-    (report, node.log[before..].iter().map(Vec::len).max().unwrap_or(0))
+    (
+        report,
+        node.log[before..].iter().map(Vec::len).max().unwrap_or(0),
+    )
 }
 
 proptest! {
@@ -105,23 +110,53 @@ fn request_selecting_all_series() -> SelectRequest {
 
 #[test]
 fn large_scrape_of_known_series_fits_one_log_entry_and_oversized_series_is_rejected() {
-    let mut request =
-        build_shard_write_batch(&[(0, vec![(START, 1)])], Some(ScrapeMark { target: 1, timestamp: START }));
+    let mut request = build_shard_write_batch(
+        &[(0, vec![(START, 1)])],
+        Some(ScrapeMark {
+            target: 1,
+            timestamp: START,
+        }),
+    );
     request.series = vec![ShardSeries::Known(model::SeriesRef(1)); 150_000];
-    request.samples = vec![Sample { timestamp: START, value: 1.0 }; 150_000];
+    request.samples = vec![
+        Sample {
+            timestamp: START,
+            value: 1.0
+        };
+        150_000
+    ];
     request.starts.clear();
     request.ends = (1..=150_000).map(|at| (at, 0)).collect();
     assert!(BatchPieces::split_batch_if_too_large(&Arc::new(request), 4 << 20).is_none());
 
     let mut node = Node::new();
-    let mut request =
-        build_shard_write_batch(&[(0, vec![(START, 1)]), (1, vec![(START, 2)]), (2, vec![(START, 3)])], None);
+    let mut request = build_shard_write_batch(
+        &[
+            (0, vec![(START, 1)]),
+            (1, vec![(START, 2)]),
+            (2, vec![(START, 3)]),
+        ],
+        None,
+    );
     let large = Labels::from_pairs([("__name__", "x".repeat(5000))]).unwrap();
-    request.series[1] = ShardSeries::New { labels: large, key: 1 };
+    request.series[1] = ShardSeries::New {
+        labels: large,
+        key: 1,
+    };
     let (report, _) = write_batch_split_into_log_entries(&mut node, request, 2000);
-    assert_eq!((report.written.samples, report.rejected.get(&RejectReason::LabelLimit)), (2, Some(&1)));
+    assert_eq!(
+        (
+            report.written.samples,
+            report.rejected.get(&RejectReason::LabelLimit)
+        ),
+        (2, Some(&1))
+    );
     assert_eq!(report.rejections, [(1, START, RejectReason::LabelLimit)]);
-    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL).len(), 2);
+    assert_eq!(
+        node.query_samples(all_series_matchers(), TimeRange::ALL)
+            .len(),
+        2
+    );
 }
 
 #[test]
@@ -145,13 +180,18 @@ fn shard_recovers_from_a_failed_log_apply_by_reloading_and_replaying() {
 
     let next = LogIndex(last_index.0 + 1);
     node.shard.apply_entry(next, b"no entry", b"m").unwrap_err();
-    assert!(node.shard.apply_entry(next, &node.log[0], b"m").is_err(), "nothing is applied any more");
+    assert!(
+        node.shard.apply_entry(next, &node.log[0], b"m").is_err(),
+        "nothing is applied any more"
+    );
 
     node.shard.reload_state_from_disk(ReplicaId(1)).unwrap();
     let durable = node.shard.durable_raft_state().0;
     assert_eq!(node.shard.applied_raft_state().0, durable);
     for index in durable.0 + 1..=last_index.0 {
-        node.shard.apply_entry(LogIndex(index), &node.log[index as usize], b"m").unwrap();
+        node.shard
+            .apply_entry(LogIndex(index), &node.log[index as usize], b"m")
+            .unwrap();
     }
     assert_eq!(node.shard.state_hash(), (last_index, hash));
     assert_eq!(

@@ -14,20 +14,35 @@ use crate::kv::Faults;
 fn assert_label_queries_match_samples(node: &Node, range: TimeRange, matchers: &[Matcher]) {
     let samples = node.query_samples(matchers.to_vec(), range);
     let is_data = |bits: &u64| *bits != STALE_NAN_BITS;
-    let with_data = samples.iter().filter(|(_, samples)| samples.iter().any(|(_, bits)| is_data(bits)));
+    let with_data = samples
+        .iter()
+        .filter(|(_, samples)| samples.iter().any(|(_, bits)| is_data(bits)));
     let expected: BTreeSet<&Labels> = with_data.map(|(labels, _)| labels).collect();
 
     let request = build_series_select_request(matchers.to_vec(), range);
     let reader = node.shard.series_reader();
     let found = reader.series(&request, 0).unwrap();
-    assert_eq!(found.iter().collect::<BTreeSet<_>>(), expected, "series in {range:?}");
+    assert_eq!(
+        found.iter().collect::<BTreeSet<_>>(),
+        expected,
+        "series in {range:?}"
+    );
     assert_eq!(found.len(), expected.len());
 
-    let names: BTreeSet<&str> =
-        expected.iter().flat_map(|labels| labels.iter().map(|(name, _)| name)).collect();
-    assert_eq!(reader.label_names(&request, 0).unwrap(), Vec::from_iter(names), "names in {range:?}");
+    let names: BTreeSet<&str> = expected
+        .iter()
+        .flat_map(|labels| labels.iter().map(|(name, _)| name))
+        .collect();
+    assert_eq!(
+        reader.label_names(&request, 0).unwrap(),
+        Vec::from_iter(names),
+        "names in {range:?}"
+    );
     for name in ["__name__", "instance", "job", "none"] {
-        let values: BTreeSet<&str> = expected.iter().filter_map(|labels| labels.get(name)).collect();
+        let values: BTreeSet<&str> = expected
+            .iter()
+            .filter_map(|labels| labels.get(name))
+            .collect();
         assert_eq!(
             reader.label_values(&request, name, 0).unwrap(),
             Vec::from_iter(values),
@@ -38,8 +53,10 @@ fn assert_label_queries_match_samples(node: &Node, range: TimeRange, matchers: &
 
 fn delete_series(node: &mut Node, i: usize, range: TimeRange) {
     let matchers = vec![Matcher::equal("__name__", format!("m{i}"))];
-    let entry =
-        node.shard.build_delete_samples_entry(&TenantId::anonymous(), &[matchers], range, node.now).unwrap();
+    let entry = node
+        .shard
+        .build_delete_samples_entry(&TenantId::anonymous(), &[matchers], range, node.now)
+        .unwrap();
     if !entry.is_empty() {
         node.append_and_apply_log_entry(entry);
     }
@@ -51,13 +68,18 @@ fn storage_reads_on_a_shared_thread_give_up_if_they_would_block_or_take_long() {
     // Use a sample value for which `build_shard_write_batch` adds no start timestamps.
     let samples: Vec<_> = (1..=40).map(|k| (START + k, 7)).collect();
     for sample in &samples {
-        node.write_batch(build_shard_write_batch(&[(0, vec![*sample]), (1, vec![*sample])], None));
+        node.write_batch(build_shard_write_batch(
+            &[(0, vec![*sample]), (1, vec![*sample])],
+            None,
+        ));
     }
 
     let reader = node.shard.series_reader();
     let count = |op, allowance| {
-        let request =
-            build_series_select_request(vec![Matcher::new("job", op, "a").unwrap()], TimeRange::ALL);
+        let request = build_series_select_request(
+            vec![Matcher::new("job", op, "a").unwrap()],
+            TimeRange::ALL,
+        );
         let read = || {
             let mut series = reader.select(&request)?;
             let mut data = SeriesData::default();
@@ -67,11 +89,16 @@ fn storage_reads_on_a_shared_thread_give_up_if_they_would_block_or_take_long() {
             }
             Ok::<_, model::Failure>(count)
         };
-        request.budget.try_run_on_shared_thread(allowance, read).map(Result::unwrap)
+        request
+            .budget
+            .try_run_on_shared_thread(allowance, read)
+            .map(Result::unwrap)
     };
     let values = |until| {
-        let request =
-            build_series_select_request(Vec::new(), TimeRange::from_inclusive_bounds(START, START + until));
+        let request = build_series_select_request(
+            Vec::new(),
+            TimeRange::from_inclusive_bounds(START, START + until),
+        );
         request
             .budget
             .try_run_on_shared_thread(100, || reader.label_values(&request, "__name__", 0))
@@ -82,7 +109,11 @@ fn storage_reads_on_a_shared_thread_give_up_if_they_would_block_or_take_long() {
     assert_eq!(count(MatchOp::Equal, 10_000), None, "pages are on the disk");
     node.query_samples(all_series_matchers(), TimeRange::ALL);
     assert_eq!(count(MatchOp::Equal, 10_000), Some(80));
-    assert_eq!(count(MatchOp::Equal, 400), None, "the read exceeds the allowance");
+    assert_eq!(
+        count(MatchOp::Equal, 400),
+        None,
+        "the read exceeds the allowance"
+    );
     assert_eq!(count(MatchOp::Regex, 10_000), None);
     assert_eq!(values(40), Some(vec!["m0".into(), "m1".into()]));
     assert_eq!(values(39), None, "the result requires reading samples");
@@ -100,8 +131,16 @@ fn label_value_is_found_if_one_series_among_thousands_has_samples() {
         &[(10, vec![(START + 1, 7), (START + 5, 7), (START + 9, 7)])],
         None,
     ));
-    let ended_or_later = |i: usize| (i, vec![(START + if i.is_multiple_of(2) { 1 } else { 9 }, 7)]);
-    node.write_batch(build_shard_write_batch(&(11..5000).map(ended_or_later).collect::<Vec<_>>(), None));
+    let ended_or_later = |i: usize| {
+        (
+            i,
+            vec![(START + if i.is_multiple_of(2) { 1 } else { 9 }, 7)],
+        )
+    };
+    node.write_batch(build_shard_write_batch(
+        &(11..5000).map(ended_or_later).collect::<Vec<_>>(),
+        None,
+    ));
     for (time, jobs) in [(5, vec!["b"]), (6, Vec::new())] {
         let range = TimeRange::from_inclusive_bounds(START + time, START + time);
         assert_eq!(
@@ -161,7 +200,12 @@ proptest! {
 fn series_that_ended_leave_memory_within_the_day() {
     let mut node = Node::new();
     let series = 2000..4000usize;
-    let all_series = |value: u64, at: i64| series.clone().map(|i| (i, vec![(at, value)])).collect::<Vec<_>>();
+    let all_series = |value: u64, at: i64| {
+        series
+            .clone()
+            .map(|i| (i, vec![(at, value)]))
+            .collect::<Vec<_>>()
+    };
     for k in 0..4i64 {
         node.now = START + 3_600_000 + k * 15_000;
         let mut listed = all_series(k as u64 + 1, node.now);
@@ -186,8 +230,11 @@ fn series_that_ended_leave_memory_within_the_day() {
     advance_minutes(&mut node, 20);
     let before = node.shard.memory_bytes();
     let idle = node.now - 600_000;
-    while let Some(entry) =
-        Some(node.shard.build_evict_idle_series_entry(idle, 1000, node.now)).filter(|entry| !entry.is_empty())
+    while let Some(entry) = Some(
+        node.shard
+            .build_evict_idle_series_entry(idle, 1000, node.now),
+    )
+    .filter(|entry| !entry.is_empty())
     {
         node.append_and_apply_log_entry(entry);
     }
@@ -200,12 +247,19 @@ fn series_that_ended_leave_memory_within_the_day() {
     advance_minutes(&mut node, 1);
     advance_minutes(&mut node, 1);
     assert_eq!(in_head(&node), 5, "the ended series left memory");
-    assert!(node.shard.memory_bytes() < before * 2 / 3, "{} of {before} bytes", node.shard.memory_bytes());
+    assert!(
+        node.shard.memory_bytes() < before * 2 / 3,
+        "{} of {before} bytes",
+        node.shard.memory_bytes()
+    );
 
     let read_old_samples = |node: &Node| {
         let mut found = node.query_samples(
             all_series_matchers(),
-            TimeRange { after: i64::MIN, until: START + 3_600_000 + 60_000 },
+            TimeRange {
+                after: i64::MIN,
+                until: START + 3_600_000 + 60_000,
+            },
         );
         found.retain(|_, samples| !samples.is_empty());
         found
@@ -219,9 +273,15 @@ fn series_that_ended_leave_memory_within_the_day() {
     node.write_batch(build_shard_write_batch(&[(2500, vec![(now, 9)])], None));
     delete_series(&mut node, 2600, TimeRange::ALL);
     let expected = node.query_samples(all_series_matchers(), TimeRange::ALL);
-    assert_eq!((expected.len(), expected[&series_labels(2500)].len()), (2004, 5));
+    assert_eq!(
+        (expected.len(), expected[&series_labels(2500)].len()),
+        (2004, 5)
+    );
     node.crash_and_recover();
-    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), expected);
+    assert_eq!(
+        node.query_samples(all_series_matchers(), TimeRange::ALL),
+        expected
+    );
 
     node.shard.flush().unwrap();
     assert_eq!(node.shard.purge_deleted_samples().unwrap().skipped_pages, 0);
@@ -229,11 +289,17 @@ fn series_that_ended_leave_memory_within_the_day() {
     node.advance_shard_clock();
     node.shard.flush().unwrap();
     while node.shard.run_maintenance_step(1 << 20).unwrap().has_more {}
-    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), expected);
+    assert_eq!(
+        node.query_samples(all_series_matchers(), TimeRange::ALL),
+        expected
+    );
 
     node.shard.flush().unwrap();
     node.crash_and_recover();
-    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), expected);
+    assert_eq!(
+        node.query_samples(all_series_matchers(), TimeRange::ALL),
+        expected
+    );
     assert_label_queries_match_samples(&node, TimeRange::ALL, &[Matcher::equal("job", "b")]);
 }
 
@@ -247,7 +313,9 @@ fn ended_series_of_an_idle_shard_leave_memory() {
             let now = node.now;
             let value = if k == 4 { STALE_NAN_BITS } else { 7 };
             node.write_batch(build_shard_write_batch(
-                &(2000..4000).map(|i| (i, vec![(now, value)])).collect::<Vec<_>>(),
+                &(2000..4000)
+                    .map(|i| (i, vec![(now, value)]))
+                    .collect::<Vec<_>>(),
                 None,
             ));
         }
@@ -258,8 +326,12 @@ fn ended_series_of_an_idle_shard_leave_memory() {
             let mut entries = 0;
             loop {
                 let ended = node.now - 120_000;
-                let entry =
-                    node.shard.build_evict_idle_and_stale_series_entry(i64::MIN, ended, 1000, node.now);
+                let entry = node.shard.build_evict_idle_and_stale_series_entry(
+                    i64::MIN,
+                    ended,
+                    1000,
+                    node.now,
+                );
                 if entry.is_empty() {
                     return entries;
                 }
@@ -272,26 +344,46 @@ fn ended_series_of_an_idle_shard_leave_memory() {
             node.shard.state.read().head.series.len()
         };
 
-        assert_eq!((evict(&mut node), node.shard.count_ended_series(node.now)), (0, 0));
+        assert_eq!(
+            (evict(&mut node), node.shard.count_ended_series(node.now)),
+            (0, 0)
+        );
         node.now += 150_000;
         assert_eq!(node.shard.count_ended_series(node.now - 120_000), 2000);
-        assert_eq!((evict(&mut node), node.shard.count_ended_series(node.now)), (2, 0));
+        assert_eq!(
+            (evict(&mut node), node.shard.count_ended_series(node.now)),
+            (2, 0)
+        );
         if flushed_between {
             node.shard.flush().unwrap();
         }
-        assert_eq!(series_in_memory(&node), 2000, "log entries may still refer to the series");
+        assert_eq!(
+            series_in_memory(&node),
+            2000,
+            "log entries may still refer to the series"
+        );
 
         node.now += 60_000;
-        assert_eq!((evict(&mut node), evict(&mut node)), (1, 0), "one entry settles the evictions");
+        assert_eq!(
+            (evict(&mut node), evict(&mut node)),
+            (1, 0),
+            "one entry settles the evictions"
+        );
         assert!(
             flushed_between || node.shard.unflushed_data_stats().sealed_bytes > 2000 << 10,
             "worth a flush"
         );
         node.shard.flush().unwrap();
         assert_eq!(series_in_memory(&node), 0);
-        assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), original);
+        assert_eq!(
+            node.query_samples(all_series_matchers(), TimeRange::ALL),
+            original
+        );
         node.crash_and_recover();
-        assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL), original);
+        assert_eq!(
+            node.query_samples(all_series_matchers(), TimeRange::ALL),
+            original
+        );
     }
 }
 
@@ -303,34 +395,59 @@ fn tombstones_are_kept_while_compaction_fails() {
     for k in 0..100i64 {
         node.now = START + k * 15_000;
         let now = node.now;
-        node.write_batch(build_shard_write_batch(&[(0, vec![(now, 1)]), (1, vec![(now, 2)])], None));
+        node.write_batch(build_shard_write_batch(
+            &[(0, vec![(now, 1)]), (1, vec![(now, 2)])],
+            None,
+        ));
     }
     node.shard.flush().unwrap();
     delete_series(&mut node, 0, TimeRange::ALL);
     node.shard.flush().unwrap();
 
-    let deletions = |node: &Node| node.kv.list_keys(Family::State).iter().filter(|key| key[4] == 5).count();
-    node.kv.set_injected_faults(Faults { compact_fails: true, ..Faults::default() });
+    let deletions = |node: &Node| {
+        node.kv
+            .list_keys(Family::State)
+            .iter()
+            .filter(|key| key[4] == 5)
+            .count()
+    };
+    node.kv.set_injected_faults(Faults {
+        compact_fails: true,
+        ..Faults::default()
+    });
     for _ in 0..2 {
         node.shard.purge_deleted_samples().unwrap_err();
         assert_eq!(deletions(&node), 1);
     }
 
     node.crash_and_recover();
-    node.kv.set_injected_faults(Faults { compact_fails: true, ..Faults::default() });
+    node.kv.set_injected_faults(Faults {
+        compact_fails: true,
+        ..Faults::default()
+    });
     node.shard.purge_deleted_samples().unwrap_err();
 
     node.kv.set_injected_faults(Faults::default());
     assert_eq!(node.shard.purge_deleted_samples().unwrap().deletions, 1);
     assert_eq!(deletions(&node), 0);
-    assert_eq!(node.query_samples(all_series_matchers(), TimeRange::ALL).len(), 1);
+    assert_eq!(
+        node.query_samples(all_series_matchers(), TimeRange::ALL)
+            .len(),
+        1
+    );
 }
 
 #[test]
 fn writes_and_flushes_continue_while_a_query_reads_the_index() {
     let mut node = Node::new();
     node.write_batch(build_shard_write_batch(&[(0, vec![(START, 1)])], None));
-    let (_, index) = node.shard.state.read().head.tenant_label_index(&TenantId::anonymous()).unwrap();
+    let (_, index) = node
+        .shard
+        .state
+        .read()
+        .head
+        .tenant_label_index(&TenantId::anonymous())
+        .unwrap();
 
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
@@ -344,13 +461,21 @@ fn writes_and_flushes_continue_while_a_query_reads_the_index() {
             }
             sender.send(node.shard.flush().is_ok()).unwrap();
         });
-        assert_eq!(receiver.recv_timeout(std::time::Duration::from_secs(60)), Ok(true));
+        assert_eq!(
+            receiver.recv_timeout(std::time::Duration::from_secs(60)),
+            Ok(true)
+        );
     });
 
     for _ in ["before", "after a crash"] {
         let found = node.query_samples(all_series_matchers(), TimeRange::ALL);
-        let lengths = found.into_iter().map(|(labels, samples)| (labels, samples.len()));
-        assert_eq!(Vec::from_iter(lengths), [(series_labels(0), 3), (series_labels(1), 2)]);
+        let lengths = found
+            .into_iter()
+            .map(|(labels, samples)| (labels, samples.len()));
+        assert_eq!(
+            Vec::from_iter(lengths),
+            [(series_labels(0), 3), (series_labels(1), 2)]
+        );
         assert_label_queries_match_samples(&node, TimeRange::ALL, &[]);
         node.crash_and_recover();
     }

@@ -3,12 +3,17 @@
 use super::*;
 
 fn write_floats(node: &mut Node, name: &str, samples: &[(i64, f64)]) {
-    let report = node.write_batch(float_batch([(name.to_owned(), "a".to_owned(), samples.to_vec())]));
+    let report = node.write_batch(float_batch([(
+        name.to_owned(),
+        "a".to_owned(),
+        samples.to_vec(),
+    )]));
     assert_eq!(report.written.samples, samples.len() as u64, "{report:?}");
 }
 
 fn stored_values(source: &dyn SeriesSource, name: &str) -> Vec<f64> {
-    let request = build_series_select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
+    let request =
+        build_series_select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
     let mut series = source.select(&request).unwrap();
     let mut data = SeriesData::default();
     let mut values = Vec::new();
@@ -20,8 +25,13 @@ fn stored_values(source: &dyn SeriesSource, name: &str) -> Vec<f64> {
 
 fn begin_sample_replacement(node: &mut Node, id: u64, labels: &[(&str, &str)], range: TimeRange) {
     let series = [Labels::from_pairs(labels.iter().copied()).unwrap()];
-    let entry =
-        node.shard.build_sample_replacement_begin_entry(id, &TenantId::anonymous(), &series, range, node.now);
+    let entry = node.shard.build_sample_replacement_begin_entry(
+        id,
+        &TenantId::anonymous(),
+        &series,
+        range,
+        node.now,
+    );
     node.append_and_apply_log_entry(entry.unwrap());
 }
 
@@ -40,8 +50,17 @@ fn repeated_sample_replacements_survive_flushes_crashes_purges_and_compaction() 
 
         let first = round.saturating_sub(round * 7 % 50);
         let range = TimeRange::from_inclusive_bounds(time(first), time(round));
-        begin_sample_replacement(&mut node, round as u64, &[("__name__", "m"), ("instance", "a")], range);
-        write_floats(&mut node, "m", &Vec::from_iter((first..=round).map(|at| (time(at), round as f64))));
+        begin_sample_replacement(
+            &mut node,
+            round as u64,
+            &[("__name__", "m"), ("instance", "a")],
+            range,
+        );
+        write_floats(
+            &mut node,
+            "m",
+            &Vec::from_iter((first..=round).map(|at| (time(at), round as f64))),
+        );
         end_sample_replacement(&mut node, round as u64);
         expected[first..].fill(round as f64);
 
@@ -52,9 +71,19 @@ fn repeated_sample_replacements_survive_flushes_crashes_purges_and_compaction() 
             9 => node.run_all_shard_maintenance_steps(),
             _ => {}
         }
-        assert_eq!(stored_values(&*node.shard.series_reader(), "m"), expected, "round {round}");
+        assert_eq!(
+            stored_values(&*node.shard.series_reader(), "m"),
+            expected,
+            "round {round}"
+        );
     }
-    assert_eq!(stored_values(&*node.new_replica_from_log_replay().shard.series_reader(), "m"), expected);
+    assert_eq!(
+        stored_values(
+            &*node.new_replica_from_log_replay().shard.series_reader(),
+            "m"
+        ),
+        expected
+    );
 
     node.now += DAY_MS;
     node.write_past_days_to_day_files();
@@ -68,10 +97,16 @@ fn a_read_during_a_sample_replacement_waits_for_the_new_samples() {
     let mut node = Node::new();
     write_floats(&mut node, "m", &[(START, 1.0)]);
     write_floats(&mut node, "other", &[(START, 5.0)]);
-    begin_sample_replacement(&mut node, 1, &[("__name__", "m"), ("instance", "a")], TimeRange::ALL);
+    begin_sample_replacement(
+        &mut node,
+        1,
+        &[("__name__", "m"), ("instance", "a")],
+        TimeRange::ALL,
+    );
 
     let reader = node.shard.series_reader();
-    let inline_request = build_series_select_request(vec![Matcher::equal("__name__", "m")], TimeRange::ALL);
+    let inline_request =
+        build_series_select_request(vec![Matcher::equal("__name__", "m")], TimeRange::ALL);
     let has_failed = inline_request
         .budget
         .try_run_on_shared_thread(u64::MAX - 1, || reader.select(&inline_request).is_err());
@@ -98,7 +133,11 @@ fn sample_replacement_affects_only_series_with_exactly_the_given_labels() {
 #[test]
 fn staleness_marker_among_replacement_samples_is_stored() {
     let mut node = Node::new();
-    write_floats(&mut node, "m", &[(START - 2000, 1.0), (START - 1000, 1.0), (START, 1.0)]);
+    write_floats(
+        &mut node,
+        "m",
+        &[(START - 2000, 1.0), (START - 1000, 1.0), (START, 1.0)],
+    );
     begin_sample_replacement(
         &mut node,
         1,
@@ -107,8 +146,14 @@ fn staleness_marker_among_replacement_samples_is_stored() {
     );
     let samples = vec![(START - 1000, model::stale_nan()), (START, 2.0)];
     let batch = float_batch([("m".to_owned(), "a".to_owned(), samples)]);
-    node.write_batch(ShardBatch { origin: model::seam::WriteOrigin::Rule, ..batch });
+    node.write_batch(ShardBatch {
+        origin: model::seam::WriteOrigin::Rule,
+        ..batch
+    });
     end_sample_replacement(&mut node, 1);
     let stored = stored_values(&*node.shard.series_reader(), "m");
-    assert!(matches!(stored[..], [1.0, marker, 2.0] if model::is_stale(marker)), "{stored:?}");
+    assert!(
+        matches!(stored[..], [1.0, marker, 2.0] if model::is_stale(marker)),
+        "{stored:?}"
+    );
 }

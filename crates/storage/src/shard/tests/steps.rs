@@ -24,7 +24,12 @@ struct Model {
 
 impl Model {
     fn add_sample(&mut self, i: usize, timestamp: i64, bits: u64) -> bool {
-        let kept = *self.samples.entry(i).or_default().entry(timestamp).or_insert(bits);
+        let kept = *self
+            .samples
+            .entry(i)
+            .or_default()
+            .entry(timestamp)
+            .or_insert(bits);
         if self.newest.get(&i).is_none_or(|(t, _)| *t < timestamp) {
             self.newest.insert(i, (timestamp, bits));
         }
@@ -40,17 +45,32 @@ impl Model {
         (timestamp, bits): (i64, u64),
         later: i64,
     ) -> u64 {
-        let newest = self.newest.get(&i).map_or(later, |(newest, _)| later.max(*newest));
-        if bits == STALE_NAN_BITS && timestamp < newest { 0 } else { bits }
+        let newest = self
+            .newest
+            .get(&i)
+            .map_or(later, |(newest, _)| later.max(*newest));
+        if bits == STALE_NAN_BITS && timestamp < newest {
+            0
+        } else {
+            bits
+        }
     }
 
     fn mark_unscraped_series_stale(&mut self, mark: ScrapeMark, seen: &BTreeSet<usize>) {
-        if self.scraped.get(&mark.target).is_some_and(|last| *last >= mark.timestamp) {
+        if self
+            .scraped
+            .get(&mark.target)
+            .is_some_and(|last| *last >= mark.timestamp)
+        {
             return;
         }
 
-        let owned: Vec<usize> =
-            self.owner.iter().filter(|(_, t)| **t == mark.target).map(|(i, _)| *i).collect();
+        let owned: Vec<usize> = self
+            .owner
+            .iter()
+            .filter(|(_, t)| **t == mark.target)
+            .map(|(i, _)| *i)
+            .collect();
         if !owned.is_empty() || !seen.is_empty() {
             self.scraped.insert(mark.target, mark.timestamp);
         }
@@ -69,7 +89,8 @@ impl Model {
         }
 
         // Drop the last scrape time of targets that no longer own any series.
-        self.scraped.retain(|target, _| self.owner.values().any(|t| t == target));
+        self.scraped
+            .retain(|target, _| self.owner.values().any(|t| t == target));
     }
 
     fn samples_in_range(&self, range: TimeRange) -> BTreeMap<Labels, Vec<(i64, u64)>> {
@@ -148,7 +169,10 @@ fn assert_shard_reads_match_reference_model(node: &Node, expected: &Model) {
         node.query_samples(all_series_matchers(), TimeRange::ALL),
         expected.samples_in_range(TimeRange::ALL)
     );
-    let partial_range = TimeRange { after: START + 5_000, until: START + 31_000 };
+    let partial_range = TimeRange {
+        after: START + 5_000,
+        until: START + 31_000,
+    };
     assert_eq!(
         node.query_samples(all_series_matchers(), partial_range),
         expected.samples_in_range(partial_range)
@@ -156,9 +180,16 @@ fn assert_shard_reads_match_reference_model(node: &Node, expected: &Model) {
     let one_instance = vec![Matcher::equal("instance", "h:2")];
     let mut instance_samples = expected.samples_in_range(TimeRange::ALL);
     instance_samples.retain(|l, _| l.get("instance") == Some("h:2"));
-    assert_eq!(node.query_samples(one_instance, TimeRange::ALL), instance_samples);
+    assert_eq!(
+        node.query_samples(one_instance, TimeRange::ALL),
+        instance_samples
+    );
     for range in [TimeRange::ALL, partial_range] {
-        assert_newest_sample_reads_and_label_summary(node, range, &expected.samples_in_range(range));
+        assert_newest_sample_reads_and_label_summary(
+            node,
+            range,
+            &expected.samples_in_range(range),
+        );
     }
 }
 
@@ -171,28 +202,47 @@ fn assert_newest_sample_reads_and_label_summary(
 ) {
     let reader = node.shard.series_reader();
     let request = build_series_select_request(all_series_matchers(), range);
-    let projection =
-        model::seam::Projection { labels: Some(["instance".to_owned()].into()), newest: true, windows: None };
+    let projection = model::seam::Projection {
+        labels: Some(["instance".to_owned()].into()),
+        newest: true,
+        windows: None,
+    };
     let instance = |labels: &Labels| labels.get("instance").map(str::to_owned);
 
-    let mut series = reader.select_with_projection(&request, &projection).unwrap();
+    let mut series = reader
+        .select_with_projection(&request, &projection)
+        .unwrap();
     let mut found = Vec::new();
     let mut data = SeriesData::default();
     while series.next_series(&mut data).unwrap() {
-        let Some(last) = data.timestamps.len().checked_sub(1) else { continue };
-        let histogram = data.histograms.last().filter(|(row, _)| *row as usize == last);
-        let code = histogram.map_or(data.values[last].to_bits(), |(_, h)| HISTOGRAM | h.count as u64);
+        let Some(last) = data.timestamps.len().checked_sub(1) else {
+            continue;
+        };
+        let histogram = data
+            .histograms
+            .last()
+            .filter(|(row, _)| *row as usize == last);
+        let code = histogram.map_or(data.values[last].to_bits(), |(_, h)| {
+            HISTOGRAM | h.count as u64
+        });
         found.push((instance(&data.labels), (data.timestamps[last], code)));
     }
 
-    let mut newest: Vec<_> =
-        expected.iter().map(|(labels, samples)| (instance(labels), samples[samples.len() - 1])).collect();
+    let mut newest: Vec<_> = expected
+        .iter()
+        .map(|(labels, samples)| (instance(labels), samples[samples.len() - 1]))
+        .collect();
     found.sort();
     newest.sort();
     assert_eq!(found, newest);
 
     let digest = reader.compute_label_digest(&request).unwrap();
-    assert!(expected.keys().flatten().all(|(name, value)| digest.may_match(&Matcher::equal(name, value))));
+    assert!(
+        expected
+            .keys()
+            .flatten()
+            .all(|(name, value)| digest.may_match(&Matcher::equal(name, value)))
+    );
 }
 
 fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
@@ -209,26 +259,34 @@ fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
             Step::Write(mut series) => {
                 let original = series.clone();
                 for (i, samples) in &mut series {
-                    let same =
-                        original.iter().filter(|(other, _)| other == i).flat_map(|(_, samples)| samples);
+                    let same = original
+                        .iter()
+                        .filter(|(other, _)| other == i)
+                        .flat_map(|(_, samples)| samples);
                     let later = same.map(|(timestamp, _)| *timestamp).max().unwrap();
                     samples.iter_mut().for_each(|sample| {
-                        sample.1 =
-                            expected.replace_out_of_order_staleness_marker_with_zero(*i, *sample, later)
+                        sample.1 = expected
+                            .replace_out_of_order_staleness_marker_with_zero(*i, *sample, later)
                     });
                 }
 
                 let mut seen = BTreeSet::new();
-                let is_unique = series.iter().all(|(i, s)| s.iter().all(|(t, _)| seen.insert((*i, *t))));
+                let is_unique = series
+                    .iter()
+                    .all(|(i, s)| s.iter().all(|(t, _)| seen.insert((*i, *t))));
                 let mut accepted = 0;
                 let mut duplicates = 0;
-                let all_samples =
-                    || series.iter().flat_map(|(i, s)| s.iter().map(|(t, code)| (*i, *t, *code)));
+                let all_samples = || {
+                    series
+                        .iter()
+                        .flat_map(|(i, s)| s.iter().map(|(t, code)| (*i, *t, *code)))
+                };
                 // The shard applies a batch's float samples before its histograms, so the model
                 // does too.
                 let is_float = |sample: &(usize, i64, u64)| histogram_for_value(sample.2).is_none();
-                for (i, timestamp, code) in
-                    all_samples().filter(is_float).chain(all_samples().filter(|s| !is_float(s)))
+                for (i, timestamp, code) in all_samples()
+                    .filter(is_float)
+                    .chain(all_samples().filter(|s| !is_float(s)))
                 {
                     if expected.add_sample(i, timestamp, code) {
                         accepted += 1;
@@ -242,7 +300,11 @@ fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
                 if is_unique && !has_evicted {
                     assert_eq!(report.written.samples + report.written.histograms, accepted);
                     assert_eq!(
-                        report.rejected.get(&RejectReason::DuplicateTimestamp).copied().unwrap_or(0),
+                        report
+                            .rejected
+                            .get(&RejectReason::DuplicateTimestamp)
+                            .copied()
+                            .unwrap_or(0),
                         duplicates
                     );
                 }
@@ -260,8 +322,10 @@ fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
                 }
                 // A sample that is rejected as a duplicate still counts as scraped.
                 expected.mark_unscraped_series_stale(mark, &series.keys().copied().collect());
-                let series: Vec<_> =
-                    series.into_iter().map(|(i, bits)| (i, vec![(timestamp, bits)])).collect();
+                let series: Vec<_> = series
+                    .into_iter()
+                    .map(|(i, bits)| (i, vec![(timestamp, bits)]))
+                    .collect();
                 node.write_batch(build_shard_write_batch(&series, Some(mark)));
                 last_batch = None;
             }
@@ -270,7 +334,11 @@ fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
                     let entries = node.log.len();
                     let report = node.write_batch(request);
                     if !has_evicted && report.rejected.is_empty() {
-                        assert_eq!(node.log.len(), entries, "applied samples are not proposed again");
+                        assert_eq!(
+                            node.log.len(),
+                            entries,
+                            "applied samples are not proposed again"
+                        );
                     }
                 }
             }
@@ -278,16 +346,24 @@ fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
                 let range = TimeRange::from_inclusive_bounds(from, until);
                 let matchers = vec![Matcher::equal("__name__", format!("m{i}"))];
                 let tenant = TenantId::anonymous();
-                let entry =
-                    node.shard.build_delete_samples_entry(&tenant, &[matchers], range, node.now).unwrap();
+                let entry = node
+                    .shard
+                    .build_delete_samples_entry(&tenant, &[matchers], range, node.now)
+                    .unwrap();
                 if !entry.is_empty() {
                     node.append_and_apply_log_entry(entry);
                 }
-                expected.samples.entry(i).or_default().retain(|t, _| !range.contains(*t));
+                expected
+                    .samples
+                    .entry(i)
+                    .or_default()
+                    .retain(|t, _| !range.contains(*t));
                 last_batch = None;
             }
             Step::Evict(before) => {
-                let entry = node.shard.build_evict_idle_series_entry(before, 100, node.now);
+                let entry = node
+                    .shard
+                    .build_evict_idle_series_entry(before, 100, node.now);
                 if !entry.is_empty() {
                     node.append_and_apply_log_entry(entry);
                     has_evicted = true;
@@ -297,16 +373,24 @@ fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
                             expected.newest.remove(&i);
                         }
                     }
-                    expected.scraped.retain(|target, _| expected.owner.values().any(|t| t == target));
+                    expected
+                        .scraped
+                        .retain(|target, _| expected.owner.values().any(|t| t == target));
                 }
             }
             Step::Flush => {
                 node.shard.flush().unwrap();
             }
             Step::FailedFlush => {
-                node.kv.set_injected_faults(Faults { flush_fails: true, ..Faults::default() });
+                node.kv.set_injected_faults(Faults {
+                    flush_fails: true,
+                    ..Faults::default()
+                });
                 let _ = node.shard.flush();
-                node.kv.set_injected_faults(Faults { disk_full: true, ..Faults::default() });
+                node.kv.set_injected_faults(Faults {
+                    disk_full: true,
+                    ..Faults::default()
+                });
                 let _ = node.shard.flush();
                 node.kv.set_injected_faults(Faults::default());
             }
@@ -332,14 +416,26 @@ fn run_operations_on_shard_and_reference_model(steps: Vec<Step>) {
     node.write_past_days_to_day_files();
 
     let mut other = node.new_replica_from_log_replay();
-    assert_eq!(other.shard.state_hash(), node.shard.state_hash(), "equal logs, equal states");
+    assert_eq!(
+        other.shard.state_hash(),
+        node.shard.state_hash(),
+        "equal logs, equal states"
+    );
     assert_shard_reads_match_reference_model(&other, &expected);
     other.write_past_days_to_day_files();
     for replica in [&node, &other] {
         assert_shard_reads_match_reference_model(replica, &expected);
-        assert_eq!(replica.kv.list_keys(Family::Pages), [[0; 0]; 0], "all days are in files");
+        assert_eq!(
+            replica.kv.list_keys(Family::Pages),
+            [[0; 0]; 0],
+            "all days are in files"
+        );
     }
-    assert_eq!(node.day_file_names(), other.day_file_names(), "equal samples, equal files");
+    assert_eq!(
+        node.day_file_names(),
+        other.day_file_names(),
+        "equal samples, equal files"
+    );
 }
 
 proptest! {
@@ -382,8 +478,15 @@ fn hours_of_scrapes_survive_compaction_and_crashes() {
             for (i, samples) in &series {
                 expected.add_sample(*i, samples[0].0, samples[0].1);
             }
-            let mark = ScrapeMark { target: target as u64, timestamp };
-            assert!(node.write_batch(build_shard_write_batch(&series, Some(mark))).rejected.is_empty());
+            let mark = ScrapeMark {
+                target: target as u64,
+                timestamp,
+            };
+            assert!(
+                node.write_batch(build_shard_write_batch(&series, Some(mark)))
+                    .rejected
+                    .is_empty()
+            );
         }
 
         if k % 20 == 19 {
@@ -413,28 +516,56 @@ fn hours_of_scrapes_survive_compaction_and_crashes() {
 fn pipelined_and_never_proposed_log_entries_keep_the_shard_consistent() {
     let mut node = Node::new();
     let mut expected = Model::default();
-    type PendingEntry = (Vec<u8>, Vec<(usize, i64, u64)>, Option<(ScrapeMark, BTreeSet<usize>)>);
+    type PendingEntry = (
+        Vec<u8>,
+        Vec<(usize, i64, u64)>,
+        Option<(ScrapeMark, BTreeSet<usize>)>,
+    );
     let mut pending: Vec<PendingEntry> = Vec::new();
     let mut state = 7u64;
     let mut random = |n: u64| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) % n
     };
 
     for k in 0..600i64 {
         let timestamp = START + k * 1000;
-        let series: BTreeMap<usize, u64> =
-            (0..random(SERIES as u64)).map(|_| (random(SERIES as u64) as usize, random(40))).collect();
-        let mark = (random(3) > 0).then(|| ScrapeMark { target: random(2), timestamp });
-        let code = |v: u64| if v.is_multiple_of(4) { HISTOGRAM | v } else { (v as f64).to_bits() };
-        let samples: Vec<_> = series.iter().map(|(i, v)| (*i, timestamp, code(*v))).collect();
-        let request: Vec<_> = samples.iter().map(|(i, t, v)| (*i, vec![(*t, *v)])).collect();
+        let series: BTreeMap<usize, u64> = (0..random(SERIES as u64))
+            .map(|_| (random(SERIES as u64) as usize, random(40)))
+            .collect();
+        let mark = (random(3) > 0).then(|| ScrapeMark {
+            target: random(2),
+            timestamp,
+        });
+        let code = |v: u64| {
+            if v.is_multiple_of(4) {
+                HISTOGRAM | v
+            } else {
+                (v as f64).to_bits()
+            }
+        };
+        let samples: Vec<_> = series
+            .iter()
+            .map(|(i, v)| (*i, timestamp, code(*v)))
+            .collect();
+        let request: Vec<_> = samples
+            .iter()
+            .map(|(i, t, v)| (*i, vec![(*t, *v)]))
+            .collect();
 
-        let plan =
-            node.shard.plan_raft_write_entry(&[Arc::new(build_shard_write_batch(&request, mark))], timestamp);
+        let plan = node.shard.plan_raft_write_entry(
+            &[Arc::new(build_shard_write_batch(&request, mark))],
+            timestamp,
+        );
         let is_lost = random(20) == 0;
         if !plan.entry.is_empty() && !is_lost {
-            pending.push((plan.entry, samples, mark.map(|m| (m, series.keys().copied().collect()))));
+            pending.push((
+                plan.entry,
+                samples,
+                mark.map(|m| (m, series.keys().copied().collect())),
+            ));
         }
 
         while pending.len() > random(4) as usize {
@@ -476,16 +607,20 @@ fn samples_of_past_days_stay_readable_after_the_days_are_sealed() {
         for k in 0..40i64 {
             let timestamp = START - 3_600_000 + day * DAY_MS + k * 15_000;
             node.now = timestamp;
-            let series: Vec<_> =
-                (0..4).map(|i| (i + day as usize * 2, vec![(timestamp, k as u64)])).collect();
+            let series: Vec<_> = (0..4)
+                .map(|i| (i + day as usize * 2, vec![(timestamp, k as u64)]))
+                .collect();
             for (i, samples) in &series {
                 expected.add_sample(*i, samples[0].0, samples[0].1);
             }
             node.write_batch(build_shard_write_batch(&series, None));
         }
 
-        let entry =
-            node.shard.build_evict_idle_series_entry(START - 2 * 3_600_000 + day * DAY_MS, 1000, node.now);
+        let entry = node.shard.build_evict_idle_series_entry(
+            START - 2 * 3_600_000 + day * DAY_MS,
+            1000,
+            node.now,
+        );
         if !entry.is_empty() {
             node.append_and_apply_log_entry(entry);
         }
@@ -503,14 +638,22 @@ fn samples_of_past_days_stay_readable_after_the_days_are_sealed() {
     assert!(!node.kv.list_keys(Family::Index).is_empty());
     {
         let state = node.shard.state.read();
-        assert!(state.head.series.len() < 10, "evicted series left memory: {}", state.head.series.len());
+        assert!(
+            state.head.series.len() < 10,
+            "evicted series left memory: {}",
+            state.head.series.len()
+        );
     }
 
     let first_day = TimeRange::from_inclusive_bounds(START - 3_600_000, START);
     let names = node
         .shard
         .series_reader()
-        .label_values(&build_series_select_request(Vec::new(), first_day), "__name__", 0)
+        .label_values(
+            &build_series_select_request(Vec::new(), first_day),
+            "__name__",
+            0,
+        )
         .unwrap();
     assert_eq!(names, ["m0", "m1", "m2", "m3"]);
 
@@ -520,7 +663,11 @@ fn samples_of_past_days_stay_readable_after_the_days_are_sealed() {
     assert_eq!(
         node.shard
             .series_reader()
-            .label_values(&build_series_select_request(Vec::new(), first_day), "__name__", 2)
+            .label_values(
+                &build_series_select_request(Vec::new(), first_day),
+                "__name__",
+                2
+            )
             .unwrap(),
         ["m0", "m1"]
     );
@@ -529,7 +676,10 @@ fn samples_of_past_days_stay_readable_after_the_days_are_sealed() {
     // writable again.
     let old_timestamp = START - 1_000_000;
     expected.add_sample(11, old_timestamp, 5);
-    node.write_batch(build_shard_write_batch(&[(11, vec![(old_timestamp, 5)])], None));
+    node.write_batch(build_shard_write_batch(
+        &[(11, vec![(old_timestamp, 5)])],
+        None,
+    ));
     assert_shard_reads_match_reference_model(&node, &expected);
     node.now += crate::head::arrivals::QUIET_MS;
     node.advance_shard_clock();
@@ -544,7 +694,13 @@ fn samples_of_past_days_stay_readable_after_the_days_are_sealed() {
     node.append_and_apply_log_entry(entry);
     node.shard.run_maintenance_step(1 << 20).unwrap();
     let kept = node.query_samples(all_series_matchers(), TimeRange::ALL);
-    assert_eq!(kept, expected.samples_in_range(TimeRange { after: floor - 1, until: i64::MAX }));
+    assert_eq!(
+        kept,
+        expected.samples_in_range(TimeRange {
+            after: floor - 1,
+            until: i64::MAX
+        })
+    );
     assert_eq!(
         node.write_batch(build_shard_write_batch(&[(1, vec![(floor - 1, 5)])], None))
             .rejected
@@ -559,7 +715,9 @@ fn deleted_samples_are_removed_from_disk() {
     let mut expected = Model::default();
     for k in 0..200i64 {
         let timestamp = START + k * 15_000;
-        let series: Vec<_> = [0, 1, 6].map(|i| (i, vec![(timestamp, (k as u64) << 40 | i as u64)])).into();
+        let series: Vec<_> = [0, 1, 6]
+            .map(|i| (i, vec![(timestamp, (k as u64) << 40 | i as u64)]))
+            .into();
         for (i, samples) in &series {
             expected.add_sample(*i, samples[0].0, samples[0].1);
         }
@@ -574,7 +732,13 @@ fn deleted_samples_are_removed_from_disk() {
         let value = |key: &Vec<u8>| node.kv.get(Family::Pages, key).unwrap().unwrap().len();
         node.kv.list_keys(Family::Pages).iter().map(value).sum()
     };
-    let deletions = |node: &Node| node.kv.list_keys(Family::State).iter().filter(|key| key[4] == 5).count();
+    let deletions = |node: &Node| {
+        node.kv
+            .list_keys(Family::State)
+            .iter()
+            .filter(|key| key[4] == 5)
+            .count()
+    };
     let original_size = size(&node);
     let mut delete = |node: &mut Node, i: usize, range: TimeRange| {
         let matchers = vec![Matcher::equal("__name__", format!("m{i}"))];
@@ -583,31 +747,57 @@ fn deleted_samples_are_removed_from_disk() {
             .build_delete_samples_entry(&TenantId::anonymous(), &[matchers], range, node.now)
             .unwrap();
         node.append_and_apply_log_entry(entry);
-        expected.samples.entry(i).or_default().retain(|t, _| !range.contains(*t));
+        expected
+            .samples
+            .entry(i)
+            .or_default()
+            .retain(|t, _| !range.contains(*t));
     };
 
     delete(&mut node, 0, TimeRange::ALL);
-    delete(&mut node, 6, TimeRange { after: START + 100_000, until: START + 1_000_000 });
-    assert_eq!(node.shard.purge_deleted_samples().unwrap(), CleanupStats::default(), "not durable yet");
+    delete(
+        &mut node,
+        6,
+        TimeRange {
+            after: START + 100_000,
+            until: START + 1_000_000,
+        },
+    );
+    assert_eq!(
+        node.shard.purge_deleted_samples().unwrap(),
+        CleanupStats::default(),
+        "not durable yet"
+    );
     node.shard.flush().unwrap();
     assert_eq!((size(&node) >= original_size, deletions(&node)), (true, 2));
 
     let stats = node.shard.purge_deleted_samples().unwrap();
     assert_eq!((stats.deletions, stats.skipped_pages), (2, 0));
     assert!(stats.pages > 0 && stats.freed_bytes > 0, "{stats:?}");
-    assert!(size(&node) < original_size * 4 / 5, "{} of {original_size} bytes are left", size(&node));
+    assert!(
+        size(&node) < original_size * 4 / 5,
+        "{} of {original_size} bytes are left",
+        size(&node)
+    );
     assert_eq!(deletions(&node), 0);
     assert_shard_reads_match_reference_model(&node, &expected);
 
     // A deleted series can be written again, even at a deleted timestamp.
     expected.add_sample(0, START, 77);
-    assert!(node.write_batch(build_shard_write_batch(&[(0, vec![(START, 77)])], None)).rejected.is_empty());
+    assert!(
+        node.write_batch(build_shard_write_batch(&[(0, vec![(START, 77)])], None))
+            .rejected
+            .is_empty()
+    );
     assert_shard_reads_match_reference_model(&node, &expected);
 
     node.shard.flush().unwrap();
     node.crash_and_recover();
     assert_shard_reads_match_reference_model(&node, &expected);
-    assert_eq!(node.shard.purge_deleted_samples().unwrap(), CleanupStats::default());
+    assert_eq!(
+        node.shard.purge_deleted_samples().unwrap(),
+        CleanupStats::default()
+    );
 }
 
 /// Samples written while the clock was briefly 40 days ahead do not make later samples count as out
@@ -618,23 +808,35 @@ fn shard_recovers_from_a_clock_that_was_ahead() {
     let mut expected = Model::default();
     let scrape = |node: &mut Node, expected: &mut Model, timestamp: i64, series: &[usize]| {
         node.now = timestamp;
-        let listed: Vec<_> =
-            series.iter().map(|i| (*i, vec![(timestamp, (HISTOGRAM * u64::from(*i == 3)) | 4)])).collect();
+        let listed: Vec<_> = series
+            .iter()
+            .map(|i| (*i, vec![(timestamp, (HISTOGRAM * u64::from(*i == 3)) | 4)]))
+            .collect();
         for (i, samples) in &listed {
             expected.add_sample(*i, timestamp, samples[0].1);
         }
-        let report =
-            node.write_batch(build_shard_write_batch(&listed, Some(ScrapeMark { target: 1, timestamp })));
+        let report = node.write_batch(build_shard_write_batch(
+            &listed,
+            Some(ScrapeMark {
+                target: 1,
+                timestamp,
+            }),
+        ));
         assert_eq!(report.rejected.len(), 0);
     };
-    let out_of_order_count = |node: &Node| node.shard.state.read().head.changes.out_of_order_samples;
+    let out_of_order_count =
+        |node: &Node| node.shard.state.read().head.changes.out_of_order_samples;
 
     scrape(&mut node, &mut expected, START, &[0, 1, 2, 3]);
     scrape(&mut node, &mut expected, START + 40 * DAY_MS, &[0, 1, 2, 3]);
     for k in 1..100 {
         scrape(&mut node, &mut expected, START + k * 15_000, &[0, 1, 3]);
     }
-    assert_eq!(out_of_order_count(&node), 0, "the samples are not out of order");
+    assert_eq!(
+        out_of_order_count(&node),
+        0,
+        "the samples are not out of order"
+    );
 
     scrape(&mut node, &mut expected, START + 100 * 15_000, &[0, 3]);
     expected.add_sample(1, START + 100 * 15_000, STALE_NAN_BITS);
@@ -648,7 +850,13 @@ fn shard_recovers_from_a_clock_that_was_ahead() {
     node.advance_shard_clock();
     assert_eq!(node.shard.state.read().head.clock, node.now);
     assert!(
-        node.shard.state.read().head.sources.iter().all(|source| source.tile.is_none()),
+        node.shard
+            .state
+            .read()
+            .head
+            .sources
+            .iter()
+            .all(|source| source.tile.is_none()),
         "tiles are closed by age again"
     );
 
@@ -667,18 +875,33 @@ fn page_cache_serves_any_range_across_flushes_and_compactions() {
     let time = |step: i64| START + step * 1000;
     for round in 0..14 {
         // Each round also adds an out-of-order sample to a range that was read before.
-        let samples: Vec<_> = (0..33).map(|row| (time(round * 33 + row), 1f64.to_bits())).collect();
-        for sample in samples.into_iter().chain([(time(round) + 1, 2f64.to_bits())]) {
+        let samples: Vec<_> = (0..33)
+            .map(|row| (time(round * 33 + row), 1f64.to_bits()))
+            .collect();
+        for sample in samples
+            .into_iter()
+            .chain([(time(round) + 1, 2f64.to_bits())])
+        {
             expected.add_sample(0, sample.0, sample.1);
             node.write_batch(build_shard_write_batch(&[(0, vec![sample])], None));
         }
         node.shard.flush().unwrap();
 
         for _ in 0..2 {
-            for (after, until) in
-                [(40, 50), (31, 63), (31, 64), (30, 63), (0, 5), (100, 999), (-1, 999), (40, 50)]
-            {
-                let range = TimeRange { after: time(after), until: time(until) };
+            for (after, until) in [
+                (40, 50),
+                (31, 63),
+                (31, 64),
+                (30, 63),
+                (0, 5),
+                (100, 999),
+                (-1, 999),
+                (40, 50),
+            ] {
+                let range = TimeRange {
+                    after: time(after),
+                    until: time(until),
+                };
                 assert_eq!(
                     node.query_samples(all_series_matchers(), range),
                     expected.samples_in_range(range),

@@ -44,17 +44,30 @@ pub(crate) fn apply_log_entry(
         Entry::Write(write) if entry_head.epoch < head.epoch => {
             applied
                 .batches
-                .resize_with(write.n_batches, || BatchOutcome { is_fenced: true, ..BatchOutcome::default() });
+                .resize_with(write.n_batches, || BatchOutcome {
+                    is_fenced: true,
+                    ..BatchOutcome::default()
+                });
             outcome_hash = mix_number_into_hash(outcome_hash, 1);
         }
         Entry::Write(write) => {
             apply_write_entry_to_head(head, index, write, &mut applied, scratch)?;
             for batch in &applied.batches {
-                let Counts { samples, histograms, exemplars } = batch.written;
-                outcome_hash =
-                    [samples, histograms, exemplars].into_iter().fold(outcome_hash, mix_number_into_hash);
+                let Counts {
+                    samples,
+                    histograms,
+                    exemplars,
+                } = batch.written;
+                outcome_hash = [samples, histograms, exemplars]
+                    .into_iter()
+                    .fold(outcome_hash, mix_number_into_hash);
                 for ((source, slot), timestamp, reason) in &batch.rejected {
-                    for number in [u64::from(*source), u64::from(*slot), *timestamp as u64, *reason as u64] {
+                    for number in [
+                        u64::from(*source),
+                        u64::from(*slot),
+                        *timestamp as u64,
+                        *reason as u64,
+                    ] {
                         outcome_hash = mix_number_into_hash(outcome_hash, number);
                     }
                 }
@@ -62,7 +75,11 @@ pub(crate) fn apply_log_entry(
             outcome_hash = mix_number_into_hash(outcome_hash, applied.staleness_markers);
         }
         Entry::Decision(decision) => match decision {
-            Decision::Delete { mut refs, after, until } => {
+            Decision::Delete {
+                mut refs,
+                after,
+                until,
+            } => {
                 refs.append(&mut scratch.expired_refs);
                 if !refs.is_empty() && !is_sample_replacement_end_marker(&refs) {
                     head.delete_samples(index, refs, TimeRange { after, until });
@@ -70,17 +87,25 @@ pub(crate) fn apply_log_entry(
             }
             Decision::Retention { floor } => {
                 head.floor = floor;
-                head.day_arrivals.remove_days_before(day_number_of_timestamp(floor));
+                head.day_arrivals
+                    .remove_days_before(day_number_of_timestamp(floor));
             }
             Decision::SeriesFloors(floors) => {
                 head.series_floors = floors.into();
                 head.changes.series_floors = true;
             }
-            Decision::Retire { sources, mut closed } => {
+            Decision::Retire {
+                sources,
+                mut closed,
+            } => {
                 head.changes.completes_day |= sources.is_empty() || !closed.is_empty();
                 closed.retain(|id| head.sources.exists_and_is_not_retired(*id));
-                closed.into_iter().for_each(|id| head.close_open_sample_tile(id, index));
-                sources.into_iter().for_each(|id| head.retire_target_if_all_series_evicted(id, index));
+                closed
+                    .into_iter()
+                    .for_each(|id| head.close_open_sample_tile(id, index));
+                sources
+                    .into_iter()
+                    .for_each(|id| head.retire_target_if_all_series_evicted(id, index));
             }
             Decision::Evict { refs } if refs.is_empty() => head.finalize_series_evictions(index),
             Decision::Evict { refs } => {

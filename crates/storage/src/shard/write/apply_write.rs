@@ -9,8 +9,8 @@ use model::seam::RejectReason;
 use super::outcome::{ApplyError, ApplyOutcome, ApplyScratch, BatchOutcome};
 use crate::codec::Reader;
 use crate::entry::{
-    Base, HistogramRecord, RowHeader, RowSet, RowStarts, ScrapeMarkRecord, SeriesDef, SlotId, SourceDef,
-    WriteReader, decode_values, mix_number_into_hash,
+    Base, HistogramRecord, RowHeader, RowSet, RowStarts, ScrapeMarkRecord, SeriesDef, SlotId,
+    SourceDef, WriteReader, decode_values, mix_number_into_hash,
 };
 use crate::head::exemplars::ExemplarDecision;
 use crate::head::rows::{append_histogram_to_head, append_sample_row_to_head};
@@ -60,7 +60,10 @@ pub(in crate::shard) fn apply_write_entry_to_head(
 
     scratch.previous.0.clear();
     scratch.previous.1.clear();
-    let index_and_clock = (index, head.shard_time_after_log_entry(applied.header.now_ms));
+    let index_and_clock = (
+        index,
+        head.shard_time_after_log_entry(applied.header.now_ms),
+    );
     let mut applier = WriteApplier {
         head,
         applied,
@@ -82,7 +85,10 @@ pub(in crate::shard) fn apply_write_entry_to_head(
 impl WriteApplier<'_> {
     fn apply_batch_to_head(&mut self, write: &mut WriteReader<'_>) -> Result<(), ApplyError> {
         let (batch, n_rows) = write.read_batch_header()?;
-        let mut outcome = BatchOutcome { written: batch.already_applied, ..BatchOutcome::default() };
+        let mut outcome = BatchOutcome {
+            written: batch.already_applied,
+            ..BatchOutcome::default()
+        };
         let mut seen = batch.mark.is_some().then(ScrapedSlots::new);
         let mut starts = batch.starts.iter().peekable();
 
@@ -116,7 +122,13 @@ impl WriteApplier<'_> {
         outcome: &mut BatchOutcome,
         seen: Option<&mut ScrapedSlots>,
     ) -> Result<(), ApplyError> {
-        let Self { head, applied, scratch: work, index_and_clock, .. } = self;
+        let Self {
+            head,
+            applied,
+            scratch: work,
+            index_and_clock,
+            ..
+        } = self;
         let row = RowHeader::decode(reader, self.last_timestamp)?;
         self.last_timestamp = row.timestamp;
         let day = day_number_of_timestamp(row.timestamp);
@@ -149,26 +161,43 @@ impl WriteApplier<'_> {
                 let extras = source.extras.as_deref();
                 let newest = |slot| extras.map_or(0, |extras| extras.newest_start_timestamp(slot));
                 encoded.resolve_start_timestamps(&work.slots, newest, &mut work.starts)?;
-                checksum = work
-                    .starts
-                    .iter()
-                    .fold(checksum, |checksum, start| mix_number_into_hash(checksum, *start as u64));
+                checksum = work.starts.iter().fold(checksum, |checksum, start| {
+                    mix_number_into_hash(checksum, *start as u64)
+                });
                 Some(&work.starts[..])
             }
         };
         self.checksum = checksum;
 
-        head.record_delayed_sample_arrival(row.source, &work.slots, row.timestamp, index_and_clock.1);
-        head.rewind_far_future_series_timestamps(row.source, &work.slots, row.timestamp, *index_and_clock);
+        head.record_delayed_sample_arrival(
+            row.source,
+            &work.slots,
+            row.timestamp,
+            index_and_clock.1,
+        );
+        head.rewind_far_future_series_timestamps(
+            row.source,
+            &work.slots,
+            row.timestamp,
+            *index_and_clock,
+        );
         let source = &mut head.sources[row.source];
         let cells = (&work.slots[..], &work.values[..]);
-        let result =
-            append_sample_row_to_head(source, row.timestamp, cells, starts, *index_and_clock, &mut work.rows);
+        let result = append_sample_row_to_head(
+            source,
+            row.timestamp,
+            cells,
+            starts,
+            *index_and_clock,
+            &mut work.rows,
+        );
         outcome.written.samples += result.written;
         applied.out_of_order_samples += result.out_of_order;
         head.changes.out_of_order_samples += result.out_of_order as usize;
         for (slot, reason) in result.rejected {
-            outcome.rejected.push(((row.source, slot), row.timestamp, reason));
+            outcome
+                .rejected
+                .push(((row.source, slot), row.timestamp, reason));
         }
 
         if let Some(seen) = seen {
@@ -191,7 +220,8 @@ impl WriteApplier<'_> {
         let is_full = self.head.sources[source].is_head_tile_full();
         self.head.mark_target_source_unflushed(source);
         if is_full {
-            self.head.close_open_sample_tile(source, self.index_and_clock.0);
+            self.head
+                .close_open_sample_tile(source, self.index_and_clock.0);
         }
     }
 
@@ -206,18 +236,38 @@ impl WriteApplier<'_> {
         for _ in 0..write.read_histogram_count()? {
             let sources = &self.head.sources;
             let newest = |(source, slot): SlotId| {
-                sources.get(source)?.extras.as_deref()?.newest_histogram(slot).cloned()
+                sources
+                    .get(source)?
+                    .extras
+                    .as_deref()?
+                    .newest_histogram(slot)
+                    .cloned()
             };
-            let HistogramRecord { slot: (id, slot), timestamp, start, histogram } =
-                write.next_histogram(newest)?;
+            let HistogramRecord {
+                slot: (id, slot),
+                timestamp,
+                start,
+                histogram,
+            } = write.next_histogram(newest)?;
             check_series_slot_exists(self.head, id, slot)?;
 
             self.applied.days.insert(day_number_of_timestamp(timestamp));
-            self.head.record_delayed_sample_arrival(id, &[slot], timestamp, self.index_and_clock.1);
-            self.head.rewind_far_future_series_timestamps(id, &[slot], timestamp, self.index_and_clock);
+            self.head
+                .record_delayed_sample_arrival(id, &[slot], timestamp, self.index_and_clock.1);
+            self.head.rewind_far_future_series_timestamps(
+                id,
+                &[slot],
+                timestamp,
+                self.index_and_clock,
+            );
             let source = &mut self.head.sources[id];
-            match append_histogram_to_head(source, (slot, timestamp), histogram, start, self.index_and_clock)
-            {
+            match append_histogram_to_head(
+                source,
+                (slot, timestamp),
+                histogram,
+                start,
+                self.index_and_clock,
+            ) {
                 Ok(is_out_of_order) => {
                     outcome.written.histograms += 1;
                     self.applied.out_of_order_samples += u64::from(is_out_of_order);
@@ -245,9 +295,15 @@ impl WriteApplier<'_> {
             check_series_slot_exists(self.head, source, slot)?;
             let timestamp = exemplar.timestamp;
             match self.head.add_exemplar(source, slot, exemplar) {
-                ExemplarDecision::New | ExemplarDecision::Duplicate => outcome.written.exemplars += 1,
+                ExemplarDecision::New | ExemplarDecision::Duplicate => {
+                    outcome.written.exemplars += 1
+                }
                 ExemplarDecision::OutOfOrder => {
-                    outcome.rejected.push(((source, slot), timestamp, RejectReason::OutOfOrderExemplar));
+                    outcome.rejected.push((
+                        (source, slot),
+                        timestamp,
+                        RejectReason::OutOfOrderExemplar,
+                    ));
                 }
             }
         }
@@ -266,7 +322,10 @@ impl WriteApplier<'_> {
             set_bit(seen.entry(*source).or_default(), *slot);
         }
         for (source, slot) in &mark.untracked {
-            if let Some(word) = seen.get_mut(source).and_then(|bits| bits.get_mut(*slot as usize / 64)) {
+            if let Some(word) = seen
+                .get_mut(source)
+                .and_then(|bits| bits.get_mut(*slot as usize / 64))
+            {
                 *word &= !(1 << (slot % 64));
             }
         }
@@ -275,18 +334,27 @@ impl WriteApplier<'_> {
         // Each group of series in the head (source) stores which scrape target last wrote its
         // series. Mark all groups of this scrape for the next flush, because that can change even
         // without new samples.
-        let target_sources: Vec<u32> =
-            self.head.targets.series_group_ids_of_scrape_target(mark.target).collect();
+        let target_sources: Vec<u32> = self
+            .head
+            .targets
+            .series_group_ids_of_scrape_target(mark.target)
+            .collect();
         seen.iter()
             .map(|(source, _)| *source)
             .chain(target_sources)
             .for_each(|source| self.head.mark_target_source_unflushed(source));
 
         let timestamp_and_clock = (mark.timestamp, self.index_and_clock.1);
-        let missing =
-            self.head.targets.record_scrape(mark.target, timestamp_and_clock, &seen, &mut self.head.sources);
+        let missing = self.head.targets.record_scrape(
+            mark.target,
+            timestamp_and_clock,
+            &seen,
+            &mut self.head.sources,
+        );
         self.head.changes.targets = true;
-        self.applied.days.insert(day_number_of_timestamp(mark.timestamp));
+        self.applied
+            .days
+            .insert(day_number_of_timestamp(mark.timestamp));
         self.applied.staleness_markers += missing.len() as u64;
 
         for source_slots in missing.chunk_by(|a, b| a.0 == b.0) {
@@ -308,25 +376,41 @@ impl WriteApplier<'_> {
     }
 }
 
-fn create_series_group_for_target_in_head(head: &mut Head, def: &SourceDef) -> Result<(), ApplyError> {
+fn create_series_group_for_target_in_head(
+    head: &mut Head,
+    def: &SourceDef,
+) -> Result<(), ApplyError> {
     let tenant = head.get_or_add_tenant(&def.tenant)?;
     if def.id as usize > head.sources.next_id as usize + MAX_GAP {
-        return Err(ApplyError::Inconsistent(format!("source {} is far beyond the last", def.id)));
+        return Err(ApplyError::Inconsistent(format!(
+            "source {} is far beyond the last",
+            def.id
+        )));
     }
-    let existing = head.sources.get(def.id).map(|existing| (existing.tenant, existing.key));
+    let existing = head
+        .sources
+        .get(def.id)
+        .map(|existing| (existing.tenant, existing.key));
     if existing.is_none() {
         head.sources.insert(def.id, Source::new(tenant, def.key));
         head.source_by_key.insert((tenant, def.key), def.id);
         head.mark_target_source_unflushed(def.id);
     } else if existing != Some((tenant, def.key)) {
-        return Err(ApplyError::Inconsistent(format!("source {} is defined as another", def.id)));
+        return Err(ApplyError::Inconsistent(format!(
+            "source {} is defined as another",
+            def.id
+        )));
     }
     Ok(())
 }
 
 fn create_series_in_head(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyError> {
-    let inconsistent =
-        |reason: &str| Err(ApplyError::Inconsistent(format!("series {}: {reason}", def.reference)));
+    let inconsistent = |reason: &str| {
+        Err(ApplyError::Inconsistent(format!(
+            "series {}: {reason}",
+            def.reference
+        )))
+    };
     let Some(tenant) = head
         .sources
         .get(def.source)
@@ -339,9 +423,16 @@ fn create_series_in_head(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyEr
     if let Some(sid) = head.series.find_any_by_ref(def.reference) {
         let is_same = head.series.series_location_in_head(sid) == (def.source, def.slot)
             && head.series_labels(sid) == def.labels;
-        return if is_same { Ok(()) } else { inconsistent("its ref belongs to another series") };
+        return if is_same {
+            Ok(())
+        } else {
+            inconsistent("its ref belongs to another series")
+        };
     }
-    if head.find_series(tenant, def.labels.hash128(), &def.labels).is_some() {
+    if head
+        .find_series(tenant, def.labels.hash128(), &def.labels)
+        .is_some()
+    {
         return inconsistent("its labels have another ref");
     }
     if head.is_implausible_series_ref(def.reference) {
@@ -358,7 +449,12 @@ fn create_series_in_head(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyEr
         return inconsistent("its slot is taken");
     }
 
-    slot.series = head.series.insert((tenant, &def.labels), def.reference, (def.source, def.slot), false);
+    slot.series = head.series.insert(
+        (tenant, &def.labels),
+        def.reference,
+        (def.source, def.slot),
+        false,
+    );
     let sid = slot.series;
     head.indexes[tenant as usize].insert(sid, &def.labels);
     head.next_ref = head.next_ref.max(def.reference.saturating_add(1));
@@ -368,9 +464,14 @@ fn create_series_in_head(head: &mut Head, def: &SeriesDef) -> Result<(), ApplyEr
 }
 
 fn check_series_slot_exists(head: &Head, source: u32, slot: u32) -> Result<(), ApplyError> {
-    let existing = head.sources.get(source).and_then(|s| s.slots.get(slot as usize));
+    let existing = head
+        .sources
+        .get(source)
+        .and_then(|s| s.slots.get(slot as usize));
     if !existing.is_some_and(Slot::was_ever_assigned_series) {
-        return Err(ApplyError::Inconsistent(format!("slot {slot} of source {source} does not exist")));
+        return Err(ApplyError::Inconsistent(format!(
+            "slot {slot} of source {source} does not exist"
+        )));
     }
     Ok(())
 }
@@ -395,8 +496,12 @@ fn resolve_series_indexes_of_sample_row(
         RowSet::Slots(listed) => slots.extend_from_slice(listed),
     }
 
-    let all_exist =
-        slots.iter().all(|s| source.slots.get(*s as usize).is_some_and(Slot::was_ever_assigned_series));
+    let all_exist = slots.iter().all(|s| {
+        source
+            .slots
+            .get(*s as usize)
+            .is_some_and(Slot::was_ever_assigned_series)
+    });
     if !all_exist {
         return Err(ApplyError::Inconsistent(format!(
             "row of source {} has a slot that does not exist",
@@ -416,11 +521,16 @@ fn look_up_base_values_for_sample_decoding(
     bases.clear();
     match row.base {
         Base::Absolute => bases.resize(scratch.slots.len(), 0),
-        Base::Applied { .. } => {
-            bases.extend(scratch.slots.iter().map(|slot| source.slots[*slot as usize].bits))
-        }
+        Base::Applied { .. } => bases.extend(
+            scratch
+                .slots
+                .iter()
+                .map(|slot| source.slots[*slot as usize].bits),
+        ),
         Base::Previous if previous_source != row.source => {
-            return Err(ApplyError::Inconsistent("row is encoded against a row of another source".into()));
+            return Err(ApplyError::Inconsistent(
+                "row is encoded against a row of another source".into(),
+            ));
         }
         Base::Previous => push_base_values_from_previous_row(
             &scratch.slots,
@@ -445,6 +555,10 @@ pub(crate) fn push_base_values_from_previous_row(
         while previous.get(position).is_some_and(|p| p < slot) {
             position += 1;
         }
-        bases.push(if previous.get(position) == Some(slot) { values[position] } else { 0 });
+        bases.push(if previous.get(position) == Some(slot) {
+            values[position]
+        } else {
+            0
+        });
     }
 }

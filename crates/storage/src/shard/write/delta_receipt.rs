@@ -30,7 +30,11 @@ pub(super) enum Receipt {
 impl Receipt {
     /// Returns the receipt (the hashes that identify a retry) of an OTLP delta, regardless of the
     /// timestamp at which its sample is stored.
-    pub(super) fn from_otlp_delta_sample(timestamp: i64, origin: DeltaOrigin, value: &StoredSample) -> Self {
+    pub(super) fn from_otlp_delta_sample(
+        timestamp: i64,
+        origin: DeltaOrigin,
+        value: &StoredSample,
+    ) -> Self {
         let amount = match value {
             StoredSample::Float(bits) => *bits,
             StoredSample::Histogram(histogram) => {
@@ -38,16 +42,23 @@ impl Receipt {
             }
         };
         let words = [timestamp as u64, origin.age_ms.into(), amount].map(u64::to_le_bytes);
-        Self::Identified { content: xxh3_64(words.as_flattened()) as u16, point: origin.point }
+        Self::Identified {
+            content: xxh3_64(words.as_flattened()) as u16,
+            point: origin.point,
+        }
     }
 
     /// Returns whether both receipts identify the same OTLP delta. A delta routed through a node of
     /// an older version has no data point hash, and matches any such hash.
     pub(super) fn identifies_same_delta(self, other: Self) -> bool {
         match (self, other) {
-            (Self::Identified { content, point: a }, Self::Identified { content: other, point: b }) => {
-                content == other && (a == b || a == 0 || b == 0)
-            }
+            (
+                Self::Identified { content, point: a },
+                Self::Identified {
+                    content: other,
+                    point: b,
+                },
+            ) => content == other && (a == b || a == 0 || b == 0),
             _ => false,
         }
     }
@@ -69,7 +80,10 @@ impl Receipt {
             0 => Some(Self::Empty),
             code @ IDENTIFIED_START..IDENTIFIED_END => {
                 let bits = code - IDENTIFIED_START;
-                Some(Self::Identified { content: bits as u16, point: (bits >> u16::BITS) as u32 })
+                Some(Self::Identified {
+                    content: bits as u16,
+                    point: (bits >> u16::BITS) as u32,
+                })
             }
             _ => None,
         }
@@ -84,17 +98,28 @@ mod tests {
     fn otlp_delta_identifiers_round_trip_and_differ_from_real_start_timestamps() {
         for receipt in [
             Receipt::Empty,
-            Receipt::Identified { content: 0, point: 0 },
-            Receipt::Identified { content: u16::MAX, point: (1 << DeltaOrigin::POINT_BITS) - 1 },
+            Receipt::Identified {
+                content: 0,
+                point: 0,
+            },
+            Receipt::Identified {
+                content: u16::MAX,
+                point: (1 << DeltaOrigin::POINT_BITS) - 1,
+            },
         ] {
             assert_eq!(
                 Receipt::decode_from_start_timestamp(receipt.encode_as_start_timestamp()),
                 Some(receipt)
             );
         }
-        for start in
-            [0, -1, DELTA_RECEIPTS - 1, i64::MAX, i64::MIN, DeltaOrigin::default().to_start_timestamp()]
-        {
+        for start in [
+            0,
+            -1,
+            DELTA_RECEIPTS - 1,
+            i64::MAX,
+            i64::MIN,
+            DeltaOrigin::default().to_start_timestamp(),
+        ] {
             assert_eq!(Receipt::decode_from_start_timestamp(start), None);
         }
     }

@@ -33,18 +33,27 @@ pub(super) fn group_batch_series_by_ha_pair(batch: &ShardBatch) -> Vec<Vec<Repli
     for run in batch.replicas.chunk_by(|a, b| a == b) {
         let entries = end..end + run.len();
         end = entries.end;
-        let Some(replica) = run[0].as_deref() else { continue };
+        let Some(replica) = run[0].as_deref() else {
+            continue;
+        };
         let position = *positions.entry(&replica.pair).or_insert(pairs.len());
         if position == pairs.len() {
             pairs.push(Vec::new());
         }
 
         let parts = &mut pairs[position];
-        match parts.iter_mut().find(|part| part.replica.name == replica.name) {
+        match parts
+            .iter_mut()
+            .find(|part| part.replica.name == replica.name)
+        {
             Some(part) => part.entries.extend(entries),
             None => {
                 let hash = (xxh3_64(replica.name.as_bytes()) as ReplicaHash).max(1);
-                parts.push(ReplicaPart { replica, hash, entries: entries.collect() });
+                parts.push(ReplicaPart {
+                    replica,
+                    hash,
+                    entries: entries.collect(),
+                });
             }
         }
     }
@@ -126,7 +135,11 @@ impl<'b> PairBatch<'b> {
                 _ => continue,
             };
             series_of[entry] = Some(*positions.entry(key).or_insert_with(|| {
-                series.push(ListedSeries { key, entry, series: load(entry, *resolved, key) });
+                series.push(ListedSeries {
+                    key,
+                    entry,
+                    series: load(entry, *resolved, key),
+                });
                 series.len() - 1
             }));
         }
@@ -155,15 +168,27 @@ impl<'b> PairBatch<'b> {
 
     /// Returns the samples that one HA replica sent in the write batch. Samples outside the
     /// accepted time range are left out of deduplication, so that they are rejected later as usual.
-    pub(super) fn samples_sent_by_ha_replica(&self, part: &ReplicaPart<'b>) -> Vec<ReplicaSample<'b>> {
+    pub(super) fn samples_sent_by_ha_replica(
+        &self,
+        part: &ReplicaPart<'b>,
+    ) -> Vec<ReplicaSample<'b>> {
         let replica = part.replica;
         let hash = part.hash;
         let mut samples = Vec::with_capacity(part.entries.len());
         for entry in &part.entries {
-            let Some(&Some(series)) = self.series_positions.get(*entry) else { continue };
+            let Some(&Some(series)) = self.series_positions.get(*entry) else {
+                continue;
+            };
             for (number, timestamp, value) in samples_of_series_in_write_batch(self.batch, *entry) {
                 if self.order.accepted_times.contains(&timestamp) {
-                    samples.push(ReplicaSample { number, series, replica, hash, timestamp, value });
+                    samples.push(ReplicaSample {
+                        number,
+                        series,
+                        replica,
+                        hash,
+                        timestamp,
+                        value,
+                    });
                 }
             }
         }
@@ -179,14 +204,20 @@ impl<'b> PairBatch<'b> {
         self.too_late_samples += 1;
     }
 
-    pub(super) fn set_staleness_marker_timestamp(&mut self, sample: &ReplicaSample<'_>, timestamp: i64) {
+    pub(super) fn set_staleness_marker_timestamp(
+        &mut self,
+        sample: &ReplicaSample<'_>,
+        timestamp: i64,
+    ) {
         self.moved_markers.insert(sample.number, timestamp);
     }
 
     /// Returns the HA deduplication state of each series, with the first index at which the write
     /// batch lists the series.
     pub(super) fn series_deduplication_states(&self) -> impl Iterator<Item = (usize, SeriesState)> {
-        self.series.iter().map(|listed| (listed.entry, listed.series.state))
+        self.series
+            .iter()
+            .map(|listed| (listed.entry, listed.series.state))
     }
 
     /// Returns the write batch without the samples and exemplars that HA deduplication dropped
@@ -195,12 +226,18 @@ impl<'b> PairBatch<'b> {
     /// them.
     pub(super) fn deduplicated_batch(&self) -> (Option<ShardBatch>, Counts) {
         let batch = self.batch;
-        let is_written_by_other =
-            |entry: &u32| self.is_written_by_other.get(*entry as usize).is_some_and(|is| *is);
+        let is_written_by_other = |entry: &u32| {
+            self.is_written_by_other
+                .get(*entry as usize)
+                .is_some_and(|is| *is)
+        };
         let is_unchanged = !self.is_relayed
             && self.moved_markers.is_empty()
             && !self.is_dropped.contains(&true)
-            && !batch.exemplars.iter().any(|(entry, _)| is_written_by_other(entry));
+            && !batch
+                .exemplars
+                .iter()
+                .any(|(entry, _)| is_written_by_other(entry));
         if is_unchanged {
             return (None, Counts::default());
         }
@@ -212,7 +249,10 @@ impl<'b> PairBatch<'b> {
                 if !self.is_dropped[number] {
                     samples.push((
                         first,
-                        self.moved_markers.get(&number).copied().unwrap_or(timestamp),
+                        self.moved_markers
+                            .get(&number)
+                            .copied()
+                            .unwrap_or(timestamp),
                         number,
                     ));
                 }
@@ -221,16 +261,28 @@ impl<'b> PairBatch<'b> {
         samples.sort_unstable();
 
         let mut kept = batch.clone();
-        kept.exemplars.retain(|(entry, _)| !is_written_by_other(entry));
-        (kept.samples, kept.starts, kept.histograms, kept.histogram_starts) = Default::default();
+        kept.exemplars
+            .retain(|(entry, _)| !is_written_by_other(entry));
+        (
+            kept.samples,
+            kept.starts,
+            kept.histograms,
+            kept.histogram_starts,
+        ) = Default::default();
         let mut samples = samples.into_iter().peekable();
         for (entry, end) in kept.ends.iter_mut().enumerate() {
-            while let Some((_, timestamp, number)) = samples.next_if(|(first, ..)| *first == entry) {
+            while let Some((_, timestamp, number)) = samples.next_if(|(first, ..)| *first == entry)
+            {
                 if let Some(number) = number.checked_sub(batch.samples.len()) {
-                    kept.histograms.push((timestamp, batch.histograms[number].1.clone()));
-                    kept.histogram_starts.extend(batch.histogram_starts.get(number));
+                    kept.histograms
+                        .push((timestamp, batch.histograms[number].1.clone()));
+                    kept.histogram_starts
+                        .extend(batch.histogram_starts.get(number));
                 } else {
-                    kept.samples.push(Sample { timestamp, value: batch.samples[number].value });
+                    kept.samples.push(Sample {
+                        timestamp,
+                        value: batch.samples[number].value,
+                    });
                     kept.starts.extend(batch.starts.get(number));
                 }
             }
@@ -248,10 +300,20 @@ impl<'b> PairBatch<'b> {
 
 /// Returns the index ranges of the floats and of the histograms that belong to the write batch's
 /// series at index `entry`.
-fn sample_index_ranges_of_series_in_batch(batch: &ShardBatch, entry: usize) -> (Range<usize>, Range<usize>) {
-    let from = entry.checked_sub(1).and_then(|before| batch.ends.get(before)).copied().unwrap_or((0, 0));
+fn sample_index_ranges_of_series_in_batch(
+    batch: &ShardBatch,
+    entry: usize,
+) -> (Range<usize>, Range<usize>) {
+    let from = entry
+        .checked_sub(1)
+        .and_then(|before| batch.ends.get(before))
+        .copied()
+        .unwrap_or((0, 0));
     let until = batch.ends.get(entry).copied().unwrap_or(from);
-    (from.0 as usize..until.0 as usize, from.1 as usize..until.1 as usize)
+    (
+        from.0 as usize..until.0 as usize,
+        from.1 as usize..until.1 as usize,
+    )
 }
 
 /// Returns the samples of the write batch's series at index `entry`, each with its index in the
@@ -263,10 +325,18 @@ fn samples_of_series_in_write_batch(
     let (floats, histograms) = sample_index_ranges_of_series_in_batch(batch, entry);
     let floats = floats.filter_map(|number| {
         let sample = batch.samples.get(number)?;
-        Some((number, sample.timestamp, SampleValue::Float(sample.value.to_bits())))
+        Some((
+            number,
+            sample.timestamp,
+            SampleValue::Float(sample.value.to_bits()),
+        ))
     });
     floats.chain(histograms.filter_map(|number| {
         let (timestamp, histogram) = batch.histograms.get(number)?;
-        Some((batch.samples.len() + number, *timestamp, SampleValue::Histogram(histogram)))
+        Some((
+            batch.samples.len() + number,
+            *timestamp,
+            SampleValue::Histogram(histogram),
+        ))
     }))
 }

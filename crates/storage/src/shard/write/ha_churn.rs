@@ -32,7 +32,12 @@ impl FirstSamples {
     /// Returns whether this is the first sample that an HA standby has sent for `series`, or a
     /// retry of that sample. Returns false if there is no room to remember it, since the series'
     /// second sample would otherwise be mistaken for the first.
-    pub(super) fn is_first_sample(&mut self, series: impl Hash, timestamp: i64, now_ms: i64) -> bool {
+    pub(super) fn is_first_sample(
+        &mut self,
+        series: impl Hash,
+        timestamp: i64,
+        now_ms: i64,
+    ) -> bool {
         let key = self.hasher.hash_one(series);
         if let Some(first) = self.current.get(&key).or_else(|| self.previous.get(&key)) {
             return *first == timestamp;
@@ -74,7 +79,11 @@ impl DeferredMarkers {
 
     /// Removes and returns the earliest deferred staleness marker, if it is due by `until`.
     pub(super) fn pop_due_staleness_marker(&mut self, until: i64) -> Option<DeferredMarker> {
-        if self.0.first()?.due_ms <= until { self.0.pop_first() } else { None }
+        if self.0.first()?.due_ms <= until {
+            self.0.pop_first()
+        } else {
+            None
+        }
     }
 }
 
@@ -91,7 +100,10 @@ mod tests {
                 .filter(|series| first_samples.is_first_sample(series, timestamp, now))
                 .count()
         };
-        assert_eq!((count(1, now), count(2, now + MAX_INTERVAL_MS)), (2 * GENERATION_SIZE, 0));
+        assert_eq!(
+            (count(1, now), count(2, now + MAX_INTERVAL_MS)),
+            (2 * GENERATION_SIZE, 0)
+        );
         assert!(first_samples.is_first_sample("later", 3, now + 2 * MAX_INTERVAL_MS));
     }
 }

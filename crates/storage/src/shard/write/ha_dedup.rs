@@ -56,7 +56,14 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         first_samples: &'a mut FirstSamples,
     ) -> Self {
         let evicted_before = pair.watermark.saturating_sub(MIN_EVICTION_DELAY_MS);
-        Self { context, batch, pair, first_samples, evicted_before, covered_scrapes: HashSet::new() }
+        Self {
+            context,
+            batch,
+            pair,
+            first_samples,
+            evicted_before,
+            covered_scrapes: HashSet::new(),
+        }
     }
 
     /// Decides for each sample of `parts` (each HA replica's share of the batch) whether it is
@@ -70,7 +77,9 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         // Within a scrape, first process the series that already have samples and are not stale,
         // because they show whether the scrape duplicates that of another HA replica.
         samples.sort_by_key(|sample| {
-            let is_live = self.batch.series[sample.series].series.has_samples_and_is_not_stale();
+            let is_live = self.batch.series[sample.series]
+                .series
+                .has_samples_and_is_not_stale();
             (
                 sample.timestamp,
                 parts.len() > 1 && !self.pair.is_active_replica(&sample.replica.name),
@@ -88,9 +97,14 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         for part in parts {
             let is_active = self.pair.is_active_replica(&part.replica.name);
             for entry in &part.entries {
-                let Some(series) = self.batch.ha_series_at_batch_index(*entry) else { continue };
-                let is_own =
-                    if series.is_empty() { is_active } else { series.is_written_by_ha_replica(part.hash) };
+                let Some(series) = self.batch.ha_series_at_batch_index(*entry) else {
+                    continue;
+                };
+                let is_own = if series.is_empty() {
+                    is_active
+                } else {
+                    series.is_written_by_ha_replica(part.hash)
+                };
                 self.batch.is_written_by_other[*entry] = !is_own;
             }
         }
@@ -99,18 +113,27 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
 
     /// Records which HA replicas wrote in this batch, chooses an active replica if there is none,
     /// and returns the samples of all replicas.
-    fn record_ha_writes_and_collect_samples(&mut self, parts: &[ReplicaPart<'b>]) -> Vec<ReplicaSample<'b>> {
+    fn record_ha_writes_and_collect_samples(
+        &mut self,
+        parts: &[ReplicaPart<'b>],
+    ) -> Vec<ReplicaSample<'b>> {
         let now_ms = self.context.now_ms;
         if self.batch.is_relayed {
             self.pair.record_shared_ha_proxy_detected(now_ms);
         }
 
-        let mut by_replica: Vec<_> =
-            parts.iter().map(|part| (part.replica, self.batch.samples_sent_by_ha_replica(part))).collect();
+        let mut by_replica: Vec<_> = parts
+            .iter()
+            .map(|part| (part.replica, self.batch.samples_sent_by_ha_replica(part)))
+            .collect();
         // Order the HA replicas by their first sample: the one that scrapes first creates the
         // series of a new HA pair, so it should become the active replica.
         by_replica.sort_by_cached_key(|(_, samples)| {
-            samples.iter().map(|sample| sample.timestamp).min().unwrap_or(i64::MAX)
+            samples
+                .iter()
+                .map(|sample| sample.timestamp)
+                .min()
+                .unwrap_or(i64::MAX)
         });
 
         for (replica, samples) in &by_replica {
@@ -118,18 +141,28 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
                 self.pair.set_active_replica(&replica.name, now_ms);
             }
             let newest = samples.iter().map(|sample| sample.timestamp).max();
-            self.pair.record_ha_replica_write(&replica.name, newest.unwrap_or(i64::MIN), now_ms);
+            self.pair
+                .record_ha_replica_write(&replica.name, newest.unwrap_or(i64::MIN), now_ms);
         }
-        by_replica.into_iter().flat_map(|(_, samples)| samples).collect()
+        by_replica
+            .into_iter()
+            .flat_map(|(_, samples)| samples)
+            .collect()
     }
 
     /// Returns whether the timestamps of most `samples` continue the scrape schedule of the stored
     /// samples, and so may come from the HA replica that wrote those.
     fn fits_stored_scrape_schedule(&self, samples: &[ReplicaSample<'_>]) -> bool {
         let votes = samples.iter().filter_map(|sample| {
-            self.batch.series[sample.series].series.fits_scrape_schedule(sample.timestamp)
+            self.batch.series[sample.series]
+                .series
+                .fits_scrape_schedule(sample.timestamp)
         });
-        votes.take(SCHEDULE_VOTES).map(|vote| if vote { 1 } else { -1 }).sum::<i32>() >= 0
+        votes
+            .take(SCHEDULE_VOTES)
+            .map(|vote| if vote { 1 } else { -1 })
+            .sum::<i32>()
+            >= 0
     }
 
     fn deduplicate_sample(
@@ -190,10 +223,22 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
     /// scrape whose other samples were dropped as duplicates.
     fn is_first_series_sample_in_duplicate_scrape(&mut self, sample: &ReplicaSample<'_>) -> bool {
         let listed = &self.batch.series[sample.series];
-        let identity = (sample.hash, &self.batch.batch.tenant, listed.key, listed.series.newest);
-        (listed.series.is_empty() || listed.series.does_sample_restart_stale_series(sample.timestamp))
-            && self.covered_scrapes.contains(&(sample.hash, sample.timestamp))
-            && self.first_samples.is_first_sample(identity, sample.timestamp, self.context.now_ms)
+        let identity = (
+            sample.hash,
+            &self.batch.batch.tenant,
+            listed.key,
+            listed.series.newest,
+        );
+        (listed.series.is_empty()
+            || listed
+                .series
+                .does_sample_restart_stale_series(sample.timestamp))
+            && self
+                .covered_scrapes
+                .contains(&(sample.hash, sample.timestamp))
+            && self
+                .first_samples
+                .is_first_sample(identity, sample.timestamp, self.context.now_ms)
     }
 
     /// Decides whether to store, drop or hold back a standby HA replica's sample that is newer than
@@ -236,7 +281,9 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         if scrapes.has_scrape_succeeded(marker, self.batch, self.context.head) {
             return self.switch_series_to_sending_replica(marker);
         }
-        let due_ms = self.batch.series[marker.series].series.time_before_next_scrape(marker.timestamp);
+        let due_ms = self.batch.series[marker.series]
+            .series
+            .time_before_next_scrape(marker.timestamp);
         self.batch.drop_sample(marker);
         self.defer_staleness_marker(marker, due_ms, marker.timestamp);
     }
@@ -256,11 +303,9 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
     }
 
     fn switch_series_to_sending_replica(&mut self, sample: &ReplicaSample<'b>) {
-        self.batch.series[sample.series].series.switch_writing_ha_replica(
-            sample.hash,
-            sample.timestamp,
-            sample.value,
-        );
+        self.batch.series[sample.series]
+            .series
+            .switch_writing_ha_replica(sample.hash, sample.timestamp, sample.value);
     }
 
     fn drop_duplicate_sample(&mut self, sample: &ReplicaSample<'b>, is_active: bool) {
@@ -284,8 +329,16 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         let listed = &self.batch.series[sample.series];
         let entry = listed.entry;
         let newest = listed.series.newest;
-        let marker = DeferredMarker { due_ms, timestamp, reference: 0, newest, replica: sample.hash };
-        self.batch.deferred_markers.push((&sample.replica.pair, entry, marker));
+        let marker = DeferredMarker {
+            due_ms,
+            timestamp,
+            reference: 0,
+            newest,
+            replica: sample.hash,
+        };
+        self.batch
+            .deferred_markers
+            .push((&sample.replica.pair, entry, marker));
     }
 
     fn report_failover(&self, replica: &HaReplica) {

@@ -30,7 +30,11 @@ impl<'a, 'b> ScrapeOutcomes<'a, 'b> {
     /// Creates the lookup of scrape outcomes for the samples of an HA pair that share one
     /// timestamp.
     pub(super) fn new(samples: &'a [ReplicaSample<'b>]) -> Self {
-        Self { samples, in_batch: None, stored: HashMap::new() }
+        Self {
+            samples,
+            in_batch: None,
+            stored: HashMap::new(),
+        }
     }
 
     /// Returns whether the scrape that produced the staleness `marker` is known to have succeeded.
@@ -58,7 +62,10 @@ impl<'a, 'b> ScrapeOutcomes<'a, 'b> {
             return true;
         }
 
-        let Resolved::Known { slot_id: (source, _), .. } = batch.resolved[batch.series[marker.series].entry]
+        let Resolved::Known {
+            slot_id: (source, _),
+            ..
+        } = batch.resolved[batch.series[marker.series].entry]
         else {
             return false;
         };
@@ -88,7 +95,10 @@ fn series_labels_and_target_key(
     }
     let (source, slot) = batch.resolved[entry].slot_id()?;
     let source = &head.sources[source];
-    Some((head.series_labels(source.slots[slot as usize].series), source.key))
+    Some((
+        head.series_labels(source.slots[slot as usize].series),
+        source.key,
+    ))
 }
 
 /// Returns whether a sample proves that its scrape succeeded. A failed scrape also writes its

@@ -99,7 +99,8 @@ impl PairState {
     /// requests must not be held back then, because the active replica's samples that they wait for
     /// are queued behind them.
     pub(super) fn is_behind_shared_ha_proxy(&self, now_ms: i64) -> bool {
-        self.relayed_ms.is_some_and(|at| now_ms - at < RELAY_MEMORY_MS)
+        self.relayed_ms
+            .is_some_and(|at| now_ms - at < RELAY_MEMORY_MS)
     }
 
     pub(super) fn is_active_replica_stalled(&self) -> bool {
@@ -111,7 +112,11 @@ impl PairState {
     }
 
     pub(super) fn last_seen_ms(&self) -> i64 {
-        self.replicas.iter().map(|(_, seen)| *seen).max().unwrap_or(i64::MIN)
+        self.replicas
+            .iter()
+            .map(|(_, seen)| *seen)
+            .max()
+            .unwrap_or(i64::MIN)
     }
 
     /// Records a write by `replica` whose newest sample has the timestamp `newest`.
@@ -119,15 +124,21 @@ impl PairState {
         match self.replicas.iter_mut().find(|(name, _)| name == replica) {
             Some((_, seen)) => *seen = now_ms,
             None => {
-                self.replicas.sort_by_key(|(_, seen)| std::cmp::Reverse(*seen));
+                self.replicas
+                    .sort_by_key(|(_, seen)| std::cmp::Reverse(*seen));
                 self.replicas.truncate(MAX_REPLICAS - 1);
                 self.replicas.push((replica.to_owned(), now_ms));
             }
         }
 
         if !self.is_active_replica(replica) {
-            let replaced = self.last_failover.as_ref().and_then(|failover| failover.from.as_deref());
-            if self.released_ms.is_some_and(|at| now_ms - at <= SHARED_QUEUE_WINDOW_MS)
+            let replaced = self
+                .last_failover
+                .as_ref()
+                .and_then(|failover| failover.from.as_deref());
+            if self
+                .released_ms
+                .is_some_and(|at| now_ms - at <= SHARED_QUEUE_WINDOW_MS)
                 && replaced.is_none_or(|replaced| replaced == replica)
             {
                 self.record_shared_ha_proxy_detected(now_ms);
@@ -143,7 +154,9 @@ impl PairState {
         // Cap the active replica's newest sample timestamp at the current time, so that a replica
         // whose clock is ahead does not appear to have sent future samples already.
         (self.watermark, self.last_newest) = (self.watermark.max(newest.min(now_ms)), newest);
-        if now_ms.saturating_sub(self.watermark) < MAX_LAG_MS || now_ms - self.activated_ms < LAG_GRACE_MS {
+        if now_ms.saturating_sub(self.watermark) < MAX_LAG_MS
+            || now_ms - self.activated_ms < LAG_GRACE_MS
+        {
             (self.last_progress_ms, self.stalled_ms) = (now_ms, None);
         }
     }
@@ -169,8 +182,15 @@ impl PairState {
         }
 
         let stalled_ms = *self.stalled_ms.get_or_insert(now_ms);
-        let sorts_after_active = self.active.as_deref().is_some_and(|active| active < replica);
-        let timeout = if sorts_after_active { FAILOVER_MS + TIE_BREAK_MS } else { FAILOVER_MS };
+        let sorts_after_active = self
+            .active
+            .as_deref()
+            .is_some_and(|active| active < replica);
+        let timeout = if sorts_after_active {
+            FAILOVER_MS + TIE_BREAK_MS
+        } else {
+            FAILOVER_MS
+        };
         // A sufficiently old sample from the standby replica counts as overdue at once, because it
         // has already waited in its sender's queue. Otherwise each shard and HA pair that the
         // sender writes to would add a failover timeout to that delay.
@@ -180,8 +200,11 @@ impl PairState {
             return false;
         }
 
-        self.last_failover =
-            Some(HaFailover { at_ms: now_ms, from: self.active.take(), to: replica.to_owned() });
+        self.last_failover = Some(HaFailover {
+            at_ms: now_ms,
+            from: self.active.take(),
+            to: replica.to_owned(),
+        });
         self.set_active_replica(replica, now_ms);
         self.released_ms = (now_ms > stalled_ms).then_some(now_ms);
         true

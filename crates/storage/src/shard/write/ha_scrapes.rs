@@ -30,7 +30,10 @@ impl Scrapes {
     /// gaps may span a failover and be too long, so the estimate is recorded as a single gap, and
     /// the first shorter gap that is observed overrides it.
     pub(super) fn from_stored_sample_spacings(spacings: [u32; 3]) -> Self {
-        Self { spacings: [median_sample_spacing(spacings), 0, 0], ..Self::default() }
+        Self {
+            spacings: [median_sample_spacing(spacings), 0, 0],
+            ..Self::default()
+        }
     }
 
     /// Returns the scrape interval in ms, estimated as the median gap between samples. The median
@@ -40,7 +43,11 @@ impl Scrapes {
     }
 
     pub(super) fn record_sample(&mut self, replica: ReplicaHash, timestamp: i64, is_marker: bool) {
-        let sample = LastSample { replica, is_marker, timestamp };
+        let sample = LastSample {
+            replica,
+            is_marker,
+            timestamp,
+        };
         if let Some(last) = self.last.iter_mut().find(|last| last.replica == replica) {
             if timestamp <= last.timestamp {
                 return;
@@ -50,8 +57,10 @@ impl Scrapes {
                 self.spacings = [spacing, self.spacings[0], self.spacings[1]];
             }
             *last = sample;
-        } else if let Some(oldest) =
-            self.last.iter_mut().min_by_key(|last| (last.replica != 0, last.timestamp))
+        } else if let Some(oldest) = self
+            .last
+            .iter_mut()
+            .min_by_key(|last| (last.replica != 0, last.timestamp))
         {
             *oldest = sample;
         }
@@ -59,18 +68,27 @@ impl Scrapes {
 
     /// Returns the timestamp of the newest sample of `replica`, if that is a staleness marker.
     pub(super) fn staleness_marker_timestamp(&self, replica: ReplicaHash) -> Option<i64> {
-        self.last.iter().find(|last| last.replica == replica && last.is_marker).map(|last| last.timestamp)
+        self.last
+            .iter()
+            .find(|last| last.replica == replica && last.is_marker)
+            .map(|last| last.timestamp)
     }
 
     /// Returns whether some HA replica has sent a sample after `timestamp`, and no staleness marker
     /// since.
     pub(super) fn has_sample_after(&self, timestamp: i64) -> bool {
-        self.last.iter().any(|last| last.replica != 0 && !last.is_marker && last.timestamp > timestamp)
+        self.last
+            .iter()
+            .any(|last| last.replica != 0 && !last.is_marker && last.timestamp > timestamp)
     }
 }
 
 /// Returns the median of the known (non-zero) time gaps between samples. If only two are known,
 /// returns the shorter one.
 fn median_sample_spacing([a, b, c]: [u32; 3]) -> u32 {
-    if b == 0 { a } else { a.min(b).max(a.max(b).min(c)) }
+    if b == 0 {
+        a
+    } else {
+        a.min(b).max(a.max(b).min(c))
+    }
 }

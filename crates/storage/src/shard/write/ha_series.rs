@@ -1,6 +1,7 @@
 //! Decides for one series which samples of an HA pair are stored.
 //!
-//! The replica that wrote the newest sample is the series' *writer*, and its samples are stored as usual. For another replica:
+//! The replica that wrote the newest sample is the series' *writer*, and its samples are stored as
+//! usual. For another replica:
 //!
 //! | its sample | result |
 //! |---|---|
@@ -8,7 +9,8 @@
 //! | is not covered, and older than the newest one | stored out of order, to fill the gap |
 //! | is not covered, and newer | stored if the replica may take over the series; otherwise see [`super::ha_dedup`] |
 //!
-//! A staleness marker ends the series only if no replica still scrapes it, or if the marker's scrape succeeded.
+//! A staleness marker ends the series only if no replica still scrapes it, or if the marker's
+//! scrape succeeded.
 //!
 //! Coverage and the interval follow from the stored samples, so a new leader decides just as safely
 //! although it has no record of the writer.
@@ -55,7 +57,12 @@ pub(super) struct SeriesState {
 impl SeriesState {
     /// Rebuilds the deduplication state from the stored samples, for a series written before this
     /// node became leader. `newest` is the timestamp of its newest sample.
-    fn from_stored_samples(slot_id: SlotId, newest: i64, head: &Head, lookup: &mut SampleLookup<'_>) -> Self {
+    fn from_stored_samples(
+        slot_id: SlotId,
+        newest: i64,
+        head: &Head,
+        lookup: &mut SampleLookup<'_>,
+    ) -> Self {
         let mut spacings = [0; 3];
         let mut later = newest;
         for spacing in &mut spacings {
@@ -154,7 +161,9 @@ impl<'b> PairSeries<'b> {
     /// interval is unknown. HA replicas scrape at different offsets.
     pub(super) fn fits_scrape_schedule(&self, timestamp: i64) -> Option<bool> {
         let interval = self.state.scrape_interval()?;
-        let offset = timestamp.saturating_sub(self.newest_applied).rem_euclid(interval);
+        let offset = timestamp
+            .saturating_sub(self.newest_applied)
+            .rem_euclid(interval);
         Some(offset.min(interval - offset) <= interval / 100)
     }
 
@@ -179,7 +188,10 @@ impl<'b> PairSeries<'b> {
     /// Returns the timestamp of the deferred staleness marker from the replica that writes the
     /// series, if there is one.
     fn deferred_staleness_marker_timestamp(&self) -> Option<i64> {
-        self.state.scrapes.staleness_marker_timestamp(self.state.writer).filter(|end| *end > self.newest)
+        self.state
+            .scrapes
+            .staleness_marker_timestamp(self.state.writer)
+            .filter(|end| *end > self.newest)
     }
 
     /// Returns whether some HA replica has sent a sample after `timestamp`, stored or not, and no
@@ -191,7 +203,9 @@ impl<'b> PairSeries<'b> {
     /// Returns whether some HA replica still scraped the series shortly before `timestamp`. A
     /// replica whose last sample is older than that has probably failed.
     pub(super) fn has_any_replica_scraped_shortly_before(&self, timestamp: i64) -> bool {
-        self.has_any_replica_scraped_after(timestamp - 2 * self.state.min_sample_spacing() - FAILOVER_MS)
+        self.has_any_replica_scraped_after(
+            timestamp - 2 * self.state.min_sample_spacing() - FAILOVER_MS,
+        )
     }
 
     /// Returns whether a standby HA replica's sample can be dropped although it duplicates no
@@ -200,7 +214,8 @@ impl<'b> PairSeries<'b> {
     /// scrape intervals.
     pub(super) fn can_skip_standby_sample(&self, timestamp: i64) -> bool {
         self.state.scrape_interval().is_some_and(|interval| {
-            timestamp - self.newest < (2 * self.state.min_sample_spacing()).min(interval + FAILOVER_MS)
+            timestamp - self.newest
+                < (2 * self.state.min_sample_spacing()).min(interval + FAILOVER_MS)
         })
     }
 
@@ -209,12 +224,19 @@ impl<'b> PairSeries<'b> {
     /// replica's failed scrape.
     pub(super) fn does_sample_restart_stale_series(&self, timestamp: i64) -> bool {
         self.is_ended_by_staleness_marker()
-            && self.state.scrape_interval().is_some_and(|interval| timestamp > self.newest + interval)
+            && self
+                .state
+                .scrape_interval()
+                .is_some_and(|interval| timestamp > self.newest + interval)
     }
 
     /// Returns a time just before the scrape that follows the one at `timestamp`.
     pub(super) fn time_before_next_scrape(&self, timestamp: i64) -> i64 {
-        timestamp + self.state.scrape_interval().map_or(0, |_| self.state.min_sample_spacing())
+        timestamp
+            + self
+                .state
+                .scrape_interval()
+                .map_or(0, |_| self.state.min_sample_spacing())
     }
 
     pub(super) fn is_written_by_ha_replica(&self, replica: ReplicaHash) -> bool {
@@ -231,7 +253,9 @@ impl<'b> PairSeries<'b> {
         lookup: &mut SampleLookup<'_>,
     ) -> Verdict {
         let is_marker = value.is_staleness_marker();
-        self.state.scrapes.record_sample(replica, timestamp, is_marker);
+        self.state
+            .scrapes
+            .record_sample(replica, timestamp, is_marker);
         if is_marker
             && let Some(verdict) =
                 self.deduplicate_ha_staleness_marker((replica, is_active), (timestamp, value))
@@ -258,7 +282,11 @@ impl<'b> PairSeries<'b> {
         let distance = self.state.min_sample_spacing();
         // Earlier samples of this batch also count as stored, because the whole batch is committed
         // together.
-        let newest_certain = if self.is_in_flight { self.newest_applied } else { self.newest };
+        let newest_certain = if self.is_in_flight {
+            self.newest_applied
+        } else {
+            self.newest
+        };
         let is_covered = (self.state.covered_from..newest_certain.saturating_add(distance))
             .contains(&timestamp)
             && self.state.covered_from <= newest_certain;
@@ -266,7 +294,9 @@ impl<'b> PairSeries<'b> {
             return Verdict::Undecided;
         }
 
-        let SeriesState { filler, filled_at, .. } = self.state;
+        let SeriesState {
+            filler, filled_at, ..
+        } = self.state;
         let is_filled = filler != 0 && filler != replica && timestamp < filled_at + distance;
         if is_covered
             || is_filled
@@ -293,7 +323,11 @@ impl<'b> PairSeries<'b> {
 
         // The gap in the series may already have been filled under a previous leader.
         let nearby = timestamp - distance + 1..=timestamp + distance - 1;
-        if !is_marker && self.slot_id.is_some_and(|slot_id| lookup.has_out_of_order_sample(slot_id, nearby)) {
+        if !is_marker
+            && self
+                .slot_id
+                .is_some_and(|slot_id| lookup.has_out_of_order_sample(slot_id, nearby))
+        {
             return Verdict::Drop;
         }
         (self.state.filler, self.state.filled_at) = (replica, timestamp);
@@ -314,7 +348,9 @@ impl<'b> PairSeries<'b> {
         if (is_active || self.is_written_by_ha_replica(replica)) && timestamp > self.newest {
             return is_scraped.then_some(Verdict::Disputed);
         }
-        let end = self.deferred_staleness_marker_timestamp().filter(|_| !is_scraped)?;
+        let end = self
+            .deferred_staleness_marker_timestamp()
+            .filter(|_| !is_scraped)?;
         self.record_stored_sample(end, marker);
         Some(Verdict::EndAt(end))
     }
@@ -342,7 +378,11 @@ impl<'b> PairSeries<'b> {
         if timestamp <= self.newest {
             // Drop a staleness marker that is older than the series' newest sample: it is a retry
             // of a marker whose write was delayed earlier.
-            return if is_marker && timestamp < self.newest { Verdict::Drop } else { Verdict::Store };
+            return if is_marker && timestamp < self.newest {
+                Verdict::Drop
+            } else {
+                Verdict::Store
+            };
         }
 
         let spacing = timestamp.saturating_sub(self.newest);
@@ -362,7 +402,8 @@ impl<'b> PairSeries<'b> {
     }
 
     fn record_stored_sample(&mut self, timestamp: i64, value: SampleValue<'b>) {
-        let follows_gap = timestamp.saturating_sub(self.newest) >= 2 * self.state.min_sample_spacing();
+        let follows_gap =
+            timestamp.saturating_sub(self.newest) >= 2 * self.state.min_sample_spacing();
         if value.is_staleness_marker() {
             self.state.covered_from = ENDED;
         } else {
@@ -388,9 +429,15 @@ impl<'b> PairSeries<'b> {
         let from = timestamp - 2 * distance + 1;
         let mut until = timestamp + 2 * distance - 1;
         let covers = |other_time: i64, other: SampleValue<'_>| {
-            let (earlier, later) = if other_time < timestamp { (other, value) } else { (value, other) };
+            let (earlier, later) = if other_time < timestamp {
+                (other, value)
+            } else {
+                (value, other)
+            };
             (timestamp - other_time).abs() < distance
-                || shows_counter_reset(earlier, later, || has_counter_metric_name_suffix(head, self.key))
+                || shows_counter_reset(earlier, later, || {
+                    has_counter_metric_name_suffix(head, self.key)
+                })
         };
         if self.in_batch.is_some_and(|(other_time, other)| {
             (from..=until).contains(&other_time) && covers(other_time, other)
@@ -398,10 +445,14 @@ impl<'b> PairSeries<'b> {
             return true;
         }
 
-        let Some(slot_id) = self.slot_id.filter(|_| self.newest_applied >= from) else { return false };
+        let Some(slot_id) = self.slot_id.filter(|_| self.newest_applied >= from) else {
+            return false;
+        };
         while let Some(other_time) = lookup.newest_in_order_timestamp(slot_id, from..=until) {
             until = other_time - 1;
-            let Some(stored) = lookup.find_sample(slot_id, other_time) else { continue };
+            let Some(stored) = lookup.find_sample(slot_id, other_time) else {
+                continue;
+            };
             let stored = match &stored {
                 StoredSample::Float(bits) => SampleValue::Float(*bits),
                 StoredSample::Histogram(histogram) => SampleValue::Histogram(histogram),
@@ -437,9 +488,17 @@ fn has_counter_metric_name_suffix(head: &Head, key: SeriesKey<'_>) -> bool {
     let labels = match key {
         SeriesKey::New(labels) => Some(labels.clone()),
         SeriesKey::Slot((source, slot)) => {
-            let slot = head.sources.get(source).and_then(|source| source.slots.get(slot as usize));
-            slot.filter(|slot| slot.was_ever_assigned_series()).map(|slot| head.series_labels(slot.series))
+            let slot = head
+                .sources
+                .get(source)
+                .and_then(|source| source.slots.get(slot as usize));
+            slot.filter(|slot| slot.was_ever_assigned_series())
+                .map(|slot| head.series_labels(slot.series))
         }
     };
-    labels.is_some_and(|labels| COUNTER_SUFFIXES.iter().any(|suffix| labels.metric_name().ends_with(suffix)))
+    labels.is_some_and(|labels| {
+        COUNTER_SUFFIXES
+            .iter()
+            .any(|suffix| labels.metric_name().ends_with(suffix))
+    })
 }

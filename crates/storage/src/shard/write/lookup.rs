@@ -87,7 +87,8 @@ impl<'a> SampleLookup<'a> {
         slot_id: (u32, u32),
         timestamp: i64,
     ) -> Option<StoredSample> {
-        self.find_sample_with_start_timestamp(slot_id, timestamp).map(|(stored, _)| stored)
+        self.find_sample_with_start_timestamp(slot_id, timestamp)
+            .map(|(stored, _)| stored)
     }
 
     /// Returns the stored sample of a series at `timestamp`, with its start timestamp.
@@ -110,7 +111,10 @@ impl<'a> SampleLookup<'a> {
             return Some((stored, start));
         }
 
-        let reference = self.head.series.series_ref(state.slots.get(slot as usize)?.series);
+        let reference = self
+            .head
+            .series
+            .series_ref(state.slots.get(slot as usize)?.series);
         let mut found: Option<(Precedence, (StoredSample, i64))> = None;
         let mut consider = |precedence: Precedence, stored: (StoredSample, i64)| {
             if found.as_ref().is_none_or(|(best, _)| precedence < *best) {
@@ -120,15 +124,25 @@ impl<'a> SampleLookup<'a> {
 
         for closed in &state.closed {
             if let Some(bits) = closed.tile.get_sample_bits(slot, timestamp)
-                && !self.head.is_sample_deleted(reference, closed.sequence, timestamp)
+                && !self
+                    .head
+                    .is_sample_deleted(reference, closed.sequence, timestamp)
             {
-                let histogram =
-                    closed.extras.as_deref().and_then(|extras| extras.histogram_at(slot, timestamp));
-                let stored =
-                    histogram.map_or(StoredSample::Float(bits), |h| StoredSample::Histogram(Arc::clone(h)));
-                let start =
-                    closed.extras.as_deref().map_or(0, |extras| extras.start_timestamp_at(slot, timestamp));
-                consider(closed.page_meta().duplicate_sample_precedence(), (stored, start));
+                let histogram = closed
+                    .extras
+                    .as_deref()
+                    .and_then(|extras| extras.histogram_at(slot, timestamp));
+                let stored = histogram.map_or(StoredSample::Float(bits), |h| {
+                    StoredSample::Histogram(Arc::clone(h))
+                });
+                let start = closed
+                    .extras
+                    .as_deref()
+                    .map_or(0, |extras| extras.start_timestamp_at(slot, timestamp));
+                consider(
+                    closed.page_meta().duplicate_sample_precedence(),
+                    (stored, start),
+                );
             }
         }
 
@@ -148,19 +162,39 @@ impl<'a> SampleLookup<'a> {
             if !(open.page.min_time()..=open.page.max_time()).contains(&timestamp) {
                 continue;
             }
-            let Some(stored) = find_sample_at_timestamp(open.read_series(slot)?, timestamp) else { continue };
-            if !self.head.is_sample_deleted(reference, open.page.page_metadata().last_sequence.0, timestamp) {
-                consider(open.page.page_metadata().duplicate_sample_precedence(), stored);
+            let Some(stored) = find_sample_at_timestamp(open.read_series(slot)?, timestamp) else {
+                continue;
+            };
+            if !self.head.is_sample_deleted(
+                reference,
+                open.page.page_metadata().last_sequence.0,
+                timestamp,
+            ) {
+                consider(
+                    open.page.page_metadata().duplicate_sample_precedence(),
+                    stored,
+                );
             }
         }
 
-        if let Some(out_of_order) =
-            state.out_of_order.as_ref().and_then(|out_of_order| out_of_order.get(slot, timestamp))
+        if let Some(out_of_order) = state
+            .out_of_order
+            .as_ref()
+            .and_then(|out_of_order| out_of_order.get(slot, timestamp))
         {
-            let histogram = out_of_order.extras.as_ref().and_then(|more| more.histogram.clone());
-            let stored = histogram.map_or(StoredSample::Float(out_of_order.bits), StoredSample::Histogram);
+            let histogram = out_of_order
+                .extras
+                .as_ref()
+                .and_then(|more| more.histogram.clone());
+            let stored = histogram.map_or(
+                StoredSample::Float(out_of_order.bits),
+                StoredSample::Histogram,
+            );
             let start = out_of_order.extras.as_ref().map_or(0, |more| more.start);
-            consider(Precedence::for_out_of_order_samples(LogIndex(out_of_order.sequence)), (stored, start));
+            consider(
+                Precedence::for_out_of_order_samples(LogIndex(out_of_order.sequence)),
+                (stored, start),
+            );
         }
         found.map(|(_, stored)| stored)
     }
@@ -184,8 +218,12 @@ impl<'a> SampleLookup<'a> {
         let last = *range.end();
         let out_of_order = self.head.sources[source].out_of_order.as_deref();
         let unflushed = self.unflushed.entry(source).or_insert_with(|| {
-            let samples = out_of_order.into_iter().flat_map(|out_of_order| out_of_order.samples());
-            let mut samples: Vec<_> = samples.map(|sample| (sample.slot, sample.timestamp)).collect();
+            let samples = out_of_order
+                .into_iter()
+                .flat_map(|out_of_order| out_of_order.samples());
+            let mut samples: Vec<_> = samples
+                .map(|sample| (sample.slot, sample.timestamp))
+                .collect();
             samples.sort_unstable();
             samples
         });
@@ -196,8 +234,11 @@ impl<'a> SampleLookup<'a> {
         }
 
         (day_number_of_timestamp(first)..=day_number_of_timestamp(last)).any(|day| {
-            self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))
-                .is_some()
+            self.load_pages_of_series_group(
+                (source, slot / MAX_SERIES as u32),
+                first.max(day * DAY_MS),
+            )
+            .is_some()
                 && self.pages.iter_mut().any(|open| {
                     open.page.page_metadata().is_out_of_order
                         && open.page.min_time() <= last
@@ -220,13 +261,20 @@ impl<'a> SampleLookup<'a> {
         let state = &head.sources[source];
         let reference = head.series.series_ref(state.slots[slot as usize].series);
         let newest_visible = |timestamps: &[i64], sequence| {
-            timestamps.iter().copied().rfind(|t| !head.is_sample_deleted(reference, sequence, *t))
+            timestamps
+                .iter()
+                .copied()
+                .rfind(|t| !head.is_sample_deleted(reference, sequence, *t))
         };
 
         // Tombstones do not apply to the open tile (buffer of recent samples), because a deletion
         // removes its samples directly.
         let open = state.tile.iter().map(|tile| (tile, u64::MAX));
-        let closed = state.closed.iter().rev().map(|closed| (&closed.tile, closed.sequence));
+        let closed = state
+            .closed
+            .iter()
+            .rev()
+            .map(|closed| (&closed.tile, closed.sequence));
         for (tile, sequence) in open.chain(closed) {
             let mut timestamps = Vec::new();
             tile.read_series(slot, &range, &mut timestamps, &mut Vec::new());
@@ -237,23 +285,35 @@ impl<'a> SampleLookup<'a> {
 
         let (first, last) = range.into_inner();
         let newest_within = |timestamps: &[i64], sequence| {
-            let within =
-                timestamps.partition_point(|t| *t < first)..timestamps.partition_point(|t| *t <= last);
+            let within = timestamps.partition_point(|t| *t < first)
+                ..timestamps.partition_point(|t| *t <= last);
             newest_visible(timestamps.get(within)?, sequence)
         };
-        (day_number_of_timestamp(first)..=day_number_of_timestamp(last)).rev().find_map(|day| {
-            self.load_pages_of_series_group((source, slot / MAX_SERIES as u32), first.max(day * DAY_MS))?;
-            let newest_of_page = |open: &mut OpenPage| {
-                let meta = open.page.page_metadata();
-                if meta.is_out_of_order || open.page.max_time() < first || open.page.min_time() > last {
-                    return None;
-                }
-                newest_within(&open.read_series(slot)?.timestamps, meta.last_sequence.0)
-            };
-            let in_pages = self.pages.iter_mut().filter_map(newest_of_page).max();
-            let in_file = self.read_series_from_day_file(day, (source, slot, reference), (first, last));
-            in_pages.max(in_file.and_then(|(data, sequence)| newest_within(&data.timestamps, sequence + 1)))
-        })
+        (day_number_of_timestamp(first)..=day_number_of_timestamp(last))
+            .rev()
+            .find_map(|day| {
+                self.load_pages_of_series_group(
+                    (source, slot / MAX_SERIES as u32),
+                    first.max(day * DAY_MS),
+                )?;
+                let newest_of_page = |open: &mut OpenPage| {
+                    let meta = open.page.page_metadata();
+                    if meta.is_out_of_order
+                        || open.page.max_time() < first
+                        || open.page.min_time() > last
+                    {
+                        return None;
+                    }
+                    newest_within(&open.read_series(slot)?.timestamps, meta.last_sequence.0)
+                };
+                let in_pages = self.pages.iter_mut().filter_map(newest_of_page).max();
+                let in_file =
+                    self.read_series_from_day_file(day, (source, slot, reference), (first, last));
+                in_pages.max(
+                    in_file
+                        .and_then(|(data, sequence)| newest_within(&data.timestamps, sequence + 1)),
+                )
+            })
     }
 
     /// Reads a series from the sample file of `day`. Returns at least its samples from `first` to
@@ -266,10 +326,18 @@ impl<'a> SampleLookup<'a> {
         (first, last): (i64, i64),
     ) -> Option<(&SeriesData, u64)> {
         let file = self.shard.days.get(day).file?;
-        if self.files.get(&day).is_none_or(|open| !Arc::ptr_eq(&open.reader.file, &file)) {
+        if self
+            .files
+            .get(&day)
+            .is_none_or(|open| !Arc::ptr_eq(&open.reader.file, &file))
+        {
             self.files.insert(
                 day,
-                FileSeries { reader: DayReader::new(&file).ok()?, loaded: None, data: SeriesData::default() },
+                FileSeries {
+                    reader: DayReader::new(&file).ok()?,
+                    loaded: None,
+                    data: SeriesData::default(),
+                },
             );
         }
 
@@ -283,7 +351,9 @@ impl<'a> SampleLookup<'a> {
             );
             open.loaded = None;
             open.data.clear();
-            open.reader.read_samples(location, range, None, &mut open.data).ok()?;
+            open.reader
+                .read_samples(location, range, None, &mut open.data)
+                .ok()?;
             open.loaded = Some((location, range));
         }
         Some((&open.data, file.record.sequence))
@@ -291,7 +361,11 @@ impl<'a> SampleLookup<'a> {
 
     /// Loads the in-memory and stored pages of a group of 64 series, from those containing
     /// `timestamp` to the end of that day.
-    fn load_pages_of_series_group(&mut self, (source, group): (u32, u32), timestamp: i64) -> Option<()> {
+    fn load_pages_of_series_group(
+        &mut self,
+        (source, group): (u32, u32),
+        timestamp: i64,
+    ) -> Option<()> {
         let day = day_number_of_timestamp(timestamp);
         let wanted = (source, group, day);
         if self.open_group != Some(wanted) {
@@ -318,7 +392,10 @@ impl<'a> SampleLookup<'a> {
             Some(())
         };
         let sealed = &self.head.sources.get(source)?.sealed;
-        for page in sealed.iter().filter(|page| (page.group, page.day) == (group, day)) {
+        for page in sealed
+            .iter()
+            .filter(|page| (page.group, page.day) == (group, day))
+        {
             add(Arc::clone(&page.content.bytes))?;
         }
 
@@ -326,7 +403,9 @@ impl<'a> SampleLookup<'a> {
         // Create the database cursor before reading the index of the pages' time ranges, so that
         // the index covers every storage page that the cursor sees.
         let mut cursor = self.shard.kv.open_cursor(Family::Pages);
-        let start = self.spans.find_page_scan_start(day, source, timestamp.saturating_sub(1));
+        let start = self
+            .spans
+            .find_page_scan_start(day, source, timestamp.saturating_sub(1));
         if let Some(min_time) = start.min_time {
             cursor.seek(&keys::storage_page_seek_key(&prefix, false, min_time));
             while let Some((key, value)) = cursor.current_key_and_value() {
@@ -351,7 +430,9 @@ impl OpenPage {
             self.slot = None;
             self.data.clear();
             if let Some(position) = self.page.series_position_of_slot(slot) {
-                self.page.read_series(position, TimeRange::ALL, &mut self.scratch, &mut self.data).ok()?;
+                self.page
+                    .read_series(position, TimeRange::ALL, &mut self.scratch, &mut self.data)
+                    .ok()?;
             }
             self.slot = Some(slot);
         }
@@ -362,7 +443,10 @@ impl OpenPage {
 /// Returns the sample at `timestamp`, and its start timestamp.
 fn find_sample_at_timestamp(data: &SeriesData, timestamp: i64) -> Option<(StoredSample, i64)> {
     let row = data.timestamps.binary_search(&timestamp).ok()?;
-    let stored = match data.histograms.binary_search_by_key(&row, |(at, _)| *at as usize) {
+    let stored = match data
+        .histograms
+        .binary_search_by_key(&row, |(at, _)| *at as usize)
+    {
         Ok(at) => StoredSample::Histogram(Arc::clone(&data.histograms[at].1)),
         Err(_) => StoredSample::Float(data.values[row].to_bits()),
     };

@@ -35,7 +35,10 @@ impl BatchOutcome {
     /// Returns the write report for a log entry that this replica did not plan. It has only counts,
     /// and no series refs or positions of rejected samples.
     pub(crate) fn to_write_report(&self) -> ShardReport {
-        let mut report = ShardReport { written: self.written, ..ShardReport::default() };
+        let mut report = ShardReport {
+            written: self.written,
+            ..ShardReport::default()
+        };
         if self.is_fenced {
             report.rejected.insert(RejectReason::Fenced, 1);
         }

@@ -45,13 +45,18 @@ impl Planner {
     ) -> Result<(PendingBatch, bool), ShardWriteError> {
         let head = context.head;
         if head.range.is_some() && batch.epoch.0 != head.epoch {
-            return Err(ShardWriteError::WrongOwner { epoch: Epoch(head.epoch) });
+            return Err(ShardWriteError::WrongOwner {
+                epoch: Epoch(head.epoch),
+            });
         }
         let Some(tenant) = &batch.tenant else {
             return Ok((PendingBatch::default(), false));
         };
         if self.is_from_former_target_owner(head, batch) {
-            return Ok((PendingBatch::reject_batch_from_former_target_owner(self.incarnation, batch), false));
+            return Ok((
+                PendingBatch::reject_batch_from_former_target_owner(self.incarnation, batch),
+                false,
+            ));
         }
 
         let tenant_number = head.find_tenant(tenant.as_str());
@@ -64,9 +69,15 @@ impl Planner {
 
         let refs = vec![None; batch.series.len()];
         let slots = vec![None; batch.series.len()];
-        let report = ShardReport { incarnation: self.incarnation, refs, ..ShardReport::default() };
-        let mark =
-            batch.scrape.filter(|m| head.targets.is_newest_scrape(m.target, m.timestamp, context.now_ms));
+        let report = ShardReport {
+            incarnation: self.incarnation,
+            refs,
+            ..ShardReport::default()
+        };
+        let mark = batch.scrape.filter(|m| {
+            head.targets
+                .is_newest_scrape(m.target, m.timestamp, context.now_ms)
+        });
         let mark = mark.map(|m| ScrapeMarkRecord {
             target: m.target,
             timestamp: m.timestamp,
@@ -79,14 +90,22 @@ impl Planner {
             order,
             repeated: Counts::default(),
             mark,
-            pending: PendingBatch { report, slots, ..PendingBatch::default() },
+            pending: PendingBatch {
+                report,
+                slots,
+                ..PendingBatch::default()
+            },
         };
 
         self.samples.clear();
-        let has_floors = may_have_expired_samples(batch, head.series_floors.highest_retention_floor(tenant));
+        let has_floors =
+            may_have_expired_samples(batch, head.series_floors.highest_retention_floor(tenant));
         let mut from = (0usize, 0usize);
         for (position, resolved) in resolved.into_iter().enumerate() {
-            let until = batch.ends.get(position).map_or(from, |end| (end.0 as usize, end.1 as usize));
+            let until = batch
+                .ends
+                .get(position)
+                .map_or(from, |end| (end.0 as usize, end.1 as usize));
             if has_floors {
                 let labels = match &batch.series[position] {
                     ShardSeries::New { labels, .. } => labels.clone(),
@@ -96,8 +115,10 @@ impl Planner {
                         .map(|sid| head.series_labels(sid))
                         .unwrap_or_default(),
                 };
-                plan.order.accepted_times =
-                    oldest.max(head.series_floors.retention_floor_for_series(tenant, &labels))..=newest;
+                plan.order.accepted_times = oldest.max(
+                    head.series_floors
+                        .retention_floor_for_series(tenant, &labels),
+                )..=newest;
             }
             self.add_series_samples_to_planned_log_entry(
                 context,
@@ -109,7 +130,13 @@ impl Planner {
             from = until;
         }
 
-        let BatchPlan { mut repeated, mark, mut pending, order, .. } = plan;
+        let BatchPlan {
+            mut repeated,
+            mark,
+            mut pending,
+            order,
+            ..
+        } = plan;
         order.advance_out_of_order_window_and_report_anomalies(context, batch, tenant);
         self.add_new_exemplars_to_log_entry(
             context,
@@ -122,7 +149,9 @@ impl Planner {
         pending.report.written = repeated;
 
         let mut samples = std::mem::take(&mut self.samples);
-        context.extras.record_series_with_float_samples(samples.iter().map(|s| (s.source, s.slot)));
+        context
+            .extras
+            .record_series_with_float_samples(samples.iter().map(|s| (s.source, s.slot)));
         self.add_sample_rows_to_log_entry(context, &mut samples);
         context.add_histograms_to_log_entry();
         self.samples = samples;
@@ -130,15 +159,21 @@ impl Planner {
             self.record_target_may_get_staleness_markers(context, mark.target, &pending.slots);
         }
 
-        let is_new = |item: &&MetricMetadata| !tenant_number.is_some_and(|t| head.metadata.contains(t, item));
+        let is_new = |item: &&MetricMetadata| {
+            !tenant_number.is_some_and(|t| head.metadata.contains(t, item))
+        };
         let metadata: Vec<_> = batch.metadata.iter().filter(is_new).cloned().collect();
         let is_empty = context.builder.rows.is_empty() && context.builder.records.is_empty();
         if is_empty && mark.is_none() && metadata.is_empty() {
             return Ok((pending, false));
         }
 
-        let rejected =
-            pending.report.rejected.iter().map(|(reason, count)| (*reason as u8, *count)).collect();
+        let rejected = pending
+            .report
+            .rejected
+            .iter()
+            .map(|(reason, count)| (*reason as u8, *count))
+            .collect();
         let tenant = tenant.as_str().to_owned();
         let starts = Vec::new();
         context.builder.finish_write_batch(&BatchHeader {
@@ -164,13 +199,21 @@ impl Planner {
     ) {
         let batch = plan.batch;
         let mut series = match resolved {
-            Resolved::Known { reference, slot_id } => {
-                ResolvedSeries { reference: Some(reference), slot_id: Some(slot_id), is_applied: true }
-            }
-            Resolved::Pending { reference, slot_id } => {
-                ResolvedSeries { reference: Some(reference), slot_id: Some(slot_id), is_applied: false }
-            }
-            Resolved::Unknown => ResolvedSeries { reference: None, slot_id: None, is_applied: false },
+            Resolved::Known { reference, slot_id } => ResolvedSeries {
+                reference: Some(reference),
+                slot_id: Some(slot_id),
+                is_applied: true,
+            },
+            Resolved::Pending { reference, slot_id } => ResolvedSeries {
+                reference: Some(reference),
+                slot_id: Some(slot_id),
+                is_applied: false,
+            },
+            Resolved::Unknown => ResolvedSeries {
+                reference: None,
+                slot_id: None,
+                is_applied: false,
+            },
         };
 
         let samples = batch.samples.get(floats.clone()).unwrap_or_default();
@@ -179,8 +222,9 @@ impl Planner {
         let mut is_omitted = samples.is_empty() && histograms.is_empty();
         // A new series may be listed several times in the batch, so check whether the log entry
         // being built already creates it.
-        let slot_id =
-            series.slot_id.or_else(|| self.slot_of_series_created_in_log_entry(context, batch, position));
+        let slot_id = series
+            .slot_id
+            .or_else(|| self.slot_of_series_created_in_log_entry(context, batch, position));
         let mut float_order =
             self.sample_ordering_state_for_series(context, position, slot_id, series.is_applied);
         // A batch lists floats and histograms separately, so the time order of each list is checked
@@ -205,21 +249,36 @@ impl Planner {
                 }
                 continue;
             }
-            let Some((source, slot)) = self.get_or_create_series_slot(context, plan, position, &mut series)
+            let Some((source, slot)) =
+                self.get_or_create_series_slot(context, plan, position, &mut series)
             else {
                 continue;
             };
-            self.samples.push(PlanSample { source, slot, timestamp, bits });
+            self.samples.push(PlanSample {
+                source,
+                slot,
+                timestamp,
+                bits,
+            });
             if let Some(start) = batch.starts.get(number) {
-                context.extras.add_start_timestamp((source, slot), timestamp, *start);
+                context
+                    .extras
+                    .add_start_timestamp((source, slot), timestamp, *start);
             }
         }
 
         for number in histograms {
-            let Some((timestamp, histogram)) = batch.histograms.get(number) else { break };
+            let Some((timestamp, histogram)) = batch.histograms.get(number) else {
+                break;
+            };
             let candidate = SampleValue::Histogram(histogram);
-            let verdict =
-                plan.order.admit_sample(context, &mut histogram_order, *timestamp, candidate, lookup);
+            let verdict = plan.order.admit_sample(
+                context,
+                &mut histogram_order,
+                *timestamp,
+                candidate,
+                lookup,
+            );
             if !matches!(verdict, Ok(true)) {
                 is_omitted = true;
                 match verdict {
@@ -228,13 +287,20 @@ impl Planner {
                 }
                 continue;
             }
-            let Some(slot) = self.get_or_create_series_slot(context, plan, position, &mut series) else {
+            let Some(slot) = self.get_or_create_series_slot(context, plan, position, &mut series)
+            else {
                 break;
             };
             let start = batch.histogram_starts.get(number).copied().unwrap_or(0);
             let is_applied_state_current =
                 !self.touched_sources.contains_key(&slot.0) && !context.sources.contains(&slot.0);
-            context.extras.add_histogram(slot, *timestamp, histogram, start, is_applied_state_current);
+            context.extras.add_histogram(
+                slot,
+                *timestamp,
+                histogram,
+                start,
+                is_applied_state_current,
+            );
         }
 
         if let (Resolved::Pending { .. }, Some(ShardSeries::New { labels, .. })) =
@@ -243,7 +309,8 @@ impl Planner {
             self.add_series_definition_to_log_entry(context, plan.tenant, labels);
         }
         if let Some(slot_id) = series.slot_id {
-            self.planned_times.set_newest_timestamp(slot_id, float_order.newest.max(histogram_order.newest));
+            self.planned_times
+                .set_newest_timestamp(slot_id, float_order.newest.max(histogram_order.newest));
         }
 
         plan.pending.report.refs[position] = series.reference.map(SeriesRef);
@@ -267,11 +334,16 @@ impl Planner {
         series: &mut ResolvedSeries,
     ) -> Option<SlotId> {
         if series.slot_id.is_none() {
-            let ShardSeries::New { labels, key } = plan.batch.series.get(position)? else { return None };
+            let ShardSeries::New { labels, key } = plan.batch.series.get(position)? else {
+                return None;
+            };
             let (reference, slot_id) =
                 self.create_series(context, plan.tenant, plan.tenant_number, labels, *key);
-            *series =
-                ResolvedSeries { reference: Some(reference), slot_id: Some(slot_id), is_applied: false };
+            *series = ResolvedSeries {
+                reference: Some(reference),
+                slot_id: Some(slot_id),
+                is_applied: false,
+            };
         }
         series.slot_id
     }

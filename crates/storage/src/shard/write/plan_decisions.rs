@@ -20,7 +20,9 @@ impl Shard {
         let mut planner = self.planner.lock();
         let state = self.state.read();
         match decision(&state.head) {
-            Some(decision) => decision.encode(&planner.next_log_entry_header(state.head.epoch, now_ms)),
+            Some(decision) => {
+                decision.encode(&planner.next_log_entry_header(state.head.epoch, now_ms))
+            }
             None => Vec::new(),
         }
     }
@@ -37,7 +39,11 @@ impl Shard {
     ) -> Result<Vec<u8>, StorageError> {
         let refs = self.refs_matching_selectors(tenant, selectors, range)?;
         Ok(self.build_leader_decision_entry(now_ms, |_| {
-            (!refs.is_empty()).then_some(Decision::Delete { refs, after: range.after, until: range.until })
+            (!refs.is_empty()).then_some(Decision::Delete {
+                refs,
+                after: range.after,
+                until: range.until,
+            })
         }))
     }
 
@@ -49,7 +55,11 @@ impl Shard {
     pub fn build_delete_expired_samples_entry(&self, floor_ms: i64, now_ms: i64) -> Vec<u8> {
         let until = floor_ms.saturating_sub(1);
         self.build_leader_decision_entry(now_ms, |_| {
-            Some(Decision::Delete { refs: Vec::new(), after: i64::MIN, until })
+            Some(Decision::Delete {
+                refs: Vec::new(),
+                after: i64::MIN,
+                until,
+            })
         })
     }
 
@@ -84,21 +94,32 @@ impl Shard {
         let is_complete = |day: i64| head.has_day_stopped_receiving_samples(day, window, clock);
 
         let oldest_days = head.sources.iter_with_ids().filter_map(|(id, source)| {
-            Some((id, day_number_of_timestamp(source.tile.as_ref()?.time_range()?.0)))
+            Some((
+                id,
+                day_number_of_timestamp(source.tile.as_ref()?.time_range()?.0),
+            ))
         });
-        let closed: Vec<u32> =
-            oldest_days.filter(|(_, day)| is_complete(*day)).map(|(id, _)| id).take(limit).collect();
+        let closed: Vec<u32> = oldest_days
+            .filter(|(_, day)| is_complete(*day))
+            .map(|(id, _)| id)
+            .take(limit)
+            .collect();
 
-        let mut days =
-            self.days.unsealed_days().into_iter().chain(head.day_arrivals.days_with_delayed_samples());
-        let completes_day = days
-            .any(|day| is_complete(day) && !head.has_day_stopped_receiving_samples(day, window, head.clock));
+        let mut days = self
+            .days
+            .unsealed_days()
+            .into_iter()
+            .chain(head.day_arrivals.days_with_delayed_samples());
+        let completes_day = days.any(|day| {
+            is_complete(day) && !head.has_day_stopped_receiving_samples(day, window, head.clock)
+        });
         let sources = planner.choose_empty_scrape_sources_to_remove(head, limit);
 
         if sources.is_empty() && closed.is_empty() && !completes_day {
             return Vec::new();
         }
-        Decision::Retire { sources, closed }.encode(&planner.next_log_entry_header(head.epoch, now_ms))
+        Decision::Retire { sources, closed }
+            .encode(&planner.next_log_entry_header(head.epoch, now_ms))
     }
 
     /// Returns the current retention floor in ms, or `i64::MIN` if none was ever set.
@@ -112,7 +133,12 @@ impl Shard {
     /// Half a minute after an eviction, it instead builds the entry that makes the eviction final;
     /// only then are the series certain to leave memory. The entry is empty if there is nothing to
     /// do.
-    pub fn build_evict_idle_series_entry(&self, idle_before_ms: i64, limit: usize, now_ms: i64) -> Vec<u8> {
+    pub fn build_evict_idle_series_entry(
+        &self,
+        idle_before_ms: i64,
+        limit: usize,
+        now_ms: i64,
+    ) -> Vec<u8> {
         self.build_evict_idle_and_stale_series_entry(idle_before_ms, i64::MIN, limit, now_ms)
     }
 
@@ -129,7 +155,8 @@ impl Shard {
             if head.should_finalize_series_evictions(now_ms) {
                 return Some(Decision::Evict { refs: Vec::new() });
             }
-            let evictable = evictable_head_series(head, idle_before_ms, ended_before_ms).take(limit);
+            let evictable =
+                evictable_head_series(head, idle_before_ms, ended_before_ms).take(limit);
             let mut refs: Vec<u64> = evictable.map(|sid| head.series.series_ref(sid)).collect();
             refs.sort_unstable();
             (!refs.is_empty()).then_some(Decision::Evict { refs })
@@ -153,7 +180,11 @@ impl Shard {
         now_ms: i64,
     ) -> Vec<u8> {
         self.build_leader_decision_entry(now_ms, |_| {
-            Some(Decision::Range { epoch: epoch.0, first: first_key, last: last_key })
+            Some(Decision::Range {
+                epoch: epoch.0,
+                first: first_key,
+                last: last_key,
+            })
         })
     }
 
@@ -169,7 +200,8 @@ impl Shard {
         // Enforce the fence against former scrapers immediately, because the leader builds later
         // log entries without waiting for this one to be applied.
         planner.fences.add_scrape_fence(fence);
-        Decision::Fence(fence.clone()).encode(&planner.next_log_entry_header(state.head.epoch, now_ms))
+        Decision::Fence(fence.clone())
+            .encode(&planner.next_log_entry_header(state.head.epoch, now_ms))
     }
 }
 
@@ -181,16 +213,24 @@ fn evictable_head_series(
     ended_before_ms: i64,
 ) -> impl Iterator<Item = u32> + '_ {
     head.sources.iter_with_ids().flat_map(move |(id, source)| {
-        source.slots.iter().enumerate().filter_map(move |(slot_index, slot)| {
-            let has_ended = slot.bits == STALE_NAN_BITS;
-            let before = if has_ended { idle_before_ms.max(ended_before_ms) } else { idle_before_ms };
-            // Check the timestamp first, because it cheaply rules out nearly all series.
-            let is_inactive = slot.last_timestamp != NEVER
-                && slot.last_timestamp < before
-                && slot.series != NO_SERIES
-                && !head.series.is_evicted(slot.series)
-                && head.series_last_write_time(id, slot_index) < before;
-            is_inactive.then_some(slot.series)
-        })
+        source
+            .slots
+            .iter()
+            .enumerate()
+            .filter_map(move |(slot_index, slot)| {
+                let has_ended = slot.bits == STALE_NAN_BITS;
+                let before = if has_ended {
+                    idle_before_ms.max(ended_before_ms)
+                } else {
+                    idle_before_ms
+                };
+                // Check the timestamp first, because it cheaply rules out nearly all series.
+                let is_inactive = slot.last_timestamp != NEVER
+                    && slot.last_timestamp < before
+                    && slot.series != NO_SERIES
+                    && !head.series.is_evicted(slot.series)
+                    && head.series_last_write_time(id, slot_index) < before;
+                is_inactive.then_some(slot.series)
+            })
     })
 }

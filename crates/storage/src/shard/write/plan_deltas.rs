@@ -16,7 +16,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::histogram::ResetHint;
-use model::seam::{DeltaOrigin, RejectReason, RunningTotal, ShardBatch, ShardSeries, ShardWriteError};
+use model::seam::{
+    DeltaOrigin, RejectReason, RunningTotal, ShardBatch, ShardSeries, ShardWriteError,
+};
 use model::{Failure, Histogram, Sample};
 
 use super::delta_receipt::Receipt;
@@ -103,7 +105,9 @@ impl Planner {
         batch: &ShardBatch,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(PendingBatch, bool), ShardWriteError> {
-        let Some(tenant) = &batch.tenant else { return Ok((PendingBatch::default(), false)) };
+        let Some(tenant) = &batch.tenant else {
+            return Ok((PendingBatch::default(), false));
+        };
         let resolved = self.look_up_batch_series(
             context.head,
             batch,
@@ -122,33 +126,57 @@ impl Planner {
             // Fail with a retryable error while an earlier write to the series is uncommitted,
             // because its cumulative total must not build on a log entry that may never be
             // committed.
-            let in_flight =
-                || Failure::unavailable("earlier deltas of a series are being committed", RETRY_DELAY);
+            let in_flight = || {
+                Failure::unavailable(
+                    "earlier deltas of a series are being committed",
+                    RETRY_DELAY,
+                )
+            };
             let slot_and_newest = match *resolved {
                 Resolved::Unknown => (None, NEVER),
                 Resolved::Pending { .. } => return Err(ShardWriteError::Failed(in_flight())),
                 Resolved::Known { slot_id, .. } => {
-                    let series =
-                        self.sample_ordering_state_for_series(context, position, Some(slot_id), true);
+                    let series = self.sample_ordering_state_for_series(
+                        context,
+                        position,
+                        Some(slot_id),
+                        true,
+                    );
                     if series.is_newest_sample_unapplied() {
                         return Err(ShardWriteError::Failed(in_flight()));
                     }
-                    (Some(slot_id).filter(|_| series.newest != NEVER), series.newest)
+                    (
+                        Some(slot_id).filter(|_| series.newest != NEVER),
+                        series.newest,
+                    )
                 }
             };
             series_states.push(slot_and_newest);
         }
 
-        let mut accumulator =
-            Accumulator { order, lookup, cumulative, totals: Vec::new(), rejected: Vec::new() };
-        for (position, (deltas, (slot_id, newest))) in
-            group_otlp_deltas_by_series(batch, &resolved).iter().zip(series_states).enumerate()
+        let mut accumulator = Accumulator {
+            order,
+            lookup,
+            cumulative,
+            totals: Vec::new(),
+            rejected: Vec::new(),
+        };
+        for (position, (deltas, (slot_id, newest))) in group_otlp_deltas_by_series(batch, &resolved)
+            .iter()
+            .zip(series_states)
+            .enumerate()
         {
             accumulator.accumulate_series_deltas(position, slot_id, newest, deltas);
         }
-        let Accumulator { cumulative, totals, rejected, .. } = accumulator;
+        let Accumulator {
+            cumulative,
+            totals,
+            rejected,
+            ..
+        } = accumulator;
 
-        let (mut pending, is_in_entry) = self.add_batch_to_planned_entry(context, &cumulative, lookup)?;
+        let (mut pending, is_in_entry) =
+            self.add_batch_to_planned_entry(context, &cumulative, lookup)?;
         pending.report.totals = totals;
         for (position, timestamp, reason) in rejected {
             pending.add_rejection(position, timestamp, reason);
@@ -163,8 +191,12 @@ fn group_otlp_deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec
     let mut by_series = vec![Vec::new(); resolved.len()];
     let mut first_positions = BTreeMap::new();
     let mut from = (0, 0);
-    for (position, ((series, resolved), end)) in
-        batch.series.iter().zip(resolved).zip(&batch.ends).enumerate()
+    for (position, ((series, resolved), end)) in batch
+        .series
+        .iter()
+        .zip(resolved)
+        .zip(&batch.ends)
+        .enumerate()
     {
         let identity = match (resolved, series) {
             (Resolved::Known { reference, .. } | Resolved::Pending { reference, .. }, _) => {
@@ -173,23 +205,36 @@ fn group_otlp_deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec
             (Resolved::Unknown, ShardSeries::New { labels, .. }) => (0, Some(labels)),
             (Resolved::Unknown, ShardSeries::Known(reference)) => (reference.0, None),
         };
-        let deltas: &mut Vec<Delta> = &mut by_series[*first_positions.entry(identity).or_insert(position)];
+        let deltas: &mut Vec<Delta> =
+            &mut by_series[*first_positions.entry(identity).or_insert(position)];
 
         let until = (end.0 as usize, end.1 as usize);
-        for (number, sample) in (from.0..).zip(batch.samples.get(from.0..until.0).unwrap_or_default()) {
+        for (number, sample) in
+            (from.0..).zip(batch.samples.get(from.0..until.0).unwrap_or_default())
+        {
             let value = StoredSample::Float(sample.value.to_bits());
-            deltas.push(Delta::new(sample.timestamp, batch.starts.get(number), value));
+            deltas.push(Delta::new(
+                sample.timestamp,
+                batch.starts.get(number),
+                value,
+            ));
         }
         for (number, (timestamp, histogram)) in
             (from.1..).zip(batch.histograms.get(from.1..until.1).unwrap_or_default())
         {
             let value = StoredSample::Histogram(Arc::clone(histogram));
-            deltas.push(Delta::new(*timestamp, batch.histogram_starts.get(number), value));
+            deltas.push(Delta::new(
+                *timestamp,
+                batch.histogram_starts.get(number),
+                value,
+            ));
         }
         from = until;
     }
 
-    by_series.iter_mut().for_each(|deltas| deltas.sort_by_key(|delta| delta.timestamp));
+    by_series
+        .iter_mut()
+        .for_each(|deltas| deltas.sort_by_key(|delta| delta.timestamp));
     by_series
 }
 
@@ -208,7 +253,8 @@ impl Accumulator<'_, '_> {
             slot_id,
             stored_until,
             newest: stored_until,
-            total: slot_id.and_then(|slot_id| self.stored_cumulative_total_at(slot_id, stored_until)),
+            total: slot_id
+                .and_then(|slot_id| self.stored_cumulative_total_at(slot_id, stored_until)),
             added: BTreeMap::new(),
             out_of_order: Vec::new(),
         };
@@ -221,13 +267,21 @@ impl Accumulator<'_, '_> {
 
         if let Some((first, others)) = series.out_of_order.split_first() {
             let total = add_delta_to_cumulative_total(series.total.as_ref(), first);
-            let total =
-                others.iter().fold(total, |total, delta| add_delta_to_cumulative_total(Some(&total), delta));
-            self.push_and_report_cumulative_sample(position, series.newest + 1, &total, Receipt::Empty);
+            let total = others.iter().fold(total, |total, delta| {
+                add_delta_to_cumulative_total(Some(&total), delta)
+            });
+            self.push_and_report_cumulative_sample(
+                position,
+                series.newest + 1,
+                &total,
+                Receipt::Empty,
+            );
         }
 
         let batch = &mut self.cumulative;
-        batch.ends.push((batch.samples.len() as u32, batch.histograms.len() as u32));
+        batch
+            .ends
+            .push((batch.samples.len() as u32, batch.histograms.len() as u32));
     }
 
     /// Adds an OTLP delta point to the series' cumulative total, unless it is a retry of one that
@@ -238,18 +292,24 @@ impl Accumulator<'_, '_> {
         delta: &Delta,
     ) -> Result<(), RejectReason> {
         self.order.check_timestamp_bounds(delta.timestamp)?;
-        let Some(timestamp) = self.find_free_timestamp(series, delta)? else { return Ok(()) };
+        let Some(timestamp) = self.find_free_timestamp(series, delta)? else {
+            return Ok(());
+        };
         if timestamp > series.newest {
             self.append_cumulative_sample(series, timestamp, delta);
         } else if self.order.window.accepts_sample(timestamp, series.newest) {
-            let before = series.slot_id.and_then(|slot_id| self.cumulative_total_before(slot_id, timestamp));
+            let before = series
+                .slot_id
+                .and_then(|slot_id| self.cumulative_total_before(slot_id, timestamp));
             let unchanged = before.unwrap_or_else(|| zero_float_or_histogram_like(&delta.value));
             self.push_sample(timestamp, &unchanged, delta.deduplication_receipt());
             series.out_of_order.push(delta.value.clone());
         } else {
             return Err(RejectReason::OutOfOrder);
         }
-        series.added.insert(timestamp, delta.deduplication_receipt());
+        series
+            .added
+            .insert(timestamp, delta.deduplication_receipt());
         Ok(())
     }
 
@@ -271,9 +331,15 @@ impl Accumulator<'_, '_> {
 
             let slot_id = series.slot_id.filter(|_| timestamp <= series.stored_until);
             let stored = slot_id.and_then(|slot_id| {
-                Some((slot_id, self.lookup.find_sample_with_start_timestamp(slot_id, timestamp)?))
+                Some((
+                    slot_id,
+                    self.lookup
+                        .find_sample_with_start_timestamp(slot_id, timestamp)?,
+                ))
             });
-            let Some((slot_id, (value, start))) = stored else { return Ok(Some(timestamp)) };
+            let Some((slot_id, (value, start))) = stored else {
+                return Ok(Some(timestamp));
+            };
             let is_retry = match Receipt::decode_from_start_timestamp(start) {
                 Some(receipt) => receipt.identifies_same_delta(delta_receipt),
                 None => {
@@ -288,8 +354,16 @@ impl Accumulator<'_, '_> {
             // This OTLP delta is a retry: the shard skips its sample, but counts it as written. The
             // cumulative total is listed in the write report again, because the first attempt may
             // have failed before the total was forwarded.
-            if self.lookup.has_in_order_sample(slot_id, timestamp..=timestamp) {
-                self.push_and_report_cumulative_sample(series.position, timestamp, &value, delta_receipt);
+            if self
+                .lookup
+                .has_in_order_sample(slot_id, timestamp..=timestamp)
+            {
+                self.push_and_report_cumulative_sample(
+                    series.position,
+                    timestamp,
+                    &value,
+                    delta_receipt,
+                );
             } else {
                 self.push_sample(timestamp, &value, delta_receipt);
             }
@@ -307,22 +381,35 @@ impl Accumulator<'_, '_> {
         delta: &Delta,
     ) -> bool {
         let before = self.cumulative_total_before(slot_id, delta.timestamp);
-        let includes_delta =
-            is_same_value(value, &add_delta_to_cumulative_total(before.as_ref(), &delta.value));
+        let includes_delta = is_same_value(
+            value,
+            &add_delta_to_cumulative_total(before.as_ref(), &delta.value),
+        );
         // For an out-of-order OTLP delta, older versions stored an out-of-order sample whose value
         // does not include the delta, so any such sample counts as a match.
-        includes_delta || !self.lookup.has_in_order_sample(slot_id, delta.timestamp..=delta.timestamp)
+        includes_delta
+            || !self
+                .lookup
+                .has_in_order_sample(slot_id, delta.timestamp..=delta.timestamp)
     }
 
     /// Adds an in-order `delta` to the series' cumulative total, and writes the result as a new
     /// sample at `timestamp`.
-    fn append_cumulative_sample(&mut self, series: &mut DeltaSeries, timestamp: i64, delta: &Delta) {
+    fn append_cumulative_sample(
+        &mut self,
+        series: &mut DeltaSeries,
+        timestamp: i64,
+        delta: &Delta,
+    ) {
         if series.total.is_none() {
             // Without an initial zero, `increase` and aggregations would treat the first delta as
             // the counter's starting value.
-            let earliest =
-                (timestamp - MAX_ZERO_AGE_MS).max(*self.order.accepted_times.start()).max(series.newest + 1);
-            let zero_at = delta.start_timestamp().map_or(earliest, |start| start.max(earliest));
+            let earliest = (timestamp - MAX_ZERO_AGE_MS)
+                .max(*self.order.accepted_times.start())
+                .max(series.newest + 1);
+            let zero_at = delta
+                .start_timestamp()
+                .map_or(earliest, |start| start.max(earliest));
             if zero_at < timestamp {
                 self.push_and_report_cumulative_sample(
                     series.position,
@@ -344,18 +431,28 @@ impl Accumulator<'_, '_> {
 
     /// Returns the series' last in-order cumulative total before `timestamp`.
     fn cumulative_total_before(&mut self, slot_id: SlotId, timestamp: i64) -> Option<StoredSample> {
-        let before =
-            self.lookup.newest_in_order_timestamp(slot_id, timestamp - MAX_GAP_MS..=timestamp - 1)?;
+        let before = self
+            .lookup
+            .newest_in_order_timestamp(slot_id, timestamp - MAX_GAP_MS..=timestamp - 1)?;
         self.stored_cumulative_total_at(slot_id, before)
     }
 
     /// Returns the stored cumulative total at `timestamp`, or `None` if there is none or it is not
     /// finite, as with a staleness marker.
-    fn stored_cumulative_total_at(&mut self, slot_id: SlotId, timestamp: i64) -> Option<StoredSample> {
+    fn stored_cumulative_total_at(
+        &mut self,
+        slot_id: SlotId,
+        timestamp: i64,
+    ) -> Option<StoredSample> {
         match self.lookup.find_sample(slot_id, timestamp)? {
-            StoredSample::Float(bits) if f64::from_bits(bits).is_finite() => Some(StoredSample::Float(bits)),
+            StoredSample::Float(bits) if f64::from_bits(bits).is_finite() => {
+                Some(StoredSample::Float(bits))
+            }
             StoredSample::Histogram(histogram) if histogram.sum.is_finite() => {
-                let histogram = Histogram { reset_hint: ResetHint::Unknown, ..(*histogram).clone() };
+                let histogram = Histogram {
+                    reset_hint: ResetHint::Unknown,
+                    ..(*histogram).clone()
+                };
                 Some(StoredSample::Histogram(Arc::new(histogram)))
             }
             _ => None,
@@ -369,12 +466,17 @@ impl Accumulator<'_, '_> {
         batch.max_timestamp = batch.max_timestamp.max(timestamp);
         match value {
             StoredSample::Float(bits) => {
-                batch.samples.push(Sample { timestamp, value: f64::from_bits(*bits) });
+                batch.samples.push(Sample {
+                    timestamp,
+                    value: f64::from_bits(*bits),
+                });
                 batch.starts.push(receipt.encode_as_start_timestamp());
             }
             StoredSample::Histogram(histogram) => {
                 batch.histograms.push((timestamp, Arc::clone(histogram)));
-                batch.histogram_starts.push(receipt.encode_as_start_timestamp());
+                batch
+                    .histogram_starts
+                    .push(receipt.encode_as_start_timestamp());
             }
         }
     }
@@ -394,19 +496,28 @@ impl Accumulator<'_, '_> {
             StoredSample::Histogram(histogram) => (0.0, Some(Arc::clone(histogram))),
         };
         let sample = Sample { timestamp, value };
-        self.totals.push(RunningTotal { series: position as u32, sample, histogram, start: 0 });
+        self.totals.push(RunningTotal {
+            series: position as u32,
+            sample,
+            histogram,
+            start: 0,
+        });
     }
 }
 
 /// Returns the total after adding `delta`. The total restarts if the delta has another type or
 /// other bucket bounds.
-fn add_delta_to_cumulative_total(total: Option<&StoredSample>, delta: &StoredSample) -> StoredSample {
+fn add_delta_to_cumulative_total(
+    total: Option<&StoredSample>,
+    delta: &StoredSample,
+) -> StoredSample {
     let continued = match (total, delta) {
-        (Some(StoredSample::Float(a)), StoredSample::Float(b)) => {
-            Some(StoredSample::Float((f64::from_bits(*a) + f64::from_bits(*b)).to_bits()))
-        }
+        (Some(StoredSample::Float(a)), StoredSample::Float(b)) => Some(StoredSample::Float(
+            (f64::from_bits(*a) + f64::from_bits(*b)).to_bits(),
+        )),
         (Some(StoredSample::Histogram(a)), StoredSample::Histogram(b)) => {
-            histogram_sum::add_delta_histogram(a, b).map(|sum| StoredSample::Histogram(Arc::new(sum)))
+            histogram_sum::add_delta_histogram(a, b)
+                .map(|sum| StoredSample::Histogram(Arc::new(sum)))
         }
         _ => None,
     };

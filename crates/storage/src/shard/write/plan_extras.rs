@@ -34,7 +34,9 @@ impl ExtrasBuffer {
         timestamp: i64,
         start: i64,
     ) {
-        self.starts.entry((source, slot, timestamp)).or_insert(start);
+        self.starts
+            .entry((source, slot, timestamp))
+            .or_insert(start);
     }
 
     pub(in crate::shard) fn has_start_timestamps(&self) -> bool {
@@ -50,14 +52,24 @@ impl ExtrasBuffer {
         is_applied_state_current: bool,
     ) {
         let histogram = Arc::clone(histogram);
-        self.histograms
-            .push((HistogramRecord { slot, timestamp, start, histogram }, is_applied_state_current));
+        self.histograms.push((
+            HistogramRecord {
+                slot,
+                timestamp,
+                start,
+                histogram,
+            },
+            is_applied_state_current,
+        ));
     }
 
     /// Records which series have float samples in the write batch. Those are applied before the
     /// batch's histograms, so these series' histograms cannot be encoded relative to their current
     /// state in the head.
-    pub(in crate::shard) fn record_series_with_float_samples(&mut self, slots: impl Iterator<Item = SlotId>) {
+    pub(in crate::shard) fn record_series_with_float_samples(
+        &mut self,
+        slots: impl Iterator<Item = SlotId>,
+    ) {
         self.float_slots.clear();
         if !self.histograms.is_empty() {
             self.float_slots.extend(slots);
@@ -74,13 +86,26 @@ impl ExtrasBuffer {
         slots: &[u32],
         applied: Option<&Source>,
     ) {
-        let Self { starts, row_starts, inherited, .. } = self;
+        let Self {
+            starts,
+            row_starts,
+            inherited,
+            ..
+        } = self;
         row_starts.clear();
-        row_starts.extend(slots.iter().map(|s| starts.get(&(source, *s, timestamp)).copied().unwrap_or(0)));
+        row_starts.extend(
+            slots
+                .iter()
+                .map(|s| starts.get(&(source, *s, timestamp)).copied().unwrap_or(0)),
+        );
         let extras = applied.and_then(|source| source.extras.as_deref());
         let inherited = extras.map(|extras| {
             inherited.clear();
-            inherited.extend(slots.iter().map(|slot| extras.newest_start_timestamp(*slot)));
+            inherited.extend(
+                slots
+                    .iter()
+                    .map(|slot| extras.newest_start_timestamp(*slot)),
+            );
             &inherited[..]
         });
         let row = builder.rows.row_count() - 1;
@@ -103,9 +128,13 @@ impl PlanContext<'_> {
                 .head
                 .sources
                 .get(source)
-                .filter(|_| *is_applied_state_current && !self.extras.float_slots.contains(&record.slot))
+                .filter(|_| {
+                    *is_applied_state_current && !self.extras.float_slots.contains(&record.slot)
+                })
                 .and_then(|state| state.extras.as_deref()?.newest_histogram(slot));
-            self.builder.records.push_histogram(record, applied.map(|h| &**h));
+            self.builder
+                .records
+                .push_histogram(record, applied.map(|h| &**h));
             self.sources.insert(source);
         }
         histograms.clear();
@@ -131,8 +160,8 @@ impl Planner {
             let position = *series as usize;
             let timestamp = exemplar.timestamp;
             let slot_id = pending.slots.get(position).copied().flatten();
-            let Some(slot_id) =
-                slot_id.or_else(|| self.slot_of_series_created_in_log_entry(context, batch, position))
+            let Some(slot_id) = slot_id
+                .or_else(|| self.slot_of_series_created_in_log_entry(context, batch, position))
             else {
                 pending.add_rejection(position, timestamp, RejectReason::ExemplarWithoutSeries);
                 continue;
@@ -150,7 +179,8 @@ impl Planner {
                     continue;
                 }
                 (None, Some((tenant, reference))) => {
-                    head.exemplars.classify_exemplar(tenant, reference.0, exemplar)
+                    head.exemplars
+                        .classify_exemplar(tenant, reference.0, exemplar)
                 }
                 (None, None) => ExemplarDecision::New,
             };

@@ -49,8 +49,15 @@ impl Pairs {
         self.series = Vec::new();
     }
 
-    pub(in crate::shard) fn ha_pair_statuses(&self, shard: ShardId, now_ms: i64) -> Vec<HaPairStatus> {
-        let pairs = self.pairs.iter().filter(|(_, (_, state))| has_ha_pair_written_recently(state, now_ms));
+    pub(in crate::shard) fn ha_pair_statuses(
+        &self,
+        shard: ShardId,
+        now_ms: i64,
+    ) -> Vec<HaPairStatus> {
+        let pairs = self
+            .pairs
+            .iter()
+            .filter(|(_, (_, state))| has_ha_pair_written_recently(state, now_ms));
         pairs
             .map(|((tenant, pair), (_, state))| HaPairStatus {
                 tenant: tenant.clone(),
@@ -65,10 +72,16 @@ impl Pairs {
 
     /// Removes and returns the state of an HA pair, creating it if the pair is new. The caller puts
     /// it back after use.
-    fn take_ha_pair_state(&mut self, key: &(TenantId, Labels), incarnation: u64, now_ms: i64) -> PairState {
+    fn take_ha_pair_state(
+        &mut self,
+        key: &(TenantId, Labels),
+        incarnation: u64,
+        now_ms: i64,
+    ) -> PairState {
         let Some((used_in, mut state)) = self.pairs.remove(key) else {
             if self.pairs.len().is_power_of_two() {
-                self.pairs.retain(|_, (_, state)| has_ha_pair_written_recently(state, now_ms));
+                self.pairs
+                    .retain(|_, (_, state)| has_ha_pair_written_recently(state, now_ms));
             }
             return PairState::new(now_ms);
         };
@@ -80,7 +93,12 @@ impl Pairs {
 
     /// Stores the per-series HA deduplication states and the deferred staleness markers of a batch
     /// whose write has been planned.
-    fn save_batch_dedup_state(&mut self, tenant: &TenantId, batch: &PairBatch<'_>, planned: &PendingBatch) {
+    fn save_batch_dedup_state(
+        &mut self,
+        tenant: &TenantId,
+        batch: &PairBatch<'_>,
+        planned: &PendingBatch,
+    ) {
         for (entry, state) in batch.series_deduplication_states() {
             if let Some(Some(slot_id)) = planned.slots.get(entry) {
                 self.set_series_dedup_state(*slot_id, state);
@@ -90,14 +108,20 @@ impl Pairs {
             if let Some(Some(reference)) = planned.report.refs.get(*entry)
                 && let Some((_, pair)) = self.pairs.get_mut(&(tenant.clone(), (*pair).clone()))
             {
-                pair.markers.insert(DeferredMarker { reference: reference.0, ..*marker });
+                pair.markers.insert(DeferredMarker {
+                    reference: reference.0,
+                    ..*marker
+                });
             }
         }
     }
 
     fn series_dedup_state(&self, (source, slot): SlotId) -> SeriesState {
         let slots = self.series.get(source as usize);
-        slots.and_then(|slots| slots.get(slot as usize)).copied().unwrap_or_default()
+        slots
+            .and_then(|slots| slots.get(slot as usize))
+            .copied()
+            .unwrap_or_default()
     }
 
     fn set_series_dedup_state(&mut self, (source, slot): SlotId, state: SeriesState) {
@@ -139,7 +163,9 @@ impl Planner {
         let mut dedup = PairBatch::new(batch, resolved, order, |position, resolved, key| {
             let slot_id = resolved.slot_id();
             let is_applied = matches!(resolved, Resolved::Known { .. });
-            let state = slot_id.map(|slot_id| self.pairs.series_dedup_state(slot_id)).unwrap_or_default();
+            let state = slot_id
+                .map(|slot_id| self.pairs.series_dedup_state(slot_id))
+                .unwrap_or_default();
             PairSeries::new(
                 (key, state),
                 &self.sample_ordering_state_for_series(context, position, slot_id, is_applied),
@@ -153,9 +179,15 @@ impl Planner {
         let mut is_decided = true;
         for parts in group_batch_series_by_ha_pair(batch) {
             let key = (tenant.clone(), parts[0].replica.pair.clone());
-            let mut pair = self.pairs.take_ha_pair_state(&key, self.incarnation, context.now_ms);
-            let deduplicator =
-                PairDeduplicator::new(context, &mut dedup, &mut pair, &mut self.pairs.first_samples);
+            let mut pair = self
+                .pairs
+                .take_ha_pair_state(&key, self.incarnation, context.now_ms);
+            let deduplicator = PairDeduplicator::new(
+                context,
+                &mut dedup,
+                &mut pair,
+                &mut self.pairs.first_samples,
+            );
             is_decided &= deduplicator.deduplicate_samples(&parts, lookup).is_ok();
             self.pairs.pairs.insert(key, (self.incarnation, pair));
         }
@@ -165,17 +197,23 @@ impl Planner {
 
         let (kept, dropped) = dedup.deduplicated_batch();
         context.is_filling_ha_gaps = dedup.gap_filling_samples > 0;
-        let planned = self.add_batch_to_planned_entry(context, kept.as_ref().unwrap_or(batch), lookup);
+        let planned =
+            self.add_batch_to_planned_entry(context, kept.as_ref().unwrap_or(batch), lookup);
         context.is_filling_ha_gaps = false;
         let (mut pending, is_in_entry) = planned?;
         self.pairs.save_batch_dedup_state(tenant, &dedup, &pending);
 
         let metrics = context.metrics;
-        metrics.ha_deduplicated.inc_by(dropped.samples + dropped.histograms - dedup.too_late_samples);
+        metrics
+            .ha_deduplicated
+            .inc_by(dropped.samples + dropped.histograms - dedup.too_late_samples);
         metrics.ha_filled.inc_by(dedup.gap_filling_samples);
         metrics.ha_too_late.inc_by(dedup.too_late_samples);
         if dedup.too_late_samples > 0
-            && self.pairs.logged_ms.is_none_or(|at| context.now_ms - at >= LOG_INTERVAL_MS)
+            && self
+                .pairs
+                .logged_ms
+                .is_none_or(|at| context.now_ms - at >= LOG_INTERVAL_MS)
         {
             self.pairs.logged_ms = Some(context.now_ms);
             log_too_late_samples(batch, dedup.too_late_samples);
@@ -200,32 +238,61 @@ impl Planner {
         let head = context.head;
         let tenant = preceding.tenant.as_ref()?;
         let mut due_markers = Vec::new();
-        for replica in preceding.replicas.chunk_by(|a, b| a == b).filter_map(|run| run[0].as_ref()) {
-            let Some((_, pair)) = self.pairs.pairs.get_mut(&(tenant.clone(), replica.pair.clone())) else {
+        for replica in preceding
+            .replicas
+            .chunk_by(|a, b| a == b)
+            .filter_map(|run| run[0].as_ref())
+        {
+            let Some((_, pair)) = self
+                .pairs
+                .pairs
+                .get_mut(&(tenant.clone(), replica.pair.clone()))
+            else {
                 continue;
             };
             let markers = std::iter::from_fn(|| {
-                pair.markers.pop_due_staleness_marker(pair.watermark.saturating_sub(FAILOVER_MS))
+                pair.markers
+                    .pop_due_staleness_marker(pair.watermark.saturating_sub(FAILOVER_MS))
             });
-            due_markers.extend(markers.take(preceding.series.len() + EXTRA_MARKERS - due_markers.len()));
+            due_markers
+                .extend(markers.take(preceding.series.len() + EXTRA_MARKERS - due_markers.len()));
         }
 
         let mut batch = ShardBatch::default();
-        for DeferredMarker { timestamp, reference, newest, replica, .. } in due_markers {
-            let Some(sid) = head.series.find_active_by_ref(reference) else { continue };
+        for DeferredMarker {
+            timestamp,
+            reference,
+            newest,
+            replica,
+            ..
+        } in due_markers
+        {
+            let Some(sid) = head.series.find_active_by_ref(reference) else {
+                continue;
+            };
             let slot_id = head.series.series_location_in_head(sid);
             let order = self.sample_ordering_state_for_series(context, 0, Some(slot_id), true);
-            let key_and_state = (SeriesKey::Slot(slot_id), self.pairs.series_dedup_state(slot_id));
+            let key_and_state = (
+                SeriesKey::Slot(slot_id),
+                self.pairs.series_dedup_state(slot_id),
+            );
             let mut series = PairSeries::new(key_and_state, &order, head, lookup);
             if series.newest == newest
                 && series.has_samples_and_is_not_stale()
                 && !series.has_any_replica_scraped_after(timestamp)
             {
-                series.switch_writing_ha_replica(replica, timestamp, SampleValue::Float(STALE_NAN_BITS));
+                series.switch_writing_ha_replica(
+                    replica,
+                    timestamp,
+                    SampleValue::Float(STALE_NAN_BITS),
+                );
                 self.pairs.set_series_dedup_state(slot_id, series.state);
                 batch.known_series_checksum ^= head.series.labels_hash128(sid);
                 batch.series.push(ShardSeries::Known(SeriesRef(reference)));
-                batch.samples.push(Sample { timestamp, value: f64::from_bits(STALE_NAN_BITS) });
+                batch.samples.push(Sample {
+                    timestamp,
+                    value: f64::from_bits(STALE_NAN_BITS),
+                });
                 batch.ends.push((batch.samples.len() as u32, 0));
             }
         }
@@ -235,7 +302,8 @@ impl Planner {
 
         (batch.tenant, batch.epoch, batch.incarnation) =
             (Some(tenant.clone()), preceding.epoch, self.incarnation);
-        (batch.min_timestamp, batch.max_timestamp) = (preceding.min_timestamp, preceding.max_timestamp);
+        (batch.min_timestamp, batch.max_timestamp) =
+            (preceding.min_timestamp, preceding.max_timestamp);
         match self.add_batch_to_planned_entry(context, &batch, lookup) {
             Ok((planned, is_in_entry)) => is_in_entry.then_some(planned),
             Err(error) => {

@@ -41,10 +41,18 @@ impl PlannedTimes {
     }
 
     fn newest_timestamp(&self, (source, slot): SlotId) -> i64 {
-        self.0.get(&source).and_then(|slots| slots.get(slot as usize)).copied().unwrap_or(NEVER)
+        self.0
+            .get(&source)
+            .and_then(|slots| slots.get(slot as usize))
+            .copied()
+            .unwrap_or(NEVER)
     }
 
-    pub(in crate::shard) fn set_newest_timestamp(&mut self, (source, slot): SlotId, timestamp: i64) {
+    pub(in crate::shard) fn set_newest_timestamp(
+        &mut self,
+        (source, slot): SlotId,
+        timestamp: i64,
+    ) {
         let slots = self.0.entry(source).or_default();
         let slot = slot as usize;
         if slots.len() <= slot {
@@ -111,23 +119,39 @@ impl SeriesOrder {
         if self.ignores_stored {
             return None;
         }
-        lookup.find_sample(self.slot_id.filter(|_| timestamp <= self.newest_applied)?, timestamp)
+        lookup.find_sample(
+            self.slot_id.filter(|_| timestamp <= self.newest_applied)?,
+            timestamp,
+        )
     }
 
     /// Returns whether the series has a sample within `lookback` after `timestamp`, which is older
     /// than its newest sample. If all later samples are in Raft log entries that are not applied
     /// yet, their times are unknown and the result is true.
-    fn has_sample_after(&self, timestamp: i64, lookback: i64, lookup: &mut SampleLookup<'_>) -> bool {
+    fn has_sample_after(
+        &self,
+        timestamp: i64,
+        lookback: i64,
+        lookup: &mut SampleLookup<'_>,
+    ) -> bool {
         let until = timestamp.saturating_add(lookback);
         self.newest <= until
             || timestamp >= self.newest_applied
-            || self.slot_id.is_some_and(|slot_id| lookup.has_in_order_sample(slot_id, timestamp + 1..=until))
+            || self
+                .slot_id
+                .is_some_and(|slot_id| lookup.has_in_order_sample(slot_id, timestamp + 1..=until))
     }
 
     /// Whether the series has a sample within `lookback` before `timestamp`.
-    fn has_sample_before(&self, timestamp: i64, lookback: i64, lookup: &mut SampleLookup<'_>) -> bool {
+    fn has_sample_before(
+        &self,
+        timestamp: i64,
+        lookback: i64,
+        lookup: &mut SampleLookup<'_>,
+    ) -> bool {
         let range = timestamp.saturating_sub(lookback)..=timestamp - 1;
-        self.slot_id.is_some_and(|slot_id| lookup.has_in_order_sample(slot_id, range))
+        self.slot_id
+            .is_some_and(|slot_id| lookup.has_in_order_sample(slot_id, range))
     }
 
     /// Returns whether the series is one of the gauges that every scrape writes about itself, such
@@ -160,13 +184,22 @@ pub(in crate::shard) struct BatchOrder {
 }
 
 impl BatchOrder {
-    pub(in crate::shard) fn new(context: &PlanContext<'_>, batch: &ShardBatch, tenant: &TenantId) -> Self {
-        let oldest = batch.min_timestamp.max(context.head.floor).max(*VALID_TIMESTAMPS.start());
+    pub(in crate::shard) fn new(
+        context: &PlanContext<'_>,
+        batch: &ShardBatch,
+        tenant: &TenantId,
+    ) -> Self {
+        let oldest = batch
+            .min_timestamp
+            .max(context.head.floor)
+            .max(*VALID_TIMESTAMPS.start());
         let accepted_times = oldest..=batch.max_timestamp.min(*VALID_TIMESTAMPS.end());
         let window = if batch.ignores_window {
             OutOfOrderWindow::UNLIMITED
         } else {
-            context.out_of_order.out_of_order_window_for_tenant(tenant, context.now_ms)
+            context
+                .out_of_order
+                .out_of_order_window_for_tenant(tenant, context.now_ms)
         };
         let may_interleave = batch.is_delta || context.is_filling_ha_gaps;
         let is_rule_output = batch.origin == WriteOrigin::Rule;
@@ -182,7 +215,10 @@ impl BatchOrder {
 
     /// Rejects a timestamp that is too old or too far in the future for this batch.
     #[inline]
-    pub(in crate::shard) fn check_timestamp_bounds(&self, timestamp: i64) -> Result<(), RejectReason> {
+    pub(in crate::shard) fn check_timestamp_bounds(
+        &self,
+        timestamp: i64,
+    ) -> Result<(), RejectReason> {
         if timestamp < *self.accepted_times.start() {
             return Err(RejectReason::TooOld);
         }
@@ -218,7 +254,13 @@ impl BatchOrder {
             self.newest = self.newest.max(timestamp);
             return Ok(true);
         }
-        self.admit_out_of_order_sample(context, series, timestamp, value.is_staleness_marker(), lookup)
+        self.admit_out_of_order_sample(
+            context,
+            series,
+            timestamp,
+            value.is_staleness_marker(),
+            lookup,
+        )
     }
 
     fn admit_out_of_order_sample(
@@ -235,13 +277,20 @@ impl BatchOrder {
         // recorded newest timestamp is later.
         let is_replaced = self.is_rule_output
             && series.slot_id.is_some_and(|(source, slot)| {
-                context.head.sources[source].slots_with_newest_deleted.contains(&slot)
+                context.head.sources[source]
+                    .slots_with_newest_deleted
+                    .contains(&slot)
             });
         let continues = !is_replaced && series.has_sample_after(timestamp, lookback, lookup);
 
-        let mut record =
-            |anomaly| self.anomalies.entry(anomaly).or_insert((0, series.position, timestamp)).0 += 1;
-        let is_between = continues && !is_marker && series.has_sample_before(timestamp, lookback, lookup);
+        let mut record = |anomaly| {
+            self.anomalies
+                .entry(anomaly)
+                .or_insert((0, series.position, timestamp))
+                .0 += 1
+        };
+        let is_between =
+            continues && !is_marker && series.has_sample_before(timestamp, lookback, lookup);
         if is_between && !self.may_interleave && !series.is_scrape_report_series(context.head) {
             record(Anomaly::Interleaved);
         }
@@ -269,7 +318,9 @@ impl BatchOrder {
         tenant: &TenantId,
     ) {
         if self.window.length_ms.is_some() {
-            context.out_of_order.advance_out_of_order_window(tenant, self.newest, context.now_ms);
+            context
+                .out_of_order
+                .advance_out_of_order_window(tenant, self.newest, context.now_ms);
         }
         for (anomaly, (samples, position, timestamp)) in self.anomalies {
             let labels = match &batch.series[position] {
@@ -281,11 +332,17 @@ impl BatchOrder {
                     .map(|sid| context.head.series_labels(sid)),
             };
             let labels = labels.unwrap_or_default();
-            let others = labels.iter().filter(|(name, _)| *name != model::METRIC_NAME);
-            let others: Vec<String> = others.map(|(name, value)| format!("{name}={value:?}")).collect();
+            let others = labels
+                .iter()
+                .filter(|(name, _)| *name != model::METRIC_NAME);
+            let others: Vec<String> = others
+                .map(|(name, value)| format!("{name}={value:?}"))
+                .collect();
             let series = format!("{}{{{}}}", labels.metric_name(), others.join(", "));
-            let example =
-                format!("sample at {timestamp} of {}", first_chars(&series, MAX_EXAMPLE_LABEL_CHARS));
+            let example = format!(
+                "sample at {timestamp} of {}",
+                first_chars(&series, MAX_EXAMPLE_LABEL_CHARS)
+            );
             context.out_of_order.record_out_of_order_anomaly(
                 tenant,
                 anomaly,
@@ -308,11 +365,20 @@ impl Planner {
         slot_id: Option<SlotId>,
         is_applied: bool,
     ) -> SeriesOrder {
-        let planned = slot_id.map_or(NEVER, |slot_id| self.planned_times.newest_timestamp(slot_id));
+        let planned = slot_id.map_or(NEVER, |slot_id| {
+            self.planned_times.newest_timestamp(slot_id)
+        });
         let slot_id = slot_id.filter(|_| is_applied);
-        let newest_applied = slot_id
-            .map_or(NEVER, |(source, slot)| context.head.sources[source].slots[slot as usize].last_timestamp);
-        let credible = |timestamp| if is_far_future(timestamp, context.now_ms) { NEVER } else { timestamp };
+        let newest_applied = slot_id.map_or(NEVER, |(source, slot)| {
+            context.head.sources[source].slots[slot as usize].last_timestamp
+        });
+        let credible = |timestamp| {
+            if is_far_future(timestamp, context.now_ms) {
+                NEVER
+            } else {
+                timestamp
+            }
+        };
         SeriesOrder {
             position,
             slot_id,
@@ -355,9 +421,13 @@ impl Planner {
                 Resolved::Unknown => continue,
             };
 
-            let timestamps =
-                floats.iter().map(|sample| sample.timestamp).chain(histograms.iter().map(|h| h.0));
-            for timestamp in timestamps.filter(|t| *t < series.newest && order.accepted_times.contains(t)) {
+            let timestamps = floats
+                .iter()
+                .map(|sample| sample.timestamp)
+                .chain(histograms.iter().map(|h| h.0));
+            for timestamp in
+                timestamps.filter(|t| *t < series.newest && order.accepted_times.contains(t))
+            {
                 let reason = match order.window.accepts_sample(timestamp, series.newest) {
                     false if timestamp > series.newest_applied => {
                         "newer samples of a series are being committed"

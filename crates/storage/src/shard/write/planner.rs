@@ -33,7 +33,8 @@ use crate::shard::{Plan, PlannedBatch};
 const MAX_LISTED_REJECTIONS: usize = 100;
 /// Timestamps outside this range are rejected regardless of the limits, so that arithmetic on them
 /// cannot overflow.
-pub(in crate::shard) const VALID_TIMESTAMPS: std::ops::RangeInclusive<i64> = i64::MIN / 4..=i64::MAX / 4;
+pub(in crate::shard) const VALID_TIMESTAMPS: std::ops::RangeInclusive<i64> =
+    i64::MIN / 4..=i64::MAX / 4;
 
 /// The state that a shard's leader keeps between building one Raft log entry from write batches and
 /// the next.
@@ -148,13 +149,26 @@ impl Planner {
         let retiring = std::mem::take(&mut self.retiring);
         let mut pairs = std::mem::take(&mut self.pairs);
         pairs.clear_series_dedup_states();
-        *self = Self { incarnation, next_ref, next_source, fences, retiring, pairs, ..Self::default() };
+        *self = Self {
+            incarnation,
+            next_ref,
+            next_source,
+            fences,
+            retiring,
+            pairs,
+            ..Self::default()
+        };
     }
 
     /// Chooses for removal up to `limit` scrape sources (groups of series by job and instance) that
     /// have no series. No unapplied log entry refers to the chosen ones, and no later one will.
-    pub(super) fn choose_empty_scrape_sources_to_remove(&mut self, head: &Head, limit: usize) -> Vec<u32> {
-        self.retiring.retain(|id| head.sources.exists_and_is_not_retired(*id));
+    pub(super) fn choose_empty_scrape_sources_to_remove(
+        &mut self,
+        head: &Head,
+        limit: usize,
+    ) -> Vec<u32> {
+        self.retiring
+            .retain(|id| head.sources.exists_and_is_not_retired(*id));
         let vacant = head
             .sources
             .iter_with_ids()
@@ -162,7 +176,8 @@ impl Planner {
             .map(|(id, _)| id);
         let ids: Vec<u32> = vacant
             .filter(|id| {
-                head.sources.exists_and_is_not_retired(*id) && !self.touched_sources.contains_key(id)
+                head.sources.exists_and_is_not_retired(*id)
+                    && !self.touched_sources.contains_key(id)
             })
             .take(limit)
             .collect();
@@ -175,9 +190,18 @@ impl Planner {
         ids
     }
 
-    pub(in crate::shard) fn next_log_entry_header(&mut self, epoch: u64, now_ms: i64) -> EntryHeader {
+    pub(in crate::shard) fn next_log_entry_header(
+        &mut self,
+        epoch: u64,
+        now_ms: i64,
+    ) -> EntryHeader {
         self.next_plan += 1;
-        EntryHeader { epoch, incarnation: self.incarnation, plan: self.next_plan, now_ms }
+        EntryHeader {
+            epoch,
+            incarnation: self.incarnation,
+            plan: self.next_plan,
+            now_ms,
+        }
     }
 
     /// Completes and returns the write reports for the log entry that this leader built with the
@@ -205,7 +229,11 @@ impl Planner {
             }
             if plan.number == number {
                 reports = Some(
-                    plan.batches.into_iter().zip(outcomes).map(|(b, o)| b.into_write_report(o)).collect(),
+                    plan.batches
+                        .into_iter()
+                        .zip(outcomes)
+                        .map(|(b, o)| b.into_write_report(o))
+                        .collect(),
                 );
             }
         }
@@ -245,7 +273,8 @@ impl Planner {
             builder: WriteBuilder::default(),
             sources: BTreeSet::new(),
             defined: BTreeSet::new(),
-            out_of_order_capacity: max_out_of_order.saturating_sub(head.changes.out_of_order_samples),
+            out_of_order_capacity: max_out_of_order
+                .saturating_sub(head.changes.out_of_order_samples),
             previous_source: None,
             previous: (Vec::new(), Vec::new()),
             slots: Vec::new(),
@@ -268,30 +297,48 @@ impl Planner {
                 Ok((planned, true)) => {
                     let position = pending.len();
                     pending.push(planned);
-                    pending.extend(self.plan_deferred_staleness_markers(&mut context, batch, lookup));
+                    pending.extend(self.plan_deferred_staleness_markers(
+                        &mut context,
+                        batch,
+                        lookup,
+                    ));
                     PlannedBatch::InEntry(position)
                 }
             });
         }
 
         if pending.is_empty() {
-            return Plan { entry: Vec::new(), verdicts };
+            return Plan {
+                entry: Vec::new(),
+                verdicts,
+            };
         }
         for source in &context.sources {
             self.touched_sources.insert(*source, entry_header.plan);
         }
-        self.pending.push_back(PendingPlan { number: entry_header.plan, batches: pending });
-        Plan { entry: context.builder.into_entry_bytes(&entry_header), verdicts }
+        self.pending.push_back(PendingPlan {
+            number: entry_header.plan,
+            batches: pending,
+        });
+        Plan {
+            entry: context.builder.into_entry_bytes(&entry_header),
+            verdicts,
+        }
     }
 
     /// Returns whether the batch comes from a scraper that no longer owns its target.
-    pub(in crate::shard) fn is_from_former_target_owner(&self, head: &Head, batch: &ShardBatch) -> bool {
+    pub(in crate::shard) fn is_from_former_target_owner(
+        &self,
+        head: &Head,
+        batch: &ShardBatch,
+    ) -> bool {
         #[cfg(feature = "seeded_bugs")]
         if self.ignores_fences {
             return false;
         }
         let is_rejected = |token: &_| {
-            head.fences.is_fencing_token_outdated(token) || self.fences.is_fencing_token_outdated(token)
+            head.fences.is_fencing_token_outdated(token)
+                || self.fences.is_fencing_token_outdated(token)
         };
         batch.token.as_ref().is_some_and(is_rejected)
     }
@@ -312,8 +359,10 @@ impl Planner {
             resolved.push(match series {
                 ShardSeries::Known(reference) => {
                     any_known = true;
-                    let sid =
-                        head.series.find_active_by_ref(reference.0).ok_or(ShardWriteError::UnknownRefs)?;
+                    let sid = head
+                        .series
+                        .find_active_by_ref(reference.0)
+                        .ok_or(ShardWriteError::UnknownRefs)?;
                     if Some(head.series.tenant_number(sid)) != tenant_number {
                         return Err(ShardWriteError::UnknownRefs);
                     }
@@ -324,13 +373,21 @@ impl Planner {
                     }
                 }
                 ShardSeries::New { labels, key } => {
-                    if head.range.is_some_and(|(first, last)| *key < first || *key > last) {
-                        return Err(ShardWriteError::WrongOwner { epoch: Epoch(head.epoch) });
+                    if head
+                        .range
+                        .is_some_and(|(first, last)| *key < first || *key > last)
+                    {
+                        return Err(ShardWriteError::WrongOwner {
+                            epoch: Epoch(head.epoch),
+                        });
                     }
                     let hash = labels.hash128();
                     let existing = tenant_number.and_then(|t| head.find_series(t, hash, labels));
-                    let pending =
-                        || self.new_series.get(&(tenant.clone(), hash)).filter(|p| p.def.labels == *labels);
+                    let pending = || {
+                        self.new_series
+                            .get(&(tenant.clone(), hash))
+                            .filter(|p| p.def.labels == *labels)
+                    };
                     match existing {
                         Some(sid) => Resolved::Known {
                             reference: head.series.series_ref(sid),
@@ -346,7 +403,9 @@ impl Planner {
             });
         }
 
-        if any_known && (batch.incarnation != self.incarnation || checksum != batch.known_series_checksum) {
+        if any_known
+            && (batch.incarnation != self.incarnation || checksum != batch.known_series_checksum)
+        {
             return Err(ShardWriteError::UnknownRefs);
         }
         Ok(resolved)
@@ -364,7 +423,11 @@ impl Planner {
     ) -> (u64, SlotId) {
         let head = context.head;
         let hash = labels.hash128();
-        if let Some(p) = self.new_series.get(&(tenant.clone(), hash)).filter(|p| p.def.labels == *labels) {
+        if let Some(p) = self
+            .new_series
+            .get(&(tenant.clone(), hash))
+            .filter(|p| p.def.labels == *labels)
+        {
             // The series was already created for the log entry being built.
             let ref_and_slot = (p.def.reference, (p.def.source, p.def.slot));
             self.add_series_definition_to_log_entry(context, tenant, labels);
@@ -377,14 +440,21 @@ impl Planner {
             .get(&(tenant.clone(), source_key))
             .copied()
             .map(|id| (id, true))
-            .or_else(|| head.source_by_key.get(&(tenant_number?, source_key)).map(|id| (*id, false)));
+            .or_else(|| {
+                head.source_by_key
+                    .get(&(tenant_number?, source_key))
+                    .map(|id| (*id, false))
+            });
         let usable = existing_source.filter(|(id, _)| {
             let state = head.sources.get(*id);
-            let len =
-                state.map_or(0, |s| s.slots.len()).max(self.next_slot.get(id).map_or(0, |n| *n as usize));
+            let len = state
+                .map_or(0, |s| s.slots.len())
+                .max(self.next_slot.get(id).map_or(0, |n| *n as usize));
             len < MAX_SLOTS
                 && !self.retiring.contains(id)
-                && state.is_none_or(|s| s.slots.len() < 1024 || s.n_evicted as usize * 2 <= s.slots.len())
+                && state.is_none_or(|s| {
+                    s.slots.len() < 1024 || s.n_evicted as usize * 2 <= s.slots.len()
+                })
         });
         let (source, is_new) = usable.unwrap_or_else(|| {
             self.next_source = self.next_source.max(head.sources.next_id);
@@ -402,9 +472,21 @@ impl Planner {
         let reference = self.next_ref;
         self.next_ref += 1;
 
-        let def = SeriesDef { reference, source, slot, labels: labels.clone() };
+        let def = SeriesDef {
+            reference,
+            source,
+            slot,
+            labels: labels.clone(),
+        };
         let source_key = is_new.then_some(source_key);
-        self.new_series.insert((tenant.clone(), hash), PendingSeries { def, source_key, plan: 0 });
+        self.new_series.insert(
+            (tenant.clone(), hash),
+            PendingSeries {
+                def,
+                source_key,
+                plan: 0,
+            },
+        );
         self.add_series_definition_to_log_entry(context, tenant, labels);
         (reference, (source, slot))
     }
@@ -418,8 +500,12 @@ impl Planner {
         batch: &ShardBatch,
         position: usize,
     ) -> Option<SlotId> {
-        let Some(ShardSeries::New { labels, .. }) = batch.series.get(position) else { return None };
-        let series = self.new_series.get(&(batch.tenant.clone()?, labels.hash128()))?;
+        let Some(ShardSeries::New { labels, .. }) = batch.series.get(position) else {
+            return None;
+        };
+        let series = self
+            .new_series
+            .get(&(batch.tenant.clone()?, labels.hash128()))?;
         let def = &series.def;
         (series.plan == context.plan && def.labels == *labels).then_some((def.source, def.slot))
     }
@@ -432,7 +518,9 @@ impl Planner {
         tenant: &TenantId,
         labels: &Labels,
     ) {
-        let Some(series) = self.new_series.get_mut(&(tenant.clone(), labels.hash128())) else { return };
+        let Some(series) = self.new_series.get_mut(&(tenant.clone(), labels.hash128())) else {
+            return;
+        };
         if series.plan == context.plan {
             return;
         }
@@ -441,7 +529,11 @@ impl Planner {
             && context.defined.insert(series.def.source)
         {
             let tenant = tenant.as_str().to_owned();
-            context.builder.add_target_source_definition(&SourceDef { id: series.def.source, tenant, key });
+            context.builder.add_target_source_definition(&SourceDef {
+                id: series.def.source,
+                tenant,
+                key,
+            });
         }
         context.builder.add_series_definition(&series.def);
     }
@@ -465,20 +557,29 @@ impl Planner {
             // one sample per series. Spread them over several rows, so that they are applied in
             // order of arrival.
             let by_slot = row.chunk_by(|a, b| a.slot == b.slot);
-            let mut ranked: Vec<_> =
-                by_slot.flat_map(|slot_samples| slot_samples.iter().enumerate()).collect();
+            let mut ranked: Vec<_> = by_slot
+                .flat_map(|slot_samples| slot_samples.iter().enumerate())
+                .collect();
             ranked.sort_by_key(|(rank, _)| *rank);
             for same_rank in ranked.chunk_by(|a, b| a.0 == b.0) {
                 self.add_sample_row_to_log_entry(
                     context,
-                    &same_rank.iter().map(|(_, sample)| **sample).collect::<Vec<_>>(),
+                    &same_rank
+                        .iter()
+                        .map(|(_, sample)| **sample)
+                        .collect::<Vec<_>>(),
                 );
             }
         }
     }
 
     fn add_sample_row_to_log_entry(&self, context: &mut PlanContext<'_>, row: &[PlanSample]) {
-        let Some(&PlanSample { source, timestamp, .. }) = row.first() else { return };
+        let Some(&PlanSample {
+            source, timestamp, ..
+        }) = row.first()
+        else {
+            return;
+        };
         let PlanContext {
             head,
             builder,
@@ -497,7 +598,10 @@ impl Planner {
         slots.extend(row.iter().map(|s| s.slot));
         values.extend(row.iter().map(|s| s.bits));
 
-        let state = head.sources.get(source).filter(|_| !self.touched_sources.contains_key(&source));
+        let state = head
+            .sources
+            .get(source)
+            .filter(|_| !self.touched_sources.contains_key(&source));
         let first_in_entry = sources.insert(source);
         let mut has_same_slots = false;
         let base = match state {
@@ -506,9 +610,15 @@ impl Planner {
                 Base::Previous
             }
             Some(state) if first_in_entry => {
-                bases.extend(slots.iter().map(|s| state.slots.get(*s as usize).map_or(0, |slot| slot.bits)));
+                bases.extend(
+                    slots
+                        .iter()
+                        .map(|s| state.slots.get(*s as usize).map_or(0, |slot| slot.bits)),
+                );
                 has_same_slots = iter_set_bits(&state.last_row_slots).eq(slots.iter().copied());
-                Base::Applied { revision: state.revision }
+                Base::Applied {
+                    revision: state.revision,
+                }
             }
             _ => {
                 bases.resize(slots.len(), 0);
@@ -517,7 +627,13 @@ impl Planner {
         };
 
         let applied = state.filter(|_| matches!(base, Base::Applied { .. }));
-        builder.rows.encode_sample_row((source, timestamp), base, slots, has_same_slots, (bases, values));
+        builder.rows.encode_sample_row(
+            (source, timestamp),
+            base,
+            slots,
+            has_same_slots,
+            (bases, values),
+        );
         if extras.has_start_timestamps() {
             extras.add_start_timestamps_to_log_entry(builder, (source, timestamp), slots, applied);
         }
@@ -538,7 +654,12 @@ impl Planner {
         slots: &[Option<SlotId>],
     ) {
         let sources = self.target_sources.entry(target).or_default();
-        sources.extend(context.head.targets.series_group_ids_of_scrape_target(target));
+        sources.extend(
+            context
+                .head
+                .targets
+                .series_group_ids_of_scrape_target(target),
+        );
         sources.extend(slots.iter().flatten().map(|(source, _)| *source));
         context.sources.extend(sources.iter().copied());
     }
@@ -598,14 +719,26 @@ impl PendingBatch {
         batch: &ShardBatch,
     ) -> Self {
         let refs = vec![None; batch.series.len()];
-        let mut report = ShardReport { incarnation, refs, ..ShardReport::default() };
+        let mut report = ShardReport {
+            incarnation,
+            refs,
+            ..ShardReport::default()
+        };
         // A rejected scrape without samples still counts as one rejection.
         let count = (batch.samples.len() + batch.histograms.len()).max(1);
         report.rejected.insert(RejectReason::Fenced, count as u64);
-        Self { report, ..Self::default() }
+        Self {
+            report,
+            ..Self::default()
+        }
     }
 
-    pub(in crate::shard) fn add_rejection(&mut self, series: usize, timestamp: i64, reason: RejectReason) {
+    pub(in crate::shard) fn add_rejection(
+        &mut self,
+        series: usize,
+        timestamp: i64,
+        reason: RejectReason,
+    ) {
         let report = &mut self.report;
         let count = report.rejected.entry(reason).or_default();
         *count += 1;
@@ -618,7 +751,11 @@ impl PendingBatch {
         if outcome.is_fenced {
             self.report.written = Counts::default();
             self.report.refs.fill(None);
-            *self.report.rejected.entry(RejectReason::Fenced).or_default() += self.slots.len() as u64;
+            *self
+                .report
+                .rejected
+                .entry(RejectReason::Fenced)
+                .or_default() += self.slots.len() as u64;
             return self.report;
         }
 
@@ -627,8 +764,11 @@ impl PendingBatch {
         for (slot_id, timestamp, reason) in &outcome.rejected {
             let is_listed = self.report.rejections.len() < MAX_LISTED_REJECTIONS
                 || !self.report.rejected.contains_key(reason);
-            let series =
-                if is_listed { self.slots.iter().position(|slot| slot == &Some(*slot_id)) } else { None };
+            let series = if is_listed {
+                self.slots.iter().position(|slot| slot == &Some(*slot_id))
+            } else {
+                None
+            };
             self.add_rejection(series.unwrap_or(0), *timestamp, *reason);
         }
         self.report

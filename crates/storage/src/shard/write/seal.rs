@@ -28,7 +28,11 @@ impl Shard {
     /// the encoded size, counted as samples plus series, reaches `min_size`. If another thread is
     /// already encoding, returns at once unless `wait` is set.
     pub(in crate::shard) fn encode_closed_tiles_into_pages(&self, min_size: usize, wait: bool) {
-        let scratch = if wait { Some(self.sealing.lock()) } else { self.sealing.try_lock() };
+        let scratch = if wait {
+            Some(self.sealing.lock())
+        } else {
+            self.sealing.try_lock()
+        };
         let Some(mut scratch) = scratch else { return };
 
         let mut done = 0;
@@ -37,9 +41,12 @@ impl Shard {
                 let state = self.state.read();
                 let mut tiles: Vec<(u32, ClosedTile)> = Vec::new();
                 let mut size = 0;
-                for (id, nth) in pair_ids_with_prior_occurrence_count(state.head.closed_queue.iter().copied())
+                for (id, nth) in
+                    pair_ids_with_prior_occurrence_count(state.head.closed_queue.iter().copied())
                 {
-                    let Some(tile) = state.head.sources[id].closed.get(nth) else { break };
+                    let Some(tile) = state.head.sources[id].closed.get(nth) else {
+                        break;
+                    };
                     size += tile.tile.n_samples() + tile.tile.n_series_slots();
                     tiles.push((id, tile.clone()));
                     if size >= SEAL_BATCH_SIZE {
@@ -53,13 +60,18 @@ impl Shard {
                 return;
             }
 
-            let pages: Vec<Vec<BuiltPage>> =
-                tiles.iter().map(|(_, tile)| tile.build_storage_pages(&mut scratch)).collect();
+            let pages: Vec<Vec<BuiltPage>> = tiles
+                .iter()
+                .map(|(_, tile)| tile.build_storage_pages(&mut scratch))
+                .collect();
             let mut state = self.state.write();
             for ((id, tile), pages) in tiles.iter().zip(pages) {
                 // If a Raft snapshot was installed meanwhile, the head no longer has the tiles
                 // (sample buffers) that were encoded.
-                if !state.head.replace_closed_tile_with_pages(*id, &tile.tile, pages) {
+                if !state
+                    .head
+                    .replace_closed_tile_with_pages(*id, &tile.tile, pages)
+                {
                     break;
                 }
             }
@@ -72,7 +84,9 @@ impl Shard {
 
     /// Encodes all closed tiles (buffers of recent samples) into storage pages, and returns the
     /// shard's write-locked state.
-    pub(in crate::shard) fn encode_closed_tiles_and_lock_shard(&self) -> RwLockWriteGuard<'_, State> {
+    pub(in crate::shard) fn encode_closed_tiles_and_lock_shard(
+        &self,
+    ) -> RwLockWriteGuard<'_, State> {
         for _ in 0..MAX_UNLOCKED_SEAL_ATTEMPTS {
             self.encode_closed_tiles_into_pages(usize::MAX, true);
             let state = self.state.write();
@@ -86,9 +100,14 @@ impl Shard {
         let mut state = self.state.write();
         let mut scratch = TileScratch::default();
         while let Some(id) = state.head.closed_queue.front().copied() {
-            let Some(tile) = state.head.sources[id].closed.first().cloned() else { break };
+            let Some(tile) = state.head.sources[id].closed.first().cloned() else {
+                break;
+            };
             let pages = tile.build_storage_pages(&mut scratch);
-            if !state.head.replace_closed_tile_with_pages(id, &tile.tile, pages) {
+            if !state
+                .head
+                .replace_closed_tile_with_pages(id, &tile.tile, pages)
+            {
                 break;
             }
         }

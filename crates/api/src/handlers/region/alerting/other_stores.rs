@@ -49,16 +49,28 @@ fn parse_firing_alerts_from_prometheus_api(
         serde_json::from_slice(body).map_err(|error| format!("invalid JSON: {error}"))?;
 
     let mut alerts = Vec::new();
-    for rule_alert in response.data.alerts.into_iter().flatten().filter(|alert| alert.state == "firing") {
+    for rule_alert in response
+        .data
+        .alerts
+        .into_iter()
+        .flatten()
+        .filter(|alert| alert.state == "firing")
+    {
         let labels = Labels::from_pairs(&rule_alert.labels).map_err(|error| error.to_string())?;
         let matches = |matcher: &Matcher| {
             alert::matches_label_value(matcher, labels.get(matcher.name()).unwrap_or_default())
         };
-        if !filter.iter().all(|matcher| is_region_matcher(matcher) || matches(matcher)) {
+        if !filter
+            .iter()
+            .all(|matcher| is_region_matcher(matcher) || matches(matcher))
+        {
             continue;
         }
 
-        let starts_at = rule_alert.active_at.as_deref().and_then(model::time::parse_rfc3339);
+        let starts_at = rule_alert
+            .active_at
+            .as_deref()
+            .and_then(model::time::parse_rfc3339);
         alerts.push(json!({
             "labels": rule_alert.labels,
             "annotations": rule_alert.annotations.unwrap_or_default(),
@@ -77,7 +89,10 @@ fn parse_firing_alerts_from_prometheus_api(
 fn group_alerts_by_alertname(alerts: Vec<Value>) -> Vec<Value> {
     let mut by_name = BTreeMap::<String, Vec<Value>>::new();
     for alert in alerts {
-        let name = alert["labels"]["alertname"].as_str().unwrap_or_default().to_owned();
+        let name = alert["labels"]["alertname"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned();
         by_name.entry(name).or_default().push(alert);
     }
     let group = |(name, alerts): (String, Vec<Value>)| json!({"labels": {"alertname": name}, "receiver": {"name": ""}, "alerts": alerts, "external": true});
@@ -92,8 +107,9 @@ impl MultiRegionRequest {
         resource: &str,
     ) -> Result<Responses<'_>, RequestRejection> {
         let filter = self.parse_filter_matchers()?;
-        let has_receiver =
-            ["receiver", "receiver_matchers"].iter().any(|name| !self.params.get(name).is_empty());
+        let has_receiver = ["receiver", "receiver_matchers"]
+            .iter()
+            .any(|name| !self.params.get(name).is_empty());
         if has_receiver || !parse_bool_param_defaulting_to_true(&self.params, "active") {
             return Ok(Vec::new());
         }
@@ -114,7 +130,9 @@ impl MultiRegionRequest {
         for (source, body) in join_all(calls).await {
             // Skip a store that has no `/api/v1/alerts` endpoint, which is the case if it has no
             // rules.
-            let Some(body) = body.map_err(|failure| failure.message).transpose() else { continue };
+            let Some(body) = body.map_err(|failure| failure.message).transpose() else {
+                continue;
+            };
             match body.and_then(|body| {
                 parse_firing_alerts_from_prometheus_api(&body, &filter, self.state.clock.now_ms())
             }) {

@@ -12,7 +12,9 @@ use model::{Matcher, TenantId};
 use query::REGION_LABEL;
 use serde_json::{Value, json};
 
-use super::{MultiRegionRequest, RegionSource, RequestRejection, Responses, alert_matchers_select_region};
+use super::{
+    MultiRegionRequest, RegionSource, RequestRejection, Responses, alert_matchers_select_region,
+};
 use crate::handlers::alertmanager::parse_bool_param_defaulting_to_true;
 use crate::handlers::alertmanager::silences::{
     decode_silence, new_silence_id, read_and_validate_silence, silence_to_json, validate_silence_id,
@@ -54,11 +56,20 @@ fn has_region_matcher(silence: &Value) -> bool {
 /// version. Unexpired versions outrank expired ones, and originals outrank copies.
 fn retain_current_silence_versions(versions: &mut Responses<'_>) -> Option<Value> {
     let is_live = |version: &Value| version["status"]["state"] != "expired";
-    let rank = |version: &Value| (is_live(version), version["annotations"][alert::COPIED_FROM].is_null());
-    let latest =
-        versions.iter().max_by_key(|(_, version)| (rank(version), version["updatedAt"].as_str()))?.1.clone();
+    let rank = |version: &Value| {
+        (
+            is_live(version),
+            version["annotations"][alert::COPIED_FROM].is_null(),
+        )
+    };
+    let latest = versions
+        .iter()
+        .max_by_key(|(_, version)| (rank(version), version["updatedAt"].as_str()))?
+        .1
+        .clone();
     versions.retain(|(_, version)| {
-        rank(version) == rank(&latest) && (!is_live(version) || version["endsAt"] == latest["endsAt"])
+        rank(version) == rank(&latest)
+            && (!is_live(version) || version["endsAt"] == latest["endsAt"])
     });
     Some(latest)
 }
@@ -66,22 +77,36 @@ fn retain_current_silence_versions(versions: &mut Responses<'_>) -> Option<Value
 impl MultiRegionRequest {
     /// Returns the regions to show for a silence: the regions in its scope, except any that
     /// responded without the current version of the silence.
-    fn displayed_silence_regions(&self, versions: &Responses<'_>, scope: &SilenceScope) -> Vec<String> {
+    fn displayed_silence_regions(
+        &self,
+        versions: &Responses<'_>,
+        scope: &SilenceScope,
+    ) -> Vec<String> {
         let is_current = |name: &String| versions.iter().any(|(source, _)| source.name == *name);
         let missing = self.missing.missing_region_names();
         let lacks_silence = |name: &String| {
             let source = self.sources.iter().find(|source| source.name == *name);
             source.is_some_and(|source| {
-                source.is_federation || source.is_isobar && !is_current(name) && !missing.contains(name)
+                source.is_federation
+                    || source.is_isobar && !is_current(name) && !missing.contains(name)
             })
         };
-        let mut names: BTreeSet<String> =
-            scope.regions.iter().filter(|name| !lacks_silence(name)).cloned().collect();
+        let mut names: BTreeSet<String> = scope
+            .regions
+            .iter()
+            .filter(|name| !lacks_silence(name))
+            .cloned()
+            .collect();
 
-        let is_original =
-            |(_, version): &&(&RegionSource, Value)| version["annotations"][alert::COPIED_FROM].is_null();
+        let is_original = |(_, version): &&(&RegionSource, Value)| {
+            version["annotations"][alert::COPIED_FROM].is_null()
+        };
         let originals: Responses<'_> = versions.iter().filter(is_original).cloned().collect();
-        names.extend(responding_region_names(&originals).into_iter().map(str::to_owned));
+        names.extend(
+            responding_region_names(&originals)
+                .into_iter()
+                .map(str::to_owned),
+        );
         names.into_iter().collect()
     }
 
@@ -92,15 +117,29 @@ impl MultiRegionRequest {
         request: impl Future<Output = T>,
     ) -> (T, GlobalAlertNames<'_>) {
         let mut calls = Vec::new();
-        for source in self.sources.iter().filter(|source| source.is_isobar && !source.is_federation) {
+        for source in self
+            .sources
+            .iter()
+            .filter(|source| source.is_isobar && !source.is_federation)
+        {
             calls.push(async move {
-                let call = AlertingCall::ListRegionSilences { known_version: None };
-                let response = source.send_alertmanager_call(&self.state, self.tenant.as_ref(), call).await;
+                let call = AlertingCall::ListRegionSilences {
+                    known_version: None,
+                };
+                let response = source
+                    .send_alertmanager_call(&self.state, self.tenant.as_ref(), call)
+                    .await;
                 // Failures are ignored here: `request` already reports unavailable regions, and a
                 // region that runs an earlier version responds with 404.
-                let response = response.ok().filter(|response| response.status().is_success())?;
-                let stored: RegionSilencesResponse = serde_json::from_slice(response.body()).ok()?;
-                Some((source.name.as_str(), stored.state.unwrap_or_default().global_alerts))
+                let response = response
+                    .ok()
+                    .filter(|response| response.status().is_success())?;
+                let stored: RegionSilencesResponse =
+                    serde_json::from_slice(response.body()).ok()?;
+                Some((
+                    source.name.as_str(),
+                    stored.state.unwrap_or_default().global_alerts,
+                ))
             });
         }
         let (outcome, names) = join(request, join_all(calls)).await;
@@ -130,9 +169,11 @@ impl MultiRegionRequest {
         if scope.regions.is_empty() && !versions.iter().any(|(source, _)| may_evaluate(source)) {
             return MutedGlobalAlerts::Nothing;
         }
-        scope.source_regions.map_or(MutedGlobalAlerts::All, |regions| {
-            MutedGlobalAlerts::SourceRegions(regions.into_iter().collect())
-        })
+        scope
+            .source_regions
+            .map_or(MutedGlobalAlerts::All, |regions| {
+                MutedGlobalAlerts::SourceRegions(regions.into_iter().collect())
+            })
     }
 
     /// Returns the matchers to show for `silence`, the latest of `versions`. They include region
@@ -153,14 +194,20 @@ impl MultiRegionRequest {
         }
 
         let listed = self.displayed_silence_regions(versions, &scope);
-        let covers =
-            |source: &RegionSource| match versions.iter().find(|(other, _)| other.name == source.name) {
-                Some((_, version)) if source.is_federation => !has_region_matcher(version),
-                _ => listed.contains(&source.name),
-            };
+        let covers = |source: &RegionSource| match versions
+            .iter()
+            .find(|(other, _)| other.name == source.name)
+        {
+            Some((_, version)) if source.is_federation => !has_region_matcher(version),
+            _ => listed.contains(&source.name),
+        };
         let is_restricted = !scope.regions.is_empty() && scope.source_regions.is_some();
-        let is_everywhere =
-            !is_restricted && self.sources.iter().filter(|source| source.is_isobar).all(covers);
+        let is_everywhere = !is_restricted
+            && self
+                .sources
+                .iter()
+                .filter(|source| source.is_isobar)
+                .all(covers);
 
         let mut matchers = silence.user_written_matchers();
         matchers.retain(|matcher| !is_region_matcher(matcher));
@@ -192,29 +239,40 @@ impl MultiRegionRequest {
         let filter = self.parse_filter_matchers()?;
         let mut by_id = BTreeMap::<String, Responses<'_>>::new();
         let lists = self.send_alertmanager_call_to_regions(|source| {
-            Some(AlertingCall::ListSilences(self.filter_params_for_region(source, &["filter"])))
+            Some(AlertingCall::ListSilences(
+                self.filter_params_for_region(source, &["filter"]),
+            ))
         });
         let (lists, names) = self.run_while_fetching_global_alert_names(lists).await;
         for (source, mut list) in lists? {
             for silence in list.as_array_mut().into_iter().flatten() {
-                by_id.entry(silence["id"].to_string()).or_default().push((source, silence.take()));
+                by_id
+                    .entry(silence["id"].to_string())
+                    .or_default()
+                    .push((source, silence.take()));
             }
         }
 
         let selected = by_id.into_values().filter_map(|mut versions| {
             let silence = self.merge_silence_versions(&mut versions, &names)?;
             let is_selected = versions.iter().any(|(source, _)| {
-                source.is_selected_by_params(&self.params) && alert_matchers_select_region(&filter, source)
+                source.is_selected_by_params(&self.params)
+                    && alert_matchers_select_region(&filter, source)
             });
             (is_selected
-                && parse_bool_param_defaulting_to_true(&self.params, silence["status"]["state"].as_str()?))
+                && parse_bool_param_defaulting_to_true(
+                    &self.params,
+                    silence["status"]["state"].as_str()?,
+                ))
             .then_some(silence)
         });
 
         let mut silences: Vec<Value> = selected.collect();
         silences.sort_by_cached_key(|silence| {
             (
-                ["pending", "expired"].iter().position(|state| silence["status"]["state"] == *state),
+                ["pending", "expired"]
+                    .iter()
+                    .position(|state| silence["status"]["state"] == *state),
                 silence["endsAt"].to_string(),
             )
         });
@@ -227,8 +285,14 @@ impl MultiRegionRequest {
         call_for: fn(String) -> AlertingCall,
     ) -> Result<Responses<'_>, RequestRejection> {
         validate_silence_id(id)?;
-        let responses = self.send_alertmanager_call_to_regions(|_| Some(call_for(id.to_owned()))).await?;
-        if responses.is_empty() { Err(silence_not_found_error()) } else { Ok(responses) }
+        let responses = self
+            .send_alertmanager_call_to_regions(|_| Some(call_for(id.to_owned())))
+            .await?;
+        if responses.is_empty() {
+            Err(silence_not_found_error())
+        } else {
+            Ok(responses)
+        }
     }
 
     pub(super) async fn get_silence(&self, id: &str) -> Result<Value, RequestRejection> {
@@ -245,7 +309,8 @@ impl MultiRegionRequest {
             .await;
         let mut versions = versions?;
         Ok((
-            self.merge_silence_versions(&mut versions, &names).ok_or_else(silence_not_found_error)?,
+            self.merge_silence_versions(&mut versions, &names)
+                .ok_or_else(silence_not_found_error)?,
             versions,
         ))
     }
@@ -253,18 +318,26 @@ impl MultiRegionRequest {
     pub(super) async fn expire_silence(&self, id: &str) -> Result<Value, RequestRejection> {
         Ok(self.build_silence_change_response(
             id,
-            &self.send_silence_request_to_regions(id, AlertingCall::ExpireSilence).await?,
+            &self
+                .send_silence_request_to_regions(id, AlertingCall::ExpireSilence)
+                .await?,
         ))
     }
 
-    pub(super) async fn create_or_update_silence(&self, request: Request) -> Result<Value, RequestRejection> {
+    pub(super) async fn create_or_update_silence(
+        &self,
+        request: Request,
+    ) -> Result<Value, RequestRejection> {
         let mut silence = read_and_validate_silence(&self.state, request).await?;
         silence.remove_scope_annotations();
         silence.validate().map_err(RequestRejection::bad_request)?;
         let new_id = new_silence_id(&self.params)?;
         let old_id = std::mem::take(&mut silence.id);
         if old_id.is_empty() {
-            return self.build_post_silence_response(&new_id, &self.create_silence(silence, &new_id).await?);
+            return self.build_post_silence_response(
+                &new_id,
+                &self.create_silence(silence, &new_id).await?,
+            );
         }
 
         let (existing, versions) = self.find_silence(&old_id).await?;
@@ -272,13 +345,16 @@ impl MultiRegionRequest {
         silence.schedule = silence.schedule.or(existing.schedule);
         if existing.matchers == silence.matchers {
             let keeps_start = existing.starts_at / 1_000 == silence.starts_at / 1_000;
-            let updated = self.update_silence(&silence, &versions, keeps_start, &new_id).await?;
+            let updated = self
+                .update_silence(&silence, &versions, keeps_start, &new_id)
+                .await?;
             return self.build_post_silence_response(&new_id, &updated);
         }
 
         let created = self.create_silence(silence, &new_id).await?;
         if !created.is_empty() {
-            self.send_silence_request_to_regions(&old_id, AlertingCall::ExpireSilence).await?;
+            self.send_silence_request_to_regions(&old_id, AlertingCall::ExpireSilence)
+                .await?;
         }
         self.build_post_silence_response(&new_id, &created)
     }
@@ -291,7 +367,10 @@ impl MultiRegionRequest {
     ) -> Result<Responses<'_>, RequestRejection> {
         self.send_alertmanager_call_to_regions(|source| {
             let silence = Box::new(silence_for(source)?);
-            Some(AlertingCall::SetSilence { silence, new_id: new_id.to_owned() })
+            Some(AlertingCall::SetSilence {
+                silence,
+                new_id: new_id.to_owned(),
+            })
         })
         .await
     }
@@ -306,16 +385,28 @@ impl MultiRegionRequest {
         new_id: &str,
     ) -> Result<Responses<'_>, RequestRejection> {
         let silence_for = |source: &RegionSource| {
-            let (_, stored) = versions.iter().find(|(other, _)| other.name == source.name)?;
-            let stored =
-                silence_from_json(stored).ok().filter(|_| source.is_selected_by_params(&self.params))?;
+            let (_, stored) = versions
+                .iter()
+                .find(|(other, _)| other.name == source.name)?;
+            let stored = silence_from_json(stored)
+                .ok()
+                .filter(|_| source.is_selected_by_params(&self.params))?;
             let mut silence = changed.clone();
             silence.copy_scope_annotations_from(&stored);
             // If the update does not change the silence's start, keep the start time stored in each
             // region: it was set by that region's clock, and a different one would make the region
             // create a new silence.
-            let starts_at = if keeps_start { stored.starts_at } else { changed.starts_at };
-            Some(Silence { id: stored.id, matchers: stored.matchers, starts_at, ..silence })
+            let starts_at = if keeps_start {
+                stored.starts_at
+            } else {
+                changed.starts_at
+            };
+            Some(Silence {
+                id: stored.id,
+                matchers: stored.matchers,
+                starts_at,
+                ..silence
+            })
         };
         self.post_silences(new_id, silence_for).await
     }
@@ -323,37 +414,66 @@ impl MultiRegionRequest {
     /// Returns the values of the `source_region` label of global alerts to which `matchers` and the
     /// request's selected regions restrict a new silence, or `None` if it is unrestricted.
     fn source_regions_for_new_silence(&self, matchers: &[Matcher]) -> Option<Vec<String>> {
-        let selects_all = self.sources.iter().all(|source| source.is_selected_by_params(&self.params));
-        if selects_all && matchers.iter().all(|matcher| matcher.name() != REGION_LABEL) {
+        let selects_all = self
+            .sources
+            .iter()
+            .all(|source| source.is_selected_by_params(&self.params));
+        if selects_all
+            && matchers
+                .iter()
+                .all(|matcher| matcher.name() != REGION_LABEL)
+        {
             return None;
         }
         let direct = self
             .sources
             .iter()
             .filter(|source| !source.is_federation && source.is_selected_by_params(&self.params));
-        let names = direct.map(|source| source.name.clone()).chain(selects_all.then(String::new));
-        Some(names.filter(|name| matchers_select_global_alerts_of_region(matchers, name)).collect())
+        let names = direct
+            .map(|source| source.name.clone())
+            .chain(selects_all.then(String::new));
+        Some(
+            names
+                .filter(|name| matchers_select_global_alerts_of_region(matchers, name))
+                .collect(),
+        )
     }
 
-    async fn create_silence(&self, silence: Silence, id: &str) -> Result<Responses<'_>, RequestRejection> {
+    async fn create_silence(
+        &self,
+        silence: Silence,
+        id: &str,
+    ) -> Result<Responses<'_>, RequestRejection> {
         let is_target = |source: &RegionSource| {
             source.is_selected_by_params(&self.params)
                 && alert_matchers_select_region(&silence.matchers, source)
         };
         // Leave nested multi-region frontends out of the silence's regions, because each of them
         // assigns the silence to the regions behind it.
-        let direct = self.sources.iter().filter(|source| !source.is_federation && is_target(source));
+        let direct = self
+            .sources
+            .iter()
+            .filter(|source| !source.is_federation && is_target(source));
         let regions: Vec<String> = direct.map(|source| source.name.clone()).collect();
 
         let mut stored = silence.clone();
-        stored.matchers.retain(|matcher| !is_region_matcher(matcher));
+        stored
+            .matchers
+            .retain(|matcher| !is_region_matcher(matcher));
         stored.scope_silence_to_regions(
             regions,
             self.source_regions_for_new_silence(&silence.matchers),
             self.tenant.as_ref().map(TenantId::to_string),
         );
         let silence_for = |source: &RegionSource| {
-            is_target(source).then(|| if source.is_federation { &silence } else { &stored }.clone())
+            is_target(source).then(|| {
+                if source.is_federation {
+                    &silence
+                } else {
+                    &stored
+                }
+                .clone()
+            })
         };
         let mut created = self.post_silences(id, silence_for).await;
 
@@ -368,7 +488,11 @@ impl MultiRegionRequest {
             }
         }
 
-        for source in self.sources.iter().filter(|source| !source.is_isobar && is_target(source)) {
+        for source in self
+            .sources
+            .iter()
+            .filter(|source| !source.is_isobar && is_target(source))
+        {
             self.record_missing_region(
                 &source.name,
                 "it is not Isobar; create the silence in its Alertmanager",
@@ -379,22 +503,35 @@ impl MultiRegionRequest {
 
     /// If none of a silence's target regions could store it, copies it to the regions that evaluate
     /// global rules, so that it still mutes the global alerts about the target regions.
-    async fn copy_silence_to_global_rule_regions(&self, silence: Silence, id: &str) -> Responses<'_> {
-        let Some(region) = silence.scope().regions.into_iter().next() else { return Vec::new() };
+    async fn copy_silence_to_global_rule_regions(
+        &self,
+        silence: Silence,
+        id: &str,
+    ) -> Responses<'_> {
+        let Some(region) = silence.scope().regions.into_iter().next() else {
+            return Vec::new();
+        };
         let now = self.state.clock.now_ms();
-        let silence =
-            Silence { id: id.to_owned(), starts_at: silence.starts_at.max(now), updated_at: now, ..silence };
+        let silence = Silence {
+            id: id.to_owned(),
+            starts_at: silence.starts_at.max(now),
+            updated_at: now,
+            ..silence
+        };
         let mut latest = LatestSilences::default();
         latest.add_region_silences(&region, &[silence], self.state.settings.tenancy_enabled);
 
         let mut copies = Vec::new();
-        for source in
-            SilenceRepair::default().repair_region_silences(&self.state, &self.sources, latest).await
+        for source in SilenceRepair::default()
+            .repair_region_silences(&self.state, &self.sources, latest)
+            .await
         {
             // Silence repair (synchronization between regions) may have sent only other silences to
             // the region, so check that the region has the new silence.
             let call = AlertingCall::GetSilence(id.to_owned());
-            let response = source.send_alertmanager_call(&self.state, self.tenant.as_ref(), call).await;
+            let response = source
+                .send_alertmanager_call(&self.state, self.tenant.as_ref(), call)
+                .await;
             if response.is_ok_and(|response| response.status().is_success()) {
                 copies.push((source, json!({"silenceID": id})));
             }
@@ -409,8 +546,9 @@ impl MultiRegionRequest {
         new_id: &str,
         responses: &Responses<'_>,
     ) -> Result<Value, RequestRejection> {
-        let ids =
-            responses.iter().filter_map(|(source, response)| Some((source, response["silenceID"].as_str()?)));
+        let ids = responses
+            .iter()
+            .filter_map(|(source, response)| Some((source, response["silenceID"].as_str()?)));
         let ids: Vec<_> = ids.collect();
         let Some((_, id)) = ids.iter().max_by_key(|(_, id)| *id == new_id) else {
             return Err(RequestRejection::Message(

@@ -16,16 +16,24 @@ impl Node {
     fn send_mixed_replica_write_request(&mut self, now: i64, samples: &[RelayedSample]) -> bool {
         let mut request = build_ha_replica_batch(
             "",
-            &samples.iter().map(|(_, at, bits)| ("x_total", *at, *bits)).collect::<Vec<_>>(),
+            &samples
+                .iter()
+                .map(|(_, at, bits)| ("x_total", *at, *bits))
+                .collect::<Vec<_>>(),
         );
         let replica_of = |(replica, ..): &RelayedSample| {
-            build_ha_replica_batch(replica, &[("x_total", 0, 0)]).replicas.remove(0)
+            build_ha_replica_batch(replica, &[("x_total", 0, 0)])
+                .replicas
+                .remove(0)
         };
         request.replicas = samples.iter().map(replica_of).collect();
         self.now = START + now;
         match self.try_write_batch(request) {
             Ok(report) => {
-                assert_eq!((report.written.samples, report.rejected.len()), (samples.len() as u64, 0));
+                assert_eq!(
+                    (report.written.samples, report.rejected.len()),
+                    (samples.len() as u64, 0)
+                );
                 true
             }
             Err(ShardWriteError::NotCovered) => false,
@@ -45,7 +53,10 @@ fn requests_with_both_replicas_are_deduplicated_in_any_order() {
             ));
         }
         assert_eq!(
-            (node.stored_sample_seconds("x_total"), node.active_ha_replica()),
+            (
+                node.stored_sample_seconds("x_total"),
+                node.active_ha_replica()
+            ),
             (vec![0, 15, 30, 45], Some("a".into()))
         );
     }
@@ -56,11 +67,16 @@ fn a_backlog_with_a_gap_and_a_failed_scrape_is_stored_in_order() {
     let (kv, store) = memory_store(StoreConfig::default());
     store.set_out_of_order_window(Some(0));
     let mut node = Node::with_store(&kv, &store, 0);
-    let mut backlog = [0, 15, 90, 105, 135, 150].map(|at| counter_sample("a", at)).to_vec();
+    let mut backlog = [0, 15, 90, 105, 135, 150]
+        .map(|at| counter_sample("a", at))
+        .to_vec();
     backlog.push(("a", 120 * SECOND, STALE_NAN_BITS));
     backlog.extend((7..150).step_by(15).map(|at| counter_sample("b", at)));
     assert!(node.send_mixed_replica_write_request(150 * SECOND, &backlog));
-    assert_eq!(node.stored_sample_seconds("x_total"), [0, 15, 52, 67, 82, 105, 127, 150]);
+    assert_eq!(
+        node.stored_sample_seconds("x_total"),
+        [0, 15, 52, 67, 82, 105, 127, 150]
+    );
 }
 
 #[test]
@@ -74,12 +90,16 @@ fn writes_of_ha_replicas_alternating_in_one_queue_are_held_back_only_once() {
     assert!(node.write_ha_replica_scrape("a", 78, 75));
     for at in (90..300).step_by(15) {
         assert!(
-            node.write_ha_replica_scrape("a", at, at) && node.write_ha_replica_scrape("b", at, at - 8),
+            node.write_ha_replica_scrape("a", at, at)
+                && node.write_ha_replica_scrape("b", at, at - 8),
             "at {at}"
         );
     }
     let stored = node.stored_sample_seconds("x_total");
-    assert!(stored[4..].windows(2).all(|pair| pair[1] - pair[0] == 15), "{stored:?}");
+    assert!(
+        stored[4..].windows(2).all(|pair| pair[1] - pair[0] == 15),
+        "{stored:?}"
+    );
 }
 
 #[test]
@@ -91,7 +111,11 @@ fn ha_pair_behind_a_write_relay_fails_over_without_delay() {
             &[counter_sample("a", at), counter_sample("b", at + 1)]
         ));
     }
-    assert!((11..30).step_by(2).all(|at| node.write_ha_replica_scrape("b", at, at)));
+    assert!(
+        (11..30)
+            .step_by(2)
+            .all(|at| node.write_ha_replica_scrape("b", at, at))
+    );
     assert_eq!(node.stored_sample_seconds("x_total")[3..7], [6, 8, 13, 15]);
     assert_eq!(node.active_ha_replica().as_deref(), Some("b"));
 }
