@@ -190,7 +190,7 @@ impl<'a> Parser<'a> {
                 self.offset = Some(self.parse_utc_offset(colon, parts)?)
             }
             LayoutElement::Fraction { trim: true, .. } => {
-                drop(self.parse_fractional_seconds(usize::MAX))
+                self.parse_fractional_seconds(usize::MAX);
             }
             LayoutElement::Fraction { digits, .. }
                 if self.parse_fractional_seconds(digits) == digits => {}

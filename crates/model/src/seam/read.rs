@@ -189,7 +189,7 @@ pub trait SeriesSource: Send + Sync {
     }
 
     /// Whether a query may read these series directly on an async runtime thread
-    /// ([inline](QueryBudget::try_inline)) rather than on a blocking thread. That requires
+    /// ([inline](QueryBudget::try_run_on_shared_thread)) rather than on a blocking thread. That requires
     /// declaring all work and blocking waits to the query's budget in advance.
     fn supports_inline_reads(&self) -> bool {
         false
@@ -220,7 +220,7 @@ pub trait SeriesSource: Send + Sync {
         limit: usize,
     ) -> Result<Vec<String>, Failure>;
 
-    /// [Charges](QueryBudget::charge_inline_work) the work of a label name or value lookup
+    /// [Charges](QueryBudget::charge_shared_thread_work) the work of a label name or value lookup
     /// ([`SeriesSource::collect_label_names_or_values_into`]) to the budget of a query that runs on
     /// an async runtime thread. All shards are charged before any of them starts its lookup.
     fn charge_label_lookup_to_budget(
