@@ -278,7 +278,7 @@ impl BackupScheduler {
             .verify_other_backups(&repository, &mut on_progress)
             .await?
         {
-            tracing::error!(problem, "an older backup is corrupt and cannot be repaired");
+            tracing::error!(error = %problem, "an older backup is corrupt and cannot be repaired");
             self.metrics.corruptions.inc();
         }
         Ok(())

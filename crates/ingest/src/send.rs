@@ -7,7 +7,7 @@
 //! | unknown refs | resend immediately, with labels |
 //! | wrong owner | route by the newer map as soon as it arrives |
 //! | out of order, for a backfill | resend immediately, exempt from the time window |
-//! | not covered, for the standby of an HA pair | resend after a backoff, for twice as long as other writes, if the request may be [`held_requests`] |
+//! | not covered, for the standby of an HA pair | resend after a backoff, for twice as long as other writes, if the request may be [held](held_requests) |
 //! | not the leader, a new epoch, or unavailable for at most a second | resend after a backoff |
 //! | anything else | the write fails; retrying it is harmless |
 

@@ -5,7 +5,8 @@
 //! each. It runs the same code as any other node; only reads check for other voters. Nothing here
 //! knows about PromQL, HTTP or scraping.
 //!
-//! Each module depends only on those above it:
+//! The modules, from the lowest layer to the highest. The layers are not strict: above all, `shard`
+//! and `maintenance` use each other, because the leader of a shard applies retention.
 //!
 //! | module | content |
 //! |---|---|

@@ -274,8 +274,8 @@ impl Layout {
         added
     }
 
-    /// Whether any shard has too few or too many replicas, or has a replica on a lost or drained
-    /// node and another node to move it to.
+    /// Whether any shard lacks a replica that can be added now, has too many replicas, or has a
+    /// replica on a lost or drained node and another node to move it to.
     pub fn needs_replica_changes(&self) -> bool {
         self.shards.values().any(|replicas| {
             self.lacks_replicas(replicas)

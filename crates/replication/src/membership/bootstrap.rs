@@ -58,7 +58,9 @@ pub(super) async fn discover_cluster(membership: &Arc<Membership>) -> Result<(),
             }
             BootstrapStep::Join(member) => {
                 let replaces = membership.replaces_lost_node.load(Ordering::Relaxed) || membership.context.config.owns_name;
-                let request = Request::Join { candidate: membership.context.local_node_join_info(), facts: membership.context.local_node_runtime_info(), replaces };
+                let candidate = membership.context.local_node_join_info();
+                let facts = membership.context.local_node_runtime_info();
+                let request = Request::Join { candidate, facts, replaces };
                 match membership.context.send_request_to_address(&member.address, &request, COMMIT_RPC_TIMEOUT).await {
                     Ok(Response::Joined { cluster_id, meta_replica, members }) => {
                         let _guard = membership.state_lock.lock().await;

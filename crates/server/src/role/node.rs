@@ -422,6 +422,14 @@ async fn serve_until_exit(
     };
 
     let backup_schedule = || node.current.load().isobar.backup.clone();
+    let run_until_failure = async {
+        if let Err(error) = started.await {
+            return error;
+        }
+        let backups = Box::pin(node.backups.run_scheduled_backup_loop(backup_schedule));
+        let (never, _) = tokio::join!(node.run_background_tasks(), backups);
+        match never {}
+    };
     let resized = OptionFuture::from(
         node.statefulset
             .as_ref()
@@ -435,7 +443,7 @@ async fn serve_until_exit(
             Ok(ExitReason::Restart)
         }
         reason = replication.wait_until_removed() => Err(anyhow::Error::msg(reason)),
-        failed = async { match started.await { Ok(()) => match tokio::join!(node.run_background_tasks(), Box::pin(node.backups.run_scheduled_backup_loop(backup_schedule))).0 {}, Err(error) => error } } => Err(failed),
+        error = run_until_failure => Err(error),
     };
 
     readiness.set_lifecycle_state(ReadyState::Stopping);

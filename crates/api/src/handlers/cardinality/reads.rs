@@ -103,7 +103,9 @@ pub(super) async fn metric_names_stats(
         let matching = names
             .iter()
             .filter(|name| reads.metric_read_count(name).0 <= max_reads && pattern.is_match(name));
-        let records = top_names_by_descending_rank(matching.map(|name| (name, Reverse(reads.metric_read_count(name)))), limit).into_iter().map(|(name, Reverse((count, last_read)))| {
+        let ranked = matching.map(|name| (name, Reverse(reads.metric_read_count(name))));
+        let least_read = top_names_by_descending_rank(ranked, limit).into_iter();
+        let records = least_read.map(|(name, Reverse((count, last_read)))| {
             json!({"metricName": name, "queryRequestsCount": count, "lastRequestTimestamp": last_read / 1000})
         });
         json!({
