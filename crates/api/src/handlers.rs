@@ -30,3 +30,4 @@ pub(crate) mod targets;
 pub(crate) mod top_queries;
 pub(crate) mod ui;
 pub(crate) mod unimplemented;
+pub(crate) mod user;

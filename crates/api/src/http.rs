@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod admission;
 mod alertmanager_conventions;
+pub(crate) mod audit;
 pub(crate) mod body;
 pub(crate) mod connections;
 pub(crate) mod drain_body;

@@ -33,6 +33,11 @@ pub(crate) struct ProtocolLabel {
     pub(crate) protocol: &'static str,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(crate) struct KindLabel {
+    pub(crate) kind: &'static str,
+}
+
 /// The counters, gauges and histograms that the HTTP interface updates.
 #[derive(Clone, Debug)]
 pub struct ApiMetrics {
@@ -47,6 +52,9 @@ pub struct ApiMetrics {
     pub(crate) rejected_requests: Family<ProtocolLabel, Counter>,
     pub(crate) writes_held_bytes: Gauge,
     pub(crate) web_config: Gauge,
+    pub(crate) authentication_failures: Family<ReasonLabel, Counter>,
+    pub(crate) jwt_key_fetch_failures: Counter,
+    pub(crate) audit_lines_suppressed: Family<KindLabel, Counter>,
     pub(crate) otlp: OtlpMetrics,
 }
 
@@ -71,6 +79,9 @@ impl ApiMetrics {
             rejected_requests: Family::default(),
             writes_held_bytes: Gauge::default(),
             web_config: Gauge::default(),
+            authentication_failures: Family::default(),
+            jwt_key_fetch_failures: Counter::default(),
+            audit_lines_suppressed: Family::default(),
             otlp: OtlpMetrics::register(registry),
         };
 
@@ -103,6 +114,21 @@ impl ApiMetrics {
             "isobar_web_config_last_reload_successful",
             "Whether the current web configuration file is applied",
             metrics.web_config.clone(),
+        );
+        registry.register(
+            "isobar_http_authentication_failures",
+            "Requests that were not authenticated, by reason",
+            metrics.authentication_failures.clone(),
+        );
+        registry.register(
+            "isobar_jwt_key_fetch_failures",
+            "Failed attempts to fetch the keys of a JWT issuer",
+            metrics.jwt_key_fetch_failures.clone(),
+        );
+        registry.register(
+            "isobar_audit_log_suppressed_lines",
+            "Lines that the rate limits of the audit log left out, by kind",
+            metrics.audit_lines_suppressed.clone(),
         );
 
         registry.register(

@@ -11,7 +11,8 @@ use model::{TenantId, TimeRange, number, time};
 use query::Origin;
 
 use crate::error::ApiError;
-use crate::http::access::{AuditedParams, Caller, NodeWide};
+use crate::http::access::{Caller, NodeWide};
+use crate::http::audit::AuditedParams;
 use crate::http::body::read_body_limited;
 use crate::http::form::{Form, decode_form, decode_multipart};
 use crate::http::listen::ClientAddress;
@@ -230,6 +231,10 @@ impl FromRequest<Arc<ApiState>> for Params {
                 .map_or(String::new(), |peer| peer.0.ip().to_string()),
             method: parts.method.to_string(),
             path: parts.uri.path().to_owned(),
+            user: parts
+                .extensions
+                .get::<Caller>()
+                .map_or(String::new(), |caller| caller.name.to_string()),
         };
 
         let tenant = Some(resolve_request_tenant(&parts, state)?);
@@ -286,7 +291,7 @@ impl FromRequest<Arc<ApiState>> for Params {
 }
 
 /// The request headers that name a tenant: Mimir's and Thanos's.
-const TENANT_HEADERS: [&str; 2] = ["x-scope-orgid", "thanos-tenant"];
+pub(crate) const TENANT_HEADERS: [&str; 2] = ["x-scope-orgid", "thanos-tenant"];
 
 /// Returns the tenant that a request's headers name, or the default tenant if they name none. With
 /// tenancy off, it is always the anonymous tenant. An invalid name, two different names and a

@@ -3,6 +3,7 @@
 
 mod alerting;
 pub(crate) mod forwarded;
+mod mimir;
 mod parameters;
 
 use std::sync::Arc;
@@ -25,7 +26,8 @@ use crate::handlers::{
     notifications, otlp, query, region, remote_read, remote_write, rule_files, rules, search,
     status, targets, ui, unimplemented,
 };
-use crate::http::access::{AccessLog, AccessScope};
+use crate::http::access::AccessScope;
+use crate::http::audit::AccessLog;
 use crate::http::raw_urls::query_string;
 use crate::http::{admission, layers};
 use crate::state::{ApiState, Settings};
@@ -44,9 +46,10 @@ pub fn build_router(state: ApiState) -> Router {
     let state = Arc::new(state);
     let guard = admission::Guard {
         state: Arc::clone(&state),
-        access_log: Arc::new(AccessLog::default()),
+        access_log: Arc::new(AccessLog::new(state.metrics.audit_lines_suppressed.clone())),
     };
     guard.init_web_config_reload_reporting();
+    tokio::spawn(admission::run_jwt_key_refresh_loop(Arc::downgrade(&state)));
     tokio::spawn(region::silence_repair::run_silence_repair_loop(
         Arc::downgrade(&state),
     ));
@@ -56,6 +59,7 @@ pub fn build_router(state: ApiState) -> Router {
     let served = readiness_gated_routes()
         .into_parts()
         .1
+        .merge(mimir::mimir_routes())
         .layer(gate.clone())
         .merge(routes_served_before_ready().into_parts().1)
         .merge(ui::asset_router(&state));
@@ -89,7 +93,7 @@ pub fn build_router(state: ApiState) -> Router {
 }
 
 /// Returns every endpoint of the HTTP interface, without the route prefix. The static assets of the
-/// web UI are not included.
+/// web UI and the copies of endpoints in Mimir's layout are not included.
 pub fn all_http_endpoints() -> Vec<Endpoint> {
     let mut endpoints = readiness_gated_routes().into_parts().0;
     endpoints.extend(routes_served_before_ready().into_parts().0);
@@ -604,7 +608,8 @@ fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
             "External Alertmanagers that this node sends alerts to",
             get(rules::list_alertmanagers),
         );
-    add_alertmanager_routes(rule_files::add_rule_group_routes(table))
+    let table = rule_files::add_rule_group_routes(table.with_access_scope(AccessScope::Rules));
+    add_alertmanager_routes(table)
 }
 
 fn add_admin_routes(table: RouteTable) -> RouteTable {

@@ -17,8 +17,9 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 pub(crate) fn init_logging(level: &str, format: &str) {
     // The Raft and HTTP libraries log routine events at "info", which is useful only for debugging.
     let library_level = if level == "debug" { "info" } else { "error" };
+    // The audit log, whose component is `api::http::access`, is written at every level.
     let filter = format!(
-        "{level},openraft={library_level},hyper={library_level},h2={library_level},tower={library_level}"
+        "{level},api::http::access=info,openraft={library_level},hyper={library_level},h2={library_level},tower={library_level}"
     );
     let filter = tracing_subscriber::EnvFilter::new(filter);
 

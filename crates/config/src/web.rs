@@ -4,6 +4,8 @@
 //! Source: exporter-toolkit's `web/tls_config.go` and `docs/web-configuration.md`. `api::web`
 //! applies the values. Certificates and keys are read here, so that two loads can be compared.
 
+mod single_sign_on;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -24,6 +26,8 @@ const CLIENT_AUTH_TYPES: [&str; 6] = [
     "VerifyClientCertIfGiven",
     "RequireAndVerifyClientCert",
 ];
+
+const ROLE_NAMES: &str = "read, write, silence, rules and admin";
 
 const TLS_VERSIONS: [&str; 4] = ["TLS10", "TLS11", "TLS12", "TLS13"];
 
@@ -75,6 +79,8 @@ fn parse_web_settings(text: &str, file: &str, dir: &Path) -> Result<WebSettings,
         read_bearer_tokens(&mut isobar_block, &mut settings);
         read_user_roles(&mut isobar_block, &mut settings);
         read_user_tenants(&mut isobar_block, &mut settings);
+        settings.jwt_issuers = single_sign_on::read_jwt_issuers(&mut isobar_block);
+        settings.trusted_proxy = single_sign_on::read_trusted_proxy(&mut isobar_block);
         isobar_block.into_effective_config();
     }
 
@@ -247,18 +253,19 @@ fn read_bearer_tokens(isobar_block: &mut Section<'_>, settings: &mut WebSettings
     section.into_effective_config();
 }
 
+/// Parses the names of roles. Returns none if any name is unknown.
+fn parse_roles(names: &[String]) -> Vec<Role> {
+    let parse_role = |name: &String| Role::ALL.into_iter().find(|role| role.as_str() == name);
+    let roles: Option<Vec<Role>> = names.iter().map(parse_role).collect();
+    roles.unwrap_or_default()
+}
+
 fn read_user_roles(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
     let Some(mut section) = isobar_block.subsection("user_roles") else {
         return;
     };
     for user in section.keys_matching(|_| true) {
-        let parse_role = |name: &String| Role::ALL.into_iter().find(|role| role.as_str() == name);
-        let roles: Vec<Role> = section
-            .read_text_list(user)
-            .iter()
-            .map(parse_role)
-            .collect::<Option<_>>()
-            .unwrap_or_default();
+        let roles = parse_roles(&section.read_text_list(user));
         if !settings.has_user(user) {
             section.report_validation_error(
                 user,
@@ -267,9 +274,7 @@ fn read_user_roles(isobar_block: &mut Section<'_>, settings: &mut WebSettings) {
         } else if roles.is_empty() {
             section.report_validation_error(
                 user,
-                format!(
-                    "isobar.user_roles: the roles of {user:?} must be some of read, write and admin"
-                ),
+                format!("isobar.user_roles: the roles of {user:?} must be some of {ROLE_NAMES}"),
             );
         }
         settings.user_roles.insert(user.to_owned(), roles);
@@ -332,8 +337,8 @@ fn read_http_server_config(top: &mut Section<'_>, settings: &mut WebSettings) {
     section.into_effective_config();
 }
 
-/// Returns the files to watch for changes: the web configuration file and the TLS files that it
-/// refers to.
+/// Returns the files to watch for changes: the web configuration file and the TLS files and
+/// key sets that it refers to.
 pub fn web_config_files(path: &Path) -> Vec<PathBuf> {
     let mut files = vec![path.to_owned()];
     let Ok(text) = read_text_file(path) else {
@@ -350,6 +355,12 @@ pub fn web_config_files(path: &Path) -> Vec<PathBuf> {
                 .iter()
                 .filter_map(|key| section.read_file_path(key, "file")),
         );
+    }
+    if let Some(mut isobar_block) = top.subsection("isobar") {
+        isobar_block.read_subsections("jwt", "", |mut issuer| {
+            files.extend(issuer.read_file_path("jwks_file", "file"));
+            issuer.into_effective_config()
+        });
     }
     files
 }

@@ -29,6 +29,8 @@ pub struct Origin {
     pub method: String,
     /// The URL path of the query request.
     pub path: String,
+    /// The authenticated user or the name in the client certificate; empty if there is neither.
+    pub user: String,
 }
 
 /// The fields of one line of the query log.
@@ -148,6 +150,9 @@ fn format_log_line(logged: &LoggedQuery<'_>) -> String {
         let request =
             json!({"clientIP": origin.client, "method": origin.method, "path": origin.path});
         fields.insert("httpRequest".into(), request);
+        if !origin.user.is_empty() {
+            fields.insert("user".into(), origin.user.as_str().into());
+        }
     }
     fields.insert("tenant".into(), logged.tenant.into());
     format!("{}\n", Value::Object(fields))
@@ -199,6 +204,7 @@ mod tests {
             client: "127.0.0.1".into(),
             method: "GET".into(),
             path: "/api/v1/query".into(),
+            user: "alice".into(),
         };
         let error = QueryError::Execution("no".into());
         let logged = LoggedQuery {
@@ -234,6 +240,7 @@ mod tests {
         assert_eq!(first["params"]["step"], 5);
         assert_eq!(first["error"], "no");
         assert_eq!(first["httpRequest"]["clientIP"], "127.0.0.1");
+        assert_eq!(first["user"], "alice");
         assert!(first["stats"]["timings"]["execTotalTime"].is_number());
         assert_eq!(metrics.log_failures.get(), 0);
 

@@ -11,6 +11,7 @@ import { cell, pill, some, table } from "./parts.js";
 import { inRegions, setAddress } from "./region_filter.js";
 import { badges, formatNumber, numberOf } from "./series.js";
 import { openSilence, saySilenced } from "./silence.js";
+import { disabledWithout, loadUser } from "./user.js";
 
 const AGAIN_MS = 10e3;
 const MAX_ROWS = 1000;
@@ -70,7 +71,7 @@ function lastTold(journal) {
 
 async function load(filters) {
   const [rules, receivers, journal, external] = await Promise.all([
-    api("alerts", inRegions()), alertmanager("receivers"), api("notification_log", { ...inRegions(), limit: JOURNAL }), externalAlertmanagers(),
+    api("alerts", inRegions()), alertmanager("receivers"), api("notification_log", { ...inRegions(), limit: JOURNAL }), externalAlertmanagers(), loadUser(api),
   ]);
   const alerts = rules.data.alerts;
   const selected = alerts.filter(alertTest(filters.filter.join(",")));
@@ -149,10 +150,10 @@ function groupCard(group, { told, ofRules }, { silence, opened, redraw }) {
   const rows = shown.map((alert) => [
     sinceCell(alert.startsAt),
     el("td", { class: "what" }, mutedPills(alert), el("div", {}, says(alert, ofRules)), about(ownSaid({ ...alert.annotations, generatorURL: alert.generatorURL }), alert), badges(own(alert.labels))),
-    tells ? el("td", { class: "buttons" }, alert.status.silencedBy?.length ? null : el("button", { type: "button", class: "small", "data-key": alert.fingerprint + key, onclick: () => silence(matchersOf(alert.labels)) }, "Silence")) : null,
+    tells ? el("td", { class: "buttons" }, alert.status.silencedBy?.length ? null : el("button", { type: "button", class: "small", "data-key": alert.fingerprint + key, onclick: () => silence(matchersOf(alert.labels)), ...disabledWithout("silence") }, "Silence")) : null,
   ].filter(Boolean));
   const all = tells && alerts.length > 1
-    ? el("button", { type: "button", class: "small", "data-key": key, onclick: () => silence(matchers) }, `Silence all ${alerts.length.toLocaleString()}`)
+    ? el("button", { type: "button", class: "small", "data-key": key, onclick: () => silence(matchers), ...disabledWithout("silence") }, `Silence all ${alerts.length.toLocaleString()}`)
     : null;
   return el("section", { class: "card alerts stack" },
     el("div", { class: "head" }, el("h2", {}, alertname ?? "Alerts", " ", severity), badges(others),

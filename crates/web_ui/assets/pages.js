@@ -8,6 +8,7 @@ import { card, code, copyButton, empty, filter, list, number, pairs, table } fro
 import { labelName, quoted, selectorOf } from "./series.js";
 import { ago, formatTime, zoneName } from "./time.js";
 import { usageCard } from "./usage.js";
+import { disabledWithout, loadUser } from "./user.js";
 
 const AGAIN_MS = 5e3;
 
@@ -52,7 +53,7 @@ export async function flagsPage(main) {
 
 /** A query that runs, with a way to end it. */
 function queryRow({ id, query, startedAt }, said, look) {
-  const cancel = el("button", { type: "button", class: "small", "data-key": id, onclick: async () => {
+  const cancel = el("button", { type: "button", class: "small", "data-key": id, ...disabledWithout("admin"), onclick: async () => {
     try {
       await api(`status/active_queries/${id}`, {}, { method: "DELETE" });
       said.replaceChildren();
@@ -65,6 +66,7 @@ function queryRow({ id, query, startedAt }, said, look) {
 }
 
 export async function statusPage(main) {
+  await loadUser(api);
   const said = el("div", {});
   const box = el("div", {});
   const load = () => Promise.all(["status/runtimeinfo", "status/buildinfo", "status/not_active", "status/active_queries"].map((name) => api(name).then((answer) => answer.data)));

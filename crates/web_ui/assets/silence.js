@@ -8,6 +8,7 @@ import { empty } from "./parts.js";
 import { inRegions, regionSelect } from "./region_filter.js";
 import { badges } from "./series.js";
 import { formatDuration, formatTime, parseDuration, parseTime, TIME_FORMS, zoneName } from "./time.js";
+import { user } from "./user.js";
 
 const LENGTHS = [18e5, 72e5, 288e5, 864e5, 6048e5];
 const USUAL = 72e5;
@@ -45,7 +46,8 @@ export function openSilence({ matchers = [], silence, start = null, length = USU
   const from = input("From", start === null ? "" : formatTime(start), { class: "long", placeholder: "now", oninput: () => times() });
   const time = input("Custom duration", LENGTHS.includes(length) ? "" : formatDuration(length), { class: "short", placeholder: "other", oninput: () => times() });
   let preset = length;
-  const who = input("Your name", silence?.createdBy ?? store.get("who", ""), { class: "long", autocomplete: "username" });
+  // The server puts the name of an authenticated user on the silence, whatever the dialog sends.
+  const who = input("Your name", user.name || (silence?.createdBy ?? store.get("who", "")), { class: "long", autocomplete: "username", readonly: user.name !== "" });
   const why = input("Comment", comment, { class: "grow" });
   const lengths = LENGTHS.map((one) => el("button", { type: "button", onclick() {
     time.value = "";

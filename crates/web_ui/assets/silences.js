@@ -1,13 +1,14 @@
 // The page at `silences`: what is muted now, later, and was lately.
 
 import { alertCount, hoursText, moment, roughly } from "./alert.js";
-import { alertmanager, el, errorNote, note, regions } from "./base.js";
+import { alertmanager, api, el, errorNote, note, regions } from "./base.js";
 import { externalAlertmanagers, externalNote } from "./external.js";
 import { live } from "./live.js";
 import { matcherBadges, matcherText, parseMatchers } from "./matchers.js";
 import { card, cell, empty, table } from "./parts.js";
 import { inRegions } from "./region_filter.js";
 import { missedNotes, openSilence, saySilenced } from "./silence.js";
+import { disabledWithout, hasRole, loadUser } from "./user.js";
 
 const AGAIN_MS = 30e3;
 const MAX_OVER = 100;
@@ -16,7 +17,7 @@ const lengthOf = ({ startsAt, endsAt }) => Math.max(6e4, Math.round((Date.parse(
 
 async function load() {
   const lists = ["silences", "alerts"].map((path) => alertmanager(path, { params: inRegions() }));
-  const [silences, alerts, receivers, external] = await Promise.all([...lists, alertmanager("receivers"), externalAlertmanagers()]);
+  const [silences, alerts, receivers, external] = await Promise.all([...lists, alertmanager("receivers"), externalAlertmanagers(), loadUser(api)]);
   const mutes = new Map();
   for (const { status } of alerts) for (const id of status.silencedBy) mutes.set(id, (mutes.get(id) ?? 0) + 1);
   return { silences, mutes, external, receivers, hasEffect: !external.length || receivers.length > 0 || regions.names.length > 0 };
@@ -42,7 +43,7 @@ export async function silencesPage(main) {
     await look();
   }
 
-  const button = (silence, text, onclick) => el("button", { type: "button", class: "small", "data-key": text + silence.id, onclick }, text);
+  const button = (silence, text, onclick) => el("button", { type: "button", class: "small", "data-key": text + silence.id, onclick, ...disabledWithout("silence") }, text);
   const rowOf = (mutes) => (silence) => {
     const [begins, ends] = [Date.parse(silence.startsAt), Date.parse(silence.endsAt)];
     const state = silence.status.state;
@@ -54,7 +55,7 @@ export async function silencesPage(main) {
     return [
       cell(el("b", {}, when[0]), el("div", { class: "soft" }, when[1])),
       el("td", { class: "what" }, matcherBadges(silence.matchers), silence.timeIntervals ? el("div", { class: "soft" }, `only ${hoursText(silence.timeIntervals)}`) : null, silence.comment ? el("div", {}, silence.comment) : null),
-      cell(silence.createdBy),
+      cell(silence.createdBy, silence.annotations?.on_behalf_of ? el("div", { class: "soft" }, `on behalf of ${silence.annotations.on_behalf_of}`) : null),
       state === "active" ? cell(mutes ? alertCount(mutes.get(silence.id) ?? 0) : "no effect") : null,
       el("td", { class: "buttons" }, state === "expired"
         ? button(silence, "Recreate", () => open({ ...shown, length: lengthOf(silence) }))
@@ -64,7 +65,7 @@ export async function silencesPage(main) {
 
   const create = el("button", { type: "button", onclick: () => open({}) }, "New silence");
   const draw = ({ silences, mutes, external, receivers, hasEffect }) => {
-    create.disabled = !hasEffect;
+    create.disabled = !hasEffect || !hasRole("silence");
     const words = search.value.toLowerCase().split(/\s+/).filter(Boolean);
     const fitting = silences.filter(({ id, matchers, createdBy, comment }) => {
       const text = [id, createdBy, comment, ...matchers.map(matcherText)].join("\n").toLowerCase();
@@ -77,6 +78,7 @@ export async function silencesPage(main) {
       return card(`${title} (${some.length})`, table(heads, shown.map(rowOf(hasEffect && mutes))));
     };
     return [
+      !hasRole("silence") && note("info", "Creating and changing silences requires the role silence."),
       // A frontend does not know the external Alertmanagers of the nodes that evaluate rules.
       externalNote(external, "warn") ?? (!receivers.length && note("warn", "No receivers are configured. These silences have no effect on an external Alertmanager.")),
       part("Active", "active", (a, b) => Date.parse(a.endsAt) - Date.parse(b.endsAt), ["Time", "Matchers", "Creator", "Mutes", ""]),

@@ -115,6 +115,7 @@ pub const FILES: &[(&str, &str, &str)] = &[
     script!("time.js"),
     script!("top_queries.js"),
     script!("usage.js"),
+    script!("user.js"),
     script!("values.js"),
     script!("why.js"),
 ];

@@ -2,6 +2,7 @@
 //! Grafana's Alertmanager data source, Prometheus and vmalert work unchanged, with upstream's error
 //! messages.
 
+pub(crate) mod audit;
 pub(crate) mod forward;
 pub(crate) mod go_json;
 pub(crate) mod post_alerts;

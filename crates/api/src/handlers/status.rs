@@ -7,10 +7,11 @@ use axum::response::Response;
 use model::seam::NamedCount;
 use model::text::mask_url_passwords;
 use model::time;
+use serde_json::json;
 
 use crate::encode::{push_json_array, push_json_string, push_json_strings, push_unsigned};
 use crate::error::ApiError;
-use crate::http::access::Caller;
+use crate::http::access::require_role;
 use crate::http::body::{success_response, success_with_warnings};
 use crate::http::web::Role;
 use crate::params::Params;
@@ -49,6 +50,27 @@ pub(crate) async fn get_build_info(State(state): SharedState) -> Response {
             ],
         );
     })
+}
+
+/// Returns the build information in Mimir's form. Grafana edits rules only if `features` announces
+/// the rule group API, and creates a first Alertmanager configuration only for this `application`.
+pub(crate) async fn get_mimir_build_info(State(state): SharedState) -> Response {
+    let build = &state.build;
+    let stores_rules = state.rules.is_some();
+    let stores_alertmanager_configs = stores_rules && state.settings.tenancy_enabled;
+    let info = json!({
+        "application": "Grafana Mimir",
+        "version": build.prometheus_version,
+        "revision": build.revision,
+        "branch": build.branch,
+        "goVersion": build.compiler,
+        "isobarVersion": build.isobar_version,
+        "features": {
+            "ruler_config_api": stores_rules.to_string(),
+            "alertmanager_config_api": stores_alertmanager_configs.to_string(),
+        },
+    });
+    success_response(|out| out.push_str(&info.to_string()))
 }
 
 pub(crate) async fn get_runtime_info(State(state): SharedState) -> Response {
@@ -171,10 +193,7 @@ pub(crate) async fn get_reload_error(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, ApiError> {
-    request
-        .extensions()
-        .get::<Caller>()
-        .map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
+    require_role(&mut request.into_parts().0, Role::Admin)?;
     let error = (state.runtime_info)().reload_error;
     Ok(success_response(|out| {
         push_json_string_object(out, &[("error", &mask_url_passwords(&error))])

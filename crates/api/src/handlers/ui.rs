@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use http::{HeaderMap, StatusCode, header};
 
-use super::{dashboards, status, top_queries};
+use super::{dashboards, status, top_queries, user};
 use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, optional_query_param};
 use crate::http::access::AccessScope;
 use crate::params::Params;
@@ -80,6 +80,14 @@ pub(crate) fn add_ui_routes(table: RouteTable) -> RouteTable {
             json,
             "Settings of the web UI",
             get(dashboards::get_ui_settings),
+        )
+        .add_route(
+            "/api/v1/status/user",
+            GET,
+            &[],
+            json,
+            "The name of the user, and the tenants of each of their roles",
+            get(user::get_user),
         )
         .add_route(
             "/api/v1/status/top_queries",

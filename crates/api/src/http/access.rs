@@ -1,4 +1,4 @@
-//! The identity and origin of a request. The `guard` middleware records them on admission, and
+//! The identity and origin of a request. The `admission` middleware records them on admission, and
 //! endpoints that write, change or show the whole node check them.
 //!
 //! Three kinds of request are rejected here: one that the user's roles do not allow, one of a
@@ -6,26 +6,25 @@
 //! behalf of another site, which would carry the user's password or certificate. Tools send neither
 //! `Sec-Fetch-Site` nor `Origin` and are not affected by the last.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use http::{HeaderMap, Method, StatusCode, header};
+use http::request::Parts;
+use http::{HeaderMap, Method, header};
 use model::TenantId;
 use model::regex::Regex;
-use model::text::first_chars;
-use parking_lot::Mutex;
 
 use super::alertmanager_conventions::is_proxied_silence_change;
-use super::token_bucket::TokenBucket;
+use super::audit::{
+    AccessLog, AuditedParams, AuditedRequest, PendingChange, truncate_with_ellipsis,
+};
 use super::web::Role;
+use super::web::grants::{Grant, union_of_tenants};
 use crate::error::{ApiError, ErrorKind};
-
-/// The maximum number of characters of a request's path or parameters in a log line.
-const MAX_LOGGED_CHARS: usize = 500;
+use crate::params::{TENANT_HEADERS, resolve_request_tenant};
+use crate::state::ApiState;
 
 /// The kind of access that an endpoint gives. It determines the authorization checks that follow
 /// authentication.
@@ -35,6 +34,10 @@ pub(crate) enum AccessScope {
     TenantRead,
     /// The endpoint ingests samples or alerts of one tenant.
     TenantWrite,
+    /// The endpoint shows or changes the silences of one tenant.
+    Silences,
+    /// The endpoint shows or changes the rule groups of one tenant.
+    Rules,
     /// The endpoint changes the state of one tenant, except that GET requests only read it.
     TenantAdmin,
     /// The endpoint shows or changes the state of the whole node, across tenants.
@@ -51,10 +54,13 @@ pub(crate) struct Caller {
     /// The authenticated user, or else the name in the client certificate. Empty if authentication
     /// is not required.
     pub(crate) name: Arc<str>,
-    /// The tenants to which the user is restricted; `None` allows all.
+    /// Whether `name` was established by a password, a token or a trusted proxy.
+    pub(crate) is_authenticated: bool,
+    /// The tenants to which the user is restricted; `None` allows all. In a handler, these are the
+    /// tenants for which the user has the role that the request requires.
     pub(crate) tenants: Option<Arc<[TenantId]>>,
-    /// The roles of the user; `None` grants all roles.
-    pub(crate) roles: Option<Vec<Role>>,
+    /// The roles of the user, each with its tenants.
+    pub(crate) grants: Arc<[Grant]>,
     /// The client's address and port, and the `X-Forwarded-For` header if there is one.
     pub(crate) client: Arc<str>,
     /// The origin of a cross-site browser request.
@@ -62,86 +68,55 @@ pub(crate) struct Caller {
     pub(crate) access_log: Arc<AccessLog>,
 }
 
-/// The audit log of changes and rejected requests, rate-limited so that clients cannot fill the
-/// disk.
-#[derive(Debug)]
-pub(crate) struct AccessLog {
-    changes: TokenBucket,
-    rejections: TokenBucket,
-}
-
-impl Default for AccessLog {
-    fn default() -> Self {
-        Self {
-            changes: TokenBucket::new(Duration::from_millis(100), 200),
-            rejections: TokenBucket::new(Duration::from_secs(1), 50),
-        }
-    }
-}
-
-impl AccessLog {
-    /// Logs that a user, or a client that claims to be one, was rejected.
-    pub(crate) fn log_rejected_request(
-        &self,
-        user: &str,
-        client: &str,
-        method: &Method,
-        path: &str,
-        reason: &str,
-    ) {
-        if let Some(suppressed) = self.rejections.try_take_rate_limit_token() {
-            tracing::warn!(user = %truncate_with_ellipsis(user, 100), client, %method, path = %truncate_with_ellipsis(path, MAX_LOGGED_CHARS), left_out = suppressed, "request rejected: {reason}");
-        }
-    }
-}
-
-/// The parameters of a change request, recorded for the audit log by the code that decodes them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct AuditedParams(Arc<Mutex<String>>);
-
-impl AuditedParams {
-    pub(crate) fn record_params_for_audit_log(&self, pairs: &[(String, String)]) {
-        let mut text = String::new();
-        for (name, value) in pairs {
-            if text.len() > MAX_LOGGED_CHARS {
-                break;
-            }
-            let separator = if text.is_empty() { "" } else { " " };
-            // The result is ignored because writing to a `String` cannot fail.
-            let _ = write!(text, "{separator}{name}={value}");
-        }
-        *self.0.lock() = truncate_with_ellipsis(&text, MAX_LOGGED_CHARS);
-    }
-}
-
-/// Truncates `text` to `max_chars` characters, and appends an ellipsis if it was longer.
-fn truncate_with_ellipsis(text: &str, max_chars: usize) -> String {
-    let shown = first_chars(text, max_chars);
-    if shown.len() < text.len() {
-        format!("{shown}…")
-    } else {
-        shown.to_owned()
-    }
-}
-
 fn http_forbidden_error(message: String) -> ApiError {
     ApiError::new(ErrorKind::Forbidden, message)
 }
 
 impl Caller {
-    pub(crate) fn require_role(&self, role: Role) -> Result<(), ApiError> {
-        if self
-            .roles
-            .as_ref()
-            .is_none_or(|roles| roles.contains(&role) || roles.contains(&Role::Admin))
-        {
-            return Ok(());
+    /// Returns this caller with only the tenants for which it has one of `roles`. Fails if it has
+    /// none of these roles, and then names the first.
+    pub(crate) fn restrict_to_roles(&self, roles: &[Role]) -> Result<Self, ApiError> {
+        let has_role = |grant: &&Grant| roles.iter().any(|role| grant.includes_role(*role));
+        let grants: Vec<&Grant> = self.grants.iter().filter(has_role).collect();
+        if grants.is_empty() {
+            let name = &self.name;
+            let role = roles.first().map_or("", |role| role.as_str());
+            return Err(http_forbidden_error(format!(
+                "user {name:?} lacks the role {role} (isobar.user_roles or mappings of the web configuration)"
+            )));
         }
-        let name = &self.name;
-        let role = role.as_str();
-        Err(http_forbidden_error(format!(
-            "user {name:?} lacks the role {role} (isobar.user_roles of the web configuration)"
-        )))
+        Ok(Self {
+            tenants: union_of_tenants(&grants),
+            ..self.clone()
+        })
+    }
+
+    pub(crate) fn describe_for_audit_log(&self, request: &Parts) -> AuditedRequest {
+        let extensions = &request.extensions;
+        let tenant = extensions
+            .get::<Arc<ApiState>>()
+            .filter(|_| extensions.get::<NodeWide>().is_none())
+            .and_then(|state| resolve_request_tenant(request, state).ok());
+        AuditedRequest {
+            user: Arc::clone(&self.name),
+            client: Arc::clone(&self.client),
+            tenant: tenant.as_ref().map_or("", TenantId::as_str).to_owned(),
+            method: request.method.clone(),
+            path: request.uri.path().to_owned(),
+        }
+    }
+
+    /// Logs that `request` is rejected for `reason`, and returns `error`.
+    fn log_rejection(&self, request: &Parts, reason: &str, error: ApiError) -> ApiError {
+        let path = request.uri.path();
+        self.access_log.log_rejected_request(
+            &self.name,
+            &self.client,
+            &request.method,
+            path,
+            reason,
+        );
+        error
     }
 
     /// Returns the tenant of a request: `named` if the request names one, or else the user's only
@@ -232,93 +207,125 @@ pub(crate) fn detect_cross_site_origin(
     }
 }
 
-/// Returns the role that a request needs, or `None` for health checks.
-fn required_role(scope: AccessScope, method: &Method, path: &str) -> Option<Role> {
-    match scope {
-        AccessScope::TenantRead if path.ends_with("/-/healthy") || path.ends_with("/-/ready") => {
-            None
+pub(crate) fn is_read_only_method(method: &Method) -> bool {
+    matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
+}
+
+/// Returns the roles of which a request needs one, or `None` for health checks.
+fn accepted_roles(scope: AccessScope, request: &Parts) -> Option<&'static [Role]> {
+    let path = request.uri.path();
+    Some(match (scope, is_read_only_method(&request.method)) {
+        (AccessScope::TenantRead, _)
+            if path.ends_with("/-/healthy") || path.ends_with("/-/ready") =>
+        {
+            return None;
         }
-        _ if path.contains("/api/v1/admin/") => Some(Role::Admin),
-        _ if matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) => Some(Role::Read),
-        AccessScope::TenantRead => Some(Role::Read),
-        AccessScope::TenantWrite => Some(Role::Write),
-        AccessScope::TenantAdmin | AccessScope::Node => Some(Role::Admin),
+        _ if path.starts_with("/api/v1/admin/") => &[Role::Admin],
+        // Tools read what they are about to change.
+        (AccessScope::Silences, true) => &[Role::Read, Role::Silence],
+        (AccessScope::Rules, true) => &[Role::Read, Role::Rules],
+        (_, true) | (AccessScope::TenantRead, _) => &[Role::Read],
+        (AccessScope::TenantWrite, false) => &[Role::Write],
+        (AccessScope::Silences, false) => &[Role::Silence],
+        (AccessScope::Rules, false) => &[Role::Rules],
+        (AccessScope::TenantAdmin | AccessScope::Node, false) => &[Role::Admin],
+    })
+}
+
+/// Checks that the caller has `role`, for a handler that needs more than its route does. From then
+/// on, the request may use only the tenants for which the caller has that role.
+pub(crate) fn require_role(request: &mut Parts, role: Role) -> Result<(), ApiError> {
+    require_one_of_roles(request, &[role])
+}
+
+fn require_one_of_roles(request: &mut Parts, roles: &[Role]) -> Result<(), ApiError> {
+    let Some(caller) = request.extensions.get::<Caller>() else {
+        return Ok(());
+    };
+    let restricted = caller.restrict_to_roles(roles).map_err(|error| {
+        caller.log_rejection(request, "the user lacks the required role", error)
+    })?;
+    let name = &caller.name;
+
+    if request.extensions.get::<NodeWide>().is_some() && restricted.tenants.is_some() {
+        let error = http_forbidden_error(format!(
+            "user {name:?} is restricted to tenants (isobar.user_tenants of the web configuration), and this endpoint covers the \
+             whole node"
+        ));
+        let reason = "a tenant-restricted user requested a node-wide endpoint";
+        return Err(caller.log_rejection(request, reason, error));
     }
+    if restricted.tenants == caller.tenants {
+        return Ok(());
+    }
+
+    // Without a tenant header, the user could inspect one tenant and then change another. Silences
+    // are exempt, because the web UI cannot name a tenant.
+    let names_tenant = TENANT_HEADERS
+        .iter()
+        .any(|header| request.headers.contains_key(*header));
+    if !names_tenant && matches!(roles, [Role::Write | Role::Rules | Role::Admin]) {
+        let error = http_forbidden_error(format!(
+            "user {name:?} has this role for only some of their tenants: select one with the X-Scope-OrgID header"
+        ));
+        return Err(caller.log_rejection(request, "the tenant is ambiguous", error));
+    }
+    request.extensions.insert(restricted);
+    Ok(())
 }
 
 /// Middleware that authorizes a request to an endpoint with the given `scope`, and logs changes.
 pub(crate) async fn authorize_request(
     scope: AccessScope,
-    mut request: Request,
+    request: Request,
     next: Next,
 ) -> Response {
-    let Some(caller) = request.extensions().get::<Caller>().cloned() else {
-        return next.run(request).await;
+    let (mut parts, body) = request.into_parts();
+    let mut change = match check_access(scope, &mut parts) {
+        Ok(change) => change,
+        Err(error) => return error.into_response(),
     };
-    let method = request.method().clone();
-    let path = request.uri().path().to_owned();
-    let reject = |reason: &str, message: String| {
-        caller.access_log.log_rejected_request(
-            &caller.name,
-            &caller.client,
-            &method,
-            &path,
-            reason,
-        );
-        http_forbidden_error(message).into_response()
-    };
-
-    if let Some(Err(error)) =
-        required_role(scope, &method, &path).map(|role| caller.require_role(role))
-    {
-        return reject("the user lacks the required role", error.message);
-    }
-    if scope == AccessScope::Node && caller.tenants.is_some() {
-        let message = format!(
-            "user {:?} is restricted to tenants (isobar.user_tenants of the web configuration), and this endpoint covers the \
-             whole node",
-            caller.name
-        );
-        return reject(
-            "a tenant-restricted user requested a node-wide endpoint",
-            message,
-        );
-    }
-
-    if scope == AccessScope::Node {
-        request.extensions_mut().insert(NodeWide);
-    }
-    if scope == AccessScope::TenantRead
-        || matches!(method, Method::GET | Method::HEAD | Method::OPTIONS)
-    {
-        return next.run(request).await;
-    }
-
-    if let Some(origin) = caller
-        .cross_site_origin
-        .as_ref()
-        .filter(|_| !is_proxied_silence_change(&request))
-    {
-        let message = format!(
-            "rejected a cross-site request for a change from another site ({origin}); --web.cors.origin sets the allowed origins"
-        );
-        return reject("cross-site request for a change", message);
-    }
-    if scope == AccessScope::TenantWrite {
-        return next.run(request).await;
-    }
-
-    let audited = AuditedParams::default();
-    request.extensions_mut().insert(audited.clone());
-    let response = next.run(request).await;
-    if response.status() != StatusCode::METHOD_NOT_ALLOWED
-        && let Some(suppressed) = caller.access_log.changes.try_take_rate_limit_token()
-    {
-        let user = &caller.name;
-        let client = &caller.client;
-        let status = response.status().as_u16();
-        let parameters = audited.0.lock().clone();
-        tracing::info!(%user, %client, %method, %path, %parameters, status, left_out = suppressed, "change requested");
+    let response = next.run(Request::from_parts(parts, body)).await;
+    if let Some(change) = &mut change {
+        change.status = Some(response.status());
     }
     response
+}
+
+/// Checks that the request is allowed. Returns its line for the audit log if it is a change.
+fn check_access(
+    scope: AccessScope,
+    request: &mut Parts,
+) -> Result<Option<PendingChange>, ApiError> {
+    if scope == AccessScope::Node {
+        request.extensions.insert(NodeWide);
+    }
+    if let Some(roles) = accepted_roles(scope, request) {
+        require_one_of_roles(request, roles)?;
+    }
+    let is_change = scope != AccessScope::TenantRead && !is_read_only_method(&request.method);
+    let Some(caller) = request.extensions.get::<Caller>().filter(|_| is_change) else {
+        return Ok(None);
+    };
+
+    if let Some(origin) = &caller.cross_site_origin
+        && !is_proxied_silence_change(request)
+    {
+        let error = http_forbidden_error(format!(
+            "rejected a cross-site request for a change from another site ({origin}); --web.cors.origin sets the allowed origins"
+        ));
+        return Err(caller.log_rejection(request, "cross-site request for a change", error));
+    }
+    if scope == AccessScope::TenantWrite {
+        return Ok(None);
+    }
+
+    let change = PendingChange {
+        log: Arc::clone(&caller.access_log),
+        request: caller.describe_for_audit_log(request),
+        parameters: AuditedParams::default(),
+        status: None,
+    };
+    request.extensions.insert(change.parameters.clone());
+    Ok(Some(change))
 }

@@ -1,19 +1,26 @@
-//! The admission layer: rate limit, password authentication and the identity of the client.
+//! The admission layer: rate limit, authentication and the identity of the client.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use http::{HeaderValue, StatusCode, header};
+use http::{StatusCode, header};
 
-use super::access::{AccessLog, Caller, detect_cross_site_origin};
+use super::access::{Caller, detect_cross_site_origin, is_read_only_method};
+use super::audit::AccessLog;
 use super::listen::{ClientAddress, ClientCertificate};
-use super::web::Web;
-use super::web::users::{self, AuthRejection};
+use super::web::failure::{AuthFailure, FailureReason};
+use super::web::grants::{Grant, union_of_tenants};
+use super::web::{MappedTenants, Role, Web};
+use crate::metrics::ReasonLabel;
 use crate::rejections::sender::record_auth_or_rate_limit_rejection;
 use crate::state::ApiState;
 use crate::write_protocol::Protocol;
+
+/// How often the keys of JWT issuers are checked for being missing or old.
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of the admission middleware.
 #[derive(Clone)]
@@ -43,6 +50,69 @@ impl Guard {
                  rejected (--tenancy.enabled)"
             );
         }
+        let mut mappings = web.settings().all_mappings();
+        if !state.settings.tenancy_enabled
+            && mappings.any(|mapping| mapping.tenants != MappedTenants::All)
+        {
+            tracing::warn!(
+                "mappings of the web configuration name tenants, but tenancy is disabled: use all_tenants or --tenancy.enabled"
+            );
+        }
+    }
+
+    /// Counts and logs a request that was not authenticated, and returns its response.
+    fn reject_unauthenticated_request(
+        &self,
+        web: &Web,
+        request: &Request,
+        failure: &AuthFailure,
+    ) -> Response {
+        let (label, description) = failure.reason.label_and_description();
+        let failures = &self.state.metrics.authentication_failures;
+        failures.get_or_create(&ReasonLabel { reason: label }).inc();
+        // Browsers first send a request without credentials, which is not worth logging.
+        if failure.reason != FailureReason::NoCredentials {
+            self.access_log.log_rejected_request(
+                &failure.user,
+                &format_client_address(request),
+                request.method(),
+                request.uri().path(),
+                description,
+            );
+        }
+
+        let text = match failure.reason {
+            FailureReason::NoCredentials
+            | FailureReason::WrongPassword
+            | FailureReason::WrongToken => "Unauthorized\n".to_owned(),
+            _ => format!("{description}\n"),
+        };
+        let scheme = if web.users.is_some() {
+            "Basic"
+        } else {
+            "Bearer"
+        };
+        match failure.reason.http_status() {
+            status @ StatusCode::UNAUTHORIZED => {
+                (status, [(header::WWW_AUTHENTICATE, scheme)], text).into_response()
+            }
+            status @ StatusCode::SERVICE_UNAVAILABLE => {
+                (status, [(header::RETRY_AFTER, "1")], text).into_response()
+            }
+            status => (status, text).into_response(),
+        }
+    }
+}
+
+/// Keeps the keys of the JWT issuers current, until the HTTP interface is dropped.
+pub(crate) async fn run_jwt_key_refresh_loop(state: Weak<ApiState>) {
+    let web_and_counter = |state: Arc<ApiState>| {
+        let failures = state.metrics.jwt_key_fetch_failures.clone();
+        (state.web.load_full(), failures)
+    };
+    while let Some((web, failures)) = state.upgrade().map(web_and_counter) {
+        web.refresh_jwt_keys_if_due(&failures).await;
+        tokio::time::sleep(KEY_CHECK_INTERVAL).await;
     }
 }
 
@@ -92,59 +162,26 @@ async fn rate_limit_and_authenticate_request(
     }
 
     let client: Arc<str> = format_client_address(request).into();
-    let mut name: Arc<str> = request
-        .extensions()
-        .get::<ClientCertificate>()
-        .map_or("".into(), |certificate| Arc::clone(&certificate.0));
-    let mut tenants = None;
-    let mut roles = None;
-    if web.settings().requires_credentials() {
-        let authorization = request
-            .headers()
-            .get(header::AUTHORIZATION)
-            .map(HeaderValue::as_bytes);
-        match web.authenticate(authorization).await {
-            Ok(user) => {
-                tenants = web.tenants.get(&user).map(Arc::clone);
-                roles = web.settings().user_roles.get(&user).cloned();
-                name = user.into();
-            }
-            Err(AuthRejection::Unauthorized) => {
-                // Browsers first send a request without credentials, which is not worth logging.
-                if authorization.is_some() {
-                    let user = users::basic_auth_user(authorization);
-                    let reason = if user.is_some() {
-                        "wrong user or password"
-                    } else {
-                        "wrong token or scheme"
-                    };
-                    let method = request.method();
-                    let path = request.uri().path();
-                    guard.access_log.log_rejected_request(
-                        &user.unwrap_or_default(),
-                        &client,
-                        method,
-                        path,
-                        reason,
-                    );
-                }
-                let headers = [(
-                    header::WWW_AUTHENTICATE,
-                    if web.users.is_some() {
-                        "Basic"
-                    } else {
-                        "Bearer"
-                    },
-                )];
-                return Err((StatusCode::UNAUTHORIZED, headers, "Unauthorized\n").into_response());
-            }
-            Err(AuthRejection::Busy) => {
-                let headers = [(header::RETRY_AFTER, "1")];
-                let text = "too many passwords are being checked\n";
-                return Err((StatusCode::SERVICE_UNAVAILABLE, headers, text).into_response());
-            }
-        }
-    }
+    let is_authenticated = web.settings().requires_credentials();
+    let (name, grants): (Arc<str>, _) = if is_authenticated {
+        let peer = request.extensions().get::<ClientAddress>();
+        let peer = peer.map(|peer| peer.0.ip());
+        let fetch_failures = &guard.state.metrics.jwt_key_fetch_failures;
+        let outcome = web
+            .authenticate(request.headers(), peer, fetch_failures)
+            .await;
+        let (user, grants) = outcome
+            .map_err(|failure| guard.reject_unauthenticated_request(web, request, &failure))?;
+        (user.into(), grants)
+    } else {
+        let certificate = request.extensions().get::<ClientCertificate>();
+        let name = certificate.map_or("".into(), |certificate| Arc::clone(&certificate.0));
+        let everything = Grant {
+            roles: vec![Role::Admin],
+            tenants: None,
+        };
+        (name, vec![everything])
+    };
 
     let authority = request.uri().authority().map(http::uri::Authority::as_str);
     let external_url = guard
@@ -156,11 +193,16 @@ async fn rate_limit_and_authenticate_request(
     let cross_site_origin =
         detect_cross_site_origin(request.headers(), authority, external_url, cors_origin);
 
+    // The audit log needs the state to determine the tenant of a change.
+    if !is_read_only_method(request.method()) {
+        request.extensions_mut().insert(Arc::clone(&guard.state));
+    }
     let access_log = Arc::clone(&guard.access_log);
     request.extensions_mut().insert(Caller {
         name,
-        tenants,
-        roles,
+        is_authenticated,
+        tenants: union_of_tenants(&Vec::from_iter(&grants)),
+        grants: grants.into(),
         client,
         cross_site_origin,
         access_log,

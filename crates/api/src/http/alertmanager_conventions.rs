@@ -3,6 +3,7 @@
 
 use axum::extract::{MatchedPath, Request};
 use axum::response::{IntoResponse, Response};
+use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
 use model::text::truncate_for_message;
 
@@ -74,6 +75,7 @@ impl ApiV2Request {
 /// Returns the part of `path` after `/api/v2/`. `path` must not include the route prefix.
 fn strip_api_v2_prefix(path: &str) -> Option<&str> {
     path.strip_prefix("/alertmanager")
+        .or_else(|| path.strip_prefix("/mimir/alertmanager"))
         .unwrap_or(path)
         .strip_prefix("/api/v2/")
 }
@@ -84,13 +86,13 @@ fn strip_api_v2_prefix(path: &str) -> Option<&str> {
 /// Over plain HTTP, browsers send no `Sec-Fetch-Site`, so such a request looks like a cross-site
 /// request. It is safe to accept, because a page of another site can send `DELETE` or JSON only
 /// after a CORS preflight, which succeeds only for the allowed origins.
-pub(crate) fn is_proxied_silence_change(request: &Request) -> bool {
-    let headers = request.headers();
-    let needs_preflight = match strip_api_v2_prefix(request.uri().path()) {
+pub(crate) fn is_proxied_silence_change(request: &Parts) -> bool {
+    let headers = &request.headers;
+    let needs_preflight = match strip_api_v2_prefix(request.uri.path()) {
         Some("silences") => headers
             .get(header::CONTENT_TYPE)
             .is_some_and(|media| media == "application/json"),
-        Some(path) => path.starts_with("silence/") && request.method() == Method::DELETE,
+        Some(path) => path.starts_with("silence/") && request.method == Method::DELETE,
         None => false,
     };
     needs_preflight

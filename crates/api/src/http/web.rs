@@ -2,27 +2,39 @@
 //! certificates, basic authentication, response headers and the request rate limit.
 //!
 //! [`WebSettings`] are plain values, read from the file elsewhere. [`Web`] is built from them and
-//! may be replaced at run time. Submodules: [`users`] (passwords), [`tls`] (handshakes) and
-//! `replace` (which reloads are allowed).
+//! may be replaced at run time. Submodules: [`users`] (passwords), `jwt` and `proxy` (single
+//! sign-on), `grants` (roles and tenants), [`tls`] (handshakes) and `replace` (which reloads are
+//! allowed).
 
+pub(crate) mod failure;
+pub(crate) mod grants;
+mod jwt;
+mod proxy;
 mod replace;
 mod tls;
 pub(crate) mod users;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use http::{HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 use model::TenantId;
+use prometheus_client::metrics::counter::Counter;
 use tokio_rustls::rustls::ServerConfig;
 
 use super::token_bucket::TokenBucket;
+use failure::{AuthFailure, FailureReason};
+use grants::Grant;
 use replace::ReloadReporter;
 use users::{AuthRejection, Users};
 
+pub use grants::{MappedTenants, Mapping};
+pub use jwt::{JwtIssuer, KeySource, validate_key_url};
+pub use proxy::{Network, TrustedProxy, validate_header_name};
 pub use replace::apply_reloaded_config;
 pub use tls::{ClientAuth, TlsServerSettings, TlsVersion, is_known_cipher_suite};
 pub use users::validate_bcrypt_hash;
@@ -57,6 +69,10 @@ pub struct WebSettings {
     /// The allowed tenants of each tenant-restricted user; no list may be empty. Users that are not
     /// listed may use all tenants.
     pub user_tenants: BTreeMap<String, Vec<TenantId>>,
+    /// The issuers whose JWTs are accepted as bearer tokens.
+    pub jwt_issuers: Vec<JwtIssuer>,
+    /// The proxy whose identity headers are accepted.
+    pub trusted_proxy: Option<TrustedProxy>,
     /// The request rate limit over all clients, as the interval between requests and the burst
     /// size. `None` means no limit.
     pub rate_limit: Option<(Duration, u64)>,
@@ -69,29 +85,48 @@ pub enum Role {
     Read,
     /// The user may send samples and alerts.
     Write,
+    /// The user may view, create, update and expire silences.
+    Silence,
+    /// The user may view, store and delete rule groups through the rule group API.
+    Rules,
     /// The user may use every endpoint, including those that change state.
     Admin,
 }
 
 impl Role {
     /// Every role that a user can be given in the web configuration.
-    pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
+    pub const ALL: [Self; 5] = [
+        Self::Read,
+        Self::Write,
+        Self::Silence,
+        Self::Rules,
+        Self::Admin,
+    ];
 
     /// Returns the name of the role in the web configuration file.
     pub fn as_str(self) -> &'static str {
-        ["read", "write", "admin"][self as usize]
+        ["read", "write", "silence", "rules", "admin"][self as usize]
     }
 }
 
 impl WebSettings {
-    /// Whether requests need a password or a token.
+    /// Whether requests need a password, a token or the identity header of a trusted proxy.
     pub fn requires_credentials(&self) -> bool {
-        !self.users.is_empty() || !self.tokens.is_empty()
+        !self.users.is_empty()
+            || !self.tokens.is_empty()
+            || !self.jwt_issuers.is_empty()
+            || self.trusted_proxy.is_some()
     }
 
     /// Whether the user `name` has a password or a bearer token.
     pub fn has_user(&self, name: &str) -> bool {
         self.users.contains_key(name) || self.tokens.contains_key(name)
+    }
+
+    /// Returns the mappings of all JWT issuers and of the trusted proxy.
+    pub(crate) fn all_mappings(&self) -> impl Iterator<Item = &Mapping> {
+        let of_issuers = self.jwt_issuers.iter().flat_map(|issuer| &issuer.mappings);
+        of_issuers.chain(self.trusted_proxy.iter().flat_map(|proxy| &proxy.mappings))
     }
 }
 
@@ -128,6 +163,7 @@ pub struct Web {
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     pub(crate) users: Option<Users>,
     names_by_token: BTreeMap<String, String>,
+    jwt_verifiers: Vec<jwt::Verifier>,
     pub(crate) tenants: BTreeMap<String, Arc<[TenantId]>>,
     pub(crate) rate_limiter: Option<TokenBucket>,
     /// Reports the outcome of web configuration reloads. Each reloaded configuration inherits it
@@ -192,34 +228,103 @@ impl Web {
             .iter()
             .map(|(name, hash)| (hash.clone(), name.clone()))
             .collect();
+        let jwt_verifiers = settings
+            .jwt_issuers
+            .iter()
+            .map(jwt::Verifier::new)
+            .collect::<Result<_, _>>()?;
         Ok(Self {
             settings,
             tls,
             headers,
             users,
             names_by_token,
+            jwt_verifiers,
             tenants,
             rate_limiter: rate,
             reload_reporter: Arc::default(),
         })
     }
 
-    /// Returns the user that the value of an `Authorization` header authenticates.
+    /// Returns the user of a request from the address `peer`, and their grants, of which there is
+    /// at least one. `key_fetch_failures` counts failures to fetch the keys of a JWT issuer.
     pub(crate) async fn authenticate(
         &self,
-        header: Option<&[u8]>,
-    ) -> Result<String, AuthRejection> {
-        match (header.and_then(users::bearer_token_hash), &self.users) {
+        headers: &HeaderMap,
+        peer: Option<IpAddr>,
+        key_fetch_failures: &Counter,
+    ) -> Result<(String, Vec<Grant>), AuthFailure> {
+        // The proxy's headers come first, because it may pass on the credentials that it checked.
+        let proxied = match &self.settings.trusted_proxy {
+            Some(proxy) => proxy.authenticate(headers, peer)?,
+            None => None,
+        };
+        let (user, grants) = match (proxied, headers.get(header::AUTHORIZATION)) {
+            (Some(proxied), _) => proxied,
+            (None, Some(value)) => {
+                self.verify_authorization(value.as_bytes(), key_fetch_failures)
+                    .await?
+            }
+            (None, None) => return Err(FailureReason::NoCredentials.for_user("")),
+        };
+        if grants.is_empty() {
+            return Err(FailureReason::NoMapping.for_user(user));
+        }
+        Ok((user, grants))
+    }
+
+    /// Returns the user that the value of an `Authorization` header authenticates, and their
+    /// grants.
+    async fn verify_authorization(
+        &self,
+        value: &[u8],
+        key_fetch_failures: &Counter,
+    ) -> Result<(String, Vec<Grant>), AuthFailure> {
+        if let Some(token) = users::bearer_token(value) {
             // The lookup compares hashes rather than tokens, so its timing reveals nothing about a
             // valid token.
-            (Some(hash), _) => self
-                .names_by_token
-                .get(&hash)
-                .cloned()
-                .ok_or(AuthRejection::Unauthorized),
-            (None, Some(users)) => users.verify_credentials(header).await,
-            (None, None) => Err(AuthRejection::Unauthorized),
+            return match self.names_by_token.get(&users::hash_token(token)) {
+                Some(user) => Ok(self.with_configured_grant(user.clone())),
+                None if self.jwt_verifiers.is_empty() => {
+                    Err(FailureReason::WrongToken.for_user(""))
+                }
+                None => jwt::authenticate_jwt(&self.jwt_verifiers, token, key_fetch_failures).await,
+            };
         }
+
+        let verified = match &self.users {
+            Some(users) => users.verify_credentials(Some(value)).await,
+            None => Err(AuthRejection::Unauthorized),
+        };
+        let failure = |rejection| match (rejection, users::basic_auth_user(Some(value))) {
+            (_, None) => FailureReason::WrongToken.for_user(""),
+            (AuthRejection::Unauthorized, Some(user)) => {
+                FailureReason::WrongPassword.for_user(user)
+            }
+            (AuthRejection::Busy, Some(user)) => {
+                FailureReason::TooManyPasswordChecks.for_user(user)
+            }
+        };
+        Ok(self.with_configured_grant(verified.map_err(failure)?))
+    }
+
+    /// Returns a user of the configuration file together with their roles and tenants.
+    fn with_configured_grant(&self, user: String) -> (String, Vec<Grant>) {
+        let roles = self.settings.user_roles.get(&user).cloned();
+        let grant = Grant {
+            roles: roles.unwrap_or_else(|| vec![Role::Admin]),
+            tenants: self.tenants.get(&user).cloned(),
+        };
+        (user, vec![grant])
+    }
+
+    /// Fetches the keys of the JWT issuers whose keys are missing or old.
+    pub(crate) async fn refresh_jwt_keys_if_due(&self, failures: &Counter) {
+        let refreshes = self
+            .jwt_verifiers
+            .iter()
+            .map(|verifier| verifier.refresh_keys_if_due(failures));
+        futures::future::join_all(refreshes).await;
     }
 
     /// Returns the settings from which this configuration was built.

@@ -36,19 +36,19 @@ pub(crate) fn record_auth_or_rate_limit_rejection(
         request: &request.into_parts().0,
         protocol,
     };
-    if status == StatusCode::UNAUTHORIZED {
+    if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
         sender.count_rejected_request();
         sender.record_and_log_rejection(
             "unauthorized",
             0,
-            "the user or password is missing or wrong",
+            "the user or password is missing or wrong, or the token or proxy header is not accepted",
             true,
         );
     } else {
         sender.record_and_log_rejection(
             "unavailable",
             0,
-            "over the rate limit of the web configuration, or of password checks",
+            "over the rate limit of the web configuration, or of password checks; or the keys of a JWT issuer are unavailable",
             false,
         );
     }

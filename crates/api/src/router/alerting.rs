@@ -16,7 +16,7 @@ use crate::endpoints::{
 use crate::handlers::alertmanager::forward::{
     Forwarded, can_serve_alerting_locally, forward_request_to_lease_holder,
 };
-use crate::handlers::alertmanager::{post_alerts, silences};
+use crate::handlers::alertmanager::{audit, post_alerts, silences};
 use crate::handlers::region::alerting as all_regions;
 use crate::handlers::{alertmanager, region, rules};
 use crate::http::access::AccessScope;
@@ -58,71 +58,74 @@ const GET_OR_POST_FILTER: MethodFilter = MethodFilter::GET.or(MethodFilter::POST
 pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
     ["", "/alertmanager"]
         .into_iter()
-        .fold(table, |table, prefix| {
-            let path = |path: &str| format!("{prefix}/api/v2/{path}");
-            table
-                .with_access_scope(AccessScope::TenantAdmin)
-                .add_route(
-                    &path("status"),
-                    GET,
-                    &[],
-                    ResponseMedia::Json,
-                    "The active Alertmanager configuration",
-                    get(alertmanager::get_alertmanager_status),
-                )
-                .add_route(
-                    &path("receivers"),
-                    GET,
-                    RECEIVERS_PARAMS,
-                    ResponseMedia::Json,
-                    "Receivers",
-                    get(alertmanager::list_receivers),
-                )
-                .add_route(
-                    &path("silences"),
-                    GET_OR_POST,
-                    SILENCES_PARAMS,
-                    ResponseMedia::Json,
-                    "Silences; POST creates or updates one",
-                    serve_on_lease_holder(
-                        GET_OR_POST_FILTER,
-                        get(silences::list_silences).post(silences::post_silence),
-                    ),
-                )
-                .add_route_with_status(
-                    404,
-                    &path("silence/{id}"),
-                    &["GET", "DELETE"],
-                    SILENCE_ID_PARAMS,
-                    ResponseMedia::Json,
-                    "A silence; DELETE expires it. An unknown ID is not found",
-                    serve_on_lease_holder(
-                        MethodFilter::GET.or(MethodFilter::DELETE),
-                        get(silences::get_silence).delete(silences::expire_silence),
-                    ),
-                )
-                .add_route(
-                    &path("alerts/groups"),
-                    GET,
-                    GROUPS_PARAMS,
-                    ResponseMedia::Json,
-                    "Alerts by group and receiver",
-                    serve_on_lease_holder(MethodFilter::GET, get(alertmanager::list_alert_groups)),
-                )
-                .with_access_scope(AccessScope::TenantWrite)
-                .add_route(
-                    &path("alerts"),
-                    GET_OR_POST,
-                    ALERTS_PARAMS,
-                    ResponseMedia::Json,
-                    "Firing alerts; POST accepts alerts, including those of Prometheus",
-                    serve_on_lease_holder(
-                        GET_OR_POST_FILTER,
-                        get(alertmanager::list_alerts)
-                            .post(post_alerts::handle_post_alerts_request),
-                    ),
-                )
-        })
+        .fold(table, add_alertmanager_routes_under)
+}
+
+pub(super) fn add_alertmanager_routes_under(table: RouteTable, prefix: &str) -> RouteTable {
+    let path = |path: &str| format!("{prefix}/api/v2/{path}");
+    table
+        .with_access_scope(AccessScope::TenantAdmin)
+        .add_route(
+            &path("status"),
+            GET,
+            &[],
+            ResponseMedia::Json,
+            "The active Alertmanager configuration",
+            get(alertmanager::get_alertmanager_status),
+        )
+        .add_route(
+            &path("receivers"),
+            GET,
+            RECEIVERS_PARAMS,
+            ResponseMedia::Json,
+            "Receivers",
+            get(alertmanager::list_receivers),
+        )
+        .with_access_scope(AccessScope::Silences)
+        .add_route(
+            &path("silences"),
+            GET_OR_POST,
+            SILENCES_PARAMS,
+            ResponseMedia::Json,
+            "Silences; POST creates or updates one",
+            serve_and_attribute_changes(
+                GET_OR_POST_FILTER,
+                get(silences::list_silences).post(silences::post_silence),
+            ),
+        )
+        .add_route_with_status(
+            404,
+            &path("silence/{id}"),
+            &["GET", "DELETE"],
+            SILENCE_ID_PARAMS,
+            ResponseMedia::Json,
+            "A silence; DELETE expires it. An unknown ID is not found",
+            serve_and_attribute_changes(
+                MethodFilter::GET.or(MethodFilter::DELETE),
+                get(silences::get_silence).delete(silences::expire_silence),
+            ),
+        )
+        .with_access_scope(AccessScope::TenantAdmin)
+        .add_route(
+            &path("alerts/groups"),
+            GET,
+            GROUPS_PARAMS,
+            ResponseMedia::Json,
+            "Alerts by group and receiver",
+            serve_on_lease_holder(MethodFilter::GET, get(alertmanager::list_alert_groups)),
+        )
+        .with_access_scope(AccessScope::TenantWrite)
+        .add_route(
+            &path("alerts"),
+            GET_OR_POST,
+            ALERTS_PARAMS,
+            ResponseMedia::Json,
+            "Firing alerts; POST accepts alerts, including those of Prometheus",
+            serve_and_attribute_changes(
+                GET_OR_POST_FILTER,
+                get(alertmanager::list_alerts).post(post_alerts::handle_post_alerts_request),
+            ),
+        )
 }
 
 /// Adds Isobar's own alerting endpoints, which Alertmanager does not have.
@@ -170,6 +173,21 @@ pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
 /// Returns the routes that the holder of the alerting lease serves.
 pub(super) fn lease_holder_routes() -> RouteTable {
     add_alertmanager_routes(add_alerting_routes(RouteTable::with_path_prefix("")))
+}
+
+/// Wraps `handler` like [`serve_on_lease_holder`], and first attributes changes to their user.
+fn serve_and_attribute_changes(
+    methods: MethodFilter,
+    handler: MethodRouter<Arc<ApiState>>,
+) -> MethodRouter<Arc<ApiState>> {
+    let handler = serve_on_lease_holder(methods, handler);
+    on(
+        methods,
+        move |State(state): State<Arc<ApiState>>, request: Request| {
+            let handler = handler.clone().with_state(Arc::clone(&state));
+            audit::attribute_change_to_user(state, request, handler)
+        },
+    )
 }
 
 /// Wraps `handler` so that requests are served by the node that holds the alerting lease.

@@ -13,6 +13,7 @@ mod query;
 mod read;
 mod rejections;
 mod search;
+mod single_sign_on;
 mod support;
 mod tls;
 mod web;

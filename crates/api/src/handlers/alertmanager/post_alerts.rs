@@ -1,6 +1,7 @@
 //! Accepts posted alerts. An invalid alert does not cause the others to be rejected.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use alert::{Alert, Alerting, DropReason, Expiry, IntakeReport};
@@ -179,6 +180,39 @@ fn decode_posted_alerts(
         }
     }
     Ok((alerts, errors))
+}
+
+/// What the audit log needs of a posted alert. It is the same for each repetition of the alert.
+#[derive(Hash)]
+pub(super) struct AlertSummary {
+    labels: BTreeMap<String, String>,
+    starts_at: Option<String>,
+    is_resolved: bool,
+}
+
+impl fmt::Display for AlertSummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = if self.is_resolved {
+            "resolved"
+        } else {
+            "firing"
+        };
+        let pair = |(name, value): (&String, &String)| format!("{}={value:?}", name.escape_debug());
+        let pairs: Vec<String> = self.labels.iter().map(pair).collect();
+        write!(f, "{state}{{{}}}", pairs.join(","))
+    }
+}
+
+/// Returns a summary of each alert in a request body. An invalid body has none.
+pub(super) fn summarize_posted_alerts(body: &[u8], now: i64) -> Vec<AlertSummary> {
+    let posted = parse_json_body::<Vec<Object<PostedAlert>>>(body, "alerts").unwrap_or_default();
+    let summarize = |Object(alert): Object<PostedAlert>| AlertSummary {
+        is_resolved: parse_posted_time(alert.ends_at.as_deref(), "alerts")
+            .is_ok_and(|ends_at| ends_at != 0 && ends_at <= now),
+        labels: alert.labels.unwrap_or_default(),
+        starts_at: alert.starts_at,
+    };
+    posted.into_iter().map(summarize).collect()
 }
 
 /// Handles `POST /api/v2/alerts`.

@@ -1,5 +1,5 @@
 //! Mimir's API for a tenant's own Alertmanager configuration. Its path, `/api/v1/alerts`, is also
-//! Prometheus's list of alerts.
+//! Prometheus's list of alerts, except under `/mimir`.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use http::{StatusCode, header};
 use model::TenantId;
 
 use crate::error::{ApiError, ErrorKind};
-use crate::http::access::Caller;
+use crate::http::access::require_role;
+use crate::http::audit::AuditedParams;
 use crate::http::body::read_body_limited;
 use crate::http::web::Role;
 use crate::params::{Params, alerting_tenant};
@@ -53,17 +54,23 @@ pub(crate) async fn serve_alertmanager_config_or_alert_list(
         return crate::handlers::region::lists::list_alerts(State(state), params).await;
     }
 
+    get_tenant_config(State(state), request.into_parts().0).await
+}
+
+pub(crate) async fn get_tenant_config(
+    State(state): SharedState,
+    mut request: Parts,
+) -> Result<Response, ApiError> {
     // Reading the Alertmanager configuration requires the admin role, because it contains secrets.
-    request
-        .extensions()
-        .get::<Caller>()
-        .map_or(Ok(()), |caller| caller.require_role(Role::Admin))?;
-    let (store, tenant) =
-        resolve_alertmanager_config_store_and_tenant(&state, &request.into_parts().0)?;
+    require_role(&mut request, Role::Admin)?;
+    let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &request)?;
+    // Grafana offers an empty configuration only if the error has Mimir's words.
     let not_found = || {
         ApiError::new(
             ErrorKind::NotFound,
-            format!("tenant {tenant} has no Alertmanager configuration"),
+            format!(
+                "tenant {tenant} has no Alertmanager configuration (alertmanager storage object not found)"
+            ),
         )
     };
     let headers = [
@@ -85,17 +92,26 @@ pub(crate) async fn set_tenant_config(
 ) -> Result<StatusCode, ApiError> {
     let (parts, body) = request.into_parts();
     let (store, tenant) = resolve_alertmanager_config_store_and_tenant(&state, &parts)?;
+    let document = read_body_limited(body, MAX_BYTES, state.settings.body_timeout).await?;
+
+    // The document has secrets in places that only its parser knows, such as URLs and templates.
+    // The log therefore names only the receivers.
+    let audited = AuditedParams::of_request(&parts.extensions);
+    audited.record("bytes", document.len());
     store
-        .set_alertmanager_config(
-            tenant,
-            Some(
-                read_body_limited(body, MAX_BYTES, state.settings.body_timeout)
-                    .await?
-                    .into(),
-            ),
-        )
+        .set_alertmanager_config(tenant.clone(), Some(document.into()))
         .await?;
+    let receivers = tenant_receiver_names(&state, tenant);
+    audited.record("receivers", format_args!("{receivers:?}"));
     Ok(StatusCode::CREATED)
+}
+
+fn tenant_receiver_names(state: &ApiState, tenant: TenantId) -> Vec<String> {
+    let Some(rules) = &state.rules else {
+        return Vec::new();
+    };
+    let receivers = rules.alerting.for_tenant(Some(tenant)).list_receivers();
+    receivers.into_iter().map(|(name, _)| name).collect()
 }
 
 pub(crate) async fn delete_tenant_config(

@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use model::seam::Clock;
 use prometheus_client::metrics::gauge::Gauge;
 
-use super::{ClientAuth, Web, WebSettings, WebSource};
+use super::{ClientAuth, Mapping, Web, WebSettings, WebSource};
 use crate::banner::Notifications;
 
 /// The banner in the web UI after a failed reload of the web configuration.
@@ -88,6 +88,9 @@ pub fn apply_reloaded_config(
                  intended, restart the node"
             ));
         }
+        for verifier in &loaded.jwt_verifiers {
+            verifier.inherit_fetched_keys(&before.jwt_verifiers);
+        }
         source.store(Arc::new(Web { reload_reporter: Arc::clone(&before.reload_reporter), ..loaded }));
         Ok(true)
     });
@@ -105,8 +108,11 @@ fn find_weakened_web_access_control(before: &WebSettings, after: &WebSettings) -
             "basic_auth_users is missing (it had {count}): requests would need no password"
         ));
     }
-    if before.requires_credentials() && !after.requires_credentials() {
+    if !before.tokens.is_empty() && !after.requires_credentials() {
         return Some("isobar.bearer_tokens is missing: requests would need no token".to_owned());
+    }
+    if let Some(weakening) = find_weakened_single_sign_on(before, after) {
+        return Some(weakening);
     }
 
     if let Some(user) = before
@@ -144,6 +150,60 @@ fn find_weakened_web_access_control(before: &WebSettings, after: &WebSettings) -
         );
     }
     None
+}
+
+fn find_weakened_single_sign_on(before: &WebSettings, after: &WebSettings) -> Option<String> {
+    if !before.jwt_issuers.is_empty() && !after.requires_credentials() {
+        return Some("isobar.jwt is missing: requests would need no token".to_owned());
+    }
+    // Even if other users remain, all users of a proxy that adds its own credentials would get the
+    // roles of those.
+    if before.trusted_proxy.is_some() && after.trusted_proxy.is_none() {
+        return Some(
+            "isobar.trusted_proxy is missing: its users would no longer be restricted".to_owned(),
+        );
+    }
+
+    let skips_verification = |settings: &WebSettings, issuer: &str| {
+        let found = settings.jwt_issuers.iter().find(|one| one.issuer == issuer);
+        found.map(|one| one.http.tls.insecure_skip_verify)
+    };
+    for issuer in after.jwt_issuers.iter().map(|one| &one.issuer) {
+        if skips_verification(before, issuer) == Some(false)
+            && skips_verification(after, issuer) == Some(true)
+        {
+            return Some(format!(
+                "isobar.jwt: {issuer} has insecure_skip_verify: anyone on the network could supply its keys"
+            ));
+        }
+    }
+
+    let is_in = |mapping: &Mapping, settings: &WebSettings| {
+        settings.all_mappings().any(|other| other == mapping)
+    };
+    let removed = before.all_mappings().filter(|old| !is_in(old, after));
+    for old in removed {
+        let mut added = after.all_mappings().filter(|new| !is_in(new, before));
+        if let Some(claim) = added.find_map(|new| find_lost_condition(old, new)) {
+            return Some(format!(
+                "a mapping has lost its condition on {claim}: more users would get its roles"
+            ));
+        }
+    }
+    None
+}
+
+/// Returns the claim of a condition that `new` lacks, if it is otherwise the same as `old`.
+fn find_lost_condition<'m>(old: &'m Mapping, new: &Mapping) -> Option<&'m String> {
+    let is_unchanged = |(claim, values)| old.conditions.get::<String>(claim) == Some(values);
+    if old.roles != new.roles
+        || old.tenants != new.tenants
+        || !new.conditions.iter().all(is_unchanged)
+    {
+        return None;
+    }
+    let mut claims = old.conditions.keys();
+    claims.find(|claim| !new.conditions.contains_key(*claim))
 }
 
 /// Ranks a client certificate policy: 0 requires no certificate, 1 any certificate, 2 a verified

@@ -174,19 +174,21 @@ pub(crate) fn basic_auth_user(header: Option<&[u8]>) -> Option<String> {
         .map(|(user, _)| user)
 }
 
-/// Returns the SHA-256 hash of the token of a `Bearer` authorization, in hexadecimal.
-pub(super) fn bearer_token_hash(header: &[u8]) -> Option<String> {
+/// Returns the token of a `Bearer` authorization.
+pub(super) fn bearer_token(header: &[u8]) -> Option<&[u8]> {
     let (_, token) = header
         .split_at_checked(7)
         .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "))?;
-    let token = Some(token.trim_ascii()).filter(|token| !token.is_empty())?;
+    Some(token.trim_ascii()).filter(|token| !token.is_empty())
+}
+
+/// Returns the SHA-256 hash of a token, in hexadecimal.
+pub(super) fn hash_token(token: &[u8]) -> String {
     let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, token);
-    Some(
-        hash.as_ref()
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect(),
-    )
+    hash.as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect()
 }
 
 /// Decodes the user and password of a `Basic` authorization.
