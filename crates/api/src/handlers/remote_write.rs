@@ -7,9 +7,12 @@
 //! Not here: protobuf and snappy (`formats`), limits on series and samples, routing
 //! (`model::seam::SampleSink`).
 
+mod zstd;
+
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
 use formats::negotiate::{WriteProtocol, parse_write_protocol};
 use formats::remote_write::{self, DecodedRequest};
 use formats::{RequestLimits, snappy};
@@ -24,7 +27,7 @@ use crate::http::body::read_write_request;
 use crate::metrics::{ApiMetrics, ReasonLabel};
 use crate::params::resolve_request_tenant;
 use crate::rejections::sender::Sender;
-use crate::state::{ApiState, SharedState};
+use crate::state::{ApiState, MemoryReservation, SharedState};
 use crate::write_protocol::Protocol;
 
 /// A body of more than this many decompressed bytes is decoded on a blocking thread, so that it
@@ -111,33 +114,36 @@ async fn decode_and_store_write(
 
     let limits = settings.write_limits;
     let type_and_unit_labels = settings.type_and_unit_labels;
-    let declared = snappy_decompressed_length(&compressed).unwrap_or(0);
-    if declared > limits.max_bytes as u64 {
-        return Err(ApiError::write_too_large(limits));
-    }
-
+    let decode =
+        move |body| decode_write_request(protocol, body, tenant, &limits, type_and_unit_labels);
     let mut reservation = state.write_permits.reserve_write_memory(
-        declared,
+        0,
         settings.max_writes_held_bytes,
         &state.metrics,
     )?;
-    let decode =
-        move || decode_write_request(protocol, &compressed, tenant, &limits, type_and_unit_labels);
-    let (
-        DecodedRequest {
-            mut batch,
-            skipped,
-            bytes,
-        },
-        empty,
-    ) = if declared as usize > OFFLOAD_DECODE_BYTES {
-        state
-            .write_permits
-            .decode_on_blocking_thread(decode)
-            .await?
+
+    // The body decides, not `Content-Encoding`: after a change of its protocol, some versions of
+    // vmagent send the blocks that they have queued on disk with the header of the new one.
+    let (decoded, empty) = if protocol == WriteProtocol::V1 && zstd::is_zstd_frame(&compressed) {
+        let body = decompress_zstd_body(state, compressed, &mut reservation).await?;
+        run_decoder(state, body.len(), move || decode(body)).await?
     } else {
-        decode()?
+        let declared = snappy_decompressed_length(&compressed).unwrap_or(0);
+        if declared > limits.max_bytes as u64 {
+            return Err(ApiError::write_too_large(limits));
+        }
+        reservation.grow_memory_reservation(declared)?;
+        run_decoder(state, declared as usize, move || {
+            let body = snappy::decompress_snappy_block(&compressed, limits.max_bytes);
+            decode(body.map_err(|error| ApiError::from_decode_error(&error))?)
+        })
+        .await?
     };
+    let DecodedRequest {
+        mut batch,
+        skipped,
+        bytes,
+    } = decoded;
     reservation.grow_memory_reservation(bytes as u64)?;
 
     batch.is_remote_write = true;
@@ -165,6 +171,42 @@ async fn decode_and_store_write(
     report.first_reasons.extend(skipped.messages);
     report.first_reasons.extend(empty.first_error);
     Ok(report)
+}
+
+/// Runs `decode`, which processes `bytes` bytes, on a blocking thread if they are many.
+async fn run_decoder<T: Send + 'static>(
+    state: &ApiState,
+    bytes: usize,
+    decode: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    if bytes > OFFLOAD_DECODE_BYTES {
+        state.write_permits.decode_on_blocking_thread(decode).await
+    } else {
+        decode()
+    }
+}
+
+/// Decompresses a zstd body within the size limit, and reserves the memory for it beforehand.
+async fn decompress_zstd_body(
+    state: &ApiState,
+    compressed: Bytes,
+    reservation: &mut MemoryReservation<'_>,
+) -> Result<Vec<u8>, ApiError> {
+    let limits = state.settings.write_limits;
+    let mut capacity = zstd::estimate_capacity(&compressed).min(limits.max_bytes);
+    let mut reserved = 0;
+    loop {
+        reservation.grow_memory_reservation((capacity - reserved) as u64)?;
+        reserved = capacity;
+        let body = compressed.clone();
+        let work = capacity.max(body.len());
+        match run_decoder(state, work, move || zstd::decompress(&body, capacity)).await? {
+            Some(content) => return Ok(content),
+            None if capacity == limits.max_bytes => return Err(ApiError::write_too_large(limits)),
+            // Growing in steps keeps a small request from reserving the whole size limit.
+            None => capacity = capacity.saturating_mul(4).min(limits.max_bytes),
+        }
+    }
 }
 
 /// The series without data in a remote write 2.0 request, which the protocol forbids. It also
@@ -213,14 +255,12 @@ fn snappy_decompressed_length(block: &[u8]) -> Option<u64> {
 
 fn decode_write_request(
     protocol: WriteProtocol,
-    compressed: &[u8],
+    body: Vec<u8>,
     tenant: TenantId,
     limits: &RequestLimits,
     type_and_unit_labels: bool,
 ) -> Result<(DecodedRequest, EmptySeries), ApiError> {
     let to_api_error = |error| ApiError::from_decode_error(&error);
-    let body =
-        snappy::decompress_snappy_block(compressed, limits.max_bytes).map_err(to_api_error)?;
     match protocol {
         WriteProtocol::V1 => {
             let decoded = remote_write::decode_remote_write_v1_with_limits(body, tenant, limits)
@@ -254,7 +294,9 @@ fn validate_remote_write_headers(headers: &HeaderMap) -> Result<WriteProtocol, A
         ));
     }
     let encoding = text(header::CONTENT_ENCODING)?.trim();
-    if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") {
+    // vmagent compresses version 1.0 with zstd. The specification of 2.0 allows only snappy.
+    let is_zstd = protocol == WriteProtocol::V1 && encoding.eq_ignore_ascii_case("zstd");
+    if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") && !is_zstd {
         let shown = truncate_for_message(encoding);
         return Err(unsupported_media_error(format!(
             "{shown} encoding (compression) is not accepted by this server; only snappy is acceptable"
@@ -326,7 +368,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_remote_write_in_snappy_is_accepted() {
+    fn only_remote_write_in_snappy_or_zstd_is_accepted() {
         let assert_accepted = |content_type: &str, encoding: &str, is_accepted: bool| {
             let mut headers = HeaderMap::new();
             for (name, value) in [
@@ -346,6 +388,7 @@ mod tests {
 
         assert_accepted("application/x-protobuf", "snappy", true);
         assert_accepted("", "", true);
+        assert_accepted("application/x-protobuf", "zstd", true);
         assert_accepted(
             "application/x-protobuf; proto=prometheus.WriteRequest",
             "snappy",

@@ -397,3 +397,33 @@ async fn tenant_header_applies_only_with_tenancy_enabled() {
         );
     }
 }
+
+fn zstd_compress(body: &[u8]) -> Vec<u8> {
+    ruzstd::encoding::compress_to_vec(body, ruzstd::encoding::CompressionLevel::Fastest)
+}
+
+#[tokio::test]
+async fn zstd_requests_are_accepted_within_the_size_limit() {
+    let mut settings = api::Settings::default();
+    settings.write_limits.max_bytes = 2 << 20;
+    let server = build_test_server_with_settings(settings, Default::default());
+    let series = encode_write_request(&[("__name__", "up"), ("job", &"x".repeat(1_000))], 1.0);
+    let small = zstd_compress(&series);
+
+    for (encoding, body, status) in [
+        ("zstd", small.clone(), 204),
+        ("snappy", small.clone(), 204),
+        ("zstd", snappy_compress(&series), 204),
+        ("zstd", zstd_compress(&series.repeat(1_500)), 204),
+        ("zstd", zstd_compress(&series.repeat(2_500)), 413),
+        ("zstd", small.repeat(2_500), 413),
+        ("zstd", small[..small.len() - 6].to_vec(), 400),
+    ] {
+        let headers = [("content-encoding", encoding)];
+        let response = send_post_request(&server, "/api/v1/write", &headers, body).await;
+        assert_eq!(response.status, status, "{}", response.body_text());
+    }
+    let batches = server.sink.batches.lock();
+    let sizes: Vec<usize> = batches.iter().map(|batch| batch.series.len()).collect();
+    assert_eq!(sizes, [1, 1, 1, 1_500]);
+}
