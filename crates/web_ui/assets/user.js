@@ -25,5 +25,4 @@ export const hasRole = (role) => !user.roles || role in user.roles;
  * Returns the attributes that disable a button if the user lacks `role`.
  * @param {string} role
  */
-export const disabledWithout = (role) =>
-  hasRole(role) ? {} : { disabled: true, title: `Requires the role ${role}` };
+export const disabledWithout = (role) => (hasRole(role) ? {} : { disabled: true, title: `Requires the role ${role}` });
