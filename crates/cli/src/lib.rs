@@ -31,9 +31,10 @@ pub const PROMETHEUS_VERSION: &str = "3.16.0";
 /// The version of Isobar.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Returns one line with the Isobar version and the Prometheus version that it matches.
-pub fn version_text() -> String {
-    format!("isobar {VERSION} (matches Prometheus {PROMETHEUS_VERSION})")
+/// Returns one line with the Isobar version, the Prometheus version that it matches, and the
+/// `revision` that the binary was built from.
+fn version_text(revision: &str) -> String {
+    format!("isobar {VERSION} (matches Prometheus {PROMETHEUS_VERSION}), revision {revision}")
 }
 
 /// A function that runs a node until it stops.
@@ -106,7 +107,7 @@ fn block_on<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, Strin
     clippy::print_stderr,
     reason = "this is the command line"
 )]
-pub fn run_command_line(args: &[String], run_node: Serve) -> ExitCode {
+pub fn run_command_line(args: &[String], revision: &str, run_node: Serve) -> ExitCode {
     let command = args.get(1).map_or("serve", String::as_str).to_owned();
     let args_from = |skip: usize| args.iter().skip(skip).cloned().collect::<Vec<_>>();
     match command.as_str() {
@@ -136,7 +137,7 @@ pub fn run_command_line(args: &[String], run_node: Serve) -> ExitCode {
             ExitCode::SUCCESS
         }
         "version" | "--version" => {
-            println!("{}", version_text());
+            println!("{}", version_text(revision));
             ExitCode::SUCCESS
         }
         help if is_help_argument(help) => {

@@ -22,6 +22,7 @@ static ALLOCATOR_SETTINGS: &[u8; 20] = b"dirty_decay_ms:1000\0";
 fn main() -> ExitCode {
     cli::run_command_line(
         &std::env::args().collect::<Vec<_>>(),
+        server::role::REVISION,
         server::role::run_server,
     )
 }

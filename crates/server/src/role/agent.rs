@@ -82,7 +82,7 @@ pub(super) async fn run_agent(mut flags: ServeFlags) -> Result<()> {
     let signals = Signals::install_handlers()?;
     let _lock = lock_agent_dir(&flags)?;
 
-    let mut registry = Registry::default();
+    let mut registry = super::new_registry_with_build_info(false);
     let remote_write = RemoteWriteRole::new(
         &flags,
         (flags.agent_dir.join("queue"), None),

@@ -4,6 +4,7 @@
 mod agent;
 mod alerting;
 mod availability;
+mod build_info;
 mod frontend;
 mod no_store;
 mod node;
@@ -20,18 +21,10 @@ mod systemd;
 mod ui;
 mod web;
 
-use cli::{PROMETHEUS_VERSION, VERSION};
 use config::flags::ServeFlags;
 
-/// Returns the Isobar version and the compatible Prometheus version, as the API reports them.
-fn build_info() -> api::BuildInfo {
-    api::BuildInfo {
-        prometheus_version: PROMETHEUS_VERSION.into(),
-        isobar_version: VERSION.into(),
-        compiler: "rustc".into(),
-        ..api::BuildInfo::default()
-    }
-}
+pub use self::build_info::REVISION;
+use self::build_info::{build_info, new_registry_with_build_info};
 
 /// Returns the value of the environment variable `ISOBAR_SEEDED_BUG`.
 #[cfg(feature = "seeded_bugs")]
